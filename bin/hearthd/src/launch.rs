@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::source::{self, Source};
-use crate::{RoleArgs, certificate, roles, stored, supervise};
+use crate::{RoleArgs, certificate, roles, store_check, supervise};
 
 /// Roles that run on a single-threaded runtime. They have little work and no deadlines, so several workers
 /// would only wake each other. The guard is excluded, because a certificate renewal on a slow disk would
@@ -128,7 +128,7 @@ impl Job<'_> {
         }
         format.check_directory(&service.data_dir)?;
         hearth_service::telemetry::init(&service);
-        stored::wait_for_store(self.role, self.source, &service);
+        store_check::wait_for_store(self.role, self.source, &service);
         // Check again, because the directory may have been restored during the wait.
         format.check_directory(&service.data_dir)?;
         crate::log_rotation::start();
@@ -176,7 +176,7 @@ impl Job<'_> {
                 certificate::spawn_lapse_check(node.layout.clone(), &node.process, &tasks);
             }
             if let Some(node) = node {
-                stored::spawn_recorder(node.layout.clone(), node.process.clone(), &tasks);
+                store_check::spawn_recorder(node.layout.clone(), node.process.clone(), &tasks);
             }
             start(&tasks);
             tasks

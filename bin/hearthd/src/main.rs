@@ -28,7 +28,7 @@ mod launch;
 mod log_rotation;
 mod roles;
 mod source;
-mod stored;
+mod store_check;
 mod supervise;
 
 #[derive(Parser)]

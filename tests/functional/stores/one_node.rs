@@ -1,6 +1,6 @@
 //! Tests a single node, which holds the only copy of all data.
 //!
-//! Covers: flaredb-pd, flaredb-server, hearth-node, hearthd::stored, hearth::missing_data, hearth::db_recover,
+//! Covers: flaredb-pd, flaredb-server, hearth-node, hearthd::store_check, hearth::missing_data, hearth::db_recover,
 //! hearth::db, hearth::backups
 
 use std::fs::{self, File};

@@ -1,6 +1,6 @@
 //! Arguments of `hearth iam`, `hearth project` and `hearth audit`.
 
-pub(crate) mod people;
+pub(crate) mod users;
 pub(crate) mod sso;
 
 use std::path::PathBuf;
@@ -13,22 +13,22 @@ use iam_client::trail::LogKey;
 pub(crate) enum Iam {
     /// Manage users
     #[command(subcommand)]
-    User(people::User),
+    User(users::User),
     /// Manage your own profile and password
     #[command(subcommand)]
-    Profile(people::Profile),
+    Profile(users::Profile),
     /// Manage the SSH keys that new VMs get
     #[command(subcommand)]
-    SshKey(people::SshKey),
+    SshKey(users::SshKey),
     /// Manage LDAP directories and Active Directory
     #[command(subcommand)]
-    Directory(people::Directory),
+    Directory(users::Directory),
     /// Manage the SMTP server for invitations and password resets
     #[command(subcommand)]
-    Smtp(people::Smtp),
+    Smtp(users::Smtp),
     /// Manage the organisation's name and logo, and MFA for everybody
     #[command(subcommand)]
-    Settings(people::Settings),
+    Settings(users::Settings),
     /// Regain access as an administrator. Run it on a control-plane node
     RecoverAdmin {
         /// The user, who is created if necessary and loses all credentials
@@ -88,7 +88,7 @@ pub(crate) enum Iam {
     Folder(Folder),
     /// Manage groups of users and service accounts
     #[command(subcommand)]
-    Group(people::Group),
+    Group(users::Group),
     /// Manage deny policies, which override role bindings
     #[command(subcommand)]
     Deny(Deny),

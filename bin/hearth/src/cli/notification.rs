@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 use hearth_types::Name;
 
-use super::iam::people::SmtpSecurity;
+use super::iam::users::SmtpSecurity;
 use super::values::seconds;
 
 #[derive(Subcommand)]

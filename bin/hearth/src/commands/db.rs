@@ -13,7 +13,7 @@ use hearth_service::tls::Identity;
 use hearth_types::ErrorKind;
 use serde::Serialize;
 
-use super::{Env, backups, data_dir, databases};
+use super::{Env, db_backup, data_dir, databases};
 use crate::cli::{Db, DbKey, DbKeys, DbStore, Limit};
 use crate::cluster::layout::Layout;
 use crate::failure::fail;
@@ -99,13 +99,13 @@ pub(crate) async fn run(env: &Env, command: Db) -> Result<()> {
         }
         Db::Backup { name, file } => {
             let (pd, identity) = connect_as_operator(env)?;
-            backups::backup(env, &pd, identity, &name, &file).await
+            db_backup::backup(env, &pd, identity, &name, &file).await
         }
         Db::Restore { name, file } => {
             let (pd, identity) = connect_as_operator(env)?;
-            backups::restore(env, &pd, identity, &name, &file).await
+            db_backup::restore(env, &pd, identity, &name, &file).await
         }
-        Db::BackupStatus { file } => backups::status(env, &file).await,
+        Db::BackupStatus { file } => db_backup::status(env, &file).await,
     }
 }
 

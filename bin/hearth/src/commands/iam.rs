@@ -23,7 +23,7 @@ use iam_client::wire::{
 };
 
 use super::Env;
-use super::rights::{parse_condition, condition_text, scope_or_current_project};
+use super::authorization::{parse_condition, condition_text, scope_or_current_project};
 use super::session::aegis_for_credentials;
 use crate::cli::iam::{Binding, Iam, Key, ScopeArgs, Project, Role, ServiceAccount, Session};
 use crate::output::{Row, note};
@@ -153,7 +153,7 @@ pub(crate) async fn run(env: &Env, command: Iam) -> Result<()> {
         Iam::Provider(command) => providers::run(env, command).await,
         Iam::Link(command) => super::trust::link(env, command).await,
         Iam::Audit(list) => super::audit::list(env, *list).await,
-        other => super::rights::run(env, other).await,
+        other => super::authorization::run(env, other).await,
     }
 }
 

@@ -16,7 +16,7 @@ use plasmavmc_client::types::{
 use plasmavmc_client::update::VmReboot;
 
 use super::vm_batch::{self, Action};
-use super::{Env, console, guest_data, op, tunnels, vm_backup};
+use super::{Env, console, guest_data, op, vnc, vm_backup};
 use crate::cli::{BootWait, Vm as Command, VmCreate as CreateArgs, Wait, WaitFor, vm_settings};
 use crate::failure::fail;
 use crate::output::{Format, Progress, Row, bytes, note};
@@ -149,7 +149,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Delete { vms, purge, wait } => batch(vms, Action::Delete { purge }, wait).await,
         Command::Nic(command) => super::nic::run(env, &client, &project, command).await,
         Command::Cdrom(command) => super::cdrom::run(env, &client, &project, command).await,
-        Command::Vnc { name, port } => tunnels::forward(&client, &project, &parse_vm_name(&name)?, port).await,
+        Command::Vnc { name, port } => vnc::forward(&client, &project, &parse_vm_name(&name)?, port).await,
         Command::Backup {
             name,
             folder,

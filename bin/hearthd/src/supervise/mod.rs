@@ -23,7 +23,7 @@ use tokio::net::UnixListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 mod added_roles;
-mod alone;
+mod unsupervised;
 mod pidfile;
 mod plan;
 mod probe;
@@ -32,7 +32,7 @@ mod releases;
 mod trial;
 
 pub(crate) use added_roles::spawn_added_roles;
-pub(crate) use alone::exec_process;
+pub(crate) use unsupervised::exec_process;
 pub(crate) use plan::print_plan;
 use process::{Process, STOP_TIMEOUT, TICK, stop_all};
 pub(crate) use releases::KINDLING;
@@ -63,7 +63,7 @@ pub(crate) fn run(data_dir: &Path, detach: bool) -> Result<()> {
         fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     }
     let _lock = lock(data_dir)?;
-    crate::stored::release_disk_reserves(data_dir, chainfire_server::release_for_node_start);
+    crate::store_check::release_disk_reserves(data_dir, chainfire_server::release_for_node_start);
     crate::log_rotation::start();
     let _ = fs::remove_file(data_dir.join(RELOAD_FILE));
     let pid_file = data_dir.join("run/supervisor.pid");

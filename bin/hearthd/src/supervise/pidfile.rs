@@ -45,7 +45,7 @@ pub(crate) fn write(path: &Path, pid: u32) -> Result<()> {
     write()
         .or_else(|_| {
             if let Some(data_dir) = path.ancestors().nth(2) {
-                crate::stored::release_disk_reserves(data_dir, chainfire_server::release_for_pid_file);
+                crate::store_check::release_disk_reserves(data_dir, chainfire_server::release_for_pid_file);
             }
             write()
         })

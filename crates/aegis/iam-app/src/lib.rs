@@ -37,4 +37,4 @@ mod archive;
 pub mod http;
 pub mod seal;
 pub mod store;
-mod trail;
+mod audit_log;

@@ -29,7 +29,7 @@ mod change;
 mod condition;
 mod decide;
 mod engine;
-mod guard;
+mod escalation;
 mod model;
 mod policies;
 mod search;
@@ -44,7 +44,7 @@ pub use change::Change;
 pub use condition::{Condition, ConditionError, Hours, MAX_NETWORKS, MAX_TAGS, MAX_TEXT, Network};
 pub use decide::{Decision, Explanation, AuthzRequest, decide, explain, is_scope_visible};
 pub use engine::{Attributes, AuthenticatedBy, Context, PLATFORM_POLICIES, PolicyRef, SCHEMA};
-pub use guard::{ChangeRequester, ChangeRefusal, require_unconditional_permission, permissions_for_change, check_no_escalation, require_permissions_of};
+pub use escalation::{ChangeRequester, ChangeRefusal, require_unconditional_permission, permissions_for_change, check_no_escalation, require_permissions_of};
 pub use model::{
     Binding, Cap, CapError, CustomRole, Deny, Folder, Group, Node, NodeError, Organisation, Principal,
     PrincipalKind, Project, ResourceRef, RoleRef, RoleRefError, Subject,

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::common::program::call;
+use crate::common::relying_party::call;
 use crate::common::{Server, bootstrapped};
 
 struct Fixture {

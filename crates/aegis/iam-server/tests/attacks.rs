@@ -112,7 +112,7 @@ const GROUPS: [AttackGroup; 55] = [
         &[
             "iam-server/tests/keys.rs ordinary_token_cannot_create_longer_lived_credentials",
             "iam-server/tests/keys.rs service_account_keys_need_the_same_permissions_as_secrets",
-            "iam-server/tests/rights.rs creating_a_secret_for_a_more_privileged_account_is_refused",
+            "iam-server/tests/authorization.rs creating_a_secret_for_a_more_privileged_account_is_refused",
         ],
         "",
     ),
@@ -230,7 +230,7 @@ const GROUPS: [AttackGroup; 55] = [
     group(
         "27 secrets in the store, the log and responses",
         &[
-            "iam-server/tests/rights.rs no_secret_is_in_the_store",
+            "iam-server/tests/authorization.rs no_secret_is_in_the_store",
             "iam-server/tests/attacks.rs no_secret_is_in_the_log",
         ],
         "",

@@ -5,7 +5,7 @@ use iam_client::{CREDENTIALS_AUDIENCE, DEFAULT_AUDIENCE};
 use serde_json::{Value, json};
 
 use crate::common::browser::{Browser, field};
-use crate::common::program::{RelyingParty, claims, edit_records};
+use crate::common::relying_party::{RelyingParty, claims, edit_records};
 use crate::common::{TestResponse, Server, bootstrapped};
 
 const MINUTE_MS: u64 = 60_000;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::common::browser::{Browser, field, form, redirect_target, parameter};
-use crate::common::program::{RelyingParty, call as ask, claims, create_user_with_profile};
+use crate::common::relying_party::{RelyingParty, call as ask, claims, create_user_with_profile};
 use crate::common::{TestResponse, RequestAuth, Server, URL, bootstrapped, tls};
 use axum::response::{IntoResponse as _, Redirect};
 use hearth_service::pki::Authority;

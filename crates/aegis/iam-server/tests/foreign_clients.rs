@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use crate::common;
 use crate::common::browser::{Browser, field, redirect_target, parameter};
-use crate::common::program::RelyingParty;
+use crate::common::relying_party::RelyingParty;
 use crate::common::{PASSWORD, Server, tls};
 use hearth_service::tasks::Tasks;
 use serde_json::{Value, json};

@@ -8,7 +8,7 @@ use iam_client::{AuthnError, Authorizer, AuthorizerConfig, Snapshot};
 use serde_json::{Value, json};
 
 use crate::common::browser::{Browser, field, form, redirect_target, parameter};
-use crate::common::program::RelyingParty;
+use crate::common::relying_party::RelyingParty;
 use crate::common::{RequestAuth, DOMAIN, PASSWORD, Server, URL as OLD, bootstrapped};
 
 const NEW: &str = "https://cloud.test:8440";

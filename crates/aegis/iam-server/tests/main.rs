@@ -30,6 +30,6 @@ mod races;
 mod refresh;
 mod refusals;
 mod resource_tokens;
-mod rights;
+mod authorization;
 mod rotation;
 mod sign_out;

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
 use crate::common::browser::{Browser, field, form, redirect_target, parameter};
-use crate::common::program::{CALLBACK, RelyingParty, VERIFIER, call, claims, create_user_with_profile, jwt_part};
+use crate::common::relying_party::{CALLBACK, RelyingParty, VERIFIER, call, claims, create_user_with_profile, jwt_part};
 use crate::common::{TestResponse, Server, URL, bootstrapped, memory_store};
 
 const NO_PKCE: [(&str, Option<&str>); 2] = [("code_challenge", None), ("code_challenge_method", None)];

@@ -2,7 +2,7 @@
 
 use crate::common;
 use crate::common::browser::{Browser, encode, field, form, redirect_target, parameter};
-use crate::common::program::{POST_LOGOUT_URI, CALLBACK, CHALLENGE, RelyingParty, VERIFIER, claims, edit_records};
+use crate::common::relying_party::{POST_LOGOUT_URI, CALLBACK, CHALLENGE, RelyingParty, VERIFIER, claims, edit_records};
 use crate::common::{TestResponse, RequestAuth, Server, URL, bootstrapped};
 use axum::http::StatusCode;
 use serde_json::{Value, json};

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crate::common;
 use crate::common::browser::{Browser, form};
 use crate::common::members::{Cluster, CLUSTER_WAIT_TIMEOUT};
-use crate::common::program::{CALLBACK, RelyingParty, VERIFIER};
+use crate::common::relying_party::{CALLBACK, RelyingParty, VERIFIER};
 use crate::common::{PASSWORD, Server, TOKEN};
 use axum::body::{Body, to_bytes};
 use axum::http::Request;

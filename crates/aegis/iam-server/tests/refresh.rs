@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::common::program::edit_records;
+use crate::common::relying_party::edit_records;
 use crate::common::{Server, bootstrapped};
 
 /// Redeems a refresh token. Returns its successor, or `None` if the session has ended.

@@ -4,7 +4,7 @@ use jsonwebtoken::{Algorithm, DecodingKey, Validation};
 use serde_json::{Value, json};
 
 use crate::common::browser::{Browser, form};
-use crate::common::program::{RelyingParty, call, claims, jwt_part};
+use crate::common::relying_party::{RelyingParty, call, claims, jwt_part};
 use crate::common::{URL, bootstrapped};
 
 const CLIENT_CREDENTIALS_GRANT: (&str, &str) = ("grant_type", "client_credentials");

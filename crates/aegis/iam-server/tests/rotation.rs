@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::common;
-use crate::common::program::RelyingParty;
+use crate::common::relying_party::RelyingParty;
 use crate::common::{Server, bootstrapped, memory_store};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

@@ -10,7 +10,7 @@ use iam_server::store::records::{FactorRecord, factor_key};
 use serde_json::{Value, json};
 
 use crate::common::browser::{Browser, field, form, redirect_target, parameter};
-use crate::common::program::{RelyingParty, call, claims, edit_records, jwt_part};
+use crate::common::relying_party::{RelyingParty, call, claims, edit_records, jwt_part};
 use crate::common::{TestResponse, Server, URL, bootstrapped, memory_store};
 use crate::oauth_clients::approve_device;
 

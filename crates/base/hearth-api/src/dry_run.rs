@@ -30,7 +30,7 @@ use utoipa::ToSchema;
 
 use crate::audit::{AuditedCall, target};
 use crate::extract::invalid_input;
-use crate::guard::{request_metadata, body_too_large_response};
+use crate::enforcement::{request_metadata, body_too_large_response};
 use crate::request_store::RequestStore;
 use crate::routes::Routes;
 

@@ -35,7 +35,7 @@ pub mod dry_run;
 mod etag;
 mod extract;
 mod frame;
-mod guard;
+mod enforcement;
 mod handler;
 mod idempotency;
 mod lint;

@@ -4,7 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "test helpers")]
 
 mod fixture;
-mod frame;
+mod middleware;
 mod guards;
 mod policy_lag;
 mod tables;

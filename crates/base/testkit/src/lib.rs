@@ -20,7 +20,7 @@
 //! 2. A checker timeout is a failure. So is a kind of fault that never occurred in a whole batch of seeds.
 //! 3. Every real-time wait is bounded, and a helper cleans up whatever it started when it is dropped.
 
-pub mod island;
+pub mod isolation;
 pub mod netns;
 pub mod process;
 pub mod sim;

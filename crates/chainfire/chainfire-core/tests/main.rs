@@ -5,5 +5,5 @@
 mod auth;
 mod guards;
 mod model;
-mod permit;
+mod authorization;
 mod watch_stream;

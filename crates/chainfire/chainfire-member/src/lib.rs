@@ -36,7 +36,7 @@ pub mod auth;
 mod compaction;
 pub mod config;
 mod continuations;
-mod dashboards;
+mod etcd_metrics;
 pub mod disk_space;
 pub mod error;
 pub mod gateway;

@@ -8,7 +8,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use tonic_health::{ServingStatus, server::HealthReporter};
 
 use crate::{
-    dashboards::EtcdMetrics,
+    etcd_metrics::EtcdMetrics,
     node::{GROUP, Node},
 };
 

@@ -29,7 +29,7 @@ use crate::{
     auth::{Caller, TokenProvider, record::CallerRecord},
     config::Chainfire,
     continuations::Continuations,
-    dashboards::ProposalMetrics,
+    etcd_metrics::ProposalMetrics,
     grpc::slow::Warnings,
     leaderless::LeaderlessTimer,
     peer::outbox::Peers,

@@ -21,7 +21,7 @@ use crate::{
     compaction,
     config::Config,
     continuations::Continuations,
-    dashboards::ProposalMetrics,
+    etcd_metrics::ProposalMetrics,
     grpc::{
         call_metrics::{self, CallMetrics},
         direct::DirectKv,
@@ -35,7 +35,7 @@ use crate::{
     lease::{lessor::Lessor, queue::Renewals},
     members::{
         adopt,
-        begin::{self, MemberIdentity},
+        bootstrap::{self, MemberIdentity},
         catch_up,
         change::MembershipChanger,
         handover,
@@ -156,7 +156,7 @@ async fn open_node(
         source,
     })?;
     config.chainfire = incarnation::apply_to_config(&config.chainfire, &current_incarnation);
-    let identity = begin::load_identity(&config, &dialer).await?;
+    let identity = bootstrap::load_identity(&config, &dialer).await?;
     let member_id = identity.file.id;
     let sender = Sender {
         cluster: config.chainfire.cluster_id(),
@@ -173,7 +173,7 @@ async fn open_node(
     let joining = membership.borrow().members.is_empty();
     if joining {
         // A joining member has no local member list until it receives its first snapshot.
-        let members = begin::fetch_members(&config, &dialer, &identity).await?;
+        let members = bootstrap::fetch_members(&config, &dialer, &identity).await?;
         peers.set_members(&members, &raft, &shared, &tasks.dependency_group());
     }
     let node = Node::new(NodeInner {
@@ -219,10 +219,10 @@ async fn open_state_and_log(
     let data_dir = config.service.data_dir.clone();
     let host = host_config(config, identity.file.id);
     let ring_bytes = config.chainfire.watch_ring_bytes;
-    let initial = begin::initial_peers(&config.chainfire, identity);
+    let initial = bootstrap::initial_peers(&config.chainfire, identity);
     let open_task = tokio::task::spawn_blocking(move || {
-        let state_dir = data_dir.join(begin::STATE_DIR);
-        begin::ensure_dir(&state_dir)?;
+        let state_dir = data_dir.join(bootstrap::STATE_DIR);
+        bootstrap::ensure_dir(&state_dir)?;
         let (machine, shared) = Machine::on_disk(&state_dir, ring_bytes)?;
         let group = GroupConfig {
             id: GROUP,
@@ -243,7 +243,7 @@ fn host_config(config: &Config, member_id: NodeId) -> HostConfig {
     let ticks = |ms: u64| ms / settings.heartbeat_interval_ms;
     HostConfig {
         node: member_id,
-        log_dir: config.service.data_dir.join(begin::LOG_DIR),
+        log_dir: config.service.data_dir.join(bootstrap::LOG_DIR),
         incarnation: rand::random(),
         seed: rand::random(),
         keep_entries: settings.keep_log_entries,
@@ -302,7 +302,7 @@ fn spawn_membership_tasks(tasks: &Tasks, node: &Node, file: MemberFile) {
     });
     let member = node.clone();
     tasks.spawn("membership", Kind::Critical, async move {
-        Ok(begin::watch_for_removal(&member, file).await?)
+        Ok(bootstrap::watch_for_removal(&member, file).await?)
     });
 }
 

@@ -15,7 +15,7 @@ use crate::common::{Cluster, WAIT_TIMEOUT, eventually};
 use chainfire_client::{Compare, Error, Op, Txn, WatchUpdate};
 use hearth_service::tasks::{Kind, Tasks};
 use nix::sys::signal::Signal;
-use testkit::island::IsolatedNamespace;
+use testkit::isolation::IsolatedNamespace;
 use tokio::time::{sleep, timeout};
 
 /// Number of concurrent puts through one client.

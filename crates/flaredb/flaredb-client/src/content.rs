@@ -13,7 +13,7 @@ use prost::Message;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
-use crate::fate::BlockingLock;
+use crate::txn_status::BlockingLock;
 use crate::pd::next_start;
 use crate::router::Router;
 use crate::wire::errorpb;

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use flaredb_core::keys::{KeyspaceId, Mode, prefixed};
 use tokio::time::{Instant, sleep};
 
-use crate::backup::fill::describe_key_error;
-use crate::fate::Resolution;
+use crate::backup::bulk_writer::describe_key_error;
+use crate::txn_status::Resolution;
 use crate::router::CALL_TIMEOUT;
 use crate::wire::kvrpcpb as kv;
 use crate::{Content, Error, Fates, Raw, Result};

@@ -30,7 +30,7 @@ use tonic::{Request, Response, Status};
 
 use crate::cluster::{Cluster, DatabaseRecord, ProjectRecord, HEARTBEAT_TIMEOUT, Stage};
 use crate::gc::{BarrierRequest, SafePointRequest};
-use crate::keep::TermError;
+use crate::storage::TermError;
 use crate::leader::{Event, StateOwner, Shared, Term};
 use crate::members::Member;
 use crate::pd::access;

@@ -11,7 +11,7 @@ use flaredb_client::wire::own::{ChangeStoreReply, ChangeStoreRequest, StoreChang
 use tonic::Status;
 
 use crate::cluster::{Cluster, Store, StoreRecord};
-use crate::keep::TermError;
+use crate::storage::TermError;
 use crate::leader::{StateOwner, Term};
 
 /// Finds a store by ID or name. A replacement store has the same name as its predecessor; the name then

@@ -16,7 +16,7 @@ use futures::Stream;
 use tonic::{Request, Response, Status};
 
 use crate::pd::{PdService, scheme};
-use crate::{gc, keep};
+use crate::{gc, storage};
 
 /// The key of the safe point. Its value is a decimal number.
 const SAFE_POINT_KEY: &[u8] = b"/tidb/store/gcworker/saved_safe_point";
@@ -43,7 +43,7 @@ impl Kv for EtcdService {
             // etcd clients query every member in turn, so a follower must respond too. The common safe point
             // is a lower bound for every keyspace's.
             Err(_) => {
-                let stored = keep::safe_point(client).await;
+                let stored = storage::safe_point(client).await;
                 stored.map_err(|error| Status::unavailable(error.to_string()))?
             }
         };

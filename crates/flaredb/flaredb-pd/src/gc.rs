@@ -9,7 +9,7 @@ use hearth_service::clock::now_ms;
 use tonic::Status;
 
 use crate::cluster::{BarrierRecord, Cluster};
-use crate::keep::TermError;
+use crate::storage::TermError;
 use crate::leader::StateOwner;
 
 /// Maximum number of barriers for one set of keyspaces. Each is a record in Chainfire. A global limit would

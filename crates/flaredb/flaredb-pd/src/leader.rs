@@ -34,7 +34,7 @@ use tonic::Status;
 use crate::cluster::{Cluster, StoreRecord};
 use crate::databases;
 use crate::gc::{BarrierRequest, SafePointRequest};
-use crate::keep::{Storage, TermError, LEADER_KEY};
+use crate::storage::{Storage, TermError, LEADER_KEY};
 use crate::members;
 use crate::plan::{MAX_OPERATORS_PER_HEARTBEAT, Settings};
 use crate::restore;

@@ -40,7 +40,7 @@ mod gc_state;
 mod health;
 mod http;
 mod http_api;
-mod keep;
+mod storage;
 mod leader;
 mod lookup;
 mod lost_stores;

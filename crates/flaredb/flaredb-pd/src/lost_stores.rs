@@ -14,7 +14,7 @@ use flaredb_core::region::{Epoch, Region, Replica};
 use tonic::Status;
 
 use crate::cluster::{Cluster, HEARTBEAT_TIMEOUT, StoreRecord};
-use crate::keep::TermError;
+use crate::storage::TermError;
 use crate::leader::StateOwner;
 
 /// Resolves the named stores, which must be unresponsive. Without names, returns all unresponsive stores.

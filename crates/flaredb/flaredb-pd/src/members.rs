@@ -8,7 +8,7 @@ use flaredb_core::keys::Mode;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
-use crate::keep::LEADER_KEY;
+use crate::storage::LEADER_KEY;
 use crate::version1::Api;
 
 const MEMBERS_PREFIX: &str = "/flaredb/v1/members/";

@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status};
 
 use crate::cluster::{DatabaseRecord, ProjectRecord, Stage};
 use crate::databases::{DatabaseService, validate_create_request, deleted_concurrently, new_generation};
-use crate::keep::TermError;
+use crate::storage::TermError;
 use crate::leader::{Event, StateOwner};
 use crate::placement::check_store;
 

@@ -214,7 +214,7 @@ impl PdApi for PdService {
         let mut header = self.header();
         if let Some(header) = header.as_mut().filter(|header| header.cluster_id == 0) {
             // A follower reads the cluster ID from Chainfire.
-            header.cluster_id = crate::keep::cluster_id(&self.client).await.map_err(unavailable)?;
+            header.cluster_id = crate::storage::cluster_id(&self.client).await.map_err(unavailable)?;
         }
         Ok(Response::new(pb::GetMembersResponse {
             header,

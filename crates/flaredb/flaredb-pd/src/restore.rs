@@ -22,7 +22,7 @@ use tonic::Status;
 
 use crate::cluster::{Cluster, DatabaseRecord, ProjectRecord, Stage, StoreRecord};
 use crate::databases::new_generation;
-use crate::keep::{Storage, TermError, StoredState};
+use crate::storage::{Storage, TermError, StoredState};
 use crate::leader::StateOwner;
 
 pub(crate) const RESTORE_KEY: &str = "/flaredb/v1/restore";

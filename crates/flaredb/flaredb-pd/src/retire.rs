@@ -12,7 +12,7 @@ use flaredb_core::region::Region;
 use tonic::Status;
 
 use crate::cluster::{Cluster, HEARTBEAT_TIMEOUT, Store, StoreRecord};
-use crate::keep::TermError;
+use crate::storage::TermError;
 use crate::leader::{StateOwner, Term};
 use crate::lost_stores::has_quorum;
 use crate::members::{Member, Members};

@@ -15,7 +15,7 @@ use std::{
 };
 
 use crate::{
-    copy::NameRows,
+    packed::NameRows,
     dnssec,
     journal::JournalStep,
     name::{DnsName, parent},

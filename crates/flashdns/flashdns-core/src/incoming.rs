@@ -9,7 +9,7 @@
 use std::{cmp::Ordering, collections::BTreeMap};
 
 use crate::{
-    copy::NameRows,
+    packed::NameRows,
     journal::Rr,
     limits::{MAX_INBOUND_TRANSFER_BYTES, MAX_INBOUND_TRANSFER_RECORDS},
     message::{self, Flags},

@@ -1,7 +1,7 @@
 //! Splits a zone file into entries and tokens. Handles quotes, escapes, comments, and parentheses that span
 //! several lines.
 
-use crate::{form::Token, text::decode_escape, zonefile::OffsetError};
+use crate::{rdata_format::Token, text::decode_escape, zonefile::OffsetError};
 
 /// Maximum number of tokens in one entry. No valid record has this many.
 const MAX_TOKENS_PER_ENTRY: usize = 1 << 17;

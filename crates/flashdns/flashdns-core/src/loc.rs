@@ -1,6 +1,6 @@
 //! Parses and formats the RDATA of LOC records (RFC 1876), which is written in degrees and metres.
 
-use crate::form::Token;
+use crate::rdata_format::Token;
 
 /// The wire value of latitude or longitude 0. Angles are in thousandths of an arc second (RFC 1876, 2).
 const ZERO_ANGLE: u32 = 1 << 31;

@@ -4,7 +4,7 @@ use std::{collections::VecDeque, sync::Arc};
 
 use crate::{
     catalog::merge_records,
-    copy::ZoneRows,
+    packed::ZoneRows,
     dnssec::presigned::Chain,
     incoming::ZoneDelta,
     journal::JournalStep,

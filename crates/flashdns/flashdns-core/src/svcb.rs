@@ -5,7 +5,7 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use crate::form::{Token, encode_base64, quoted, decode_base64};
+use crate::rdata_format::{Token, encode_base64, quoted, decode_base64};
 
 /// Key names, indexed by key number (RFC 9460, 14.3.2; RFC 9461; RFC 9540).
 const KEYS: [&str; 9] = [

@@ -9,7 +9,7 @@
 //! 3597, which every type also accepts.
 
 use crate::{
-    form::{self, NameSyntax, Token},
+    rdata_format::{self, NameSyntax, Token},
     limits::MAX_RDATA_TEXT,
     name::DnsName,
     rr::Rtype,
@@ -168,7 +168,7 @@ pub(crate) fn parse_with(rtype: Rtype, data: &str, names: NameSyntax<'_>) -> Res
         return Err(TextError::TooLong);
     }
     let tokens = tokenize(data).map_err(|reason| data_error(rtype, data, reason.to_owned()))?;
-    let wire = form::parse(rtype, &tokens, names).map_err(|error| data_error(rtype, data, error.reason))?;
+    let wire = rdata_format::parse(rtype, &tokens, names).map_err(|error| data_error(rtype, data, error.reason))?;
     Ok(wire.into())
 }
 
@@ -184,9 +184,9 @@ pub fn parse_canonical_rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, Text
         a.is_quoted == b.is_quoted && a.bytes.eq_ignore_ascii_case(&b.bytes)
     };
     let is_canonical = match rtype {
-        Rtype::AAAA | form::LOC => true,
+        Rtype::AAAA | rdata_format::LOC => true,
         // Long strings are split when they are parsed, so only the quoting is checked.
-        Rtype::TXT | form::SPF => actual.iter().all(|token| token.is_quoted),
+        Rtype::TXT | rdata_format::SPF => actual.iter().all(|token| token.is_quoted),
         // Parameters have several common spellings, so only the priority and the target are compared.
         Rtype::SVCB | Rtype::HTTPS => actual.iter().zip(&expected).take(2).all(same),
         _ => actual.len() == expected.len() && actual.iter().zip(&expected).all(same),
@@ -286,7 +286,7 @@ pub(crate) fn decode_escape(text: &[u8]) -> Option<(u8, usize)> {
 /// type-specific format.
 #[must_use]
 pub fn format_rdata(rtype: Rtype, rdata: &[u8]) -> String {
-    form::format_rdata(rtype, rdata).unwrap_or_else(|| {
+    rdata_format::format_rdata(rtype, rdata).unwrap_or_else(|| {
         let hex: String = rdata.iter().map(|byte| format!("{byte:02x}")).collect();
         format!("\\# {} {hex}", rdata.len()).trim_end().to_owned()
     })

@@ -20,7 +20,7 @@ use crate::{
     name::DnsName,
     rr::{RrSet, RrSetError, Rtype},
     svcb, text,
-    typed::unescape_classless,
+    user_input::unescape_classless,
 };
 pub use encoding::decode;
 pub use notes::{Note, NoteKind};

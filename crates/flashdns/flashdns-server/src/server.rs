@@ -346,7 +346,7 @@ impl Server {
             let timing = self.timing;
             let task = dnssec::rollover::run(self.client.clone(), sealer, clock, timing, tasks.clone());
             tasks.spawn("dnssec", Kind::Critical, task);
-            let run = dnssec::ahead::run(self.shared.clone(), serial_rx.clone(), tasks.clone());
+            let run = dnssec::presign::run(self.shared.clone(), serial_rx.clone(), tasks.clone());
             tasks.spawn("signer", Kind::Critical, run);
         }
         let note_zones = feed::record_configured_zones(self.client.clone(), Zones::clone(&self.zones), tasks.clone());

@@ -14,7 +14,7 @@ use kindling_client::metal::{Claim, Order, Outcome, Report, Step};
 use crate::host::Host;
 use crate::storage::{Storage, find_by_serial};
 use crate::system::{self, System};
-use crate::talk::with_retries;
+use crate::retry::with_retries;
 use crate::{disk, fetch};
 
 /// The lease that the image's DHCP client obtained. Its address becomes the node's address, unless the layout

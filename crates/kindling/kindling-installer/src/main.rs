@@ -46,7 +46,7 @@ mod program;
 mod settings;
 mod storage;
 mod system;
-mod talk;
+mod retry;
 
 use host::Host;
 use install::Installer;

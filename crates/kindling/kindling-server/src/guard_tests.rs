@@ -6,7 +6,7 @@ use sha2::{Digest, Sha256};
 
 use crate::record::{MachineRecord, VERSION};
 use crate::release::store_release;
-use crate::restored::remove_lost_machines;
+use crate::restore::remove_lost_machines;
 use crate::store::Store;
 
 fn admitted_record(machine: &str) -> MachineRecord {

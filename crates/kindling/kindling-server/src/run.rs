@@ -22,7 +22,7 @@ use crate::http;
 use crate::metal::RegistrationLimiter;
 use crate::metal::netboot::NetbootListener;
 use crate::record::{MachineRecord, Stage, VERSION};
-use crate::refused;
+use crate::revocations;
 use crate::roles::Roles;
 use crate::store::{REQUESTS_PREFIX, Store};
 
@@ -89,7 +89,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
             .map(Layout::load)
             .transpose()?;
         let has_joined = layout.as_ref().is_some_and(|layout| layout.spec.joined);
-        let marker = crate::restored::marker_path(&config.service.data_dir, identity.incarnation(), has_joined);
+        let marker = crate::restore::marker_path(&config.service.data_dir, identity.incarnation(), has_joined);
         let roles = layout.map(|layout| Roles::from_sets(&layout.spec.roles));
         let health = Health::new(&config.service.name);
 
@@ -102,13 +102,13 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         // Remove the machines of a lost cluster before serving, so that no client can list them and connect
         // to their addresses.
         tokio::select! {
-            () = crate::restored::remove_lost_machines(&store, marker, &machine) => {}
+            () = crate::restore::remove_lost_machines(&store, marker, &machine) => {}
             () = tasks.stopping() => return Ok(()),
         }
         tasks.spawn("machines", Kind::Background, async move {
             let work = async {
                 register(&task_store, &node, machine, address, roles).await;
-                refused::run(task_store.clone(), revoked_file, roster_file, task_health).await;
+                revocations::run(task_store.clone(), revoked_file, roster_file, task_health).await;
             };
             tokio::select! {
                 () = work => {}

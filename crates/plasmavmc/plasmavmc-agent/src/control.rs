@@ -26,7 +26,7 @@ use plasmavmc_hypervisor::MachineId;
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 
-use crate::lifetime::{ANNOUNCE_TIMEOUT, announce_shutdown};
+use crate::lifecycle::{ANNOUNCE_TIMEOUT, announce_shutdown};
 use crate::node::Node;
 use crate::shutdown::{self, ShutdownLimits};
 

@@ -44,7 +44,7 @@ mod hub;
 mod hub_client;
 mod images;
 mod journal;
-mod lifetime;
+mod lifecycle;
 mod metrics;
 mod net;
 mod node;
@@ -175,7 +175,7 @@ pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
         let _lock = lock_data_dir(&data_dir)?;
         let control = control::bind(&data_dir).map_err(data_dir_error)?;
 
-        let lock_watcher = lifetime::watch_lock(data_dir.join(LOCK_FILE), tasks.clone());
+        let lock_watcher = lifecycle::watch_lock(data_dir.join(LOCK_FILE), tasks.clone());
         tasks.spawn("data directory", Kind::Critical, lock_watcher);
         let current_hub = CurrentHub::new(&config.agent.hubs, &identity);
         let (node, health) = open_node(&config, &data_dir, &identity, &current_hub, &tasks).await?;

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::command::StopOutcome;
 use crate::journal::{Entry, Journal};
-use crate::lifetime::{ANNOUNCE_TIMEOUT, announce};
+use crate::lifecycle::{ANNOUNCE_TIMEOUT, announce};
 use crate::shutdown::{self, POWER_BUTTON_INTERVAL, ShutdownLimits};
 use crate::{AgentError, Config, lock_data_dir, session, start_error};
 

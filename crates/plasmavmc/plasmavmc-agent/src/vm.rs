@@ -19,7 +19,7 @@
 mod cdrom;
 #[cfg(test)]
 mod disk_guard_tests;
-mod disk_loan;
+mod disk_lease;
 mod disk_move;
 #[cfg(test)]
 mod guard_tests;
@@ -117,7 +117,7 @@ pub(crate) struct VmTask {
     progress: Progress,
     hotplug: Hotplug,
     snapshots: snapshots::Snapshots,
-    disk_lease: disk_loan::DiskLeaseState,
+    disk_lease: disk_lease::DiskLeaseState,
     /// Reports the progress of the most recently attempted disk move.
     disk_move: Option<crate::storage::Reporter>,
     /// Whether the VM's replication task has been started.
@@ -170,7 +170,7 @@ impl VmTask {
             progress: entry.progress,
             hotplug: Hotplug::default(),
             snapshots: snapshots::Snapshots::default(),
-            disk_lease: disk_loan::DiskLeaseState::default(),
+            disk_lease: disk_lease::DiskLeaseState::default(),
             presence: presence::DiskPresence::default(),
             trash_restored_for: (0, 0),
             disk_move: None,

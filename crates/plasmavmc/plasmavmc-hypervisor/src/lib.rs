@@ -27,7 +27,7 @@ pub mod export;
 #[cfg(feature = "fake")]
 pub mod fake;
 pub mod firecracker;
-mod folders;
+mod machine_dirs;
 mod guest_agent;
 mod guest_probe;
 mod hardware;

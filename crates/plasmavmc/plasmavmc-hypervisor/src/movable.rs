@@ -9,7 +9,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::folders::ClaimedDirFn;
+use crate::machine_dirs::ClaimedDirFn;
 use crate::intent::Intent;
 use crate::{HypervisorError, MachineId, ProcessIdentity, firecracker, host_boot_id, kvm, process, registry};
 

@@ -7,7 +7,7 @@ use std::process::Command;
 use serde_json::json;
 use test_env::power_cut::{self, Scenario};
 
-use crate::folders::MachineDirs;
+use crate::machine_dirs::MachineDirs;
 use crate::intent::Intent;
 use crate::kvm::layers::{LayeredDisk, Pin, Step};
 use crate::kvm::{state_files, volume_file};

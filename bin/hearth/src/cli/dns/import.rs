@@ -60,7 +60,7 @@ pub(crate) struct ImportServerArgs {
     #[arg(long, value_name = "FILE", conflicts_with = "named_conf")]
     pub(crate) api_key_file: Option<PathBuf>,
     /// Only these zones, separated by commas
-    #[arg(long, value_delimiter = ',', value_name = "ZONE", value_parser = flashdns_core::typed::parse_zone)]
+    #[arg(long, value_delimiter = ',', value_name = "ZONE", value_parser = flashdns_core::user_input::parse_zone)]
     pub(crate) zones: Vec<flashdns_core::DnsName>,
     /// Replace the records and options of zones that exist and differ
     #[arg(long)]

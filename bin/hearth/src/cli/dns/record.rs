@@ -24,7 +24,7 @@ pub(crate) enum DnsRecord {
         #[arg(required = true)]
         data: Vec<String>,
         /// TTL of the record set, in seconds or such as 1h [default: unchanged, or 300]
-        #[arg(long, value_name = "SECONDS", value_parser = flashdns_core::typed::parse_ttl)]
+        #[arg(long, value_name = "SECONDS", value_parser = flashdns_core::user_input::parse_ttl)]
         ttl: Option<u32>,
     },
     /// Replace all records of a name and type
@@ -41,7 +41,7 @@ pub(crate) enum DnsRecord {
         #[arg(long, value_name = "NAME", conflicts_with = "vm")]
         floating_ip: Option<Name>,
         /// TTL of the record set, in seconds or such as 1h [default: unchanged, or 300; 30 with --vm or --floating-ip]
-        #[arg(long, value_name = "SECONDS", value_parser = flashdns_core::typed::parse_ttl)]
+        #[arg(long, value_name = "SECONDS", value_parser = flashdns_core::user_input::parse_ttl)]
         ttl: Option<u32>,
     },
     /// Delete records

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use anyhow::Result;
 use flashdns_client::DnsClient;
 use flashdns_client::records::{Record, RecordAction, RecordChange, Source};
-use flashdns_core::typed;
+use flashdns_core::user_input;
 use hearth_types::Name;
 
 use crate::cli::{DnsRecord, RecordSetName};
@@ -27,10 +27,10 @@ impl Row for Record {
             _ => "stored".to_owned(),
         };
         vec![
-            typed::unescape_classless(&self.name),
+            user_input::unescape_classless(&self.name),
             self.ttl_s.to_string(),
             self.rtype.clone(),
-            typed::unescape_classless(&self.data),
+            user_input::unescape_classless(&self.data),
             source,
         ]
     }
@@ -39,15 +39,15 @@ impl Row for Record {
 /// Returns the fully qualified form of a name that the user typed. `zone` may end in `@PROJECT`.
 fn qualify(name: &str, zone: &str) -> String {
     let apex = zone.rsplit_once('@').map_or(zone, |(apex, _)| apex);
-    let zone = typed::parse_zone(apex).ok();
+    let zone = user_input::parse_zone(apex).ok();
     let apex = zone.as_ref().map_or_else(
         || format!("{}.", apex.trim_end_matches('.')),
-        |zone| typed::unescape_classless(&zone.to_string()),
+        |zone| user_input::unescape_classless(&zone.to_string()),
     );
     let is_address = apex.ends_with(".in-addr.arpa.") && name.parse::<Ipv4Addr>().is_ok()
         || name.parse::<Ipv6Addr>().is_ok();
     let is_in_zone = zone
-        .zip(typed::parse_name(name).ok().or_else(|| name.parse().ok()))
+        .zip(user_input::parse_name(name).ok().or_else(|| name.parse().ok()))
         .is_some_and(|(zone, name)| name.is_within(&zone));
     match name {
         "@" => apex,

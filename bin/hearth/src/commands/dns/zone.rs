@@ -48,7 +48,7 @@ impl Row for ZoneDetails {
             }
         });
         vec![
-            flashdns_core::typed::unescape_classless(&self.name),
+            flashdns_core::user_input::unescape_classless(&self.name),
             kind_label(self).to_owned(),
             self.project.as_ref().map(ToString::to_string).unwrap_or_default(),
             self.serial.to_string(),

@@ -6,7 +6,7 @@ use iam_client::wire::GroupMembers;
 use iam_client::wire::people::{self as wire, GroupUpdate};
 
 use super::prompt;
-use crate::cli::iam::people::Group;
+use crate::cli::iam::users::Group;
 use crate::commands::Env;
 use crate::commands::session::aegis_for_credentials;
 use crate::failure::fail;

@@ -11,7 +11,7 @@ use plasmavmc_core::decode_text;
 use serde::Serialize;
 
 use super::{prompt, format_duration, client_for_step};
-use crate::cli::iam::people::{Directory, DirectoryKind, DirectorySet, Settings, Smtp, SmtpSecurity};
+use crate::cli::iam::users::{Directory, DirectoryKind, DirectorySet, Settings, Smtp, SmtpSecurity};
 use crate::commands::session::aegis_for_credentials;
 use crate::commands::{Env, guest_data};
 use crate::output::{Row, note};

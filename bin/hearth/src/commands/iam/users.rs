@@ -17,7 +17,7 @@ use rand::distr::{Alphanumeric, SampleString as _};
 use tempfile::TempPath;
 
 use super::{prompt, format_duration, client_for_step, transfer};
-use crate::cli::iam::people::{Profile, ProfileFields, SshKey, User};
+use crate::cli::iam::users::{Profile, ProfileFields, SshKey, User};
 use crate::cluster::layout::Layout;
 use crate::commands::session::aegis_for_credentials;
 use crate::commands::{Env, data_dir, guest_data, secret_from_stdin};

@@ -12,7 +12,7 @@ use iam_client::{Denied, OpContext};
 use super::{Aegis, invalid, now_ms};
 use crate::store::records::AuditRecord;
 use crate::store::{StoreError, StoredEntry};
-use crate::trail::{AuditLimits, DAY_MS};
+use crate::audit_log::{AuditLimits, DAY_MS};
 
 /// Number of records read at a time for a filtered query, where most may not match.
 const SCAN_BATCH_RECORDS: usize = crate::archive::RECORDS_PER_BLOCK;

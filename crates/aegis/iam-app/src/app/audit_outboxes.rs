@@ -7,7 +7,7 @@ use hearth_service::tasks::chain;
 use super::{Aegis, now_ms};
 use crate::store::records::{AuditRecord, RequestFields, VERSION};
 use crate::store::{Commit, StoreError, StoredEntry};
-use crate::trail::{Audited, MAX_BATCH_OPS};
+use crate::audit_log::{Audited, MAX_BATCH_OPS};
 
 /// Maximum number of attempts after conflicts. A conflict means that another server has made progress.
 const MAX_ATTEMPTS: usize = 8;

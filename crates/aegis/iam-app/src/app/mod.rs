@@ -3,7 +3,7 @@
 
 mod account;
 mod applications;
-mod ask;
+mod access_queries;
 mod assertion;
 mod attributes;
 mod audit;
@@ -37,7 +37,7 @@ mod passkeys;
 mod password_hash;
 mod password_policy;
 mod paths;
-mod places;
+mod folders;
 mod policy;
 mod project_deletion;
 mod project_services;
@@ -54,7 +54,7 @@ mod session;
 mod setup;
 mod sign_in_failures;
 mod sign_in_settings;
-mod signed_in;
+mod active_sessions;
 mod signin;
 mod signing;
 mod ssh_keys;
@@ -74,7 +74,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::server::RequestId;
 use iam_client::{Allowed, Authorizer, OpContext, ResourceRef, WorkloadKind};
 
-pub use crate::trail::AuditLimits;
+pub use crate::audit_log::AuditLimits;
 pub use account::Account;
 pub use authzen::AccessRequest;
 pub use device::{Decision, DeviceError, DeviceSummary};
@@ -97,7 +97,7 @@ use crate::archive::Archive;
 use crate::seal::Sealer;
 use crate::store::trust_records::AuthorityRecord;
 use crate::store::{Store, StoreError};
-use crate::trail::{Audited, AuditLog};
+use crate::audit_log::{Audited, AuditLog};
 
 /// Cluster-wide settings for token issuance and the audit log.
 #[derive(Clone, Debug)]

@@ -33,7 +33,7 @@ use crate::store::records::{
     BOOTSTRAP_KEY, BootstrapRecord, PasswordRecord, ROOT_KEY, RootRecord, VERSION, password_key,
 };
 use crate::store::{Commit, Store, StoreError};
-use crate::trail::{Audited, AuditLog};
+use crate::audit_log::{Audited, AuditLog};
 
 /// Minimum length of the bootstrap token. A shorter one was not created by `hearth cluster init`.
 const MIN_TOKEN_LENGTH: usize = 16;

@@ -23,7 +23,7 @@ mod keys;
 mod oauth_clients;
 pub mod people;
 mod providers;
-mod rights;
+mod authorization;
 pub mod rotation;
 pub mod settings;
 mod sign_ins;
@@ -45,7 +45,7 @@ pub use oauth_clients::{
     OAuthClientUpdate, RoleMapping,
 };
 pub use providers::{GroupMapping, IdentityProvider, IdentityProviderSpec, ProviderSettings};
-pub use rights::{
+pub use authorization::{
     Boundary, DenyQuery, DenyView, Difference, FolderMove, FolderView, Found, Given, Limit, NewDeny,
     NewFolder, NewRole, OnWhich, ProjectMove, RoleChange, Simulate, Simulation, Trial, WhatCan, WhoCan,
 };

@@ -11,7 +11,7 @@ use iam_client::wire::{
     OrganisationView, Page, ProjectView, RenewAnswer, RenewRequest, RoleView,
 };
 
-use super::extract::{ScopeFilter, Unfiltered, page_of};
+use super::listing::{ScopeFilter, Unfiltered, page_of};
 use super::{Created, NoContent};
 
 /// List roles

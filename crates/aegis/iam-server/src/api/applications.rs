@@ -7,7 +7,7 @@ use iam_client::OpContext;
 use iam_client::wire::{Application, ApplicationSpec, Page};
 
 use super::NoContent;
-use super::extract::page_of;
+use super::listing::page_of;
 
 /// List applications
 ///

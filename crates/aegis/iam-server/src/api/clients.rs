@@ -12,7 +12,7 @@ use iam_client::wire::{
     ClientSecret, OAuthClient, OAuthClientCreate, OAuthClientCredentials, OAuthClientUpdate, Page, PublicKeys,
 };
 
-use super::extract::{Unfiltered, page_of};
+use super::listing::{Unfiltered, page_of};
 use super::{Created, NoContent};
 
 /// List OAuth clients

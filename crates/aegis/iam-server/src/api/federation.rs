@@ -21,7 +21,7 @@ use iam_client::wire::{
 use serde::Deserialize;
 
 use super::NoContent;
-use super::extract::page_of;
+use super::listing::page_of;
 use super::sign_in::{after_first_factor, browser_session};
 
 /// Cookie that holds the login state while the browser signs in at the identity provider.

@@ -7,7 +7,7 @@ use iam_client::OpContext;
 use iam_client::wire::{IssuerUrl, IssuerView, Page};
 
 use super::NoContent;
-use super::extract::{Unfiltered, page_of};
+use super::listing::{Unfiltered, page_of};
 
 /// List issuers
 ///

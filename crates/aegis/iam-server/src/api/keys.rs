@@ -7,7 +7,7 @@ use iam_app::{app::Aegis, http::oauth::no_store};
 use iam_client::OpContext;
 use iam_client::wire::{ApiKeyView, NewApiKey, NewApiKeySecret, Page};
 
-use super::extract::page_of;
+use super::listing::page_of;
 use super::{Created, NoContent};
 
 /// Filters API keys by owner.

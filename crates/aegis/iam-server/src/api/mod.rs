@@ -14,7 +14,7 @@ mod clients;
 mod console;
 mod device_page;
 mod document;
-mod extract;
+mod listing;
 mod factor_pages;
 mod feature_level;
 mod federation;
@@ -24,14 +24,14 @@ mod keys;
 mod link_pages;
 mod openid;
 mod passkeys;
-mod people;
+mod identity;
 mod previous_cli;
 mod projects;
-mod rights;
+mod authorization;
 mod scim;
 mod settings;
 mod sign_in;
-mod sign_ins;
+mod sessions;
 mod upload;
 mod users;
 
@@ -78,45 +78,45 @@ fn endpoints() -> OpenApiRouter<Aegis> {
         .routes(routes!(openid::consent))
         .routes(routes!(sign_in::sign_out))
         .routes(routes!(device_page::show, device_page::decide))
-        .routes(routes!(people::bootstrap))
-        .routes(routes!(people::sign_in))
-        .routes(routes!(people::whoami))
-        .routes(routes!(people::change_password))
-        .routes(routes!(rights::narrow))
-        .routes(routes!(admin::list_roles, rights::create_role))
+        .routes(routes!(identity::bootstrap))
+        .routes(routes!(identity::sign_in))
+        .routes(routes!(identity::whoami))
+        .routes(routes!(identity::change_password))
+        .routes(routes!(authorization::narrow))
+        .routes(routes!(admin::list_roles, authorization::create_role))
         .routes(routes!(
-            rights::get_role,
-            rights::change_role,
-            rights::delete_role
+            authorization::get_role,
+            authorization::change_role,
+            authorization::delete_role
         ))
         .routes(routes!(admin::list_organisations, admin::create_organisation))
         .routes(routes!(admin::list_projects, admin::create_project))
-        .routes(routes!(rights::list_folders, rights::create_folder))
+        .routes(routes!(authorization::list_folders, authorization::create_folder))
         .routes(routes!(
-            rights::get_folder,
-            rights::move_folder,
-            rights::delete_folder
+            authorization::get_folder,
+            authorization::move_folder,
+            authorization::delete_folder
         ))
         .routes(routes!(
             admin::get_project,
-            rights::move_project,
+            authorization::move_project,
             projects::delete_project
         ))
         .merge(projects::endpoints())
         .routes(routes!(admin::delete_organisation))
-        .routes(routes!(sign_ins::own))
-        .routes(routes!(sign_ins::end_own))
-        .routes(routes!(sign_ins::of_user))
-        .routes(routes!(sign_ins::end_of_user))
+        .routes(routes!(sessions::own))
+        .routes(routes!(sessions::end_own))
+        .routes(routes!(sessions::of_user))
+        .routes(routes!(sessions::end_of_user))
         .merge(users::endpoints())
         .merge(settings::endpoints())
         .merge(feature_level::endpoints())
         .routes(routes!(
-            people::list_service_accounts,
-            people::create_service_account
+            identity::list_service_accounts,
+            identity::create_service_account
         ))
-        .routes(routes!(people::delete_service_account))
-        .routes(routes!(people::create_secret))
+        .routes(routes!(identity::delete_service_account))
+        .routes(routes!(identity::create_secret))
         .routes(routes!(clients::list_clients, clients::create_client))
         .routes(routes!(
             clients::get_client,
@@ -130,13 +130,13 @@ fn endpoints() -> OpenApiRouter<Aegis> {
         .routes(routes!(keys::revoke))
         .routes(routes!(admin::list_bindings, admin::create_binding))
         .routes(routes!(admin::delete_binding))
-        .routes(routes!(rights::list_denies, rights::create_deny))
-        .routes(routes!(rights::delete_deny))
-        .routes(routes!(rights::get_boundary, rights::set_boundary))
-        .routes(routes!(rights::who_can))
-        .routes(routes!(rights::what_can))
-        .routes(routes!(rights::on_which))
-        .routes(routes!(rights::simulate))
+        .routes(routes!(authorization::list_denies, authorization::create_deny))
+        .routes(routes!(authorization::delete_deny))
+        .routes(routes!(authorization::get_boundary, authorization::set_boundary))
+        .routes(routes!(authorization::who_can))
+        .routes(routes!(authorization::what_can))
+        .routes(routes!(authorization::on_which))
+        .routes(routes!(authorization::simulate))
         .routes(routes!(applications::list_applications))
         .routes(routes!(
             applications::get_application,

@@ -13,7 +13,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use utoipa_axum::router::OpenApiRouter;
 
-use super::extract::{Unfiltered, page_of};
+use super::listing::{Unfiltered, page_of};
 use super::{NoContent, previous_cli};
 
 pub(super) fn endpoints() -> OpenApiRouter<Aegis> {

@@ -15,7 +15,7 @@ use iam_client::wire::settings::{
 use utoipa_axum::router::OpenApiRouter;
 
 use super::NoContent;
-use super::extract::{Unfiltered, page_of};
+use super::listing::{Unfiltered, page_of};
 use super::upload::{self, File};
 
 pub(super) fn endpoints() -> OpenApiRouter<Aegis> {

@@ -18,7 +18,7 @@ use iam_client::wire::people::{
 use iam_client::wire::{GroupMembers, Page};
 use utoipa_axum::router::OpenApiRouter;
 
-use super::extract::{Unfiltered, page_of};
+use super::listing::{Unfiltered, page_of};
 use super::upload::{self, File};
 use super::{Created, NoContent};
 

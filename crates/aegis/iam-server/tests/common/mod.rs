@@ -6,7 +6,7 @@
 
 pub(crate) mod browser;
 pub(crate) mod members;
-pub(crate) mod program;
+pub(crate) mod relying_party;
 pub(crate) mod tls;
 
 use std::time::{Duration, SystemTime};

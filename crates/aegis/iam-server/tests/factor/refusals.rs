@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::{submit_account_action, current_code, pass_first_factor, submit_code, enable_totp};
 use crate::common::browser::field;
-use crate::common::program::edit_records;
+use crate::common::relying_party::edit_records;
 use crate::common::{PASSWORD, bootstrapped};
 use crate::refusals::{browser_for_user, is_signed_in, set_principal_field};
 
@@ -75,7 +75,7 @@ async fn a_session_without_the_factor_cannot_replace_it() {
 async fn a_factor_is_accepted_only_after_its_enrolment() {
     let (server, root) = bootstrapped().await;
     let required = json!({"require_mfa": true});
-    crate::common::program::call(&server, &root, "PATCH", "/v1/users/root", required).await;
+    crate::common::relying_party::call(&server, &root, "PATCH", "/v1/users/root", required).await;
     let mut browser = browser_for_user(&server, "root").await;
     let code = current_code(&server).await;
     assert_eq!(submit_code(&server, &mut browser, &code).await.status, 401);

@@ -19,7 +19,7 @@ use hearth_service::tasks::Tasks;
 use serde_json::{Value, json};
 
 use self::web::HttpBrowser;
-use crate::common::program::create_user_with_profile;
+use crate::common::relying_party::create_user_with_profile;
 use crate::common::{Server, tls};
 
 const USER: &str = "Jane.Doe@example.org";

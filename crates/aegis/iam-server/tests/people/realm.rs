@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::import::{import, outcomes};
 use super::{Api, NEW_PASSWORD, open_browser, sign_in};
-use crate::common::program::{RelyingParty, claims};
+use crate::common::relying_party::{RelyingParty, claims};
 use crate::common::{PASSWORD, Server, bootstrapped};
 
 const REALM: &str = include_str!("realm.json");

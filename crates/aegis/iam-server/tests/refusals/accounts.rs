@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::{browser_for_user, expect, is_signed_in, set_principal_field};
 use crate::common::browser::{Browser, field, redirect_target, parameter};
-use crate::common::program::{POST_LOGOUT_URI, RelyingParty, edit_records};
+use crate::common::relying_party::{POST_LOGOUT_URI, RelyingParty, edit_records};
 use crate::common::{PASSWORD, Server, bootstrapped, memory_store};
 
 /// One credential of each kind that `root` can obtain by signing in.

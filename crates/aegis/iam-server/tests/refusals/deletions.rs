@@ -8,7 +8,7 @@ use iam_server::store::user_records::DELETED_PROJECTS;
 use serde_json::{Value, json};
 
 use super::expect;
-use crate::common::program::edit_records;
+use crate::common::relying_party::edit_records;
 use crate::common::{TestResponse, Server, bootstrapped, memory_store};
 
 const WORKLOAD: &str = "workload/service/app";

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::secrets::forge_secret;
 use super::{browser_for_user, expect, set_principal_field};
 use crate::common::browser::{Browser, field};
-use crate::common::program::{RelyingParty, edit_records};
+use crate::common::relying_party::{RelyingParty, edit_records};
 use crate::common::{TestResponse, Server, bootstrapped};
 
 const CLI: RelyingParty = RelyingParty {

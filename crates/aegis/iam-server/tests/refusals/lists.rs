@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::{browser_for_user, expect};
 use crate::common::bootstrapped;
 use crate::common::browser::Browser;
-use crate::common::program::RelyingParty;
+use crate::common::relying_party::RelyingParty;
 
 #[tokio::test]
 async fn a_list_has_nothing_of_another_tenant() {

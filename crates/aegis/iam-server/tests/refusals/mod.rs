@@ -13,7 +13,7 @@ use iam_server::store::Commit;
 use serde_json::Value;
 
 use crate::common::browser::Browser;
-use crate::common::program::call;
+use crate::common::relying_party::call;
 use crate::common::{TestResponse, Server, memory_store};
 
 /// Sends `request`, written as `METHOD PATH`, and asserts the response status.

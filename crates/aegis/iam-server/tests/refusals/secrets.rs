@@ -8,7 +8,7 @@ use tower::ServiceExt as _;
 
 use super::{browser_for_user, expect};
 use crate::common::browser::{Browser, form, redirect_target, parameter};
-use crate::common::program::RelyingParty;
+use crate::common::relying_party::RelyingParty;
 use crate::common::{Server, URL, bootstrapped};
 
 /// Returns a well-formed secret with the same handle as `secret` but different random bytes.

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use crate::common::browser::Browser;
-use crate::common::program::{RelyingParty, edit_records};
+use crate::common::relying_party::{RelyingParty, edit_records};
 use crate::common::{Server, bootstrapped, memory_store, server};
 
 const SECRETS: &str = "/aegis/v1/secret/";

@@ -17,11 +17,11 @@
 //!    race with a change of permissions.
 
 mod manage;
-mod permit;
+mod authorize;
 mod ranges;
 mod state;
 
 pub use manage::{AuthChange, AuthCommand};
-pub use permit::Principal;
+pub use authorize::Principal;
 pub use ranges::RangeSet;
 pub use state::{Access, Auth, Permission, ROOT, Role, User};

@@ -7,7 +7,7 @@ use hearth_disk::durable;
 use tonic::Status;
 
 use super::{
-    begin,
+    bootstrap,
     identity::{self, MemberFile},
     join,
 };
@@ -38,7 +38,7 @@ pub(crate) async fn learn_incarnation(config: &Config, dialer: &Dialer) -> Resul
     let path = directory.join(incarnation::FILE);
     let has_data = path.exists()
         || MemberFile::read(directory)?.is_some()
-        || identity::has_log(&directory.join(begin::LOG_DIR));
+        || identity::has_log(&directory.join(bootstrap::LOG_DIR));
     if settings.initial_cluster_state != InitialState::Existing || has_data {
         return Ok(());
     }
@@ -62,7 +62,7 @@ pub(crate) async fn learn_incarnation(config: &Config, dialer: &Dialer) -> Resul
             .strip_prefix(&settings.cluster)
             .and_then(|rest| rest.strip_prefix('#'));
         if let Some(cluster_incarnation) = cluster_incarnation.filter(|cluster_incarnation| incarnation::is_valid(cluster_incarnation)) {
-            begin::ensure_dir(directory)?;
+            bootstrap::ensure_dir(directory)?;
             durable::write(&path, cluster_incarnation.as_bytes(), 0o666)
                 .map_err(|source| ServerError::Incarnation { path, source })?;
         }

@@ -9,7 +9,7 @@
 //! ```
 
 pub mod adopt;
-pub mod begin;
+pub mod bootstrap;
 pub(crate) mod catch_up;
 pub mod change;
 pub(crate) mod handover;

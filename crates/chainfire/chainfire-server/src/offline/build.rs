@@ -6,7 +6,7 @@ use chainfire_member::{
     config::Config,
     incarnation,
     members::{
-        begin::{LOG_DIR, STATE_DIR},
+        bootstrap::{LOG_DIR, STATE_DIR},
         identity::MemberFile,
     },
     node::GROUP,
@@ -19,7 +19,7 @@ use chainfire_member::{
 use kv_engine::{Engine, ExportReader};
 use raft_host::{DefaultFileSystem, LogConfig, Peer};
 
-use crate::offline::{error::OfflineError, folder};
+use crate::offline::{error::OfflineError, data_dir};
 
 /// The first index of a new cluster's Raft log, where `raft-host` starts. Every new state has this as its
 /// applied index.
@@ -38,13 +38,13 @@ impl<'a> DataDirBuilder<'a> {
     /// Creates a staging directory with an empty state next to the member's data directory.
     pub(super) fn begin(config: &'a Config) -> Result<DataDirBuilder<'a>, OfflineError> {
         let member = &config.chainfire.member;
-        let staging_dir = folder::create_staging(&config.service.data_dir)?;
+        let staging_dir = data_dir::create_staging(&config.service.data_dir)?;
         if config.chainfire.is_standalone() {
             let chmod_result = fs::set_permissions(&staging_dir, fs::Permissions::from_mode(0o700));
-            chmod_result.map_err(folder::io_error("restrict the permissions of", &staging_dir))?;
+            chmod_result.map_err(data_dir::io_error("restrict the permissions of", &staging_dir))?;
         }
         let state = staging_dir.join(STATE_DIR);
-        fs::create_dir_all(&state).map_err(folder::io_error("create the directory", &state))?;
+        fs::create_dir_all(&state).map_err(data_dir::io_error("create the directory", &state))?;
         let engine = Engine::open(&state, &ENGINE_CONFIG).map_err(|error| OfflineError::engine(member, &error))?;
         let tables = Tables::open(engine).map_err(|error| OfflineError::engine(member, &error))?;
         Ok(DataDirBuilder { config, staging_dir, tables })
@@ -119,7 +119,7 @@ impl<'a> DataDirBuilder<'a> {
             file.write(&self.staging_dir)
                 .map_err(|error| OfflineError::state(self.member(), &error))?;
         }
-        Ok(folder::write(&self.staging_dir.join(incarnation::FILE), incarnation)?)
+        Ok(data_dir::write(&self.staging_dir.join(incarnation::FILE), incarnation)?)
     }
 
     /// Closes and syncs the staging directory, then marks it complete.
@@ -127,7 +127,7 @@ impl<'a> DataDirBuilder<'a> {
         let persisted = self.tables.engine.persist();
         persisted.map_err(|error| OfflineError::engine(&self.config.chainfire.member, &error))?;
         drop(self.tables);
-        Ok(folder::mark_complete(&self.staging_dir, incarnation)?)
+        Ok(data_dir::mark_complete(&self.staging_dir, incarnation)?)
     }
 }
 

@@ -6,7 +6,7 @@ use chainfire_member::{config::ChainfireConfigError, state::error::StorageError}
 use kv_engine::EngineError;
 use raft_host::OpenError;
 
-use crate::offline::{backup::BackupError, folder::DataDirError};
+use crate::offline::{backup::BackupError, data_dir::DataDirError};
 
 /// An error from an offline operation. Unless a variant says otherwise, nothing has been changed.
 #[derive(Debug, thiserror::Error)]

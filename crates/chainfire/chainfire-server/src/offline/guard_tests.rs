@@ -11,7 +11,7 @@ use super::format::{BackupHeader, DIGEST_BYTES, MAGIC, StateSnapshot};
 use super::recover::choose_survivor;
 use super::{
     BackupError, Condition, Inspection, OfflineError, RecoverOptions, RestoreOptions, build, check_backup,
-    folder, inspect, restore,
+    data_dir, inspect, restore,
 };
 use crate::Config;
 
@@ -129,8 +129,8 @@ fn a_restore_requires_a_valid_backup_and_an_empty_directory() {
     ));
     fs::remove_file(data_dir.join("data")).unwrap();
 
-    let foreign_staging = folder::create_staging(data_dir).unwrap();
-    folder::mark_complete(&foreign_staging, "another-restore").unwrap();
+    let foreign_staging = data_dir::create_staging(data_dir).unwrap();
+    data_dir::mark_complete(&foreign_staging, "another-restore").unwrap();
     assert!(matches!(
         run(backup(1, 0, None)),
         Err(OfflineError::Interrupted { .. })

@@ -7,7 +7,7 @@ use chainfire_member::{
     config::{Config, Member},
     incarnation,
     members::{
-        begin::{LOG_DIR, STATE_DIR},
+        bootstrap::{LOG_DIR, STATE_DIR},
         urls,
     },
     node::GROUP,
@@ -20,7 +20,7 @@ use serde::Serialize;
 
 use crate::offline::{
     error::OfflineError,
-    folder::{self, Marker},
+    data_dir::{self, Marker},
 };
 
 /// Whether a data directory is usable for recovery.
@@ -89,7 +89,7 @@ pub fn inspect(config: &Config) -> Inspection {
         revision: 0,
         compacted: 0,
         members: Vec::new(),
-        interrupted: !matches!(folder::read_marker(&folder::staging_path(dir)), Ok(Marker::None)),
+        interrupted: !matches!(data_dir::read_marker(&data_dir::staging_path(dir)), Ok(Marker::None)),
     };
     match incarnation::read(dir) {
         Ok(incarnation_name) => inspection.cluster = incarnation::full_name(&config.chainfire.cluster, &incarnation_name),

@@ -10,7 +10,7 @@ use std::{fs, path::PathBuf, sync::Arc};
 use chainfire_member::{
     config::Config,
     incarnation,
-    members::{begin::LOG_DIR, identity::MemberFile},
+    members::{bootstrap::LOG_DIR, identity::MemberFile},
     node::GROUP,
     state::tables::Tables,
 };
@@ -20,7 +20,7 @@ use serde::Serialize;
 use crate::offline::{
     build::{self, DataDirBuilder},
     error::OfflineError,
-    folder::{self, Marker},
+    data_dir::{self, Marker},
     inspect::{Condition, Inspection, inspect, open_state},
 };
 
@@ -80,7 +80,7 @@ pub fn recover(configs: &[Config], options: &RecoverOptions) -> Result<RecoveryR
         return finish(configs, &incarnation, options, true);
     }
     for config in configs {
-        folder::remove_marker(&config.service.data_dir)?;
+        data_dir::remove_marker(&config.service.data_dir)?;
     }
     let inspections: Vec<Inspection> = configs.iter().map(inspect).collect();
     let survivor = choose_survivor(configs, &inspections, options)?;
@@ -127,17 +127,17 @@ pub fn recover(configs: &[Config], options: &RecoverOptions) -> Result<RecoveryR
 fn interrupted_incarnation(configs: &[Config]) -> Result<Option<String>, OfflineError> {
     let mut token = None;
     for config in configs {
-        if let Marker::Complete(recorded) = folder::read_marker(&folder::staging_path(&config.service.data_dir))? {
+        if let Marker::Complete(recorded) = data_dir::read_marker(&data_dir::staging_path(&config.service.data_dir))? {
             token = Some(recorded);
         }
-        if let Marker::Complete(recorded) = folder::read_marker(&config.service.data_dir)? {
+        if let Marker::Complete(recorded) = data_dir::read_marker(&config.service.data_dir)? {
             token = Some(recorded);
         }
     }
     let Some(token) = token else { return Ok(None) };
     for config in configs {
         let dir = &config.service.data_dir;
-        let is_staged = folder::read_marker(&folder::staging_path(dir))? == Marker::Complete(token.clone());
+        let is_staged = data_dir::read_marker(&data_dir::staging_path(dir))? == Marker::Complete(token.clone());
         if !is_staged && !incarnation::read(dir).is_ok_and(|recorded| recorded == token) {
             return Ok(None);
         }
@@ -154,7 +154,7 @@ fn finish(
 ) -> Result<RecoveryReport, OfflineError> {
     let mut old_data_dirs = Vec::new();
     for config in configs {
-        old_data_dirs.extend(folder::swap_in(&config.service.data_dir, &options.stamp)?);
+        old_data_dirs.extend(data_dir::swap_in(&config.service.data_dir, &options.stamp)?);
     }
     let members: Vec<String> = configs
         .iter()
@@ -267,7 +267,7 @@ fn replay(survivor: &Config, build: &DataDirBuilder<'_>) -> Result<u64, OfflineE
     let member = &survivor.chainfire.member;
     let dir = &survivor.service.data_dir;
     let copy = build.staging_dir.join(OLD_LOG_DIR);
-    folder::copy(&dir.join(LOG_DIR), &copy)?;
+    data_dir::copy(&dir.join(LOG_DIR), &copy)?;
     let old_incarnation = incarnation::read(dir).map_err(|error| OfflineError::state(member, &error))?;
     let machine = build.open_state_machine()?;
     let applied_before = raft_host::StateMachine::applied_index(&machine);
@@ -291,7 +291,7 @@ fn replay(survivor: &Config, build: &DataDirBuilder<'_>) -> Result<u64, OfflineE
         member: member.clone(),
         reason: error.to_string(),
     })?;
-    fs::remove_dir_all(&copy).map_err(folder::io_error("remove", &copy))?;
+    fs::remove_dir_all(&copy).map_err(data_dir::io_error("remove", &copy))?;
     Ok(settled
         .last_index
         .saturating_sub(applied_before.max(settled.first_index - 1)))

@@ -11,7 +11,7 @@ use crate::offline::{
     build::{self, DataDirBuilder},
     error::OfflineError,
     etcd,
-    folder::{self, Marker},
+    data_dir::{self, Marker},
 };
 
 /// Maximum length of [`RestoreOptions::token`].
@@ -79,15 +79,15 @@ pub fn restore_with(
     let incarnation = incarnation_of(&info, options, configs)?;
     for config in configs {
         let dir = &config.service.data_dir;
-        match folder::read_marker(&folder::staging_path(dir))? {
+        match data_dir::read_marker(&data_dir::staging_path(dir))? {
             Marker::Complete(token) if token != incarnation => {
                 return Err(OfflineError::Interrupted {
-                    path: folder::staging_path(dir),
+                    path: data_dir::staging_path(dir),
                 });
             }
             _ => {}
         }
-        if !is_already_restored(config, &incarnation) && !folder::is_empty(dir)? {
+        if !is_already_restored(config, &incarnation) && !data_dir::is_empty(dir)? {
             return Err(OfflineError::NotEmpty {
                 member: config.chainfire.member.clone(),
                 path: dir.clone(),
@@ -103,13 +103,13 @@ pub fn restore_with(
             continue;
         }
         members.push(member);
-        let staging = folder::staging_path(&config.service.data_dir);
-        if folder::read_marker(&staging)? != Marker::Complete(incarnation.clone()) {
+        let staging = data_dir::staging_path(&config.service.data_dir);
+        if data_dir::read_marker(&staging)? != Marker::Complete(incarnation.clone()) {
             build_data_dir(file, config, &member_names, &incarnation, options.bump)?;
         }
     }
     for config in configs {
-        folder::swap_in(&config.service.data_dir, "restore")?;
+        data_dir::swap_in(&config.service.data_dir, "restore")?;
     }
     let is_restored = |name: &String| members.contains(name) || already_restored.contains(name);
     Ok(RestoreReport {
@@ -145,8 +145,8 @@ pub(crate) fn replace_with_etcd_database(
     };
     // After an interrupted exchange, the previous data is in the staging directory, which the build would
     // delete. Finish that exchange first.
-    if folder::read_marker(dir)? != Marker::None {
-        folder::swap_in(dir, "restore")?;
+    if data_dir::read_marker(dir)? != Marker::None {
+        data_dir::swap_in(dir, "restore")?;
     }
     let names = Vec::from_iter(config.chainfire.members.iter().map(|member| member.name.clone()));
     build_data_dir(
@@ -156,7 +156,7 @@ pub(crate) fn replace_with_etcd_database(
         &incarnation_of(&info, &options, configs)?,
         0,
     )?;
-    Ok(folder::swap_in(dir, "restore")?)
+    Ok(data_dir::swap_in(dir, "restore")?)
 }
 
 fn build_data_dir(

@@ -8,7 +8,7 @@
 //! An interrupted restore can be run again: the pairs that it has written are a subset of the file, and are
 //! left in place.
 
-pub(crate) mod fill;
+pub(crate) mod bulk_writer;
 mod format;
 
 use std::io::{self, Read, Seek, Write};
@@ -18,7 +18,7 @@ use flaredb_core::keys::{KeyspaceId, Mode};
 use hearth_service::tls::Identity;
 use tokio::time::sleep;
 
-use self::fill::BulkWriter;
+use self::bulk_writer::BulkWriter;
 pub use self::format::{Header, Totals};
 use self::format::{Reader, Settings, Writer};
 use crate::wire::own::{Database, HoldRequest};

@@ -14,7 +14,7 @@ use flaredb_core::quota::MAX_WRITE_BYTES;
 
 use self::reader::Reader;
 use crate::backup::Subject;
-use crate::backup::fill::BulkWriter;
+use crate::backup::bulk_writer::BulkWriter;
 pub use crate::remote::tls::SourceTls;
 use crate::{Content, Error, Item, Kv, Raw};
 

@@ -11,8 +11,8 @@ use hearth_service::clock::now_s;
 use tokio::time::{Instant, sleep};
 
 use super::{ApiVersion, Source};
-use crate::backup::fill::describe_key_error;
-use crate::fate::Resolution;
+use crate::backup::bulk_writer::describe_key_error;
+use crate::txn_status::Resolution;
 use crate::remote::RemoteCluster;
 use crate::wire::kvrpcpb as kv;
 use crate::{Error, Fates, Item, Result};

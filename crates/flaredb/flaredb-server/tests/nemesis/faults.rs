@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use flaredb_client::wire::own::StoreChange;
 use nix::sys::signal::Signal;
-use testkit::island::{Disk, IsolatedNamespace};
+use testkit::isolation::{Disk, IsolatedNamespace};
 use testkit::sim::SimRng;
 use tokio::time::sleep;
 

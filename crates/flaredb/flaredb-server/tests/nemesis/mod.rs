@@ -16,7 +16,7 @@ use faults::{FAKETIME, FAULTS, Fault, Nemesis, shifted_clock_env};
 use flaredb_client::{Pair, Pd, Raw};
 use flaredb_sim::bank::{TxnCall, Client, Database, History};
 use futures::future::join_all;
-use testkit::island::IsolatedNamespace;
+use testkit::isolation::IsolatedNamespace;
 use testkit::sim::SimRng;
 use testkit::sim::registers::history::{self, Op, Record};
 use tokio::time::sleep;

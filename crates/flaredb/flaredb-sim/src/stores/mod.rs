@@ -16,7 +16,7 @@
 
 mod clients;
 mod driver;
-mod tellers;
+mod bank_clients;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +32,7 @@ use testkit::sim::{
 
 use clients::Clients;
 use driver::{DelayedMergeStep, Driver};
-use tellers::BankClients;
+use bank_clients::BankClients;
 
 /// Replicas of each region.
 const REPLICAS: usize = 3;
@@ -378,7 +378,7 @@ impl Service for Stores {
         match event {
             Event::Client(client) => clients::start_operation(world, client),
             Event::ClientTimeout(client, op) => clients::abandon_operation(world, client, op),
-            Event::BankClient(client, request_id) => tellers::resume(world, client, request_id),
+            Event::BankClient(client, request_id) => bank_clients::resume(world, client, request_id),
             Event::Heartbeat(node) => driver::send_heartbeat(world, node),
             Event::PlanMergeSteps(node) => driver::plan_merge_steps(world, node),
             Event::ProposeMergeStep(carry) => driver::propose_merge_step(world, *carry),
@@ -389,7 +389,7 @@ impl Service for Stores {
     fn on_reply(world: &mut World<'_, Stores>, requester: Requester, node: NodeId, reply: Reply, at: u64) {
         match requester {
             Requester::Client(client, op) => clients::handle_reply(world, client, op, node, reply, at),
-            Requester::BankClient(client, request_id) => tellers::handle_reply(world, client, request_id, node, reply, at),
+            Requester::BankClient(client, request_id) => bank_clients::handle_reply(world, client, request_id, node, reply, at),
             Requester::Driver(event_kind) => driver::handle_reply(world, event_kind, &reply),
         }
     }

@@ -15,7 +15,7 @@ pub(crate) mod canonical;
 pub(crate) mod chain;
 mod covering;
 pub(crate) mod denial;
-mod kept;
+mod precomputed;
 pub mod keys;
 pub mod nsec3;
 pub(crate) mod presigned;

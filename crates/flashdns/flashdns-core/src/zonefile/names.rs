@@ -3,9 +3,9 @@
 use std::{borrow::Cow, cell::Cell};
 
 use crate::{
-    form::Token,
+    rdata_format::Token,
     name::{self, DnsName},
-    typed::{parse_address, is_service, to_ascii},
+    user_input::{parse_address, is_service, to_ascii},
 };
 
 const TRAILING_AT_WARNING: &str = "a name ends in `.@`, which was read as the origin";

@@ -10,7 +10,7 @@ use super::{
     sets::{Collector, Position, Source},
 };
 use crate::{
-    form::{self, NameSyntax, Token},
+    rdata_format::{self, NameSyntax, Token},
     lexer::{Entry, FOREIGN_COMMENT, Lexer},
     limits::MAX_ZONE_TEXT,
     name::DnsName,
@@ -283,7 +283,7 @@ impl<'t> Reader<'t, '_> {
 
     fn parse_ttl(&mut self, token: &Token<'_>, hint: &str) -> Result<u32, OffsetError> {
         Ok(
-            match form::parse_duration(token.raw).ok_or_else(|| OffsetError::new(token.offset, hint))? {
+            match rdata_format::parse_duration(token.raw).ok_or_else(|| OffsetError::new(token.offset, hint))? {
                 // This applies only to files that BIND would reject, so every other file is read as BIND
                 // reads it.
                 1 if self.names.omits_dots && self.has_export_header => {
@@ -396,7 +396,7 @@ impl<'t> Reader<'t, '_> {
             return Err(OffsetError::new(first.offset, reason));
         }
         let rdata =
-            form::parse(rtype, data, NameSyntax::Custom(&|token| self.names.parse_target(token))).map_err(|parse_error| {
+            rdata_format::parse(rtype, data, NameSyntax::Custom(&|token| self.names.parse_target(token))).map_err(|parse_error| {
                 let token = parse_error.token.and_then(|token| data.get(token));
                 OffsetError::new(token.map_or(entry.end, |token| token.offset), parse_error.reason)
             })?;
@@ -448,5 +448,5 @@ impl<'t> Reader<'t, '_> {
 }
 
 fn is_ttl_or_class(token: &Token<'_>) -> bool {
-    form::parse_duration(token.raw).is_some() || is_word(token, &["IN"])
+    rdata_format::parse_duration(token.raw).is_some() || is_word(token, &["IN"])
 }

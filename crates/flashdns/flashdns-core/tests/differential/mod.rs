@@ -13,8 +13,8 @@
     reason = "in tests a failure is a panic"
 )]
 
-mod judge;
-mod known;
+mod reference_server;
+mod known_differences;
 mod reply;
 pub(crate) mod zones;
 
@@ -22,7 +22,7 @@ use std::{collections::BTreeMap, fmt::Write};
 
 use crate::common::load;
 use flashdns_core::{Catalog, DnsName, Outcome, Rtype, Transport, answer, zonefile::ZoneFile};
-use judge::{ReferenceServer, ServerKind};
+use reference_server::{ReferenceServer, ServerKind};
 use reply::Reply;
 use zones::{Random, random_query, zone_text};
 
@@ -104,7 +104,7 @@ fn equal_to_nsd_knot_and_bind() {
                 if agrees && (ours.tc || ours.additional == reference.additional) {
                     continue;
                 }
-                match known::explain_difference(server.kind, *rtype, text, &ours, &reference) {
+                match known_differences::explain_difference(server.kind, *rtype, text, &ours, &reference) {
                     Some(reason) => *reasons.entry((server.kind, reason)).or_default() += 1,
                     None => {
                         let count = unexplained

@@ -61,7 +61,7 @@ fn key_details(ctx: &OpContext, name: &DnsName, tsig_key: &KnownKey) -> KeyDetai
 
 /// Parses a name, or a pattern with one `*` label.
 fn parse_pattern(text: &str) -> Result<DnsName, ApiError> {
-    let pattern = flashdns_core::typed::parse_name(text)
+    let pattern = flashdns_core::user_input::parse_name(text)
         .map_err(|error| invalid(format!("invalid name `{text}`: {error}")))?;
     let stars: Vec<&[u8]> = pattern.labels().filter(|label| label.contains(&b'*')).collect();
     if !matches!(stars[..], [] | [b"*"]) {

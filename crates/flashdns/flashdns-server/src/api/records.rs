@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use flashdns_client::records::{ChangeResult, DEFAULT_TTL_S, RecordAction, RecordChange};
-use flashdns_core::{DnsName, RrSet, Rtype, rr::same_record, serial, text, typed};
+use flashdns_core::{DnsName, RrSet, Rtype, rr::same_record, serial, text, user_input};
 use flashdns_nameserver::{
     model::{Follow, NameData, Names},
     store::state::ListedName,
@@ -98,7 +98,7 @@ fn parse_type(rtype: &str) -> Result<Rtype, ApiError> {
 }
 
 fn parse_rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, ApiError> {
-    typed::parse_record_data(rtype, data).map_err(|error| invalid(error.to_string()))
+    user_input::parse_record_data(rtype, data).map_err(|error| invalid(error.to_string()))
 }
 
 /// Parses data that selects an existing record. Falls back to zone file syntax, because a zone file or an
@@ -108,7 +108,7 @@ fn parse_stored_rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, ApiError> {
 }
 
 fn check_owner(zone: &ZoneRef, name: &str) -> Result<(), ApiError> {
-    typed::check_owner(name, zone.name()).map_err(|error| invalid(format!("invalid record name: {error}")))
+    user_input::check_owner(name, zone.name()).map_err(|error| invalid(format!("invalid record name: {error}")))
 }
 
 fn is_address(rtype: Rtype) -> bool {
@@ -338,7 +338,7 @@ impl App {
         match zone {
             ReadableZone::Local(zone) => self.parse_name_in_zone(zone, text),
             ReadableZone::Secondary(zone) => {
-                let name = typed::parse_owner(text, &zone.name)
+                let name = user_input::parse_owner(text, &zone.name)
                     .or_else(|_| text.parse())
                     .map_err(|error| invalid(format!("`{text}`: {error}")))?;
                 super::zone_ref::check_within_zone(&zone.name, &name).map(|()| name)

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use flashdns_core::{DnsName, Rtype, typed};
+use flashdns_core::{DnsName, Rtype, user_input};
 use flashdns_nameserver::store::{keys::KnownKey, primary::PrimaryZone};
 use hearth_service::error::ApiError;
 use hearth_types::{Name, ProjectId};
@@ -55,7 +55,7 @@ impl ZoneRef {
 }
 
 pub(super) fn parse_zone(name: &str) -> Result<DnsName, ApiError> {
-    typed::parse_zone(name).map_err(|error| invalid(format!("invalid zone name `{name}`: {error}")))
+    user_input::parse_zone(name).map_err(|error| invalid(format!("invalid zone name `{name}`: {error}")))
 }
 
 /// Like [`parse_zone`], but also accepts names that only older releases allowed for new zones.
@@ -199,7 +199,7 @@ impl App {
 
     /// Parses a fully qualified name, and checks that it belongs to `parse_zone`.
     pub(super) fn parse_name_in_zone(&self, zone: &ZoneRef, name: &str) -> Result<DnsName, ApiError> {
-        let parsed = typed::parse_owner(name, zone.name())
+        let parsed = user_input::parse_owner(name, zone.name())
             .or_else(|_| name.parse())
             .map_err(|error| invalid(format!("`{name}`: {error}")))?;
         self.check_name(zone, &parsed)?;

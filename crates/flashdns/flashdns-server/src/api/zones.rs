@@ -259,7 +259,7 @@ impl App {
         let mut options = ZoneOptions::default();
         apply_update(&update, &mut options)?;
         let parse_host = |host_text: &String| {
-            flashdns_core::typed::parse_name(host_text.trim())
+            flashdns_core::user_input::parse_name(host_text.trim())
                 .map_err(|error| invalid(format!("invalid name server `{host_text}`: {error}")))
         };
         let mut servers: Vec<DnsName> = request.nameservers.iter().map(parse_host).collect::<Result<_, _>>()?;

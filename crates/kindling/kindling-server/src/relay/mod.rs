@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 
 use self::forward::ControlPlane;
-use crate::refused;
+use crate::revocations;
 
 /// Interval between fetches of the cluster membership.
 const SYNC_PERIOD: Duration = Duration::from_secs(5);
@@ -146,7 +146,7 @@ fn spawn(tasks: &Tasks, name: &'static str, work: impl Future<Output = ()> + Sen
 
 /// Reads the cached control-plane addresses. The file is only a cache, so a damaged line is skipped.
 fn read_cached_addresses(file: &Path) -> io::Result<Vec<IpAddr>> {
-    Ok(refused::read_lines(file)?
+    Ok(revocations::read_lines(file)?
         .iter()
         .filter_map(|line| line.parse().ok())
         .collect())
@@ -184,13 +184,13 @@ impl MembershipPoller {
             // that case.
             if !addresses.is_empty() {
                 let lines = addresses.iter().map(ToString::to_string).collect();
-                if refused::read_lines(&self.cache_file)? != lines {
-                    refused::write_lines(&self.cache_file, &lines)?;
+                if revocations::read_lines(&self.cache_file)? != lines {
+                    revocations::write_lines(&self.cache_file, &lines)?;
                     tracing::info!(?addresses, "control-plane nodes changed");
                 }
                 self.control_plane.set(addresses);
             }
-            refused::extend(&refused_file(&self.identity.files().ca), membership.revoked)?;
+            revocations::extend(&refused_file(&self.identity.files().ca), membership.revoked)?;
             health.set_ready();
             tokio::time::sleep(SYNC_PERIOD).await;
         }

@@ -29,7 +29,7 @@ mod layout;
 mod metadata;
 mod netlink;
 mod overlay;
-mod own;
+mod private_network;
 mod port;
 #[cfg(test)]
 mod port_tests;
@@ -139,7 +139,7 @@ impl Network {
             Self::Routed(routed) => {
                 // The addresses of a running guest are not checked, so that it keeps its network.
                 if guest.network > 0 && !guest.bridged && !running {
-                    own::check_addresses(guest.subnet())?;
+                    private_network::check_addresses(guest.subnet())?;
                 }
                 let ipv6 = guest.ipv6.filter(|_| !running);
                 ipv6.map_or(Ok(()), ipv6::check_addresses)?;

@@ -11,7 +11,7 @@ use super::error::NetError;
 use super::host::{self, Changes};
 use super::sysctl::{read_sysctl, write_sysctl};
 use super::table::{self, Table};
-use super::{bridged, gate, layout, overlay, own};
+use super::{bridged, gate, layout, overlay, private_network};
 
 /// Removes the agent's devices, routes and rules, and resets the kernel settings that it changed. Safe to repeat.
 /// The agent's guests must have stopped.
@@ -93,7 +93,7 @@ async fn undo(netlink: &Handle, changes: &Changes) -> Result<(), NetError> {
             })?;
         }
     }
-    own::RoutingRules::new(netlink.clone(), &changes.node)
+    private_network::RoutingRules::new(netlink.clone(), &changes.node)
         .set(&[].into(), false)
         .await?;
     table::apply(&(table::removal_script(&name) + &host::rules(&changes.node, &[].into(), None))).await

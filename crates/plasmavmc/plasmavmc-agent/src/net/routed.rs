@@ -44,7 +44,7 @@ use super::rules::GuestRules;
 use super::sysctl::write_sysctl;
 use super::table::{self, Drops, Part, Table};
 use super::tunnel::{self, Tunnels};
-use super::{announce, dhcp, dns, identity, lan, layout, metadata, own, seed};
+use super::{announce, dhcp, dns, identity, lan, layout, metadata, private_network, seed};
 use host_networks::HostState;
 
 /// Listen backlog of a guest's DNS and metadata services.
@@ -78,7 +78,7 @@ impl Drop for AttachedPort {
 struct State {
     attached: BTreeMap<MachineId, AttachedPort>,
     /// The routing rules of private networks.
-    routing: own::RoutingRules,
+    routing: private_network::RoutingRules,
     /// The tunnels to guests on other hosts. `None` until the node has joined a cluster LAN.
     tunnels: Option<Tunnels>,
     groups: Groups,
@@ -314,7 +314,7 @@ impl Routed {
         bridged.set_networks(&host_networks.desired);
         let state = State {
             attached: BTreeMap::new(),
-            routing: own::RoutingRules::new(netlink.clone(), node),
+            routing: private_network::RoutingRules::new(netlink.clone(), node),
             tunnels: None,
             groups: Groups::open(data_dir),
             table,

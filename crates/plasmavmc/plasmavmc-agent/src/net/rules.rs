@@ -26,7 +26,7 @@ use ipnet::{IpNet, Ipv4Net};
 use plasmavmc_core::Direction;
 
 use super::ipv6::rules::{GUEST_INPUT_RULES, INGRESS_EXEMPTIONS, Rules6};
-use super::{layout, own};
+use super::{layout, private_network};
 
 /// The reasons for dropping a packet. Each guest has one counter per reason.
 pub(super) const DROP_REASONS: [&str; 11] = [
@@ -271,7 +271,7 @@ impl GuestRules {
             0 => String::new(),
             network => {
                 let services = ["169.254.169.254", "255.255.255.255"].map(str::to_owned);
-                own::mark_and_zone_rules(network, "ip", &Vec::from_iter(self.ranges().chain(services)))
+                private_network::mark_and_zone_rules(network, "ip", &Vec::from_iter(self.ranges().chain(services)))
             }
         };
         // Other packets to the metadata address are dropped. If they were forwarded and this host is itself a
@@ -305,7 +305,7 @@ impl GuestRules {
         let mut text = String::new();
         for Family { ip, ranges, .. } in families {
             if self.network > 0 {
-                text.push_str(&own::isolation_rules(&self.tap, self.network, ip, ranges));
+                text.push_str(&private_network::isolation_rules(&self.tap, self.network, ip, ranges));
             }
             // A forged tunnel packet would be decapsulated on another node and could impersonate any guest.
             text.push_str(&format!(

@@ -18,7 +18,7 @@ use tokio::process::Command;
 
 use super::error::NetError;
 use super::layout;
-use super::own::RESTORE_MARK_RULE;
+use super::private_network::RESTORE_MARK_RULE;
 use super::rules::{GuestRules, HOOK_POINTS, DROP_REASONS};
 
 const NFT_TIMEOUT: Duration = Duration::from_secs(30);

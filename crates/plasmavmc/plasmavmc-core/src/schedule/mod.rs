@@ -20,14 +20,14 @@
 mod explain;
 mod filter;
 mod node;
-mod weigh;
+mod score;
 
 use std::collections::BTreeMap;
 
 pub use explain::{NodeVerdict, Verdict};
 pub use filter::RejectionReason;
 pub use node::{Cell, Group, GroupRule, NodeView, Placement};
-pub use weigh::NodeScore;
+pub use score::NodeScore;
 
 use crate::{NetworkMode, Resources, ClaimLimits};
 use node::NodeEntry;
@@ -234,7 +234,7 @@ impl Cluster {
         let mut best: [Option<Ranked<'_>>; MAX_CANDIDATES] = [None; MAX_CANDIDATES];
         for slot in &self.slots {
             if filter::fits(slot, placement) {
-                let score = weigh::score_node(slot, placement, &self.policy).total();
+                let score = score::score_node(slot, placement, &self.policy).total();
                 let ranked = Ranked {
                     score,
                     tie_breaker: mix(random, slot.name_hash),

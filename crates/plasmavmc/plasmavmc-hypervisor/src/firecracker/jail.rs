@@ -15,7 +15,7 @@ use hearth_disk::durable;
 
 use super::api::SOCKET;
 use super::plan::{DISK, LOG};
-use crate::folders::{machine_user_id, remove_dir_tree};
+use crate::machine_dirs::{machine_user_id, remove_dir_tree};
 use crate::{DirectBoot, HypervisorError, MachineSpec};
 
 /// The chroot base in the machine's directory. The jailer creates `PROGRAM/ID/root` below it.

@@ -14,7 +14,7 @@ use super::api::{Request, call};
 use super::console::ConsoleConnection;
 use super::plan::LOG;
 use super::{Settings, launch_machine};
-use crate::folders::kill;
+use crate::machine_dirs::kill;
 use crate::intent::{ExitReason, Intent};
 use crate::process::ProcessIdentity;
 use crate::serial::{self, ConsoleStream, tail};

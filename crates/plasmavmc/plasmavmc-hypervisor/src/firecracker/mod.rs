@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
 use crate::boot::check_file;
-use crate::folders::{MachineDirs, MachineLookup, launch, remove_file, wait_for_socket};
+use crate::machine_dirs::{MachineDirs, MachineLookup, launch, remove_file, wait_for_socket};
 use crate::intent::Intent;
 use crate::{
     Accelerator, AcceleratorKind, AdoptOutcome, DirectBoot, Capabilities, Hypervisor, HypervisorError, Inventory,

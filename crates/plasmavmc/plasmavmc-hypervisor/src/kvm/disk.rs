@@ -52,7 +52,7 @@ pub(crate) async fn qemu_img_until(
             Ok((_, _, stderr)) => return Err(program_error(String::from_utf8_lossy(&stderr).trim().to_owned())),
             Err(error) => program_error(error.to_string()),
         },
-        () = tokio::time::sleep(limit) => crate::folders::timed_out("qemu-img", limit),
+        () = tokio::time::sleep(limit) => crate::machine_dirs::timed_out("qemu-img", limit),
         error = interrupt => error,
     };
     // A killed process stays alive only if the storage hangs. Its lock then keeps the next user out.

@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 use super::machine::KvmMachine;
 use super::volume_file;
 use crate::HypervisorError;
-use crate::folders::{remove_file, timed_out};
+use crate::machine_dirs::{remove_file, timed_out};
 use crate::space::Reserve;
 
 /// How long to wait for a cancelled job to stop.

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::command::{CONSOLE, MONITOR};
 use super::profile::Profile;
 use super::qmp::Qmp;
-use crate::folders::kill;
+use crate::machine_dirs::kill;
 use crate::intent::{ExitReason, Intent};
 use crate::process::ProcessIdentity;
 use crate::serial::{self, CONSOLE_LOG, ConsoleStream, connect};

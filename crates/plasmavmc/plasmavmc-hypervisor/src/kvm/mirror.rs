@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use super::jobs::JOB_POLL_INTERVAL;
 use super::layers::{LayeredDisk, RELOCATE, disk_name};
 use super::machine::KvmMachine;
-use crate::folders::timed_out;
+use crate::machine_dirs::timed_out;
 use crate::serial::{connect, listen};
 use crate::{ConsoleStream, DiskId, HypervisorError, VolumeDisk};
 

@@ -43,7 +43,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use futures::future::BoxFuture;
 use plasmavmc_core::device::HostDevice;
 
-use crate::folders::{MachineDirs, MachineLookup, launch, remove_file, wait_for_socket};
+use crate::machine_dirs::{MachineDirs, MachineLookup, launch, remove_file, wait_for_socket};
 use crate::intent::Intent;
 use crate::{
     Accelerator, AcceleratorKind, AdoptOutcome, IncomingMigration, DirectBoot, Capabilities, ConsoleStream, HostSettings, HostInfo,

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use hearth_disk::durable;
 
 use crate::HypervisorError;
-use crate::folders::remove_file;
+use crate::machine_dirs::remove_file;
 use crate::intent::write_durably;
 
 /// The maximum size of a state file.

@@ -5,7 +5,7 @@ use std::path::Path;
 use super::command::utf8;
 use super::sandbox::{Access, Grant, Sandbox};
 use super::state_files::{self, TPM_DIRECTORY};
-use crate::folders::{kill, exit_message, remove_file, wait_for_socket};
+use crate::machine_dirs::{kill, exit_message, remove_file, wait_for_socket};
 use crate::serial::socket_path;
 use crate::{HypervisorError, ProcessIdentity, process};
 

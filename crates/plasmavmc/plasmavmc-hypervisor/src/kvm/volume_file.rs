@@ -88,7 +88,7 @@ pub async fn create_empty(file: &Path, size_bytes: u64) -> Result<(), Hypervisor
 /// # Errors
 /// Fails if another process has the volume open or the copy cannot be written.
 pub async fn copy(from: &Path, to: &Path) -> Result<(), HypervisorError> {
-    crate::folders::remove_file(to)?;
+    crate::machine_dirs::remove_file(to)?;
     Reserve::new(to).check(super::layers::largest_layer_bytes(from)?)?;
     // Open the source as an explicit block graph, because that limits the cache size of each layer.
     let mut source = super::layers::blockdev("source", from, None)?;

@@ -7,7 +7,7 @@
     reason = "tests report failures by panicking"
 )]
 
-mod acts;
+mod power_actions;
 mod agent;
 mod agent_disks;
 mod agent_guest;

@@ -30,7 +30,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) async fn transfer(zone: &str, server: &str, key: Option<Key>) -> Result<String> {
     // A private zone is addressed as `NAME@PROJECT`.
     let name = zone.split_once('@').map_or(zone, |(name, _)| name);
-    let apex = flashdns_core::typed::parse_zone(name)
+    let apex = flashdns_core::user_input::parse_zone(name)
         .map_err(|error| super::invalid_argument(format!("invalid zone name `{zone}`: {error}"), ""))?;
     receive(apex, server, key).await.map_err(|error| {
         fail(

@@ -38,7 +38,7 @@ pub(super) async fn import(env: &Env, args: ImportArgs, create: bool) -> Result<
     let mut import = ImportZone::default();
     if let Some(path) = &args.file {
         (import.file, import.includes) = files::read(path, args.include_dir.as_deref())?;
-        let apex = flashdns_core::typed::parse_zone(args.zone.split('@').next().unwrap_or_default());
+        let apex = flashdns_core::user_input::parse_zone(args.zone.split('@').next().unwrap_or_default());
         if let Ok(apex) = apex
             && let Err(error) = journal::check(&journal::with_suffix(path, ".jnl"), &apex, &import)
         {

@@ -23,7 +23,7 @@ use serde_json::{Map, Value, json};
 
 use self::target::{Target, find_subject, find_type};
 use super::applications::verbs;
-use super::ask::{assumed_context, default_authentication};
+use super::access_queries::{assumed_context, default_authentication};
 use super::paths::{scope_path_of, policy_ref_path, subject_path};
 use super::{Aegis, invalid};
 

@@ -9,7 +9,7 @@ use iam_client::{IndexKey, Snapshot};
 use uuid::Uuid;
 
 use super::claims::Claims;
-use super::people::sign_in_error;
+use super::login::sign_in_error;
 use crate::app::mutate::Plan;
 use crate::app::paths::{find_by_email, candidate_users};
 use crate::app::provision::ExternalUser;

@@ -8,7 +8,7 @@
 mod accounts;
 mod claims;
 mod links;
-mod people;
+mod login;
 mod settings;
 mod upstream;
 mod workloads;
@@ -28,7 +28,7 @@ use crate::seal::Sealed;
 use crate::store::records::VERSION;
 use crate::store::trust_records::{ClaimRules, LINKS, PROVIDERS, ProviderRecord, RegistrationRecord};
 use crate::store::{Commit, StoreError, StoredEntry};
-pub use people::{FederationRedirect, FederationCallback};
+pub use login::{FederationRedirect, FederationCallback};
 pub(super) use upstream::{ProviderCache, http_client};
 
 const SET_PROVIDER_ACTION: &str = "iam.provider.set";

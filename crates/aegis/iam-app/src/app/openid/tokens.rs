@@ -21,7 +21,7 @@ use crate::store::openid_records::{
 };
 use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError, StoredEntry};
-use crate::trail::Audited;
+use crate::audit_log::Audited;
 
 /// A token chain expires if it is not refreshed for this long.
 const CHAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(14 * 24 * 3600);

@@ -32,7 +32,7 @@ use super::{
 use crate::offline::{
     backup::{BackupError, BackupInfo, check_backup, read_backup},
     error::OfflineError,
-    folder,
+    data_dir,
     format::DIGEST_BYTES,
 };
 
@@ -209,14 +209,14 @@ pub fn export(backup: &Path, target: &Path) -> Result<BackupInfo, OfflineError> 
     let temp_path = target.with_added_extension("export");
     let export_result = write_file(backup, compacted, &temp_path).and_then(|()| Ok(check_backup(&temp_path)?));
     let commit_result = export_result.and_then(|info| {
-        durable::rename(&temp_path, target).map_err(folder::io_error("rename", &temp_path))?;
+        durable::rename(&temp_path, target).map_err(data_dir::io_error("rename", &temp_path))?;
         Ok(info)
     });
     commit_result.inspect_err(|_| drop(std::fs::remove_file(&temp_path)))
 }
 
 fn write_file(backup: &Path, compacted: i64, path: &Path) -> Result<(), OfflineError> {
-    let failed = || folder::io_error("write", path);
+    let failed = || data_dir::io_error("write", path);
     let mut options = File::options();
     let file = options
         .write(true)

@@ -7,7 +7,7 @@
 //! is unusable (a different seal key, a newer version, corruption), queries with the DO bit get SERVFAIL,
 //! never an unsigned answer.
 
-pub mod ahead;
+pub mod presign;
 mod algorithm;
 mod export;
 pub mod import;

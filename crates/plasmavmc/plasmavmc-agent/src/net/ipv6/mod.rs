@@ -27,7 +27,7 @@ use super::host::{Changes, Host};
 use super::kernel::Fact;
 use super::sysctl::write_sysctl;
 use super::tunnel::Tunnels;
-use super::{dns, layout, own};
+use super::{dns, layout, private_network};
 pub(super) use forwarding::is_available;
 use forwarding::{Forwarding, setting};
 use peers::Peers;
@@ -84,7 +84,7 @@ pub(super) struct Ipv6 {
     /// The dual-stack ports, by tap.
     ports: BTreeMap<String, Port>,
     forwarding: Forwarding,
-    routing: own::RoutingRules,
+    routing: private_network::RoutingRules,
     /// What [`Self::apply`] last applied: the private networks, the entries for other nodes, and whether
     /// unlisted entries were retained.
     applied: Option<(BTreeSet<u16>, Peers, bool)>,
@@ -93,7 +93,7 @@ pub(super) struct Ipv6 {
 impl Ipv6 {
     pub(super) fn new(netlink: Handle, node: &str) -> Self {
         Self {
-            routing: own::RoutingRules::for_family(netlink.clone(), node, IpVersion::V6),
+            routing: private_network::RoutingRules::for_family(netlink.clone(), node, IpVersion::V6),
             netlink,
             ports: BTreeMap::new(),
             forwarding: Forwarding::default(),
@@ -326,7 +326,7 @@ pub(super) async fn restore(netlink: &Handle, changes: &Changes) -> Result<(), N
     if changes.route.is_some() {
         Peers::default().apply(netlink, false).await?;
     }
-    let routing = own::RoutingRules::for_family(netlink.clone(), &changes.node, IpVersion::V6);
+    let routing = private_network::RoutingRules::for_family(netlink.clone(), &changes.node, IpVersion::V6);
     if let Err(error) = routing.set(&BTreeSet::new(), false).await {
         tracing::debug!(%error, "the kernel has no IPv6 policy routing");
     }

@@ -6,7 +6,7 @@ use plasmavmc_core::Subnet6;
 use plasmavmc_core::trace::FOREIGN_METADATA;
 
 use super::ROUTER;
-use crate::net::own;
+use crate::net::private_network;
 
 /// The inputs of a dual-stack guest's IPv6 rules.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,7 +48,7 @@ impl Rules6 {
         let gateway = subnet.gateway();
         let on_link_ranges = [subnet.to_string(), "fe80::/64".to_owned(), "ff02::/16".to_owned()];
         let mark_rules = if network > 0 {
-            own::mark_and_zone_rules(network, "ip6", &on_link_ranges)
+            private_network::mark_and_zone_rules(network, "ip6", &on_link_ranges)
         } else {
             String::new()
         };

@@ -7,7 +7,7 @@ use hearth_service::tasks::chain;
 use super::{Routed, State};
 use crate::net::host_firewall::{self, HostFinding, Traffic};
 use crate::net::kernel::Links;
-use crate::net::own;
+use crate::net::private_network;
 use crate::net::reachability::{self, NetworkProbe, Target};
 
 impl State {
@@ -84,7 +84,7 @@ impl Routed {
             Ok(firewall_findings) => findings.extend(firewall_findings),
             Err(error) => tracing::warn!(error = %chain(&error), "cannot check the host's firewall"),
         }
-        let overlap = subnet.and_then(|subnet| own::overlap_with_host(subnet).ok()?);
+        let overlap = subnet.and_then(|subnet| private_network::overlap_with_host(subnet).ok()?);
         findings.extend(overlap.map(|overlap| {
             HostFinding {
                 check: "network-overlap",

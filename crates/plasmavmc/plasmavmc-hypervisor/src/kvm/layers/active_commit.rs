@@ -18,7 +18,7 @@ use super::live::{bitmap_copy_actions, disk_name};
 use super::merge::JOB;
 use super::nodes::BlockNode;
 use super::{LayerName, LayeredDisk, alias, graph};
-use crate::folders::timed_out;
+use crate::machine_dirs::timed_out;
 use crate::kvm::jobs::JOB_POLL_INTERVAL;
 use crate::kvm::machine::KvmMachine;
 use crate::kvm::volume_file;

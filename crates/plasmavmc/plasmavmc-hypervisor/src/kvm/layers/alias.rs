@@ -14,7 +14,7 @@ use hearth_disk::durable;
 use super::LayeredDisk;
 use super::directory::list_names;
 use crate::HypervisorError;
-use crate::folders::remove_file;
+use crate::machine_dirs::remove_file;
 
 pub(super) const PREFIX: &str = "inode-";
 

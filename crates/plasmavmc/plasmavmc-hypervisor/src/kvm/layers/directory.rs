@@ -18,7 +18,7 @@ use super::pin::SNAPSHOTS;
 use super::plan::Direction;
 use super::tree::FrozenLayer;
 use super::{Chain, LayerName, MAX_DEPTH, Step, Tree};
-use crate::folders::remove_file;
+use crate::machine_dirs::remove_file;
 use crate::kvm::disk::{ensure_overlay, qemu_img, qemu_img_until};
 use crate::kvm::volume_file;
 use crate::{DiskId, DiskSpec, HypervisorError, ImageFormat};

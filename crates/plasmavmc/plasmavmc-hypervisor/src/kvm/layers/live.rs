@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{Chain, LayerName, LayeredDisk, MAX_DEPTH, Step, alias, graph};
-use crate::folders::remove_file;
+use crate::machine_dirs::remove_file;
 use crate::intent::write_durably;
 use crate::kvm::command::ROOT;
 use crate::kvm::machine::KvmMachine;

@@ -12,7 +12,7 @@ use super::live::expect_alias;
 use super::plan::{Direction, Plan};
 use super::{Chain, LayerName, LayeredDisk, MAX_DEPTH, Step};
 use crate::HypervisorError;
-use crate::folders::{remove_file, timed_out};
+use crate::machine_dirs::{remove_file, timed_out};
 use crate::kvm::command::utf8;
 use crate::kvm::machine::KvmMachine;
 use crate::kvm::sandbox::Access;

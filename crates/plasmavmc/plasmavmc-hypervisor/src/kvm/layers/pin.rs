@@ -11,7 +11,7 @@ use hearth_disk::durable;
 use serde::{Deserialize, Serialize};
 
 use super::{LayerName, LayeredDisk};
-use crate::folders::remove_file;
+use crate::machine_dirs::remove_file;
 use crate::intent::write_durably;
 use crate::{DiskId, HypervisorError, MachineId};
 

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use super::live::{bitmap_copy_actions, disk_name};
 use super::{Chain, LayeredDisk, graph};
-use crate::folders::{remove_file, timed_out};
+use crate::machine_dirs::{remove_file, timed_out};
 use crate::kvm::jobs::JOB_POLL_INTERVAL;
 use crate::kvm::machine::KvmMachine;
 use crate::kvm::mirror::Mirrors;

@@ -14,7 +14,7 @@ use nix::sys::stat::{major, minor};
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 
 use crate::HypervisorError;
-use crate::folders::stable_hash;
+use crate::machine_dirs::stable_hash;
 use crate::kvm::layers::DISK_CACHES_MIB;
 use crate::kvm::settings::Settings;
 
@@ -215,7 +215,7 @@ mod tests {
         let group = cgroups.create(dir.path(), 2, 1024, 2).unwrap();
         let mut command = tokio::process::Command::new("sleep");
         command.arg("600").kill_on_drop(true);
-        super::super::entry::PreExecHook::new(Some(&group))
+        super::super::pre_exec::PreExecHook::new(Some(&group))
             .unwrap()
             .install(&mut command);
         let mut child = command.spawn().unwrap();

@@ -7,7 +7,7 @@
 //! a file has no effect.
 
 mod cgroup;
-mod entry;
+mod pre_exec;
 mod grant;
 mod namespace;
 mod permissions;
@@ -24,11 +24,11 @@ use tokio::process::Command;
 
 use super::command::{CONSOLE, MONITOR, SCREEN};
 use super::profile::Profile;
-use crate::folders::{machine_user_id, remove_file, remove_dir_tree};
+use crate::machine_dirs::{machine_user_id, remove_file, remove_dir_tree};
 use crate::serial::SOCKETS_DIR;
 use crate::{AcceleratorKind, HypervisorError};
 pub(crate) use cgroup::{Cgroup, Cgroups};
-use entry::{Confined, PreExecHook};
+use pre_exec::{Confined, PreExecHook};
 pub(crate) use grant::{Access, Grant};
 pub(super) use namespace::{release_deleted, release_volume};
 

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use flashdns_client::dnssec::{Denial, DenialMode};
 use flashdns_client::import::ImportZone;
 use flashdns_client::zones::{CreateZone, ZoneUpdate};
-use flashdns_core::{DnsName, Rtype, typed};
+use flashdns_core::{DnsName, Rtype, user_input};
 
 use super::bind_access::{Acl, read_server_list};
 use super::named_conf::{self, Paths, Statement};
@@ -83,7 +83,7 @@ impl Bind {
                 zone =
                     shared.with_context(|| format!("the view `{}` has no zone `{text}`", other.word(1)))?;
             }
-            let name = typed::parse_name(text)
+            let name = user_input::parse_name(text)
                 .map_err(anyhow::Error::msg)
                 .with_context(|| format!("invalid zone name `{text}`"))?;
             ensure!(

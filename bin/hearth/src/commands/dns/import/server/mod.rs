@@ -16,7 +16,7 @@ use flashdns_client::dnssec::{Denial, ImportedKey};
 use flashdns_client::import::ImportZone;
 use flashdns_client::keys::CreateKey;
 use flashdns_client::zones::{CreateZone, ZoneUpdate};
-use flashdns_core::{DnsName, typed};
+use flashdns_core::{DnsName, user_input};
 use hearth_types::ErrorKind;
 use ipnet::IpNet;
 use serde::Serialize;
@@ -147,7 +147,7 @@ pub(crate) async fn run(env: &Env, args: &ImportServerArgs) -> Result<()> {
     let mut target = Target::open(env, args).await?;
     let mut reports = Vec::new();
     for name in &names {
-        let zone = typed::unescape_classless(&name.to_string());
+        let zone = user_input::unescape_classless(&name.to_string());
         let mut notes = Vec::new();
         let source_zone = match &source {
             SourceServer::Bind(server) => server.read_zone(name, &mut notes),

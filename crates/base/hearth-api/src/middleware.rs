@@ -18,7 +18,7 @@ use tower::ServiceExt;
 use tracing::Instrument;
 
 use crate::extract::DOCUMENT_HINT;
-use crate::guard::body_too_large_response;
+use crate::enforcement::body_too_large_response;
 use crate::request_body::{MAX_SMALL_BODY_BYTES, declared_length, discard, too_large};
 use crate::request_store::RequestStore;
 use crate::routes::{Precondition, Route, Routes};

@@ -13,7 +13,7 @@ use iam_client::wire::{
     TokenResponse, WhoAmI,
 };
 
-use super::extract::{Unfiltered, page_of};
+use super::listing::{Unfiltered, page_of};
 use super::{Created, NoContent};
 
 /// Create first administrator

@@ -16,7 +16,7 @@ use iam_client::wire::{
 };
 use serde::Deserialize;
 
-use super::extract::{ScopeFilter, Unfiltered, page_of};
+use super::listing::{ScopeFilter, Unfiltered, page_of};
 use super::{Created, NoContent};
 
 /// List folders

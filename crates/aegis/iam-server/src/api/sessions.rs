@@ -7,7 +7,7 @@ use iam_app::app::Aegis;
 use iam_client::OpContext;
 use iam_client::wire::{Page, SignInView};
 
-use super::extract::{Unfiltered, page_of};
+use super::listing::{Unfiltered, page_of};
 
 async fn list_sessions(
     aegis: &Aegis,

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::{
-    judge::ServerKind,
+    reference_server::ServerKind,
     reply::{Record, Reply, format_name},
 };
 
