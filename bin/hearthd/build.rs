@@ -44,7 +44,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         let source = file.strip_prefix(ROOT)?;
         let path = match source.strip_prefix(DIST) {
             Ok(path) => path.to_owned(),
-            Err(_) if source.extension().is_some_and(|extension| extension == "md") => source.with_extension("txt"),
+            Err(_) if source.extension().is_some_and(|extension| extension == "md") => {
+                source.with_extension("txt")
+            }
             Err(_) => continue,
         };
         let path = path.display();

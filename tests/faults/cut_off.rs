@@ -17,7 +17,8 @@ pub(crate) fn check_failover(machines: &Machines, first: &Machine, second: &Mach
     first.hearth_ok("node label node02 takes=it")?;
     let guest_pids = || {
         let processes = machines.processes().into_iter();
-        processes.filter(|(_, line)| line.contains("qemu-system") && line.contains(id))
+        processes
+            .filter(|(_, line)| line.contains("qemu-system") && line.contains(id))
             .map(|(pid, _)| pid)
     };
     let old_pid = guest_pids().next().context("no guest")?;

@@ -26,7 +26,10 @@ fn resource_id(platform: &Platform, command: &str) -> Result<String> {
 }
 
 fn volume_file(platform: &Platform, name: &str) -> Result<PathBuf> {
-    let pattern = format!("*/{}/disk.qcow2", resource_id(platform, &format!("volume show {name}"))?);
+    let pattern = format!(
+        "*/{}/disk.qcow2",
+        resource_id(platform, &format!("volume show {name}"))?
+    );
     let output = Cmd::new("find")
         .arg(platform.data())
         .arg("-path")
@@ -129,7 +132,10 @@ fn a_paused_guest_survives_migrations_and_changes_of_its_disks(platform: &Platfo
             run(platform, &[&change.replace("VM", vm)])?;
             platform.wait_until_settled(vm, "running", 60)?;
             ensure!(platform.vm(vm)?["paused"] == true, "`{change}` resumed the guest");
-            ensure!(platform.guest_pid(&vm_id)? == pid, "`{change}` restarted the guest");
+            ensure!(
+                platform.guest_pid(&vm_id)? == pid,
+                "`{change}` restarted the guest"
+            );
         }
         run(
             platform,

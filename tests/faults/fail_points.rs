@@ -46,7 +46,10 @@ fn crashes_at_fail_points_neither_duplicate_nor_leak_vms() -> Result<()> {
         let baseline = leaks::VmResources::capture(platform)?;
         let mut ids = vec![];
         for (number, (creation, deletion)) in CYCLES.into_iter().enumerate() {
-            ids.push(create_through_crashes(platform, number, creation).with_context(|| format!("{creation:?}"))?);
+            ids.push(
+                create_through_crashes(platform, number, creation)
+                    .with_context(|| format!("{creation:?}"))?,
+            );
             delete_through_crashes(platform, number, deletion).with_context(|| format!("{deletion:?}"))?;
             baseline
                 .wait_until_restored(platform, 30)

@@ -111,7 +111,10 @@ fn install_proxy(platform: &Platform, node: &str) -> Result<PartitionProxy> {
             let mut line = line.to_owned();
             if line.starts_with("endpoints") || line.starts_with("hubs") {
                 for (port, proxy_port) in &ports {
-                    line = line.replace(&format!("127.0.0.1:{port}\""), &format!("127.0.0.1:{proxy_port}\""));
+                    line = line.replace(
+                        &format!("127.0.0.1:{port}\""),
+                        &format!("127.0.0.1:{proxy_port}\""),
+                    );
                 }
             }
             lines.push(line);
@@ -175,7 +178,9 @@ fn create_on(platform: &Platform, vm: &str, node: &str, extra_args: &str) -> Res
         platform.hearth(&format!("node cordon {other}")).ok()?;
     }
     platform
-        .hearth(&format!("vm create {vm} --cpus 1 --memory 128MiB --wait {extra_args}"))
+        .hearth(&format!(
+            "vm create {vm} --cpus 1 --memory 128MiB --wait {extra_args}"
+        ))
         .ok()?;
     for other in &others {
         platform.hearth(&format!("node uncordon {other}")).ok()?;
@@ -369,14 +374,22 @@ fn check_frozen_node(platform: &Platform) -> Result<()> {
         "--image tiny --ha --volume-class shared",
     )?;
     let old_pid = platform.guest_pid(&vm)?;
-    let node_pids = [old_pid, platform.pid("agent-node03")?, platform.pid("guard-node03")?];
-    node_pids.iter().for_each(|pid| send_signal(*pid, Signal::SIGSTOP));
+    let node_pids = [
+        old_pid,
+        platform.pid("agent-node03")?,
+        platform.pid("guard-node03")?,
+    ];
+    node_pids
+        .iter()
+        .for_each(|pid| send_signal(*pid, Signal::SIGSTOP));
     let failed_vm = wait::until("another node is refused the disk", 90, || {
         let vm_json = platform.vm("web")?;
         Ok((vm_json["epoch"] == 2 && vm_json["state"] == "failed").then_some(vm_json))
     })?;
     let resumed_at = Instant::now();
-    node_pids.iter().for_each(|pid| send_signal(*pid, Signal::SIGCONT));
+    node_pids
+        .iter()
+        .for_each(|pid| send_signal(*pid, Signal::SIGCONT));
     wait::until("the old guest has ended", 10, || {
         Ok((!hearth_tests::is_running(old_pid)).then_some(()))
     })?;

@@ -54,7 +54,9 @@ fn installation_faults_never_touch_other_disks_or_lock_a_machine_out() -> Result
         send_signal(first.pid("supervisor")?, Signal::SIGSTOP);
         send_signal(first.pid("kindling")?, Signal::SIGKILL);
         metal.power_on(&["DISK7"])?;
-        metal.wait_for_console_text("node07 runs").context("without Kindling")
+        metal
+            .wait_for_console_text("node07 runs")
+            .context("without Kindling")
     })
 }
 
@@ -98,7 +100,10 @@ fn check_refused_installations(first: &Machine, metal: &mut MetalMachine) -> Res
     let last = &metal.inventory_record(first)?["last"];
     ensure!(last["step"] == "verify" && last["outcome"] == "failed", "{last}");
     metal.cut_power();
-    ensure!(disk.metadata()?.modified()? == modified_at, "the disk was written to");
+    ensure!(
+        disk.metadata()?.modified()? == modified_at,
+        "the disk was written to"
+    );
     Ok(system.write_all_at(&byte, middle)?)
 }
 

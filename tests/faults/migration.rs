@@ -14,7 +14,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::guest::{Console, wait_for_echo, dig};
+use hearth_tests::guest::{Console, dig, wait_for_echo};
 use hearth_tests::workload::Workload;
 use hearth_tests::{Platform, is_running, leaks, retry, send_signal, store, wait};
 use nix::sys::signal::Signal;
@@ -60,7 +60,12 @@ const SHARED_DISK_ROUND: [&[(Victim, &str)]; 7] = [
 ];
 
 /// The subset of [`SHARED_DISK_ROUND`] for a guest whose local disk is migrated with it.
-const LOCAL_DISK_ROUND: [&[(Victim, &str)]; 4] = [SHARED_DISK_ROUND[0], SHARED_DISK_ROUND[4], SHARED_DISK_ROUND[1], SHARED_DISK_ROUND[3]];
+const LOCAL_DISK_ROUND: [&[(Victim, &str)]; 4] = [
+    SHARED_DISK_ROUND[0],
+    SHARED_DISK_ROUND[4],
+    SHARED_DISK_ROUND[1],
+    SHARED_DISK_ROUND[3],
+];
 
 #[test]
 fn a_migrating_guest_ends_up_on_one_node_despite_crashes() -> Result<()> {
@@ -85,8 +90,12 @@ fn a_migrating_guest_ends_up_on_one_node_despite_crashes() -> Result<()> {
             .join(volume)
             .join("disk.qcow2")
             .canonicalize()?;
-        let max_writers = max_concurrent_writers(platform, &disk, || run_rounds(platform, &id, &SHARED_DISK_ROUND))?;
-        ensure!(max_writers == 1, "the disk was open for writing {max_writers} times at once");
+        let max_writers =
+            max_concurrent_writers(platform, &disk, || run_rounds(platform, &id, &SHARED_DISK_ROUND))?;
+        ensure!(
+            max_writers == 1,
+            "the disk was open for writing {max_writers} times at once"
+        );
         platform
             .hearth("vm migrate web --to ghost")
             .expect_failure()?
@@ -280,11 +289,18 @@ fn check_local_disk_migration(platform: &Platform) -> Result<String> {
 }
 
 /// Runs `work` and returns the highest number of processes that had `file` open for writing at the same time.
-fn max_concurrent_writers(platform: &Platform, file: &Path, work: impl FnOnce() -> Result<()>) -> Result<usize> {
+fn max_concurrent_writers(
+    platform: &Platform,
+    file: &Path,
+    work: impl FnOnce() -> Result<()>,
+) -> Result<usize> {
     let max_writers = AtomicUsize::new(0);
     let observe = |_: usize| -> Result<()> {
         let processes = platform.sandbox().processes();
-        let writers = processes.iter().filter(|(pid, _)| has_open_for_writing(*pid, file)).count();
+        let writers = processes
+            .iter()
+            .filter(|(pid, _)| has_open_for_writing(*pid, file))
+            .count();
         max_writers.fetch_max(writers, Ordering::Relaxed);
         thread::sleep(Duration::from_millis(size(250, 15)));
         Ok(())
@@ -299,7 +315,8 @@ fn has_open_for_writing(pid: u32, file: &Path) -> bool {
         .into_iter()
         .flatten()
         .flatten();
-    let mut file_handles = handles.filter(|handle| fs::read_link(handle.path()).is_ok_and(|open| open == file));
+    let mut file_handles =
+        handles.filter(|handle| fs::read_link(handle.path()).is_ok_and(|open| open == file));
     let open = file_handles.any(|handle| {
         let info = Path::new("/proc")
             .join(pid.to_string())

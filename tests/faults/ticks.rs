@@ -11,7 +11,8 @@ use hearth_tests::machines::Machines;
 use hearth_tests::{send_signal, wait};
 use nix::sys::signal::Signal;
 
-const COUNTER_SCRIPT: &str = "#!/bin/sh\ni=0\nwhile sleep 2; do i=$((i+1)); echo \"<$i>\" >/dev/ttyS0; done &\n";
+const COUNTER_SCRIPT: &str =
+    "#!/bin/sh\ni=0\nwhile sleep 2; do i=$((i+1)); echo \"<$i>\" >/dev/ttyS0; done &\n";
 /// Step between the permutation indices that are tested. It is coprime with 720, so its multiples reach every
 /// order, and even the first few give very different orders.
 const STRIDE: usize = 277;
@@ -55,7 +56,10 @@ fn no_guest_misses_a_tick() -> Result<()> {
             .iter()
             .zip(&after)
             .all(|(before, after)| before.0 == after.0 && before.1 < after.1);
-        ensure!(after.len() == guests && all_advanced, "{before:?}, then {after:?}");
+        ensure!(
+            after.len() == guests && all_advanced,
+            "{before:?}, then {after:?}"
+        );
         println!(
             "{} ticks, none missing",
             after.iter().map(|(_, count)| count).sum::<usize>()

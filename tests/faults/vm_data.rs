@@ -155,7 +155,10 @@ impl<'a> History<'a> {
             retry_transient(command, |_| false)
         })?;
         wait::until_ok(&format!("{victim} has died and is back"), 60, || {
-            ensure!(self.platform.pid(victim)? != old_pid, "the process has not restarted");
+            ensure!(
+                self.platform.pid(victim)? != old_pid,
+                "the process has not restarted"
+            );
             Ok(())
         })?;
         self.platform.wait_until_healthy(60)?;

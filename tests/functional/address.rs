@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::{Machine, Machines, wait_for_failover};
-use hearth_tests::{Cmd, Requirement, Output, wait};
+use hearth_tests::{Cmd, Output, Requirement, wait};
 use serde_json::{Value, json};
 
 use super::machines::create_join_token;
@@ -19,7 +19,10 @@ const PYTHON: &str = "/usr/bin/python3";
 
 #[test]
 fn clients_outlive_the_first_machine_through_the_cluster_name() -> Result<()> {
-    let needs = [Requirement::Program("openssl", "openssl"), Requirement::Program("curl", "curl")];
+    let needs = [
+        Requirement::Program("openssl", "openssl"),
+        Requirement::Program("curl", "curl"),
+    ];
     if Cmd::new(PYTHON)
         .arg("-c")
         .arg("import authlib, requests")
@@ -55,7 +58,10 @@ fn clients_outlive_the_first_machine_through_the_cluster_name() -> Result<()> {
             laptop.run_ok(command)?;
         }
         let result = laptop.oidc(&oidc).context("the OIDC client")?;
-        ensure!(result["user"] == "admin" && result["refreshed"] == true, "{result}");
+        ensure!(
+            result["user"] == "admin" && result["refreshed"] == true,
+            "{result}"
+        );
 
         // Even if DNS returns only the dead node, the CLI fails over to the node addresses that it has
         // learned.
@@ -116,7 +122,9 @@ fn sign_in(laptop: &Laptop, first: &Machine, password: &str) -> Result<()> {
     };
     login(&format!("--context name --url {URL}")).ok()?;
     let old = format!("--context old --url https://{}:8443", first.address);
-    login(&old).expect_failure()?.expect_text(&["not from a trusted CA", "--ca"])?;
+    login(&old)
+        .expect_failure()?
+        .expect_text(&["not from a trusted CA", "--ca"])?;
     login(&format!(
         "{old} --ca {}",
         first.data().join("pki/ca.crt").display()

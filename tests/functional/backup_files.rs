@@ -5,7 +5,7 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Requirement, Platform, backup_target, root};
+use hearth_tests::{Cmd, Platform, Requirement, backup_target, root};
 
 /// A guestfish script that creates an ext4 root, an NTFS partition, and XFS on LVM on a second disk, which
 /// the root's fstab mounts.

@@ -61,7 +61,11 @@ fn check_excluded_volumes(platform: &Platform) -> Result<()> {
     ensure!(column(&partial["disks"], "name") == ["root", "data"], "{partial}");
     // The base of this backup lacks `cache`, but the backup must contain all of that volume.
     let complete_backup = id(&platform.json("backup create web --wait")?)?;
-    expect_download(platform, &format!("backup download {complete_backup} --volume cache"), b'c')?;
+    expect_download(
+        platform,
+        &format!("backup download {complete_backup} --volume cache"),
+        b'c',
+    )?;
     run(platform, &["vm stop web --force --wait"])?;
     fill(platform, "data", b'x')?;
     fill(platform, "cache", b'y')?;
@@ -103,7 +107,10 @@ fn check_restore_from_cluster_backup(platform: &Platform) -> Result<String> {
 
 fn check_scheduled_snapshots(platform: &Platform) -> Result<()> {
     let create = "backup schedule create snap --snapshot --all --schedule yearly";
-    platform.hearth(create).expect_failure()?.expect_text(&["must keep 1 to 31"])?;
+    platform
+        .hearth(create)
+        .expect_failure()?
+        .expect_text(&["must keep 1 to 31"])?;
     run(
         platform,
         &[

@@ -36,7 +36,9 @@ fn check_boot_tests(platform: &Platform, bootable_backup: &str) -> Result<()> {
     let verify = platform
         .hearth(&format!("backup verify {bootable_backup} --boot"))
         .timeout_s(300);
-    verify.ok()?.expect_text(&["ok, booted", "its guest agent answered"])?;
+    verify
+        .ok()?
+        .expect_text(&["ok, booted", "its guest agent answered"])?;
     platform.hearth("vm create blank --disk 16MiB --wait").ok()?;
     let blank = back_up(platform, "blank")?;
     platform.hearth("vm delete blank --wait").ok()?;
@@ -137,7 +139,8 @@ fn identity(platform: &Platform) -> Result<Vec<String>> {
     for key in ["-uuid ", "52:54:", "\"serial\":\"", "\"instance-id\": \""] {
         ensure!(combined.contains(key), "no {key} in {qemu}");
         values.extend(
-            combined.split(key)
+            combined
+                .split(key)
                 .skip(1)
                 .filter_map(|rest| rest.split([' ', ',', '"']).next())
                 .map(str::to_owned),
@@ -166,7 +169,10 @@ pub(super) fn a_guest_keeps_its_identity_through_rollback_and_restore(platform: 
     let backup = back_up(platform, "app")?;
     let expect_original_identity = |after: &str| {
         let current = identity(platform)?;
-        ensure!(current == original, "after {after}: {current:?} instead of {original:?}");
+        ensure!(
+            current == original,
+            "after {after}: {current:?} instead of {original:?}"
+        );
         Ok(())
     };
 

@@ -48,14 +48,17 @@ fn each_mistake_is_explained_and_leaves_no_partial_state() -> Result<()> {
 fn check_port_in_use(platform: &Platform) -> Result<()> {
     let listener = TcpListener::bind("127.0.0.1:8444")?;
     let own_pid = format!("pid {}", std::process::id());
-    platform.up_command("--nodes 1 --no-first-vm").expect_failure()?.expect_text(&[
-        "port 8444",
-        "plasmavmc",
-        "held by",
-        &own_pid,
-        "hint: stop that process",
-        "--base-port",
-    ])?;
+    platform
+        .up_command("--nodes 1 --no-first-vm")
+        .expect_failure()?
+        .expect_text(&[
+            "port 8444",
+            "plasmavmc",
+            "held by",
+            &own_pid,
+            "hint: stop that process",
+            "--base-port",
+        ])?;
     ensure!(
         !platform.data().exists(),
         "a refused `hearth up` created {}",
@@ -102,7 +105,9 @@ fn check_bad_images(platform: &Platform, dir: &Path) -> Result<()> {
     let tiny = platform.image().display().to_string();
     let wrong_checksum = "0".repeat(64);
     platform
-        .hearth(&format!("image import {tiny} --name wrong --sha256 {wrong_checksum}"))
+        .hearth(&format!(
+            "image import {tiny} --name wrong --sha256 {wrong_checksum}"
+        ))
         .expect_failure()?
         .expect_text(&["SHA-256", &wrong_checksum, "corrupted in transit"])?;
     platform
@@ -166,7 +171,10 @@ fn check_chainfire_disk_full(platform: &Platform) -> Result<()> {
     fs::write(&filler, vec![0; usize::try_from(free.saturating_sub(4 * MIB))?])?;
     let put = || store::etcdctl_for(&store::MEMBERS[..1]).words("put /full/and/again x");
     wait::until_ok("writes are refused", 20, || {
-        put().expect_failure()?.expect_text(&["database space exceeded"]).map(drop)
+        put()
+            .expect_failure()?
+            .expect_text(&["database space exceeded"])
+            .map(drop)
     })?;
     // Reads still work, and `hearth status` explains the problem.
     store::etcdctl_for(&store::MEMBERS[..1])
@@ -215,11 +223,19 @@ fn corrupt_log(dir: &Path) -> Result<()> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         let bytes = fs::read(&path)?;
-        let Some(offset) = bytes.windows(UNIQUE_KEY.len()).position(|part| part == UNIQUE_KEY) else {
+        let Some(offset) = bytes
+            .windows(UNIQUE_KEY.len())
+            .position(|part| part == UNIQUE_KEY)
+        else {
             continue;
         };
         let file = File::options().write(true).open(&path)?;
-        let flipped: Vec<u8> = bytes.iter().skip(offset).take(DAMAGED_BYTES).map(|b| !b).collect();
+        let flipped: Vec<u8> = bytes
+            .iter()
+            .skip(offset)
+            .take(DAMAGED_BYTES)
+            .map(|b| !b)
+            .collect();
         file.write_all_at(&flipped, u64::try_from(offset)?)?;
         return Ok(());
     }

@@ -9,7 +9,7 @@ use std::process::Child;
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::{Console, wait_for_echo};
 use hearth_tests::soak::writer::Writer;
-use hearth_tests::{Cmd, Requirement, Platform, is_running, root, send_signal, wait};
+use hearth_tests::{Cmd, Platform, Requirement, is_running, root, send_signal, wait};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
@@ -151,7 +151,10 @@ impl<'a> Fixture<'a> {
     fn assert_note(&self, vm: &str, expected: &str) -> Result<()> {
         self.platform.wait_until_settled(vm, "running", 180)?;
         let actual = self.console(vm)?.run("cat /data/note")?;
-        ensure!(actual == expected, "`{vm}` has `{actual}` instead of `{expected}`");
+        ensure!(
+            actual == expected,
+            "`{vm}` has `{actual}` instead of `{expected}`"
+        );
         Ok(())
     }
 
@@ -161,7 +164,10 @@ impl<'a> Fixture<'a> {
         wait::until_ok("the pool is empty", 120, || {
             let objects = self.rados("ls").ok()?.stdout;
             let permanent_objects = ["rbd_directory", "rbd_trash", "rbd_info", "hearth_owners"];
-            ensure!(objects.lines().all(|name| permanent_objects.contains(&name)), "{objects}");
+            ensure!(
+                objects.lines().all(|name| permanent_objects.contains(&name)),
+                "{objects}"
+            );
             let records = self.rados("listomapkeys hearth_owners").ok()?.stdout;
             ensure!(records.trim().is_empty(), "{records}");
             Ok(())
@@ -172,7 +178,8 @@ impl<'a> Fixture<'a> {
 #[test]
 fn a_volume_is_created_used_copied_and_deleted_through_crashes() -> Result<()> {
     scenario(1, |ceph| {
-        let run_with_crash = |command, point| run_with_crashes(ceph.platform, command, &[("agent-node01", point)]);
+        let run_with_crash =
+            |command, point| run_with_crashes(ceph.platform, command, &[("agent-node01", point)]);
         ceph.hearth(&format!("vm create web {SMALL_VM_ARGS}"))?;
         run_with_crash(
             "volume create data --size 8MiB --class rbd --wait",
@@ -262,7 +269,10 @@ fn check_key_is_not_exposed(ceph: &Fixture<'_>) -> Result<()> {
         .stdin(key.trim());
     let files = grep.arg(ceph.platform.data()).ok()?.stdout;
     let agent_config = ceph.platform.data().join("agent-node01/ceph.conf");
-    ensure!(agent_config.to_str() == Some(files.trim()), "the key is in {files}");
+    ensure!(
+        agent_config.to_str() == Some(files.trim()),
+        "the key is in {files}"
+    );
     Ok(())
 }
 
@@ -271,16 +281,25 @@ fn a_stale_or_missing_volume_is_not_opened(ceph: &Fixture<'_>, volume: &str) -> 
     let id = ceph.field(&show, "id")?;
     let wait_for_reason = |expected: &str| {
         wait::until_ok(expected, 120, || {
-            ceph.platform.hearth(&show).ok()?.expect_text(&[expected]).map(drop)
+            ceph.platform
+                .hearth(&show)
+                .ok()?
+                .expect_text(&[expected])
+                .map(drop)
         })
     };
     let newer_owner_record = format!("{id} {:020} elsewhere", 99);
-    ceph.rados("setomapval hearth_owners").arg(&newer_owner_record).arg("1").ok()?;
+    ceph.rados("setomapval hearth_owners")
+        .arg(&newer_owner_record)
+        .arg("1")
+        .ok()?;
     ceph.hearth(&format!("volume attach {volume} web"))?;
     wait_for_reason("node `elsewhere` opened the volume in epoch 99")?;
     ceph.admin("rbd", &format!("rename {POOL}/hearth-{id} {POOL}/away"))
         .ok()?;
-    ceph.rados("rmomapkey hearth_owners").arg(&newer_owner_record).ok()?;
+    ceph.rados("rmomapkey hearth_owners")
+        .arg(&newer_owner_record)
+        .ok()?;
     wait_for_reason("does not exist; check that all agents use the same Ceph cluster")?;
     ceph.admin("rbd", &format!("rename {POOL}/away {POOL}/hearth-{id}"))
         .ok()?;
@@ -359,7 +378,9 @@ fn an_outage_is_reported_and_does_not_block_other_vms() -> Result<()> {
         for show in ["vm show web", "volume show stuck-0"] {
             wait::until_ok(show, 180, || {
                 let output = ceph.platform.hearth(show).ok()?;
-                output.expect_text(&["Ceph pool `vms/hearth` is unreachable"]).map(drop)
+                output
+                    .expect_text(&["Ceph pool `vms/hearth` is unreachable"])
+                    .map(drop)
             })?;
         }
         ensure!(ceph.platform.vm("web")?["state"] == "running");
@@ -371,7 +392,12 @@ fn an_outage_is_reported_and_does_not_block_other_vms() -> Result<()> {
         wait::until("the volumes are created", 180, || {
             let volumes = ceph.platform.json("volume list")?;
             let is_created = |volume: &Value| volume["state"] != "creating";
-            Ok(volumes.as_array().into_iter().flatten().all(is_created).then_some(()))
+            Ok(volumes
+                .as_array()
+                .into_iter()
+                .flatten()
+                .all(is_created)
+                .then_some(()))
         })
     })
 }
@@ -402,7 +428,11 @@ fn volumes_are_found_again_after_a_restore_of_chainfire() -> Result<()> {
             .ok()?;
         platform.up("--no-first-vm --nodes 1")?;
         wait::until_ok("the newer volume is an orphan", 120, || {
-            platform.hearth("orphan list").ok()?.expect_text(&[&newer]).map(drop)
+            platform
+                .hearth("orphan list")
+                .ok()?
+                .expect_text(&[&newer])
+                .map(drop)
         })?;
         ceph.hearth(&format!("orphan adopt {newer} --name newer --project default"))?;
         // Both are refused unless their records have caught up with the epochs in Ceph.

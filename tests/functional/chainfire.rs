@@ -67,7 +67,10 @@ fn expect_refused(platform: &Platform, args: &str, code: i32, fragments: &[&str]
 
 fn names(list: &Value) -> Result<Vec<&str>> {
     let entries = list.as_array().with_context(|| format!("no list: {list}"))?;
-    let mut names: Vec<&str> = entries.iter().filter_map(|entry| entry["name"].as_str()).collect();
+    let mut names: Vec<&str> = entries
+        .iter()
+        .filter_map(|entry| entry["name"].as_str())
+        .collect();
     names.sort_unstable();
     Ok(names)
 }
@@ -100,7 +103,10 @@ fn check_read_only_commands(platform: &Platform) -> Result<()> {
         entries.map(|entry| entry[name].to_string()).collect()
     };
     ensure!(distinct_values("member_id").len() == 3, "{hashes}");
-    ensure!(distinct_values("hash").len() == 1 && distinct_values("revision").len() == 1, "{hashes}");
+    ensure!(
+        distinct_values("hash").len() == 1 && distinct_values("revision").len() == 1,
+        "{hashes}"
+    );
     chainfire(platform, "hash")?.expect_text(&["all members have the same state"])?;
     ensure!(json(platform, "alarm list")? == Value::Array(vec![]));
     chainfire(platform, "alarm list").map(drop)
@@ -186,7 +192,8 @@ fn check_fourth_member(platform: &Platform) -> Result<()> {
         EXIT_WRONG_STATE,
         &["Peer URLs already exists"],
     )?;
-    chainfire(platform, &format!("member update {id} https://{PEER_ADDRESS}"))?.expect_text(&[PEER_ADDRESS])?;
+    chainfire(platform, &format!("member update {id} https://{PEER_ADDRESS}"))?
+        .expect_text(&[PEER_ADDRESS])?;
     expect_refused(
         platform,
         &format!("member promote {id}"),
@@ -259,7 +266,10 @@ fn backup(platform: &Platform) -> Result<std::path::PathBuf> {
         .hearth("chainfire backup-status")
         .arg(&damaged)
         .expect_failure()?;
-    ensure!(damaged_output.code == Some(EXIT_CORRUPTED_DATA), "{damaged_output}");
+    ensure!(
+        damaged_output.code == Some(EXIT_CORRUPTED_DATA),
+        "{damaged_output}"
+    );
     damaged_output.expect_text(&["damaged"])?;
     let absent = platform
         .hearth("chainfire backup-status")
@@ -309,22 +319,15 @@ fn expect_records(platform: &Platform, expected_vms: &[&str], users: &[&str]) ->
 /// Exports the cluster's data in etcd's format and serves it from `hearthd`, invoked under the name `etcd`.
 fn check_standalone_member(platform: &Platform, backup: &std::path::Path) -> Result<()> {
     let dir = platform.sandbox().path();
-    let export = |args: &str| {
-        platform
-            .hearth("-o json chainfire export")
-            .dir(dir)
-            .words(args)
-    };
+    let export = |args: &str| platform.hearth("-o json chainfire export").dir(dir).words(args);
     let revision = export("converted.db --backup").arg(backup).ok()?.json()?["revision"].clone();
     ensure!(export("live.db").ok()?.json()?["revision"].as_i64() >= revision.as_i64());
-    store::etcdctl()
-        .dir(dir)
-        .words("snapshot status live.db")
-        .ok()?;
+    store::etcdctl().dir(dir).words("snapshot status live.db").ok()?;
 
     std::os::unix::fs::symlink(program("hearthd")?, dir.join("etcd"))?;
     let etcd = || {
-        let urls = format!("--listen-client-urls http://{CLIENT_ADDRESS} --listen-peer-urls http://{PEER_ADDRESS}");
+        let urls =
+            format!("--listen-client-urls http://{CLIENT_ADDRESS} --listen-peer-urls http://{PEER_ADDRESS}");
         Cmd::new(dir.join("etcd")).dir(dir).words(&urls)
     };
     etcd().words("restore converted.db").ok()?;
@@ -395,7 +398,12 @@ fn check_loss_of_two_disks(platform: &Platform) -> Result<()> {
     let before = json(platform, "status")?;
     let old_ids: BTreeSet<String> = ids(&before);
     let outputs = run_guide_chapter(platform, "Two of three disks are lost", "", || {
-        expect_refused(platform, "status", EXIT_UNREACHABLE, &["3 members are not responding"])?;
+        expect_refused(
+            platform,
+            "status",
+            EXIT_UNREACHABLE,
+            &["3 members are not responding"],
+        )?;
         // All members' data is still intact, so recovery is refused.
         expect_refused(platform, "recover --yes", EXIT_WRONG_STATE, &["majority"])?;
         for lost in ["chainfire-1", "chainfire-3"] {
@@ -409,7 +417,10 @@ fn check_loss_of_two_disks(platform: &Platform) -> Result<()> {
             .iter()
             .filter(|entry| entry["condition"] == "sound")
             .collect();
-        ensure!(sound.len() == 1 && sound[0]["member"] == "chainfire-2", "{inspection}");
+        ensure!(
+            sound.len() == 1 && sound[0]["member"] == "chainfire-2",
+            "{inspection}"
+        );
         Ok(())
     })?;
     outputs[1].expect_text(&[
@@ -452,5 +463,8 @@ fn ids(status: &Value) -> BTreeSet<String> {
 
 fn newest_revision(status: &Value) -> i64 {
     let entries = status.as_array().into_iter().flatten();
-    entries.filter_map(|entry| entry["revision"].as_i64()).max().unwrap_or(0)
+    entries
+        .filter_map(|entry| entry["revision"].as_i64())
+        .max()
+        .unwrap_or(0)
 }

@@ -8,7 +8,7 @@ use std::process::{Child, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::Console;
-use hearth_tests::{Cmd, Requirement, Platform, cloud_image, wait};
+use hearth_tests::{Cmd, Platform, Requirement, cloud_image, wait};
 
 const BOOT_TIMEOUT_S: u64 = 600;
 
@@ -122,7 +122,9 @@ fn import(platform: &Platform, image: &Path) -> Result<()> {
             .hearth(&format!("image import {url} --name debian --sha512 {sum}"))
             .timeout_s(BOOT_TIMEOUT_S)
     };
-    import(&wrong_checksum).expect_failure()?.expect_text(&["sha-512", sum])?;
+    import(&wrong_checksum)
+        .expect_failure()?
+        .expect_text(&["sha-512", sum])?;
     import(sum).ok().map(drop)
 }
 

@@ -49,7 +49,11 @@ fn expect_rows(command: Cmd, expected: &str) -> Result<()> {
             .lines()
             .map(|line| Vec::from_iter(line.split_whitespace()).join(" ")),
     );
-    ensure!(rows.join("; ") == expected, "{} printed {rows:?}", output.command_line);
+    ensure!(
+        rows.join("; ") == expected,
+        "{} printed {rows:?}",
+        output.command_line
+    );
     Ok(())
 }
 
@@ -95,7 +99,9 @@ fn check_contexts(platform: &Platform) -> Result<()> {
     expect_rows(laptop("vm list -c name"), "c")?;
 
     laptop("context delete work").ok()?;
-    laptop("vm list").expect_failure()?.expect_text(&["no context `work`"])?;
+    laptop("vm list")
+        .expect_failure()?
+        .expect_text(&["no context `work`"])?;
     laptop("context use work").expect_failure()?;
     laptop("context use local").ok()?;
     let sessions = laptop("-o json iam session list").ok()?.json()?;
@@ -133,7 +139,9 @@ fn check_bulk_commands(platform: &Platform) -> Result<()> {
         started[0]["state"] == "running" && started[1]["name"] == "b" && started[2].is_null(),
         "{started}"
     );
-    let stopped = platform.hearth("vm stop a missing b --force --wait").expect_failure()?;
+    let stopped = platform
+        .hearth("vm stop a missing b --force --wait")
+        .expect_failure()?;
     ensure!(stopped.expect_text(&["1 of 3 VMs failed: missing"])?.code == Some(4));
     platform.json("--idempotency-key once vm start a b")?;
     expect_rows(platform.hearth("vm list -c desired_power"), "off; off; off")?;
@@ -167,5 +175,7 @@ fn check_errors(platform: &Platform) -> Result<()> {
         .hearth("vm update d --ssh-key - --user-data -")
         .stdin(key)
         .expect_failure()?;
-    stdin_read_twice.expect_text(&["another option has read standard input"]).map(drop)
+    stdin_read_twice
+        .expect_text(&["another option has read standard input"])
+        .map(drop)
 }

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use hearth_tests::machines::{Machine, Machines};
-use hearth_tests::{Cmd, Requirement, Platform, program, root, store};
+use hearth_tests::{Cmd, Platform, Requirement, program, root, store};
 use serde_json::{Value, json};
 
 const NEEDS: &[Requirement] = &[

@@ -17,7 +17,11 @@ use serde_json::Value;
 fn etcdctl_and_etcd_client_work_unchanged() -> Result<()> {
     // Build the client before entering the sandbox, because cargo may need the network. The build takes
     // minutes, so only `--full` does it.
-    let client = if test_env::is_full() { build_rust_client()? } else { None };
+    let client = if test_env::is_full() {
+        build_rust_client()?
+    } else {
+        None
+    };
     Platform::scenario(&[store::NEEDS_ETCDCTL], |platform| {
         platform.up("--only store --nodes 3")?;
         put_get_delete()?;
@@ -67,7 +71,9 @@ fn put_get_delete() -> Result<()> {
 
 fn revision_of(key: &str) -> Result<i64> {
     let output = etcdctl().words("get -w json").arg(key).ok()?.json()?;
-    output["kvs"][0]["mod_revision"].as_i64().context("no mod_revision")
+    output["kvs"][0]["mod_revision"]
+        .as_i64()
+        .context("no mod_revision")
 }
 
 fn transaction() -> Result<()> {
@@ -86,7 +92,8 @@ fn transaction() -> Result<()> {
 fn watch() -> Result<()> {
     etcdctl().words("put /tour/w 1").ok()?;
     let start_revision = revision_of("/tour/w")?;
-    let mut watch = BackgroundProcess::start(etcdctl().words(&format!("watch --prefix --rev={start_revision} /tour/w")))?;
+    let mut watch =
+        BackgroundProcess::start(etcdctl().words(&format!("watch --prefix --rev={start_revision} /tour/w")))?;
     // The watch must report the one change from before it started and these two later ones.
     etcdctl().words("put /tour/w 2").ok()?;
     etcdctl().words("del /tour/w").ok()?;

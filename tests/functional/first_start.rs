@@ -7,7 +7,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::Console;
-use hearth_tests::{Cmd, Requirement, Platform, leaks, root, store};
+use hearth_tests::{Cmd, Platform, Requirement, leaks, root, store};
 
 #[test]
 fn one_command_boots_a_first_vm_and_the_readme_commands_work() -> Result<()> {

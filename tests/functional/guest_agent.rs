@@ -6,7 +6,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::Console;
-use hearth_tests::{Cmd, Requirement, Output, Platform, send_signal, wait};
+use hearth_tests::{Cmd, Output, Platform, Requirement, send_signal, wait};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
@@ -160,7 +160,11 @@ fn check_file_transfers(platform: &Platform) -> Result<()> {
         8,
         &["No such file"],
     )?;
-    expect_exit_code(platform.hearth("vm cp web:/data").arg(&host_file), 8, &["directory"])?;
+    expect_exit_code(
+        platform.hearth("vm cp web:/data").arg(&host_file),
+        8,
+        &["directory"],
+    )?;
     ensure!(fs::read(&host_file)? == b"old");
     expect_exit_code(
         platform.hearth("vm cp").arg(&host_file).arg("web:/no/where"),
@@ -218,7 +222,11 @@ fn check_prometheus_metrics(platform: &Platform) -> Result<()> {
             .arg(platform.data().join("pki/ca.crt"));
         let curl = curl.arg(format!("https://127.0.0.1:8440{path}"));
         let text = curl.stdin(format!("Authorization: Bearer {key}")).ok()?.stdout;
-        Cmd::new("/usr/bin/python3").arg("-c").arg(PARSE_METRICS_SCRIPT).stdin(text).ok()
+        Cmd::new("/usr/bin/python3")
+            .arg("-c")
+            .arg(PARSE_METRICS_SCRIPT)
+            .stdin(text)
+            .ok()
     };
     let vm_samples = [
         "hearth_vm_cpu_seconds_total web",
@@ -227,14 +235,22 @@ fn check_prometheus_metrics(platform: &Platform) -> Result<()> {
         "hearth_vm_network_transmit_bytes_total web",
     ];
     let project = scrape("/v1/projects/default/metrics")?;
-    ensure!(!project.expect_text(&vm_samples)?.stdout.contains("hearth_node_cpu"));
+    ensure!(
+        !project
+            .expect_text(&vm_samples)?
+            .stdout
+            .contains("hearth_node_cpu")
+    );
     scrape("/v1/metrics")?
         .expect_text(&vm_samples)?
         .expect_text(&["hearth_node_cpu_seconds_total", "hearth_node_up"])?;
     for command in ["node metrics node01", "vm metrics web"] {
         let output = platform.hearth(command).ok()?;
         let is_memory = |row: &str| row.starts_with("memory") && (row.contains("MiB") || row.contains("GiB"));
-        ensure!(output.expect_text(&["cpu"])?.stdout.lines().any(is_memory), "{output}");
+        ensure!(
+            output.expect_text(&["cpu"])?.stdout.lines().any(is_memory),
+            "{output}"
+        );
         println!("{}", output.stdout);
     }
     Ok(())
@@ -252,7 +268,10 @@ fn check_clock_and_migration(platform: &Platform) -> Result<()> {
                 .ok()?;
         }
         wait::until_ok("the clock is set", 120, || {
-            ensure!(run_in_web(platform, "date +%Y")? != "2001", "after {interruption:?}");
+            ensure!(
+                run_in_web(platform, "date +%Y")? != "2001",
+                "after {interruption:?}"
+            );
             Ok(())
         })?;
     }
@@ -311,7 +330,11 @@ fn check_hung_agent(platform: &Platform) -> Result<()> {
         platform.hearth(&format!("vm {action} web --wait")).ok()?;
     }
     expect_exit_code(platform.hearth("vm exec web -- true"), 8, &["not running"])?;
-    platform.hearth("vm metrics web").ok()?.expect_text(&["cpu"]).map(drop)
+    platform
+        .hearth("vm metrics web")
+        .ok()?
+        .expect_text(&["cpu"])
+        .map(drop)
 }
 
 #[test]
@@ -323,7 +346,11 @@ fn a_guest_without_a_bootable_device_is_reported() -> Result<()> {
         platform.up("--no-first-vm --nodes 1")?;
         for firmware in ["bios", "uefi"] {
             let create = format!("vm create {firmware} --disk 64MiB --firmware {firmware} --wait-for guest");
-            expect_exit_code(platform.hearth(&create).timeout_s(400), 8, &["no bootable device"])?;
+            expect_exit_code(
+                platform.hearth(&create).timeout_s(400),
+                8,
+                &["no bootable device"],
+            )?;
             let start = platform.hearth(&format!("vm start {firmware} --wait"));
             start.ok()?.expect_text(&["warning", "no bootable device"])?;
         }

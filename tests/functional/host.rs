@@ -65,7 +65,10 @@ fn down_and_reset_leave_the_host_as_it_was_found() -> Result<()> {
         }
         host.hearth("down --guest-timeout 1").ok()?;
         let final_state = network_state(host)?;
-        ensure!(final_state == initial_state, "before:\n{initial_state}\nafter:\n{final_state}");
+        ensure!(
+            final_state == initial_state,
+            "before:\n{initial_state}\nafter:\n{final_state}"
+        );
 
         host.hearth("reset")
             .expect_failure()?

@@ -5,7 +5,7 @@ use std::fs;
 use std::process::{Child, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Requirement, Platform, wait};
+use hearth_tests::{Cmd, Platform, Requirement, wait};
 use serde_json::json;
 
 pub(super) const NEED: Requirement = Requirement::Program("busybox", "busybox-static");
@@ -52,7 +52,9 @@ fn check_mirror_import(platform: &Platform) -> Result<()> {
         "{image}"
     );
     ensure!(image["source"]["formats"] == json!(["gzip", "vmdk"]), "{image}");
-    let file = platform.hearth("image import --public").arg(release.join(IMAGE_FILE));
+    let file = platform
+        .hearth("image import --public")
+        .arg(release.join(IMAGE_FILE));
     file.arg("--sha256")
         .arg(release.join("SHA256SUMS"))
         .ok()?
@@ -66,7 +68,9 @@ fn check_mirror_import(platform: &Platform) -> Result<()> {
         ("ubuntu-24.04", "the file's SHA-256 is"),
         ("debian-13", "trixie/latest/SHA512SUMS"),
     ] {
-        let import = platform.hearth(&format!("image import {name} --name second --mirror {MIRROR_URL}"));
+        let import = platform.hearth(&format!(
+            "image import {name} --name second --mirror {MIRROR_URL}"
+        ));
         import.expect_failure()?.expect_text(&[message])?;
     }
     Ok(())
@@ -93,7 +97,9 @@ fn check_visibility(platform: &Platform) -> Result<()> {
         "vm create peek --image web-restored",
         "volume create peek --image web-restored",
     ] {
-        let output = platform.hearth(&format!("--project other {command}")).expect_failure()?;
+        let output = platform
+            .hearth(&format!("--project other {command}"))
+            .expect_failure()?;
         output.expect_text(&["image `web-restored` not found"])?;
     }
     platform

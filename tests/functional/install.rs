@@ -34,7 +34,10 @@ fn a_system_installs_itself_from_an_iso_and_keeps_its_firmware_state() -> Result
                 "is a disk, not an ISO image",
             ),
         ] {
-            platform.hearth(command).expect_failure()?.expect_text(&[message])?;
+            platform
+                .hearth(command)
+                .expect_failure()?
+                .expect_text(&[message])?;
         }
 
         let options = "--secure-boot --tpm --disk-bus sata --nic-model e1000 --memory 512MiB";
@@ -57,7 +60,11 @@ fn a_system_installs_itself_from_an_iso_and_keeps_its_firmware_state() -> Result
             &platform.address("pc")?.to_string(),
         )?;
         ensure!(!console.run("marker read")?.contains("survives"));
-        expect_output(&mut console, "marker write survives; marker read", EXPECTED_MARKERS)?;
+        expect_output(
+            &mut console,
+            "marker write survives; marker read",
+            EXPECTED_MARKERS,
+        )?;
         check_cd_changes(platform, &mut console).context("changing CDs")?;
         drop(console);
 

@@ -185,10 +185,12 @@ fn in_qemu_process(node: &mut Node, script: &str) -> Result<String> {
 /// Repeats `script` in the guest until it prints `expected`, because the guest notices hot-plug with a delay.
 /// A failing command is not repeated.
 fn wait_for_guest_output(control: &Machine, script: &str, expected: &str) -> Result<()> {
-    wait::until(&format!("`{script}` in the guest"), STEP_TIMEOUT_S, || {
-        match control.hearth("vm exec web -- sh -ec").arg(script).ok() {
+    wait::until(
+        &format!("`{script}` in the guest"),
+        STEP_TIMEOUT_S,
+        || match control.hearth("vm exec web -- sh -ec").arg(script).ok() {
             Ok(output) if !output.stdout.contains(expected) => bail!("no `{expected}`: {output}"),
             result => Ok(Some(result.map(drop))),
-        }
-    })?
+        },
+    )?
 }

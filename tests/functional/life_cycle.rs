@@ -110,7 +110,10 @@ fn run_life_cycle(platform: &Platform, create_args: &str, directory: &str, limit
     fixture.run(&format!("vm update web --cpus 2 --disk {}MiB", disk_bytes >> 20))?;
     let sectors = (disk_bytes / 512).to_string();
     fixture.eventually("web", "cat /sys/block/vda/size", &sectors)?;
-    ensure!(platform.guest_pid(&id(&web)?)? == qemu_pid, "the guest was restarted");
+    ensure!(
+        platform.guest_pid(&id(&web)?)? == qemu_pid,
+        "the guest was restarted"
+    );
 
     // The file must be larger than one 256 KiB chunk of `vm cp`.
     let word_count: u32 = test_env::size(75_000, 300_000);
@@ -128,7 +131,9 @@ fn run_life_cycle(platform: &Platform, create_args: &str, directory: &str, limit
     fixture.run("vm snapshot create web good")?;
     fixture.shell("web", "echo broken >precious; touch younger; sync")?;
     fixture.run("vm snapshot rollback web good")?;
-    fixture.expect_file_contents("web", &contents).context("after the rollback")?;
+    fixture
+        .expect_file_contents("web", &contents)
+        .context("after the rollback")?;
     fixture.shell("web", "test ! -e younger")?;
     fixture.eventually("web", "nproc", "2")?;
 
@@ -141,7 +146,9 @@ fn run_life_cycle(platform: &Platform, create_args: &str, directory: &str, limit
     ensure!(incremental["incremental"] == true, "{incremental}");
     platform.hearth(&format!("backup delete {}", id(&full)?)).ok()?;
     fixture.run("vm delete web")?;
-    fixture.expect_file_contents("twin", &contents).context("in the clone")?;
+    fixture
+        .expect_file_contents("twin", &contents)
+        .context("in the clone")?;
     fixture.run("vm delete twin")?;
 
     fixture.run(&format!("vm restore {} --start", id(&incremental)?))?;
@@ -150,7 +157,9 @@ fn run_life_cycle(platform: &Platform, create_args: &str, directory: &str, limit
         restored["vcpus"] == 2 && restored["labels"]["tier"] == "front",
         "{restored}"
     );
-    fixture.expect_file_contents("web", &contents).context("after the restore")?;
+    fixture
+        .expect_file_contents("web", &contents)
+        .context("after the restore")?;
     fixture.eventually(
         "web",
         "cat note /sys/block/vda/size",

@@ -58,11 +58,13 @@ fn three_machines_form_a_cluster_that_survives_losing_one() -> Result<()> {
         check_guest_on_second_machine(first).context("a guest on another machine")?;
         check_secret_is_not_stored(machines, &token)?;
         super::upgrade::check_failed_upgrades(machines, first, second).context("upgrades")?;
-        crate::faults::cut_off::check_failover(machines, first, second).context("the first machine is cut off")?;
+        crate::faults::cut_off::check_failover(machines, first, second)
+            .context("the first machine is cut off")?;
 
         sign_in(second, &first.password()?)?;
         first.cut_power(machines)?;
-        check_remaining_machines(machines, second, third, &third_data).context("without the first machine")?;
+        check_remaining_machines(machines, second, third, &third_data)
+            .context("without the first machine")?;
         check_machine_removal(first, second).context("the first machine is removed")?;
         check_worker_after_removal(first, second, worker).context("the compute-only node")
     })
@@ -169,7 +171,11 @@ fn check_secret_is_not_stored(machines: &Machines, token: &str) -> Result<()> {
         .arg(secret)
         .arg(machines.path())
         .run()?;
-    ensure!(grep_output.stdout.is_empty(), "the token is stored in {}", grep_output.stdout);
+    ensure!(
+        grep_output.stdout.is_empty(),
+        "the token is stored in {}",
+        grep_output.stdout
+    );
     Ok(())
 }
 
@@ -246,7 +252,12 @@ fn check_guest_on_second_machine(first: &Machine) -> Result<()> {
 }
 
 /// Checks that Chainfire, FlareDB, sign-in and VMs still work on the remaining machines.
-fn check_remaining_machines(machines: &Machines, second: &Machine, third: &Machine, third_data: &Path) -> Result<()> {
+fn check_remaining_machines(
+    machines: &Machines,
+    second: &Machine,
+    third: &Machine,
+    third_data: &Path,
+) -> Result<()> {
     second.wait_for_failover()?;
     check_write_is_visible(second, third, "second")?;
     wait::until_ok("the database has leaders for all regions", 60, || {
@@ -284,7 +295,8 @@ fn check_worker_after_removal(first: &Machine, second: &Machine, worker: &Machin
         ensure!(node["state"] == "ready", "{node}");
         let known_addresses = fs::read_to_string(worker.data().join("relay/control-plane"))?;
         ensure!(
-            known_addresses.lines().count() == 2 && known_addresses.lines().all(|address| address != first.address),
+            known_addresses.lines().count() == 2
+                && known_addresses.lines().all(|address| address != first.address),
             "{known_addresses}"
         );
         let revoked = fs::read_to_string(worker.data().join("pki/refused-machines"))?;

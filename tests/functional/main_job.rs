@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::{self, Console, dig};
-use hearth_tests::{Requirement, Platform, leaks, store, wait};
+use hearth_tests::{Platform, Requirement, leaks, store, wait};
 
 const NAMES: [&str; 3] = ["one", "two", "three"];
 

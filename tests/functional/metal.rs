@@ -41,7 +41,9 @@ fn check_installation(machines: &Machines, first: &Machine, metal: &MetalMachine
     let unknown_disk = first.hearth(&format!("metal approve {mac} --as node07 --disk DISK8"));
     unknown_disk.expect_failure()?.expect_text(&["no disk `DISK8`"])?;
     let taken_name = first.hearth(&format!("metal approve {mac} --as node01 --disk DISK7"));
-    taken_name.expect_failure()?.expect_text(&["in the cluster already"])?;
+    taken_name
+        .expect_failure()?
+        .expect_text(&["in the cluster already"])?;
     ensure!(
         metal.is_untouched("DISK7")?,
         "the disk was written to before the approval"
@@ -82,7 +84,11 @@ fn check_token_is_not_stored(machines: &Machines) -> Result<()> {
         .arg("node07\\.[A-Za-z0-9_-]{22}\\.")
         .arg(machines.path())
         .run()?;
-    ensure!(grep_output.stdout.is_empty(), "the token is stored in {}", grep_output.stdout);
+    ensure!(
+        grep_output.stdout.is_empty(),
+        "the token is stored in {}",
+        grep_output.stdout
+    );
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Requirement, Output, Sandbox, program, root};
+use hearth_tests::{Cmd, Output, Requirement, Sandbox, program, root};
 use serde_json::{Map, Value, json};
 
 mod evaluated;
@@ -96,7 +96,9 @@ fn every_file_parses() -> Result<()> {
             test_env::unsupported(format_args!("`{program}` is not installed, and not in Debian 12"));
             continue;
         }
-        let lint = nix_files.iter().fold(Cmd::new(program).words(check_flag), Cmd::arg);
+        let lint = nix_files
+            .iter()
+            .fold(Cmd::new(program).words(check_flag), Cmd::arg);
         lint.ok()?;
     }
     let lock: Value = serde_json::from_str(&fs::read_to_string(root().join("nix/flake.lock"))?)?;
@@ -255,7 +257,11 @@ fn hearthd_accepts_every_kind_of_inventory() -> Result<()> {
             !spec["peers"].to_string().contains("gpu"),
             "{node} connects to a compute-only node"
         );
-        ensure!(node == "gpu" || roles(node)? == all_roles, "{node}: {:?}", roles(node));
+        ensure!(
+            node == "gpu" || roles(node)? == all_roles,
+            "{node}: {:?}",
+            roles(node)
+        );
     }
     ensure!(
         roles("gpu")? == ["guard", "agent", "relay", "node-monitor"],

@@ -56,7 +56,10 @@ fn data_of_2da93797_opens_intact() -> Result<()> {
     let Some(fixture) = Fixture::unpack("2da93797")? else {
         return Ok(());
     };
-    fixture.print_logs_on_error(check_old_data(&fixture, &["agent-node01.image_cache_mib 1000 override"]))
+    fixture.print_logs_on_error(check_old_data(
+        &fixture,
+        &["agent-node01.image_cache_mib 1000 override"],
+    ))
 }
 
 #[test]
@@ -64,7 +67,10 @@ fn data_of_42771329_opens_intact() -> Result<()> {
     let Some(fixture) = Fixture::unpack("42771329")? else {
         return Ok(());
     };
-    fixture.print_logs_on_error(check_old_data(&fixture, &["agent-node01.image_cache_mib 1000 override"]))
+    fixture.print_logs_on_error(check_old_data(
+        &fixture,
+        &["agent-node01.image_cache_mib 1000 override"],
+    ))
 }
 
 fn check_old_data(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
@@ -134,7 +140,11 @@ fn downloaded_backup_boots(fixture: &Fixture) -> Result<()> {
         hearth vm create merged --image merged --memory 64MiB --wait"#;
     fixture.shell(restore).ok()?;
     wait::until_ok("the guest boots", 90, || {
-        fixture.shell("boots merged").ok()?.expect_text(&["boots=2"]).map(drop)
+        fixture
+            .shell("boots merged")
+            .ok()?
+            .expect_text(&["boots=2"])
+            .map(drop)
     })
 }
 
@@ -146,7 +156,11 @@ fn check_upgrade_without_disks(fixture: &Fixture) -> Result<()> {
     let ids: Vec<&str> = hidden.lines().collect();
     ensure!(!ids.is_empty(), "the fixture has no root disks");
     wait::until_ok("the missing disks are reported", 60, || {
-        fixture.shell("hearth status").expect_failure()?.expect_text(&ids).map(drop)
+        fixture
+            .shell("hearth status")
+            .expect_failure()?
+            .expect_text(&ids)
+            .map(drop)
     })?;
     // The move fails if the agent has recreated a VM's directory.
     let restore_disks = "for disk in away/*/disk.qcow2; do mv ${disk%/*} ../data/agent-node01/vms/; done

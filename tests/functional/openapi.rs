@@ -24,14 +24,19 @@ fn third_party_tools_validate_and_generate_from_the_served_document() -> Result<
 fn schemathesis_fuzzes_the_served_document() -> Result<()> {
     fuzz_scenario(|fixture| {
         // This leaves a VM and an image for the fuzzer to find.
-        fixture.use_generated_client().context("using a generated client")?;
+        fixture
+            .use_generated_client()
+            .context("using a generated client")?;
         // Use an API key, because the run takes longer than an access token is valid.
         let header = format!(
             "Authorization: Bearer {}",
             fixture.platform.create_key("iam key create fuzzer")?
         );
         fixture.fuzz("--exclude-path-regex ^/api(/|$)", &header)?;
-        fixture.get("/v1/users", &header)?.expect_text(&["admin"]).map(drop)
+        fixture
+            .get("/v1/users", &header)?
+            .expect_text(&["admin"])
+            .map(drop)
     })
 }
 
@@ -40,7 +45,10 @@ fn schemathesis_fuzzes_the_operations_that_refuse_api_keys() -> Result<()> {
     fuzz_scenario(|fixture| {
         let header = format!("Authorization: Bearer {}", fixture.token);
         fixture.fuzz("--include-path-regex ^/v1/whoami|^/v1/users/.*/sessions", &header)?;
-        fixture.get("/v1/whoami", &header)?.expect_text(&["admin"]).map(drop)
+        fixture
+            .get("/v1/whoami", &header)?
+            .expect_text(&["admin"])
+            .map(drop)
     })
 }
 
@@ -90,7 +98,8 @@ fn scenario(steps: impl FnOnce(&OpenApiFixture<'_>) -> Result<()>) -> Result<()>
             tools,
             token: platform.access_token()?,
         };
-        fixture.curl("/openapi.json")
+        fixture
+            .curl("/openapi.json")
             .words("--output")
             .arg(fixture.document())
             .ok()?;

@@ -138,7 +138,10 @@ fn scenario(sandbox: &Sandbox, machine: &SystemdMachine) -> Result<()> {
         .run("touch")
         .arg(format!("{SHARED_DIR}/.hearth-shared"))
         .ok()?;
-    machine.hearth("config set agent.shared_dir").arg(SHARED_DIR).ok()?;
+    machine
+        .hearth("config set agent.shared_dir")
+        .arg(SHARED_DIR)
+        .ok()?;
     let backups = back_up_and_upgrade(machine).context("backups in private directories")?;
     machine.systemctl("restart hearth").ok()?;
     wait_until_healthy(machine).context("after `systemctl restart hearth`")?;
@@ -184,7 +187,10 @@ fn scenario(sandbox: &Sandbox, machine: &SystemdMachine) -> Result<()> {
     machine.systemctl("stop hearth-guests").ok()?;
     let mut remaining = sandbox.processes();
     remaining.retain(|(_, line)| line.contains("hearthd") || line.starts_with("qemu"));
-    ensure!(remaining.is_empty(), "after `systemctl stop hearth-guests`: {remaining:?}");
+    ensure!(
+        remaining.is_empty(),
+        "after `systemctl stop hearth-guests`: {remaining:?}"
+    );
     Ok(())
 }
 

@@ -67,14 +67,16 @@ struct Node<'a> {
 
 impl Node<'_> {
     fn approve(&self) -> Result<()> {
-        self.metal.wait_for_console_text("waiting for `hearth metal approve")?;
+        self.metal
+            .wait_for_console_text("waiting for `hearth metal approve")?;
         self.seed
             .hearth_ok(&format!("metal approve {} --as {}", self.metal.mac, self.name))
             .map(drop)
     }
 
     fn wait_until_running(&self) -> Result<()> {
-        self.metal.wait_for_console_text(&format!("hearth: {} runs", self.name))
+        self.metal
+            .wait_for_console_text(&format!("hearth: {} runs", self.name))
     }
 
     fn ssh(&self, command: &str) -> Result<Cmd> {
@@ -132,7 +134,9 @@ fn check_reinstall(node: &mut Node<'_>) -> Result<()> {
         let curl = seed
             .run("curl")
             .words("-sS --max-time 20 https://127.0.0.1:8443/v1/whoami --cacert");
-        curl.arg(seed.data().join("pki/ca.crt")).arg("--cert").arg(&old_identity)
+        curl.arg(seed.data().join("pki/ca.crt"))
+            .arg("--cert")
+            .arg(&old_identity)
     };
     whoami().ok()?.expect_text(&["service/plasmavmc"])?;
     node.metal.cut_power();

@@ -8,7 +8,9 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use hearth_tests::booted::SystemdMachine;
 use hearth_tests::machines::Machines;
-use hearth_tests::{Cmd, Requirement, Platform, Sandbox, is_running, light_image, program, send_signal, wait};
+use hearth_tests::{
+    Cmd, Platform, Requirement, Sandbox, is_running, light_image, program, send_signal, wait,
+};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
@@ -253,7 +255,9 @@ fn the_control_plane_stays_up_while_another_node_stops_an_ha_guest() -> Result<(
             let control_down = scope.spawn(|| control.hearth("down --host-shutdown").ok());
             let compute_down = compute.hearth("down --guest-timeout 20").ok();
             control_down.join().ok().context("the thread panicked")??;
-            compute_down?.expect_text(&["did not shut down in time"]).map(drop)
+            compute_down?
+                .expect_text(&["did not shut down in time"])
+                .map(drop)
         })?;
         let guard_log = fs::read_to_string(compute.data().join("log/guard-node02.log"))?;
         ensure!(!guard_log.contains("killing the guest"), "{guard_log}");

@@ -40,7 +40,10 @@ pub(crate) fn check_rescue_repairs_guest(platform: &Platform) -> Result<()> {
             "does not have the hypervisor xen",
         ),
     ] {
-        platform.hearth(command).expect_failure()?.expect_text(&[message])?;
+        platform
+            .hearth(command)
+            .expect_failure()?
+            .expect_text(&[message])?;
     }
     let mut rescue_shell = log_in_after_boot(platform, 2)?;
     let serial = rescue_shell.run("[ -e /data/note ] || cat /sys/block/vdb/serial")?;
@@ -48,7 +51,8 @@ pub(crate) fn check_rescue_repairs_guest(platform: &Platform) -> Result<()> {
     rescue_shell.run("dd if=/dev/vda of=/dev/vdb bs=440 count=1 conv=fsync")?;
 
     platform.hearth("vm unrescue a --wait").ok()?;
-    let note = log_in_after_boot(platform, 3)?.run("until [ -e /data/boots ]; do sleep 1; done; cat /data/note")?;
+    let note =
+        log_in_after_boot(platform, 3)?.run("until [ -e /data/boots ]; do sleep 1; done; cat /data/note")?;
     ensure!(note == "mine", "the guest reads `{note}`");
     platform.hearth("image delete tools").ok().map(drop)
 }

@@ -119,7 +119,9 @@ fn adopt_orphans(platform: &Platform, key: &str, original_vm: &Value) -> Result<
         .hearth("orphan list")
         .ok()?
         .expect_text(&["payroll", "web", "blue", "attached to"])?;
-    let name_conflict = platform.hearth("orphan adopt payroll --name shop").expect_failure()?;
+    let name_conflict = platform
+        .hearth("orphan adopt payroll --name shop")
+        .expect_failure()?;
     name_conflict.expect_text(&["already", "--name"])?;
     platform
         .hearth("orphan adopt payroll")

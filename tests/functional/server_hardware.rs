@@ -9,7 +9,7 @@ use std::process::{Child, Stdio};
 use anyhow::{Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::metal::{self, Controller, Firmware, MetalMachine};
-use hearth_tests::{Cmd, Requirement, Output, metal_image_for_servers, root, wait};
+use hearth_tests::{Cmd, Output, Requirement, metal_image_for_servers, root, wait};
 
 const DISK_BYTES: u64 = 4 << 30;
 pub(super) const ADDRESS: &str = "10.90.0.77";
@@ -39,7 +39,9 @@ impl Ssh<'_> {
         ssh.words("-F none -o BatchMode=yes -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null")
             .words("-o ConnectTimeout=30 -o LogLevel=error -l root")
             .arg(ADDRESS)
-            .arg(format!("export PATH=/sbin:/usr/sbin:/bin:/usr/bin; {script_line}"))
+            .arg(format!(
+                "export PATH=/sbin:/usr/sbin:/bin:/usr/bin; {script_line}"
+            ))
             .timeout_s(300)
     }
 
@@ -135,7 +137,10 @@ fn a_mirror_of_4kn_nvme_and_megaraid_with_data_disks_on_a_bonded_vlan() -> Resul
         metal.controllers = vec![("NVME", Controller::Nvme4Kn), ("SAS", Controller::MegaRaid)];
         let blank = [("BLANK", "NVME"), ("BLANK", "SPARE")];
         for (from, to) in USED_DISKS.map(|name| (name, name)).into_iter().chain(blank) {
-            Cmd::new("cp").arg(original_disks.join(from)).arg(metal.disk(to)?).ok()?;
+            Cmd::new("cp")
+                .arg(original_disks.join(from))
+                .arg(metal.disk(to)?)
+                .ok()?;
         }
         let ssh = Ssh {
             from: first,

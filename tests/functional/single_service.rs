@@ -13,7 +13,7 @@ mod dns_typed;
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Requirement, Platform, wait};
+use hearth_tests::{Cmd, Platform, Requirement, wait};
 
 const ZONE: &str = "default.hearth.internal";
 
@@ -105,7 +105,10 @@ fn check_primary_zone(platform: &Platform) -> Result<()> {
         .ok()?
         .expect_text(&["admin", "tsig-key/acme"])?;
     check_key_export(platform)?;
-    platform.hearth("dns key show acme").ok()?.expect_text(&["types TXT"])?;
+    platform
+        .hearth("dns key show acme")
+        .ok()?
+        .expect_text(&["types TXT"])?;
     platform
         .hearth("dns zone show example.com")
         .ok()?
@@ -147,7 +150,11 @@ fn check_key_export(platform: &Platform) -> Result<()> {
     let mut modes = Vec::new();
     for file in fs::read_dir(directory)? {
         let file = file?;
-        if file.path().extension().is_some_and(|extension| extension == "private") {
+        if file
+            .path()
+            .extension()
+            .is_some_and(|extension| extension == "private")
+        {
             modes.push(file.metadata()?.permissions().mode() & 0o777);
         }
     }
@@ -169,7 +176,10 @@ fn check_invalid_changes(platform: &Platform) -> Result<()> {
         ("config unset flashdns.udp_threads", "is not set"),
         ("up --only store", "hearth config set roles store"),
     ] {
-        platform.hearth(command).expect_failure()?.expect_text(&[reason])?;
+        platform
+            .hearth(command)
+            .expect_failure()?
+            .expect_text(&[reason])?;
         ensure!(spec()? == before, "`{command}` changed the spec");
     }
     platform.hearth("config validate").ok().map(drop)

@@ -71,7 +71,9 @@ fn check_snapshot_branches(web: &Guest<'_>) -> Result<()> {
     platform.hearth("vm snapshot create web three --wait").ok()?;
     platform.hearth("vm migrate web --wait").ok()?;
     web.expect_marks("dd")?;
-    web.expect_restart(|| web.run_with_crash("agent.rollback.replaced", "vm snapshot rollback web two --wait"))?;
+    web.expect_restart(|| {
+        web.run_with_crash("agent.rollback.replaced", "vm snapshot rollback web two --wait")
+    })?;
     web.run_with_crash("agent.snapshot.merging", "vm snapshot delete web two --wait")?;
     web.expect_restart(|| {
         send_signal(platform.guest_pid(&web.id)?, Signal::SIGKILL);
@@ -163,7 +165,10 @@ impl<'a> Guest<'a> {
     fn expect_marks(&self, marks: &str) -> Result<()> {
         let output =
             self.on_both_disks("dd if=$d bs=1M skip=520 count=1 iflag=direct 2>/dev/null | head -c 1")?;
-        ensure!(output.ends_with(marks), "the guest reads `{output}`, not `{marks}`");
+        ensure!(
+            output.ends_with(marks),
+            "the guest reads `{output}`, not `{marks}`"
+        );
         Ok(())
     }
 

@@ -4,7 +4,7 @@
 //! Covers: chainfire-member, hearth-api, iam-app
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Requirement, Platform, wait};
+use hearth_tests::{Cmd, Platform, Requirement, wait};
 
 #[test]
 fn sign_in_disable_and_delete_work_when_chainfire_is_full() -> Result<()> {
@@ -61,7 +61,10 @@ fn sign_in_disable_and_delete_work_when_chainfire_is_full() -> Result<()> {
         refusal
             .context("VMs are created in the reserve")??
             .expect_text(&["reserved"])?;
-        platform.hearth("status").run()?.expect_text(&["chainfire-quota"])?;
+        platform
+            .hearth("status")
+            .run()?
+            .expect_text(&["chainfire-quota"])?;
 
         let ca = platform.data().join("pki/ca.crt");
         let text =

@@ -34,7 +34,11 @@ pub(super) fn a_guest_that_suspends_itself_is_woken(platform: &Platform) -> Resu
 }
 
 /// Creates the VM `sleeper` with `options`, and waits until it has suspended and woken.
-pub(super) fn create_sleeper_and_wait_for_wakeup(hearth: &dyn Fn(&str) -> Cmd, directory: &Path, options: &str) -> Result<()> {
+pub(super) fn create_sleeper_and_wait_for_wakeup(
+    hearth: &dyn Fn(&str) -> Cmd,
+    directory: &Path,
+    options: &str,
+) -> Result<()> {
     let mut disk = BOOT_CODE.to_vec();
     disk.resize(510, 0);
     disk.extend([0x55, 0xaa]);

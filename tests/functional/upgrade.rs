@@ -56,7 +56,10 @@ fn check_rollback_of_disconnected_role(role: &str, port: u16) -> Result<()> {
             "node01 rolled back to installed",
             &format!("`{role}-node01` is not connected"),
         ])?;
-        ensure!(count_processes_of_build(machines, "lost") == 0, "the other build still runs");
+        ensure!(
+            count_processes_of_build(machines, "lost") == 0,
+            "the other build still runs"
+        );
         first.hearth_ok(CREATE_HA).map(drop)
     })
 }
@@ -91,7 +94,10 @@ fn a_rollback_restarts_nothing_while_chainfire_is_full() -> Result<()> {
             .hearth("cluster rollback")
             .expect_failure()?
             .expect_text(&["was not restarted", "free some space"])?;
-        ensure!(first.pid("guard-node01")? == guard_pid && count_processes_of_build(machines, "next") == upgraded_count);
+        ensure!(
+            first.pid("guard-node01")? == guard_pid
+                && count_processes_of_build(machines, "next") == upgraded_count
+        );
         kill_guard(first)?;
         ensure!(is_running(guest.0), "the HA guest was stopped");
 
@@ -104,7 +110,10 @@ fn a_rollback_restarts_nothing_while_chainfire_is_full() -> Result<()> {
             Ok(())
         })?;
         first.hearth_ok("cluster rollback")?;
-        ensure!(count_processes_of_build(machines, "next") == 0, "the other build still runs");
+        ensure!(
+            count_processes_of_build(machines, "next") == 0,
+            "the other build still runs"
+        );
         ensure!(is_running(guest.0), "the rollback stopped the HA guest");
         Ok(())
     })
@@ -175,7 +184,10 @@ pub(crate) fn check_failed_upgrades(machines: &Machines, first: &Machine, second
     upgrade(broken)
         .expect_failure()?
         .expect_text(&["node01 rolled back to installed", "`flashdns`"])?;
-    ensure!(count_processes_of_build(machines, "broken") == 0, "the broken build still runs");
+    ensure!(
+        count_processes_of_build(machines, "broken") == 0,
+        "the broken build still runs"
+    );
     ensure!(
         second.pid("chainfire-node02")? == chainfire_pid,
         "the second machine's Chainfire member was restarted"
@@ -208,7 +220,10 @@ pub(crate) fn check_failed_upgrades(machines: &Machines, first: &Machine, second
         .timeout_s(900)
         .ok()?
         .expect_text(&["all machines run installed"])?;
-    ensure!(count_processes_of_build(machines, "fussy") == 0, "the other build still runs");
+    ensure!(
+        count_processes_of_build(machines, "fussy") == 0,
+        "the other build still runs"
+    );
     ensure!(find_guest(machines) == Some(before), "the guest was restarted");
     Ok(())
 }

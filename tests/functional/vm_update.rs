@@ -91,7 +91,11 @@ fn grow(platform: &Platform) -> Result<()> {
         .ok()?;
     ensure!(!point.exists(), "the agent was not killed");
     platform.hearth("vm update web --memory 640MiB --wait").ok()?;
-    ensure!(pending_fields(platform, "web")?.is_empty(), "{}", platform.vm("web")?);
+    ensure!(
+        pending_fields(platform, "web")?.is_empty(),
+        "{}",
+        platform.vm("web")?
+    );
     wait_for_output(platform, "web", PRINT_SIZE, "2 5 768")
 }
 
@@ -125,7 +129,11 @@ fn rename_and_shrink(platform: &Platform) -> Result<()> {
     for command in ["pause", "migrate", "resume"] {
         platform.hearth(&format!("vm {command} www --wait")).ok()?;
     }
-    ensure!(pending_fields(platform, "www")? == before, "{}", platform.vm("www")?);
+    ensure!(
+        pending_fields(platform, "www")? == before,
+        "{}",
+        platform.vm("www")?
+    );
     wait_for_output(platform, "www", PRINT_SIZE, "2 5 768")?;
     ensure!(
         platform.json("quota show")?["vcpus_used"] == 2,
@@ -133,7 +141,11 @@ fn rename_and_shrink(platform: &Platform) -> Result<()> {
     );
 
     platform.hearth("vm reboot www --wait").ok()?;
-    ensure!(pending_fields(platform, "www")?.is_empty(), "{}", platform.vm("www")?);
+    ensure!(
+        pending_fields(platform, "www")?.is_empty(),
+        "{}",
+        platform.vm("www")?
+    );
     ensure!(
         platform.json("quota show")?["vcpus_used"] == 1,
         "the vCPU quota was not released"

@@ -26,7 +26,9 @@ fn volumes_are_uploaded_and_downloaded_and_a_vm_becomes_an_image() -> Result<()>
         let baseline = leaks::VmResources::capture(platform)?;
         let fixture = TransferFixture(platform);
         fixture.check_formats().context("formats")?;
-        fixture.check_crashes_while_detached().context("a detached volume")?;
+        fixture
+            .check_crashes_while_detached()
+            .context("a detached volume")?;
         fixture.check_running_guest().context("a running guest")?;
         fixture.check_stopped_guest().context("a stopped guest")?;
         for command in ["vm delete web", "vm delete copy", "volume delete data"] {
@@ -71,7 +73,10 @@ impl TransferFixture<'_> {
             self.hearth("volume download data got --force").ok().map(drop)
         })?;
         let metadata = fs::metadata(self.0.sandbox().path().join("got"))?;
-        ensure!(metadata.len() == 20 * GIB && metadata.blocks() < 4096, "{metadata:?}");
+        ensure!(
+            metadata.len() == 20 * GIB && metadata.blocks() < 4096,
+            "{metadata:?}"
+        );
         self.run("qemu-img", &format!("compare -f raw -F raw got {name}"))
     }
 
@@ -93,7 +98,10 @@ impl TransferFixture<'_> {
                 .stdout;
             let mut processes = self.0.sandbox().processes();
             processes.retain(|(_, line)| line.contains("qemu-nbd"));
-            ensure!(leftovers.is_empty() && processes.is_empty(), "{leftovers} {processes:?}");
+            ensure!(
+                leftovers.is_empty() && processes.is_empty(),
+                "{leftovers} {processes:?}"
+            );
             Ok(())
         })
     }

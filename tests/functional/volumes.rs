@@ -55,7 +55,11 @@ pub(super) fn check_no_files_remain(platform: &Platform) -> Result<()> {
 
 /// Retries `command` with one idempotency key until it succeeds, with the given `(service, fail point)` pairs
 /// armed. Fails if a fail point was never reached.
-pub(super) fn run_with_crashes(platform: &Platform, command: &str, fail_points: &[(&str, &str)]) -> Result<()> {
+pub(super) fn run_with_crashes(
+    platform: &Platform,
+    command: &str,
+    fail_points: &[(&str, &str)],
+) -> Result<()> {
     let files: Vec<PathBuf> = fail_points
         .iter()
         .map(|(service, point)| platform.data().join(service).join("fail-points").join(point))
@@ -160,6 +164,9 @@ fn read_in_second_guest(platform: &Platform) -> Result<()> {
     let contents = console.run(&format!(
         "dd if=/dev/{name} bs=512 skip=9 count=1 2>/dev/null | head -n 1"
     ))?;
-    ensure!(contents == "from the first guest", "the second guest reads `{contents}`");
+    ensure!(
+        contents == "from the first guest",
+        "the second guest reads `{contents}`"
+    );
     platform.hearth("volume detach data --wait").ok().map(drop)
 }

@@ -77,7 +77,11 @@ fn the_tiny_image_builds_with_the_package_lists_of_debian_13() -> Result<()> {
         apt-cache show libglib2.0-0t64 >/dev/null
         images/tiny/build.sh "$TMP/tiny.qcow2""#;
     let command = Cmd::new("bash").arg("-c").arg(build).arg(dir.path()).dir(&root());
-    command.timeout_s(900).ok()?.expect_text(&["kernel 6.1."]).map(drop)
+    command
+        .timeout_s(900)
+        .ok()?
+        .expect_text(&["kernel 6.1."])
+        .map(drop)
 }
 
 /// Fills `directory` with links to this host's programs for use as `PATH`, omitting names that start with a
@@ -127,7 +131,10 @@ fn missing_rpm_packages_are_reported_before_compiling() -> Result<()> {
         .arg(dir.join("data"))
         .run()?
         .expect_text(&hints)?;
-    run(root().join("hearth")).arg("up").expect_failure()?.expect_text(&hints)?;
+    run(root().join("hearth"))
+        .arg("up")
+        .expect_failure()?
+        .expect_text(&hints)?;
     ensure!(
         !dir.join("release").exists(),
         "it compiled before it checked the host"

@@ -63,10 +63,9 @@ fn check_budget(nodes: u32, budget: &Budget) -> Result<()> {
             let previous = before
                 .get(pid)
                 .with_context(|| format!("process {pid} ({role}) is new"))?;
-            let new_switches = process
-                .voluntary_switches
-                .iter()
-                .map(|(thread, count)| count.saturating_sub(*previous.voluntary_switches.get(thread).unwrap_or(&0)));
+            let new_switches = process.voluntary_switches.iter().map(|(thread, count)| {
+                count.saturating_sub(*previous.voluntary_switches.get(thread).unwrap_or(&0))
+            });
             let wakeups = new_switches.sum::<u64>() as f64 / seconds;
             let cpu = (process.cpu_ticks - previous.cpu_ticks) as f64 / seconds;
             println!(

@@ -37,6 +37,8 @@ pub(super) fn check_permissions(platform: &Platform) -> Result<()> {
     run("explain wiki.page.read --subject user/olga --on project/default")
         .ok()?
         .expect_text(&["allowed", "binding/"])?;
-    run("application delete wiki").expect_failure()?.expect_text(&["wiki-reader"])?;
+    run("application delete wiki")
+        .expect_failure()?
+        .expect_text(&["wiki-reader"])?;
     Ok(())
 }

@@ -18,7 +18,9 @@ pub(super) fn check_key_commands(platform: &Platform) -> Result<()> {
         check_round_trip(&operator, &tenant, mode)?;
         check_round_trip(&tenant, &operator, mode)?;
     }
-    tenant("db get DEFAULT k").expect_failure()?.expect_text(&["not found"])?;
+    tenant("db get DEFAULT k")
+        .expect_failure()?
+        .expect_text(&["not found"])?;
     operator("db put iam k v")
         .expect_failure()?
         .expect_text(&["belongs to Hearth"])?;
@@ -54,7 +56,9 @@ fn check_round_trip(writer: &dyn Fn(&str) -> Cmd, reader: &dyn Fn(&str) -> Cmd, 
         .expect_text(&["two\\nlines", "more keys follow"])?;
     write("delete shop c1").ok()?;
     write("delete-key shop 63ff --hex").ok()?;
-    read("get shop c1").expect_failure()?.expect_text(&["no such key"])?;
+    read("get shop c1")
+        .expect_failure()?
+        .expect_text(&["no such key"])?;
     ensure!(read("scan shop --prefix c -o json").ok()?.json()? == json!([]));
     Ok(())
 }
@@ -64,7 +68,10 @@ fn check_import(platform: &Platform) -> Result<()> {
     platform.hearth("db put DEFAULT vol1 first --mode txn").ok()?;
     ensure!(platform.json(IMPORT)?["written"] == 1);
     platform.hearth("db put DEFAULT vol1 second --mode txn").ok()?;
-    platform.hearth(IMPORT).expect_failure()?.expect_text(&["`vol1`", "--sync"])?;
+    platform
+        .hearth(IMPORT)
+        .expect_failure()?
+        .expect_text(&["`vol1`", "--sync"])?;
     platform.hearth(IMPORT).arg("--sync").ok()?;
     ensure!(platform.hearth("db get shop vol1 --mode txn").ok()?.stdout == "second");
     let wrong_port = platform.hearth("db import shop --from 127.0.0.1:2390 --mode raw --prefix vol");

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::{Platform, wait};
 use serde_json::Value;
 
-use super::rights::{VMS_URL, https, https_with, expect_error};
+use super::rights::{VMS_URL, expect_error, https, https_with};
 
 const GATEWAY_URL: &str = "https://127.0.0.1:8448";
 const REGIONS_URL: &str = "https://127.0.0.1:2389/pd/api/v1/regions";
@@ -16,7 +16,9 @@ pub(crate) fn check_project_isolation(platform: &Platform) -> Result<()> {
     let mut ids = Vec::new();
     let mut keys = Vec::new();
     for (role, project) in [("operator", "other"), ("admin", "default")] {
-        let created_key = platform.json(&format!("iam key create {role} --role {role} --on project/{project}"))?;
+        let created_key = platform.json(&format!(
+            "iam key create {role} --role {role} --on project/{project}"
+        ))?;
         ids.push(text(&created_key["key"]["id"])?.to_owned());
         keys.push(text(&created_key["secret"])?.to_owned());
     }
@@ -60,7 +62,8 @@ fn check_hidden_from_other_projects(platform: &Platform, foreign_token: &str) ->
 
 fn check_key_api(platform: &Platform, token: &str) -> Result<()> {
     /// Precondition that the stored value is `1`. The ETag is the value's SHA-256.
-    const IF_VALUE_IS_1: &str = "-HIf-Match:\"6b86b273ff34fce19d6b804eff5a3f5747ada4eaa22f1d49c01e52ddb7875b4b\"";
+    const IF_VALUE_IS_1: &str =
+        "-HIf-Match:\"6b86b273ff34fce19d6b804eff5a3f5747ada4eaa22f1d49c01e52ddb7875b4b\"";
     let unless_value_is_1 = &IF_VALUE_IS_1.replace("If-Match:", "If-None-Match:W/");
     let check = |(method, path, curl_args, expected, body_part): (&str, &str, &[&str], u16, &str)| {
         let url = format!("{GATEWAY_URL}/v1/databases/shop/keys{path}");
@@ -118,7 +121,9 @@ fn check_client_certificates(platform: &Platform) -> Result<()> {
             .hearth_as("olga", "-o json db credentials shop --out")
             .arg(platform.sandbox().path().join("client"))
     };
-    request_credentials().expect_failure()?.expect_text(&["db.certificate.create"])?;
+    request_credentials()
+        .expect_failure()?
+        .expect_text(&["db.certificate.create"])?;
     let bindings = platform.json("iam binding create user/olga admin --on project/other")?;
     let files = request_credentials().ok()?.json()?;
     platform

@@ -6,7 +6,7 @@
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::{self, Console};
-use hearth_tests::{Cmd, Requirement, Platform, leaks, store, wait};
+use hearth_tests::{Cmd, Platform, Requirement, leaks, store, wait};
 
 #[test]
 fn projects_are_isolated_unless_a_rule_allows_traffic() -> Result<()> {
@@ -105,7 +105,8 @@ fn dropped_packets(reason: &str) -> Result<u64> {
     let counters = counters.iter().map(|object| &object["counter"]);
     let matching = counters.filter(|counter| {
         let name = counter["name"].as_str().unwrap_or_default();
-        name.split_once('_').is_some_and(|(_, counter_reason)| counter_reason == reason)
+        name.split_once('_')
+            .is_some_and(|(_, counter_reason)| counter_reason == reason)
     });
     Ok(matching.filter_map(|counter| counter["packets"].as_u64()).sum())
 }

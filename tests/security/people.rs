@@ -29,7 +29,9 @@ fn set_password(platform: &Platform, link: &str) -> Cmd {
         .arg("--header")
         .arg(format!("Origin: {origin}"))
         .arg(page)
-        .stdin(format!("token={token}&new_password={INITIAL_PASSWORD}&repeated={INITIAL_PASSWORD}"))
+        .stdin(format!(
+            "token={token}&new_password={INITIAL_PASSWORD}&repeated={INITIAL_PASSWORD}"
+        ))
 }
 
 fn check_realm_import_and_export(platform: &Platform) -> Result<()> {
@@ -85,7 +87,9 @@ pub(super) fn check_user_lifecycle(platform: &Platform) -> Result<()> {
     set_password(platform, link)
         .ok()?
         .expect_text(&["your password is set"])?;
-    set_password(platform, link).ok()?.expect_text(&["already used"])?;
+    set_password(platform, link)
+        .ok()?
+        .expect_text(&["already used"])?;
 
     platform.hearth("project create lab").ok()?;
     platform

@@ -7,7 +7,7 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Requirement, Output, Platform, leaks, store, wait};
+use hearth_tests::{Cmd, Output, Platform, Requirement, leaks, store, wait};
 
 pub(super) const VMS_URL: &str = "https://127.0.0.1:8444/v1/projects/default/vms";
 const CREATE_VM_BODY: &str = r#"{"name":"sneaked","image":"tiny"}"#;
@@ -86,7 +86,11 @@ pub(super) fn https(
         method,
         url,
         token,
-        if method == "POST" { &["-d", CREATE_VM_BODY] } else { &[] },
+        if method == "POST" {
+            &["-d", CREATE_VM_BODY]
+        } else {
+            &[]
+        },
     )
 }
 
@@ -163,7 +167,10 @@ fn check_invalid_tokens(platform: &Platform) -> Result<()> {
     let (signed_part, signature) = token.rsplit_once('.').context("no signature")?;
     let (head, tail) = signature.split_at(signature.len() / 2);
     let replacement = if tail.starts_with('A') { "B" } else { "A" };
-    let forged = format!("{signed_part}.{head}{replacement}{}", tail.get(1..).unwrap_or_default());
+    let forged = format!(
+        "{signed_part}.{head}{replacement}{}",
+        tail.get(1..).unwrap_or_default()
+    );
     expect_error(platform, 401, "GET", VMS_URL, Some(&forged))?;
     // Remove the signature entirely.
     expect_error(platform, 401, "GET", VMS_URL, Some(&format!("{signed_part}.")))?;
@@ -185,7 +192,12 @@ fn check_expired_token(platform: &Platform) -> Result<()> {
     wait::until_ok("an expired token is refused", 60, || {
         expect_error(platform, 401, "GET", OLGAS_VMS, Some(&token)).map(drop)
     })?;
-    let (status, body) = https(platform, "GET", OLGAS_VMS, Some(&access_token_of(platform, "olga")?))?;
+    let (status, body) = https(
+        platform,
+        "GET",
+        OLGAS_VMS,
+        Some(&access_token_of(platform, "olga")?),
+    )?;
     ensure!(status == 200, "a renewed token: {status} {body}");
     Ok(())
 }
@@ -300,7 +312,10 @@ fn check_api_key(platform: &Platform) -> Result<()> {
 /// Checks that the audit log recorded the earlier steps, passes verification, and fails it after tampering.
 fn check_audit_log(platform: &Platform) -> Result<()> {
     let records = platform.json("iam audit --action iam.user.create --about vera --since 1h")?;
-    ensure!(records.as_array().is_some_and(|list| list.len() == 1), "{records}");
+    ensure!(
+        records.as_array().is_some_and(|list| list.len() == 1),
+        "{records}"
+    );
     let verification = platform.json("audit verify")?;
     ensure!(verification["size"].as_u64() > Some(10), "{verification}");
     let file = platform.sandbox().path().join("trail");

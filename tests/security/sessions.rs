@@ -50,7 +50,9 @@ fn session_survives_lost_refresh_response_but_not_token_reuse() -> Result<()> {
         // The first token's successor has been used, so presenting the first token now indicates theft and
         // revokes the session.
         for context in [first_context, read_context()?] {
-            whoami(&context)?.expect_failure()?.expect_text(&["revoked", "hearth login"])?;
+            whoami(&context)?
+                .expect_failure()?
+                .expect_text(&["revoked", "hearth login"])?;
         }
         Ok(())
     })

@@ -14,8 +14,8 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use hearth_tests::guest::{Console, wait_for_echo, dig};
-use hearth_tests::{Cmd, Requirement, Platform, send_signal, wait};
+use hearth_tests::guest::{Console, dig, wait_for_echo};
+use hearth_tests::{Cmd, Platform, Requirement, send_signal, wait};
 use nix::sys::signal::Signal;
 
 const WHOAMI_URL: &str = "https://127.0.0.1:8443/v1/whoami";
@@ -150,10 +150,7 @@ fn with_background_load(platform: &Platform, change: impl FnOnce() -> Result<()>
             "dns zones",
             "db list",
         ];
-        let calls = calls
-            .iter()
-            .cycle()
-            .take_while(|_| !stop.load(Ordering::SeqCst));
+        let calls = calls.iter().cycle().take_while(|_| !stop.load(Ordering::SeqCst));
         calls
             .inspect(|_| thread::sleep(Duration::from_millis(test_env::size(1200, 0))))
             .map(|words| platform.hearth(words).ok().map(|_| 1))
@@ -192,9 +189,11 @@ fn check_aegis_outage(platform: &Platform) -> Result<()> {
         send_signal(platform.pid(&format!("chainfire-{member}"))?, Signal::SIGKILL);
     }
     thread::sleep(Duration::from_secs(5));
-    let delete_vm = curl(platform, "https://127.0.0.1:8444/v1/projects/default/vms/web").words("-X DELETE --cert");
+    let delete_vm =
+        curl(platform, "https://127.0.0.1:8444/v1/projects/default/vms/web").words("-X DELETE --cert");
     let pki = platform.data().join("pki");
-    delete_vm.arg(pki.join("root.crt"))
+    delete_vm
+        .arg(pki.join("root.crt"))
         .arg("--key")
         .arg(pki.join("root.key"))
         .expect_failure()?

@@ -61,7 +61,10 @@ impl Defence {
         );
         Ok(text.replace(
             &self.code,
-            &self.without.replace("OFF", &disabled_condition).replace("SAME", &self.code),
+            &self
+                .without
+                .replace("OFF", &disabled_condition)
+                .replace("SAME", &self.code),
         ))
     }
 }

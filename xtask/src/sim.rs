@@ -200,7 +200,10 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let first_seed = args.seed.unwrap_or(0);
     let jobs = args.jobs.unwrap_or_else(core_count);
     if let Some(bug) = planted_bug {
-        println!("{}", find_planted_bug(bug, first_seed, seeds, args.members.unwrap_or(3))?);
+        println!(
+            "{}",
+            find_planted_bug(bug, first_seed, seeds, args.members.unwrap_or(3))?
+        );
         return Ok(());
     }
     run_seed_range(system, first_seed, seeds, args.members, jobs)
@@ -262,10 +265,21 @@ fn find_planted_bug(bug: Bug, first_seed: u64, seeds: u64, members: u64) -> Resu
 const MAX_LINE_CHARS: usize = 200;
 
 fn first_line(text: &str) -> String {
-    text.lines().next().unwrap_or(text).chars().take(MAX_LINE_CHARS).collect()
+    text.lines()
+        .next()
+        .unwrap_or(text)
+        .chars()
+        .take(MAX_LINE_CHARS)
+        .collect()
 }
 
-fn run_seed_range(system: System, first_seed: u64, seeds: u64, members: Option<u64>, jobs: usize) -> Result<()> {
+fn run_seed_range(
+    system: System,
+    first_seed: u64,
+    seeds: u64,
+    members: Option<u64>,
+    jobs: usize,
+) -> Result<()> {
     let started_at = Instant::now();
     // The fencing simulation always has three members.
     let members = if system.has_members() { members } else { Some(3) };
@@ -276,7 +290,11 @@ fn run_seed_range(system: System, first_seed: u64, seeds: u64, members: Option<u
     let mut summary = Summary::default();
     for (from, count, members) in [
         (first_seed, three_member_seeds, 3),
-        (first_seed + three_member_seeds, seeds - three_member_seeds, members.unwrap_or(5)),
+        (
+            first_seed + three_member_seeds,
+            seeds - three_member_seeds,
+            members.unwrap_or(5),
+        ),
     ] {
         if count == 0 {
             continue;

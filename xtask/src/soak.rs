@@ -21,7 +21,9 @@ pub(crate) fn run(args: &soak::Args) -> Result<()> {
 /// directory.
 fn build() -> Result<()> {
     let current_exe = std::env::current_exe()?;
-    let directory = current_exe.parent().and_then(|parent| parent.file_name()?.to_str());
+    let directory = current_exe
+        .parent()
+        .and_then(|parent| parent.file_name()?.to_str());
     let profile = directory.filter(|name| *name != "debug").unwrap_or("test");
     let target = current_exe
         .ancestors()

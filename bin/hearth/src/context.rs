@@ -134,7 +134,10 @@ impl Context {
 
     async fn endpoints(&self, settings: &Settings) -> Result<Arc<Endpoints>> {
         let mut cached = self.endpoints.lock().await;
-        if let Some(endpoints) = cached.as_ref().filter(|endpoints| endpoints.match_settings(settings)) {
+        if let Some(endpoints) = cached
+            .as_ref()
+            .filter(|endpoints| endpoints.match_settings(settings))
+        {
             return Ok(endpoints.clone());
         }
         let endpoints = Endpoints::resolve(settings, &self.sibling_file("nodes")?).await?;
@@ -292,7 +295,8 @@ impl Context {
     }
 
     async fn refresh(&self) -> Result<String> {
-        let sign_in_error = |reason: &str| fail(ErrorKind::Unauthenticated, reason, "sign in with `hearth login`");
+        let sign_in_error =
+            |reason: &str| fail(ErrorKind::Unauthenticated, reason, "sign in with `hearth login`");
         // The mutex serializes the requests of one command, and the file lock serializes commands. The
         // session is reread under both, because another request may have refreshed it in the meantime.
         let _refresh_guard = self.refresh_lock.lock().await;
@@ -404,7 +408,9 @@ impl Context {
 
     /// Returns a Kindling client for the signed-in user.
     pub(crate) async fn kindling(&self) -> Result<KindlingClient> {
-        let client = self.kindling_at(&self.urls_and_ca(Service::Kindling).await?.0).await?;
+        let client = self
+            .kindling_at(&self.urls_and_ca(Service::Kindling).await?.0)
+            .await?;
         Ok(self.apply_idempotency_key(client, |client, key| client.with_idempotency_key(key)))
     }
 

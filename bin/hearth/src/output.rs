@@ -188,7 +188,8 @@ pub(crate) fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) ->
     ];
     all_rows.extend(rows.map(|row| row.iter().map(|cell| escape(cell)).collect()));
     let width = |column: usize| {
-        all_rows.iter()
+        all_rows
+            .iter()
             .filter_map(|row| row.get(column))
             .map(|cell| cell.chars().count())
             .max()

@@ -61,7 +61,8 @@ fn find_listener(port: u16) -> Option<PortHolder> {
         let Ok(files) = fs::read_dir(entry.path().join("fd")) else {
             continue;
         };
-        let is_socket = |f: fs::DirEntry| fs::read_link(f.path()).is_ok_and(|l| l.to_string_lossy() == socket_link);
+        let is_socket =
+            |f: fs::DirEntry| fs::read_link(f.path()).is_ok_and(|l| l.to_string_lossy() == socket_link);
         if files.flatten().any(is_socket) {
             let name = fs::read_to_string(entry.path().join("comm")).unwrap_or_default();
             let name = name.trim().to_owned();

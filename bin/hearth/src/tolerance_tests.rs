@@ -97,7 +97,8 @@ fn every_read_modify_write_request_has_a_write_back_rule() {
                     continue;
                 }
                 for (pointer, schema) in &request {
-                    if resource.values().any(|shared| shared == schema) && !covered_pointers.contains(pointer.as_str())
+                    if resource.values().any(|shared| shared == schema)
+                        && !covered_pointers.contains(pointer.as_str())
                     {
                         missing.push(format!("{service}: `{pointer}` of {method} {path}"));
                     }

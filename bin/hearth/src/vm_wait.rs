@@ -60,7 +60,10 @@ pub(crate) async fn wait_settled(
     }
     Err(fail(
         ErrorKind::DeadlineExceeded,
-        format!("the VM `{name}` was still {last_state} after {} s", timeout.as_secs()),
+        format!(
+            "the VM `{name}` was still {last_state} after {} s",
+            timeout.as_secs()
+        ),
         format!("the request is still in progress; check with `hearth vm show {name}`, or raise --timeout"),
     ))
 }

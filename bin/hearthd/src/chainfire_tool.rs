@@ -71,9 +71,11 @@ fn error_kind(error: &anyhow::Error) -> &'static str {
             None => "internal",
         },
         Some(OfflineError::State { .. } | OfflineError::Log { .. }) => "data_loss",
-        Some(OfflineError::Incarnation(_) | OfflineError::UnknownMember(_) | OfflineError::InconsistentConfigs(_)) => {
-            "invalid_argument"
-        }
+        Some(
+            OfflineError::Incarnation(_)
+            | OfflineError::UnknownMember(_)
+            | OfflineError::InconsistentConfigs(_),
+        ) => "invalid_argument",
         Some(_) => "failed_precondition",
     }
 }
@@ -183,7 +185,9 @@ fn ensure_no_live_cluster(configs: &[Config]) -> Result<()> {
                 )
             })?;
         if let Some(live_member) = live_members.first() {
-            anyhow::bail!(OfflineError::ClusterAlive { member: live_member.clone() });
+            anyhow::bail!(OfflineError::ClusterAlive {
+                member: live_member.clone()
+            });
         }
     }
     Ok(())
@@ -215,7 +219,11 @@ fn civil_from_days(days: u64) -> (u64, u64, u64) {
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
     let months_since_march = (5 * day_of_year + 2) / 153;
     let day = day_of_year - (153 * months_since_march + 2) / 5 + 1;
-    let month = if months_since_march < 10 { months_since_march + 3 } else { months_since_march - 9 };
+    let month = if months_since_march < 10 {
+        months_since_march + 3
+    } else {
+        months_since_march - 9
+    };
     (era * 400 + year_of_era + u64::from(month <= 2), month, day)
 }
 

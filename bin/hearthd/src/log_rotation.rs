@@ -26,7 +26,10 @@ pub(crate) fn rotate_if_large(log: &Path) -> io::Result<()> {
         return Ok(());
     }
     let rotated_path = |number: u32| log.with_extension(format!("log.{number}"));
-    for number in (1..MAX_ROTATED_FILES).rev().filter(|number| rotated_path(*number).exists()) {
+    for number in (1..MAX_ROTATED_FILES)
+        .rev()
+        .filter(|number| rotated_path(*number).exists())
+    {
         durable::rename_volatile(&rotated_path(number), &rotated_path(number + 1))?;
     }
     durable::rename_volatile(log, &rotated_path(1))
@@ -84,7 +87,10 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let log = directory.path().join("a.log");
         for extra in [1, 2, 3, 4, 0] {
-            File::create(&log).unwrap().set_len(MAX_LOG_BYTES + extra).unwrap();
+            File::create(&log)
+                .unwrap()
+                .set_len(MAX_LOG_BYTES + extra)
+                .unwrap();
             rotate_if_large(&log).unwrap();
         }
         let extra = |name| {

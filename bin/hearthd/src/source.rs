@@ -102,7 +102,9 @@ impl Source {
                 spec.display()
             ),
             (None, [only]) => Some(only),
-            _ => processes.iter().find(|process| Some(process.name.as_str()) == name),
+            _ => processes
+                .iter()
+                .find(|process| Some(process.name.as_str()) == name),
         };
         let process =
             process.with_context(|| format!("select one of {} with --process", names.join(", ")))?;

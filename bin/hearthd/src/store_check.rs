@@ -36,7 +36,11 @@ pub(crate) fn wait_for_store(role: &Role, source: &Source, service: &ServiceConf
             return;
         }
         last_size = size;
-        std::thread::sleep(if size.is_some() { SETTLE_TIME } else { POLL_INTERVAL });
+        std::thread::sleep(if size.is_some() {
+            SETTLE_TIME
+        } else {
+            POLL_INTERVAL
+        });
     }
 }
 

@@ -59,8 +59,12 @@ impl Sources {
     /// `config.rs`.
     fn find(&self, name: &str, near: &Path) -> Option<(&Path, &Item)> {
         let defines = |item: &&Item| match item {
-            Item::Struct(item) => item.ident == name && attribute_text(&item.attrs, "derive").contains("Deserialize"),
-            Item::Enum(item) => item.ident == name && attribute_text(&item.attrs, "derive").contains("Deserialize"),
+            Item::Struct(item) => {
+                item.ident == name && attribute_text(&item.attrs, "derive").contains("Deserialize")
+            }
+            Item::Enum(item) => {
+                item.ident == name && attribute_text(&item.attrs, "derive").contains("Deserialize")
+            }
             _ => false,
         };
         let candidates = self
@@ -242,7 +246,10 @@ fn example_config(role: &Role) -> (Value, Value) {
         let layout = Layout::new(data.path(), SpecFile::read(&path).unwrap()?.spec().unwrap()).unwrap();
         Some(layout.config_from_spec(layout.processes_of(role.name).first()?))
     };
-    let derived = [CONTROL_PLANE_SPEC, COMPUTE_SPEC].into_iter().find_map(with_role).unwrap();
+    let derived = [CONTROL_PLANE_SPEC, COMPUTE_SPEC]
+        .into_iter()
+        .find_map(with_role)
+        .unwrap();
     let mut dump = Command::new(env!("CARGO_BIN_EXE_hearthd"));
     let dump = dump
         .args([role.name, "--dump-config", "--node"])
@@ -369,7 +376,10 @@ fn the_reference_is_up_to_date() {
             }
         }
     }
-    let rows: String = SHARED_TABLES.iter().map(|table| shared[*table].as_str()).collect();
+    let rows: String = SHARED_TABLES
+        .iter()
+        .map(|table| shared[*table].as_str())
+        .collect();
     write!(
         page,
         "\n### Keys of every role\n\nThe values are those of `flashdns`. Only clients of Chainfire have `chainfire_client`.\n{HEADER}{rows}"

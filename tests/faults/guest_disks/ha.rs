@@ -72,7 +72,12 @@ fn create_vms(disks: &DiskFixture<'_>) -> Result<Vec<String>> {
     disks.run(&["node cordon node01", "node cordon node02", "node cordon node03"])?;
     for (vm, node) in VMS {
         disks.run(&[&format!("node uncordon {node}")])?;
-        warnings.push(disks.hearth(&format!("vm create {vm} {SMALL_VM_ARGS} --ha")).ok()?.stderr);
+        warnings.push(
+            disks
+                .hearth(&format!("vm create {vm} {SMALL_VM_ARGS} --ha"))
+                .ok()?
+                .stderr,
+        );
         disks.mark(vm, 7)?;
         disks.run(&[&format!("vm start {vm} --wait"), &format!("node cordon {node}")])?;
     }

@@ -39,7 +39,10 @@ impl DiskFixture<'_> {
     }
 
     fn expect_refused(&self, args: &str, message: &str) -> Result<()> {
-        self.hearth(args).expect_failure()?.expect_text(&[message]).map(drop)
+        self.hearth(args)
+            .expect_failure()?
+            .expect_text(&[message])
+            .map(drop)
     }
 
     fn root_disk_path(&self, vm: &str) -> Result<PathBuf> {
@@ -100,7 +103,10 @@ impl DiskFixture<'_> {
     /// Waits until the output of `hearth status` contains all of `fragments`.
     fn wait_for_status(&self, fragments: &[&str]) -> Result<()> {
         wait::until_ok("the status reports the findings", 60, || {
-            self.hearth("-o json status").run()?.expect_text(fragments).map(drop)
+            self.hearth("-o json status")
+                .run()?
+                .expect_text(fragments)
+                .map(drop)
         })
     }
 

@@ -117,7 +117,10 @@ fn check_shared_root(disks: &DiskFixture<'_>) -> Result<()> {
     disks.mark("db", 4)?;
     let before = disks.0.vm("db")?;
     // Another VM takes the address while `db` is in the trash.
-    let create_successor = format!("vm create heir {SMALL_VM_ARGS} --address {}", text(&before, "address")?);
+    let create_successor = format!(
+        "vm create heir {SMALL_VM_ARGS} --address {}",
+        text(&before, "address")?
+    );
     disks.run(&["vm delete db --wait", &create_successor, "trash restore db"])?;
     let after = disks.0.vm("db")?;
     ensure!(

@@ -68,7 +68,11 @@ impl<'a> TwoNodeCluster<'a> {
     }
 
     fn expect_refused(&self, args: &str, message: &str) -> Result<()> {
-        self.0.hearth(args).expect_failure()?.expect_text(&[message]).map(drop)
+        self.0
+            .hearth(args)
+            .expect_failure()?
+            .expect_text(&[message])
+            .map(drop)
     }
 
     /// Restarts the VM and checks that the guest reads the expected contents from the disk files.

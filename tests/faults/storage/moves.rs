@@ -20,7 +20,9 @@ fn a_node_drains_while_its_guest_writes_to_local_volumes() -> Result<()> {
         let snapshot = writer.expected.clone();
         writer.write_during(|| nodes.run(&["node drain node01 --wait", "node uncordon node01"]))?;
         nodes.wait_for_disk_dirs(&ON_NODE02)?;
-        nodes.with_full_pool("node01", || nodes.expect_refused("vm migrate vm --wait", "failed"))?;
+        nodes.with_full_pool("node01", || {
+            nodes.expect_refused("vm migrate vm --wait", "failed")
+        })?;
         nodes.wait_for_disk_dirs(&ON_NODE02)?;
         let pools = platform.json("node pools node02")?;
         ensure!(

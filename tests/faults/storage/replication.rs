@@ -166,7 +166,9 @@ fn no_request_destroys_the_replica_of_a_lost_volume() -> Result<()> {
         let status = || platform.hearth("-o json status").run();
         std::fs::rename(&log, &hidden_dir)?;
         wait::until_ok("the missing disk is reported", 60, || {
-            status()?.expect_text(&["disk-missing", "default/vm lacks"]).map(drop)
+            status()?
+                .expect_text(&["disk-missing", "default/vm lacks"])
+                .map(drop)
         })?;
         for request in [
             &restore,

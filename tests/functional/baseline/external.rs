@@ -37,7 +37,9 @@ impl<'a> ExternalFixtures<'a> {
         };
         fs::create_dir(&external.directory)?;
         let on_host = |function: &str| {
-            let shell = Cmd::new("bash").words("-euo pipefail -c").arg(source_and_call(function));
+            let shell = Cmd::new("bash")
+                .words("-euo pipefail -c")
+                .arg(source_and_call(function));
             external.with_script(shell).ok().map(drop)
         };
         on_host("serve")?;

@@ -52,7 +52,9 @@ fn release_programs_dir(release: &str) -> Option<PathBuf> {
         return None;
     }
     let Some(directory) = std::env::var_os(BASELINE_PROGRAMS_ENV) else {
-        test_env::skip(format_args!("{BASELINE_PROGRAMS_ENV} is not set; ./test --full sets it"));
+        test_env::skip(format_args!(
+            "{BASELINE_PROGRAMS_ENV} is not set; ./test --full sets it"
+        ));
         return None;
     };
     Some(Path::new(&directory).join(release))
@@ -101,7 +103,9 @@ fn upgrade_live(cluster: &Cluster<'_>, key: &str) -> Result<()> {
     drop(console);
     let guest_pid = cluster.guest_pid()?;
 
-    let upgrade = cluster.baseline_cli(first, "cluster upgrade").arg(program("hearthd")?);
+    let upgrade = cluster
+        .baseline_cli(first, "cluster upgrade")
+        .arg(program("hearthd")?);
     upgrade.timeout_s(1200).ok()?;
     // The supervisors still run the baseline release. The status must include the roles that this build adds.
     for number in 1..=3 {
@@ -117,13 +121,19 @@ fn upgrade_live(cluster: &Cluster<'_>, key: &str) -> Result<()> {
     first.hearth_ok("vm create second --image tiny --memory 96MiB --wait")?;
     Console::open(first.hearth("vm console second"))?.log_in("second")?;
 
-    first.hearth("status").run()?.expect_text(&["upgrade-not-finalized"])?;
+    first
+        .hearth("status")
+        .run()?
+        .expect_text(&["upgrade-not-finalized"])?;
     first.hearth("cluster rollback").timeout_s(1200).ok()?;
     check_all_servers_run(machines, &cluster.programs.join("hearthd"))?;
     cluster
         .check(&["before", "after"], key, guest_pid)
         .context("after the rollback")?;
-    let vm = cluster.baseline_cli(first, "-o json vm show second").ok()?.json()?;
+    let vm = cluster
+        .baseline_cli(first, "-o json vm show second")
+        .ok()?
+        .json()?;
     ensure!(vm["state"] == "running", "{vm}");
 
     first
@@ -202,7 +212,9 @@ impl Cluster<'_> {
             self.baseline_cli(self.machines.get(number)?, &join).ok()?;
         }
         wait::until_ok("the second machine is a node", 120, || {
-            self.baseline_cli(first, "node label node02 place=second").ok().map(drop)
+            self.baseline_cli(first, "node label node02 place=second")
+                .ok()
+                .map(drop)
         })?;
         wait::until_ok("every region has three replicas", 300, || {
             let status = self.baseline_cli(first, "-o json db status").ok()?.json()?;
@@ -220,13 +232,19 @@ impl Cluster<'_> {
             .run("etcdctl")
             .words(&format!("put /app/{name} value-{name}"))
             .ok()?;
-        self.baseline_cli(first, &format!("iam project create {name}")).ok()?;
+        self.baseline_cli(first, &format!("iam project create {name}"))
+            .ok()?;
         self.baseline_cli(first, &format!("security-group create {name} --ingress tcp:8001"))
             .ok()?;
-        let zone = self.baseline_cli(first, &format!("dns export {ZONE}")).ok()?.stdout;
+        let zone = self
+            .baseline_cli(first, &format!("dns export {ZONE}"))
+            .ok()?
+            .stdout;
         let file = self.machines.path().join("zone");
         fs::write(&file, format!("{zone}{name}.{ZONE}. 60 IN TXT value-{name}\n"))?;
-        self.baseline_cli(first, &format!("dns import {ZONE}")).arg(file).ok()?;
+        self.baseline_cli(first, &format!("dns import {ZONE}"))
+            .arg(file)
+            .ok()?;
         self.baseline_cli(first, &format!("db create {name} --project default"))
             .ok()?;
         wait::until_ok("the database accepts a write", 120, || {
@@ -252,7 +270,10 @@ impl Cluster<'_> {
                         .expect_text(&[&value])?;
                     let query = format!("@127.0.0.1 -p 5300 +short {name}.{ZONE} TXT");
                     machine.run("dig").words(&query).ok()?.expect_text(&[&value])?;
-                    database_request(machine, name, key).ok()?.expect_text(&[&value]).map(drop)
+                    database_request(machine, name, key)
+                        .ok()?
+                        .expect_text(&[&value])
+                        .map(drop)
                 })?;
             }
             first.hearth_ok("iam project list")?.expect_text(&[name])?;

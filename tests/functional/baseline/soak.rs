@@ -45,7 +45,10 @@ fn previous_release_upgrades_under_load_and_passes_soak() -> Result<()> {
         // login.
         inventory.check(first).context("after the upgrade")?;
         let resources_after = run_resources_script(first, "show")?;
-        ensure!(resources_after == resources_before, "the resources were\n{resources_before}\nand are\n{resources_after}");
+        ensure!(
+            resources_after == resources_before,
+            "the resources were\n{resources_before}\nand are\n{resources_after}"
+        );
         probe(machines)?;
         external.check_undisturbed().context("after the upgrade")?;
         run_resources_script(first, "use")?;

@@ -27,11 +27,15 @@ fn a_bmc_is_registered_and_controls_power_and_boot() -> Result<()> {
         mock.check_vendor_quirks().context("vendor quirks")?;
         mock.check_authentication().context("authentication")?;
         drop(server);
-        mock.metal("power status").expect_failure()?.expect_text(&["is unreachable"])?;
+        mock.metal("power status")
+            .expect_failure()?
+            .expect_text(&["is unreachable"])?;
         let _server = mock.replace_certificate().context("a new certificate")?;
         mock.check_secrecy_and_durability()?;
         mock.metal("bmc delete").ok()?;
-        mock.metal("power on").expect_failure()?.expect_text(&["has no BMC"])?;
+        mock.metal("power on")
+            .expect_failure()?
+            .expect_text(&["has no BMC"])?;
         ensure!(platform.json("metal bmc list")? == json!([]));
         Ok(())
     })
@@ -57,7 +61,10 @@ impl<'a> Mock<'a> {
         });
         let file = platform.sandbox().path().join("bmc.json");
         fs::write(&file, state.to_string())?;
-        Ok(Self { platform, state_file: file })
+        Ok(Self {
+            platform,
+            state_file: file,
+        })
     }
 
     fn serve(&self, certificate: &Certificate) -> Result<Server> {
@@ -186,7 +193,9 @@ impl<'a> Mock<'a> {
             .expect_failure()?
             .expect_text(&["reports the boot override None"])?;
         self.set_system("sources", json!(["None", "Hdd"]))?;
-        self.boot("pxe").expect_failure()?.expect_text(&["only None, Hdd"])?;
+        self.boot("pxe")
+            .expect_failure()?
+            .expect_text(&["only None, Hdd"])?;
 
         // A different origin that reaches the same mock.
         let other_origin = format!("https://localhost:{PORT}/redfish/v1/");
@@ -202,7 +211,9 @@ impl<'a> Mock<'a> {
             ),
         ] {
             self.set("override", response)?;
-            self.metal("power status").expect_failure()?.expect_text(&[message])?;
+            self.metal("power status")
+                .expect_failure()?
+                .expect_text(&[message])?;
         }
         self.set("override", Value::Null)?;
         ensure!(
@@ -242,8 +253,12 @@ impl<'a> Mock<'a> {
             with_password(self.platform, &words, PASSWORD)
         };
         let new_address = format!("--address localhost:{PORT}");
-        update("", &other_ca).expect_failure()?.expect_text(&["UnknownIssuer"])?;
-        update(&new_address, &ca).expect_failure()?.expect_text(&["not valid for name"])?;
+        update("", &other_ca)
+            .expect_failure()?
+            .expect_text(&["UnknownIssuer"])?;
+        update(&new_address, &ca)
+            .expect_failure()?
+            .expect_text(&["not valid for name"])?;
         for option in [new_address, format!("--fingerprint {}", issued.fingerprint)] {
             let output = self.metal(&format!("bmc update {option}")).expect_failure()?;
             output.expect_text(&["requires the password"])?;

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::{Child, Stdio};
 
 use anyhow::{Context, Result};
-use hearth_tests::{Cmd, Requirement, Platform, wait};
+use hearth_tests::{Cmd, Platform, Requirement, wait};
 
 const MACHINE: &str = "52-54-00-00-00-07";
 const PORT: u16 = 9443;

@@ -61,10 +61,14 @@ fn sushy_emulator_is_powered_and_booted() -> Result<()> {
             let other_system = read_system(SYSTEMS[0])?;
             let registered_system = read_system(SYSTEMS[1])?;
             ensure!(
-                registered_system["PowerState"] == power && registered_system["Boot"]["BootSourceOverrideTarget"] == boot,
+                registered_system["PowerState"] == power
+                    && registered_system["Boot"]["BootSourceOverrideTarget"] == boot,
                 "after `{words}`: {registered_system}"
             );
-            ensure!(other_system["PowerState"] == "Off", "after `{words}`: {other_system}");
+            ensure!(
+                other_system["PowerState"] == "Off",
+                "after `{words}`: {other_system}"
+            );
         }
         let log = fs::read_to_string(platform.data().join("log/redfish.log"))?;
         let resets = log.matches("/Actions/ComputerSystem.Reset").count();

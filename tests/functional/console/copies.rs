@@ -50,7 +50,9 @@ pub(super) fn fill_project(platform: &Platform, count: u32) -> Result<()> {
         let (key, value) = listing.trim().split_once('\n').context(kind)?;
         records.push((key.to_owned(), value.to_owned()));
     }
-    let numbers: Vec<u32> = (1..=count).filter(|number| *number != ORIGINAL_VM_NUMBER).collect();
+    let numbers: Vec<u32> = (1..=count)
+        .filter(|number| *number != ORIGINAL_VM_NUMBER)
+        .collect();
     for batch in numbers.chunks(VMS_PER_TRANSACTION) {
         let mut puts = String::new();
         for number in batch {

@@ -95,7 +95,9 @@ fn a_drill_changes_nothing_outside_its_machines() -> Result<()> {
             .expect_failure()?
             .expect_text(&["was started with --drill"])?;
         spare.shell("hearth down; hearth up").ok()?;
-        spare.hearth_output("status")?.expect_text(&["this cluster is a restore drill"])?;
+        spare
+            .hearth_output("status")?
+            .expect_text(&["this cluster is a restore drill"])?;
         ensure!(spare.hearth_ok("-o json vm show web")?.json()?["state"] == "stopped");
         spare.hearth_ok("vm start web --wait")?;
         spare
@@ -109,7 +111,10 @@ fn a_drill_changes_nothing_outside_its_machines() -> Result<()> {
             "backup target gc nas",
             &format!("cluster backup delete {backup}"),
         ] {
-            spare.hearth(write).expect_failure()?.expect_text(&["restore drill"])?;
+            spare
+                .hearth(write)
+                .expect_failure()?
+                .expect_text(&["restore drill"])?;
         }
         ensure!(
             live.shell(LIST_STORAGE_SCRIPT).ok()?.stdout == storage,
@@ -201,37 +206,44 @@ fn a_restored_vm_does_not_rely_on_the_originals_replica() -> Result<()> {
 /// Deletes a volume during a cluster backup, then cancels a second backup. The agent is suspended so that the
 /// backup waits at the first volume in the meantime.
 fn check_delete_and_cancel_during_backup(machine: &Machine) -> Result<()> {
-    machine.shell("for name in first second; do hearth volume create $name --size 1MiB --wait; done")
+    machine
+        .shell("for name in first second; do hearth volume create $name --size 1MiB --wait; done")
         .ok()?;
     let agent = machine.pid("agent-node01")?;
-    let last_run = || anyhow::Ok(machine.hearth_ok("-o json cluster backup status")?.json()?["runs"][0].take());
-    machine.shell(&format!(
-        "kill -STOP {agent}; hearth cluster backup create --disks"
-    ))
-    .ok()?;
+    let last_run =
+        || anyhow::Ok(machine.hearth_ok("-o json cluster backup status")?.json()?["runs"][0].take());
+    machine
+        .shell(&format!(
+            "kill -STOP {agent}; hearth cluster backup create --disks"
+        ))
+        .ok()?;
     wait::until("the backup reaches the first volume", 60, || {
         Ok((last_run()?["step"] == "copying volume default/first").then_some(()))
     })?;
-    machine.shell(&format!("hearth volume delete second; kill -CONT {agent}"))
+    machine
+        .shell(&format!("hearth volume delete second; kill -CONT {agent}"))
         .ok()?;
     let run = wait::until("the backup ends", 120, || {
         Ok(Some(last_run()?).filter(|run| run["state"] != "running"))
     })?;
     ensure!(run["state"] == "succeeded", "{run}");
-    machine.hearth_ok(&format!("op wait {}", run["id"].as_str().unwrap_or_default()))?
+    machine
+        .hearth_ok(&format!("op wait {}", run["id"].as_str().unwrap_or_default()))?
         .expect_text(&["cluster_backup", "is intact"])?;
 
-    machine.shell(&format!(
-        "kill -STOP {agent}; hearth cluster backup create --disks"
-    ))
-    .ok()?;
+    machine
+        .shell(&format!(
+            "kill -STOP {agent}; hearth cluster backup create --disks"
+        ))
+        .ok()?;
     let cancel = format!(
         "hearth op cancel {} --wait; kill -CONT {agent}",
         last_run()?["id"]
     );
     machine.shell(&cancel).ok()?.expect_text(&["cancelled by"])?;
     ensure!(last_run()?["state"] == "failed");
-    machine.hearth_ok("op list --cluster")?
+    machine
+        .hearth_ok("op list --cluster")?
         .expect_text(&["cluster_backup", "cancelled by"])?;
     Ok(())
 }

@@ -72,7 +72,8 @@ fn in_guest(machine: &Machine, script: &str) -> Result<String> {
 
 /// Builds a `curl` request for the key `price` of a database.
 pub(super) fn database_key_request(machine: &Machine, api_key: &str, database: &str) -> Cmd {
-    machine.run("curl")
+    machine
+        .run("curl")
         .words("--silent --show-error --fail-with-body --noproxy * --cacert")
         .arg(machine.data().join("pki/ca.crt"))
         .arg("--header")
@@ -149,14 +150,18 @@ impl Inventory {
             ensure!(after == *before, "`hearth {words}` was {before} and is {after}");
         }
         check_database(machine, &self.api_key)?;
-        machine.run("dig")
+        machine
+            .run("dig")
             .words(&format!("@127.0.0.1 -p 5300 +short mail.{ZONE} TXT"))
             .ok()?
             .expect_text(&["from before"])?;
-        machine.shell("ETCDCTL_API=3 etcdctl get /own/key")
+        machine
+            .shell("ETCDCTL_API=3 etcdctl get /own/key")
             .ok()?
             .expect_text(&["from-before"])?;
-        machine.hearth_ok("config show plasmavmc")?.expect_text(&["777"])?;
+        machine
+            .hearth_ok("config show plasmavmc")?
+            .expect_text(&["777"])?;
         ensure!(
             !self.audit_records.is_empty() && audit_records(machine)? == self.audit_records,
             "the audit log differs"
@@ -167,11 +172,15 @@ impl Inventory {
         machine.hearth_ok("volume create from-image --project blue --image own --wait")?;
         for volume in ["spare", "monday", "from-image --project blue"] {
             let file = machine.data().with_file_name("download.raw");
-            machine.hearth(&format!("volume download {volume}")).arg(&file).ok()?;
+            machine
+                .hearth(&format!("volume download {volume}"))
+                .arg(&file)
+                .ok()?;
             ensure!(fs::read(&file)? == self.disk, "volume {volume} differs");
             fs::remove_file(file)?;
         }
-        machine.hearth("volume attach monday web")
+        machine
+            .hearth("volume attach monday web")
             .expect_failure()?
             .expect_text(&["read-only"])?;
         let contents = in_guest(machine, "cat /data/note; head -n 1 /dev/vdb")?;

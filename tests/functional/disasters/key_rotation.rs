@@ -35,10 +35,17 @@ fn json_field(machine: &Machine, command: &str, pointer: &str) -> Result<String>
 
 /// Creates a TSIG key and a cluster backup that contains it. Returns the key in `dig -y` format and the ID of
 /// the backup.
-fn create_key_and_backup(machine: &Machine, name: &str, previous_backup_id: &str) -> Result<(String, String)> {
+fn create_key_and_backup(
+    machine: &Machine,
+    name: &str,
+    previous_backup_id: &str,
+) -> Result<(String, String)> {
     let secret = json_field(machine, &format!("dns key create {name} --transfer"), "/secret")?;
     machine.hearth_ok("cluster backup create --wait")?;
-    let backups = machine.hearth_ok("-o json cluster backup list")?.expect_text(&[previous_backup_id])?.json()?;
+    let backups = machine
+        .hearth_ok("-o json cluster backup list")?
+        .expect_text(&[previous_backup_id])?
+        .json()?;
     let mut ids = backups
         .as_array()
         .into_iter()
@@ -46,13 +53,16 @@ fn create_key_and_backup(machine: &Machine, name: &str, previous_backup_id: &str
         .filter_map(|backup| backup["id"].as_str());
     Ok((
         format!("hmac-sha256:{name}:{secret}"),
-        ids.find(|id| *id != previous_backup_id).context("no new backup")?.to_owned(),
+        ids.find(|id| *id != previous_backup_id)
+            .context("no new backup")?
+            .to_owned(),
     ))
 }
 
 fn check_zone_transfer(machine: &Machine, key: &str) -> Result<()> {
     wait::until_ok("the TSIG key works", 30, || {
-        machine.run("dig")
+        machine
+            .run("dig")
             .words(&format!("@127.0.0.1 -p 5300 -y {key} hearth.internal AXFR"))
             .ok()?
             .expect_text(&["XFR size"])
@@ -61,7 +71,8 @@ fn check_zone_transfer(machine: &Machine, key: &str) -> Result<()> {
 }
 
 fn aegis_request(machine: &Machine, path: &str) -> Cmd {
-    machine.run("curl")
+    machine
+        .run("curl")
         .words("-sS --fail-with-body --noproxy * --cacert")
         .arg(machine.data().join("pki/ca.crt"))
         .arg(format!("https://127.0.0.1:8443{path}"))
@@ -94,14 +105,20 @@ fn keyrings(machine: &Machine) -> Result<[Keyring; 2]> {
 /// Starts a rotation while one Aegis server is suspended, kills both servers mid-rotation, and waits until
 /// the rotation resumes.
 fn interrupt_rotation(first: &Machine, second: &Machine, api_key: &str) -> Result<()> {
-    let rotation = |machine| aegis_request(machine, "/v1/key-rotation").arg("--oauth2-bearer").arg(api_key);
+    let rotation = |machine| {
+        aegis_request(machine, "/v1/key-rotation")
+            .arg("--oauth2-bearer")
+            .arg(api_key)
+    };
     let servers = [first.pid("aegis")?, second.pid("aegis")?];
     send_signal(servers[1], Signal::SIGSTOP);
     rotation(first).words("--json {}").ok()?;
     wait::until("the first node has the new key", 60, || {
         Ok((keyrings(first)?[0].keys().count() == 2).then_some(()))
     })?;
-    rotation(first).ok()?.expect_text(&["distributing_seal_key", "node02"])?;
+    rotation(first)
+        .ok()?
+        .expect_text(&["distributing_seal_key", "node02"])?;
     ensure!(
         keyrings(first)?
             .iter()
@@ -128,7 +145,9 @@ fn a_removed_machines_keys_are_replaced_despite_a_crash() -> Result<()> {
         let before = create_key_and_backup(first, "before", "")?;
         join(second, first, "--roles control-plane")?;
         join(third, first, "--roles control-plane")?;
-        first.hearth_ok("node remove node03")?.expect_text(&[ROTATION_HINT])?;
+        first
+            .hearth_ok("node remove node03")?
+            .expect_text(&[ROTATION_HINT])?;
         let old_keys = keyrings(third)?;
         let old_sealer = Sealer::new(*keyrings(third)?[0].current());
         destroy(third, machines)?;

@@ -110,18 +110,26 @@ fn schedule_wipe(machine: &Machine) -> Result<()> {
     ))
     .ok()?;
     machine.hearth_ok(&format!("metal wipe {METAL_MACHINE}"))?;
-    machine.hearth_ok("metal list")?.expect_text(&["to be erased"]).map(drop)
+    machine
+        .hearth_ok("metal list")?
+        .expect_text(&["to be erased"])
+        .map(drop)
 }
 
 /// Checks that invalid restore commands fail without leaving state that would block the real restore.
 fn check_invalid_restores(machine: &Machine, offsite: &OffsiteRepository, machines: &Machines) -> Result<()> {
     let wrong_passphrase_file = machines.path().join("wrong").display().to_string();
     fs::write(&wrong_passphrase_file, "another passphrase\n")?;
-    machine.hearth(&OffsiteRepository(offsite.0.clone(), wrong_passphrase_file).restore_command())
+    machine
+        .hearth(&OffsiteRepository(offsite.0.clone(), wrong_passphrase_file).restore_command())
         .expect_failure()?
         .expect_text(&["wrong passphrase"])?;
-    machine.hearth(&offsite.restore_command()).expect_failure()?.expect_text(&["--address"])?;
-    machine.hearth(&offsite.restore_command())
+    machine
+        .hearth(&offsite.restore_command())
+        .expect_failure()?
+        .expect_text(&["--address"])?;
+    machine
+        .hearth(&offsite.restore_command())
         .arg("ghost")
         .expect_failure()?
         .expect_text(&["no readable cluster backup `ghost`"])?;
@@ -138,16 +146,19 @@ fn check_backup_lifecycle(machine: &Machine, offsite: &OffsiteRepository) -> Res
         "{backups}"
     );
     let id = backups[0]["id"].as_str().context("no id")?;
-    machine.shell(&format!(
-        "truncate -s -1 $(ls -S {}/chunks/cluster-*/*/* | sed -n 1p)",
-        offsite.0
-    ))
-    .ok()?;
-    machine.hearth(&format!("cluster backup verify {id}"))
+    machine
+        .shell(&format!(
+            "truncate -s -1 $(ls -S {}/chunks/cluster-*/*/* | sed -n 1p)",
+            offsite.0
+        ))
+        .ok()?;
+    machine
+        .hearth(&format!("cluster backup verify {id}"))
         .expect_failure()?
         .expect_text(&["corrupt"])?;
     machine.hearth_ok(&format!("cluster backup delete {id}"))?;
-    machine.hearth(&format!("cluster backup show {id}"))
+    machine
+        .hearth(&format!("cluster backup show {id}"))
         .expect_failure()?
         .expect_text(&["not found"])
         .map(drop)
@@ -249,7 +260,9 @@ fn a_scheduled_backup_without_disks_restores_onto_one_node() -> Result<()> {
 
         let restore = format!("{} --address {}", offsite.restore_command(), new.address);
         interrupt_restore(new, &restore)?;
-        new.hearth("up").expect_failure()?.expect_text(&["was interrupted"])?;
+        new.hearth("up")
+            .expect_failure()?
+            .expect_text(&["was interrupted"])?;
         new.hearth(&restore)
             .timeout_s(600)
             .ok()?

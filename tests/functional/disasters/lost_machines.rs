@@ -85,7 +85,9 @@ fn change_address(machine: &Machine, address: &str, admin_machine: &Machine) -> 
         .ok()?;
     Runbook::open("address-change")?.run("Change the address", machine, &[("ADDRESS", address)])?;
     wait::until_ok("the cluster knows the address", 120, || {
-        admin_machine.hearth_ok("node machines")?.expect_text(&[address])?;
+        admin_machine
+            .hearth_ok("node machines")?
+            .expect_text(&[address])?;
         let nodes = admin_machine.hearth_ok("-o json node list")?.json()?;
         ensure!(
             nodes

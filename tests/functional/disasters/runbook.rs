@@ -32,15 +32,22 @@ impl Runbook {
         })
     }
 
-    pub(super) fn command(&self, heading: &str, machine: &Machine, variables: &[(&str, &str)]) -> Result<Cmd> {
+    pub(super) fn command(
+        &self,
+        heading: &str,
+        machine: &Machine,
+        variables: &[(&str, &str)],
+    ) -> Result<Cmd> {
         let script = self
             .sections
             .get(heading)
             .with_context(|| format!("the runbook has no commands under `{heading}`"))?;
         self.executed_headings.borrow_mut().insert(heading.to_owned());
-        Ok(variables.iter().fold(machine.shell(script), |command, (name, value)| {
-            command.env(name, value)
-        }))
+        Ok(variables
+            .iter()
+            .fold(machine.shell(script), |command, (name, value)| {
+                command.env(name, value)
+            }))
     }
 
     pub(super) fn run(&self, heading: &str, machine: &Machine, variables: &[(&str, &str)]) -> Result<Output> {

@@ -8,7 +8,9 @@ use anyhow::{Context, Result};
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{Cmd, wait};
 
-use super::{CURL, FAKETIME, STATUS_COMMAND, wait_for_findings, set_foreign_firewall, api_key_secret, with_clock};
+use super::{
+    CURL, FAKETIME, STATUS_COMMAND, api_key_secret, set_foreign_firewall, wait_for_findings, with_clock,
+};
 use crate::functional::machines::create_join_token;
 
 #[test]
@@ -51,13 +53,15 @@ fn machine_faults_are_reported_to_local_and_remote_clients() -> Result<()> {
         let status = || laptop.hearth(STATUS_COMMAND);
         wait_for_findings(status, &[])?;
         wait_for_findings(|| second.hearth(STATUS_COMMAND), &[])?;
-        wait_for_findings(|| with_clock(status(), "+10m"), &["clock-drift"])?.expect_text(&["this computer"])?;
+        wait_for_findings(|| with_clock(status(), "+10m"), &["clock-drift"])?
+            .expect_text(&["this computer"])?;
         check_worker_logs_and_metrics(machines, &key).context("logs and metrics of a compute-only node")?;
         check_worker_faults(worker, &status).context("faults of a compute-only node")?;
 
         let rule = format!("ip saddr {} tcp dport 2379 reject with tcp reset", first.address);
         set_foreign_firewall(third.run("nft"), "input", &rule)?;
-        wait_for_findings(|| first.hearth(STATUS_COMMAND), &["chainfire-member-down"])?.expect_text(&["chainfire-node03"])?;
+        wait_for_findings(|| first.hearth(STATUS_COMMAND), &["chainfire-member-down"])?
+            .expect_text(&["chainfire-node03"])?;
         set_foreign_firewall(third.run("nft"), "input", "policy accept")?;
 
         // A cluster that reports no findings must survive the loss of one machine.

@@ -15,7 +15,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Requirement, Output, Platform, wait};
+use hearth_tests::{Cmd, Output, Platform, Requirement, wait};
 
 const STATUS_COMMAND: &str = "-o json status";
 const UNHEALTHY_EXIT_CODE: i32 = 10;
@@ -40,7 +40,8 @@ fn wait_for_findings(status: impl Fn() -> Cmd, expected: &[&str]) -> Result<Outp
         }
         // Ignore unexpected disk findings, which depend on the host that runs the tests.
         findings.retain(|finding| {
-            !(finding.starts_with("disk-low") || finding.starts_with("disk-slow")) || expected_findings.contains(finding)
+            !(finding.starts_with("disk-low") || finding.starts_with("disk-slow"))
+                || expected_findings.contains(finding)
         });
         ensure!(findings == expected_findings, "{}", output.stderr);
         ensure!(
@@ -106,16 +107,16 @@ fn create_viewer_key(platform: &Platform) -> Result<String> {
 
 /// Extracts the secret from the JSON output of `iam key create`.
 fn api_key_secret(output: &Output) -> Result<String> {
-    Ok(output.json()?["secret"]
-        .as_str()
-        .context("no secret")?
-        .to_owned())
+    Ok(output.json()?["secret"].as_str().context("no secret")?.to_owned())
 }
 
 /// Sends a GET request and returns the HTTP status and the body.
 fn get(platform: &Platform, key: &str, url: &str) -> Result<(String, String)> {
     let curl = Cmd::new("curl").words("-sS --noproxy * -w %{http_code} -H @- --cacert");
-    let curl = curl.arg(platform.data().join("pki/ca.crt")).arg(url).timeout_s(120);
+    let curl = curl
+        .arg(platform.data().join("pki/ca.crt"))
+        .arg(url)
+        .timeout_s(120);
     let mut body = curl.stdin(format!("Authorization: Bearer {key}")).ok()?.stdout;
     Ok((body.split_off(body.len() - 3), body))
 }

@@ -11,7 +11,7 @@ use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{Cmd, Platform, backup_target, send_signal, store, wait};
 use nix::sys::signal::Signal;
 
-use super::receiver::{PYTHON, NotificationReceiver, SECRET};
+use super::receiver::{NotificationReceiver, PYTHON, SECRET};
 use super::{API, create_viewer_key, with_file_missing};
 use crate::functional::machines::create_join_token;
 
@@ -47,7 +47,9 @@ fn a_failed_backup_and_a_lost_quorum_are_notified() -> Result<()> {
             .ok()?;
         with_file_missing(&repository, || {
             let started_at = Instant::now();
-            platform.hearth("backup schedule run nightly --wait").expect_failure()?;
+            platform
+                .hearth("backup schedule run nightly --wait")
+                .expect_failure()?;
             platform.hearth("backup create web --wait").expect_failure()?;
             receiver.wait_for_both(BACKUP_FAILED, started_at)?;
             receiver.wait_for_both("job-failed in project default", started_at)
@@ -188,7 +190,9 @@ fn check_permissions(platform: &Platform, receiver: &NotificationReceiver) -> Re
             .expect_failure()?
             .expect_text(&["cluster.notification.list"])?;
     }
-    let create = receiver.create_target_command("webhook").replace("notification ", "");
+    let create = receiver
+        .create_target_command("webhook")
+        .replace("notification ", "");
     for change in [
         &create,
         "target update mail",

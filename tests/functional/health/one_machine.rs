@@ -11,7 +11,8 @@ use hearth_tests::{Cmd, Platform, wait};
 use serde_json::Value;
 
 use super::{
-    API, CURL, FAKETIME, STATUS_COMMAND, wait_for_findings, set_foreign_firewall, get, image_file, create_viewer_key, with_clock, with_file_missing,
+    API, CURL, FAKETIME, STATUS_COMMAND, create_viewer_key, get, image_file, set_foreign_firewall,
+    wait_for_findings, with_clock, with_file_missing,
 };
 
 /// Builds a `hearth` command that runs as if on a computer without a node.
@@ -49,13 +50,20 @@ fn faults_are_reported_and_logs_and_metrics_are_served() -> Result<()> {
         check_support_bundle(platform, &admin).context("the support bundle")?;
 
         platform.hearth("down").ok()?;
-        wait_for_findings(|| platform.hearth(STATUS_COMMAND), &["services-stopped on node01"])?;
+        wait_for_findings(
+            || platform.hearth(STATUS_COMMAND),
+            &["services-stopped on node01"],
+        )?;
         wait_for_findings(remote, &["api-unreachable"])?;
+        platform.hearth("doctor").expect_failure()?.expect_text(&[
+            "FAULT",
+            "no service runs",
+            "`hearth up`",
+        ])?;
         platform
-            .hearth("doctor")
-            .expect_failure()?
-            .expect_text(&["FAULT", "no service runs", "`hearth up`"])?;
-        platform.hearth("logs aegis -n 1").ok()?.expect_text(&["stopped"])?;
+            .hearth("logs aegis -n 1")
+            .ok()?
+            .expect_text(&["stopped"])?;
         let status_at_offset = |offset| move || with_clock(platform.hearth(STATUS_COMMAND), offset);
         wait_for_findings(
             status_at_offset("+40d"),

@@ -7,11 +7,11 @@ use std::fs::{self, File};
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Requirement, Platform, root, send_signal, wait};
+use hearth_tests::{Cmd, Platform, Requirement, root, send_signal, wait};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use super::{API, CURL, set_foreign_firewall, get, create_viewer_key};
+use super::{API, CURL, create_viewer_key, get, set_foreign_firewall};
 
 const NEEDS: [Requirement; 3] = [
     CURL,
@@ -179,7 +179,8 @@ fn check_dashboard_series(platform: &Platform, key: &str) -> Result<()> {
                 let outcome = series.try_for_each(check_has_result);
                 // Evaluate only the last query in full, because the findings graph has no series for a
                 // healthy check.
-                let outcome = outcome.and_then(|()| check_has_result(expressions.last().context("no query")?));
+                let outcome =
+                    outcome.and_then(|()| check_has_result(expressions.last().context("no query")?));
                 outcome.or_else(|error| generate_traffic(platform, key).and(Err(error)))
             })?;
         }

@@ -10,7 +10,10 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Platform, backup_target, send_signal, store, wait};
 use nix::sys::signal::Signal;
 
-use super::{FAKETIME, STATUS_COMMAND, wait_for_findings, set_foreign_firewall, image_file, with_clock, with_file_missing};
+use super::{
+    FAKETIME, STATUS_COMMAND, image_file, set_foreign_firewall, wait_for_findings, with_clock,
+    with_file_missing,
+};
 
 const MIB: u64 = 1 << 20;
 
@@ -103,7 +106,8 @@ fn check_vm_and_backup_faults(platform: &Platform) -> Result<()> {
         .hearth("backup schedule create nightly --all --schedule daily")
         .ok()?;
     wait_for_findings(status, &[])?;
-    wait_for_findings(|| with_clock(status(), "+2d"), &["backup-overdue"])?.expect_text(&["default/nightly"])?;
+    wait_for_findings(|| with_clock(status(), "+2d"), &["backup-overdue"])?
+        .expect_text(&["default/nightly"])?;
     platform.hearth("backup schedule delete nightly").ok()?;
 
     for cached in fs::read_dir(platform.data().join("agent-node01/images"))?.flatten() {
@@ -113,7 +117,8 @@ fn check_vm_and_backup_faults(platform: &Platform) -> Result<()> {
         platform
             .hearth("vm create web --image tiny --memory 96MiB")
             .ok()?;
-        wait_for_findings(status, &["image-missing", "vm-failed on node01"])?.expect_text(&["default/web"])?;
+        wait_for_findings(status, &["image-missing", "vm-failed on node01"])?
+            .expect_text(&["default/web"])?;
         platform
             .hearth("backup schedule create often --vm web --schedule yearly")
             .ok()?;

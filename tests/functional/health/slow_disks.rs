@@ -6,10 +6,10 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Requirement, Platform, is_running, send_signal, wait};
+use hearth_tests::{Cmd, Platform, Requirement, is_running, send_signal, wait};
 use nix::sys::signal::Signal;
 
-use super::receiver::{BackgroundProcess, PYTHON, NotificationReceiver};
+use super::receiver::{BackgroundProcess, NotificationReceiver, PYTHON};
 
 /// Uses `strace` to delay every `fsync` and `fdatasync` of `processes` until the result is dropped.
 fn delay_syncs(platform: &Platform, processes: &[&str], delay: &str) -> Result<BackgroundProcess> {
@@ -74,11 +74,15 @@ fn slow_disks_are_reported_and_an_ha_restart_is_notified() -> Result<()> {
             platform.pid(&format!("guard-{node}"))?,
             platform.pid(&format!("agent-{node}"))?,
         ];
-        suspended_pids.iter().for_each(|pid| send_signal(*pid, Signal::SIGSTOP));
+        suspended_pids
+            .iter()
+            .for_each(|pid| send_signal(*pid, Signal::SIGSTOP));
         send_signal(guest, Signal::SIGKILL);
         let started_at = Instant::now();
         let mail = receiver.wait("mail", &format!("resolved: ha-restart on {node}"));
-        suspended_pids.iter().for_each(|pid| send_signal(*pid, Signal::SIGCONT));
+        suspended_pids
+            .iter()
+            .for_each(|pid| send_signal(*pid, Signal::SIGCONT));
         println!("after {:.0?}: {}", started_at.elapsed(), mail?);
         ensure!(
             started_at.elapsed() > Duration::from_secs(74),

@@ -46,7 +46,10 @@ fn check_passthrough(control: &Machine, node: &mut Node) -> Result<()> {
     node.run("readlink /sys/bus/usb/devices/1-1:1.0/driver | grep usbfs")?;
     check_confinement(node)?;
     let device_nodes = in_qemu_process(node, "find root/dev/vfio root/dev/bus -type c")?;
-    ensure!(device_nodes.lines().count() == 3, "the sandbox has {device_nodes}");
+    ensure!(
+        device_nodes.lines().count() == 3,
+        "the sandbox has {device_nodes}"
+    );
 
     let create_second = "vm create second --image tiny --memory 128MiB --device edu --wait-for running";
     control

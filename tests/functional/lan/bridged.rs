@@ -102,7 +102,8 @@ fn check_project_isolation(lan: &Lan<'_>, web: Ipv4Addr) -> Result<()> {
         console.run(&ping)?.contains("100% packet loss"),
         "another project reaches `web`"
     );
-    lan.control.hearth_ok("security-group create ping --ingress icmp")?;
+    lan.control
+        .hearth_ok("security-group create ping --ingress icmp")?;
     lan.control.hearth_ok("vm secure web ping")?;
     wait_for_output(&mut console, &ping, " 0% packet loss")?;
     lan.control.hearth_ok("vm secure web")?;
@@ -166,7 +167,8 @@ fn check_rollback_after_agent_is_killed(lan: &Lan<'_>) -> Result<()> {
     // Suspend the supervisor, so that it cannot start a new agent that would do the rollback.
     send_signal(supervisor, Signal::SIGSTOP);
     send_signal(agent, Signal::SIGKILL);
-    let rollback_result = wait_for_route_on("eth0").and_then(|()| guest::wait_for_ping(third.address.parse()?, 10));
+    let rollback_result =
+        wait_for_route_on("eth0").and_then(|()| guest::wait_for_ping(third.address.parse()?, 10));
     send_signal(supervisor, Signal::SIGCONT);
     create.wait()?;
     rollback_result?;

@@ -17,62 +17,69 @@ use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{Cmd, Requirement, program, store, wait};
 use serde_json::{Value, json};
 
-use super::{etcdctl, create_join_token};
+use super::{create_join_token, etcdctl};
 
 /// The node's name. It deliberately ends in `-1`, like the name of a process.
 const NODE_NAME: &str = "rack-b-1";
 
 #[test]
 fn a_compute_only_node_runs_a_vm_and_is_lost_without_touching_the_quorum() -> Result<()> {
-    Machines::scenario(2, &[store::NEEDS_ETCDCTL, Requirement::Program("curl", "curl")], |machines| {
-        machines.share_kvm_verdict()?;
-        let control = machines.get(1)?;
-        let compute = machines.get(2)?;
-        control
-            .hearth(&format!(
-                "up --no-first-vm --name control --address {}",
-                control.address
-            ))
-            .ok()?;
-        let members = members(control)?;
-        join(control, compute, NODE_NAME)?;
-        let aged_expiry = age_certificate(control, compute)?;
-        let details = show_node(control)?;
-        ensure!(details["roles"] == json!(["compute"]), "{details}");
-        control
-            .hearth_ok("node list")?
-            .expect_text(&["ROLES", "control-plane,compute"])?;
+    Machines::scenario(
+        2,
+        &[store::NEEDS_ETCDCTL, Requirement::Program("curl", "curl")],
+        |machines| {
+            machines.share_kvm_verdict()?;
+            let control = machines.get(1)?;
+            let compute = machines.get(2)?;
+            control
+                .hearth(&format!(
+                    "up --no-first-vm --name control --address {}",
+                    control.address
+                ))
+                .ok()?;
+            let members = members(control)?;
+            join(control, compute, NODE_NAME)?;
+            let aged_expiry = age_certificate(control, compute)?;
+            let details = show_node(control)?;
+            ensure!(details["roles"] == json!(["compute"]), "{details}");
+            control
+                .hearth_ok("node list")?
+                .expect_text(&["ROLES", "control-plane,compute"])?;
 
-        check_runs_vm(control).context("a VM")?;
-        for service in ["relay", "node-monitor"] {
-            kill_and_recover(compute, service)?;
-        }
-        check_no_secrets_on_disk(control, compute).context("secrets")?;
-        check_secrets_are_denied(control, compute).context("requests with the node's certificate")?;
-        wait::until_ok("the certificate is renewed", 90, || {
-            ensure!(Identity::load(&agent_tls_config(compute))?.validity().1 > aged_expiry, "not yet");
-            Ok(())
-        })?;
-        check_upgrade(machines, control, compute).context("an upgrade")?;
-        ensure!(
-            self::members(control)? == members,
-            "the join has changed the members"
-        );
+            check_runs_vm(control).context("a VM")?;
+            for service in ["relay", "node-monitor"] {
+                kill_and_recover(compute, service)?;
+            }
+            check_no_secrets_on_disk(control, compute).context("secrets")?;
+            check_secrets_are_denied(control, compute).context("requests with the node's certificate")?;
+            wait::until_ok("the certificate is renewed", 90, || {
+                ensure!(
+                    Identity::load(&agent_tls_config(compute))?.validity().1 > aged_expiry,
+                    "not yet"
+                );
+                Ok(())
+            })?;
+            check_upgrade(machines, control, compute).context("an upgrade")?;
+            ensure!(
+                self::members(control)? == members,
+                "the join has changed the members"
+            );
 
-        compute.cut_power(machines)?;
-        etcdctl(control, "put /test/after loss").ok()?;
-        control.hearth_ok(&format!("node remove {NODE_NAME} --force"))?;
-        ensure!(
-            self::members(control)? == members,
-            "the loss has changed the members"
-        );
-        control.hearth("status --local").ok()?;
-        wait::until_ok("its certificate is refused", 60, || {
-            let status = get_status_as_node(compute, control, "8445/v1/membership")?;
-            ensure!(status == "000", "{status}");
-            Ok(())
-        })
-    })
+            compute.cut_power(machines)?;
+            etcdctl(control, "put /test/after loss").ok()?;
+            control.hearth_ok(&format!("node remove {NODE_NAME} --force"))?;
+            ensure!(
+                self::members(control)? == members,
+                "the loss has changed the members"
+            );
+            control.hearth("status --local").ok()?;
+            wait::until_ok("its certificate is refused", 60, || {
+                let status = get_status_as_node(compute, control, "8445/v1/membership")?;
+                ensure!(status == "000", "{status}");
+                Ok(())
+            })
+        },
+    )
 }
 
 /// Joins `compute` as a compute-only node, and waits until VMs can be placed there.
@@ -96,7 +103,9 @@ fn kill_and_recover(compute: &Machine, service: &str) -> Result<()> {
 }
 
 fn show_node(machine: &Machine) -> Result<Value> {
-    machine.hearth_ok(&format!("-o json node show {NODE_NAME}"))?.json()
+    machine
+        .hearth_ok(&format!("-o json node show {NODE_NAME}"))?
+        .json()
 }
 
 fn members(machine: &Machine) -> Result<Value> {
@@ -141,8 +150,12 @@ fn check_runs_vm(control: &Machine) -> Result<()> {
     let mut console = Console::open(control.hearth("vm console web"))?;
     console.log_in("web")?;
     control.hearth_ok("vm start web --wait-for guest")?;
-    control.hearth_ok("vm exec web -- hostname")?.expect_text(&["web"])?;
-    control.hearth_ok(&format!("node metrics {NODE_NAME}"))?.expect_text(&["memory"])?;
+    control
+        .hearth_ok("vm exec web -- hostname")?
+        .expect_text(&["web"])?;
+    control
+        .hearth_ok(&format!("node metrics {NODE_NAME}"))?
+        .expect_text(&["memory"])?;
     let address = vm["address"].as_str().context("no address")?;
     if !address.starts_with("10.77.") {
         test_env::unsupported("guests have a user network here, which has no resolver");
@@ -203,7 +216,10 @@ fn check_no_secrets_on_disk(control: &Machine, compute: &Machine) -> Result<()> 
         }
         Ok(())
     })?;
-    ensure!(identities == [format!("node/{NODE_NAME}")].into(), "{identities:?}");
+    ensure!(
+        identities == [format!("node/{NODE_NAME}")].into(),
+        "{identities:?}"
+    );
     Ok(())
 }
 

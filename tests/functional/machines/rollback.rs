@@ -20,59 +20,70 @@ const LEVEL_KEY: &str = "/aegis/v1/public/settings/feature-level";
 #[test]
 fn finalizing_waits_for_every_process_and_ends_rollbacks() -> Result<()> {
     let image = light_image()?;
-    Machines::scenario(1, &[store::NEEDS_ETCDCTL, Requirement::Program("curl", "curl")], |machines| {
-        machines.share_kvm_verdict()?;
-        let node = machines.get(1)?;
-        node.hearth(&format!("up --no-first-vm --address {}", node.address))
-            .env("HEARTH_TINY_IMAGE", image)
-            .ok()?;
-        for (release, script) in SCRIPTS {
-            let path = node.data().join("kindling/releases").join(release);
-            fs::write(&path, format!("#!/bin/sh\n{script}\n"))?;
-            fs::set_permissions(&path, fs::Permissions::from_mode(0o700))?;
-        }
-        let rollback = |release: &str| node.hearth(&format!("cluster rollback --to {release}"));
-        let original_pid = node.pid("plasmavmc")?;
+    Machines::scenario(
+        1,
+        &[store::NEEDS_ETCDCTL, Requirement::Program("curl", "curl")],
+        |machines| {
+            machines.share_kvm_verdict()?;
+            let node = machines.get(1)?;
+            node.hearth(&format!("up --no-first-vm --address {}", node.address))
+                .env("HEARTH_TINY_IMAGE", image)
+                .ok()?;
+            for (release, script) in SCRIPTS {
+                let path = node.data().join("kindling/releases").join(release);
+                fs::write(&path, format!("#!/bin/sh\n{script}\n"))?;
+                fs::set_permissions(&path, fs::Permissions::from_mode(0o700))?;
+            }
+            let rollback = |release: &str| node.hearth(&format!("cluster rollback --to {release}"));
+            let original_pid = node.pid("plasmavmc")?;
 
-        // A new cluster starts at the newest feature level.
-        rollback(PREVIOUS_RELEASE)
-            .expect_failure()?
-            .expect_text(&["feature-level", "restore a cluster backup"])?;
-        rollback("installed").words("--dry-run").ok()?;
-        rollback("3333333333333333")
-            .expect_failure()?
-            .expect_text(&["cannot run release"])?;
+            // A new cluster starts at the newest feature level.
+            rollback(PREVIOUS_RELEASE)
+                .expect_failure()?
+                .expect_text(&["feature-level", "restore a cluster backup"])?;
+            rollback("installed").words("--dry-run").ok()?;
+            rollback("3333333333333333")
+                .expect_failure()?
+                .expect_text(&["cannot run release"])?;
 
-        // Imitate a freshly upgraded cluster, which has no feature level. One process then reports an old
-        // build.
-        etcdctl(node).words(&format!("del {LEVEL_KEY}")).ok()?;
-        rollback(PREVIOUS_RELEASE).words("--dry-run").ok()?.expect_text(&["can read"])?;
-        rollback(OLDER_RELEASE).expect_failure()?.expect_text(&["unsupported-release"])?;
-        wait_for_finding(node, "but its machines support level")?;
-        report_old_build(node)?;
-        wait_for_finding(node, "/old-process")?;
-        node.hearth("cluster upgrade --finalize")
-            .expect_failure()?
-            .expect_text(&["/old-process", "--force"])?;
-        rollback(PREVIOUS_RELEASE).words("--dry-run").ok()?;
+            // Imitate a freshly upgraded cluster, which has no feature level. One process then reports an old
+            // build.
+            etcdctl(node).words(&format!("del {LEVEL_KEY}")).ok()?;
+            rollback(PREVIOUS_RELEASE)
+                .words("--dry-run")
+                .ok()?
+                .expect_text(&["can read"])?;
+            rollback(OLDER_RELEASE)
+                .expect_failure()?
+                .expect_text(&["unsupported-release"])?;
+            wait_for_finding(node, "but its machines support level")?;
+            report_old_build(node)?;
+            wait_for_finding(node, "/old-process")?;
+            node.hearth("cluster upgrade --finalize")
+                .expect_failure()?
+                .expect_text(&["/old-process", "--force"])?;
+            rollback(PREVIOUS_RELEASE).words("--dry-run").ok()?;
 
-        node.hearth_ok("cluster upgrade --finalize --force")?;
-        node.hearth_ok("cluster upgrade --finalize")?;
-        rollback(PREVIOUS_RELEASE).expect_failure()?.expect_text(&["feature-level"])?;
-        report_old_build(node)?;
-        wait_for_finding(node, "build-outdated")?;
-        ensure!(node.pid("plasmavmc")? == original_pid, "a process was restarted");
+            node.hearth_ok("cluster upgrade --finalize --force")?;
+            node.hearth_ok("cluster upgrade --finalize")?;
+            rollback(PREVIOUS_RELEASE)
+                .expect_failure()?
+                .expect_text(&["feature-level"])?;
+            report_old_build(node)?;
+            wait_for_finding(node, "build-outdated")?;
+            ensure!(node.pid("plasmavmc")? == original_pid, "a process was restarted");
 
-        etcdctl(node)
-            .words(&format!(r#"put {LEVEL_KEY} {{"v":1,"level":99}}"#))
-            .ok()?;
-        hearth_tests::send_signal(node.pid("aegis")?, nix::sys::signal::Signal::SIGKILL);
-        wait::until_ok("Aegis refuses a cluster of a later release", 60, || {
-            let log = fs::read_to_string(node.data().join("log/aegis.log"))?;
-            ensure!(log.contains("the cluster is at feature level 99"), "{log}");
-            Ok(())
-        })
-    })
+            etcdctl(node)
+                .words(&format!(r#"put {LEVEL_KEY} {{"v":1,"level":99}}"#))
+                .ok()?;
+            hearth_tests::send_signal(node.pid("aegis")?, nix::sys::signal::Signal::SIGKILL);
+            wait::until_ok("Aegis refuses a cluster of a later release", 60, || {
+                let log = fs::read_to_string(node.data().join("log/aegis.log"))?;
+                ensure!(log.contains("the cluster is at feature level 99"), "{log}");
+                Ok(())
+            })
+        },
+    )
 }
 
 fn wait_for_finding(node: &Machine, finding: &str) -> Result<()> {

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{store, wait};
 
-use super::{etcdctl, check_database_replication, create_join_token};
+use super::{check_database_replication, create_join_token, etcdctl};
 
 #[test]
 fn two_machines_and_a_witness_survive_the_loss_of_any_one() -> Result<()> {
@@ -55,7 +55,8 @@ fn two_machines_and_a_witness_survive_the_loss_of_any_one() -> Result<()> {
         {
             wait_until_healthy(survivor)?;
             lost.cut_power(machines)?;
-            check_serves_requests(survivor, node, round).with_context(|| format!("without {}", lost.address))?;
+            check_serves_requests(survivor, node, round)
+                .with_context(|| format!("without {}", lost.address))?;
             if lost.address != witness.address {
                 witness.wait_for_failover()?;
             }

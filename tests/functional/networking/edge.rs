@@ -62,7 +62,10 @@ pub(super) fn step(guests: &mut Guests<'_>) -> Result<()> {
     }
     cli("quota set --load-balancers 0")?;
     let create = "load-balancer create front --selector app=web --listen tcp:81:80";
-    platform.hearth(create).expect_failure()?.expect_text(&["its quota is 0"])?;
+    platform
+        .hearth(create)
+        .expect_failure()?
+        .expect_text(&["its quota is 0"])?;
     cli("quota set --load-balancers none")?;
     cli(create)?;
     wait_for_guest_at("192.0.2.11:81", "a")?;

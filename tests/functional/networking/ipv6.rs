@@ -26,13 +26,24 @@ pub(super) fn step(guests: &mut Guests<'_>) -> Result<()> {
     let b_address = configure_ipv6(b, &platform.vm("b")?)?;
     ensure!(dig("b.default.hearth.internal AAAA")? == [b_address.as_str()]);
     ensure!(dig(&format!("-x {a_address}"))? == ["a.default.hearth.internal."]);
-    wait_for_output(a, "nslookup -type=AAAA b.default.hearth.internal fd77::1", &b_address)?;
+    wait_for_output(
+        a,
+        "nslookup -type=AAAA b.default.hearth.internal fd77::1",
+        &b_address,
+    )?;
     Cmd::new("ping").words("-c 1 -w 30").arg(&a_address).ok()?;
 
     let mut check_trace_and_ping = |verdict: &str, reason: &str| -> Result<()> {
         let trace = platform.hearth("network trace a b icmpv6").ok()?;
-        trace.expect_text(&[&format!("{verdict}: icmpv6 from {a_address} to {b_address}"), reason])?;
-        wait_for_output(a, &ping_command(&b_address), if verdict == "allowed" { "up-0" } else { "up-1" })
+        trace.expect_text(&[
+            &format!("{verdict}: icmpv6 from {a_address} to {b_address}"),
+            reason,
+        ])?;
+        wait_for_output(
+            a,
+            &ping_command(&b_address),
+            if verdict == "allowed" { "up-0" } else { "up-1" },
+        )
     };
     check_trace_and_ping(
         "allowed",
@@ -45,7 +56,9 @@ pub(super) fn step(guests: &mut Guests<'_>) -> Result<()> {
     platform.hearth("vm secure b six").ok()?;
     check_trace_and_ping("dropped", "no rule in the security groups of `b` (six)")?;
     platform
-        .hearth(&format!("security-group allow six --ingress icmpv6 --from {a_address}"))
+        .hearth(&format!(
+            "security-group allow six --ingress icmpv6 --from {a_address}"
+        ))
         .ok()?;
     check_trace_and_ping("allowed", "security group `six` of `b` allows icmpv6")?;
     platform.hearth("vm secure b").ok()?;

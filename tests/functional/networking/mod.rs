@@ -12,7 +12,7 @@ pub(crate) mod nics;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::Console;
-use hearth_tests::{Cmd, Requirement, Platform, leaks, store, wait};
+use hearth_tests::{Cmd, Platform, Requirement, leaks, store, wait};
 
 use super::{rescue, volumes};
 
@@ -93,7 +93,10 @@ fn two_guests_use_networking_and_a_volume_despite_crashes() -> Result<()> {
         volumes::check_no_files_remain(platform)?;
         wait::until_ok("the host's network is as before", 30, || {
             let network_after = host_network_state()?;
-            ensure!(network_after == network_before, "before:\n{network_before}\nnow:\n{network_after}");
+            ensure!(
+                network_after == network_before,
+                "before:\n{network_before}\nnow:\n{network_after}"
+            );
             Ok(())
         })
     })

@@ -27,7 +27,9 @@ pub(super) fn step(guests: &mut Guests<'_>) -> Result<()> {
     )?;
 
     let add_duplicate = platform.hearth("vm nic add b --network back --address 10.20.0.5");
-    add_duplicate.expect_failure()?.expect_text(&["10.20.0.5 is already in use"])?;
+    add_duplicate
+        .expect_failure()?
+        .expect_text(&["10.20.0.5 is already in use"])?;
     run_and_wait("vm nic add b --network back --address 10.20.0.6 --mtu 1300")?;
     wait_for_output(b, DHCP_COMMAND, "got 10.20.0.6/1300//")?;
     wait_for_output(a, &ping_command("10.20.0.6"), "up-0")?;
@@ -55,7 +57,9 @@ pub(super) fn step(guests: &mut Guests<'_>) -> Result<()> {
     run_and_wait("vm nic remove b 1")?;
     wait_for_output(b, "ls /sys/class/net | xargs", "eth0 lo")?;
     // The removed NIC's addresses and index can be reused.
-    run_and_wait("vm nic add b --network back --address 10.20.0.100 --ingress-limit 10Mbit --egress-limit 10Mbit")?;
+    run_and_wait(
+        "vm nic add b --network back --address 10.20.0.100 --ingress-limit 10Mbit --egress-limit 10Mbit",
+    )?;
     wait_for_output(b, DHCP_COMMAND, "got 10.20.0.100/1400//")?;
     wait_for_output(a, &ping_command("10.20.0.100"), "up-0")
 }

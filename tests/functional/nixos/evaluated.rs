@@ -8,7 +8,7 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use hearth_tests::guest::Console;
-use hearth_tests::{Cmd, Requirement, Platform, Sandbox, root, wait};
+use hearth_tests::{Cmd, Platform, Requirement, Sandbox, root, wait};
 use serde_json::{Value, json};
 
 use super::{instantiate, object, text};
@@ -68,7 +68,10 @@ fn machines_evaluate_from_the_inventory_alone() -> Result<()> {
         guests.contains("X-RestartIfChanged=false") && guests.contains("nftables"),
         "{guests}"
     );
-    let port = text(&evaluation["machines"]["beta"]["networkUnits"], "15-bridge-port.network")?;
+    let port = text(
+        &evaluation["machines"]["beta"]["networkUnits"],
+        "15-bridge-port.network",
+    )?;
     ensure!(
         port.contains("PermanentMACAddress=") && port.contains("Bridge=vmbr0"),
         "{port}"
@@ -215,7 +218,10 @@ fn disko_and_nixos_install_use_the_right_disk_and_an_erase_leaves_nothing() -> R
         .arg(root())
         .arg(&checkouts.0)
         .arg(path("partition"));
-    guest.timeout_s(2000).ok()?.expect_text(&["is not empty", "ok: erased"])?;
+    guest
+        .timeout_s(2000)
+        .ok()?
+        .expect_text(&["is not empty", "ok: erased"])?;
     Cmd::new("cmp")
         .words("--bytes 1280M /dev/zero")
         .arg(path("hearth-node01"))

@@ -43,7 +43,11 @@ fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> R
             key: &key,
         };
         machines.share_kvm_verdict()?;
-        metal::start_netboot_cluster(first, old_image.as_ref().unwrap_or(&files), metal::DHCP_RANGE_ARGS)?;
+        metal::start_netboot_cluster(
+            first,
+            old_image.as_ref().unwrap_or(&files),
+            metal::DHCP_RANGE_ARGS,
+        )?;
         let mut metal = MetalMachine::new(machines, 7, Firmware::Bios, 1)?;
         install(&ssh, &mut metal, &guest_image)?;
         if old_image.is_none() {
@@ -70,7 +74,10 @@ fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> R
                 .arg(image)
                 .ok()?;
         }
-        os("update").arg(&good).expect_failure()?.expect_text(&["--restart-vms"])?;
+        os("update")
+            .arg(&good)
+            .expect_failure()?
+            .expect_text(&["--restart-vms"])?;
         log_progress("staged");
 
         std::thread::scope(|scope| {
@@ -102,7 +109,9 @@ fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> R
             .expect_text(&["qemu-system-x86 1:7.2", "linux-image-6.1"])?;
         log_progress("updated");
 
-        update(&broken).expect_failure()?.expect_text(&["fell back", "did not boot"])?;
+        update(&broken)
+            .expect_failure()?
+            .expect_text(&["fell back", "did not boot"])?;
         ensure!(running_image()? == after && metal.console().contains("Kernel panic"));
         log_progress("fell back from a broken image");
         metal.wait_until("the VM runs", || {

@@ -28,8 +28,10 @@ fn a_release_installs_on_clean_systems() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let files = build(scratch.path())?;
     in_thread(|| {
-        let Some(sandbox) =
-            Sandbox::enter(&[Requirement::Program("runc", "runc"), Requirement::Program("umoci", "umoci")])?
+        let Some(sandbox) = Sandbox::enter(&[
+            Requirement::Program("runc", "runc"),
+            Requirement::Program("umoci", "umoci"),
+        ])?
         else {
             return Ok(());
         };

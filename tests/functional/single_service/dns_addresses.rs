@@ -10,7 +10,7 @@ use std::process::Child;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Requirement, Platform, wait};
+use hearth_tests::{Cmd, Platform, Requirement, wait};
 
 const NEEDS: &[Requirement] = &[
     Requirement::Program("dig", "bind9-dnsutils"),
@@ -289,7 +289,11 @@ fn wildcard_and_absent_addresses_are_served() -> Result<()> {
             .hearth("dns record add shop.test www A 198.51.100.1")
             .ok()?;
         // dig ignores a response from a different source address, so this checks the response's source.
-        for (server, client) in [(SERVICE_ADDRESS, HOST_ADDRESS), (HOST_ADDRESS, SERVICE_ADDRESS), ("2001:db8::53", "2001:db8::10")] {
+        for (server, client) in [
+            (SERVICE_ADDRESS, HOST_ADDRESS),
+            (HOST_ADDRESS, SERVICE_ADDRESS),
+            ("2001:db8::53", "2001:db8::10"),
+        ] {
             for transport in ["+notcp", "+tcp"] {
                 wait_for_answer(
                     server,

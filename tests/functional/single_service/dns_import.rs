@@ -33,9 +33,11 @@ pub(super) fn check_zone_import(platform: &Platform) -> Result<()> {
             .dir(&directory)
     };
     let diff = "+h7.lab.example.net. 60 IN TXT \"host-7\"";
-    import("zone --dry-run")
-        .ok()?
-        .expect_text(&["would create", "line 5: the name is outside the zone", diff])?;
+    import("zone --dry-run").ok()?.expect_text(&[
+        "would create",
+        "line 5: the name is outside the zone",
+        diff,
+    ])?;
     platform.hearth("dns zone export example.net").expect_failure()?;
     import("zone").ok()?.expect_text(&["created the zone"])?;
     platform
@@ -74,5 +76,9 @@ fn check_transfer(platform: &Platform, directory: &Path) -> Result<()> {
         report["unchanged"] == 3002 && report["transactions"] == 0,
         "{report}"
     );
-    platform.hearth(command).expect_failure()?.expect_text(&["REFUSED"]).map(drop)
+    platform
+        .hearth(command)
+        .expect_failure()?
+        .expect_text(&["REFUSED"])
+        .map(drop)
 }

@@ -49,7 +49,8 @@ fn check(platform: &Platform) -> Result<()> {
         platform.hearth(&format!("config set flashdns.{setting}")).ok()?;
     }
     for transport in ["+notcp", "+tcp"] {
-        let query_from = |client: &str, name: &str| dig(&format!("-p 5302 {transport} -b {client} {name}")).ok();
+        let query_from =
+            |client: &str, name: &str| dig(&format!("-p 5302 {transport} -b {client} {name}")).ok();
         wait::until_ok("dnsdist's health check passes", 30, || {
             query_from("127.0.0.9", &format!("+time=1 www.{ZONE}"))?
                 .expect_text(&["192.0.2.7"])

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::{Child, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Requirement, Platform, wait};
+use hearth_tests::{Cmd, Platform, Requirement, wait};
 
 const SECRET: &str = "MDEyMzQ1Njc4OWFiY2RlZg==";
 const ZONE: &str = "$TTL 60\n@ SOA ns h 7 7200 900 1209600 300\n@ NS ns\nns A 127.0.0.1\nwww TXT \"a; b\"\n";
@@ -103,7 +103,11 @@ fn update(port: u16, key: &str, zone: &str, name: &str) -> Cmd {
 }
 
 fn can_transfer(key: &str, zone: &str) -> Result<bool> {
-    Ok(dig(FLASHDNS_PORT, &format!("-y hmac-sha256:{key}:{SECRET} {zone} AXFR"))?.contains("\"a; b\""))
+    Ok(dig(
+        FLASHDNS_PORT,
+        &format!("-y hmac-sha256:{key}:{SECRET} {zone} AXFR"),
+    )?
+    .contains("\"a; b\""))
 }
 
 fn serial(port: u16, zone: &str) -> Result<u32> {
@@ -125,7 +129,8 @@ fn check_dnssec_validates(fixture: &ImportFixture<'_>, zone: &str, dnskey: &str)
         format!("trust-anchors {{ {zone} static-key 257 3 13 \"{key}\"; }};"),
     )?;
     let query = format!("@127.0.0.1 -p {FLASHDNS_PORT} -a anchor +root={zone} www.{zone} TXT");
-    fixture.command("delv", &query)
+    fixture
+        .command("delv", &query)
         .ok()?
         .expect_text(&["; fully validated", "a; b"])
         .map(drop)
@@ -177,7 +182,10 @@ fn import_from_powerdns(fixture: &ImportFixture<'_>) -> Result<Daemon> {
         "set-meta shop.test TSIG-ALLOW-DNSUPDATE acme",
         "set-meta shop.test SOA-EDIT INCREMENT-WEEKS",
     ] {
-        fixture.command("pdnsutil", "--config-dir=.").words(command).ok()?;
+        fixture
+            .command("pdnsutil", "--config-dir=.")
+            .words(command)
+            .ok()?;
     }
     let daemon = fixture.start("/usr/sbin/pdns_server", "--config-dir=.")?;
     let dnskey = wait_for(POWERDNS_PORT, "shop.test DNSKEY")?;
@@ -188,7 +196,10 @@ fn import_from_powerdns(fixture: &ImportFixture<'_>) -> Result<Daemon> {
         ))
     };
     ensure!(import("--dry-run")? == "copy.created shop.created");
-    fixture.platform.hearth("dns zone show shop.test").expect_failure()?;
+    fixture
+        .platform
+        .hearth("dns zone show shop.test")
+        .expect_failure()?;
     fixture.platform.hearth("dns key show xfr").expect_failure()?;
     ensure!(import("--zones shop.test")? == "shop.created");
     ensure!(import("--zones shop.test")? == "shop.unchanged");
@@ -219,7 +230,10 @@ fn import_from_bind(fixture: &ImportFixture<'_>) -> Result<()> {
     let single_zone_import = fixture
         .platform
         .hearth("dns zone import dynamic.test dynamic --dry-run");
-    single_zone_import.dir(&fixture.directory).ok()?.expect_text(&["rndc sync"])?;
+    single_zone_import
+        .dir(&fixture.directory)
+        .ok()?
+        .expect_text(&["rndc sync"])?;
     check_dnssec_validates(fixture, "signed.test", &dnskey)?;
     ensure!(serial(FLASHDNS_PORT, "signed.test")? > old_serial);
     wait_for(FLASHDNS_PORT, "www.copy.test TXT")?;
@@ -243,12 +257,16 @@ fn import_from_bind(fixture: &ImportFixture<'_>) -> Result<()> {
         fixture.directory.join("ahead"),
         dump.replacen(&format!(" {soa} "), " 5000 ", 1),
     )?;
-    fixture.command(
-        "named-compilezone",
-        "-q -F raw -o signed.signed signed.test ahead",
-    )
-    .ok()?;
-    fixture.platform.hearth("dns key create dhcp --listed-only").ok()?;
+    fixture
+        .command(
+            "named-compilezone",
+            "-q -F raw -o signed.signed signed.test ahead",
+        )
+        .ok()?;
+    fixture
+        .platform
+        .hearth("dns key create dhcp --listed-only")
+        .ok()?;
     ensure!(import("--zones dynamic.test")? == "dynamic.failed");
     fixture.platform.hearth("dns key delete dhcp").ok()?;
     let expected =

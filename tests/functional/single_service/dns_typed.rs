@@ -29,7 +29,11 @@ pub(super) fn check_input_is_converted_or_refused(platform: &Platform) -> Result
         ),
         ("history bücher.test", "Z "),
     ] {
-        platform.hearth("dns").words(command).ok()?.expect_text(&[expected])?;
+        platform
+            .hearth("dns")
+            .words(command)
+            .ok()?
+            .expect_text(&[expected])?;
     }
     for (command, reason) in [
         ("record add bücher.test b CNAME https://host/x", "URL"),
@@ -44,9 +48,15 @@ pub(super) fn check_input_is_converted_or_refused(platform: &Platform) -> Result
         ("zone create a.test --nameservers 192.0.2.1", "IP address"),
         ("zone create https://a.test --primaries 127.0.0.1:1", "URL"),
     ] {
-        platform.hearth("dns").words(command).expect_failure()?.expect_text(&[reason])?;
+        platform
+            .hearth("dns")
+            .words(command)
+            .expect_failure()?
+            .expect_text(&[reason])?;
     }
-    let root = platform.hearth("dns record add . a A 192.0.2.1").expect_failure()?;
+    let root = platform
+        .hearth("dns record add . a A 192.0.2.1")
+        .expect_failure()?;
     ensure!(!root.stderr.contains("POST"), "{root}");
 
     let (reader, writer) = std::io::pipe()?;

@@ -68,7 +68,10 @@ fn missing_data_is_reported_and_never_created_again() -> Result<()> {
         }
         fs::rename(data, &moved_dir)?;
         fs::create_dir(data)?;
-        platform.up_command("").expect_failure()?.expect_text(&["held a cluster"])?;
+        platform
+            .up_command("")
+            .expect_failure()?
+            .expect_text(&["held a cluster"])?;
         fs::rename(&moved_dir, data)?;
 
         recover_from_permanent_loss(platform)?;
@@ -133,7 +136,10 @@ fn an_administrator_deletes_a_vm_while_another_program_takes_all_free_space() ->
             done.store(true, Ordering::Relaxed);
             sign_in_result
         })?;
-        ensure!(platform.pid("chainfire-1")? == chainfire_pid, "Chainfire has exited");
+        ensure!(
+            platform.pid("chainfire-1")? == chainfire_pid,
+            "Chainfire has exited"
+        );
 
         platform.hearth("down --guest-timeout 1").ok()?;
         fill();

@@ -56,7 +56,8 @@ fn wait_for_full_replication(machine: &Machine, store_count: usize) -> Result<()
         machine.hearth("status").ok().map(drop)
     })?;
     MODES.iter().try_for_each(|mode| {
-        machine.hearth_ok(&format!("db get DEFAULT k --mode {mode}"))?
+        machine
+            .hearth_ok(&format!("db get DEFAULT k --mode {mode}"))?
             .expect_text(&["kept"])
             .map(drop)
     })
@@ -72,7 +73,9 @@ fn the_first_of_two_machines_is_removed_with_no_loss() -> Result<()> {
         sign_in(second, &first.password()?)?;
         second.hearth("node remove node01").ok()?;
         first.hearth("reset --yes").ok()?;
-        second.hearth_ok("db recover")?.expect_text(&["nothing to recover"])?;
+        second
+            .hearth_ok("db recover")?
+            .expect_text(&["nothing to recover"])?;
         wait_for_full_replication(second, 1)
     })
 }

@@ -48,7 +48,10 @@ pub(super) fn check_inventory(platform: &Platform) -> Result<()> {
         inventory["project_shop"]["hosts"] == json!(["standby.shop.hearth.internal", WEB_HOST]),
         "{inventory}"
     );
-    ensure!(inventory["label_role_web"]["hosts"] == json!([WEB_HOST]), "{inventory}");
+    ensure!(
+        inventory["label_role_web"]["hosts"] == json!([WEB_HOST]),
+        "{inventory}"
+    );
     let address = &platform.json("vm show web --project shop")?["address"];
     ensure!(
         inventory["_meta"]["hostvars"][WEB_HOST]["ansible_host"] == *address,

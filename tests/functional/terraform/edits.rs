@@ -146,7 +146,8 @@ impl Editor {
             .resources
             .keys()
             .filter(|address| address.split('.').next() == Some(kind));
-        candidates.choose(&mut self.rng)
+        candidates
+            .choose(&mut self.rng)
             .cloned()
             .unwrap_or_else(|| format!("{kind}.none"))
     }
@@ -251,7 +252,10 @@ impl Editor {
                 .strip_prefix("${hearth_")?
                 .rsplit_once('.')
         });
-        let Some(network) = used_networks.choose(&mut self.rng).map(|(address, _)| address.to_owned()) else {
+        let Some(network) = used_networks
+            .choose(&mut self.rng)
+            .map(|(address, _)| address.to_owned())
+        else {
             return self.set(
                 "network",
                 "subnet",

@@ -8,11 +8,11 @@ use std::path::Path;
 use std::process::{Child, Stdio};
 
 use anyhow::Result;
-use hearth_tests::{Cmd, Requirement, Platform, wait};
+use hearth_tests::{Cmd, Platform, Requirement, wait};
 use serde_json::json;
 
 use super::tofu::{self, Tofu};
-use super::{configuration, check_actions, check_cli_values_in};
+use super::{check_actions, check_cli_values_in, configuration};
 
 struct Server(Child);
 

@@ -9,7 +9,7 @@ use hearth_tests::{Cmd, Platform};
 use serde_json::json;
 
 use super::tofu::{self, Tofu};
-use super::{configuration, check_actions, import_blocks, check_cli_values_in};
+use super::{check_actions, check_cli_values_in, configuration, import_blocks};
 
 /// The address and import ID of every resource in lan/main.tf.
 const RESOURCES: &[(&str, &str)] = &[
@@ -73,7 +73,11 @@ fn check_lifecycle(platform: &Platform, mirror: &Path) -> Result<()> {
     check_changes_applied(platform)?;
 
     let imports = import_blocks(RESOURCES)?;
-    let files = [("main.tf", main.as_str()), ("imports.tf", &imports), changed_vars_file];
+    let files = [
+        ("main.tf", main.as_str()),
+        ("imports.tf", &imports),
+        changed_vars_file,
+    ];
     let second = Tofu::init(platform, mirror, "lan-second", &files)?;
     let mut actions = second.converge()?;
     ensure!(actions.len() == RESOURCES.len(), "{actions:?}");

@@ -189,9 +189,13 @@ fn check_actions(actions: &BTreeMap<String, String>, expected: &[(&str, &str)]) 
     let mut expected_actions = BTreeMap::new();
     for (action, resources) in expected {
         let resources = resources.split_whitespace();
-        expected_actions.extend(resources.map(|resource| (format!("hearth_{resource}"), (*action).to_owned())));
+        expected_actions
+            .extend(resources.map(|resource| (format!("hearth_{resource}"), (*action).to_owned())));
     }
-    ensure!(*actions == expected_actions, "planned {actions:#?}, expected {expected_actions:#?}");
+    ensure!(
+        *actions == expected_actions,
+        "planned {actions:#?}, expected {expected_actions:#?}"
+    );
     Ok(())
 }
 
@@ -422,7 +426,10 @@ fn destroy(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     wait::until_ok("only the trash of its VMs and volumes is left", 30, || {
         let remaining = keys_of_project()?;
         let is_trash = |key: &String| key.starts_with("/plasmavmc/v1/trash/");
-        ensure!(remaining.len() == 3 && remaining.iter().all(is_trash), "{remaining:#?}");
+        ensure!(
+            remaining.len() == 3 && remaining.iter().all(is_trash),
+            "{remaining:#?}"
+        );
         Ok(())
     })
 }

@@ -134,11 +134,16 @@ fn vm_with_address(name: &str, host: u8) -> Value {
 
 fn a_deletion_frees_quota(project: &Project<'_>) -> Result<()> {
     project.hearth("quota set --memory 192MiB")?;
-    project.write_vms(json!({"a": {}, "b": {}, "c": {}}))?.check_applies("")?;
+    project
+        .write_vms(json!({"a": {}, "b": {}, "c": {}}))?
+        .check_applies("")?;
     // The quota allows either `d` or `e`, but not both.
-    project.write_vms(json!({"a": {}, "b": {}, "d": {}, "e": {}}))?
+    project
+        .write_vms(json!({"a": {}, "b": {}, "d": {}, "e": {}}))?
         .check_rejected_safely("apply -auto-approve", "quota")?;
-    project.write_vms(json!({"a": {"memory": "128MiB"}, "d": {}}))?.check_applies("")
+    project
+        .write_vms(json!({"a": {"memory": "128MiB"}, "d": {}}))?
+        .check_applies("")
 }
 
 fn addresses_are_swapped_and_reused(project: &Project<'_>) -> Result<()> {
@@ -150,33 +155,45 @@ fn addresses_are_swapped_and_reused(project: &Project<'_>) -> Result<()> {
 }
 
 fn a_rename_frees_a_name(project: &Project<'_>) -> Result<()> {
-    project.write_vms(json!({"a": {}, "b": {}, "c": {}}))?.check_applies("")?;
-    project.write_vms(json!({"new": {"name": "a"}, "a": {"name": "b"}, "b": {"name": "c"}}))?
+    project
+        .write_vms(json!({"a": {}, "b": {}, "c": {}}))?
+        .check_applies("")?;
+    project
+        .write_vms(json!({"new": {"name": "a"}, "a": {"name": "b"}, "b": {"name": "c"}}))?
         .check_applies("")
 }
 
 fn a_forced_replacement_shrinks_a_disk(project: &Project<'_>) -> Result<()> {
-    project.write_vms(json!({"a": {"disk_size": "900MiB"}, "b": {}}))?
+    project
+        .write_vms(json!({"a": {"disk_size": "900MiB"}, "b": {}}))?
         .check_applies("")?;
-    project.write_vms(json!({"a": {"disk_size": "800MiB"}, "b": {}}))?
+    project
+        .write_vms(json!({"a": {"disk_size": "800MiB"}, "b": {}}))?
         .check_rejected_safely("plan", "cannot shrink")?;
     project.check_rejected_safely("apply -auto-approve -replace=hearth_vm.b", "cannot shrink")?;
     project.check_applies("-replace=hearth_vm.a")?;
-    let vm_with_trigger = json!({"disk_size": "700MiB", "lifecycle": {"replace_triggered_by": ["hearth_vm.b"]}});
-    project.write_vms(json!({"a": vm_with_trigger, "b": {"description": "changed"}}))?
+    let vm_with_trigger =
+        json!({"disk_size": "700MiB", "lifecycle": {"replace_triggered_by": ["hearth_vm.b"]}});
+    project
+        .write_vms(json!({"a": vm_with_trigger, "b": {"description": "changed"}}))?
         .check_applies("")
 }
 
 fn a_tainted_vm_is_renamed(project: &Project<'_>) -> Result<()> {
     project.write_network(0)?;
-    project.write_vms(json!({"a": vm_with_address("a", 10)}))?.check_applies("")?;
+    project
+        .write_vms(json!({"a": vm_with_address("a", 10)}))?
+        .check_applies("")?;
     for (name, options) in [("b", ""), ("b", "-refresh=false"), ("c", "-refresh=false")] {
         project.tofu.command("taint hearth_vm.a").ok()?;
-        project.write_vms(json!({"a": vm_with_address(name, 10)}))?.check_applies(options)?;
+        project
+            .write_vms(json!({"a": vm_with_address(name, 10)}))?
+            .check_applies(options)?;
     }
     project.tofu.command("taint hearth_vm.a").ok()?;
     project.hearth("quota set --memory 64MiB")?;
-    project.write_vms(json!({"a": {"memory": "128MiB"}}))?
+    project
+        .write_vms(json!({"a": {"memory": "128MiB"}}))?
         .check_rejected_safely("apply -auto-approve", "quota")
 }
 
@@ -190,18 +207,23 @@ fn blocks_are_renamed(project: &Project<'_>) -> Result<()> {
             "hearth_dns_record": {"www": record},
             "hearth_group": {label: {"name": "staff"}},
         }))?;
-        project.write_vms(json!({label: {"name": "web"}}))?.check_applies("")?;
+        project
+            .write_vms(json!({label: {"name": "web"}}))?
+            .check_applies("")?;
     }
-    project.write_vms(json!({"new": {"name": "web"}, "copy": {"name": "web"}}))?
+    project
+        .write_vms(json!({"new": {"name": "web"}, "copy": {"name": "web"}}))?
         .check_rejected_safely("plan", "another block")
 }
 
 fn an_invalid_configuration_is_destroyed(project: &Project<'_>) -> Result<()> {
     project.write_vms(json!({"a": {}}))?.check_applies("")?;
-    project.write_vms(json!({"a": {"node_selector": {"rack": "9"}}, "b": {"image": "tinyy"}}))?
+    project
+        .write_vms(json!({"a": {"node_selector": {"rack": "9"}}, "b": {"image": "tinyy"}}))?
         .check_rejected_safely("plan", "lacks the label")?;
     project.tofu.command("plan -destroy").ok()?;
-    project.tofu
+    project
+        .tofu
         .command("destroy -auto-approve")
         .ok()?
         .expect_text(&["1 destroyed"])
@@ -210,14 +232,19 @@ fn an_invalid_configuration_is_destroyed(project: &Project<'_>) -> Result<()> {
 
 fn name_and_address_conflicts_destroy_nothing(project: &Project<'_>) -> Result<()> {
     project.write_network(0)?;
-    project.write_vms(json!({"a": vm_with_address("a", 10), "b": vm_with_address("b", 11)}))?.check_applies("")?;
-    project.write_vms(json!({"a": vm_with_address("a", 11), "b": vm_with_address("b", 11)}))?
+    project
+        .write_vms(json!({"a": vm_with_address("a", 10), "b": vm_with_address("b", 11)}))?
+        .check_applies("")?;
+    project
+        .write_vms(json!({"a": vm_with_address("a", 11), "b": vm_with_address("b", 11)}))?
         .check_rejected_safely("apply -auto-approve", "already in use")?;
     // The plan frees the name `b`, so the check goes on to the next error, the mistyped image.
-    project.write_vms(json!({"a": {"name": "b", "image": "tinyy"}}))?
+    project
+        .write_vms(json!({"a": {"name": "b", "image": "tinyy"}}))?
         .check_rejected_safely("apply -auto-approve", "tinyy")?;
     project.hearth("vm create pet --image tiny --memory 64MiB --no-start --wait")?;
-    project.write_vms(json!({"a": vm_with_address("a", 10), "pet": {}}))?
+    project
+        .write_vms(json!({"a": vm_with_address("a", 10), "pet": {}}))?
         .check_rejected_safely("apply -auto-approve", "already exists")
 }
 

@@ -56,7 +56,11 @@ fn random_edits_fail_in_the_plan_or_converge() -> Result<()> {
             println!("edit {number}: {name}");
             let before = run.editor.resources.clone();
             edit(&mut run.editor);
-            let outcome = if is_valid { run.apply() } else { run.check_plan_is_refused() };
+            let outcome = if is_valid {
+                run.apply()
+            } else {
+                run.check_plan_is_refused()
+            };
             outcome.with_context(|| format!("{name}: {}", run.editor.configuration()))?;
             if !is_valid {
                 run.editor.resources = before;
@@ -71,7 +75,8 @@ fn random_edits_fail_in_the_plan_or_converge() -> Result<()> {
         for listing in ["vm list", "volume list", "network list", "security-group list"] {
             let remaining = platform.json(listing)?;
             ensure!(
-                remaining.as_array()
+                remaining
+                    .as_array()
                     .context("no list")?
                     .iter()
                     .all(|resource| resource["name"] == "default"),
@@ -127,7 +132,11 @@ impl RandomEditRun<'_> {
             self.contents.insert(name.clone(), bytes);
             self.editor.attach_volume(&format!("volume.{name}"));
         }
-        if new_volumes.is_empty() { Ok(()) } else { self.apply() }
+        if new_volumes.is_empty() {
+            Ok(())
+        } else {
+            self.apply()
+        }
     }
 
     fn check_volumes_are_intact(&self) -> Result<()> {

@@ -17,8 +17,13 @@ pub(super) fn check_error_messages(platform: &Platform, mirror: &Path) -> Result
             .env("HEARTH_CA_FILE", platform.data().join("pki/ca.crt"))
             .env("HEARTH_PROJECT", "shop")
     };
-    apply().expect_failure()?.expect_text(&["`url` needs `api_key`"])?;
-    apply().env("HEARTH_API_KEY", "").expect_failure()?.expect_text(&["is empty"])?;
+    apply()
+        .expect_failure()?
+        .expect_text(&["`url` needs `api_key`"])?;
+    apply()
+        .env("HEARTH_API_KEY", "")
+        .expect_failure()?
+        .expect_text(&["is empty"])?;
     check_cli_reads_same_variables(platform, secret)?;
     let output = expect_failure(apply().env("HEARTH_API_KEY", secret))?;
     output.expect_text(&[
@@ -51,7 +56,10 @@ fn check_cli_reads_same_variables(platform: &Platform, key: &str) -> Result<()> 
             .env("HEARTH_URL", url)
             .env("HEARTH_CA_FILE", platform.data().join("pki/ca.crt"))
     };
-    for command in [platform.hearth(raise_quota), with_url(platform.hearth(raise_quota))] {
+    for command in [
+        platform.hearth(raise_quota),
+        with_url(platform.hearth(raise_quota)),
+    ] {
         command
             .env("HEARTH_API_KEY", key)
             .expect_failure()?

@@ -10,7 +10,7 @@ use hearth_tests::{Cmd, Platform};
 use serde_json::json;
 
 use super::tofu::{self, Tofu, expect_failure};
-use super::{configuration, check_actions, import_blocks, check_cli_values_in};
+use super::{check_actions, check_cli_values_in, configuration, import_blocks};
 
 #[test]
 fn no_mistake_loses_data_or_state() -> Result<()> {
@@ -47,7 +47,8 @@ fn no_mistake_loses_data_or_state() -> Result<()> {
                 json!("shop.shop.example."),
             )],
         )?;
-        expect_failure(tofu.command("destroy -auto-approve"))?.expect_text(&["hearth_vm shop has deletion protection"])?;
+        expect_failure(tofu.command("destroy -auto-approve"))?
+            .expect_text(&["hearth_vm shop has deletion protection"])?;
         check_vm_is_replaced_with_its_network(&tofu).context("a reference by name")?;
         check_references_converge(platform, &tofu).context("references")?;
         check_mistakes_change_nothing(&tofu).context("mistakes")?;
@@ -57,7 +58,8 @@ fn no_mistake_loses_data_or_state() -> Result<()> {
             "apply -auto-approve",
             "destroy -auto-approve -refresh=false -target=hearth_dns_record.www",
         ] {
-            expect_failure(tofu.command(command).env("HEARTH_API_KEY", key))?.expect_text(&["so it stays in the state"])?;
+            expect_failure(tofu.command(command).env("HEARTH_API_KEY", key))?
+                .expect_text(&["so it stays in the state"])?;
         }
         tofu.command("plan -detailed-exitcode")
             .ok()
@@ -85,7 +87,10 @@ fn check_vm_is_replaced_with_its_network(tofu: &Tofu<'_>) -> Result<()> {
     let replaced = [("replace", "network.front vm.front")];
     check_actions(&apply_front("10.62.0.0/24", &[])?, &replaced)?;
     // The guide of release 2da93797 recommends this explicit trigger.
-    check_actions(&apply_front("10.63.0.0/24", &["hearth_network.front"])?, &replaced)?;
+    check_actions(
+        &apply_front("10.63.0.0/24", &["hearth_network.front"])?,
+        &replaced,
+    )?;
     // Remove the trigger again. While the configuration has one, shrinking a disk causes only a warning.
     check_actions(&apply_front("10.63.0.0/24", &[])?, &[])
 }
@@ -203,5 +208,8 @@ fn check_sdk_example(platform: &Platform, example: &Path, key: &str) -> Result<(
         .expect_failure()?
         .expect_text(&["nothing was created", "tinyy"])?;
     ensure!(platform.json("volume list --project other")? == json!([]));
-    run("").ok()?.expect_text(&["example running [example-data]"]).map(drop)
+    run("")
+        .ok()?
+        .expect_text(&["example running [example-data]"])
+        .map(drop)
 }

@@ -8,7 +8,7 @@ use hearth_tests::Platform;
 use serde_json::json;
 
 use super::tofu::{self, Tofu};
-use super::{configuration, check_actions, import_blocks, check_cli_values_in};
+use super::{check_actions, check_cli_values_in, configuration, import_blocks};
 
 #[test]
 fn opentofu_moves_and_replicates_disks() -> Result<()> {

@@ -156,7 +156,10 @@ impl<'a> Tofu<'a> {
             !plan_output.stdout.contains("a secret"),
             "the plan shows user data: {plan_output}"
         );
-        ensure!(!plan_output.stdout.contains("The plan is not checked"), "{plan_output}");
+        ensure!(
+            !plan_output.stdout.contains("The plan is not checked"),
+            "{plan_output}"
+        );
         let mut actions = BTreeMap::new();
         for resource in self.json("show -json plan")?["resource_changes"]
             .as_array()

@@ -7,7 +7,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Requirement, Platform, cloud_image, root, tiny_image, wait};
+use hearth_tests::{Cmd, Platform, Requirement, cloud_image, root, tiny_image, wait};
 use serde_json::json;
 
 const NEEDS: &[Requirement] = &[
@@ -95,20 +95,25 @@ fn a_vm_is_imported_boots_migrates_and_is_exported() -> Result<()> {
         ))?;
         fixture.define("--memory 128 --sound ich9 --controller scsi,model=virtio-scsi --disk $PWD/root.qcow2,bus=virtio,driver.type=qcow2 \
             --disk $PWD/scsi.qcow2,bus=scsi,serial=data1,driver.type=qcow2 --disk $PWD/sata.raw,bus=sata,driver.type=raw")?;
-        fixture.hearth("vm import web.xml --dry-run")
+        fixture
+            .hearth("vm import web.xml --dry-run")
             .ok()?
             .expect_text(&["not kept: <sound>", "scsi,sata", MAC])?;
-        fixture.hearth("vm import web.xml --disk sda=cut.qcow2")
+        fixture
+            .hearth("vm import web.xml --disk sda=cut.qcow2")
             .expect_failure()?
             .expect_text(&["cut.qcow2`", "truncated"])?;
-        fixture.hearth("vm import web.xml --network br1=shared")
+        fixture
+            .hearth("vm import web.xml --network br1=shared")
             .expect_failure()?
             .expect_text(&["net0 in `br0`"])?;
         fixture.check_no_leftovers()?;
 
-        fixture.hearth("vm import web.xml --network br0=shared --volume-class shared")
+        fixture
+            .hearth("vm import web.xml --network br0=shared --volume-class shared")
             .ok()?;
-        fixture.hearth("vm update web --user-data config.ign --volume-bus scsi,sata,scsi --wait")
+        fixture
+            .hearth("vm update web --user-data config.ign --volume-bus scsi,sata,scsi --wait")
             .ok()?;
         fixture.check_boots_with_identity()?;
         fixture.wait_for_guest_output(
@@ -125,7 +130,8 @@ fn a_vm_is_imported_boots_migrates_and_is_exported() -> Result<()> {
 }
 
 fn check_hot_plug_and_migration(fixture: &ImportFixture<'_>) -> Result<()> {
-    fixture.hearth("volume create extra --size 1MiB --class shared --wait")
+    fixture
+        .hearth("volume create extra --size 1MiB --class shared --wait")
         .ok()?;
     fixture.hearth("volume attach extra web --wait").ok()?;
     fixture.wait_for_guest_output("cat /sys/block/sdb/size", &["2048"])?;
@@ -140,14 +146,16 @@ fn check_hot_plug_and_migration(fixture: &ImportFixture<'_>) -> Result<()> {
 fn check_export(fixture: &ImportFixture<'_>) -> Result<()> {
     fixture.hearth("vm export web").ok()?;
     fixture.sh("tar -xf web.ova; sha256sum -c web.mf; qemu-img compare sata.raw web-disk3.vmdk")?;
-    fixture.hearth("vm import web.ova --name copy --nic-model vmxnet3 --disk-bus pvscsi")
+    fixture
+        .hearth("vm import web.ova --name copy --nic-model vmxnet3 --disk-bus pvscsi")
         .ok()?
         .expect_text(&["a VM of this cluster has that UUID"])?;
     fixture.hearth("vm start copy --wait-for running").ok()?;
     fixture.hearth("volume download copy-disk2 copy.raw").ok()?;
     fixture.sh("[ $(head -n 1 copy.raw) = written ]")?;
     fixture.hearth("vm stop copy --force --wait").ok()?;
-    fixture.hearth("vm update copy --volume-bus pvscsi,sata --wait")
+    fixture
+        .hearth("vm update copy --volume-bus pvscsi,sata --wait")
         .ok()?;
     fixture.hearth("volume detach copy-disk2 --wait").ok()?;
     let buses = &fixture.0.json("vm show copy")?["settings"]["volume_buses"];
@@ -160,7 +168,10 @@ pub(super) fn check_split_and_preallocated_disk_import(platform: &Platform) -> R
     fixture.sh("qemu-img create -f vmdk -o subformat=twoGbMaxExtentSparse split.vmdk 3G; qemu-io -c 'write 2047M 2M' split.vmdk
         qemu-img create -f qcow2 -o preallocation=metadata,cluster_size=2M large.qcow2 100G")?;
     fixture.hearth("image import split.vmdk").ok()?;
-    fixture.hearth("image import large.qcow2").ok()?.expect_text(&["100 GiB"])?;
+    fixture
+        .hearth("image import large.qcow2")
+        .ok()?
+        .expect_text(&["100 GiB"])?;
     fixture.hearth("volume create data --image split --wait").ok()?;
     fixture.hearth("volume download data data.raw").ok()?;
     fixture.sh("qemu-img compare split.vmdk data.raw")?;

@@ -38,7 +38,11 @@ fn check_revocation(user: &User<'_>, revocation: Revocation) -> Result<()> {
             let name = format!("{} from {source:?}", kind.name);
             let mut probe = (kind.issue)(user, source).with_context(|| format!("issuing {name}"))?;
             wait::until(&format!("{name} works"), 30, || Ok(probe()?.then_some(())))?;
-            issued.push((survives_revocation(kind.lifetime, source, revocation), name, probe));
+            issued.push((
+                survives_revocation(kind.lifetime, source, revocation),
+                name,
+                probe,
+            ));
         }
     }
     user.revoke(revocation)?;

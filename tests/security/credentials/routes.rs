@@ -73,7 +73,11 @@ fn looks_like_credential(field: &str) -> bool {
     }
 }
 
-fn has_credential_field<'a>(document: &'a Value, schema: &'a Value, visited_refs: &mut BTreeSet<&'a str>) -> bool {
+fn has_credential_field<'a>(
+    document: &'a Value,
+    schema: &'a Value,
+    visited_refs: &mut BTreeSet<&'a str>,
+) -> bool {
     let target = schema["$ref"].as_str().filter(|name| visited_refs.insert(name));
     let target = target.and_then(|name| document.pointer(name.trim_start_matches('#')));
     let mut children = entries(schema)
@@ -98,7 +102,8 @@ fn every_route_that_issues_a_credential_is_in_the_table() -> Result<()> {
             for (method, operation) in entries(methods).filter(|(method, _)| *method != "get") {
                 let mut successes =
                     entries(&operation["responses"]).filter(|(status, _)| status.starts_with('2'));
-                if successes.any(|(_, response)| has_credential_field(&document, response, &mut BTreeSet::new()))
+                if successes
+                    .any(|(_, response)| has_credential_field(&document, response, &mut BTreeSet::new()))
                 {
                     issuing_routes.insert(format!("{service} {method} {path}"));
                 }

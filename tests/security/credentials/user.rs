@@ -168,7 +168,8 @@ impl<'a> User<'a> {
         let node = self.node;
         let user = format!("/v1/users/{}", self.name);
         let no_body = Value::Null;
-        let call_as_admin = |route: String, body: &Value| call(node, self.admin_key, AEGIS_PORT, &route, body).map(drop);
+        let call_as_admin =
+            |route: String, body: &Value| call(node, self.admin_key, AEGIS_PORT, &route, body).map(drop);
         match revocation {
             Revocation::EndSession => {
                 let call_as_user = |route: String| self.call(Source::Session, AEGIS_PORT, &route, &no_body);
@@ -190,7 +191,9 @@ impl<'a> User<'a> {
                     .ok()
                     .map(drop)
             }
-            Revocation::ReuseRefreshToken => refresh(node, &self.session, "hearth")?.expect_failure().map(drop),
+            Revocation::ReuseRefreshToken => {
+                refresh(node, &self.session, "hearth")?.expect_failure().map(drop)
+            }
             Revocation::RevokeApiKey => call_as_admin(
                 format!("DELETE /v1/keys/{}", text(&self.api_key["key"]["id"])?),
                 &no_body,
@@ -205,7 +208,9 @@ impl<'a> User<'a> {
             }
             Revocation::DisableUser => call_as_admin(format!("PATCH {user}"), &json!({"disabled": true})),
             Revocation::DeleteUser => call_as_admin(format!("DELETE {user}"), &no_body),
-            Revocation::RemoveBinding => call_as_admin(format!("DELETE /v1/bindings/{}", self.binding_id), &no_body),
+            Revocation::RemoveBinding => {
+                call_as_admin(format!("DELETE /v1/bindings/{}", self.binding_id), &no_body)
+            }
         }
     }
 }

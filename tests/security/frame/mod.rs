@@ -5,7 +5,7 @@
 //! hearth::audit
 
 use anyhow::{Result, ensure};
-use hearth_tests::{Cmd, Requirement, Platform, root, send_signal};
+use hearth_tests::{Cmd, Platform, Requirement, root, send_signal};
 use nix::sys::signal::Signal;
 
 const NEEDS: &[Requirement] = &[
@@ -61,7 +61,10 @@ fn every_route_is_audited_and_bounded() -> Result<()> {
             let records = platform.json(&format!(
                 "audit list --project default --user admin --result success --resource {resource}"
             ))?;
-            ensure!(records.as_array().map(Vec::len) == Some(1), "{resource}: {records}");
+            ensure!(
+                records.as_array().map(Vec::len) == Some(1),
+                "{resource}: {records}"
+            );
         }
         platform.hearth("audit verify").ok().map(drop)
     })

@@ -9,7 +9,7 @@ use hearth_tests::{Cmd, Platform, store, wait};
 use nix::sys::signal::Signal;
 
 use super::kinds::KINDS;
-use super::{NEEDS, Tenant, wait_for_dns, start, text};
+use super::{NEEDS, Tenant, start, text, wait_for_dns};
 
 /// The DNS names of the first resource of each kind, below the project's zone.
 const DNS_NAMES: [&str; 4] = ["www1", "vm1", "ip1.ip", "lb1.lb"];
@@ -240,7 +240,10 @@ fn check_deletion_is_refused(tenant: Tenant<'_>, id: &str) -> Result<()> {
         .iter()
         .filter(|kind| kind.delete.is_some() && kind.name != "databases")
     {
-        tenant.create(kind, 2).expect_failure()?.expect_text(&["is being deleted"])?;
+        tenant
+            .create(kind, 2)
+            .expect_failure()?
+            .expect_text(&["is being deleted"])?;
     }
     etcdctl(platform, &format!("del {marker}")).ok()?;
 
@@ -329,7 +332,9 @@ fn check_purge_leaves_nothing(tenant: Tenant<'_>, id: &str) -> Result<()> {
     }
     platform.hearth("project delete last").ok()?;
     platform.hearth(&format!("project purge {id}")).ok()?;
-    platform.hearth(&format!("project undelete {id}")).expect_failure()?;
+    platform
+        .hearth(&format!("project undelete {id}"))
+        .expect_failure()?;
     wait_for_project_dns("last", false)?;
     // The audit log and the record of a deleted database are retained, and stored responses expire later.
     let is_history = |key: &str| {

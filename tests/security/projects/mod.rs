@@ -8,12 +8,15 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use anyhow::{Context, Result};
-use hearth_tests::{Cmd, Requirement, Platform, backup_target, store, wait};
+use hearth_tests::{Cmd, Platform, Requirement, backup_target, store, wait};
 use serde_json::Value;
 
 use kinds::ResourceKind;
 
-const NEEDS: &[Requirement] = &[store::NEEDS_ETCDCTL, Requirement::Program("dig", "bind9-dnsutils")];
+const NEEDS: &[Requirement] = &[
+    store::NEEDS_ETCDCTL,
+    Requirement::Program("dig", "bind9-dnsutils"),
+];
 const PASSWORD: &str = "a quiet harbour at noon";
 
 /// Starts one node with a backup target and a shared pool of eight addresses.
@@ -120,7 +123,10 @@ fn text(value: &Value) -> Result<String> {
 fn wait_for_dns(name: &str, should_resolve: bool) -> Result<()> {
     wait::until_ok(name, 30, || {
         let addresses = hearth_tests::guest::dig(&format!("{name}.hearth.internal A"))?;
-        anyhow::ensure!(addresses.is_empty() != should_resolve, "the answer is {addresses:?}");
+        anyhow::ensure!(
+            addresses.is_empty() != should_resolve,
+            "the answer is {addresses:?}"
+        );
         Ok(())
     })
 }

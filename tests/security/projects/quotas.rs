@@ -89,7 +89,10 @@ fn check_count_quotas(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
         .expect_text(&["vmc.quota.set"])?;
     for kind in KINDS {
         greedy.create(kind, 1).ok()?;
-        greedy.create(kind, 2).expect_failure()?.expect_text(&["its quota is"])?;
+        greedy
+            .create(kind, 2)
+            .expect_failure()?
+            .expect_text(&["its quota is"])?;
         other.create(kind, 1).ok()?;
     }
     let quotas = greedy.quotas()?;

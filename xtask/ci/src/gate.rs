@@ -34,7 +34,9 @@ mod tests {
                 .expect("a retry needs the exact name of one test");
             assert!(section.starts_with('#'), "{name} needs a comment with the cause");
             assert!(
-                !super::REQUIRED_TESTS.iter().any(|required| name.contains(required)),
+                !super::REQUIRED_TESTS
+                    .iter()
+                    .any(|required| name.contains(required)),
                 "{name} is in the gate"
             );
         }

@@ -219,7 +219,8 @@ impl Part {
 
     fn has_scenarios_of(&self, module: &str) -> bool {
         let has_whole_module = |part: &Part| part.scenarios.iter().any(|name| is_in_module(module, name));
-        let overlaps_module = has_whole_module(self) || self.scenarios.iter().any(|name| is_in_module(name, module));
+        let overlaps_module =
+            has_whole_module(self) || self.scenarios.iter().any(|name| is_in_module(name, module));
         overlaps_module && !self.earlier_parts().any(has_whole_module)
     }
 

@@ -264,7 +264,10 @@ SKIPPED: not supported on this machine: no KVM</system-out></testcase>
     fn only_the_output_of_failed_tests_is_printed() {
         let results = Results::from_junit(REPORT).unwrap();
         let problems = results.problems(&expected(Level::Standard));
-        assert!(problems.contains("FAILED: a fails\n   | why it failed"), "{problems}");
+        assert!(
+            problems.contains("FAILED: a fails\n   | why it failed"),
+            "{problems}"
+        );
         assert!(!problems.contains("noise"), "{problems}");
         let skips = results.skips();
         assert_eq!(skips.len(), 3);

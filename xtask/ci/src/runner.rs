@@ -10,7 +10,7 @@ use crate::options::Level;
 use crate::process;
 use crate::report::{self, Counts, Results};
 use crate::skips::{ExpectedSkips, Skip};
-use crate::steps::{self, StepKind, Lane, Step};
+use crate::steps::{self, Lane, Step, StepKind};
 
 /// Number of trailing output lines printed for a step that reports figures, such as a simulation.
 const SUMMARY_LINES: usize = 72;
@@ -94,7 +94,9 @@ impl Runner<'_> {
             _ => {
                 let results = Results::from_step(step.name, outcome.succeeded, &outcome.output);
                 let summary = match step.kind {
-                    StepKind::WithSummary if outcome.succeeded => report::tail(&outcome.output, SUMMARY_LINES),
+                    StepKind::WithSummary if outcome.succeeded => {
+                        report::tail(&outcome.output, SUMMARY_LINES)
+                    }
                     _ => String::new(),
                 };
                 let summary = summary + &results.problems(self.expected_skips);

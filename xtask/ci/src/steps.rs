@@ -144,7 +144,10 @@ impl Plan<'_> {
         let filters = filters.iter().chain(&self.options.filter);
         let filters = Vec::from_iter(filters.map(|filter| format!("({filter})")));
         if !filters.is_empty() {
-            script += &format!(" --ignore-default-filter -E {}", shell_quote(&filters.join(" & ")));
+            script += &format!(
+                " --ignore-default-filter -E {}",
+                shell_quote(&filters.join(" & "))
+            );
         }
         Step {
             // nextest writes its reports here, regardless of the target directory.
@@ -197,7 +200,8 @@ impl Plan<'_> {
     /// host.
     fn steps_on_other_builds(&self) -> [Step; 4] {
         let baseline = self.build.path("baseline");
-        let builds = BASELINE_RELEASES.map(|release| format!("scripts/build-commit {release} {baseline}/{release}"));
+        let builds =
+            BASELINE_RELEASES.map(|release| format!("scripts/build-commit {release} {baseline}/{release}"));
         // Build the packaged programs, and the installer that `./hearth metal image` uses.
         let dist = "cargo build --locked --profile dist -p hearth -p hearthd -p kindling-installer";
         let speed = format!(
@@ -319,7 +323,10 @@ mod tests {
             assert_eq!(steps.len(), expected, "{}", part.name);
             covered_steps.extend(steps.iter().map(|step| step.name));
         }
-        assert_eq!(covered_steps, steps(Level::Full).iter().map(|step| step.name).collect());
+        assert_eq!(
+            covered_steps,
+            steps(Level::Full).iter().map(|step| step.name).collect()
+        );
     }
 
     #[test]

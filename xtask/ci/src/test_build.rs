@@ -113,7 +113,10 @@ impl TestBuild {
 
     fn environment(&self) -> String {
         if self.is_optimised() {
-            format!("{OPTIMISED_BUILD_ENV}export CARGO_TARGET_DIR={}; ", self.path("optimised"))
+            format!(
+                "{OPTIMISED_BUILD_ENV}export CARGO_TARGET_DIR={}; ",
+                self.path("optimised")
+            )
         } else {
             CLIPPY_WRAPPER_ENV.to_owned()
         }

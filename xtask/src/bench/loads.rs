@@ -16,7 +16,7 @@ use chainfire_client::wire::etcdserverpb::{
 use tonic::transport::Channel;
 
 use super::cluster::{Cluster, Usage};
-use super::{BenchCase, Measurement, Load, load_average};
+use super::{BenchCase, Load, Measurement, load_average};
 
 const VALUE_BYTES: usize = 256;
 /// Number of keys that the workloads cycle through.
@@ -200,7 +200,11 @@ fn txn(n: usize) -> TxnRequest {
 
 /// Runs `watchers` watchers on one prefix while one writer writes continuously. Latency is measured from
 /// sending a put to receiving its event. Returns the latencies in microseconds and the elapsed time.
-async fn run_watchers(channels: &[Channel], watchers: usize, duration: Duration) -> Result<(Vec<u32>, Duration)> {
+async fn run_watchers(
+    channels: &[Channel],
+    watchers: usize,
+    duration: Duration,
+) -> Result<(Vec<u32>, Duration)> {
     const PREFIX: &[u8] = b"watched/";
     let epoch = Instant::now();
     let watches_created = tokio::sync::Barrier::new(watchers + 1);

@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use hearth_tests::Platform;
 use serde_json::{Value, json};
 
-use super::cluster::{process_cpu_time, proc_field_mib};
+use super::cluster::{proc_field_mib, process_cpu_time};
 use super::{BenchArgs, load_average};
 
 fn user(n: usize) -> Value {

@@ -66,7 +66,12 @@ fn measure(nodes: usize, name: &str, constrained: bool, duration: Duration) -> R
     }
     let rate = latencies_us.len() as f64 / started_at.elapsed().as_secs_f64();
     latencies_us.sort_unstable();
-    let percentile = |percent: usize| latencies_us.get(latencies_us.len() * percent / 100).copied().unwrap_or(0);
+    let percentile = |percent: usize| {
+        latencies_us
+            .get(latencies_us.len() * percent / 100)
+            .copied()
+            .unwrap_or(0)
+    };
     println!(
         "{nodes:>5}  {name:<10} {rate:>12.0} {:>7} {:>7} {refused:>8}",
         percentile(50),
@@ -151,6 +156,10 @@ fn request(constrained: bool) -> Result<Placement> {
             BTreeSet::new()
         },
         image: Some("image".to_owned()),
-        groups: if constrained { anti_affinity_groups("node00000") } else { Vec::new() },
+        groups: if constrained {
+            anti_affinity_groups("node00000")
+        } else {
+            Vec::new()
+        },
     })
 }

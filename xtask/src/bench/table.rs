@@ -53,7 +53,12 @@ pub(super) fn print(measurements: &Measurements, args: &BenchArgs, etcd_version_
         };
         let (etcd_rate, etcd_columns) = product_columns(etcd_results);
         let (chainfire_rate, chainfire_columns) = product_columns(chainfire_results);
-        let loads = || etcd_results.iter().chain(chainfire_results).map(|measurement| measurement.load_average);
+        let loads = || {
+            etcd_results
+                .iter()
+                .chain(chainfire_results)
+                .map(|measurement| measurement.load_average)
+        };
         let min_load = loads().fold(f64::INFINITY, f64::min);
         let max_load = loads().fold(0.0, f64::max);
         highest_min_load = highest_min_load.max(min_load);

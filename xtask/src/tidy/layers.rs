@@ -193,7 +193,8 @@ pub(crate) fn is_pure_core(name: &str) -> bool {
 
 /// Whether a crate is part of a program that users run.
 pub(super) fn is_product(name: &str) -> bool {
-    let is_tool = matches!(layer_and_service(name), Some((Layer::Top, _))) && !["hearth", "hearthd"].contains(&name);
+    let is_tool =
+        matches!(layer_and_service(name), Some((Layer::Top, _))) && !["hearth", "hearthd"].contains(&name);
     let is_simulation = SIMULATIONS.iter().any(|(simulation, _)| *simulation == name);
     !is_tool && !is_simulation && !is_support_crate(name)
 }
@@ -217,8 +218,12 @@ pub(crate) fn check(packages: &[Package]) -> Vec<Finding> {
         let dependents = packages
             .iter()
             .filter(|dependent| dependent.non_dev_dependencies().any(|name| name == package.name));
-        let is_role = dependents.map(|dependent| dependent.name.as_str()).eq(["hearthd"]);
-        let Some((layer, service)) = layer_and_service(&package.name).or(is_role.then_some((Layer::Server, ""))) else {
+        let is_role = dependents
+            .map(|dependent| dependent.name.as_str())
+            .eq(["hearthd"]);
+        let Some((layer, service)) =
+            layer_and_service(&package.name).or(is_role.then_some((Layer::Server, "")))
+        else {
             findings.push(format!(
                 "`{}` is not in the layer table (xtask/src/tidy/layers.rs): say where it stands",
                 package.name
@@ -233,7 +238,12 @@ pub(crate) fn check(packages: &[Package]) -> Vec<Finding> {
                 ));
             }
             if let Some(dependency_position) = layer_and_service(dependency) {
-                findings.extend(check_edge(&package.name, (layer, service), dependency, dependency_position));
+                findings.extend(check_edge(
+                    &package.name,
+                    (layer, service),
+                    dependency,
+                    dependency_position,
+                ));
             }
         }
     }
@@ -278,7 +288,8 @@ fn check_edge(name: &str, from: (Layer, &str), dependency: &str, to: (Layer, &st
         ));
     }
     // Each server is a separate process, so it never links another server, even one of the same service.
-    let is_same_server = server_or_self(dependency) == simulated.map_or(server_or_self(name), |(_, server)| server);
+    let is_same_server =
+        server_or_self(dependency) == simulated.map_or(server_or_self(name), |(_, server)| server);
     if from.0 == Layer::Server && to.0 == Layer::Server && !is_same_server {
         findings.push(format!(
             "`{name}` -> `{dependency}`: servers are processes, not libraries"

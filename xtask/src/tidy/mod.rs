@@ -35,7 +35,10 @@ pub(crate) fn run() -> Result<ExitCode> {
     findings.extend(layers::check(&packages));
     let workspace = fs::read_to_string(root.join("Cargo.toml"))?;
     let dependencies = fs::read_to_string(root.join("docs/dependencies.md")).unwrap_or_default();
-    findings.extend(manifests::check_dependencies_documented(&workspace, &dependencies)?);
+    findings.extend(manifests::check_dependencies_documented(
+        &workspace,
+        &dependencies,
+    )?);
     findings.extend(profiles::check(&workspace)?);
     findings.extend(features::check(&packages));
     let mut sources = vec![];

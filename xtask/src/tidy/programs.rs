@@ -33,8 +33,8 @@ pub(super) fn check(path: &str, source: &str, list: &str) -> Vec<Finding> {
     let literals = code.split_inclusive('"').zip(code.split('"').skip(1));
     let program_names = literals.filter_map(|(before, literal)| {
         let before: String = before.split_whitespace().collect();
-        let is_call =
-            CALL_PREFIXES.iter().any(|call| before.ends_with(call)) && !before.ends_with("clap::Command::new(\"");
+        let is_call = CALL_PREFIXES.iter().any(|call| before.ends_with(call))
+            && !before.ends_with("clap::Command::new(\"");
         let is_call = is_call || (path.contains("/rbd/") && before.ends_with(".run(\""));
         literal
             .split(' ')

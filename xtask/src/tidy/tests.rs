@@ -223,7 +223,11 @@ fn crate_header_must_have_all_sections() {
                  //! Entry points: `place`.\n//! Invariants: never oversubscribes.\n\npub fn place() {}\n";
     assert_eq!(sources::check_header("a", valid), Vec::<String>::new());
     for word in ["Does not know", "Entry points", "Invariants"] {
-        assert_eq!(sources::check_header("a", &valid.replace(word, "x")).len(), 1, "{word}");
+        assert_eq!(
+            sources::check_header("a", &valid.replace(word, "x")).len(),
+            1,
+            "{word}"
+        );
     }
     assert_eq!(sources::check_header("a", "//! skeleton\n").len(), 1);
 }
@@ -231,7 +235,10 @@ fn crate_header_must_have_all_sections() {
 #[test]
 fn to_do_must_name_an_issue() {
     let word = concat!("TO", "DO");
-    assert_eq!(sources::check_to_dos("a.rs", &format!("// {word}: later")).len(), 1);
+    assert_eq!(
+        sources::check_to_dos("a.rs", &format!("// {word}: later")).len(),
+        1
+    );
     assert_eq!(
         sources::check_to_dos("a.rs", &format!("// {word}(#12): later")),
         Vec::<String>::new()

@@ -305,7 +305,10 @@ mod tests {
         let http = parse_health_check("http:8080/a:b").unwrap();
         assert_eq!((http.port, http.path.as_deref()), (Some(8080), Some("/a:b")));
         for text in ["80", "sctp:80", "tcp:0", "tcp:65536", "tcp:80-", "tcp:"] {
-            assert!(parse_ports(text).is_err() && parse_listener(text).is_err(), "{text}");
+            assert!(
+                parse_ports(text).is_err() && parse_listener(text).is_err(),
+                "{text}"
+            );
         }
         assert!(parse_health_check("https:443").is_err());
     }

@@ -1,7 +1,7 @@
 //! Arguments of `hearth iam`, `hearth project` and `hearth audit`.
 
-pub(crate) mod users;
 pub(crate) mod sso;
+pub(crate) mod users;
 
 use std::path::PathBuf;
 

@@ -114,9 +114,12 @@ impl CreateNics {
         if self.address.is_none() && self.mac.is_none() {
             return self.nic;
         }
-        let is_mergeable_primary = |nic: &NicCreate| nic.index == Some(0) && nic.address.is_none() && nic.mac.is_none();
+        let is_mergeable_primary =
+            |nic: &NicCreate| nic.index == Some(0) && nic.address.is_none() && nic.mac.is_none();
         let primary_position = self.nic.iter().position(is_mergeable_primary);
-        let mut primary = primary_position.map(|position| self.nic.remove(position)).unwrap_or_default();
+        let mut primary = primary_position
+            .map(|position| self.nic.remove(position))
+            .unwrap_or_default();
         primary.index = Some(0);
         primary.address = self.address;
         primary.mac = self.mac;

@@ -142,7 +142,8 @@ impl QuotaSet {
             (ResourceKind::RoleBindings, self.role_bindings),
             (ResourceKind::DenyPolicies, self.deny_policies),
         ];
-        options.into_iter()
+        options
+            .into_iter()
             .filter_map(|(kind, setting)| Some((kind, setting?)))
             .collect()
     }

@@ -70,8 +70,12 @@ mod tests {
     fn requirements_match_as_in_kubernetes() {
         let labels = Labels::try_from(BTreeMap::from([("env".to_owned(), "Prod".to_owned())])).unwrap();
         let matches = |text: &str| {
-            text.parse()
-                .map(|requirement| Selector { selector: vec![requirement] }.matches(&labels))
+            text.parse().map(|requirement| {
+                Selector {
+                    selector: vec![requirement],
+                }
+                .matches(&labels)
+            })
         };
         for text in [
             "env",

@@ -74,7 +74,8 @@ impl HardwareArgs {
             ("no_cloud_init", self.cloud_init == Some(true)),
             ("devices", self.no_devices),
         ];
-        candidates.into_iter()
+        candidates
+            .into_iter()
             .filter_map(|(name, is_reset)| is_reset.then_some(name))
     }
 
@@ -129,7 +130,10 @@ pub(crate) fn rows(settings: &VmSettings) -> [(&'static str, String); 11] {
             "volume buses",
             Vec::from_iter(settings.volume_buses.iter().map(format_setting)).join(","),
         ),
-        ("cloud-init", format_setting(&settings.no_cloud_init.then_some(false))),
+        (
+            "cloud-init",
+            format_setting(&settings.no_cloud_init.then_some(false)),
+        ),
         ("devices", settings.devices.join(", ")),
         ("nic model", format_setting(&settings.nic_model)),
         ("boot order", boot_order.join(",")),

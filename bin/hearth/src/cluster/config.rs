@@ -200,7 +200,12 @@ fn check_spec(old: &Layout, file: &SpecFile) -> Result<Layout> {
 
 /// Sets `key` to the first interpretation of `text` that `accept` allows. If none is allowed, returns the
 /// error for the first.
-fn set_first_accepted(file: &mut SpecFile, key: &str, text: &str, accept: impl Fn(&SpecFile) -> Result<()>) -> Result<()> {
+fn set_first_accepted(
+    file: &mut SpecFile,
+    key: &str,
+    text: &str,
+    accept: impl Fn(&SpecFile) -> Result<()>,
+) -> Result<()> {
     let mut first_error = None;
     for value in candidate_values(text) {
         let mut changed = file.clone();
@@ -296,7 +301,10 @@ async fn change(data: &Path, changes: &[(&str, Option<&str>)], restart: bool) ->
     for process in &new.processes() {
         let old_config = old.config_from_spec(process);
         let new_config = new.config_from_spec(process);
-        for key in new.hidden_changes(process, &old_config, &new_config).unwrap_or_default() {
+        for key in new
+            .hidden_changes(process, &old_config, &new_config)
+            .unwrap_or_default()
+        {
             note(format!(
                 "warning: an edit in conf/ hides the new value of `{key}`; `hearth config unset {key}` reverts it"
             ));
@@ -336,7 +344,9 @@ fn outdated_processes(layout: &Layout) -> Vec<Process> {
 async fn apply(layout: &Layout) -> Result<()> {
     validate(&SpecFile::path(&layout.data), &[])?;
     let outdated = outdated_processes(layout);
-    if !super::systemd::runs_per_process_units(layout) && ProcessHandle::from_file(&layout.pid_file("supervisor")).is_none() {
+    if !super::systemd::runs_per_process_units(layout)
+        && ProcessHandle::from_file(&layout.pid_file("supervisor")).is_none()
+    {
         if outdated.is_empty() {
             note("nothing to restart");
             return Ok(());
@@ -375,6 +385,9 @@ mod tests {
             parse_pairs(&words).unwrap(),
             [("a.b", "info,raft=warn"), ("c.d", "x=y")]
         );
-        assert_eq!(parse_pairs(&words[..1]).unwrap_err().to_string(), "`a.b` has no value");
+        assert_eq!(
+            parse_pairs(&words[..1]).unwrap_err().to_string(),
+            "`a.b` has no value"
+        );
     }
 }

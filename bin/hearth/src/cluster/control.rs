@@ -29,7 +29,11 @@ pub(crate) async fn is_registered(socket: &Path) -> Option<bool> {
 }
 
 /// Shuts down the agent's guests, and powers off those that exceed the per-guest or the total timeout.
-pub(crate) async fn stop_guests(socket: &Path, guest_timeout_s: u64, total_timeout_s: u64) -> Result<StopReport> {
+pub(crate) async fn stop_guests(
+    socket: &Path,
+    guest_timeout_s: u64,
+    total_timeout_s: u64,
+) -> Result<StopReport> {
     // Older agents, which do not report their registration, reject the `total_timeout_s` parameter.
     let path = match is_registered(socket).await {
         Some(_) => format!("/stop-guests?deadline_s={guest_timeout_s}&total_s={total_timeout_s}"),
@@ -49,7 +53,7 @@ pub(crate) async fn stop_guests(socket: &Path, guest_timeout_s: u64, total_timeo
 pub(crate) struct GuardStatus {
     pub(crate) memory: String,
     #[serde(rename = "standing")]
-pub(crate) fencing: GuardFencingState,
+    pub(crate) fencing: GuardFencingState,
 }
 
 /// The state of the node's fencing lease and of its HA guests.
@@ -59,11 +63,11 @@ pub(crate) struct GuardFencingState {
     pub(crate) lease_held: bool,
     pub(crate) fenced: bool,
     #[serde(rename = "movable_guests")]
-pub(crate) ha_guests: u64,
+    pub(crate) ha_guests: u64,
     #[serde(rename = "guests_still")]
-pub(crate) paused_guests: u64,
+    pub(crate) paused_guests: u64,
     #[serde(rename = "trouble")]
-pub(crate) lease_error: String,
+    pub(crate) lease_error: String,
     /// Empty for an older guard.
     #[serde(default)]
     pub(crate) watchdog: String,

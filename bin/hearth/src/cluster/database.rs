@@ -102,10 +102,11 @@ async fn readiness(pd: &Pd) -> Readiness {
 /// Derives the readiness from FlareDB's status. `not_ready` is the placement driver's own reason for refusing
 /// to create databases; older releases leave it empty.
 fn evaluate_readiness(status: &StatusReply, not_ready: &str) -> Readiness {
-    let (live, silent): (Vec<_>, Vec<_>) = status
-        .stores
-        .iter()
-        .partition(|store| store.silent_s.is_some_and(|seconds| seconds < STORE_SILENCE_TIMEOUT_S));
+    let (live, silent): (Vec<_>, Vec<_>) = status.stores.iter().partition(|store| {
+        store
+            .silent_s
+            .is_some_and(|seconds| seconds < STORE_SILENCE_TIMEOUT_S)
+    });
     let (regions, covered) = summary::regions(status);
     let leaderless = regions
         .iter()
@@ -161,7 +162,10 @@ mod tests {
         };
         let unavailable = |reason: &str| Readiness::Unavailable(reason.to_owned());
         assert_eq!(evaluate_readiness(&status(1, Some(0)), ""), Readiness::Ready);
-        assert_eq!(evaluate_readiness(&status(1, Some(0)), "not yet"), unavailable("not yet"));
+        assert_eq!(
+            evaluate_readiness(&status(1, Some(0)), "not yet"),
+            unavailable("not yet")
+        );
         assert_eq!(
             evaluate_readiness(&status(0, Some(0)), ""),
             unavailable("1 of 1 regions have no leader")

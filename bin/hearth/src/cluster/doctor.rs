@@ -45,9 +45,9 @@ struct Finding {
     check: String,
     verdict: Verdict,
     #[serde(rename = "found")]
-details: String,
+    details: String,
     #[serde(rename = "cure")]
-fix: String,
+    fix: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     node: String,
 }
@@ -313,7 +313,9 @@ fn check_ports(layout: &Layout) -> Vec<Finding> {
     for process in layout.processes() {
         let own_process = ProcessHandle::from_file(&layout.pid_file(&process.name));
         for port in &process.ports {
-            let Some(holder) = port_holder(*port) else { continue };
+            let Some(holder) = port_holder(*port) else {
+                continue;
+            };
             if own_process.is_some_and(|own_process| holder.could_be_process(own_process.pid)) {
                 continue;
             }
@@ -347,7 +349,12 @@ async fn check_guards(layout: &Layout) -> Vec<Finding> {
             Ok(status) => {
                 let fencing = status.fencing;
                 let healthy = fencing.lease_held && fencing.level == "run" && !fencing.fenced;
-                let line = format!("{}: {}; memory {}", process.name, fencing.summary(), status.memory);
+                let line = format!(
+                    "{}: {}; memory {}",
+                    process.name,
+                    fencing.summary(),
+                    status.memory
+                );
                 (if healthy { Verdict::Ok } else { Verdict::Warning }, line)
             }
             Err(error) => (Verdict::Fault, format!("{}: {error:#}", process.name)),

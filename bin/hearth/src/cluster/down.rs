@@ -29,8 +29,12 @@ pub(crate) async fn run(data: &Path, options: &Down) -> Result<()> {
     let mut progress = Progress::new();
     let started = Instant::now();
     let guest_timeout_s = options.guest_timeout;
-    let deadline =
-        started + Duration::from_secs(options.timeout.unwrap_or_else(|| guest_timeout_s.max(ALL_GUESTS_TIMEOUT_S)));
+    let deadline = started
+        + Duration::from_secs(
+            options
+                .timeout
+                .unwrap_or_else(|| guest_timeout_s.max(ALL_GUESTS_TIMEOUT_S)),
+        );
     progress.show("stopping the guests");
     stop_guests::run(&layout, guest_timeout_s, deadline, &mut progress).await;
     if let Err(error) = quorum_hold::wait(

@@ -53,8 +53,12 @@ pub(crate) fn is_done(layout: &Layout) -> bool {
 }
 
 pub(crate) fn mark_done(layout: &Layout) -> Result<()> {
-    durable::write(&marker_path(layout), b"the first VM was shown or left out\n", 0o666)
-        .context("cannot write to the data directory")
+    durable::write(
+        &marker_path(layout),
+        b"the first VM was shown or left out\n",
+        0o666,
+    )
+    .context("cannot write to the data directory")
 }
 
 fn marker_path(layout: &Layout) -> std::path::PathBuf {

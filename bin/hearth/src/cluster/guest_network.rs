@@ -84,7 +84,8 @@ fn find_conflict<'a>(
         if route.interface.starts_with("hv") {
             // The route leads to a guest of another cluster on this host.
             false
-        } else if route.network.contains(&guest_range) && !(route.network == guest_range && route.has_gateway) {
+        } else if route.network.contains(&guest_range) && !(route.network == guest_range && route.has_gateway)
+        {
             // A route that covers the whole range is usually a default route, a summary route or one that an
             // earlier version of Hearth left behind. It conflicts only if it is a directly attached subnet.
             route.network.prefix_len() >= 8 && is_attached(route)

@@ -110,7 +110,12 @@ mod tests {
         for row in rows() {
             let program = Program::parse(row).expect(row);
             assert_eq!(
-                [program.debian_packages, program.rpm_packages, program.check_command].contains(&"-"),
+                [
+                    program.debian_packages,
+                    program.rpm_packages,
+                    program.check_command
+                ]
+                .contains(&"-"),
                 program.need == Necessity::System,
                 "{row}"
             );

@@ -23,7 +23,8 @@ use crate::failure::fail;
 const DEFAULT_NAME: &str = "node01";
 /// Agents use the directory of shared volumes only while it contains this file.
 const SHARED_MARKER_FILE: &str = ".hearth-shared";
-const SHARED_MARKER_TEXT: &str = "Volumes of the class `shared` are kept here; every node sees this directory.\n";
+const SHARED_MARKER_TEXT: &str =
+    "Volumes of the class `shared` are kept here; every node sees this directory.\n";
 
 /// Creates any missing files. Returns the node's layout, and whether the node is new.
 pub(crate) fn run(data: &Path, options: &ClusterOptions) -> Result<(Layout, bool)> {
@@ -141,7 +142,10 @@ fn check_options(layout: &Layout, options: &ClusterOptions) -> Result<()> {
         let Some(requested) = requested.filter(|requested| Some(requested) != current.as_ref()) else {
             continue;
         };
-        let current = current.map_or_else(|| format!("without {flag}"), |current| format!("with {flag} {current}"));
+        let current = current.map_or_else(
+            || format!("without {flag}"),
+            |current| format!("with {flag} {current}"),
+        );
         let alternative = match key {
             Some(key) => format!("change it with `hearth config set {key} {requested}`"),
             None => "stop it with `hearth down` and create another with --data-dir".to_owned(),
@@ -306,7 +310,10 @@ mod tests {
             let files = layout.tls(&process.name);
             let mode = fs::metadata(&files.key).unwrap().permissions().mode();
             assert_eq!(mode & 0o077, 0, "{}", files.key.display());
-            assert_eq!(Identity::load(&files).unwrap().local_identity().path, process.identity);
+            assert_eq!(
+                Identity::load(&files).unwrap().local_identity().path,
+                process.identity
+            );
         }
         assert_eq!(fs::read(layout.pki("seal.key")).unwrap().len(), 32);
     }

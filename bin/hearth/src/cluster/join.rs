@@ -287,7 +287,11 @@ async fn retry_while_unavailable<T>(call: impl AsyncFn() -> Result<T, RestError>
 }
 
 /// Copies the cluster-wide settings and the list of peers into `spec`.
-fn inherit_cluster_settings(spec: &mut NodeSpec, response: JoinAnswer, settings: Option<ClusterSettings>) -> Result<()> {
+fn inherit_cluster_settings(
+    spec: &mut NodeSpec,
+    response: JoinAnswer,
+    settings: Option<ClusterSettings>,
+) -> Result<()> {
     let peers = response.others.into_iter();
     spec.peers = peers
         .map(|other| Peer {
@@ -456,7 +460,10 @@ async fn promote(layout: &Layout) -> Result<()> {
 
 /// Retries a membership change that Chainfire may refuse temporarily, as while another member is joining or
 /// the learner is behind. `attempt` returns `Ok(false)` if this node is not in the member list.
-async fn retry_membership_change(description: &str, attempt: impl AsyncFn() -> chainfire_client::Result<bool>) -> Result<()> {
+async fn retry_membership_change(
+    description: &str,
+    attempt: impl AsyncFn() -> chainfire_client::Result<bool>,
+) -> Result<()> {
     let started = Instant::now();
     let mut progress = Progress::new();
     loop {

@@ -51,7 +51,8 @@ pub(crate) async fn publish(data: &Path, source_dir: &Path, kernel_args: &str) -
     let image = BootImage::find(source_dir)?;
     // Do not append the default arguments to those of a NixOS image: the last `console=` wins, and the image
     // already has the one from its inventory.
-    let omit_default_args = kernel_args == crate::cli::metal::DEFAULT_KERNEL_ARGS && !image.kernel_args.is_empty();
+    let omit_default_args =
+        kernel_args == crate::cli::metal::DEFAULT_KERNEL_ARGS && !image.kernel_args.is_empty();
     let extra_args = Some(kernel_args.to_owned()).filter(|_| !omit_default_args);
     let kernel_args = image
         .kernel_args
@@ -138,7 +139,10 @@ pub(crate) async fn serve_dhcp(data: &Path, options: &Dhcp) -> Result<()> {
         "keep-in-foreground\npid-file=\nlog-facility=-\ndhcp-leasefile={}\n",
         layout.state_dir("dhcp.leases").display()
     );
-    write_private(&conf, (dnsmasq_config(data, options)? + &service_settings).as_bytes())?;
+    write_private(
+        &conf,
+        (dnsmasq_config(data, options)? + &service_settings).as_bytes(),
+    )?;
     // dnsmasq has no readiness endpoint. Use Kindling's, because booting machines depend on it too.
     let entry = format!(
         "\n[[process]]\nname = \"dhcp\"\nprogram = {program:?}\nargs = [\"--conf-file={}\"]\nstage = 5\n\
@@ -146,7 +150,8 @@ pub(crate) async fn serve_dhcp(data: &Path, options: &Dhcp) -> Result<()> {
         conf.display(),
         layout.port(hearth_node::roles::KINDLING)
     );
-    let processes = fs::read_to_string(&process_list).with_context(|| format!("cannot read `{}`", process_list.display()))?;
+    let processes = fs::read_to_string(&process_list)
+        .with_context(|| format!("cannot read `{}`", process_list.display()))?;
     if !processes.contains("\nname = \"dhcp\"\n") {
         write_private(&process_list, (processes + &entry).as_bytes())?;
     }
@@ -156,7 +161,10 @@ pub(crate) async fn serve_dhcp(data: &Path, options: &Dhcp) -> Result<()> {
     }
     supervisor::start(&layout)?;
     let started = Instant::now();
-    while running().and_then(ProcessHandle::age_s).is_none_or(|age_s| age_s < 2) {
+    while running()
+        .and_then(ProcessHandle::age_s)
+        .is_none_or(|age_s| age_s < 2)
+    {
         if started.elapsed() > PROCESS_TIMEOUT {
             return Err(fail(
                 ErrorKind::Unavailable,

@@ -113,7 +113,9 @@ pub(super) fn accept_data_loss(layout: &Layout, names: &[String]) -> Result<()> 
                 .get("initial_cluster_state")
                 .and_then(|cluster_state| cluster_state.as_str())
         });
-        if cluster_state.is_some_and(|cluster_state| cluster_state != Some("existing")) && layout.missing_store(&process).is_some() {
+        if cluster_state.is_some_and(|cluster_state| cluster_state != Some("existing"))
+            && layout.missing_store(&process).is_some()
+        {
             return Err(fail(
                 ErrorKind::FailedPrecondition,
                 format!("`{name}` would start an empty cluster beside this node's other data"),

@@ -42,7 +42,10 @@ async fn count_orphaned_databases(layout: &Layout) -> Option<usize> {
 
 /// Returns one message for each problem that needs an administrator's attention.
 pub(crate) async fn findings(layout: &Layout, context: &Context) -> Vec<String> {
-    let (node_orphans, databases) = tokio::join!(list_node_orphans(layout, context), count_orphaned_databases(layout));
+    let (node_orphans, databases) = tokio::join!(
+        list_node_orphans(layout, context),
+        count_orphaned_databases(layout)
+    );
     let count = |kind| {
         node_orphans
             .iter()

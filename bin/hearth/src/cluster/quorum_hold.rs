@@ -34,7 +34,9 @@ pub(super) async fn wait(
 ) -> Result<()> {
     let mut members = layout.processes_of("chainfire").into_iter();
     if layout.spec.address.is_none()
-        || !members.any(|member| crate::processes::ProcessHandle::from_file(&layout.pid_file(&member.name)).is_some())
+        || !members.any(|member| {
+            crate::processes::ProcessHandle::from_file(&layout.pid_file(&member.name)).is_some()
+        })
     {
         return Ok(());
     }
@@ -46,7 +48,10 @@ pub(super) async fn wait(
     while Instant::now() < deadline {
         if let Ok(sessions) = client.list(SESSIONS).await {
             retry_until = Instant::now() + OUTAGE_TIMEOUT;
-            let others = sessions.kvs.iter().filter(|entry| entry.key_text() != own_session_key);
+            let others = sessions
+                .kvs
+                .iter()
+                .filter(|entry| entry.key_text() != own_session_key);
             let others = others.filter_map(|entry| serde_json::from_slice::<Session>(&entry.value).ok());
             // `None`: no other node has HA guests. `Some(true)`: at least one such node is stopping.
             match others

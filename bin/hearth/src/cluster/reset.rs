@@ -121,7 +121,8 @@ fn entries_to_delete(layout: &Layout) -> BTreeSet<String> {
     // Keep `shared/` if its volumes may belong to other machines: in a restore drill, on a node that has an
     // address for peers, or if it is a separate mount.
     let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
-    let may_be_production = hearth_node::pki::is_drill(layout) && layout.shared_dir().join("volumes").exists();
+    let may_be_production =
+        hearth_node::pki::is_drill(layout) && layout.shared_dir().join("volumes").exists();
     let is_local = !may_be_production
         && layout.spec.address.is_none()
         && device(&layout.shared_dir()) == device(&layout.data);

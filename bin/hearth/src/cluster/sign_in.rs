@@ -98,7 +98,11 @@ fn load_or_create_password(layout: &Layout) -> Result<String> {
 
 /// Signs in as the administrator. If that is refused, tries to create the administrator with the bootstrap
 /// token. Returns `None` if Aegis refuses that too.
-async fn sign_in_or_bootstrap(layout: &Layout, aegis: &AegisClient, password: &str) -> Result<Option<Session>> {
+async fn sign_in_or_bootstrap(
+    layout: &Layout,
+    aegis: &AegisClient,
+    password: &str,
+) -> Result<Option<Session>> {
     let request = SessionRequest {
         username: ADMINISTRATOR.to_owned(),
         password: password.to_owned(),
@@ -182,7 +186,9 @@ async fn wait_until_authorized(layout: &Layout, context: &Context) -> Result<()>
     loop {
         match request().await {
             Ok(()) => return Ok(()),
-            Err(_) if started.elapsed() < SESSION_PROPAGATION_TIMEOUT => tokio::time::sleep(Duration::from_millis(100)).await,
+            Err(_) if started.elapsed() < SESSION_PROPAGATION_TIMEOUT => {
+                tokio::time::sleep(Duration::from_millis(100)).await
+            }
             Err(error) => {
                 return Err(error).context("the services do not accept the administrator's session");
             }

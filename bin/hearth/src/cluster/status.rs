@@ -126,7 +126,12 @@ impl Prober {
     /// has no address or the list is unavailable.
     pub(super) async fn count_members(&self, layout: &Layout) -> Option<(usize, usize)> {
         layout.spec.address?;
-        let members = self.chainfire.with_deadline(REQUEST_TIMEOUT).member_list().await.ok()?;
+        let members = self
+            .chainfire
+            .with_deadline(REQUEST_TIMEOUT)
+            .member_list()
+            .await
+            .ok()?;
         let addresses = ClientConfig::new(members.iter().filter_map(Member::client_address));
         let responses = Client::connect(&addresses, Some(self.identity.clone()))
             .ok()?
@@ -179,7 +184,9 @@ impl Prober {
 async fn describe_agents(layout: &Layout, rows: &mut [ProcessStatus]) {
     for agent in layout.processes_of("agent") {
         if let Some(row) = rows.iter_mut().find(|row| row.ready && row.name == agent.name) {
-            match monitor_probe::control::is_registered(&layout.control_socket(&agent.name), REQUEST_TIMEOUT).await {
+            match monitor_probe::control::is_registered(&layout.control_socket(&agent.name), REQUEST_TIMEOUT)
+                .await
+            {
                 Ok(None | Some(true)) => {}
                 Ok(Some(false)) => "not registered".clone_into(&mut row.detail),
                 Err(error) => row.detail = format!("not registered, or not responding: {error}"),
@@ -236,9 +243,10 @@ fn describe_node(layout: &Layout) {
     let units = super::systemd::Units::for_node(layout);
     let log_dir = layout.data.join("log").display().to_string();
     let (manager, logs) = match (supervisor, units) {
-        (Some(process), Some(units)) if units.is_active() => {
-            (format!("supervisor: pid {} in {}", process.pid, units.name), log_dir)
-        }
+        (Some(process), Some(units)) if units.is_active() => (
+            format!("supervisor: pid {} in {}", process.pid, units.name),
+            log_dir,
+        ),
         (Some(process), _) => (format!("supervisor: pid {}", process.pid), log_dir),
         (None, Some(units)) if units.is_active() => {
             (format!("run by {}", units.name), "in the journal".to_owned())
@@ -267,7 +275,11 @@ async fn run_local(layout: &Layout, out: Output) -> Result<()> {
     prober.describe_members(layout, &mut rows).await;
     out.list(&rows)?;
     describe_node(layout);
-    let not_ready: Vec<&str> = rows.iter().filter(|p| !p.ready).map(|p| p.name.as_str()).collect();
+    let not_ready: Vec<&str> = rows
+        .iter()
+        .filter(|p| !p.ready)
+        .map(|p| p.name.as_str())
+        .collect();
     if not_ready.is_empty() {
         return Ok(());
     }

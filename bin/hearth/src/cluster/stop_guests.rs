@@ -40,7 +40,12 @@ pub(super) async fn run(layout: &Layout, guest_timeout_s: u64, deadline: Instant
 }
 
 /// Asks the agent to stop its guests. If the agent is or becomes unresponsive, stops them without it.
-async fn try_stop_guests(layout: &Layout, agent: &str, guest_timeout_s: u64, deadline: Instant) -> Result<StopReport> {
+async fn try_stop_guests(
+    layout: &Layout,
+    agent: &str,
+    guest_timeout_s: u64,
+    deadline: Instant,
+) -> Result<StopReport> {
     let remaining_s = || deadline.saturating_duration_since(Instant::now()).as_secs() + 1;
     let socket = layout.control_socket(agent);
     let unresponsive = async {
@@ -65,7 +70,12 @@ async fn try_stop_guests(layout: &Layout, agent: &str, guest_timeout_s: u64, dea
     stop_without_agent(layout, agent, guest_timeout_s, remaining_s()).await
 }
 
-async fn stop_without_agent(layout: &Layout, agent: &str, guest_timeout_s: u64, total_timeout_s: u64) -> Result<StopReport> {
+async fn stop_without_agent(
+    layout: &Layout,
+    agent: &str,
+    guest_timeout_s: u64,
+    total_timeout_s: u64,
+) -> Result<StopReport> {
     // Prefer the configuration that the agent last ran with, because a mistake in the node spec may be the
     // reason that it is down.
     let last_config =

@@ -82,7 +82,11 @@ impl Units {
         }
         let is_target = !is_active(SERVICE_UNIT) && (is_active(TARGET_UNIT) || is_enabled(TARGET_UNIT));
         let command = property(
-            if is_target { "hearth@any.service" } else { SERVICE_UNIT },
+            if is_target {
+                "hearth@any.service"
+            } else {
+                SERVICE_UNIT
+            },
             "ExecStart",
         );
         let word_after = |marker| command.split_once(marker)?.1.split(' ').next().map(PathBuf::from);
@@ -161,7 +165,10 @@ pub(super) fn reboot_problem(layout: &Layout) -> Option<(&'static str, String)> 
         ));
     }
     let Some(units) = Units::for_node(layout) else {
-        return Some((NO_INIT_INTEGRATION, "run `hearth up --install-units` as root".to_owned()));
+        return Some((
+            NO_INIT_INTEGRATION,
+            "run `hearth up --install-units` as root".to_owned(),
+        ));
     };
     if !is_enabled(units.name) {
         Some((

@@ -61,7 +61,9 @@ pub(super) async fn prepare(layout: &Layout, choice: InstallUnits, is_new: bool)
         check_host(layout)?;
         install(layout)?;
     } else if should_install && has_generated_units() {
-        if supervisor::hearthd_path()?.starts_with(PACKAGED_PROGRAM_DIR) && layout.data == Path::new(PACKAGED_DATA_DIR) {
+        if supervisor::hearthd_path()?.starts_with(PACKAGED_PROGRAM_DIR)
+            && layout.data == Path::new(PACKAGED_DATA_DIR)
+        {
             // Our copies would shadow the package's units and their upgrades.
             uninstall()?;
         } else {
@@ -136,7 +138,8 @@ fn uninstall() -> Result<()> {
 /// Returns whether the installed units were written by `--install-units`, rather than by a package or an
 /// operator.
 fn has_generated_units() -> bool {
-    fs::read_to_string(Path::new(UNIT_DIRECTORY).join(SERVICE_UNIT)).is_ok_and(|text| text.starts_with(HEADER))
+    fs::read_to_string(Path::new(UNIT_DIRECTORY).join(SERVICE_UNIT))
+        .is_ok_and(|text| text.starts_with(HEADER))
 }
 
 fn confirm_install() -> Result<bool> {

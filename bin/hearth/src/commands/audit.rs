@@ -17,7 +17,7 @@ use hearth_service::os::OpenOptionsExt;
 use hearth_types::ErrorKind;
 use iam_client::ClientError;
 use iam_client::trail::{
-    Checkpoint, ExportHeader, LogKey, AuditLogError, Tree, VerifiedLog, Verifier, verify_export,
+    AuditLogError, Checkpoint, ExportHeader, LogKey, Tree, VerifiedLog, Verifier, verify_export,
 };
 use iam_client::wire::{AuditEntry, AuditFilter, AuditState};
 use time::OffsetDateTime;
@@ -195,8 +195,12 @@ fn verification_failure(error: AuditLogError) -> anyhow::Error {
 
 /// Verifies the signature of each signed checkpoint note and parses it.
 fn open_checkpoints(key: &LogKey, notes: &[String]) -> Result<Vec<Checkpoint>> {
-    let checkpoints = notes.iter().map(|note| key.verify_checkpoint(note).map_err(AuditLogError::from));
-    checkpoints.collect::<Result<_, _>>().map_err(verification_failure)
+    let checkpoints = notes
+        .iter()
+        .map(|note| key.verify_checkpoint(note).map_err(AuditLogError::from));
+    checkpoints
+        .collect::<Result<_, _>>()
+        .map_err(verification_failure)
 }
 
 fn print_verification(env: &Env, verified: &VerifiedLog) -> Result<()> {

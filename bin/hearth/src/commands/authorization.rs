@@ -14,7 +14,7 @@ use iam_client::{Condition, Hours};
 use serde::Serialize;
 
 use super::Env;
-use crate::cli::iam::{Boundary, Deny, Folder, Iam, Organisation, ScopeArgs, ConditionArgs};
+use crate::cli::iam::{Boundary, ConditionArgs, Deny, Folder, Iam, Organisation, ScopeArgs};
 use crate::failure::fail;
 use crate::output::{Row, note};
 
@@ -338,7 +338,9 @@ async fn folder(env: &Env, command: Folder) -> Result<()> {
 async fn deny(env: &Env, command: Deny) -> Result<()> {
     let aegis = env.context.aegis().await?;
     match command {
-        Deny::List { place: on } => env.out.list(&aegis.denies(&scope_or_current_project(env, on)?).await?),
+        Deny::List { place: on } => env
+            .out
+            .list(&aegis.denies(&scope_or_current_project(env, on)?).await?),
         Deny::Create {
             actions,
             place: on,
@@ -381,6 +383,8 @@ async fn boundary(env: &Env, command: Boundary) -> Result<()> {
         || "none".to_owned(),
         |limit| format!("{} on {}", limit.role, limit.on),
     );
-    env.out
-        .show(&updated, &[("subject", updated.subject.clone()), ("boundary", text)])
+    env.out.show(
+        &updated,
+        &[("subject", updated.subject.clone()), ("boundary", text)],
+    )
 }

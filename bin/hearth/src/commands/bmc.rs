@@ -153,10 +153,17 @@ async fn set_power(env: &Env, args: &PowerArgs, action: MachinePowerAction) -> R
         MachinePowerAction::On | MachinePowerAction::Cycle => MachinePowerState::On,
         MachinePowerAction::Off | MachinePowerAction::Shutdown => MachinePowerState::Off,
     };
-    show_power(env, &wait_for_power_state(env, &args.machine, desired_state).await?)
+    show_power(
+        env,
+        &wait_for_power_state(env, &args.machine, desired_state).await?,
+    )
 }
 
-async fn wait_for_power_state(env: &Env, machine: &Mac, desired_state: MachinePowerState) -> Result<MachinePower> {
+async fn wait_for_power_state(
+    env: &Env,
+    machine: &Mac,
+    desired_state: MachinePowerState,
+) -> Result<MachinePower> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     let mut progress = Progress::new();
     loop {

@@ -134,7 +134,11 @@ fn replace_unless_empty<T>(list: &mut Vec<T>, replacement: Vec<T>) {
 }
 
 /// Applies the settings from the command line to `config`. Omitted settings keep their values.
-fn apply_settings(settings: BridgeSettings, config: &mut BridgedNetworkConfig, current_grants: BridgedGrants) -> Result<()> {
+fn apply_settings(
+    settings: BridgeSettings,
+    config: &mut BridgedNetworkConfig,
+    current_grants: BridgedGrants,
+) -> Result<()> {
     if settings.bridge.is_some() || settings.uplink.is_some() {
         config.bridge = settings.bridge;
         config.uplink = settings.uplink;
@@ -167,7 +171,11 @@ fn apply_settings(settings: BridgeSettings, config: &mut BridgedNetworkConfig, c
     // Send the grants only if they changed, because older servers reject the field.
     config.grants = Some(grants).filter(|grants| *grants != current_grants);
     config.custom_macs = settings.custom_macs.unwrap_or(config.custom_macs);
-    if settings.range.is_some() || settings.subnet.is_some() || settings.gateway.is_some() || !settings.dns.is_empty() {
+    if settings.range.is_some()
+        || settings.subnet.is_some()
+        || settings.gateway.is_some()
+        || !settings.dns.is_empty()
+    {
         let mut addresses = config.addresses.take().unwrap_or_default();
         addresses.range = settings.range.unwrap_or(addresses.range);
         addresses.subnet = settings.subnet.unwrap_or(addresses.subnet);

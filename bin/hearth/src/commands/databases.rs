@@ -171,7 +171,9 @@ pub(crate) async fn show_one(env: &Env, pd: Option<Pd>, name: &Name) -> Result<(
     };
     let databases = pd.databases().await.map_err(flaredb_failure)?;
     // Use the last database with this name: any earlier ones are still being deleted.
-    let newest = databases.into_iter().rfind(|database| database.name == name.as_str());
+    let newest = databases
+        .into_iter()
+        .rfind(|database| database.name == name.as_str());
     show(
         env,
         newest.ok_or_else(|| flaredb_failure(Error::NoKeyspace(name.to_string())))?,
@@ -197,7 +199,10 @@ fn show_view(env: &Env, database: &DatabaseView, gc_life_time_s: Option<u64>) ->
         ("name", database.name.clone()),
         ("project", project),
         ("state", database.state.clone()),
-        ("used", format!("{} of {storage_limit}", bytes(database.used_bytes))),
+        (
+            "used",
+            format!("{} of {storage_limit}", bytes(database.used_bytes)),
+        ),
         ("requests", rate_limit),
         ("regions", database.regions.to_string()),
     ];

@@ -13,7 +13,7 @@ use hearth_service::tls::Identity;
 use hearth_types::ErrorKind;
 use serde::Serialize;
 
-use super::{Env, db_backup, data_dir, databases};
+use super::{Env, data_dir, databases, db_backup};
 use crate::cli::{Db, DbKey, DbKeys, DbStore, Limit};
 use crate::cluster::layout::Layout;
 use crate::failure::fail;
@@ -200,7 +200,7 @@ pub(super) fn format_age(at_s: u64, now_s: u64) -> String {
 struct Status {
     cluster: String,
     #[serde(rename = "laid_out")]
-bootstrapped: bool,
+    bootstrapped: bool,
     leader: String,
     stores: Vec<Store>,
     keyspaces: Vec<Keyspace>,
@@ -220,7 +220,7 @@ struct Store {
     draining: bool,
     /// Seconds since the store's last heartbeat, or `None` if it has not sent one.
     #[serde(rename = "heard_s")]
-last_seen_ago_s: Option<u64>,
+    last_seen_ago_s: Option<u64>,
     leaders: u32,
     /// Requests per second to the regions that this store leads.
     load: u64,
@@ -248,7 +248,7 @@ struct Keyspace {
 struct PlannedOperation {
     region: u64,
     #[serde(rename = "what")]
-description: String,
+    description: String,
 }
 
 #[derive(Debug, Serialize)]
@@ -409,7 +409,8 @@ impl Status {
         }
         if !self.planned.is_empty() {
             let planned = self.planned.iter();
-            let planned = planned.map(|planned| vec![planned.region.to_string(), planned.description.clone()]);
+            let planned =
+                planned.map(|planned| vec![planned.region.to_string(), planned.description.clone()]);
             print(table(&["REGION", "PLANNED"], planned).trim_end())?;
         }
         let with_leader = self.regions.iter().filter(|region| region.leader != 0).count();

@@ -114,7 +114,8 @@ impl PartialFile {
         let out = out.open(&path).with_context(write_error)?;
         // The previous lock holder may have renamed the file between our `open` and `try_lock`. The open file
         // is then a finished backup and must not be truncated, so check that `path` still refers to it.
-        let is_still_at_path = || Ok::<_, io::Error>(out.metadata()?.ino() == std::fs::metadata(&path)?.ino());
+        let is_still_at_path =
+            || Ok::<_, io::Error>(out.metadata()?.ino() == std::fs::metadata(&path)?.ino());
         if matches!(out.try_lock(), Err(TryLockError::WouldBlock)) || !is_still_at_path().unwrap_or(false) {
             return Err(fail(
                 ErrorKind::FailedPrecondition,
@@ -210,7 +211,10 @@ pub(crate) async fn restore(env: &Env, pd: &Pd, identity: Identity, name: &str, 
         identity: Some(identity),
         keyspace,
     };
-    let existing_keys = backup.restore(&subject, progress_reporter()).await.map_err(backup_failure)?;
+    let existing_keys = backup
+        .restore(&subject, progress_reporter())
+        .await
+        .map_err(backup_failure)?;
     if existing_keys > 0 {
         note(format!("{existing_keys} keys already existed"));
     }

@@ -63,7 +63,9 @@ async fn replace_missing_stores(layout: &Layout, pd: &Pd, selected: &[String]) -
     }
     let old_stores = pd.status().await?.stores;
     missing.retain(|process| {
-        let mut stores = old_stores.iter().filter(|store| store.name == process.cluster_name);
+        let mut stores = old_stores
+            .iter()
+            .filter(|store| store.name == process.cluster_name);
         selected.is_empty()
             || selected.contains(&process.cluster_name)
             || stores.any(|store| selected.contains(&store.store.to_string()))
@@ -73,8 +75,9 @@ async fn replace_missing_stores(layout: &Layout, pd: &Pd, selected: &[String]) -
     }
     crate::cluster::supervisor::wait_for(layout, &missing).await?;
     // Wait for each new store's first heartbeat. Until then, the recovery would count it as lost too.
-    let is_awaiting_heartbeat =
-        |store: &StoreStatus| store.silent_s.is_none() && old_stores.iter().all(|old| old.store != store.store);
+    let is_awaiting_heartbeat = |store: &StoreStatus| {
+        store.silent_s.is_none() && old_stores.iter().all(|old| old.store != store.store)
+    };
     let first_heartbeats = async {
         while pd.status().await?.stores.iter().any(is_awaiting_heartbeat) {
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -133,7 +133,8 @@ fn show_ds(signed_zone: &SignedZone) -> Result<()> {
         note("DNSSEC is being disabled: the parent zone should have no DS record for this zone");
     } else if signed_zone.ds.is_empty() {
         let earliest_ready_s = signed_zone.keys.iter().filter_map(|key| key.ready_s).min();
-        let when = earliest_ready_s.map_or_else(String::new, |ready_s| format!(" before {}", timestamp(ready_s)));
+        let when =
+            earliest_ready_s.map_or_else(String::new, |ready_s| format!(" before {}", timestamp(ready_s)));
         note(format!(
             "no KSK is ready: the parent zone should have no DS record{when}"
         ));

@@ -48,12 +48,17 @@ pub(crate) async fn run(env: &Env, after: Option<String>) -> Result<()> {
 }
 
 fn format_event(event: &Event, vm_name: impl Fn(&VmId) -> String) -> String {
-    let reason_suffix = |text: &Option<String>| text.as_ref().map(|text| format!(": {text}")).unwrap_or_default();
+    let reason_suffix =
+        |text: &Option<String>| text.as_ref().map(|text| format!(": {text}")).unwrap_or_default();
     match event {
         Event::Vm(vm) => {
             let node = vm.node.as_deref().unwrap_or("no node");
             let state = vm.state;
-            format!("vm {}  {state} on {node}{}", vm.name, reason_suffix(&vm.state_reason))
+            format!(
+                "vm {}  {state} on {node}{}",
+                vm.name,
+                reason_suffix(&vm.state_reason)
+            )
         }
         Event::Operation(operation) => {
             let target = operation.volume.as_ref().unwrap_or(&operation.vm);

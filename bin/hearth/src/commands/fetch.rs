@@ -95,7 +95,11 @@ pub(super) async fn fetch(url: &str, has_checksum: bool) -> Result<DownloadedFil
             }
             Err(error) => error,
         };
-        attempts = if downloaded_bytes > bytes_before_attempt { 1 } else { attempts + 1 };
+        attempts = if downloaded_bytes > bytes_before_attempt {
+            1
+        } else {
+            attempts + 1
+        };
         if attempts >= MAX_ATTEMPTS {
             return Err(transfer_error).with_context(|| format!("cannot download `{url}`"));
         }
@@ -173,7 +177,9 @@ async fn write_body(
     downloaded_bytes: &mut u64,
     progress: &mut Progress,
 ) -> std::io::Result<Option<reqwest::Error>> {
-    let total_bytes = response.content_length().map(|remaining| downloaded_bytes.saturating_add(remaining));
+    let total_bytes = response
+        .content_length()
+        .map(|remaining| downloaded_bytes.saturating_add(remaining));
     let mut body = response.bytes_stream();
     while let Some(chunk) = body.next().await {
         let chunk = match chunk {
@@ -183,7 +189,10 @@ async fn write_body(
         file.write_all(&chunk)?;
         *downloaded_bytes += chunk.len() as u64;
         progress.show(match total_bytes {
-            Some(total_bytes) => format!("downloading: {} %", downloaded_bytes.saturating_mul(10) / total_bytes.max(1) * 10),
+            Some(total_bytes) => format!(
+                "downloading: {} %",
+                downloaded_bytes.saturating_mul(10) / total_bytes.max(1) * 10
+            ),
             None => format!("downloading: {} MiB", *downloaded_bytes >> 20),
         });
     }

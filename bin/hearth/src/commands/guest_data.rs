@@ -26,7 +26,8 @@ pub(super) fn ssh_keys(files: &[PathBuf]) -> Result<Vec<String>> {
                 "for example, --ssh-key ~/.ssh/id_ed25519.pub",
             ));
         }
-        let text = decode_text(&read(FILE_KIND, file)?).map_err(|error| invalid_file_error(FILE_KIND, file, error))?;
+        let text = decode_text(&read(FILE_KIND, file)?)
+            .map_err(|error| invalid_file_error(FILE_KIND, file, error))?;
         let keys = parse_ssh_keys(&text).map_err(|error| invalid_file_error(FILE_KIND, file, error))?;
         if keys.is_empty() {
             return Err(invalid_file_error(
@@ -69,8 +70,16 @@ pub(super) fn read(file_kind: &str, file: &Path) -> Result<Vec<u8>> {
 
 pub(super) fn invalid_file_error(file_kind: &str, file: &Path, reason: impl Explain) -> anyhow::Error {
     let reason = reason.explain();
-    let message = format!("cannot use the {file_kind} `{}`: {}", file.display(), reason.message);
-    fail(ErrorKind::InvalidArgument, message, reason.hint.unwrap_or_default())
+    let message = format!(
+        "cannot use the {file_kind} `{}`: {}",
+        file.display(),
+        reason.message
+    );
+    fail(
+        ErrorKind::InvalidArgument,
+        message,
+        reason.hint.unwrap_or_default(),
+    )
 }
 
 #[cfg(test)]

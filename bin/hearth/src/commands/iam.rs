@@ -23,9 +23,9 @@ use iam_client::wire::{
 };
 
 use super::Env;
-use super::authorization::{parse_condition, condition_text, scope_or_current_project};
+use super::authorization::{condition_text, parse_condition, scope_or_current_project};
 use super::session::aegis_for_credentials;
-use crate::cli::iam::{Binding, Iam, Key, ScopeArgs, Project, Role, ServiceAccount, Session};
+use crate::cli::iam::{Binding, Iam, Key, Project, Role, ScopeArgs, ServiceAccount, Session};
 use crate::output::{Row, note};
 
 impl Row for ProjectView {
@@ -70,7 +70,8 @@ impl Row for ApiKeyView {
             self.id.to_string(),
             self.name.to_string(),
             self.subject.clone(),
-            restriction.map(|limit| format!("{} on {}", limit.role, limit.on))
+            restriction
+                .map(|limit| format!("{} on {}", limit.role, limit.on))
                 .unwrap_or_default(),
             format_duration((self.expires_s * 1000).saturating_sub(now_ms())),
         ]
@@ -196,7 +197,8 @@ async fn project(env: &Env, command: Project) -> Result<()> {
             folder,
         } => {
             let destination = ProjectMove { organisation, folder };
-            env.out.list(&[aegis.move_project(name.as_ref(), &destination).await?])
+            env.out
+                .list(&[aegis.move_project(name.as_ref(), &destination).await?])
         }
     }
 }
@@ -320,7 +322,9 @@ async fn role(env: &Env, command: Role) -> Result<()> {
 async fn binding(env: &Env, command: Binding) -> Result<()> {
     let aegis = env.context.aegis().await?;
     match command {
-        Binding::List { place: on } => env.out.list(&aegis.bindings(&scope_or_current_project(env, on)?).await?),
+        Binding::List { place: on } => env
+            .out
+            .list(&aegis.bindings(&scope_or_current_project(env, on)?).await?),
         Binding::Create {
             subject,
             role,

@@ -33,7 +33,11 @@ pub(super) fn import_failure(file: &Path, error: &ImportError) -> anyhow::Error 
         ),
         _ => (ErrorKind::InvalidArgument, error.to_string(), error.hint()),
     };
-    fail(kind, format!("cannot import `{}`: {reason}", file.display()), hint)
+    fail(
+        kind,
+        format!("cannot import `{}`: {reason}", file.display()),
+        hint,
+    )
 }
 
 /// Converts a disk into a single temporary qcow2 file if it is split across files or, with `compact`, very

@@ -36,7 +36,8 @@ pub(crate) async fn run(env: &Env, data: &Path, args: Logs) -> Result<()> {
         .since
         .map(|seconds| seconds.saturating_mul(1000).min(MAX_SINCE_MS));
     let mut last_page = fetch(env, probe.as_ref(), &query).await?;
-    last_page.errors
+    last_page
+        .errors
         .iter()
         .for_each(|error| note(format!("warning: {error}")));
     if !args.follow && env.out.format != Format::Table {
@@ -57,7 +58,10 @@ pub(crate) async fn run(env: &Env, data: &Path, args: Logs) -> Result<()> {
         let newest = last_page.entries.last().and_then(|entry| time_ms(&entry.time));
         query.since_ms = query.since_ms.max(newest.map(|ms| ms.saturating_sub(OVERLAP_MS)));
         let page = fetch(env, probe.as_ref(), &query).await?;
-        let new_errors = page.errors.iter().filter(|error| !last_page.errors.contains(error));
+        let new_errors = page
+            .errors
+            .iter()
+            .filter(|error| !last_page.errors.contains(error));
         new_errors.for_each(|error| note(format!("warning: {error}")));
         show(env, &unseen_entries(&last_page.entries, &page.entries, &start))?;
         last_page = page;

@@ -26,7 +26,10 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, command: NodeMaintenan
         }
         NodeMaintenance::Disable { name, wait } => {
             let maintenance = client.set_maintenance(&name, false).await?;
-            show(env, &wait_for_vms_to_return(client, &name, maintenance, &wait).await?)
+            show(
+                env,
+                &wait_for_vms_to_return(client, &name, maintenance, &wait).await?,
+            )
         }
         NodeMaintenance::Show { name } => show(env, &client.get_maintenance(&name).await?),
     }
@@ -53,7 +56,10 @@ pub(super) async fn wait_for_vms_to_return(
                 "they return once the node is ready; check it with `hearth node list`",
             ));
         }
-        progress.show(format!("{name}: {} VMs left to return", maintenance.vms_to_return));
+        progress.show(format!(
+            "{name}: {} VMs left to return",
+            maintenance.vms_to_return
+        ));
         tokio::time::sleep(POLL_INTERVAL).await;
         match client.get_maintenance(name).await {
             Err(error) if error.kind() == Some(ErrorKind::Unavailable) => {}

@@ -143,14 +143,21 @@ async fn watch(env: &Env, filter: Option<&Mac>) -> Result<()> {
         for machine in &machines {
             let previous = states.get(&machine.machine).copied();
             let mut last_printed = previous.map_or(0, |(_, number)| number);
-            if machine.last.as_ref().is_some_and(|last| last.number > last_printed) {
+            if machine
+                .last
+                .as_ref()
+                .is_some_and(|last| last.number > last_printed)
+            {
                 for entry in kindling.metal_log(&machine.machine, last_printed).await?.entries {
                     last_printed = entry.number;
                     let failure_log = match entry.outcome {
                         Outcome::Failed => entry.log.as_str(),
                         _ => "",
                     };
-                    let line = format!("{}  {} {} {failure_log}", machine.machine, entry.step, entry.outcome);
+                    let line = format!(
+                        "{}  {} {} {failure_log}",
+                        machine.machine, entry.step, entry.outcome
+                    );
                     print(&escape_lines(line.trim_end()))?;
                 }
             }

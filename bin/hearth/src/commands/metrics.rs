@@ -42,7 +42,11 @@ pub(crate) async fn run(env: &Env, command: Metrics) -> Result<()> {
     let is_cumulative = matches!(metadata.kind.as_str(), "counter" | "histogram");
     let samples_by_labels = metrics::course(&raw, &metric, since_ms).await?;
     let series = samples_by_labels.into_iter().map(|(labels, samples)| {
-        let points = if is_cumulative { rates(&samples) } else { samples.clone() };
+        let points = if is_cumulative {
+            rates(&samples)
+        } else {
+            samples.clone()
+        };
         Series {
             sparkline: sparkline(&points, since_ms, now_ms),
             values: points.into_iter().map(|(_, value)| value).collect(),
@@ -123,8 +127,13 @@ pub(super) fn sparkline(samples: &[(u64, f64)], since_ms: u64, now_ms: u64) -> S
     let mut columns = [(0.0, 0_u32); SPARKLINE_COLUMNS];
     let span = now_ms.saturating_sub(since_ms).max(1);
     for (time_ms, value) in samples {
-        let column = time_ms.saturating_sub(since_ms).saturating_mul(SPARKLINE_COLUMNS as u64) / span;
-        let column = usize::try_from(column).unwrap_or(SPARKLINE_COLUMNS).min(SPARKLINE_COLUMNS - 1);
+        let column = time_ms
+            .saturating_sub(since_ms)
+            .saturating_mul(SPARKLINE_COLUMNS as u64)
+            / span;
+        let column = usize::try_from(column)
+            .unwrap_or(SPARKLINE_COLUMNS)
+            .min(SPARKLINE_COLUMNS - 1);
         if let Some((sum, count)) = columns.get_mut(column) {
             *sum += value;
             *count += 1;

@@ -1,9 +1,9 @@
 //! Dispatches the parsed command line to the commands, which have one module per resource.
 
 mod audit;
+mod authorization;
 pub(crate) mod backup;
 mod backup_chain;
-mod db_backup;
 mod bmc;
 mod bridge;
 mod cdrom;
@@ -14,6 +14,7 @@ mod console;
 mod context;
 mod databases;
 mod db;
+mod db_backup;
 #[cfg(target_os = "linux")]
 mod db_recover;
 mod device;
@@ -46,14 +47,12 @@ mod overlay;
 mod pools;
 mod quota;
 mod replication;
-mod authorization;
 mod rotate_keys;
 mod security;
 mod session;
 mod text_file;
 mod trash;
 mod trust;
-mod vnc;
 mod upgrade;
 mod usage;
 pub(crate) mod vm;
@@ -63,6 +62,7 @@ mod vm_export;
 mod vm_import;
 mod vm_snapshot;
 mod vm_update;
+mod vnc;
 mod volume;
 mod volume_contents;
 

@@ -141,9 +141,10 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
                 wait,
             )
         }
-        Command::Remove { vm, index, wait } => {
-            (client.remove_nic(project, &parse_vm_name(&vm)?, index).await?, wait)
-        }
+        Command::Remove { vm, index, wait } => (
+            client.remove_nic(project, &parse_vm_name(&vm)?, index).await?,
+            wait,
+        ),
     };
     wait_and_show(env, client, vm, &wait).await
 }

@@ -211,7 +211,9 @@ pub(super) async fn drain(env: &Env, client: &PlasmaClient, name: &Name, wait: &
     let mut progress = Progress::new();
     let remaining = loop {
         match client.node_vms(name).await {
-            Ok(remaining) if !wait.wait || remaining.items.iter().all(|vm| vm.stays.is_some()) => break remaining.items,
+            Ok(remaining) if !wait.wait || remaining.items.iter().all(|vm| vm.stays.is_some()) => {
+                break remaining.items;
+            }
             Ok(remaining) => {
                 let migratable = remaining.items.iter().filter(|vm| vm.stays.is_none()).count();
                 progress.show(format!("{name}: {migratable} VMs left to migrate"));

@@ -178,7 +178,9 @@ pub(crate) async fn wait(
                     return Err(fail(
                         ErrorKind::FailedPrecondition,
                         format!("the {target} did not reach the requested state: {reason}"),
-                        format!("its node keeps retrying; check with {show_command}, or cancel with {delete_command}"),
+                        format!(
+                            "its node keeps retrying; check with {show_command}, or cancel with {delete_command}"
+                        ),
                     ));
                 }
             }

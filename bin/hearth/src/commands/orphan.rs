@@ -58,7 +58,11 @@ impl Row for AnyOrphan {
         let (kind, project, node, details) = match self {
             AnyOrphan::Database(database) => {
                 let missing_project = || database.project_id.as_ref().map(|_| "(gone)".to_owned());
-                let project = database.project.as_ref().map(Name::to_string).or_else(missing_project);
+                let project = database
+                    .project
+                    .as_ref()
+                    .map(Name::to_string)
+                    .or_else(missing_project);
                 ("database", project, None, bytes(database.used_bytes))
             }
             AnyOrphan::Compute(orphan) => {
@@ -112,7 +116,9 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     match command {
         Command::List => {
             if !response.awaited_nodes.is_empty() {
-                note(crate::cluster::orphans::awaited_nodes_message(&response.awaited_nodes));
+                note(crate::cluster::orphans::awaited_nodes_message(
+                    &response.awaited_nodes,
+                ));
             }
             env.out.list(&items)
         }
@@ -199,7 +205,10 @@ fn find<'a>(items: &'a [AnyOrphan], id_or_name: &str) -> Result<&'a AnyOrphan> {
     if let Some(by_id) = items.iter().find(|item| item.id() == id_or_name) {
         return Ok(by_id);
     }
-    let matches: Vec<&AnyOrphan> = items.iter().filter(|item| item.name() == Some(id_or_name)).collect();
+    let matches: Vec<&AnyOrphan> = items
+        .iter()
+        .filter(|item| item.name() == Some(id_or_name))
+        .collect();
     match matches.as_slice() {
         [only_match] => Ok(only_match),
         [] => Err(fail(
@@ -216,8 +225,13 @@ fn find<'a>(items: &'a [AnyOrphan], id_or_name: &str) -> Result<&'a AnyOrphan> {
 }
 
 async fn adopt_database(env: &Env, orphan: &DatabaseOrphan, name: Option<Name>) -> Result<()> {
-    let missing_argument =
-        |problem: &str, hint: &str| fail(ErrorKind::InvalidArgument, format!("{} {problem}", orphan.id), hint);
+    let missing_argument = |problem: &str, hint: &str| {
+        fail(
+            ErrorKind::InvalidArgument,
+            format!("{} {problem}", orphan.id),
+            hint,
+        )
+    };
     let name = name.map(|name| name.to_string()).or_else(|| orphan.name.clone());
     let name = name.ok_or_else(|| missing_argument("has lost its name", "specify one with `--name`"))?;
     let project = match (explicit_project(env), &orphan.project, &orphan.project_id) {

@@ -35,7 +35,8 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Default(DefaultQuota::Set(args)) => apply_in_aegis(env, None, &args.settings()).await?,
     };
     let line = |resource: &ResourceQuota| {
-        resource.limit
+        resource
+            .limit
             .map_or_else(|| "no limit".to_owned(), |limit| format_amount(resource, limit))
     };
     let lines: Vec<_> = defaults
@@ -56,16 +57,27 @@ async fn apply_and_show_project(env: &Env, settings: &Settings) -> Result<()> {
     }
     // Aegis receives every setting except the numeric limits that PlasmaVMC has just stored.
     let mut aegis_settings = settings.to_vec();
-    aegis_settings.retain(|setting| !(is_compute(setting) && matches!(setting.1, QuotaSetting::Explicit(Limit(Some(_))))));
+    aegis_settings.retain(|setting| {
+        !(is_compute(setting) && matches!(setting.1, QuotaSetting::Explicit(Limit(Some(_)))))
+    });
     let quotas = match apply_in_aegis(env, Some(&project), &aegis_settings).await {
         Ok(quotas) => Ok(quotas),
         // Tolerate the error if there was nothing to change in Aegis, or if the server is too old to have a
         // default quota that the project could be exempted from. PlasmaVMC's limits are still shown.
-        Err(error) if aegis_settings.is_empty() || (aegis_settings.iter().all(is_compute) && is_not_found(&error)) => Err(error),
+        Err(error)
+            if aegis_settings.is_empty()
+                || (aegis_settings.iter().all(is_compute) && is_not_found(&error)) =>
+        {
+            Err(error)
+        }
         Err(error) => return Err(error),
     };
-    let has_compute =
-        |quotas: &ResourceQuotas| quotas.resources.iter().any(|resource| resource.kind == Kind::Vms.info().name);
+    let has_compute = |quotas: &ResourceQuotas| {
+        quotas
+            .resources
+            .iter()
+            .any(|resource| resource.kind == Kind::Vms.info().name)
+    };
     if compute.is_none() && quotas.as_ref().map_or(true, has_compute) {
         compute = Some(apply_in_plasmavmc(env, &project, &[]).await?);
     }
@@ -80,7 +92,11 @@ async fn apply_and_show_project(env: &Env, settings: &Settings) -> Result<()> {
         note(format!("warning: some quotas are not shown: {warning}"));
     }
     let mut lines = vec![("project".to_owned(), project.to_string())];
-    lines.extend(resources.iter().map(|resource| (label(resource), format_usage(resource))));
+    lines.extend(
+        resources
+            .iter()
+            .map(|resource| (label(resource), format_usage(resource))),
+    );
     let (compute, network) = compute.unzip();
     print(
         env,

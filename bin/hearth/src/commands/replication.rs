@@ -81,7 +81,8 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             })));
         }
         Command::Failover { name, wait } => {
-            return super::vm::wait_and_show(env, client, client.fail_over(project, &name).await?, &wait).await;
+            return super::vm::wait_and_show(env, client, client.fail_over(project, &name).await?, &wait)
+                .await;
         }
         Command::Delete { name } => {
             let had_ha = client.get_vm_details(project, &name).await?.ha;

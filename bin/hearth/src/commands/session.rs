@@ -73,7 +73,11 @@ pub(crate) async fn login(env: &Env, login: Login) -> Result<()> {
 
 fn suggest_project(env: &Env, identity: &WhoAmI) -> Result<()> {
     let project = env.context.settings()?.project;
-    if let Some(other) = identity.projects.first().filter(|_| !identity.projects.contains(&project)) {
+    if let Some(other) = identity
+        .projects
+        .first()
+        .filter(|_| !identity.projects.contains(&project))
+    {
         note(format!(
             "you have no role in the project `{project}`; select one with `hearth context set-project {other}`"
         ));
@@ -138,7 +142,10 @@ pub(crate) async fn credentials_token(env: &Env, audience: &str) -> Result<Strin
     let tokens = device_sign_in(&aegis, Some(MAX_SIGN_IN_AGE_S)).await?;
     let identity = aegis.with_token(&tokens.access_token).whoami().await?;
     if identity.id != previous_identity.id {
-        let message = format!("you signed in as {} instead of {}", identity.subject, previous_identity.subject);
+        let message = format!(
+            "you signed in as {} instead of {}",
+            identity.subject, previous_identity.subject
+        );
         return Err(fail(
             ErrorKind::PermissionDenied,
             message,
@@ -164,7 +171,10 @@ async fn device_sign_in(aegis: &AegisClient, max_age: Option<u64>) -> Result<Tok
     let mut poll_interval = Duration::from_secs(authorization.interval.max(1));
     while Instant::now() < deadline {
         tokio::time::sleep(poll_interval).await;
-        match aegis.device_poll(&authorization.device_code, poll_interval).await? {
+        match aegis
+            .device_poll(&authorization.device_code, poll_interval)
+            .await?
+        {
             DeviceWait::Done(tokens) => return Ok(tokens),
             DeviceWait::Pending(next) => poll_interval = next,
         }

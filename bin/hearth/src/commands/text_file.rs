@@ -46,7 +46,8 @@ pub(crate) fn read_bytes(file_kind: &str, file: &Path, max_bytes: u64) -> Result
 }
 
 pub(crate) fn read_up_to(file_kind: &str, file: &Path, max_bytes: u64) -> Result<String> {
-    hearth_text::decode_text(&read_bytes(file_kind, file, max_bytes)?).map_err(|error| invalid_file_error(file_kind, file, error))
+    hearth_text::decode_text(&read_bytes(file_kind, file, max_bytes)?)
+        .map_err(|error| invalid_file_error(file_kind, file, error))
 }
 
 pub(crate) fn read(file_kind: &str, file: &Path) -> Result<String> {
@@ -56,5 +57,6 @@ pub(crate) fn read(file_kind: &str, file: &Path) -> Result<String> {
 /// Reads text, tolerating invalid bytes. Meant for formats that are ASCII except for their comments, which
 /// may have any encoding.
 pub(crate) fn read_lossy(file_kind: &str, file: &Path, max_bytes: u64) -> Result<String> {
-    hearth_text::decode_lossy(&read_bytes(file_kind, file, max_bytes)?).map_err(|error| invalid_file_error(file_kind, file, error))
+    hearth_text::decode_lossy(&read_bytes(file_kind, file, max_bytes)?)
+        .map_err(|error| invalid_file_error(file_kind, file, error))
 }

@@ -10,7 +10,7 @@ use iam_client::wire::{self, AuthorityChange, AuthorityStep};
 
 use super::Env;
 use super::session::aegis_for_credentials;
-use crate::cli::iam::{Authority, Force, Issuer, Link, FederatedIdentityArgs};
+use crate::cli::iam::{Authority, FederatedIdentityArgs, Force, Issuer, Link};
 use crate::output::{Progress, Row, note, print};
 
 /// How long a CA rotation step waits for processes that it would otherwise lock out.
@@ -97,7 +97,10 @@ async fn show(env: &Env, aegis: &AegisClient) -> Result<()> {
     let fields = [
         ("active", authorities.bundle.signing.clone()),
         ("prepared", authorities.bundle.next.clone().unwrap_or_default()),
-        ("to be retired", authorities.bundle.previous.clone().unwrap_or_default()),
+        (
+            "to be retired",
+            authorities.bundle.previous.clone().unwrap_or_default(),
+        ),
         ("pending", authorities.behind.join(", ")),
     ];
     env.out.show(&authorities, &fields)

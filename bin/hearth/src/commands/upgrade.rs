@@ -72,7 +72,11 @@ impl Machine {
         let first_address = machines.iter().find_map(|machine| machine.address);
         let joined = machines.into_iter().filter_map(|machine| {
             let own_address = machine.address?;
-            let host = if machine.compute_only { first_address? } else { own_address };
+            let host = if machine.compute_only {
+                first_address?
+            } else {
+                own_address
+            };
             Some(Machine {
                 node: machine.node,
                 url: format!(
@@ -131,7 +135,13 @@ pub(super) async fn upgrade(env: &Env, binary: Option<&Path>, finalize: bool, fo
 async fn roll_out(env: &Env, path: &Path) -> Result<()> {
     let binary = std::fs::read(path).with_context(|| format!("cannot read `{}`", path.display()))?;
     let release = Release::of(Sha256::digest(&binary).into());
-    switch_machines(env, &Machine::list_in_upgrade_order(env).await?, release, Some(&binary)).await
+    switch_machines(
+        env,
+        &Machine::list_in_upgrade_order(env).await?,
+        release,
+        Some(&binary),
+    )
+    .await
 }
 
 pub(super) async fn rollback(env: &Env, to: Option<Release>, dry_run: bool, force: bool) -> Result<()> {
@@ -225,7 +235,12 @@ async fn check_records(env: &Env, machines: &[Machine], release: &Release) -> Re
 
 /// Switches the machines to `release`, one at a time and in order. Machines that already run it are skipped.
 /// The binary, if given, is uploaded to each machine first.
-async fn switch_machines(env: &Env, machines: &[Machine], release: Release, binary: Option<&[u8]>) -> Result<()> {
+async fn switch_machines(
+    env: &Env,
+    machines: &[Machine],
+    release: Release,
+    binary: Option<&[u8]>,
+) -> Result<()> {
     let mut progress = Progress::new();
     for machine in machines {
         let node = &machine.node;

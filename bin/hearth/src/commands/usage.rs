@@ -12,10 +12,22 @@ use crate::output::{Format, note, print, table};
 type Series = (&'static str, fn(&MetricPoint) -> Option<f64>, fn(f64) -> String);
 
 const SERIES: [Series; 9] = [
-    ("cpu", |point| Some(point.cpus_used? / point.cpus?), format_percent),
+    (
+        "cpu",
+        |point| Some(point.cpus_used? / point.cpus?),
+        format_percent,
+    ),
     ("memory", |point| point.memory_used_bytes, format_size),
-    ("disk read", |point| point.disk_read_bytes_per_s, format_throughput),
-    ("disk write", |point| point.disk_written_bytes_per_s, format_throughput),
+    (
+        "disk read",
+        |point| point.disk_read_bytes_per_s,
+        format_throughput,
+    ),
+    (
+        "disk write",
+        |point| point.disk_written_bytes_per_s,
+        format_throughput,
+    ),
     ("disk reads", |point| point.disk_reads_per_s, format_rate),
     ("disk writes", |point| point.disk_writes_per_s, format_rate),
     (

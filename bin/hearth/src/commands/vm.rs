@@ -16,7 +16,7 @@ use plasmavmc_client::types::{
 use plasmavmc_client::update::VmReboot;
 
 use super::vm_batch::{self, Action};
-use super::{Env, console, guest_data, op, vnc, vm_backup};
+use super::{Env, console, guest_data, op, vm_backup, vnc};
 use crate::cli::{BootWait, Vm as Command, VmCreate as CreateArgs, Wait, WaitFor, vm_settings};
 use crate::failure::fail;
 use crate::output::{Format, Progress, Row, bytes, note};
@@ -168,7 +168,9 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         }
         Command::Console { name } => console::run(&client, &project, &parse_vm_name(&name)?).await,
         Command::Restore(args) => super::backup::restore(env, &client, &project, *args).await,
-        Command::Explain { name } => show_explanation(env, &client.explain_vm(&project, &parse_vm_name(&name)?).await?),
+        Command::Explain { name } => {
+            show_explanation(env, &client.explain_vm(&project, &parse_vm_name(&name)?).await?)
+        }
         Command::Secure { name, groups } => {
             if groups.is_empty() {
                 note(

@@ -45,7 +45,9 @@ pub(super) async fn run(env: &Env, project: &Name, args: vm_transfer::VmImport) 
     let (approval_tx, approval_rx) = oneshot::channel();
     let file = args.file.clone();
     let work_dir = directory.path().to_owned();
-    let reader = tokio::task::spawn_blocking(move || read_source(&file, &work_dir, &lookup, description_tx, approval_rx));
+    let reader = tokio::task::spawn_blocking(move || {
+        read_source(&file, &work_dir, &lookup, description_tx, approval_rx)
+    });
     if let Ok(vm) = description_rx.await {
         let plan = upload(env, project, &query(&args, true), vm, Stream::default()).await?;
         if args.dry_run {

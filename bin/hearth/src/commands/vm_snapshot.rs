@@ -102,12 +102,19 @@ pub(super) async fn clone(env: &Env, client: &PlasmaClient, project: &Name, args
     let mut request = VmClone::new(args.new);
     request.snapshot = args.snapshot;
     request.start = !args.no_start;
-    let clone = client.clone_vm(project, &parse_vm_name(&args.vm)?, &request).await?;
+    let clone = client
+        .clone_vm(project, &parse_vm_name(&args.vm)?, &request)
+        .await?;
     wait_and_show(env, client, clone, &args.wait).await
 }
 
 /// Waits for the snapshot's operation if `--wait` is in effect. Returns whether it waited.
-async fn wait_if_requested(client: &PlasmaClient, project: &Name, snapshot: &VmSnapshot, wait: &Wait) -> Result<bool> {
+async fn wait_if_requested(
+    client: &PlasmaClient,
+    project: &Name,
+    snapshot: &VmSnapshot,
+    wait: &Wait,
+) -> Result<bool> {
     let Some(operation) = snapshot.operation.as_ref().filter(|_| wait.wait) else {
         return Ok(false);
     };

@@ -84,6 +84,9 @@ fn describe(change: &PendingChange) -> String {
         (Value::String(text), _) => text.clone(),
         (other, _) => other.to_string(),
     };
-    let name = size_field.unwrap_or(field).replace("vcpus", "cpus").replace('_', " ");
+    let name = size_field
+        .unwrap_or(field)
+        .replace("vcpus", "cpus")
+        .replace('_', " ");
     format!("{name} {} -> {}", text(&change.current), text(&change.desired))
 }

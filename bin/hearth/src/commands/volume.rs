@@ -53,7 +53,9 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         }
         Command::Show { name } => show(
             env,
-            &client.get_volume_details(&project, &parse_volume_name(&name)?).await?,
+            &client
+                .get_volume_details(&project, &parse_volume_name(&name)?)
+                .await?,
         ),
         Command::Create(args) => create(env, &client, &project, args).await,
         Command::Update {
@@ -64,7 +66,9 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             update.deletion_protection = deletion_protection;
             show(
                 env,
-                &client.update_volume(&project, &parse_volume_name(&name)?, &update).await?,
+                &client
+                    .update_volume(&project, &parse_volume_name(&name)?, &update)
+                    .await?,
             )
         }
         Command::Snapshot { name, snapshot, wait } => {
@@ -78,7 +82,9 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             wait_and_show(env, &client, volume, &wait).await
         }
         Command::Attach { name, vm, wait } => {
-            let volume = client.attach_volume(&project, &parse_volume_name(&name)?, &vm).await?;
+            let volume = client
+                .attach_volume(&project, &parse_volume_name(&name)?, &vm)
+                .await?;
             wait_and_show(env, &client, volume, &wait).await
         }
         Command::Detach { name, wait } => {
@@ -86,7 +92,9 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             wait_and_show(env, &client, volume, &wait).await
         }
         Command::Resize { name, size, wait } => {
-            let volume = client.resize_volume(&project, &parse_volume_name(&name)?, size).await?;
+            let volume = client
+                .resize_volume(&project, &parse_volume_name(&name)?, size)
+                .await?;
             wait_and_show(env, &client, volume, &wait).await
         }
         Command::Move { name, to, node, wait } => {

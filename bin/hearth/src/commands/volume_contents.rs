@@ -50,7 +50,9 @@ pub(super) async fn upload(
             show_progress(&mut progress, &label, done_bytes, total);
         }
     };
-    Ok(client.upload_volume(project, name, file, args.raw, on_progress).await?)
+    Ok(client
+        .upload_volume(project, name, file, args.raw, on_progress)
+        .await?)
 }
 
 #[derive(Serialize)]

@@ -321,11 +321,17 @@ mod tests {
             let mut cache = KnownNodes::read(&own_settings, &file);
             assert_eq!(cache.nodes, ["https://n"]);
             cache.update_from(&discovery("TWO\n"));
-            assert_eq!(read_ca(&cache.trusted_cas(&file).unwrap()).unwrap(), expected_bundle);
+            assert_eq!(
+                read_ca(&cache.trusted_cas(&file).unwrap()).unwrap(),
+                expected_bundle
+            );
         }
         let other = settings("https://b", "https://b", &ca);
         assert_eq!(KnownNodes::read(&other, &file), KnownNodes::new(&other));
         fs::write(&file, "{").unwrap();
-        assert_eq!(KnownNodes::read(&own_settings, &file), KnownNodes::new(&own_settings));
+        assert_eq!(
+            KnownNodes::read(&own_settings, &file),
+            KnownNodes::new(&own_settings)
+        );
     }
 }

@@ -23,7 +23,8 @@ impl Environment {
     pub(super) fn read() -> Self {
         let text = |name| Some(std::env::var_os(name)?.to_string_lossy().into_owned());
         let mut options = std::env::args_os().take_while(|word| word != "--");
-        let has_context_flag = options.any(|word| word.to_string_lossy().split('=').next() == Some("--context"));
+        let has_context_flag =
+            options.any(|word| word.to_string_lossy().split('=').next() == Some("--context"));
         Self {
             url: text("HEARTH_URL").filter(|url| !url.is_empty() && !has_context_flag),
             api_key: text("HEARTH_API_KEY").map(|key| key.trim_start_matches('\u{feff}').trim().to_owned()),

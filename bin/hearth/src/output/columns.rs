@@ -64,7 +64,8 @@ fn column(name: &str, header: &[&str], rows: &[Vec<String>], values: &[Value]) -
             .iter()
             .filter_map(Value::as_object)
             .flat_map(|object| object.keys().cloned());
-        let available_columns: BTreeSet<String> = header.iter().copied().map(normalize).chain(fields).collect();
+        let available_columns: BTreeSet<String> =
+            header.iter().copied().map(normalize).chain(fields).collect();
         // Only warn: the JSON omits empty fields, and whether a script fails must not depend on the data.
         super::note(format!(
             "warning: no listed item has `{name}`; the columns are {}",
@@ -82,9 +83,12 @@ fn format_cell(value: &Value) -> String {
         Value::Null => String::new(),
         Value::String(text) => text.clone(),
         Value::Array(items) => Vec::from_iter(items.iter().map(format_cell)).join(","),
-        Value::Object(fields) => {
-            Vec::from_iter(fields.iter().map(|(key, value)| format!("{key}={}", format_cell(value)))).join(",")
-        }
+        Value::Object(fields) => Vec::from_iter(
+            fields
+                .iter()
+                .map(|(key, value)| format!("{key}={}", format_cell(value))),
+        )
+        .join(","),
         other => other.to_string(),
     }
 }

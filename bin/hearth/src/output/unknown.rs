@@ -109,7 +109,9 @@ pub(super) fn has_unknown_values() -> bool {
 /// contains. Returns the unknown values for which no cell was found.
 pub(super) fn restore_in_cells(item: &Value, headings: &[&str], cells: &mut [String]) -> Vec<UnknownValue> {
     let mut without_cell = responses().unknown_values.clone();
-    without_cell.retain(|unknown| contains_unknown(item, "", unknown) && !restore_in_cell(unknown, item, headings, cells));
+    without_cell.retain(|unknown| {
+        contains_unknown(item, "", unknown) && !restore_in_cell(unknown, item, headings, cells)
+    });
     without_cell
 }
 
@@ -117,7 +119,9 @@ fn contains_unknown(json: &Value, field: &str, unknown: &UnknownValue) -> bool {
     match json {
         Value::String(text) => field == unknown.field && *text == unknown.value,
         Value::Array(items) => items.iter().any(|item| contains_unknown(item, field, unknown)),
-        Value::Object(fields) => fields.iter().any(|(name, value)| contains_unknown(value, name, unknown)),
+        Value::Object(fields) => fields
+            .iter()
+            .any(|(name, value)| contains_unknown(value, name, unknown)),
         _ => false,
     }
 }

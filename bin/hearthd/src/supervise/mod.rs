@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use hearth_node::plan::{PlanEntry, FOLLOWS_SPEC_FILE, Plan, RELOAD_FILE};
+use hearth_node::plan::{FOLLOWS_SPEC_FILE, Plan, PlanEntry, RELOAD_FILE};
 use hearth_service::config::ServiceConfig;
 use kindling_client::release::Release;
 use nix::fcntl::{Flock, FlockArg};
@@ -23,20 +23,20 @@ use tokio::net::UnixListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 mod added_roles;
-mod unsupervised;
 mod pidfile;
 mod plan;
 mod probe;
 mod process;
 mod releases;
 mod trial;
+mod unsupervised;
 
 pub(crate) use added_roles::spawn_added_roles;
-pub(crate) use unsupervised::exec_process;
 pub(crate) use plan::print_plan;
 use process::{Process, STOP_TIMEOUT, TICK, stop_all};
 pub(crate) use releases::KINDLING;
 use releases::ReleaseStore;
+pub(crate) use unsupervised::exec_process;
 
 /// How long a stage may take to become ready before the next one starts anyway. Services wait for each other by
 /// themselves; the order only keeps their logs quiet.
@@ -190,7 +190,8 @@ impl Supervisor {
                 .processes
                 .iter()
                 .filter(|process| process.entry.stage == stage);
-            let mut pending_targets: Vec<String> = in_stage.map(|process| process.entry.ready.clone()).collect();
+            let mut pending_targets: Vec<String> =
+                in_stage.map(|process| process.entry.ready.clone()).collect();
             while stage_start.elapsed() < STAGE_TIMEOUT {
                 self.tick(stage);
                 let probe_start = Instant::now();

@@ -28,7 +28,10 @@ impl ProcessIdentity {
         }
         // The state is field 3, so skipping 18 more fields reaches the start time in field 22.
         let start = fields.nth(18)?.parse().ok()?;
-        Some(ProcessIdentity { pid, start_ticks: start })
+        Some(ProcessIdentity {
+            pid,
+            start_ticks: start,
+        })
     }
 
     pub(crate) fn is_alive(self) -> bool {
@@ -39,7 +42,8 @@ impl ProcessIdentity {
 /// Writes `PID START` atomically through a rename. If the write fails, it is retried once after freeing disk
 /// space.
 pub(crate) fn write(path: &Path, pid: u32) -> Result<()> {
-    let process = ProcessIdentity::lookup(pid).with_context(|| format!("process {pid} has already exited"))?;
+    let process =
+        ProcessIdentity::lookup(pid).with_context(|| format!("process {pid} has already exited"))?;
     let temp_path = path.with_extension("new");
     let write = || fs::write(&temp_path, format!("{} {}\n", process.pid, process.start_ticks));
     write()

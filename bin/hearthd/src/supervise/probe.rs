@@ -39,7 +39,10 @@ impl Probe {
     pub(crate) async fn is_connected(entry: &PlanEntry) -> bool {
         let socket = Path::new(entry.ready.trim_start_matches("unix:"));
         match entry.args.first().map(String::as_str) {
-            Some("agent") => matches!(control::is_registered(socket, PROBE_TIMEOUT).await, Ok(None | Some(true))),
+            Some("agent") => matches!(
+                control::is_registered(socket, PROBE_TIMEOUT).await,
+                Ok(None | Some(true))
+            ),
             Some("guard") => control::holds_lease(socket, PROBE_TIMEOUT).await,
             _ => true,
         }

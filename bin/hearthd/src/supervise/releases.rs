@@ -66,7 +66,8 @@ impl ReleaseStore {
     /// Binds the socket on which the supervisor receives upgrade requests.
     pub(super) fn listen(&self) -> Result<UnixListener> {
         let created = durable::create_dir_all(&self.directory, durable::PRIVATE_DIR_MODE);
-        created.and_then(|()| hearth_service::socket::bind(&self.directory.join(SOCKET)))
+        created
+            .and_then(|()| hearth_service::socket::bind(&self.directory.join(SOCKET)))
             .with_context(|| format!("cannot listen in {}", self.directory.display()))
     }
 
@@ -85,7 +86,10 @@ impl ReleaseStore {
     pub(super) fn update_selection(&mut self, change: impl FnOnce(&mut Selection)) -> Result<()> {
         let mut selection = self.selection.clone();
         change(&mut selection);
-        write_private(&self.directory.join(SELECTION_FILE), &serde_json::to_vec(&selection)?)?;
+        write_private(
+            &self.directory.join(SELECTION_FILE),
+            &serde_json::to_vec(&selection)?,
+        )?;
         self.selection = selection;
         Ok(())
     }
@@ -128,7 +132,9 @@ mod tests {
         };
         let mut store = ReleaseStore::open(scenario.dir()).unwrap();
         let _listener = store.listen().unwrap();
-        store.update_selection(|selection| selection.is_trying = true).unwrap();
+        store
+            .update_selection(|selection| selection.is_trying = true)
+            .unwrap();
         scenario.acknowledge("select");
     }
 
@@ -166,7 +172,9 @@ mod tests {
             .update_selection(|selection| selection.running = Release::of([1; 32]))
             .unwrap();
         assert_eq!(reopen().unwrap().running_program(), store.running_program());
-        store.update_selection(|selection| selection.installed.1 += 1).unwrap();
+        store
+            .update_selection(|selection| selection.installed.1 += 1)
+            .unwrap();
         assert_eq!(reopen().unwrap().running_program(), store.installed);
         fs::write(store.directory.join(SELECTION_FILE), "{}").unwrap();
         assert!(reopen().is_err());

@@ -139,7 +139,8 @@ impl Supervisor {
         restarted: &mut Vec<String>,
     ) -> Result<()> {
         let program = self.releases.program(release);
-        self.releases.update_selection(|selection| selection.is_trying = true)?;
+        self.releases
+            .update_selection(|selection| selection.is_trying = true)?;
         let plan = plan::query_plan(&program, &self.data_dir).await?;
         self.apply(plan.process, &program).await;
         let mut started = Vec::new();

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
-use hearth_node::plan::{PlanEntry, Plan};
+use hearth_node::plan::{Plan, PlanEntry};
 
 use super::pidfile;
 

@@ -17,7 +17,7 @@
 use flaredb_client::{Pair, Raw};
 use iam_authn::trail::Hash;
 
-use crate::store::records::{AUDIT_RECORDS, AUDIT_BLOCKS, AuditBlockRecord, VERSION, audit_record_key};
+use crate::store::records::{AUDIT_BLOCKS, AUDIT_RECORDS, AuditBlockRecord, VERSION, audit_record_key};
 use crate::store::{Commit, Store, StoreError, StoredEntry};
 
 /// Number of records that are archived and expired together. Their keys differ only in the last two hex
@@ -82,9 +82,17 @@ impl Archive {
     }
 
     /// Writes a block to FlareDB. A `ttl_s` of 0 means that it does not expire.
-    async fn put_block(&self, pointer: &AuditBlockRecord, block: &[StoredEntry], ttl_s: u64) -> Result<(), StoreError> {
+    async fn put_block(
+        &self,
+        pointer: &AuditBlockRecord,
+        block: &[StoredEntry],
+        ttl_s: u64,
+    ) -> Result<(), StoreError> {
         let pair = |stored: &StoredEntry| Pair {
-            key: stored.key.replacen(AUDIT_RECORDS, &archive_prefix(pointer), 1).into(),
+            key: stored
+                .key
+                .replacen(AUDIT_RECORDS, &archive_prefix(pointer), 1)
+                .into(),
             value: stored.value.clone().into(),
         };
         let pairs: Vec<Pair> = block.iter().map(pair).collect();
@@ -99,7 +107,10 @@ impl Archive {
     /// Returns the records from `number` on, in order, up to the size of one block.
     pub(crate) async fn records_from(&self, number: u64) -> Result<Vec<StoredEntry>, StoreError> {
         let key = audit_record_key(number);
-        let mut records = self.store.list_from(AUDIT_RECORDS, &key, RECORDS_PER_BLOCK).await?;
+        let mut records = self
+            .store
+            .list_from(AUDIT_RECORDS, &key, RECORDS_PER_BLOCK)
+            .await?;
         if let Some(pointer) = self
             .store
             .list_from(AUDIT_BLOCKS, &pointer_key(&key), 1)
@@ -114,9 +125,16 @@ impl Archive {
 
     /// Returns the last `limit` records before `number`, newest first, or fewer if it reaches the start of
     /// the log.
-    pub(crate) async fn records_before(&self, number: Option<u64>, limit: usize) -> Result<Vec<StoredEntry>, StoreError> {
+    pub(crate) async fn records_before(
+        &self,
+        number: Option<u64>,
+        limit: usize,
+    ) -> Result<Vec<StoredEntry>, StoreError> {
         let end = audit_record_key(number.unwrap_or(u64::MAX));
-        let mut records = self.store.list_descending(AUDIT_RECORDS, Some(&end), limit).await?;
+        let mut records = self
+            .store
+            .list_descending(AUDIT_RECORDS, Some(&end), limit)
+            .await?;
         let end = records.last().map_or(end, |oldest| oldest.key.clone());
         let pointers_end = pointer_key(&end) + "~";
         for pointer in self
@@ -135,7 +153,8 @@ impl Archive {
 
     /// Returns the block that starts at record `first`, or `None` if it is incomplete or has a gap.
     pub(crate) async fn block(&self, first: u64) -> Result<Option<Vec<StoredEntry>>, StoreError> {
-        Ok(Some(self.records_from(first).await?).filter(|block| is_complete_block(block, &audit_record_key(first))))
+        Ok(Some(self.records_from(first).await?)
+            .filter(|block| is_complete_block(block, &audit_record_key(first))))
     }
 
     /// Returns the Chainfire writes that delete the block that starts at record `first`.
@@ -168,7 +187,10 @@ impl Archive {
     pub(crate) async fn archive_old_blocks(&self) -> Result<usize, StoreError> {
         let mut moved = 0;
         while self.database.is_some() && moved < MAX_BLOCKS_PER_SWEEP * RECORDS_PER_BLOCK {
-            let oldest = self.store.list_from(AUDIT_RECORDS, AUDIT_RECORDS, 2 * RECORDS_PER_BLOCK).await?;
+            let oldest = self
+                .store
+                .list_from(AUDIT_RECORDS, AUDIT_RECORDS, 2 * RECORDS_PER_BLOCK)
+                .await?;
             let Some(block @ [first, .., last]) = oldest.get(..RECORDS_PER_BLOCK) else {
                 break;
             };
@@ -218,7 +240,10 @@ mod tests {
         };
         let records: Vec<StoredEntry> = (0..=RECORDS_PER_BLOCK).map(record).collect();
         assert!(is_complete_block(&records[..RECORDS_PER_BLOCK], &records[0].key));
-        assert!(!is_complete_block(&records[..RECORDS_PER_BLOCK - 1], &records[0].key));
+        assert!(!is_complete_block(
+            &records[..RECORDS_PER_BLOCK - 1],
+            &records[0].key
+        ));
         assert!(!is_complete_block(&records[1..], &records[1].key));
     }
 }

@@ -28,8 +28,9 @@ use crate::app::{AuditActor, Metrics, SetupError, now_ms};
 use crate::archive::{self, Archive};
 use crate::seal::{Sealed, Sealer};
 use crate::store::records::{
-    AuditRecord, ChangeRecord, LEGACY_AUDIT_RECORDS, RequestFields, AUDIT_RECORDS, AUDIT_HEAD_KEY, AUDIT_SIGNING_KEY, AUDIT_START_KEY,
-    AuditHeadRecord, AuditKeyRecord, AuditStartRecord, VERSION, audit_record_key,
+    AUDIT_HEAD_KEY, AUDIT_RECORDS, AUDIT_SIGNING_KEY, AUDIT_START_KEY, AuditHeadRecord, AuditKeyRecord,
+    AuditRecord, AuditStartRecord, ChangeRecord, LEGACY_AUDIT_RECORDS, RequestFields, VERSION,
+    audit_record_key,
 };
 use crate::store::{Commit, Store, StoreError, StoredEntry};
 
@@ -229,7 +230,9 @@ impl Head {
             // exists.
             commit = commit.guard(AUDIT_START_KEY, 0);
         }
-        let commit = commit.guard(AUDIT_HEAD_KEY, self.revision).put(AUDIT_HEAD_KEY, &next);
+        let commit = commit
+            .guard(AUDIT_HEAD_KEY, self.revision)
+            .put(AUDIT_HEAD_KEY, &next);
         (next, commit)
     }
 }
@@ -253,7 +256,9 @@ impl AuditLog {
                 v: VERSION,
                 seed: Sealed::new(sealer, KEY_PURPOSE, &seed)?,
             };
-            let commit = Commit::default().guard(AUDIT_SIGNING_KEY, 0).put(AUDIT_SIGNING_KEY, &record);
+            let commit = Commit::default()
+                .guard(AUDIT_SIGNING_KEY, 0)
+                .put(AUDIT_SIGNING_KEY, &record);
             match store.commit(commit).await {
                 // Read the key back. Another server may have created it first, or the response to this commit
                 // may have been lost.
@@ -367,7 +372,11 @@ impl AuditLog {
                     let old_size = head.record.tree.size();
                     let new_size = current_head.record.tree.size();
                     if new_size < old_size {
-                        tracing::error!(had = old_size, has = new_size, "the audit log was rolled back to an earlier state");
+                        tracing::error!(
+                            had = old_size,
+                            has = new_size,
+                            "the audit log was rolled back to an earlier state"
+                        );
                     }
                     // If the head has moved, another server appended first, and the loop retries. Otherwise,
                     // either a guard of the action failed, or an unsigned record is in the way.
@@ -389,7 +398,11 @@ impl AuditLog {
 
     /// Returns the error to report if a record exists at or after `next_key`, beyond the signed head. Such a
     /// record means that the head was rolled back or that the record was forged.
-    async fn find_unsigned_record(&self, next_key: &str, head_revision: i64) -> Result<Option<StoreError>, StoreError> {
+    async fn find_unsigned_record(
+        &self,
+        next_key: &str,
+        head_revision: i64,
+    ) -> Result<Option<StoreError>, StoreError> {
         let beyond_head = self.store.list_from(AUDIT_RECORDS, next_key, 1).await?;
         let Some(record) = beyond_head.into_iter().next() else {
             return Ok(None);
@@ -439,10 +452,17 @@ impl AuditLog {
     /// Deletes the oldest blocks whose records are all older than `before_ms`, and returns the number of
     /// records deleted. The rest of the log stays verifiable, and each deletion appends a record that
     /// verifiers look for.
-    pub(crate) async fn expire_before(&self, record_store: &Archive, before_ms: u64) -> Result<u64, StoreError> {
+    pub(crate) async fn expire_before(
+        &self,
+        record_store: &Archive,
+        before_ms: u64,
+    ) -> Result<u64, StoreError> {
         let mut expired = 0;
         for _ in 0..MAX_EXPIRED_BLOCKS_PER_SWEEP {
-            if !self.expire_oldest_block(record_store, Expiry::Age(before_ms)).await? {
+            if !self
+                .expire_oldest_block(record_store, Expiry::Age(before_ms))
+                .await?
+            {
                 break;
             }
             expired += RECORDS_PER_BLOCK;
@@ -474,7 +494,11 @@ impl AuditLog {
         if matches!(expiry, Expiry::Age(before_ms) if newest_ms >= before_ms) {
             return Ok(false);
         }
-        if let Some(stored) = record_store.records_from(first + RECORDS_PER_BLOCK).await?.first() {
+        if let Some(stored) = record_store
+            .records_from(first + RECORDS_PER_BLOCK)
+            .await?
+            .first()
+        {
             prev_hashes.push(stored.read::<AuditRecord>()?.prev);
         }
         // Each record holds the hash of its predecessor, so a mismatch means that a record was modified.

@@ -26,15 +26,11 @@
 //!         └─ store: Chainfire or memory        seal: AES-256-GCM         iam-authn, iam-authz: pure logic
 //! ```
 
-#![expect(
-    missing_docs,
-    missing_debug_implementations,
-    reason = "public only for iam-server"
-)]
+#![expect(missing_debug_implementations, reason = "public only for iam-server")]
 
 pub mod app;
 mod archive;
+mod audit_log;
 pub mod http;
 pub mod seal;
 pub mod store;
-mod audit_log;

@@ -233,8 +233,14 @@ mod tests {
         let text = sign_assertion(&pair, &valid_claims);
         assert_eq!(claimed_client(&text).as_deref(), Some("wiki"));
         assert_eq!(check(&text), Ok(expected.clone()));
-        assert_eq!(check(&sign_assertion(&pair, &with_claim("aud", json!(["x", URL])))), Ok(expected));
-        assert_eq!(check(&sign_assertion(&other, &valid_claims)), Err(AssertionError::Signature));
+        assert_eq!(
+            check(&sign_assertion(&pair, &with_claim("aud", json!(["x", URL])))),
+            Ok(expected)
+        );
+        assert_eq!(
+            check(&sign_assertion(&other, &valid_claims)),
+            Err(AssertionError::Signature)
+        );
         for (name, value, error) in [
             ("iss", json!("app"), AssertionError::Claims),
             ("sub", json!("app"), AssertionError::Claims),

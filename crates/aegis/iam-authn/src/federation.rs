@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::assertion::{MAX_CLOCK_SKEW_S, ClientKey, unverified_claim};
+use crate::assertion::{ClientKey, MAX_CLOCK_SKEW_S, unverified_claim};
 use crate::token::{Expectation, KeySet, SigningKey, TokenError, decode_with_type, sign_with_type};
 
 /// The `typ` header of VM tokens. It keeps them distinct from access tokens and users' ID tokens (RFC 8725
@@ -84,7 +84,11 @@ pub fn verify_vm_token(
     validate_claims(decode_with_type(VM_TYPE, token, keys)?, expected, now_s)
 }
 
-fn validate_claims(claims: VerifiedClaims, expected: Expectation<'_>, now_s: u64) -> Result<VerifiedClaims, TokenError> {
+fn validate_claims(
+    claims: VerifiedClaims,
+    expected: Expectation<'_>,
+    now_s: u64,
+) -> Result<VerifiedClaims, TokenError> {
     if claims.iss != expected.issuer {
         return Err(TokenError::Issuer);
     }

@@ -111,7 +111,10 @@ fn check_client_data(expected: &Expectation<'_>, kind: &str, client_data: &[u8])
 }
 
 /// Parses the authenticator data and checks its relying party ID hash and flags.
-fn parse_authenticator_data<'a>(expected: &Expectation<'_>, data: &'a [u8]) -> Result<AuthenticatorData<'a>, PasskeyError> {
+fn parse_authenticator_data<'a>(
+    expected: &Expectation<'_>,
+    data: &'a [u8],
+) -> Result<AuthenticatorData<'a>, PasskeyError> {
     let parsed = data.split_first_chunk::<32>().and_then(|(rp_id_hash, rest)| {
         let (flags, rest) = rest.split_first()?;
         let (counter, rest) = rest.split_first_chunk::<4>()?;

@@ -138,7 +138,10 @@ mod tests {
     #[test]
     fn weak_passwords_are_refused_with_a_reason() {
         assert_eq!(check("short", "ada"), Err(PasswordError::TooShort));
-        assert_eq!(check("aaaaaaaaaaaaa", "bob"), Err(PasswordError::TooFewDistinctCharacters));
+        assert_eq!(
+            check("aaaaaaaaaaaaa", "bob"),
+            Err(PasswordError::TooFewDistinctCharacters)
+        );
         assert_eq!(
             check("my-name-is-Ada-yes", "ada"),
             Err(PasswordError::ContainsName)

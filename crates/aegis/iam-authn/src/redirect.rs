@@ -108,7 +108,8 @@ pub fn check(uri: &str) -> Result<(), RedirectError> {
         }
         None => false,
     };
-    has_safe_scheme.then_some(())
+    has_safe_scheme
+        .then_some(())
         .ok_or_else(|| RedirectError::Scheme(uri.to_owned()))
 }
 
@@ -137,7 +138,8 @@ pub fn matches(registered: &str, requested: &str) -> bool {
     }
     // A URI that differs only in its port must still pass the registration checks.
     check(requested).is_ok()
-        && split_loopback_uri(registered).is_some_and(|registered| split_loopback_uri(requested) == Some(registered))
+        && split_loopback_uri(registered)
+            .is_some_and(|registered| split_loopback_uri(requested) == Some(registered))
 }
 
 /// Percent-encodes a URI component (RFC 3986 section 2.1).

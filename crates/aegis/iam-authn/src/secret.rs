@@ -101,7 +101,8 @@ impl Secret {
             return Err(SecretError);
         }
         let is_handle_char = |c: char| c.is_ascii_alphanumeric() || c == '-';
-        let is_handle_valid = (1..=MAX_HANDLE_BYTES).contains(&handle.len()) && handle.chars().all(is_handle_char);
+        let is_handle_valid =
+            (1..=MAX_HANDLE_BYTES).contains(&handle.len()) && handle.chars().all(is_handle_char);
         let decoded = URL_SAFE_NO_PAD.decode(secret).map_err(|_| SecretError)?;
         if !is_handle_valid || decoded.len() != SECRET_BYTES {
             return Err(SecretError);

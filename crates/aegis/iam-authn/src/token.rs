@@ -205,7 +205,11 @@ pub fn sign(claims: &AccessClaims, key: &SigningKey) -> Result<String, TokenErro
 }
 
 /// Signs `claims` with the given `typ` header, so that verifiers of other token types reject the token.
-pub(crate) fn sign_with_type(typ: &str, claims: &impl Serialize, key: &SigningKey) -> Result<String, TokenError> {
+pub(crate) fn sign_with_type(
+    typ: &str,
+    claims: &impl Serialize,
+    key: &SigningKey,
+) -> Result<String, TokenError> {
     let mut header = Header::new(Algorithm::ES256);
     header.typ = Some(typ.to_owned());
     header.kid = Some(key.kid.clone());
@@ -243,7 +247,11 @@ pub fn verify(
 
 /// Returns the claims of a token that has type `typ` and is signed by one of `keys`. The caller must check
 /// the times, issuer and audience.
-pub(crate) fn decode_with_type<T: DeserializeOwned>(typ: &str, token: &str, keys: &KeySet) -> Result<T, TokenError> {
+pub(crate) fn decode_with_type<T: DeserializeOwned>(
+    typ: &str,
+    token: &str,
+    keys: &KeySet,
+) -> Result<T, TokenError> {
     // This limit is higher than `MAX_TOKEN_LENGTH`, because application tokens list the user's groups.
     if token.len() > crate::assertion::MAX_TOKEN_BYTES {
         return Err(TokenError::Malformed);

@@ -103,7 +103,10 @@ impl Parameters {
         let tag = tag.as_ref();
         let offset = usize::from(tag.last().copied().unwrap_or_default() & 15);
         let word = tag.get(offset..offset + 4).unwrap_or_default();
-        let number = word.iter().fold(0_u32, |value, byte| (value << 8) | u32::from(*byte)) & 0x7fff_ffff;
+        let number = word
+            .iter()
+            .fold(0_u32, |value, byte| (value << 8) | u32::from(*byte))
+            & 0x7fff_ffff;
         let digits = self.digits.clamp(6, 8);
         format!("{:01$}", number % 10_u32.pow(digits.into()), usize::from(digits))
     }
@@ -119,7 +122,11 @@ impl Parameters {
         // Check every step without returning early, so that timing does not reveal which one matched.
         steps.fold(None, |matched_step, step| {
             let is_match = bool::from(self.code(key, step).as_bytes().ct_eq(input.as_bytes()));
-            if is_match && step > last_used_step { Some(step) } else { matched_step }
+            if is_match && step > last_used_step {
+                Some(step)
+            } else {
+                matched_step
+            }
         })
     }
 }
@@ -157,7 +164,10 @@ pub fn recovery_code(random: &[u8; RECOVERY_BYTES]) -> String {
 #[must_use]
 pub fn normalise_recovery(input: &str) -> Option<String> {
     let significant_chars = input.chars().filter(|c| !c.is_whitespace() && *c != '-');
-    let letters: Vec<char> = significant_chars.map(|c| c.to_ascii_uppercase()).take(17).collect();
+    let letters: Vec<char> = significant_chars
+        .map(|c| c.to_ascii_uppercase())
+        .take(17)
+        .collect();
     let is_valid = letters.len() == 16
         && letters
             .iter()
@@ -258,7 +268,11 @@ mod tests {
             (102, 0, false),
         ] {
             let verified = verify(KEY, &code(KEY, step), now_s, last_used_step);
-            assert_eq!(verified, is_accepted.then_some(step), "{step} after {last_used_step}");
+            assert_eq!(
+                verified,
+                is_accepted.then_some(step),
+                "{step} after {last_used_step}"
+            );
         }
     }
 

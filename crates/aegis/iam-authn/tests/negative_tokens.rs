@@ -395,7 +395,8 @@ fn oauth_access_token_checks_expiry_issuer_and_audience() {
     let token = ResourceClaims::from(good)
         .sign(Signer::Es256(&fixture.key))
         .unwrap();
-    let is_valid = |issuer, now_s| ResourceClaims::verify(&token, &fixture.keys, &[], issuer, now_s).is_some();
+    let is_valid =
+        |issuer, now_s| ResourceClaims::verify(&token, &fixture.keys, &[], issuer, now_s).is_some();
     assert!(is_valid(EXPECTED.issuer, NOW + 299));
     assert!(!is_valid(EXPECTED.issuer, NOW + 300));
     assert!(!is_valid("https://other.test", NOW));

@@ -104,7 +104,14 @@ fn spec_vectors_verify_and_any_modified_byte_fails() {
         }
         // Another passkey's public key must not verify the signature.
         let other = register_vector(&VECTORS[1 - number]);
-        let result = verify(&expectation_for(&challenge), &other.key, 0, &client, &authenticator, &signature);
+        let result = verify(
+            &expectation_for(&challenge),
+            &other.key,
+            0,
+            &client,
+            &authenticator,
+            &signature,
+        );
         assert_eq!(result, Err(PasskeyError::Signature));
     }
 }
@@ -123,7 +130,12 @@ fn rsa_keys_as_used_by_windows_are_accepted() {
     let get_data = client_data_json("webauthn.get");
     let head = [hex(RP_ID_HASH), hex("4500000007"), vec![0; 16], hex("0001aa")].concat();
     let key = [hex("a401030339010020590100"), n.to_vec(), hex("2143010001")].concat();
-    let passkey = register(&expectation_for("AAAA"), create_data.as_bytes(), &[head, key].concat()).unwrap();
+    let passkey = register(
+        &expectation_for("AAAA"),
+        create_data.as_bytes(),
+        &[head, key].concat(),
+    )
+    .unwrap();
     assert_eq!((passkey.id.as_str(), passkey.counter), ("qg", 7));
     let authenticator = [hex(RP_ID_HASH), hex("0500000008")].concat();
     let message = [authenticator.as_slice(), Sha256::digest(&get_data).as_slice()].concat();
@@ -141,7 +153,10 @@ fn rsa_keys_as_used_by_windows_are_accepted() {
             &signature,
         )
     };
-    assert_eq!((check(7), check(8)), (Ok(8), Err(PasskeyError::CounterNotIncreased)));
+    assert_eq!(
+        (check(7), check(8)),
+        (Ok(8), Err(PasskeyError::CounterNotIncreased))
+    );
 }
 
 #[test]
@@ -150,8 +165,16 @@ fn wrong_origin_rp_id_challenge_or_unverified_user_is_rejected() {
     let challenge = challenge(&client);
     let passkey = register_vector(&VECTORS[0]);
     let good = expectation_for(&challenge);
-    let check =
-        |expect: Expectation<'_>, counter| verify(&expect, &passkey.key, counter, &client, &authenticator, &signature);
+    let check = |expect: Expectation<'_>, counter| {
+        verify(
+            &expect,
+            &passkey.key,
+            counter,
+            &client,
+            &authenticator,
+            &signature,
+        )
+    };
     for (expect, error) in [
         (
             Expectation {
@@ -191,11 +214,21 @@ fn wrong_origin_rp_id_challenge_or_unverified_user_is_rejected() {
         "the counter went backwards"
     );
     // An assertion must not be accepted as a registration.
-    assert_eq!(register(&good, &client, &authenticator), Err(PasskeyError::WrongContext));
+    assert_eq!(
+        register(&good, &client, &authenticator),
+        Err(PasskeyError::WrongContext)
+    );
     // A response from a cross-origin frame is rejected.
     let framed = String::from_utf8(client.clone()).unwrap();
     let framed = framed.replace("\"crossOrigin\":false", "\"crossOrigin\":true");
-    let framed_result = verify(&good, &passkey.key, 0, framed.as_bytes(), &authenticator, &signature);
+    let framed_result = verify(
+        &good,
+        &passkey.key,
+        0,
+        framed.as_bytes(),
+        &authenticator,
+        &signature,
+    );
     assert_eq!(framed_result, Err(PasskeyError::WrongContext));
 }
 

@@ -20,7 +20,9 @@ impl World {
     /// application.
     pub fn put_application<'a>(&mut self, name: &str, actions: impl IntoIterator<Item = &'a String>) {
         let qualified = actions.into_iter().map(|action| format!("{name}.{action}"));
-        let actions: BTreeSet<String> = qualified.filter(|full_name| crate::action(full_name).is_none()).collect();
+        let actions: BTreeSet<String> = qualified
+            .filter(|full_name| crate::action(full_name).is_none())
+            .collect();
         if actions.is_empty() {
             self.policies.applications.remove(name);
         } else {

@@ -98,7 +98,8 @@ impl FromStr for Network {
     fn from_str(text: &str) -> Result<Self, ConditionError> {
         // Reject host bits and IPv4-mapped addresses. A mapped network would never match, because client
         // addresses are converted to IPv4 first.
-        let is_canonical = |net: &IpNet| net.addr() == net.network() && net.addr().to_canonical() == net.addr();
+        let is_canonical =
+            |net: &IpNet| net.addr() == net.network() && net.addr().to_canonical() == net.addr();
         // Use the standard library's parser, because ipnet's accepts leading zeros, which other tools read as
         // octal.
         let parse =
@@ -403,7 +404,9 @@ mod tests {
     #[test]
     fn halves_keep_the_order_of_addresses() {
         let addresses = ["::", "::1", "7fff::", "8000::", "8000::8000:0:0:1", "ffff::"];
-        let halves: Vec<_> = addresses.map(|text| ordered_halves(bits(text.parse().unwrap()))).to_vec();
+        let halves: Vec<_> = addresses
+            .map(|text| ordered_halves(bits(text.parse().unwrap())))
+            .to_vec();
         assert!(halves.is_sorted(), "{halves:?}");
     }
 }

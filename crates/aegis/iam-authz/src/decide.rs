@@ -121,7 +121,9 @@ fn evaluate(world: &World, request: &AuthzRequest<'_>, apply_forbids: bool) -> D
         .or_else(|| ENGINE.evaluate_slice(world, &caller, &target, &request.context, &slice));
     let cap = request.context.cap;
     let exceeds_cap = cap.is_some_and(|cap| !world.cap_allows(&cap, request.action, &chain));
-    verdict.map_or(Decision::DEFAULT_DENY, |verdict| apply_token_scope(verdict, exceeds_cap))
+    verdict.map_or(Decision::DEFAULT_DENY, |verdict| {
+        apply_token_scope(verdict, exceeds_cap)
+    })
 }
 
 /// Collects the policies that can affect this request.
@@ -132,7 +134,9 @@ fn build_slice<'a>(
     subject: &Subject,
     apply_forbids: bool,
 ) -> Slice<'a> {
-    let bindings: Vec<_> = world.bindings_granting(subjects, target.chain, target.action).collect();
+    let bindings: Vec<_> = world
+        .bindings_granting(subjects, target.chain, target.action)
+        .collect();
     let denies = if apply_forbids && world.has_denies() {
         world.denies_covering(target.chain, target.action).collect()
     } else {
@@ -212,26 +216,36 @@ pub fn is_scope_visible(world: &World, subject: &Subject, resource: &ResourceRef
     };
     // A scope is visible if any permission on it is usable, even if the role lacks the read permission or a
     // deny policy blocks that.
-    let has_usable_action =
-        |role: RoleRef, target: &ResourceRef| world.role_actions(role).into_iter().any(|action_name| is_allowed(action_name, target));
+    let has_usable_action = |role: RoleRef, target: &ResourceRef| {
+        world
+            .role_actions(role)
+            .into_iter()
+            .any(|action_name| is_allowed(action_name, target))
+    };
     let mut checked_roles = BTreeSet::new();
-    if world
-        .applicable_bindings(&subjects, &chain)
-        .any(|entry| checked_roles.insert(entry.binding.role) && has_usable_action(entry.binding.role, &scope_resource))
-    {
+    if world.applicable_bindings(&subjects, &chain).any(|entry| {
+        checked_roles.insert(entry.binding.role) && has_usable_action(entry.binding.role, &scope_resource)
+    }) {
         return true;
     }
     !matches!(node, Node::Project(_))
         && world.bindings_of(&subjects).any(|binding| {
             let scope = binding.node;
-            let is_descendant = scope != node && world.chain(scope).is_some_and(|chain| chain.contains(&node));
-            is_descendant && (has_usable_action(binding.role, &scope.as_resource()) || can_read_any_project(world, scope, &is_allowed))
+            let is_descendant =
+                scope != node && world.chain(scope).is_some_and(|chain| chain.contains(&node));
+            is_descendant
+                && (has_usable_action(binding.role, &scope.as_resource())
+                    || can_read_any_project(world, scope, &is_allowed))
         })
 }
 
 /// Whether the caller may read any project under `scope`. A deny policy that blocks access to the scope
 /// itself need not apply to its contents.
-fn can_read_any_project(world: &World, scope: Node, is_allowed: &impl Fn(&str, &ResourceRef) -> bool) -> bool {
+fn can_read_any_project(
+    world: &World,
+    scope: Node,
+    is_allowed: &impl Fn(&str, &ResourceRef) -> bool,
+) -> bool {
     world
         .subtree(scope)
         .into_iter()

@@ -14,8 +14,8 @@
 //! it.
 
 use crate::{
-    AuthenticatedBy, Change, Condition, Context, CustomRole, Deny, Group, Node, Principal, PrincipalKind,
-    Project, AuthzRequest, RoleRef, Subject, World, decide,
+    AuthenticatedBy, AuthzRequest, Change, Condition, Context, CustomRole, Deny, Group, Node, Principal,
+    PrincipalKind, Project, RoleRef, Subject, World, decide,
 };
 
 /// The caller that requests a change.
@@ -180,14 +180,20 @@ fn deny_admin_scope(world: &World, node: Node) -> Node {
 ///
 /// # Errors
 /// The [`ChangeRefusal`] describes the first violation.
-pub fn check_no_escalation(world: &World, requester: &ChangeRequester<'_>, change: &Change) -> Result<(), ChangeRefusal> {
+pub fn check_no_escalation(
+    world: &World,
+    requester: &ChangeRequester<'_>,
+    change: &Change,
+) -> Result<(), ChangeRefusal> {
     match change {
         Change::PutBinding(binding) => {
             let grantees = expand_grantees(world, &binding.subject);
             let condition = binding.condition.as_ref();
             require_role(world, requester, &grantees, binding.role, binding.node, condition)
         }
-        Change::PutGroup(id, group) => check_group_update(world, requester, &Subject::Group(*id), group, change),
+        Change::PutGroup(id, group) => {
+            check_group_update(world, requester, &Subject::Group(*id), group, change)
+        }
         Change::RemoveGroup(id) => check_denies_naming_group(world, requester, &Subject::Group(*id)),
         Change::PutPrincipal(id, principal) => match world.principal(*id) {
             None => Ok(()),
@@ -201,7 +207,9 @@ pub fn check_no_escalation(world: &World, requester: &ChangeRequester<'_>, chang
             Some(old) => check_role_update(world, requester, RoleRef::Custom(*id), old, role),
         },
         Change::PutFolder(id, folder) => check_move(world, requester, Node::Folder(*id), folder.parent),
-        Change::PutProject(id, project) => check_move(world, requester, Node::Project(*id), project_parent(project)),
+        Change::PutProject(id, project) => {
+            check_move(world, requester, Node::Project(*id), project_parent(project))
+        }
         // These only remove access or create an empty scope. Deny policies need only the permission from
         // `permissions_for_change`.
         Change::RemovePrincipal(_)
@@ -218,7 +226,11 @@ pub fn check_no_escalation(world: &World, requester: &ChangeRequester<'_>, chang
 
 /// Requires the caller to hold every permission that `subject` has, directly or through groups. This protects
 /// operations that let the caller, or someone of its choice, act as `subject`.
-pub fn require_permissions_of(world: &World, requester: &ChangeRequester<'_>, subject: &Subject) -> Result<(), ChangeRefusal> {
+pub fn require_permissions_of(
+    world: &World,
+    requester: &ChangeRequester<'_>,
+    subject: &Subject,
+) -> Result<(), ChangeRefusal> {
     let subjects = world.subjects_of(subject).unwrap_or_default();
     let grantees = [subjects.clone()];
     for binding in world.bindings_of(&subjects) {
@@ -238,7 +250,8 @@ pub fn require_unconditional_permission(
 ) -> Result<(), ChangeRefusal> {
     let subjects = world.subjects_of(requester.subject).unwrap_or_default();
     let chain = world.chain(node).unwrap_or_default();
-    let applies = |deny: &Deny| deny.covers(action) && deny.applies_to(&subjects) && chain.contains(&deny.node);
+    let applies =
+        |deny: &Deny| deny.covers(action) && deny.applies_to(&subjects) && chain.contains(&deny.node);
     if world.denies().any(applies) {
         return Err(ChangeRefusal::NotHeld {
             action: action.to_owned(),
@@ -285,7 +298,11 @@ fn check_group_update(
 
 /// Requires the caller to be able to delete every deny policy that names `group` or a group that contains it,
 /// because a membership change can move principals out of such a policy's reach.
-fn check_denies_naming_group(world: &World, requester: &ChangeRequester<'_>, group: &Subject) -> Result<(), ChangeRefusal> {
+fn check_denies_naming_group(
+    world: &World,
+    requester: &ChangeRequester<'_>,
+    group: &Subject,
+) -> Result<(), ChangeRefusal> {
     let group_and_ancestors = world.subjects_of(group).unwrap_or_default();
     let names_group = |deny: &&Deny| {
         deny.subjects
@@ -299,7 +316,11 @@ fn check_denies_naming_group(world: &World, requester: &ChangeRequester<'_>, gro
         .try_for_each(|deny| require_can_delete_deny(world, requester, deny))
 }
 
-fn require_can_delete_deny(world: &World, requester: &ChangeRequester<'_>, deny: &Deny) -> Result<(), ChangeRefusal> {
+fn require_can_delete_deny(
+    world: &World,
+    requester: &ChangeRequester<'_>,
+    deny: &Deny,
+) -> Result<(), ChangeRefusal> {
     let scope = deny_admin_scope(world, deny.node).as_resource();
     let request = AuthzRequest::new(requester.subject, "iam.deny.delete", &scope, requester.context);
     if decide(world, &request).allowed {
@@ -367,7 +388,12 @@ fn check_role_update(
 
 /// Checks the move of `node` to `parent`. The move brings the node under the bindings and boundaries of its
 /// new ancestors, and out of the deny policies of its old ones.
-fn check_move(world: &World, requester: &ChangeRequester<'_>, node: Node, parent: Node) -> Result<(), ChangeRefusal> {
+fn check_move(
+    world: &World,
+    requester: &ChangeRequester<'_>,
+    node: Node,
+    parent: Node,
+) -> Result<(), ChangeRefusal> {
     let (Some(old_chain), Some(mut new_chain)) = (world.chain(node), world.chain(parent)) else {
         return Ok(());
     };
@@ -442,11 +468,9 @@ fn require_permission(
         return not_held();
     }
     let has_binding = world.bindings_granting(&subjects, &chain, action).any(|entry| {
-        entry
-            .binding
-            .condition
-            .as_ref()
-            .is_none_or(|held_condition| condition.is_some_and(|granted_condition| granted_condition.implies(held_condition)))
+        entry.binding.condition.as_ref().is_none_or(|held_condition| {
+            condition.is_some_and(|granted_condition| granted_condition.implies(held_condition))
+        })
     });
     if !has_binding {
         return not_held();
@@ -458,11 +482,16 @@ fn require_permission(
             continue;
         }
         let covers_node = chain.contains(&deny.node);
-        let is_on_descendant = || world.chain(deny.node).is_some_and(|deny_chain| deny_chain.contains(&node));
+        let is_on_descendant = || {
+            world
+                .chain(deny.node)
+                .is_some_and(|deny_chain| deny_chain.contains(&node))
+        };
         if !covers_node && !is_on_descendant() {
             continue;
         }
-        if (covers_node && deny.unless.is_none()) || grantees.iter().any(|grantee| !deny.applies_to(grantee)) {
+        if (covers_node && deny.unless.is_none()) || grantees.iter().any(|grantee| !deny.applies_to(grantee))
+        {
             return not_held();
         }
     }

@@ -42,12 +42,17 @@ pub use actions::{ACTIONS, Action, Role, RoleError, action};
 pub use applications::is_service_name;
 pub use change::Change;
 pub use condition::{Condition, ConditionError, Hours, MAX_NETWORKS, MAX_TAGS, MAX_TEXT, Network};
-pub use decide::{Decision, Explanation, AuthzRequest, decide, explain, is_scope_visible};
+pub use decide::{AuthzRequest, Decision, Explanation, decide, explain, is_scope_visible};
 pub use engine::{Attributes, AuthenticatedBy, Context, PLATFORM_POLICIES, PolicyRef, SCHEMA};
-pub use escalation::{ChangeRequester, ChangeRefusal, require_unconditional_permission, permissions_for_change, check_no_escalation, require_permissions_of};
+pub use escalation::{
+    ChangeRefusal, ChangeRequester, check_no_escalation, permissions_for_change, require_permissions_of,
+    require_unconditional_permission,
+};
 pub use model::{
     Binding, Cap, CapError, CustomRole, Deny, Folder, Group, Node, NodeError, Organisation, Principal,
     PrincipalKind, Project, ResourceRef, RoleRef, RoleRefError, Subject,
 };
-pub use search::{AccessChange, MAX_DIFFERENCES, access_changes, allowed_scopes, allowed_actions, allowed_subjects};
+pub use search::{
+    AccessChange, MAX_DIFFERENCES, access_changes, allowed_actions, allowed_scopes, allowed_subjects,
+};
 pub use world::{GraphError, MAX_FOLDER_DEPTH, MAX_GROUP_DEPTH, MAX_GROUPS_PER_PRINCIPAL, World};

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::world::subject_of;
 use crate::{
-    Attributes, AuthenticatedBy, Binding, Change, Context, Deny, Node, AuthzRequest, ResourceRef, Subject, World,
-    action, decide,
+    Attributes, AuthenticatedBy, AuthzRequest, Binding, Change, Context, Deny, Node, ResourceRef, Subject,
+    World, action, decide,
 };
 
 /// Maximum number of differences that a dry run returns.
@@ -143,7 +143,16 @@ pub fn allowed_scopes(world: &World, subject: &Subject, action_name: &str, conte
     world
         .nodes()
         .filter(is_candidate)
-        .filter(|node| is_allowed(world, subject, action_name, &node.as_resource(), context, attributes))
+        .filter(|node| {
+            is_allowed(
+                world,
+                subject,
+                action_name,
+                &node.as_resource(),
+                context,
+                attributes,
+            )
+        })
         .collect()
 }
 
@@ -172,7 +181,8 @@ pub fn access_changes(
                     return (differences, false);
                 }
                 evaluated_count += 1;
-                let is_allowed_in = |world| is_allowed(world, subject, action, &resource, context, Attributes::default());
+                let is_allowed_in =
+                    |world| is_allowed(world, subject, action, &resource, context, Attributes::default());
                 let allowed = is_allowed_in(after);
                 if is_allowed_in(before) != allowed {
                     differences.push(AccessChange {
@@ -199,7 +209,10 @@ impl AffectedPairs {
     /// Marks the given subjects as affected in `node` and in all its descendants.
     fn add(&mut self, world: &World, node: Node, subjects: &BTreeSet<Subject>) {
         for scope in world.subtree(node) {
-            self.subjects_by_scope.entry(scope).or_default().extend(subjects.iter().cloned());
+            self.subjects_by_scope
+                .entry(scope)
+                .or_default()
+                .extend(subjects.iter().cloned());
         }
     }
 

@@ -95,7 +95,10 @@ impl World {
     pub fn put_group(&mut self, id: PrincipalId, group: Group) {
         self.remove_group(id);
         for member in &group.members {
-            self.groups_by_member.entry(member.clone()).or_default().insert(id);
+            self.groups_by_member
+                .entry(member.clone())
+                .or_default()
+                .insert(id);
         }
         self.groups.insert(id, Arc::new(group));
     }
@@ -140,7 +143,12 @@ impl World {
             if let Subject::Group(subgroup) = member
                 && visited.insert(subgroup)
             {
-                pending.extend(updated.group(*subgroup).into_iter().flat_map(|subgroup| &subgroup.members));
+                pending.extend(
+                    updated
+                        .group(*subgroup)
+                        .into_iter()
+                        .flat_map(|subgroup| &subgroup.members),
+                );
             }
         }
         Ok(())
@@ -150,7 +158,8 @@ impl World {
     /// number exceeds the limit.
     fn ancestor_groups(&self, subject: &Subject) -> Option<BTreeSet<PrincipalId>> {
         let mut ancestors = BTreeSet::new();
-        let mut layer: BTreeSet<PrincipalId> = self.groups_by_member.get(subject).cloned().unwrap_or_default();
+        let mut layer: BTreeSet<PrincipalId> =
+            self.groups_by_member.get(subject).cloned().unwrap_or_default();
         for _ in 0..MAX_GROUP_DEPTH {
             let mut next_layer = BTreeSet::new();
             for id in layer {
@@ -377,7 +386,8 @@ impl World {
     /// searches but not decisions.
     #[must_use]
     pub fn subtree(&self, node: Node) -> Vec<Node> {
-        let is_in_subtree = |candidate: &Node| self.chain(*candidate).is_some_and(|chain| chain.contains(&node));
+        let is_in_subtree =
+            |candidate: &Node| self.chain(*candidate).is_some_and(|chain| chain.contains(&node));
         self.nodes().filter(is_in_subtree).collect()
     }
 

@@ -8,8 +8,8 @@ use std::fmt::Write as _;
 use expect_test::expect_file;
 use hearth_types::{BindingId, OrganisationId, PrincipalId, ProjectId};
 use iam_authz::{
-    ACTIONS, AuthenticatedBy, Binding, Context, Node, Organisation, Principal, PrincipalKind, Project,
-    AuthzRequest, ResourceRef, Role, Subject, World, decide,
+    ACTIONS, AuthenticatedBy, AuthzRequest, Binding, Context, Node, Organisation, Principal, PrincipalKind,
+    Project, ResourceRef, Role, Subject, World, decide,
 };
 use uuid::Uuid;
 

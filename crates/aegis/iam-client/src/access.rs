@@ -241,7 +241,10 @@ impl RequestAccess {
     /// either may be newer than the snapshot. A hidden project also triggers a refresh, so that timing does
     /// not distinguish it from a missing one. Returns whether the snapshot was refreshed.
     pub async fn refresh_if_unknown(&self, project: Option<&str>) -> bool {
-        let is_unknown = |name: &&str| self.project_named(name).is_none_or(|project_ref| !self.sees(project_ref.id));
+        let is_unknown = |name: &&str| {
+            self.project_named(name)
+                .is_none_or(|project_ref| !self.sees(project_ref.id))
+        };
         let rejected_by = self.state().rejected_by.take();
         match rejected_by.or_else(|| project.filter(is_unknown).and_then(|_| Some(self.caller()?.1))) {
             Some(authorizer) => crate::watch::refresh(&authorizer).await,

@@ -15,8 +15,8 @@ use hearth_types::{Name, OrganisationId, PrincipalId, ProjectId};
 use iam_authn::token::{self, Expectation};
 use iam_authn::{Secret, SecretKind, WorkloadPath};
 use iam_authz::{
-    Attributes, AuthenticatedBy, Context, Decision, PolicyRef, PrincipalKind, AuthzRequest, ResourceRef, Subject,
-    action, decide, is_scope_visible,
+    Attributes, AuthenticatedBy, AuthzRequest, Context, Decision, PolicyRef, PrincipalKind, ResourceRef,
+    Subject, action, decide, is_scope_visible,
 };
 
 use crate::{Actor, AuthnError, Credential, DNS_KEYS_AUDIENCE, Delegation, Snapshot, TokenSource};
@@ -468,7 +468,8 @@ impl Authorizer {
     pub fn projects_visible_to(&self, actor: &Actor) -> Vec<ProjectRef> {
         let snapshot = self.inner.snapshot.load();
         let world = snapshot.world();
-        let may_see = |id| is_scope_visible(world, &actor.subject, &ResourceRef::Project(id), actor.context());
+        let may_see =
+            |id| is_scope_visible(world, &actor.subject, &ResourceRef::Project(id), actor.context());
         world
             .projects()
             .filter(|(id, _)| may_see(*id))

@@ -127,7 +127,8 @@ fn authenticate(parts: &Parts, authorizer: &Authorizer) -> Result<Actor, AuthnEr
     if let Some(actor) = access::recently_authenticated_actor() {
         return Ok(actor);
     }
-    let actor = identify(parts, authorizer).inspect_err(|error| access::record_rejection(error, authorizer))?;
+    let actor =
+        identify(parts, authorizer).inspect_err(|error| access::record_rejection(error, authorizer))?;
     // Use the connection's peer address. Forwarding headers are not trusted.
     let actor = match parts.extensions.get::<ConnectInfo<SocketAddr>>() {
         Some(peer) => actor.from_address(peer.0.ip()),

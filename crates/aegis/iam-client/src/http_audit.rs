@@ -44,7 +44,11 @@ impl AegisClient {
     }
 
     /// Like [`Self::audit`], with all filters and fields.
-    pub async fn audit_entries(&self, mut filter: AuditFilter, max_records: usize) -> Result<Vec<AuditEntry>> {
+    pub async fn audit_entries(
+        &self,
+        mut filter: AuditFilter,
+        max_records: usize,
+    ) -> Result<Vec<AuditEntry>> {
         let mut items = Vec::new();
         for _ in 0..MAX_PAGES {
             let page: Page<AuditEntry> = self

@@ -24,9 +24,15 @@ impl AegisClient {
     }
 
     /// Moves a folder.
-    pub async fn move_folder(&self, organisation: &str, name: &str, destination: &FolderMove) -> Result<FolderView> {
+    pub async fn move_folder(
+        &self,
+        organisation: &str,
+        name: &str,
+        destination: &FolderMove,
+    ) -> Result<FolderView> {
         let path = format!("/v1/organisations/{organisation}/folders/{name}");
-        self.json(self.request(Method::PATCH, &path).json(destination)).await
+        self.json(self.request(Method::PATCH, &path).json(destination))
+            .await
     }
 
     /// Deletes an empty folder.
@@ -38,7 +44,8 @@ impl AegisClient {
     /// Moves a project.
     pub async fn move_project(&self, name: &str, destination: &ProjectMove) -> Result<ProjectView> {
         let path = format!("/v1/projects/{name}");
-        self.json(self.request(Method::PATCH, &path).json(destination)).await
+        self.json(self.request(Method::PATCH, &path).json(destination))
+            .await
     }
 
     /// Creates a custom role.

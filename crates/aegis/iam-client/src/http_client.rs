@@ -245,7 +245,10 @@ impl AegisClient {
     }
 
     pub(crate) fn request(&self, method: Method, path: &str) -> RequestBuilder {
-        let is_keyed = !method.is_safe() && !PATHS_WITHOUT_IDEMPOTENCY_KEY.iter().any(|prefix| path.starts_with(prefix));
+        let is_keyed = !method.is_safe()
+            && !PATHS_WITHOUT_IDEMPOTENCY_KEY
+                .iter()
+                .any(|prefix| path.starts_with(prefix));
         let request = self.rest.request(method, path);
         match self.idempotency_key.as_ref().filter(|_| is_keyed) {
             Some(key) => request.header(IDEMPOTENCY_KEY, key),

@@ -103,7 +103,11 @@ impl AegisClient {
     }
 
     /// Replaces a user's attributes.
-    pub async fn set_user_attributes(&self, name: &str, attributes: &UserAttributes) -> Result<UserAttributes> {
+    pub async fn set_user_attributes(
+        &self,
+        name: &str,
+        attributes: &UserAttributes,
+    ) -> Result<UserAttributes> {
         self.json(
             self.request(Method::PUT, &user_path(name, "/attributes"))
                 .json(attributes),

@@ -22,7 +22,6 @@
 /// Generated messages, client and server for authorization checks over gRPC
 /// (`proto/hearth/aegis/v1/decisions.proto`).
 #[allow(
-    missing_docs,
     missing_debug_implementations,
     unreachable_pub,
     unused_qualifications,
@@ -43,12 +42,12 @@ mod extract;
 pub mod feature_level;
 mod http_applications;
 mod http_audit;
+mod http_authorization;
 mod http_client;
 mod http_keys;
-mod http_users;
 mod http_oauth_clients;
-mod http_authorization;
 mod http_trust;
+mod http_users;
 mod index;
 mod profiles;
 pub mod projects;

@@ -118,7 +118,8 @@ async fn check_freshness(client: &Client, authorizer: &Authorizer) {
             Ok(outcome) => {
                 let required_revision = outcome.kv.map_or(0, |kv| kv.mod_revision);
                 // `verified > 0` means that the first load has completed.
-                let caught_up = progress.wait_for(|progress| progress.applied >= required_revision && progress.verified > 0);
+                let caught_up = progress
+                    .wait_for(|progress| progress.applied >= required_revision && progress.verified > 0);
                 let in_time = tokio::time::timeout(MAX_LAG, caught_up).await.is_ok();
                 if in_time {
                     authorizer.mark_verified(sent_at, outcome.revision);
@@ -197,8 +198,12 @@ mod tests {
             (7_999, 1001),
         ] {
             let now = Instant::now();
-            let pause =
-                CheckSchedule { busy_at: now }.next_pause(now, Duration::from_millis(now_ms), false, Duration::ZERO);
+            let pause = CheckSchedule { busy_at: now }.next_pause(
+                now,
+                Duration::from_millis(now_ms),
+                false,
+                Duration::ZERO,
+            );
             assert_eq!(pause, Duration::from_millis(pause_ms), "{now_ms}");
         }
     }

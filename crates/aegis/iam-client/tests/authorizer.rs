@@ -71,14 +71,22 @@ fn viewer_reads_operator_writes_and_outsider_sees_nothing() {
         kind: "vm",
         id: "web".to_owned(),
     };
-    let check = |token: &str, action| fixture.authorizer.check(&fixture.actor(token), action, &resource).map(|_| ());
+    let check = |token: &str, action| {
+        fixture
+            .authorizer
+            .check(&fixture.actor(token), action, &resource)
+            .map(|_| ())
+    };
     let forbidden = |action: &str| {
         Err(Denied::Forbidden {
             action: action.to_owned(),
         })
     };
     assert_eq!(check(&fixture.viewer, "vmc.vm.get"), Ok(()));
-    assert_eq!(check(&fixture.viewer, "vmc.vm.create"), forbidden("vmc.vm.create"));
+    assert_eq!(
+        check(&fixture.viewer, "vmc.vm.create"),
+        forbidden("vmc.vm.create")
+    );
     assert_eq!(check(&fixture.operator, "vmc.vm.create"), Ok(()));
     assert_eq!(
         check(&fixture.operator, "iam.binding.create"),
@@ -87,7 +95,8 @@ fn viewer_reads_operator_writes_and_outsider_sees_nothing() {
     assert_eq!(check(&fixture.outsider, "vmc.vm.get"), Err(Denied::Invisible));
     assert_eq!(check(&fixture.outsider, "vmc.vm.create"), Err(Denied::Invisible));
     let visible = |token: &str| -> Vec<String> {
-        fixture.authorizer
+        fixture
+            .authorizer
             .projects_visible_to(&fixture.actor(token))
             .into_iter()
             .map(|p| p.name.to_string())
@@ -102,7 +111,8 @@ fn an_invisible_project_looks_like_one_that_does_not_exist() {
     let fixture = setup();
     let outsider = fixture.actor(&fixture.outsider);
     let check_error = |project: &str| {
-        fixture.authorizer
+        fixture
+            .authorizer
             .check_project(&outsider, "vmc.vm.list", &name(project))
             .unwrap_err()
     };
@@ -141,7 +151,9 @@ fn an_api_key_honours_its_restriction_expiry_and_revocation() {
     assert!(is_allowed(&key, "vmc.vm.start") && is_allowed(&key, "vmc.vm.get"));
     assert!(!is_allowed(&restricted_key, "vmc.vm.start") && is_allowed(&restricted_key, "vmc.vm.get"));
     let is_rejected = |key: &str, at| authorizer.authenticate(key, at) == Err(AuthnError::Key);
-    assert!(!is_rejected(&key, start + lifetime - Duration::from_secs(1)) && is_rejected(&key, start + lifetime));
+    assert!(
+        !is_rejected(&key, start + lifetime - Duration::from_secs(1)) && is_rejected(&key, start + lifetime)
+    );
     let last = key.chars().next_back().unwrap();
     let wrong_key = key[..key.len() - 2].to_owned() + if last == 'A' { "BA" } else { "AA" };
     assert!(is_rejected(&wrong_key, start) || authorizer.authenticate(&wrong_key, start).is_err());
@@ -175,7 +187,10 @@ fn disabling_and_unbinding_take_effect_immediately() {
     );
     // An actor that authenticated before it was disabled also loses all permissions.
     world.bind(user, Role::Admin, Node::Root);
-    assert_ne!(authorizer.check(&actor, "vmc.vm.create", &resource).map(|_| ()), Ok(()));
+    assert_ne!(
+        authorizer.check(&actor, "vmc.vm.create", &resource).map(|_| ()),
+        Ok(())
+    );
 }
 
 #[test]
@@ -195,7 +210,10 @@ fn a_stale_snapshot_rejects_writes_before_reads() {
         let authorizer = Authorizer::from_snapshot(config(), Snapshot::empty(), Duration::from_secs(age_s));
         let actor = authorizer.authenticate_peer(&root).unwrap();
         let check = |action| authorizer.check(&actor, action, &ResourceRef::Root);
-        for (action, expected) in [("vmc.image.import", allows_writes), ("vmc.node.list", allows_reads)] {
+        for (action, expected) in [
+            ("vmc.image.import", allows_writes),
+            ("vmc.node.list", allows_reads),
+        ] {
             match check(action) {
                 Ok(_) => assert!(expected, "{action} at {age_s} s"),
                 Err(denied) => assert!(
@@ -234,7 +252,8 @@ fn certificates_authenticate_by_trust_domain_and_workload_kind() {
     let project = fixture.authorizer.project(&name("here")).unwrap();
     let flashdns = peer(DOMAIN, "service/flashdns").unwrap();
     assert!(
-        fixture.authorizer
+        fixture
+            .authorizer
             .check(&flashdns, "vmc.vm.get", &ResourceRef::Project(project.id))
             .is_err()
     );
@@ -382,7 +401,8 @@ async fn at_least_waits_for_the_revision_or_times_out() {
     fixture.world.user("next").unwrap();
     assert_eq!(waiting.await, Ok(()));
     assert_eq!(
-        fixture.authorizer
+        fixture
+            .authorizer
             .at_least(next + 1, Duration::from_millis(20))
             .await,
         Err(Denied::Stale)

@@ -116,9 +116,18 @@ fn another_issuer_is_accepted_only_while_published() {
     let record = json!({"v": 1, "url": "https://former.test", "expires_s": NOW_S + 100});
     put(&fixture.world, &format!("{PUBLIC_PREFIX}issuers/former"), &record);
     let issuer_error = Some(AuthnError::Token(TokenError::Issuer));
-    assert_eq!(fixture.authn_error(&token_of_issuer("https://former.test"), 99), None);
-    assert_eq!(fixture.authn_error(&token_of_issuer("https://former.test"), 100), issuer_error);
-    assert_eq!(fixture.authn_error(&token_of_issuer("https://other.test"), 0), issuer_error);
+    assert_eq!(
+        fixture.authn_error(&token_of_issuer("https://former.test"), 99),
+        None
+    );
+    assert_eq!(
+        fixture.authn_error(&token_of_issuer("https://former.test"), 100),
+        issuer_error
+    );
+    assert_eq!(
+        fixture.authn_error(&token_of_issuer("https://other.test"), 0),
+        issuer_error
+    );
 }
 
 #[test]

@@ -50,14 +50,20 @@ async fn a_stream_closes_when_its_permission_credential_or_project_is_removed() 
     assert_eq!(close_reason(&token_stream).await, None);
 
     world.unbind(binding);
-    assert_eq!(close_reason(&token_stream).await, Some(ErrorKind::PermissionDenied));
+    assert_eq!(
+        close_reason(&token_stream).await,
+        Some(ErrorKind::PermissionDenied)
+    );
     world.bind(ada, Role::Admin, Node::Root);
     assert_eq!(close_reason(&token_stream).await, None);
 
     let authorizer = world.authorizer();
     let record = iam_client::records::project_key(project);
     authorizer.apply(authorizer.revision() + 1, [(record.as_str(), None)]);
-    assert_eq!(close_reason(&token_stream).await, Some(ErrorKind::PermissionDenied));
+    assert_eq!(
+        close_reason(&token_stream).await,
+        Some(ErrorKind::PermissionDenied)
+    );
 }
 
 /// A stored response is replayed to any caller with the same scope, without a permission check.
@@ -96,7 +102,10 @@ fn a_delegation_keeps_its_limit_and_needs_a_recent_policy() {
         let (id, key) = world.api_key(ada, Some(cap), u64::MAX).unwrap();
         let actor = authorizer.authenticate(&key, SystemTime::now()).unwrap();
         let creator = authorizer.creator_of(&actor).unwrap();
-        assert_eq!(authorizer.creator_may(&creator, "vmc.node.update"), Ok(is_allowed));
+        assert_eq!(
+            authorizer.creator_may(&creator, "vmc.node.update"),
+            Ok(is_allowed)
+        );
         world.revoke_api_key(id);
         assert_eq!(authorizer.creator_may(&creator, "vmc.node.update"), Ok(false));
     }
@@ -106,7 +115,9 @@ fn a_delegation_keeps_its_limit_and_needs_a_recent_policy() {
         let snapshot = Snapshot::clone(&authorizer.snapshot());
         let aged_authorizer = Authorizer::from_snapshot(AuthorizerConfig::new(ISSUER, DOMAIN), snapshot, age);
         assert_eq!(
-            aged_authorizer.delegate(&Subject::User(ada), &Delegation::default()).err(),
+            aged_authorizer
+                .delegate(&Subject::User(ada), &Delegation::default())
+                .err(),
             expected_error
         );
     }
@@ -121,7 +132,8 @@ fn a_delegation_is_revoked_by_a_new_epoch_disabling_or_deletion() {
     let actor = authorizer.authenticate(&token, SystemTime::now()).unwrap();
     let with_epoch = authorizer.delegation_of(&actor);
     let without_epoch = Delegation::default();
-    let delegation_error = |delegation: &Delegation| authorizer.delegate(&Subject::User(ada), delegation).err();
+    let delegation_error =
+        |delegation: &Delegation| authorizer.delegate(&Subject::User(ada), delegation).err();
     assert_eq!(delegation_error(&with_epoch), None);
 
     world.revoke_credentials(ada, "ada").unwrap();

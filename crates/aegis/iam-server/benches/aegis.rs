@@ -36,8 +36,13 @@ const RUN_DURATION: Duration = Duration::from_secs(5);
 
 fn print_percentiles(label: &str, mut times: Vec<Duration>) {
     times.sort_unstable();
-    let percentile_us = |fraction: f64| times[((times.len() - 1) as f64 * fraction) as usize].as_secs_f64() * 1e6;
-    println!("{label}: p50 {:.1} us, p99 {:.1} us", percentile_us(0.5), percentile_us(0.99));
+    let percentile_us =
+        |fraction: f64| times[((times.len() - 1) as f64 * fraction) as usize].as_secs_f64() * 1e6;
+    println!(
+        "{label}: p50 {:.1} us, p99 {:.1} us",
+        percentile_us(0.5),
+        percentile_us(0.99)
+    );
 }
 
 fn main() {
@@ -142,7 +147,11 @@ async fn bench_remote_checks() {
 }
 
 /// Keeps `clients` checks in flight for `RUN_DURATION`, then prints their rate and latency.
-async fn run_load<F: Future<Output = bool> + Send + 'static>(transport: &str, clients: usize, send_check: impl Fn() -> F) {
+async fn run_load<F: Future<Output = bool> + Send + 'static>(
+    transport: &str,
+    clients: usize,
+    send_check: impl Fn() -> F,
+) {
     let started_at = Instant::now();
     let mut in_flight = tokio::task::JoinSet::new();
     let mut times = Vec::new();
@@ -231,11 +240,15 @@ async fn bench_revocations(server: &common::Server, servers: &[Authorizer]) {
             .bind(&root, &format!("user/{name}"), "viewer", "root")
             .await;
         for authorizer in servers {
-            authorizer.at_least(server.aegis.authorizer().snapshot().revision(), RUN_DURATION)
+            authorizer
+                .at_least(server.aegis.authorizer().snapshot().revision(), RUN_DURATION)
                 .await
                 .unwrap();
             let actor = authorizer.authenticate(&token, SystemTime::now());
-            assert!(allows(authorizer, &token), "{name} is refused too early: {actor:?}");
+            assert!(
+                allows(authorizer, &token),
+                "{name} is refused too early: {actor:?}"
+            );
         }
         let (method, path, body) = match n % 3 {
             0 => ("PATCH", format!("/v1/users/{name}"), json!({"disabled": true})),
@@ -246,7 +259,10 @@ async fn bench_revocations(server: &common::Server, servers: &[Authorizer]) {
         let started_at = Instant::now();
         let poller = tokio::task::spawn_blocking(move || {
             while servers.iter().any(|authorizer| allows(authorizer, &token)) {
-                assert!(started_at.elapsed() < RUN_DURATION, "access was not revoked in time");
+                assert!(
+                    started_at.elapsed() < RUN_DURATION,
+                    "access was not revoked in time"
+                );
             }
             started_at.elapsed()
         });

@@ -113,7 +113,11 @@ async fn maintain(aegis: Aegis, client: Client, max_records: Option<u64>) {
     };
     loop {
         let has_more = max_records != Some(0)
-            && log_progress(aegis.trim_audit(audit_limits(&aegis, &client, max_records).await).await);
+            && log_progress(
+                aegis
+                    .trim_audit(audit_limits(&aegis, &client, max_records).await)
+                    .await,
+            );
         if !has_more {
             tokio::select! {
                 () = sleep(MAINTENANCE_PERIOD) => {}

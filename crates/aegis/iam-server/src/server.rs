@@ -17,7 +17,7 @@ use hearth_service::server::{BindError, Listener, ServeOptions, serve};
 use hearth_service::tasks::{Kind, RoleFuture, Tasks, chain};
 use hearth_service::tls::{ClientAuth, Identity, TlsError};
 use iam_app::{
-    app::{Aegis, KeyFiles, Secrets, Settings, SetupError, RevocationSnapshotFile},
+    app::{Aegis, KeyFiles, RevocationSnapshotFile, Secrets, Settings, SetupError},
     store::{ChainfireStore, Store, StoreError},
 };
 use iam_authn::token::MAX_LIFETIME_S;
@@ -279,7 +279,11 @@ fn root_shell_identity(config: &Config) -> Option<Identity> {
 
 /// Reloads the signing keys and identity providers, repairs a restored store, updates the revocation snapshot
 /// and publishes the issuer.
-async fn refresh_state(aegis: &Aegis, revocation_snapshot: &mut RevocationSnapshotFile, previous_issuer: Option<&str>) -> Result<(), ApiError> {
+async fn refresh_state(
+    aegis: &Aegis,
+    revocation_snapshot: &mut RevocationSnapshotFile,
+    previous_issuer: Option<&str>,
+) -> Result<(), ApiError> {
     aegis.sync_signing_keys().await?;
     aegis.refresh_providers().await?;
     aegis.sync_revocation_snapshot(revocation_snapshot).await?;
@@ -331,7 +335,12 @@ async fn update_ca_key_file(aegis: &Aegis, file: &Path) -> Result<(), ApiError> 
         .map_err(|error| ApiError::internal("writing the CA key", error))
 }
 
-fn spawn_refresh_task(aegis: &Aegis, mut revocation_snapshot: RevocationSnapshotFile, ca_key: PathBuf, tasks: &Tasks) {
+fn spawn_refresh_task(
+    aegis: &Aegis,
+    mut revocation_snapshot: RevocationSnapshotFile,
+    ca_key: PathBuf,
+    tasks: &Tasks,
+) {
     let aegis = aegis.clone();
     let stop = tasks.clone();
     tasks.spawn("aegis-tend", Kind::Background, async move {

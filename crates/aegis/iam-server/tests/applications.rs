@@ -70,7 +70,11 @@ impl Fixture {
 
     async fn expect(&self, status: u16, method: &str, path: &str, body: Value) -> Value {
         let response = call(&self.server, &self.root, method, path, body.clone()).await;
-        assert_eq!(response.status, status, "{method} {path} {body}: {}", response.text);
+        assert_eq!(
+            response.status, status,
+            "{method} {path} {body}: {}",
+            response.text
+        );
         serde_json::from_str(&response.text).unwrap_or_default()
     }
 
@@ -234,7 +238,11 @@ async fn certification_search() {
         ),
         ("resource", request(&alice, &write, &records), json!(["record-1"])),
         ("resource", request(&bob, &write, &records), json!(["record-2"])),
-        ("action", request(&alice, &none, &record_1), json!(["read", "write"])),
+        (
+            "action",
+            request(&alice, &none, &record_1),
+            json!(["read", "write"]),
+        ),
         (
             "action",
             request(&bob, &none, &archived),
@@ -245,7 +253,10 @@ async fn certification_search() {
         body["page"] = json!({"limit": 1});
         let response = fixture.access(&format!("search/{search}"), body.clone()).await;
         assert_eq!(
-            column(&response["results"], if search == "action" { "name" } else { "id" }),
+            column(
+                &response["results"],
+                if search == "action" { "name" } else { "id" }
+            ),
             expected,
             "{search} {body}"
         );

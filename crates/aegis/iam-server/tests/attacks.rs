@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::common::{RequestAuth, DOMAIN, PASSWORD, TOKEN, bootstrapped, server};
+use crate::common::{DOMAIN, PASSWORD, RequestAuth, TOKEN, bootstrapped, server};
 use axum::body::{Body, to_bytes};
 use axum::http::Request;
 use hearth_service::tls::PeerIdentity;
@@ -22,7 +22,11 @@ struct AttackGroup {
 }
 
 const fn group(name: &'static str, tests: &'static [&'static str], untested: &'static str) -> AttackGroup {
-    AttackGroup { name, tests, untested }
+    AttackGroup {
+        name,
+        tests,
+        untested,
+    }
 }
 
 const GROUPS: [AttackGroup; 55] = [
@@ -311,7 +315,9 @@ const GROUPS: [AttackGroup; 55] = [
     ),
     group(
         "39 diverting links and passwords to another SMTP or LDAP server",
-        &["iam-server/tests/people/users.rs only_an_administrator_changes_smtp_directory_and_sign_in_settings"],
+        &[
+            "iam-server/tests/people/users.rs only_an_administrator_changes_smtp_directory_and_sign_in_settings",
+        ],
         "",
     ),
     group(
@@ -366,7 +372,9 @@ const GROUPS: [AttackGroup; 55] = [
     ),
     group(
         "50 planting an SSH key with a stolen token",
-        &["iam-server/tests/people/account.rs a_stolen_token_cannot_add_an_ssh_key_or_change_the_email_address"],
+        &[
+            "iam-server/tests/people/account.rs a_stolen_token_cannot_add_an_ssh_key_or_change_the_email_address",
+        ],
         "",
     ),
     group(
@@ -453,12 +461,21 @@ async fn huge_and_deep_requests_are_refused() {
     let wide_condition = json!({"any": (0..2000).map(|_| json!({"mfa_within_s": 1})).collect::<Vec<_>>()});
     for (method, path, body) in [
         ("POST", "/v1/users", deep_json.clone()),
-        ("POST", "/access/v1/evaluation", format!("{{\"context\":{deep_json}}}")),
-        ("PUT", "/v1/groups/many", json!({ "members": members }).to_string()),
+        (
+            "POST",
+            "/access/v1/evaluation",
+            format!("{{\"context\":{deep_json}}}"),
+        ),
+        (
+            "PUT",
+            "/v1/groups/many",
+            json!({ "members": members }).to_string(),
+        ),
         (
             "POST",
             "/v1/bindings",
-            json!({"subject": "user/root", "role": "viewer", "on": "root", "condition": wide_condition}).to_string(),
+            json!({"subject": "user/root", "role": "viewer", "on": "root", "condition": wide_condition})
+                .to_string(),
         ),
         (
             "PUT",
@@ -540,11 +557,17 @@ async fn no_secret_is_in_the_log() {
     let root = server.create_first_administrator().await;
     let wrong = "canary wrong password";
     let wrong_credentials = json!({"username": "root", "password": wrong});
-    assert_eq!(server.post("/v1/sessions", None, &wrong_credentials).await.status, 401);
+    assert_eq!(
+        server.post("/v1/sessions", None, &wrong_credentials).await.status,
+        401
+    );
     let tokens = server.session_tokens("root").await;
     let refresh = tokens.str("/refresh_token");
     let form = format!("grant_type=refresh_token&refresh_token={refresh}");
-    let successor = server.post_form("/oauth2/token", &form).await.str("/refresh_token");
+    let successor = server
+        .post_form("/oauth2/token", &form)
+        .await
+        .str("/refresh_token");
     assert_eq!(server.token_for_credentials(&successor).await.status, 200);
     // Reuse ends the session, which is logged.
     assert_eq!(server.post_form("/oauth2/token", &form).await.status, 400);
@@ -557,7 +580,10 @@ async fn no_secret_is_in_the_log() {
         .await;
     let text = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
     for message in ["a sign-in failed", "a session was revoked", "the policy changed"] {
-        assert!(text.contains(message), "an expected log message is missing: {text}");
+        assert!(
+            text.contains(message),
+            "an expected log message is missing: {text}"
+        );
     }
     let last_segment = |text: String| text.rsplit('.').next().unwrap().to_owned();
     for secret in [

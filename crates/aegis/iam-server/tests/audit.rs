@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use crate::common;
-use crate::common::{RequestAuth, PASSWORD, Server, bootstrapped, memory_store};
+use crate::common::{PASSWORD, RequestAuth, Server, bootstrapped, memory_store};
 use iam_client::trail::{ExportHeader, LogKey, Tree, verify_export};
 use iam_server::app::AuditLimits;
 use iam_server::store::{Commit, Store};
@@ -43,7 +43,10 @@ async fn export(server: &Server, root: &str) -> (String, String, String) {
 /// invalid.
 fn verify(log: &str, key: &str, since: Option<&str>) -> Result<(), String> {
     let public: LogKey = key.parse().unwrap();
-    let earlier = since.iter().map(|note| public.verify_checkpoint(note).unwrap()).collect();
+    let earlier = since
+        .iter()
+        .map(|note| public.verify_checkpoint(note).unwrap())
+        .collect();
     let rust_result = verify_export(log.as_bytes(), &public, earlier);
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("trail"), log).unwrap();
@@ -64,7 +67,9 @@ fn verify(log: &str, key: &str, since: Option<&str>) -> Result<(), String> {
         python_output.status.success(),
         "{rust_result:?}; Python verifier: {stderr}"
     );
-    rust_result.map(|_| ()).map_err(|error| format!("{error}; {stderr}"))
+    rust_result
+        .map(|_| ())
+        .map_err(|error| format!("{error}; {stderr}"))
 }
 
 /// Performs one audited action.
@@ -114,7 +119,10 @@ async fn both_verifiers_detect_tampering() {
     };
     let forge = |value: &[u8]| text(value).replace("\"root\"", "\"eve\"");
     let tamperings = [
-        ("record 3 was changed", raw_commit(vec![(&third.key, forge(&third.value))])),
+        (
+            "record 3 was changed",
+            raw_commit(vec![(&third.key, forge(&third.value))]),
+        ),
         ("found record 4", Commit::default().delete(&third.key)),
         (
             "record 3 is missing or out of order",
@@ -261,7 +269,13 @@ async fn record_has_actor_address_changes_and_authorizing_binding() {
     assert_eq!(newest("").await["action"], "user.sign-in-failed");
     let before = newest("").await["id"].clone();
     let duplicate_user = json!({"name": "zoe", "password": PASSWORD});
-    assert_eq!(server.post("/v1/users", Some(&root), &duplicate_user).await.status, 409);
+    assert_eq!(
+        server
+            .post("/v1/users", Some(&root), &duplicate_user)
+            .await
+            .status,
+        409
+    );
     assert_eq!(newest("").await["id"], before);
 }
 
@@ -275,7 +289,8 @@ async fn concurrent_servers_write_one_consistent_log() {
         ..common::secrets()
     };
     let authorizer = server.aegis.authorizer().clone();
-    let second = iam_server::app::Aegis::open(memory_store(&server), authorizer, common::settings(), &secrets);
+    let second =
+        iam_server::app::Aegis::open(memory_store(&server), authorizer, common::settings(), &secrets);
     let routers = [server.router.clone(), common::router(&second.await.unwrap())];
     let before = server.store.record_count().await;
     let started_at = Instant::now();
@@ -294,7 +309,12 @@ async fn concurrent_servers_write_one_consistent_log() {
             router.oneshot(request).await.unwrap().status() == 201
         });
     }
-    let created = set.join_all().await.into_iter().filter(|created| *created).count();
+    let created = set
+        .join_all()
+        .await
+        .into_iter()
+        .filter(|created| *created)
+        .count();
     println!(
         "{created} of 60 concurrent actions succeeded in {:?}",
         started_at.elapsed()
@@ -376,7 +396,9 @@ async fn old_records_expire_and_the_rest_still_verifies() {
     let store = memory_store(&server);
     let legacy_key = "/aegis/v1/audit/0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
     let junk = "/aegis/v1/audit/0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2c";
-    let legacy_commit = Commit::default().put(legacy_key, &legacy_record).put(junk, &"no record");
+    let legacy_commit = Commit::default()
+        .put(legacy_key, &legacy_record)
+        .put(junk, &"no record");
     store.commit(legacy_commit).await.unwrap();
     assert_eq!(server.aegis.maintain_audit_log().await.unwrap(), 1);
     assert_eq!(server.aegis.maintain_audit_log().await.unwrap(), 0);

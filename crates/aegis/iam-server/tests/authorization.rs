@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use crate::common;
-use crate::common::{RequestAuth, PASSWORD, TOKEN, bootstrapped};
+use crate::common::{PASSWORD, RequestAuth, TOKEN, bootstrapped};
 use axum::http::StatusCode;
 use hearth_service::pki::signing_request;
 use serde_json::json;
@@ -137,11 +137,17 @@ async fn group_membership_grants_and_revokes_permissions() {
             .await
     };
     assert_eq!(set_members("inner", &["user/ada"]).await.status, StatusCode::OK);
-    assert_eq!(set_members("outer", &["group/inner"]).await.status, StatusCode::OK);
+    assert_eq!(
+        set_members("outer", &["group/inner"]).await.status,
+        StatusCode::OK
+    );
     let cycle = set_members("inner", &["user/ada", "group/outer"]).await;
     assert_eq!(cycle.status, StatusCode::PRECONDITION_FAILED);
     assert!(cycle.text.contains("contain itself"), "{}", cycle.text);
-    assert_eq!(set_members("inner", &["group/nope"]).await.status, StatusCode::NOT_FOUND);
+    assert_eq!(
+        set_members("inner", &["group/nope"]).await.status,
+        StatusCode::NOT_FOUND
+    );
     server
         .bind(&root, "group/outer", "operator", "project/default")
         .await;
@@ -178,7 +184,10 @@ async fn a_check_names_the_deciding_binding_or_policy() {
         (&json!(true), &json!([format!("binding/{binding}")]))
     );
     let denied = check("iam.binding.create").await;
-    assert_eq!((&denied["allowed"], &denied["because"]), (&json!(false), &json!([])));
+    assert_eq!(
+        (&denied["allowed"], &denied["because"]),
+        (&json!(false), &json!([]))
+    );
     let body = json!({"disabled": true}).to_string();
     server
         .send(
@@ -215,11 +224,19 @@ async fn the_last_administrator_cannot_be_removed() {
     let path = format!("/v1/bindings/{root_binding}");
     let caller = RequestAuth::Token(root.clone());
     let response = server.send("DELETE", &path, &caller, "", String::new()).await;
-    assert_eq!(response.status, StatusCode::PRECONDITION_FAILED, "{}", response.text);
+    assert_eq!(
+        response.status,
+        StatusCode::PRECONDITION_FAILED,
+        "{}",
+        response.text
+    );
     server.create_user(&root, "second").await;
     server.bind(&root, "user/second", "admin", "root").await;
     assert_eq!(
-        server.send("DELETE", &path, &caller, "", String::new()).await.status,
+        server
+            .send("DELETE", &path, &caller, "", String::new())
+            .await
+            .status,
         StatusCode::NO_CONTENT
     );
     assert_eq!(server.get("/v1/users", &root).await.status, StatusCode::FORBIDDEN);
@@ -304,7 +321,10 @@ async fn every_change_has_one_audit_record_and_paging_returns_all() {
             .await
             .json();
         for item in response["items"].as_array().unwrap() {
-            assert!(seen_ids.insert(item["id"].as_u64().unwrap()), "listed twice: {item}");
+            assert!(
+                seen_ids.insert(item["id"].as_u64().unwrap()),
+                "listed twice: {item}"
+            );
         }
         match response["next_page"].as_str() {
             Some(next) => page = format!("&page={next}"),
@@ -371,7 +391,10 @@ async fn no_secret_is_in_the_store() {
         }
     }
     // Every service can read the public prefix, so it must not contain hashes of secrets.
-    for entry in dump.iter().filter(|entry| entry.key.starts_with("/aegis/v1/public/")) {
+    for entry in dump
+        .iter()
+        .filter(|entry| entry.key.starts_with("/aegis/v1/public/"))
+    {
         let text = String::from_utf8_lossy(&entry.value);
         assert!(
             !text.contains("argon2") && !text.contains("hash"),
@@ -424,8 +447,14 @@ async fn a_renewed_certificate_has_the_callers_identity() {
         !node.contains("service/aegis") && node.contains("CA:FALSE"),
         "{node}"
     );
-    assert_eq!(renew(&RequestAuth::Token(root)).await.status, StatusCode::FORBIDDEN);
-    assert_eq!(renew(&RequestAuth::Anonymous).await.status, StatusCode::UNAUTHORIZED);
+    assert_eq!(
+        renew(&RequestAuth::Token(root)).await.status,
+        StatusCode::FORBIDDEN
+    );
+    assert_eq!(
+        renew(&RequestAuth::Anonymous).await.status,
+        StatusCode::UNAUTHORIZED
+    );
 }
 
 #[tokio::test]

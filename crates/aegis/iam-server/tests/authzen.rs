@@ -47,7 +47,12 @@ async fn evaluation_returns_a_decision_and_its_reason() {
             entity("project", "omega"),
             false,
         ),
-        (entity("user", "ada"), "vmc.vm.start", entity("root", "root"), false),
+        (
+            entity("user", "ada"),
+            "vmc.vm.start",
+            entity("root", "root"),
+            false,
+        ),
         // Unknown subjects, actions and resources are denied instead of causing an error.
         (
             entity("user", "nobody"),
@@ -125,7 +130,11 @@ async fn hidden_and_missing_resources_get_the_same_response() {
     ] {
         let hidden = server.post(path, Some(&ben), &body("alpha")).await;
         let missing = server.post(path, Some(&ben), &body("nope")).await;
-        assert_eq!((hidden.status, &hidden.text), (missing.status, &missing.text), "{path}");
+        assert_eq!(
+            (hidden.status, &hidden.text),
+            (missing.status, &missing.text),
+            "{path}"
+        );
     }
     let resources = post_ok(&server, &ben, "/access/v1/search/resource", body("x")).await;
     assert_eq!(resources["results"], json!([]));
@@ -237,7 +246,9 @@ async fn checks_work_over_grpc() {
             on: "project/default".into(),
             at_least_revision,
         };
-        let response = client.check(common::tls::request_with_token(token, request)).await;
+        let response = client
+            .check(common::tls::request_with_token(token, request))
+            .await;
         assert_eq!(
             response
                 .map(|response| response.get_ref().allowed)

@@ -59,7 +59,8 @@ impl Driver {
             // Passkeys need a certificate without errors, and the browser does not trust the cluster's CA.
             format!("--ignore-certificate-errors-spki-list={certificate}"),
         ];
-        let capabilities = json!({"capabilities": {"alwaysMatch": {"goog:chromeOptions": {"args": arguments}}}});
+        let capabilities =
+            json!({"capabilities": {"alwaysMatch": {"goog:chromeOptions": {"args": arguments}}}});
         let request = async || {
             driver
                 .http
@@ -160,7 +161,9 @@ async fn passkey_is_registered_and_signs_in() {
     browser.wait_for_text("You are signed in as root").await;
     let add_form = "details:has([value=begin-passkey])";
     browser.click(&format!("{add_form} summary")).await;
-    browser.fill(&format!("{add_form} [name=password]"), PASSWORD).await;
+    browser
+        .fill(&format!("{add_form} [name=password]"), PASSWORD)
+        .await;
     browser.click(&format!("{add_form} button")).await;
     browser.wait_for_text("Passkey name").await;
     browser.fill("[name=name]", "telephone").await;

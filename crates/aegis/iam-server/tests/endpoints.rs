@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::common::browser::{Browser, field};
-use crate::common::{RequestAuth, PASSWORD, bootstrapped};
+use crate::common::{PASSWORD, RequestAuth, bootstrapped};
 use serde_json::{Value, json};
 
 #[tokio::test]
@@ -75,7 +75,11 @@ async fn invisible_and_missing_look_the_same() {
         let text = text.replace("alpha", "nope");
         let missing = server.send(method, &url, stranger, content, text).await;
         assert_eq!(hidden.status, 404, "{method} {url}");
-        assert_eq!(hidden.text.replace("alpha", "nope"), missing.text, "{method} {url}");
+        assert_eq!(
+            hidden.text.replace("alpha", "nope"),
+            missing.text,
+            "{method} {url}"
+        );
     }
 }
 

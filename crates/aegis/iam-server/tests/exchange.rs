@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 
 use crate::common;
-use crate::common::{TestResponse, RequestAuth, Server, bootstrapped};
+use crate::common::{RequestAuth, Server, TestResponse, bootstrapped};
 use serde_json::json;
 
 const ACCESS_TOKEN_TYPE: &str = "urn%3Aietf%3Aparams%3Aoauth%3Atoken-type%3Aaccess_token";
@@ -25,7 +25,10 @@ async fn exchange_never_extends_permissions_or_lifetime() {
     let remaining_s = exchange(&server, &old, "").await.json()["expires_in"]
         .as_u64()
         .unwrap();
-    assert!(remaining_s <= 100, "a token with 100 s left became one of {remaining_s} s");
+    assert!(
+        remaining_s <= 100,
+        "a token with 100 s left became one of {remaining_s} s"
+    );
     let body = json!({"name": "ci", "limit": {"role": "operator", "on": "project/default"}});
     let key = server.post("/v1/keys", Some(&root), &body).await.str("/secret");
     // Exchanging an API key gives a short-lived token with the key's permissions, so an application need not
@@ -141,7 +144,11 @@ async fn assertion_is_single_use_and_requires_a_registered_key() {
             .status
             .as_u16()
     };
-    assert_eq!(set_keys(json!([private])).await, 400, "a private key must be rejected");
+    assert_eq!(
+        set_keys(json!([private])).await,
+        400,
+        "a private key must be rejected"
+    );
     assert_eq!(set_keys(json!([public])).await, 204);
     let endpoint = format!("{}/oauth2/token", common::URL);
     let Some(assertion) = sign(&private, &id, &endpoint) else {
@@ -175,11 +182,20 @@ async fn assertion_is_single_use_and_requires_a_registered_key() {
         "{statuses:?}"
     );
     let wrong_audience = sign(&private, &id, "https://evil.test").unwrap();
-    assert_eq!(server.post_form("/oauth2/token", &form(&wrong_audience)).await.status, 401);
+    assert_eq!(
+        server
+            .post_form("/oauth2/token", &form(&wrong_audience))
+            .await
+            .status,
+        401
+    );
     let fresh = sign(&private, &id, common::URL).unwrap();
     let with_secret = form(&fresh) + "&client_secret=x";
     assert_eq!(
-        server.post_form("/oauth2/token", &with_secret).await.str("/error"),
+        server
+            .post_form("/oauth2/token", &with_secret)
+            .await
+            .str("/error"),
         "invalid_request"
     );
     let token = async || {

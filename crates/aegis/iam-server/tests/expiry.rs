@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::common::browser::{Browser, field};
 use crate::common::relying_party::{RelyingParty, claims, edit_records};
-use crate::common::{TestResponse, Server, bootstrapped};
+use crate::common::{Server, TestResponse, bootstrapped};
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;

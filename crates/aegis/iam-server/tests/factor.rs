@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use crate::common;
 use crate::common::browser::{Browser, field, redirect_target};
-use crate::common::{TestResponse, RequestAuth, PASSWORD, Server, bootstrapped};
+use crate::common::{PASSWORD, RequestAuth, Server, TestResponse, bootstrapped};
 use axum::http::StatusCode;
 use iam_authn::totp;
 use iam_server::store::Commit;
@@ -40,7 +40,12 @@ async fn current_code(server: &Server) -> String {
     totp::code(&secret, now / 30)
 }
 
-async fn submit_account_action(server: &Server, browser: &mut Browser, act: &str, code: &str) -> TestResponse {
+async fn submit_account_action(
+    server: &Server,
+    browser: &mut Browser,
+    act: &str,
+    code: &str,
+) -> TestResponse {
     let page = browser.get(server, "/account").await;
     let token = field(&page.text, "token").unwrap_or_else(|| panic!("{}", page.text));
     let fields = [
@@ -58,7 +63,11 @@ async fn enable_totp(server: &Server, name: &str) -> (Browser, Vec<String>) {
     let page = browser.get(server, "/account").await;
     browser.sign_in(server, &page, name).await;
     let setup_page = submit_account_action(server, &mut browser, "begin", "").await;
-    assert!(setup_page.text.contains("<svg class=\"qr\""), "{}", setup_page.text);
+    assert!(
+        setup_page.text.contains("<svg class=\"qr\""),
+        "{}",
+        setup_page.text
+    );
     let wrong = submit_account_action(server, &mut browser, "confirm", "12345").await;
     assert_eq!(wrong.status, StatusCode::UNAUTHORIZED);
     let first = current_code(server).await;
@@ -107,7 +116,10 @@ async fn password_alone_is_not_enough_once_totp_is_enabled() {
         let request = json!({"action": "vmc.vm.list", "on": "project/default"});
         server.post("/v1/check", Some(token), &request).await.json()["allowed"] == true
     };
-    assert!(!is_allowed(&password_only_token).await, "the token has no second factor");
+    assert!(
+        !is_allowed(&password_only_token).await,
+        "the token has no second factor"
+    );
     let (_, recovery_codes) = enable_totp(&server, "ada").await;
 
     let mut browser = pass_first_factor(&server, "ada").await;
@@ -125,7 +137,12 @@ async fn password_alone_is_not_enough_once_totp_is_enabled() {
     let totp_code = current_code(&server).await;
     let partial_cookie = browser.cookie.clone();
     let response = submit_code(&server, &mut browser, &totp_code).await;
-    assert_eq!(redirect_target(&response).as_deref(), Some("/account"), "{}", response.text);
+    assert_eq!(
+        redirect_target(&response).as_deref(),
+        Some("/account"),
+        "{}",
+        response.text
+    );
     assert_ne!(browser.cookie, partial_cookie);
     assert!(
         browser
@@ -190,7 +207,12 @@ async fn code_guessing_is_throttled() {
     // The failure count is in the store, so it also throttles other endpoints and servers, even for a correct
     // code.
     let response = api_sign_in(&server, Some(&recovery_codes[1])).await;
-    assert_eq!(response.status, StatusCode::TOO_MANY_REQUESTS, "{}", response.text);
+    assert_eq!(
+        response.status,
+        StatusCode::TOO_MANY_REQUESTS,
+        "{}",
+        response.text
+    );
     let (key, mut factor) = factor_record(&server).await;
     factor["wait_until_ms"] = json!(0);
     common::memory_store(&server)
@@ -210,20 +232,28 @@ async fn factor_can_be_removed_by_its_user_or_an_administrator() {
     let ada = server.create_user(&root, "ada").await;
     let (mut browser, recovery_codes) = enable_totp(&server, "ada").await;
     assert_eq!(
-        submit_account_action(&server, &mut browser, "begin", "").await.status,
+        submit_account_action(&server, &mut browser, "begin", "")
+            .await
+            .status,
         StatusCode::PRECONDITION_FAILED
     );
     // This session started before the factor existed, so it may not add a passkey.
     assert_eq!(
-        submit_account_action(&server, &mut browser, "begin-passkey", "").await.status,
+        submit_account_action(&server, &mut browser, "begin-passkey", "")
+            .await
+            .status,
         StatusCode::PRECONDITION_FAILED
     );
     assert_eq!(
-        submit_account_action(&server, &mut browser, "remove", "12345").await.status,
+        submit_account_action(&server, &mut browser, "remove", "12345")
+            .await
+            .status,
         StatusCode::UNAUTHORIZED
     );
     assert_eq!(
-        submit_account_action(&server, &mut browser, "remove", &recovery_codes[0]).await.status,
+        submit_account_action(&server, &mut browser, "remove", &recovery_codes[0])
+            .await
+            .status,
         StatusCode::OK
     );
     assert_eq!(api_sign_in(&server, None).await.status, StatusCode::OK);

@@ -6,9 +6,9 @@ mod refusals;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::common::browser::{Browser, field, form, redirect_target, parameter};
+use crate::common::browser::{Browser, field, form, parameter, redirect_target};
 use crate::common::relying_party::{RelyingParty, call as ask, claims, create_user_with_profile};
-use crate::common::{TestResponse, RequestAuth, Server, URL, bootstrapped, tls};
+use crate::common::{RequestAuth, Server, TestResponse, URL, bootstrapped, tls};
 use axum::response::{IntoResponse as _, Redirect};
 use hearth_service::pki::Authority;
 use hearth_service::tasks::Tasks;
@@ -144,9 +144,19 @@ impl FakeProvider {
 
     /// Starts a federated sign-in in `browser`, prepares an ID token with `claims` and returns the callback
     /// URL.
-    async fn begin_sign_in(&self, provider: &str, server: &Server, browser: &mut Browser, claims: Value) -> String {
-        let authorization_url = redirect_target(&browser.get(server, &format!("/federation/{provider}")).await).unwrap();
-        let token = self.token(&[json!({"aud": "hearth", "nonce": parameter(&authorization_url, "nonce")}), claims]);
+    async fn begin_sign_in(
+        &self,
+        provider: &str,
+        server: &Server,
+        browser: &mut Browser,
+        claims: Value,
+    ) -> String {
+        let authorization_url =
+            redirect_target(&browser.get(server, &format!("/federation/{provider}")).await).unwrap();
+        let token = self.token(&[
+            json!({"aud": "hearth", "nonce": parameter(&authorization_url, "nonce")}),
+            claims,
+        ]);
         self.state.lock().unwrap().1 = token;
         format!(
             "/federation/{provider}/callback?code=c&state={}",
@@ -154,7 +164,12 @@ impl FakeProvider {
         )
     }
 
-    async fn complete_sign_in(&self, provider: &str, server: &Server, claims: Value) -> (Browser, TestResponse) {
+    async fn complete_sign_in(
+        &self,
+        provider: &str,
+        server: &Server,
+        claims: Value,
+    ) -> (Browser, TestResponse) {
         let mut browser = Browser::default();
         let callback = self.begin_sign_in(provider, server, &mut browser, claims).await;
         let response = browser.get(server, &callback).await;
@@ -164,7 +179,11 @@ impl FakeProvider {
     /// Signs in with `claims` and returns the resulting username, or `None` if the sign-in is rejected.
     async fn try_sign_in(&self, provider: &str, server: &Server, claims: Value) -> Option<String> {
         let (browser, response) = self.complete_sign_in(provider, server, claims).await;
-        assert!(response.status == 303 || response.status == 401, "{}", response.text);
+        assert!(
+            response.status == 303 || response.status == 401,
+            "{}",
+            response.text
+        );
         signed_in_user(server, &browser).await
     }
 }
@@ -180,7 +199,8 @@ async fn user_signs_in_through_another_aegis() {
         .await
         .str("/client_secret");
     let (local, root) = bootstrapped().await;
-    let spec = json!({"issuer": issuer, "ca": upstream.ca_cert, "client": {"id": "hearth", "secret": secret}});
+    let spec =
+        json!({"issuer": issuer, "ca": upstream.ca_cert, "client": {"id": "hearth", "secret": secret}});
     assert_eq!(
         ask(&local, &root, "PUT", "/v1/providers/corp", spec).await.status,
         200
@@ -191,13 +211,19 @@ async fn user_signs_in_through_another_aegis() {
         let button = "/federation/corp?then=%2Fdevice";
         assert!(local_browser.get(&local, "/device").await.text.contains(button));
         let page = upstream_browser
-            .get(&upstream, &redirect_target(&local_browser.get(&local, button).await).unwrap())
+            .get(
+                &upstream,
+                &redirect_target(&local_browser.get(&local, button).await).unwrap(),
+            )
             .await;
         let mut page = upstream_browser.sign_in(&upstream, &page, "root").await;
         if field(&page.text, "request").is_some() {
             page = upstream_browser.consent(&upstream, &page, "agree").await;
         }
-        (local_browser.get(&local, &redirect_target(&page).unwrap()).await, local_browser)
+        (
+            local_browser.get(&local, &redirect_target(&page).unwrap()).await,
+            local_browser,
+        )
     };
     let sub = upstream.get("/v1/whoami", &upstream_root).await.str("/id");
     let (page, _) = federated_sign_in().await;
@@ -207,7 +233,12 @@ async fn user_signs_in_through_another_aegis() {
     assert_eq!(link(&local, &root, "user/ada", "corp", &sub).await, 204);
     assert_eq!(link(&local, &root, "user/root", "corp", &sub).await, 409);
     let (page, browser) = federated_sign_in().await;
-    assert_eq!(redirect_target(&page).as_deref(), Some("/device"), "{}", page.text);
+    assert_eq!(
+        redirect_target(&page).as_deref(),
+        Some("/device"),
+        "{}",
+        page.text
+    );
     assert_eq!(signed_in_user(&local, &browser).await.as_deref(), Some("ada"));
 
     let path = format!("/v1/links?subject=user/ada&provider=corp&sub={sub}");
@@ -226,8 +257,7 @@ async fn identities_are_not_linked_by_username_or_another_issuers_sub() {
         (&corp, "corp", "2", "root", None),
         (&evil, "evil", "1", "Ada@corp.example", None),
     ] {
-        let claims =
-            json!({"sub": sub, "preferred_username": claimed_name, "email": claimed_name, "email_verified": true});
+        let claims = json!({"sub": sub, "preferred_username": claimed_name, "email": claimed_name, "email_verified": true});
         assert_eq!(
             fake.try_sign_in(provider, &server, claims).await.as_deref(),
             expected_user,
@@ -269,7 +299,9 @@ async fn callback_is_valid_only_for_the_sign_in_that_started_it() {
     let mut victim = Browser::default();
     let mut attacker = Browser::default();
     corp.begin_sign_in("corp", &server, &mut victim, json!({})).await;
-    let callback = corp.begin_sign_in("corp", &server, &mut attacker, json!({})).await;
+    let callback = corp
+        .begin_sign_in("corp", &server, &mut attacker, json!({}))
+        .await;
     assert_eq!(victim.get(&server, &callback).await.status, 401);
     assert_eq!(attacker.get(&server, &callback).await.status, 303);
     for wrong in [
@@ -384,7 +416,8 @@ async fn vm_token_can_only_be_exchanged_for_its_linked_account() {
         (&db, None, 400),
         (&web, Some("https://vault"), 400),
     ] {
-        let request = json!({"vm": vm, "name": "web", "project": "default", "audience": audience}).to_string();
+        let request =
+            json!({"vm": vm, "name": "web", "project": "default", "audience": audience}).to_string();
         let issued = server
             .send(
                 "POST",
@@ -395,7 +428,10 @@ async fn vm_token_can_only_be_exchanged_for_its_linked_account() {
             )
             .await;
         assert_eq!(server.get("/v1/whoami", &issued.str("/token")).await.status, 401);
-        assert_eq!(exchange(&server, &issued.str("/token"), ROBOT).await.status, status);
+        assert_eq!(
+            exchange(&server, &issued.str("/token"), ROBOT).await.status,
+            status
+        );
     }
 }
 
@@ -539,7 +575,11 @@ async fn provider_claims_grant_no_more_than_is_configured() {
         "the provider has reassigned the address"
     );
     corp.state.lock().unwrap().2 = json!({"sub": "2"});
-    assert_eq!(sign_in_as("1", true).await, None, "the userinfo is another user's");
+    assert_eq!(
+        sign_in_as("1", true).await,
+        None,
+        "the userinfo is another user's"
+    );
 
     // Managing providers and groups is not enough to hand out an administrator's permissions.
     let eve = server.create_user(&root, "eve").await;
@@ -664,7 +704,9 @@ async fn a_sign_in_at_another_provider_expires() {
     for (age_s, status) in [(600, 401), (1, 303)] {
         let mut browser = Browser::default();
         let callback = corp.begin_sign_in("corp", &server, &mut browser, json!({})).await;
-        let sealed = URL_SAFE_NO_PAD.decode(browser.federation_cookie.unwrap()).unwrap();
+        let sealed = URL_SAFE_NO_PAD
+            .decode(browser.federation_cookie.unwrap())
+            .unwrap();
         let mut state: Value =
             serde_json::from_slice(&sealer.open(provider.as_bytes(), &sealed).unwrap()).unwrap();
         state["begun_s"] = json!(state["begun_s"].as_u64().unwrap() - age_s);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::common;
 use crate::common::browser::{Browser, field, form, redirect_target};
-use crate::common::{RequestAuth, PASSWORD, Server, TOKEN, bootstrapped, server};
+use crate::common::{PASSWORD, RequestAuth, Server, TOKEN, bootstrapped, server};
 use axum::http::StatusCode;
 use serde_json::json;
 
@@ -127,7 +127,11 @@ async fn reuse_of_a_refresh_token_after_its_successor_ends_the_session() {
     );
     assert_eq!(refresh(&third).await.str("/error"), "invalid_grant");
     let audit_log = server.get("/v1/audit", &server.sign_in("root").await).await;
-    assert!(audit_log.text.contains("session.refresh-reuse"), "{}", audit_log.text);
+    assert!(
+        audit_log.text.contains("session.refresh-reuse"),
+        "{}",
+        audit_log.text
+    );
     for invalid_token in [
         "",
         "x",
@@ -328,7 +332,10 @@ async fn begin_device_flow(server: &Server) -> (String, String) {
         .post_form("/oauth2/device_authorization", "client_id=hearth-cli")
         .await;
     assert_eq!(response.status, StatusCode::OK, "{}", response.text);
-    assert_eq!(response.str("/verification_uri"), format!("{}/device", common::URL));
+    assert_eq!(
+        response.str("/verification_uri"),
+        format!("{}/device", common::URL)
+    );
     (response.str("/device_code"), response.str("/user_code"))
 }
 
@@ -349,7 +356,9 @@ async fn user_approves_a_device() {
     );
     assert_eq!(poll(&server, &device_code).await.str("/error"), "slow_down");
     let mut browser = Browser::default();
-    let page = browser.get(&server, &format!("/device?user_code={user_code}")).await;
+    let page = browser
+        .get(&server, &format!("/device?user_code={user_code}"))
+        .await;
     assert_eq!(
         field(&page.text, "then").unwrap(),
         format!("/device?user_code={user_code}")
@@ -358,20 +367,31 @@ async fn user_approves_a_device() {
     let page = browser.get(&server, &redirect_target(&page).unwrap()).await;
     assert_eq!(field(&page.text, "user_code").as_ref(), Some(&user_code));
     assert_eq!(
-        browser.submit_device_decision(&server, "BCDF-GHJK", "approve").await.status,
+        browser
+            .submit_device_decision(&server, "BCDF-GHJK", "approve")
+            .await
+            .status,
         StatusCode::NOT_FOUND
     );
-    let injection = browser.submit_device_decision(&server, "\"><script>", "approve").await;
+    let injection = browser
+        .submit_device_decision(&server, "\"><script>", "approve")
+        .await;
     assert!(injection.text.contains("&lt;script&gt;"), "{}", injection.text);
     assert_eq!(
-        browser.submit_device_decision(&server, &user_code, "perhaps").await.status,
+        browser
+            .submit_device_decision(&server, &user_code, "perhaps")
+            .await
+            .status,
         StatusCode::BAD_REQUEST
     );
     let typed = user_code.to_lowercase().replace('-', " ");
     let approved = browser.submit_device_decision(&server, &typed, "approve").await;
     assert_eq!(approved.status, StatusCode::OK, "{}", approved.text);
     assert_eq!(
-        browser.submit_device_decision(&server, &user_code, "approve").await.status,
+        browser
+            .submit_device_decision(&server, &user_code, "approve")
+            .await
+            .status,
         StatusCode::NOT_FOUND,
         "a code can be approved only once"
     );
@@ -398,7 +418,10 @@ async fn user_denies_a_device_and_other_sites_cannot_approve_it() {
     let (device_code, user_code) = begin_device_flow(&server).await;
     let mut browser = Browser::default();
     assert_eq!(
-        browser.submit_device_decision(&server, &user_code, "deny").await.status,
+        browser
+            .submit_device_decision(&server, &user_code, "deny")
+            .await
+            .status,
         StatusCode::OK
     );
     assert_eq!(poll(&server, &device_code).await.str("/error"), "access_denied");
@@ -413,7 +436,13 @@ async fn user_denies_a_device_and_other_sites_cannot_approve_it() {
     let (_, user_code) = begin_device_flow(&server).await;
     let page = browser.get(&server, "/device").await;
     let token = field(&page.text, "token").unwrap();
-    let approve = |token: &str| form(&[("user_code", &user_code), ("token", token), ("decision", "approve")]);
+    let approve = |token: &str| {
+        form(&[
+            ("user_code", &user_code),
+            ("token", token),
+            ("decision", "approve"),
+        ])
+    };
     for (origin, token) in [
         (Some("https://evil.test"), token.as_str()),
         (Some("null"), &token),
@@ -439,7 +468,12 @@ async fn guessing_user_codes_is_slowed_down() {
     let mut statuses = Vec::new();
     for letter in "BCDFGHJ".chars() {
         let guess = format!("{letter}{letter}{letter}{letter}-ZZZZ");
-        statuses.push(browser.submit_device_decision(&server, &guess, "approve").await.status);
+        statuses.push(
+            browser
+                .submit_device_decision(&server, &guess, "approve")
+                .await
+                .status,
+        );
     }
     assert_eq!(statuses.first(), Some(&StatusCode::NOT_FOUND));
     assert_eq!(
@@ -449,7 +483,10 @@ async fn guessing_user_codes_is_slowed_down() {
     );
     // The correct code is throttled too, so the response does not reveal whether a guess was right.
     assert_eq!(
-        browser.submit_device_decision(&server, &user_code, "approve").await.status,
+        browser
+            .submit_device_decision(&server, &user_code, "approve")
+            .await
+            .status,
         StatusCode::TOO_MANY_REQUESTS
     );
 }
@@ -571,7 +608,11 @@ async fn ended_sessions_and_devices_are_swept_and_live_ones_stay() {
             .count()
     };
     assert_eq!(
-        (count_remaining("/sessions/"), count_remaining("/devices/"), count_remaining("/user-codes/")),
+        (
+            count_remaining("/sessions/"),
+            count_remaining("/devices/"),
+            count_remaining("/user-codes/")
+        ),
         (0, 0, 0)
     );
 }

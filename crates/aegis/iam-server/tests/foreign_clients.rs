@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::common;
-use crate::common::browser::{Browser, field, redirect_target, parameter};
+use crate::common::browser::{Browser, field, parameter, redirect_target};
 use crate::common::relying_party::RelyingParty;
 use crate::common::{PASSWORD, Server, tls};
 use hearth_service::tasks::Tasks;
@@ -151,7 +151,9 @@ async fn openidconnect_crate_signs_users_in() {
     if test_env::requires_full("the openidconnect crate, which builds 200 packages,") {
         return;
     }
-    let program = tokio::task::spawn_blocking(build_openidconnect_client).await.unwrap();
+    let program = tokio::task::spawn_blocking(build_openidconnect_client)
+        .await
+        .unwrap();
     let dir = tempfile::tempdir().unwrap();
     let tasks = Tasks::new();
     let (server, issuer) = tls::serve(dir.path(), "127.0.0.1", &tasks).await;
@@ -182,7 +184,9 @@ async fn openidconnect_crate_signs_users_in() {
     let mut browser = Browser::default();
     let line_timeout = std::time::Duration::from_secs(60);
     loop {
-        let line = tokio::time::timeout(line_timeout, lines.next_line()).await.unwrap();
+        let line = tokio::time::timeout(line_timeout, lines.next_line())
+            .await
+            .unwrap();
         let line = line
             .unwrap()
             .expect("the program ended early; see its error above");
@@ -190,7 +194,10 @@ async fn openidconnect_crate_signs_users_in() {
             break;
         }
         let redirect_url = visit(&server, &mut browser, line.strip_prefix(&issuer).unwrap()).await;
-        input.write_all(format!("{redirect_url}\n").as_bytes()).await.unwrap();
+        input
+            .write_all(format!("{redirect_url}\n").as_bytes())
+            .await
+            .unwrap();
     }
     tasks.stop("the test is over");
 }

@@ -2,7 +2,7 @@
 //! permissions, which shows that the request itself is valid.
 
 use crate::common;
-use crate::common::{TestResponse, RequestAuth, Server, bootstrapped};
+use crate::common::{RequestAuth, Server, TestResponse, bootstrapped};
 use serde_json::{Value, json};
 
 async fn send(server: &Server, token: &str, method: &str, path: &str, body: Value) -> TestResponse {
@@ -226,7 +226,9 @@ async fn moving_a_project_cannot_escalate_or_escape_a_deny_policy() {
         "a deny policy needs permission on the parent scope: {}",
         refused.text
     );
-    let deny_policy = send_ok(&server, &root, "POST", "/v1/denies", deny_policy).await.str("/id");
+    let deny_policy = send_ok(&server, &root, "POST", "/v1/denies", deny_policy)
+        .await
+        .str("/id");
     let check = json!({"subject": "user/anna", "action": "vmc.vm.delete", "on": "project/alpha"});
     let response = send_ok(&server, &root, "POST", "/v1/check", check.clone())
         .await
@@ -366,12 +368,16 @@ async fn restricted_token_can_never_be_widened() {
         404
     );
     assert_eq!(
-        send(&server, &restricted, "GET", "/v1/users", Value::Null).await.status,
+        send(&server, &restricted, "GET", "/v1/users", Value::Null)
+            .await
+            .status,
         403
     );
     let grant = json!({"subject": "user/anna", "role": "viewer", "on": "project/alpha"});
     assert_eq!(
-        send(&server, &restricted, "POST", "/v1/bindings", grant).await.status,
+        send(&server, &restricted, "POST", "/v1/bindings", grant)
+            .await
+            .status,
         403
     );
     let password = json!({"old_password": common::PASSWORD, "new_password": "another correct horse"});
@@ -409,7 +415,10 @@ async fn searches_and_dry_runs_agree_with_checks_and_change_nothing() {
         json!({"action": "iam.user.create", "on": "root"}),
     )
     .await;
-    assert_eq!(subjects, json!(["user/root", "user/strong", "workload/operator/root"]));
+    assert_eq!(
+        subjects,
+        json!(["user/root", "user/strong", "workload/operator/root"])
+    );
     let scopes = items(
         &root,
         "/v1/search/where",
@@ -427,14 +436,17 @@ async fn searches_and_dry_runs_agree_with_checks_and_change_nothing() {
     assert_eq!(scopes, json!([]));
     let actions = items(&anna, "/v1/search/what", json!({"on": "folder/default/theirs"})).await;
     assert!(
-        actions.as_array().unwrap().contains(&json!("vmc.vm.get")) && !actions.to_string().contains("vmc.vm.list")
+        actions.as_array().unwrap().contains(&json!("vmc.vm.get"))
+            && !actions.to_string().contains("vmc.vm.list")
     );
     let dry_run = json!({"changes": [
         {"change": "put_group", "name": "ops", "members": ["user/bob"]},
         {"change": "create_deny", "on": "root", "actions": ["vmc.vm.console"]},
     ]});
     let before = server.store.dump();
-    let simulation = send_ok(&server, &root, "POST", "/v1/simulate", dry_run).await.json();
+    let simulation = send_ok(&server, &root, "POST", "/v1/simulate", dry_run)
+        .await
+        .json();
     assert_eq!(server.store.dump(), before, "a dry run writes nothing");
     let differences = simulation["differences"].as_array().unwrap();
     let has = |subject: &str, action: &str, on: &str, allowed: bool| {
@@ -460,14 +472,23 @@ async fn database_certificate_requires_unconditional_permissions() {
     let (server, root) = bootstrapped().await;
     let anna = server.create_user(&root, "anna").await;
     let (key, csr) = hearth_service::pki::signing_request("any").unwrap();
-    let request = json!({"database": "shop", "project": "default", "generation": 255, "days": 30, "csr": csr});
-    let request_certificate = async |token: &str| server.post("/v1/certificates/database", Some(token), &request).await;
+    let request =
+        json!({"database": "shop", "project": "default", "generation": 255, "days": 30, "csr": csr});
+    let request_certificate = async |token: &str| {
+        server
+            .post("/v1/certificates/database", Some(token), &request)
+            .await
+    };
     let true_condition = json!({"not_after_s": 9_000_000_000_u64});
 
-    let binding =
-        json!({"subject": "user/anna", "role": "admin", "on": "project/default", "condition": true_condition});
+    let binding = json!({"subject": "user/anna", "role": "admin", "on": "project/default", "condition": true_condition});
     send_ok(&server, &root, "POST", "/v1/bindings", binding).await;
-    assert!(request_certificate(&anna).await.text.contains("do not hold `db.key.read`"));
+    assert!(
+        request_certificate(&anna)
+            .await
+            .text
+            .contains("do not hold `db.key.read`")
+    );
     server.bind(&root, "user/anna", "admin", "project/default").await;
     assert_eq!(request_certificate(&anna).await.status, 200);
     assert_eq!(
@@ -510,7 +531,13 @@ async fn database_certificate_requires_unconditional_permissions() {
     let (from, until) = identity.validity();
     assert_eq!(until.duration_since(from).unwrap().as_secs() / 3600, 24);
 
-    let deny_policy = json!({"on": "organisation/default", "actions": ["db.key.write"], "unless": true_condition});
+    let deny_policy =
+        json!({"on": "organisation/default", "actions": ["db.key.write"], "unless": true_condition});
     send_ok(&server, &root, "POST", "/v1/denies", deny_policy).await;
-    assert!(request_certificate(&anna).await.text.contains("do not hold `db.key.write`"));
+    assert!(
+        request_certificate(&anna)
+            .await
+            .text
+            .contains("do not hold `db.key.write`")
+    );
 }

@@ -7,9 +7,9 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use iam_client::{AuthnError, Authorizer, AuthorizerConfig, Snapshot};
 use serde_json::{Value, json};
 
-use crate::common::browser::{Browser, field, form, redirect_target, parameter};
+use crate::common::browser::{Browser, field, form, parameter, redirect_target};
 use crate::common::relying_party::RelyingParty;
-use crate::common::{RequestAuth, DOMAIN, PASSWORD, Server, URL as OLD, bootstrapped};
+use crate::common::{DOMAIN, PASSWORD, RequestAuth, Server, URL as OLD, bootstrapped};
 
 const NEW: &str = "https://cloud.test:8440";
 const DAY_S: u64 = 24 * 3600;
@@ -42,7 +42,8 @@ async fn with_published_issuer(server: Server) -> Server {
 async fn published_issuers(server: &Server, root: &str) -> Vec<String> {
     let list = server.get("/v1/issuers", root).await.json();
     let urls = list["items"].as_array().unwrap().iter();
-    urls.map(|issuer| issuer["url"].as_str().unwrap().to_owned()).collect()
+    urls.map(|issuer| issuer["url"].as_str().unwrap().to_owned())
+        .collect()
 }
 
 #[tokio::test]
@@ -68,7 +69,11 @@ async fn credentials_survive_the_change_and_every_verifier_accepts_both_issuers(
         before.str("/refresh_token")
     );
     assert_eq!(
-        issuer_of(&new.post_form("/oauth2/token", &refresh).await.str("/access_token")),
+        issuer_of(
+            &new.post_form("/oauth2/token", &refresh)
+                .await
+                .str("/access_token")
+        ),
         NEW
     );
     let log = new.get("/v1/audit?action=issuer.*", &root).await.json();
@@ -230,7 +235,11 @@ async fn a_vm_token_of_the_old_issuer_can_still_be_exchanged() {
         ("client_id", account),
     ]);
     assert_eq!(
-        issuer_of(&new.post_form("/oauth2/token", &exchange).await.str("/access_token")),
+        issuer_of(
+            &new.post_form("/oauth2/token", &exchange)
+                .await
+                .str("/access_token")
+        ),
         NEW
     );
 }

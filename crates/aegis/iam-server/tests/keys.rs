@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use crate::common::browser::Browser;
-use crate::common::{TestResponse, RequestAuth, DOMAIN, PASSWORD, Server, URL, bootstrapped, memory_store};
+use crate::common::{DOMAIN, PASSWORD, RequestAuth, Server, TestResponse, URL, bootstrapped, memory_store};
 use iam_authn::token::TokenError;
 use iam_client::{AuthnError, Authorizer, AuthorizerConfig, Snapshot};
 use iam_server::store::Commit;
@@ -34,7 +34,10 @@ async fn key_is_shown_once_and_authenticates_until_revoked() {
     let identity = server.get("/v1/whoami", &secret).await;
     assert_eq!(identity.str("/subject"), "user/root");
     assert_eq!(server.get("/v1/users", &secret).await.status, 200);
-    assert_eq!(create_key(&server, &root, json!({"name": "laptop"})).await.status, 409);
+    assert_eq!(
+        create_key(&server, &root, json!({"name": "laptop"})).await.status,
+        409
+    );
     let listed = server.get("/v1/keys", &root).await;
     assert_eq!(listed.json()["items"][0]["name"], "laptop");
     assert!(!listed.text.contains(&secret), "{}", listed.text);
@@ -77,7 +80,11 @@ async fn key_is_shown_once_and_authenticates_until_revoked() {
             404,
         ),
     ] {
-        assert_eq!(create_key(&server, &root, body.clone()).await.status, status, "{body}");
+        assert_eq!(
+            create_key(&server, &root, body.clone()).await.status,
+            status,
+            "{body}"
+        );
     }
 }
 
@@ -106,7 +113,10 @@ async fn keys_are_restrictable_limited_in_number_and_revoked_by_a_password_chang
             201
         );
     }
-    assert_eq!(create_key(&server, &ada, json!({"name": "more"})).await.status, 429);
+    assert_eq!(
+        create_key(&server, &ada, json!({"name": "more"})).await.status,
+        429
+    );
     let change = json!({"old_password": PASSWORD, "new_password": "another fine phrase"});
     assert_eq!(
         server
@@ -176,7 +186,10 @@ async fn service_account_keys_need_the_same_permissions_as_secrets() {
     }
     let path = format!("{accounts}/robot");
     assert_eq!(
-        server.send("DELETE", &path, &auth, "", String::new()).await.status,
+        server
+            .send("DELETE", &path, &auth, "", String::new())
+            .await
+            .status,
         204
     );
     assert_eq!(server.get("/v1/whoami", &created).await.status, 401);
@@ -238,7 +251,8 @@ async fn ordinary_token_cannot_create_longer_lived_credentials() {
     // Other servers reject the token that can create credentials, so clients never send it to them.
     let credentials_tokens = server.token_for_credentials(&refresh).await;
     let snapshot = Snapshot::clone(&server.aegis.authorizer().snapshot());
-    let other_service = Authorizer::from_snapshot(AuthorizerConfig::new(URL, DOMAIN), snapshot, Duration::ZERO);
+    let other_service =
+        Authorizer::from_snapshot(AuthorizerConfig::new(URL, DOMAIN), snapshot, Duration::ZERO);
     let authenticate = |token: &str| other_service.authenticate(token, SystemTime::now()).map(|_| ());
     assert_eq!(authenticate(&ordinary), Ok(()));
     assert_eq!(
@@ -269,10 +283,18 @@ async fn a_device_can_ask_for_a_fresh_sign_in() {
     browser.sign_in(&server, &page, "root").await;
     backdate(&server, "/aegis/v1/secret/browsers/", "/proof/at_s").await;
     let request_form = "client_id=hearth-cli&max_age=300";
-    let authorization = server.post_form("/oauth2/device_authorization", request_form).await;
+    let authorization = server
+        .post_form("/oauth2/device_authorization", request_form)
+        .await;
     let code = authorization.str("/user_code");
     let page = browser.submit_device_decision(&server, &code, "approve").await;
     assert_eq!(page.status, 401, "{}", page.text);
     browser.sign_in(&server, &page, "root").await;
-    assert_eq!(browser.submit_device_decision(&server, &code, "approve").await.status, 200);
+    assert_eq!(
+        browser
+            .submit_device_decision(&server, &code, "approve")
+            .await
+            .status,
+        200
+    );
 }

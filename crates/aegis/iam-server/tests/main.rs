@@ -5,6 +5,7 @@
 mod applications;
 mod attacks;
 mod audit;
+mod authorization;
 mod authzen;
 mod chromium;
 mod common;
@@ -30,6 +31,5 @@ mod races;
 mod refresh;
 mod refusals;
 mod resource_tokens;
-mod authorization;
 mod rotation;
 mod sign_out;

@@ -11,9 +11,11 @@ use iam_server::store::Commit;
 use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
-use crate::common::browser::{Browser, field, form, redirect_target, parameter};
-use crate::common::relying_party::{CALLBACK, RelyingParty, VERIFIER, call, claims, create_user_with_profile, jwt_part};
-use crate::common::{TestResponse, Server, URL, bootstrapped, memory_store};
+use crate::common::browser::{Browser, field, form, parameter, redirect_target};
+use crate::common::relying_party::{
+    CALLBACK, RelyingParty, VERIFIER, call, claims, create_user_with_profile, jwt_part,
+};
+use crate::common::{Server, TestResponse, URL, bootstrapped, memory_store};
 
 const NO_PKCE: [(&str, Option<&str>); 2] = [("code_challenge", None), ("code_challenge_method", None)];
 
@@ -195,7 +197,10 @@ async fn scopes_release_the_profile_and_the_email_address() {
             .to_vec();
         changes.push(("scope", Some(scope)));
         let tokens = wiki
-            .redeem(&server, &wiki.authorization_code(&server, &mut browser, &changes).await)
+            .redeem(
+                &server,
+                &wiki.authorization_code(&server, &mut browser, &changes).await,
+            )
             .await;
         let in_form = form(&[("access_token", &tokens.str("/access_token"))]);
         let mut info = server.post_form("/oauth2/userinfo", &in_form).await.json();
@@ -320,7 +325,13 @@ async fn form_post_carries_the_response_as_text() {
     let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
     let mut browser = Browser::default();
     let state = "\"><script>alert(1)</script>";
-    let request = |extra_param| wiki.authorize_path(&[("response_mode", Some("form_post")), ("state", Some(state)), extra_param]);
+    let request = |extra_param| {
+        wiki.authorize_path(&[
+            ("response_mode", Some("form_post")),
+            ("state", Some(state)),
+            extra_param,
+        ])
+    };
     let page = browser.get(&server, &request(("prompt", Some("none")))).await;
     assert_eq!(field(&page.text, "error").unwrap(), "login_required");
     wiki.sign_in(&server, &mut browser).await;
@@ -457,7 +468,9 @@ async fn allowed_groups_apply_to_every_grant() {
 
     members(json!([])).await;
     assert_eq!(
-        authorization_error(&server, &mut browser, &wiki.authorize_path(&[])).await.unwrap(),
+        authorization_error(&server, &mut browser, &wiki.authorize_path(&[]))
+            .await
+            .unwrap(),
         "access_denied"
     );
     assert_eq!(
@@ -496,12 +509,17 @@ async fn allowed_groups_apply_to_every_grant() {
     )
     .await;
     assert_eq!(
-        authorization_error(&server, &mut browser, &wiki.authorize_path(&[])).await.unwrap(),
+        authorization_error(&server, &mut browser, &wiki.authorize_path(&[]))
+            .await
+            .unwrap(),
         "access_denied"
     );
     wiki.configure(&server, &root, json!({"allowed_groups": []}))
         .await;
-    assert_eq!(authorization_error(&server, &mut browser, &wiki.authorize_path(&[])).await, None);
+    assert_eq!(
+        authorization_error(&server, &mut browser, &wiki.authorize_path(&[])).await,
+        None
+    );
 }
 
 #[tokio::test]

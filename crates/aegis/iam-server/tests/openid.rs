@@ -1,9 +1,11 @@
 //! OpenID Connect sign-in for OAuth clients: the authorization code flow, and the attacks on it.
 
 use crate::common;
-use crate::common::browser::{Browser, encode, field, form, redirect_target, parameter};
-use crate::common::relying_party::{POST_LOGOUT_URI, CALLBACK, CHALLENGE, RelyingParty, VERIFIER, claims, edit_records};
-use crate::common::{TestResponse, RequestAuth, Server, URL, bootstrapped};
+use crate::common::browser::{Browser, encode, field, form, parameter, redirect_target};
+use crate::common::relying_party::{
+    CALLBACK, CHALLENGE, POST_LOGOUT_URI, RelyingParty, VERIFIER, claims, edit_records,
+};
+use crate::common::{RequestAuth, Server, TestResponse, URL, bootstrapped};
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 
@@ -32,7 +34,10 @@ async fn client_learns_the_users_identity_but_gets_no_api_access() {
         page.text
     );
     let redirect = redirect_target(&browser.consent(&server, &page, "agree").await).unwrap();
-    assert!(redirect.starts_with("https://wiki.example/cb?code="), "{redirect}");
+    assert!(
+        redirect.starts_with("https://wiki.example/cb?code="),
+        "{redirect}"
+    );
     assert_eq!(parameter(&redirect, "state").unwrap(), "a&b");
     assert_eq!(parameter(&redirect, "iss").unwrap(), URL);
 
@@ -140,7 +145,10 @@ async fn browsers_are_redirected_only_to_registered_uris() {
     // accepted.
     let local = wiki.authorize_path(&[("redirect_uri", Some("http://127.0.0.1:51004/cb"))]);
     let redirect = redirect_target(&browser.get(&server, &local).await).unwrap();
-    assert!(redirect.starts_with("http://127.0.0.1:51004/cb?code="), "{redirect}");
+    assert!(
+        redirect.starts_with("http://127.0.0.1:51004/cb?code="),
+        "{redirect}"
+    );
 }
 
 /// Every error is returned to the client with the issuer, to prevent mix-up attacks (RFC 9207).
@@ -225,7 +233,8 @@ async fn code_is_single_use_and_bound_to_its_client_and_verifier() {
     let mut browser = Browser::default();
     let code = wiki.authorization_code(&server, &mut browser, &[]).await;
     let base_fields = [("grant_type", "authorization_code"), ("code", code.as_str())];
-    let with_fields = |extra_fields: &[(&'static str, &'static str)]| [&base_fields[..], extra_fields].concat();
+    let with_fields =
+        |extra_fields: &[(&'static str, &'static str)]| [&base_fields[..], extra_fields].concat();
 
     assert_eq!(
         other.redeem(&server, &code).await.str("/error"),
@@ -253,7 +262,9 @@ async fn code_is_single_use_and_bound_to_its_client_and_verifier() {
             "{fields:?}"
         );
     }
-    let without_uri = wiki.token(&server, &with_fields(&[("code_verifier", VERIFIER)])).await;
+    let without_uri = wiki
+        .token(&server, &with_fields(&[("code_verifier", VERIFIER)]))
+        .await;
     assert_eq!(without_uri.str("/error"), "invalid_request");
     let thief = RelyingParty {
         name: "wiki",
@@ -321,7 +332,8 @@ async fn parallel_refreshes_share_one_family_and_a_raced_code_ends_its_own() {
     let app = RelyingParty::new(&server, &root, "app", true).await;
     let chains = || {
         let records = server.store.dump();
-        records.iter()
+        records
+            .iter()
             .filter(|stored| stored.key.contains("/secret/chains/"))
             .count()
     };
@@ -410,7 +422,9 @@ async fn refresh_tokens_rotate_and_end_with_their_session_or_client() {
         .await;
     assert_eq!(browser.cookie, None);
     assert_eq!(
-        user_info(&server, &online_tokens.str("/access_token")).await.status,
+        user_info(&server, &online_tokens.str("/access_token"))
+            .await
+            .status,
         StatusCode::UNAUTHORIZED
     );
     assert_eq!(
@@ -437,13 +451,20 @@ async fn refresh_tokens_rotate_and_end_with_their_session_or_client() {
         StatusCode::BAD_REQUEST
     );
     assert_eq!(
-        user_info(&server, &offline_tokens.str("/access_token")).await.status,
+        user_info(&server, &offline_tokens.str("/access_token"))
+            .await
+            .status,
         StatusCode::OK,
         "a client cannot revoke another client's token"
     );
-    assert_eq!(revoke(&wiki, &offline_tokens.str("/refresh_token")).await, StatusCode::OK);
     assert_eq!(
-        user_info(&server, &offline_tokens.str("/access_token")).await.status,
+        revoke(&wiki, &offline_tokens.str("/refresh_token")).await,
+        StatusCode::OK
+    );
+    assert_eq!(
+        user_info(&server, &offline_tokens.str("/access_token"))
+            .await
+            .status,
         StatusCode::UNAUTHORIZED
     );
     let last = wiki.sign_in(&server, &mut browser).await;
@@ -588,7 +609,12 @@ async fn a_sign_out_leads_only_to_registered_addresses() {
     let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
     let mut browser = Browser::default();
     let id = wiki.sign_in(&server, &mut browser).await.str("/id_token");
-    let logout_url = |uri: &str, extra_params: &str| format!("/oauth2/logout?post_logout_redirect_uri={}{extra_params}", encode(uri));
+    let logout_url = |uri: &str, extra_params: &str| {
+        format!(
+            "/oauth2/logout?post_logout_redirect_uri={}{extra_params}",
+            encode(uri)
+        )
+    };
     for request in [
         logout_url(POST_LOGOUT_URI, ""),
         logout_url(POST_LOGOUT_URI, "&client_id=nobody"),
@@ -608,7 +634,9 @@ async fn a_sign_out_leads_only_to_registered_addresses() {
         assert!(browser.cookie.is_some(), "the user must stay signed in");
     }
     // A link from another site only shows the confirmation page, and a cross-site form is rejected.
-    let page = browser.get(&server, &logout_url(POST_LOGOUT_URI, "&client_id=wiki&state=s")).await;
+    let page = browser
+        .get(&server, &logout_url(POST_LOGOUT_URI, "&client_id=wiki&state=s"))
+        .await;
     let request = field(&page.text, "request").unwrap();
     let token = field(&page.text, "token").unwrap();
     let forged = form(&[("request", &request), ("token", "x")]);
@@ -640,10 +668,16 @@ async fn a_sign_out_leads_only_to_registered_addresses() {
     let response = browser
         .submit(&server, "/sign-out", &[("request", &request), ("token", &token)])
         .await;
-    assert_eq!(redirect_target(&response).unwrap(), format!("{POST_LOGOUT_URI}?state=s"));
+    assert_eq!(
+        redirect_target(&response).unwrap(),
+        format!("{POST_LOGOUT_URI}?state=s")
+    );
     assert!(browser.cookie.is_none());
     // A client may also POST a form. It arrives without the cookie, so it is redirected to the GET endpoint.
-    let body = form(&[("client_id", "wiki"), ("post_logout_redirect_uri", POST_LOGOUT_URI)]);
+    let body = form(&[
+        ("client_id", "wiki"),
+        ("post_logout_redirect_uri", POST_LOGOUT_URI),
+    ]);
     let response = Browser::default()
         .send(
             &server,
@@ -701,7 +735,11 @@ async fn login_csrf_session_fixation_and_forged_consent_are_rejected() {
         field(&eve.get(&server, "/device").await.text, "then").is_some(),
         "the planted session must have ended"
     );
-    for forged_cookie in ["x", "hearth-bs.a.b", &planted_cookie.replace("hearth-bs", "hearth-ar")] {
+    for forged_cookie in [
+        "x",
+        "hearth-bs.a.b",
+        &planted_cookie.replace("hearth-bs", "hearth-ar"),
+    ] {
         let mut other = Browser {
             federation_cookie: None,
             cookie: Some(forged_cookie.to_owned()),
@@ -728,7 +766,11 @@ async fn login_csrf_session_fixation_and_forged_consent_are_rejected() {
     assert_eq!(foreign.status, StatusCode::FORBIDDEN);
     let widened_request = request.replace("openid", "openid%20offline_access");
     assert_ne!(widened_request, request);
-    for (request, token) in [(request.as_str(), ""), (&request, "x"), (&widened_request, &token)] {
+    for (request, token) in [
+        (request.as_str(), ""),
+        (&request, "x"),
+        (&widened_request, &token),
+    ] {
         let response = browser
             .send(&server, "POST", "/consent", Some(URL), agree(request, token))
             .await;
@@ -775,7 +817,11 @@ async fn client_can_require_a_fresh_sign_in() {
         .get(&server, &wiki.authorize_path(&[("max_age", Some("0"))]))
         .await;
     let response = browser.sign_in(&server, &page, "root").await;
-    assert!(redirect_target(&response).unwrap().contains("code="), "{}", response.text);
+    assert!(
+        redirect_target(&response).unwrap().contains("code="),
+        "{}",
+        response.text
+    );
 }
 
 #[tokio::test]
@@ -789,13 +835,18 @@ async fn users_list_and_end_their_sessions() {
     let of_kind = |kind: &str| {
         let sessions = listed["items"].as_array().unwrap();
         let matching = sessions.iter().find(|session| session["kind"] == kind);
-        matching.unwrap_or_else(|| panic!("no {kind} in {listed}")).clone()
+        matching
+            .unwrap_or_else(|| panic!("no {kind} in {listed}"))
+            .clone()
     };
     assert_eq!(of_kind("cluster")["program"], "hearth-cli");
     let id = of_kind("program")["id"].as_str().unwrap().to_owned();
     let end = async |path: String, token: &str| {
         let auth = RequestAuth::Token(token.to_owned());
-        server.send("DELETE", &path, &auth, "", String::new()).await.status
+        server
+            .send("DELETE", &path, &auth, "", String::new())
+            .await
+            .status
     };
     let own_path = format!("/v1/whoami/sessions/{id}");
     assert_eq!(
@@ -860,7 +911,11 @@ async fn confidential_clients_introspect_tokens() {
         (&wiki, "x"),
         (&wiki, &tokens.str("/id_token")),
     ] {
-        assert_eq!(introspect(client, token).await.text, "{\"active\":false}", "{token}");
+        assert_eq!(
+            introspect(client, token).await.text,
+            "{\"active\":false}",
+            "{token}"
+        );
     }
     for (name, secret) in [("app", None), ("wiki", Some("x".to_owned())), ("nobody", None)] {
         assert_eq!(

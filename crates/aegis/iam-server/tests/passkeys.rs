@@ -4,7 +4,7 @@
 mod refusals;
 
 use crate::common::browser::{Browser, field, redirect_target};
-use crate::common::{TestResponse, RequestAuth, PASSWORD, Server, URL, bootstrapped};
+use crate::common::{PASSWORD, RequestAuth, Server, TestResponse, URL, bootstrapped};
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair as _};
 use base64::Engine as _;
@@ -54,7 +54,11 @@ impl Device {
     }
 
     /// Registers a new passkey for the user who is signed in to `browser`.
-    pub(crate) async fn register(server: &Server, browser: &mut Browser, id: &'static str) -> (Self, TestResponse) {
+    pub(crate) async fn register(
+        server: &Server,
+        browser: &mut Browser,
+        id: &'static str,
+    ) -> (Self, TestResponse) {
         let page = browser.get(server, "/account").await;
         let token = field(&page.text, "token").unwrap();
         let begin = [
@@ -76,7 +80,12 @@ impl Device {
     }
 
     /// Submits this device's credential to the account page in response to `fetch_challenge`.
-    async fn submit_registration(&self, server: &Server, browser: &mut Browser, challenge: &str) -> TestResponse {
+    async fn submit_registration(
+        &self,
+        server: &Server,
+        browser: &mut Browser,
+        challenge: &str,
+    ) -> TestResponse {
         let page = browser.get(server, "/account").await;
         let token = field(&page.text, "token").unwrap();
         let (x, y) = self.key_pair.public_key().as_ref()[1..].split_at(32);
@@ -124,7 +133,11 @@ impl Device {
     }
 }
 
-async fn submit_assertion(server: &Server, browser: &mut Browser, fields: &[(&'static str, String)]) -> TestResponse {
+async fn submit_assertion(
+    server: &Server,
+    browser: &mut Browser,
+    fields: &[(&'static str, String)],
+) -> TestResponse {
     let fields: Vec<_> = fields
         .iter()
         .map(|(name, value)| (*name, value.as_str()))
@@ -159,7 +172,12 @@ async fn a_passkey_signs_its_user_in_until_it_is_removed() {
         &device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED),
     )
     .await;
-    assert_eq!(redirect_target(&response).as_deref(), Some("/account"), "{}", response.text);
+    assert_eq!(
+        redirect_target(&response).as_deref(),
+        Some("/account"),
+        "{}",
+        response.text
+    );
     let page = other_browser.get(&server, "/account").await;
     assert!(
         page.text.contains("<strong>ada</strong>") && page.text.contains("used today"),
@@ -180,7 +198,9 @@ async fn a_passkey_signs_its_user_in_until_it_is_removed() {
             ("password", password),
         ]
     };
-    let wrong_password = other_browser.submit(&server, "/account", &remove("not it at all")).await;
+    let wrong_password = other_browser
+        .submit(&server, "/account", &remove("not it at all"))
+        .await;
     assert_eq!(wrong_password.status, 401);
     let after_removal = other_browser.submit(&server, "/account", &remove(PASSWORD)).await;
     assert!(!after_removal.text.contains("laptop"), "{}", after_removal.text);
@@ -198,7 +218,10 @@ async fn a_passkey_signs_its_user_in_until_it_is_removed() {
     let admin = RequestAuth::Token(root);
     let path = "/v1/users/ada/factor";
     assert_eq!(
-        server.send("DELETE", path, &admin, "", String::new()).await.status,
+        server
+            .send("DELETE", path, &admin, "", String::new())
+            .await
+            .status,
         204
     );
     let refused = submit_assertion(
@@ -217,7 +240,12 @@ async fn replayed_unverified_and_cloned_passkeys_are_refused() {
     let mut browser = signed_in_browser(&server, "root").await;
     let (mut device, _) = Device::register(&server, &mut browser, "one").await;
     let fields = device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED);
-    assert_eq!(submit_assertion(&server, &mut Browser::default(), &fields).await.status, 303);
+    assert_eq!(
+        submit_assertion(&server, &mut Browser::default(), &fields)
+            .await
+            .status,
+        303
+    );
     let replay = submit_assertion(&server, &mut Browser::default(), &fields).await;
     assert_eq!(
         replay.status, 401,
@@ -227,7 +255,9 @@ async fn replayed_unverified_and_cloned_passkeys_are_refused() {
     // A stolen device without its PIN reports "user present" but not "user verified".
     let unverified = device.sign(&fetch_challenge(&server).await, 0x01);
     assert_eq!(
-        submit_assertion(&server, &mut Browser::default(), &unverified).await.status,
+        submit_assertion(&server, &mut Browser::default(), &unverified)
+            .await
+            .status,
         401
     );
     // A cloned device has a signature counter that is behind the original's.
@@ -269,12 +299,20 @@ async fn replayed_unverified_and_cloned_passkeys_are_refused() {
             user: String::new(),
             counter: 1,
         };
-        let response = new_device.submit_registration(&server, &mut eve_browser, &registration).await;
+        let response = new_device
+            .submit_registration(&server, &mut eve_browser, &registration)
+            .await;
         assert_eq!(response.status, status, "{}", response.text);
     }
     // Neither Eve's registration challenge nor a sign-in challenge can add a passkey in root's browser.
     for challenge in [registration, fetch_challenge(&server).await] {
-        assert_eq!(eve_device.submit_registration(&server, &mut browser, &challenge).await.status, 401);
+        assert_eq!(
+            eve_device
+                .submit_registration(&server, &mut browser, &challenge)
+                .await
+                .status,
+            401
+        );
     }
 }
 
@@ -338,7 +376,9 @@ async fn a_challenge_expires() {
         let challenge = crate::common::sealer().seal(b"passkey challenge", payload.as_bytes());
         let fields = device.sign(&encode(challenge.unwrap()), FLAGS_USER_VERIFIED);
         assert_eq!(
-            submit_assertion(&server, &mut Browser::default(), &fields).await.status,
+            submit_assertion(&server, &mut Browser::default(), &fields)
+                .await
+                .status,
             status
         );
     }

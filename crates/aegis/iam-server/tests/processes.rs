@@ -154,7 +154,10 @@ async fn two_replicas_and_an_embedded_authorizer_share_state() {
     // Send concurrent bootstrap requests to both replicas.
     let first_bootstrap = bootstrap_request("root");
     let second_bootstrap = bootstrap_request("toor");
-    let (a, b) = tokio::join!(first_replica.bootstrap(&first_bootstrap), second_replica.bootstrap(&second_bootstrap));
+    let (a, b) = tokio::join!(
+        first_replica.bootstrap(&first_bootstrap),
+        second_replica.bootstrap(&second_bootstrap)
+    );
     let admin = match (a, b) {
         (Ok(_), Err(ClientError::Api { .. })) => "root",
         (Err(ClientError::Api { .. }), Ok(_)) => "toor",
@@ -218,7 +221,11 @@ async fn audit_log_verifies(root: &AegisClient, anonymous: &AegisClient) {
     );
 }
 
-async fn permission_changes_reach_the_authorizer(root: &AegisClient, second_replica: &AegisClient, authorizer: &Authorizer) {
+async fn permission_changes_reach_the_authorizer(
+    root: &AegisClient,
+    second_replica: &AegisClient,
+    authorizer: &Authorizer,
+) {
     let project = root
         .create_project(&NewProject {
             name: "web".parse().unwrap(),
@@ -284,7 +291,10 @@ async fn permission_changes_reach_the_authorizer(root: &AegisClient, second_repl
         (authorizer.authenticate(&token, SystemTime::now()) == Err(AuthnError::Revoked)).then_some(())
     })
     .await;
-    let refused = second_replica.refresh(&tokens.refresh_token.unwrap()).await.unwrap_err();
+    let refused = second_replica
+        .refresh(&tokens.refresh_token.unwrap())
+        .await
+        .unwrap_err();
     assert!(matches!(refused, ClientError::OAuth { .. }), "{refused:?}");
     // `at_least` also returns for a Chainfire revision at which no policy changed.
     let revision = authorizer.revision();
@@ -334,7 +344,10 @@ async fn service_accounts_and_groups(root: &AegisClient) {
 async fn device_flow(cluster: &Cluster, client: &AegisClient, issuer: &str, admin: &str) {
     let authorization = client.device_begin(None).await.unwrap();
     let interval = Duration::from_secs(authorization.interval);
-    let pending = client.device_poll(&authorization.device_code, interval).await.unwrap();
+    let pending = client
+        .device_poll(&authorization.device_code, interval)
+        .await
+        .unwrap();
     assert!(
         matches!(pending, DeviceWait::Pending(pause) if pause == interval),
         "{pending:?}"
@@ -395,7 +408,11 @@ async fn device_flow(cluster: &Cluster, client: &AegisClient, issuer: &str, admi
         .unwrap();
     assert_eq!(approval.status(), 200);
     tokio::time::sleep(interval).await;
-    let DeviceWait::Done(tokens) = client.device_poll(&authorization.device_code, interval).await.unwrap() else {
+    let DeviceWait::Done(tokens) = client
+        .device_poll(&authorization.device_code, interval)
+        .await
+        .unwrap()
+    else {
         panic!("approved and still pending");
     };
     let session = Session::new(tokens, SystemTime::now());
@@ -405,8 +422,14 @@ async fn device_flow(cluster: &Cluster, client: &AegisClient, issuer: &str, admi
     let refreshed = client.refresh(&session.refresh_token.unwrap()).await.unwrap();
     let whoami = client.with_token(&refreshed.access_token).whoami().await.unwrap();
     assert_eq!(whoami.subject, format!("user/{admin}"));
-    client.revoke(&refreshed.refresh_token.clone().unwrap()).await.unwrap();
-    let error_after_revoke = client.refresh(&refreshed.refresh_token.unwrap()).await.unwrap_err();
+    client
+        .revoke(&refreshed.refresh_token.clone().unwrap())
+        .await
+        .unwrap();
+    let error_after_revoke = client
+        .refresh(&refreshed.refresh_token.unwrap())
+        .await
+        .unwrap_err();
     assert!(
         matches!(&error_after_revoke, ClientError::OAuth { error, .. } if error == "invalid_grant"),
         "{error_after_revoke:?}"
@@ -544,7 +567,11 @@ async fn start_session(client: &AegisClient, username: &str) -> iam_client::wire
 
 /// A request with an idempotency key runs once across both replicas. Its response contains a secret, so it is
 /// not replayed for a token that could not have created that secret.
-async fn an_idempotent_request_runs_once(cluster: &Cluster, [first_address, second_address]: [SocketAddr; 2], admin: &str) {
+async fn an_idempotent_request_runs_once(
+    cluster: &Cluster,
+    [first_address, second_address]: [SocketAddr; 2],
+    admin: &str,
+) {
     let client_with_key = |urls: String| {
         AegisClient::new(&urls, &cluster.ca())
             .unwrap()
@@ -554,7 +581,11 @@ async fn an_idempotent_request_runs_once(cluster: &Cluster, [first_address, seco
     let second_replica = client_with_key(format!("https://{},https://{second_address}", free_address()));
     let first = signed_in_client(&first_replica, admin).await;
     let second = signed_in_client(&second_replica, admin).await;
-    assert_eq!(second.url(), format!("https://{second_address}"), "the dead node is skipped");
+    assert_eq!(
+        second.url(),
+        format!("https://{second_address}"),
+        "the dead node is skipped"
+    );
     let check = CheckRequest {
         subject: None,
         action: "iam.user.list".to_owned(),
@@ -578,13 +609,21 @@ async fn an_idempotent_request_runs_once(cluster: &Cluster, [first_address, seco
     assert!(refused.to_string().contains("ordinary access token"), "{refused}");
 }
 
-async fn a_stale_update_is_refused(cluster: &Cluster, [first_address, second_address]: [SocketAddr; 2], admin: &str) {
+async fn a_stale_update_is_refused(
+    cluster: &Cluster,
+    [first_address, second_address]: [SocketAddr; 2],
+    admin: &str,
+) {
     let aegis = AegisClient::new(&format!("https://{first_address}"), &cluster.ca()).unwrap();
     let new_user = NewUser {
         name: "tagged".parse().unwrap(),
         password: PASSWORD.to_owned(),
     };
-    signed_in_client(&aegis, admin).await.create_user(&new_user).await.unwrap();
+    signed_in_client(&aegis, admin)
+        .await
+        .create_user(&new_user)
+        .await
+        .unwrap();
     let token = start_session(&aegis, admin).await.access_token;
     let mut tls = hearth_service::tls::anonymous_client_config(&cluster.ca()).unwrap();
     tls.alpn_protocols.clear();
@@ -621,16 +660,27 @@ async fn a_stale_update_is_refused(cluster: &Cluster, [first_address, second_add
 }
 
 /// An authorizer that is still configured with the old issuer learns the new one from Chainfire.
-async fn a_new_issuer_url_is_accepted(cluster: &Cluster, admin: &str, authorizer: &Authorizer, tasks: &Tasks) {
+async fn a_new_issuer_url_is_accepted(
+    cluster: &Cluster,
+    admin: &str,
+    authorizer: &Authorizer,
+    tasks: &Tasks,
+) {
     const NEW_ISSUER: &str = "https://cloud.test:8440";
     let third_address = free_address();
-    iam_server::run(cluster.config("aegis-3", third_address, NEW_ISSUER), tasks.clone())
-        .await
-        .unwrap();
+    iam_server::run(
+        cluster.config("aegis-3", third_address, NEW_ISSUER),
+        tasks.clone(),
+    )
+    .await
+    .unwrap();
     let renamed = AegisClient::new(&format!("https://{third_address}"), &cluster.ca()).unwrap();
     let token = start_session(&renamed, admin).await.access_token;
     let issuers = renamed.with_token(&token).issuers().await.unwrap();
-    let current: Vec<_> = issuers.iter().map(|issuer| (issuer.url == NEW_ISSUER, issuer.current)).collect();
+    let current: Vec<_> = issuers
+        .iter()
+        .map(|issuer| (issuer.url == NEW_ISSUER, issuer.current))
+        .collect();
     assert_eq!(current, [(false, false), (true, true)]);
     eventually("the new issuer at the authorizer", async || {
         authorizer.authenticate(&token, SystemTime::now()).ok()

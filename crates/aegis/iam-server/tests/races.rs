@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::common;
 use crate::common::browser::{Browser, form};
-use crate::common::members::{Cluster, CLUSTER_WAIT_TIMEOUT};
+use crate::common::members::{CLUSTER_WAIT_TIMEOUT, Cluster};
 use crate::common::relying_party::{CALLBACK, RelyingParty, VERIFIER};
 use crate::common::{PASSWORD, Server, TOKEN};
 use axum::body::{Body, to_bytes};
@@ -67,7 +67,8 @@ async fn race(
         "{counts:?}"
     );
     test_cluster::leader(client).await.unwrap();
-    successes.iter()
+    successes
+        .iter()
         .map(|(_, body)| serde_json::from_slice(body).unwrap())
         .collect()
 }
@@ -92,7 +93,9 @@ async fn assert_session_did_not_fork(servers: &[Server], raced_token: &str, resp
     if let Some(last) = at_most_one(valid_successors) {
         for token in [raced_token, last["refresh_token"].as_str().unwrap()] {
             assert_eq!(
-                post_token_request(&servers[2], &refresh(token)).await.str("/error"),
+                post_token_request(&servers[2], &refresh(token))
+                    .await
+                    .str("/error"),
                 "invalid_grant"
             );
         }
@@ -153,7 +156,11 @@ async fn single_use_operations_succeed_at_most_once_during_leader_failover() {
     // Either way there is exactly one user.
     let users = wait::until_async("there is an administrator", CLUSTER_WAIT_TIMEOUT, async || {
         servers[0]
-            .post("/v1/bootstrap", None, &serde_json::from_str(&bootstrap_body).unwrap())
+            .post(
+                "/v1/bootstrap",
+                None,
+                &serde_json::from_str(&bootstrap_body).unwrap(),
+            )
             .await;
         let snapshot = servers[0].aegis.authorizer().snapshot();
         let users = snapshot.world().principals().count();
@@ -180,7 +187,9 @@ async fn single_use_operations_succeed_at_most_once_during_leader_failover() {
         races_with_winner += usize::from(!responses.is_empty());
         assert_session_did_not_fork(&servers, &token, &responses).await;
 
-        let code = oauth_client.authorization_code(&servers[0], &mut Browser::default(), &[]).await;
+        let code = oauth_client
+            .authorization_code(&servers[0], &mut Browser::default(), &[])
+            .await;
         let body = form(&[
             ("grant_type", "authorization_code"),
             ("client_id", oauth_client.name),
@@ -204,6 +213,9 @@ async fn single_use_operations_succeed_at_most_once_during_leader_failover() {
             assert_eq!(servers[2].get("/oauth2/userinfo", access).await.status, 401);
         }
     }
-    println!("{races_with_winner} of {} races had a successful response", 2 * rounds);
+    println!(
+        "{races_with_winner} of {} races had a successful response",
+        2 * rounds
+    );
     tasks.stop("the test is over");
 }

@@ -82,7 +82,9 @@ async fn a_retry_does_not_extend_the_retry_window() {
 #[tokio::test]
 async fn a_client_that_lost_the_response_can_sign_out() {
     let (server, first, lost) = rotated_session().await;
-    server.post_form("/oauth2/revoke", &format!("token={first}")).await;
+    server
+        .post_form("/oauth2/revoke", &format!("token={first}"))
+        .await;
     assert_eq!(refresh(&server, &lost).await, None);
 }
 
@@ -91,6 +93,8 @@ async fn signing_out_with_a_superseded_token_ends_the_thiefs_session() {
     let (server, first, owner_token) = rotated_session().await;
     advance_time(&server, 11).await;
     let thief_token = refresh(&server, &first).await.unwrap();
-    server.post_form("/oauth2/revoke", &format!("token={owner_token}")).await;
+    server
+        .post_form("/oauth2/revoke", &format!("token={owner_token}"))
+        .await;
     assert_eq!(refresh(&server, &thief_token).await, None);
 }

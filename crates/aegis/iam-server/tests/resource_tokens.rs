@@ -25,7 +25,9 @@ async fn an_api_verifies_tokens_with_its_audience_and_roles() {
         assert_eq!(call(&server, &root, "PUT", path, body).await.status, 200);
     }
     assert_eq!(
-        wiki.token(&server, &[CLIENT_CREDENTIALS_GRANT]).await.str("/error"),
+        wiki.token(&server, &[CLIENT_CREDENTIALS_GRANT])
+            .await
+            .str("/error"),
         "unauthorized_client"
     );
     let settings = json!({"audiences": ["api", "search"], "client_credentials": true, "service_groups": ["jobs"],
@@ -45,7 +47,8 @@ async fn an_api_verifies_tokens_with_its_audience_and_roles() {
     validation.set_audience(&["api"]);
     validation.set_issuer(&[URL]);
     let introspect = async |client: &RelyingParty, token: &str| {
-        client.post(&server, "/oauth2/introspect", &[("token", token)])
+        client
+            .post(&server, "/oauth2/introspect", &[("token", token)])
             .await
             .json()
     };
@@ -77,7 +80,8 @@ async fn an_api_verifies_tokens_with_its_audience_and_roles() {
         "invalid_target"
     );
     assert_eq!(server.get("/oauth2/userinfo", &client_token).await.status, 401);
-    wiki.post(&server, "/oauth2/revoke", &[("token", &user_token)]).await;
+    wiki.post(&server, "/oauth2/revoke", &[("token", &user_token)])
+        .await;
     wiki.configure(&server, &root, json!({"client_credentials": false}))
         .await;
     for token in [&user_token, &client_token] {
@@ -154,14 +158,21 @@ async fn no_client_setting_yields_a_token_that_hearth_accepts() {
         .await
         .str("/access_token");
     assert_eq!(claims(&client_token)["aud"], json!(["hearth"]));
-    for token in [user_tokens.str("/access_token"), user_tokens.str("/id_token"), client_token] {
+    for token in [
+        user_tokens.str("/access_token"),
+        user_tokens.str("/id_token"),
+        client_token,
+    ] {
         assert_eq!(server.get("/v1/whoami", &token).await.status, 401);
         let exchange = [
             ("grant_type", iam_client::wire::EXCHANGE_GRANT),
             ("subject_token_type", iam_client::wire::ACCESS_TOKEN_TYPE),
             ("subject_token", &token),
         ];
-        assert_eq!(server.post_form("/oauth2/token", &form(&exchange)).await.status, 400);
+        assert_eq!(
+            server.post_form("/oauth2/token", &form(&exchange)).await.status,
+            400
+        );
     }
 }
 

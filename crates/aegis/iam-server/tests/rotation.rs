@@ -43,7 +43,13 @@ async fn backdate_next_key(server: &Server, ago_ms: u128) {
 
 async fn published_key_count(server: &Server) -> usize {
     let keys = server
-        .send("GET", "/jwks.json", &common::RequestAuth::Anonymous, "", String::new())
+        .send(
+            "GET",
+            "/jwks.json",
+            &common::RequestAuth::Anonymous,
+            "",
+            String::new(),
+        )
         .await;
     keys.json()["keys"].as_array().unwrap().len()
 }
@@ -61,7 +67,9 @@ async fn no_valid_token_is_refused_and_no_retired_key_accepted() {
     background.spawn(async move {
         let mut calls = 0;
         while !stop.load(Ordering::Relaxed) {
-            let whoami = client_server.get("/v1/whoami", &tokens.str("/access_token")).await;
+            let whoami = client_server
+                .get("/v1/whoami", &tokens.str("/access_token"))
+                .await;
             assert_eq!(whoami.status, 200, "{}", whoami.text);
             let form = format!(
                 "grant_type=refresh_token&refresh_token={}",
@@ -112,7 +120,10 @@ async fn no_valid_token_is_refused_and_no_retired_key_accepted() {
     assert_eq!(server.get("/v1/whoami", &after).await.status, 401);
     let refreshed = server.token_for_credentials(&refresh).await;
     assert_eq!(
-        server.get("/v1/whoami", &refreshed.str("/access_token")).await.status,
+        server
+            .get("/v1/whoami", &refreshed.str("/access_token"))
+            .await
+            .status,
         200
     );
     assert_eq!(published_key_count(&server).await, 1);
@@ -129,7 +140,10 @@ async fn a_refresh_token_stays_valid_after_a_failed_refresh() {
     let key_record: Value = store.get(&key).await.unwrap().unwrap().read().unwrap();
     store.commit(Commit::default().delete(&key)).await.unwrap();
     assert_eq!(server.token_for_credentials(&refresh).await.status, 503);
-    store.commit(Commit::default().put(&key, &key_record)).await.unwrap();
+    store
+        .commit(Commit::default().put(&key, &key_record))
+        .await
+        .unwrap();
     assert_eq!(server.token_for_credentials(&refresh).await.status, 200);
 }
 
@@ -146,7 +160,8 @@ async fn a_ca_rotation_step_waits_for_every_process() {
             .await
     };
     let report = async |issuer: &str, trusted: &[&str]| {
-        let certificate_status = json!({"process": "agent", "issuer": issuer, "trusted": trusted}).to_string();
+        let certificate_status =
+            json!({"process": "agent", "issuer": issuer, "trusted": trusted}).to_string();
         let node = common::RequestAuth::Certificate("node/node01");
         assert_eq!(
             server
@@ -220,7 +235,8 @@ async fn a_restored_backup_does_not_revive_revoked_credentials() {
     for has_snapshot in [true, false] {
         let (server, root) = bootstrapped().await;
         let dir = tempfile::tempdir().unwrap();
-        let create_key = async |name: &str| server.post("/v1/keys", Some(&root), &json!({"name": name})).await;
+        let create_key =
+            async |name: &str| server.post("/v1/keys", Some(&root), &json!({"name": name})).await;
         let revoked = create_key("revoked").await;
         let retained = create_key("kept").await;
         server.create_user(&root, "ada").await;
@@ -244,17 +260,30 @@ async fn a_restored_backup_does_not_revive_revoked_credentials() {
                 204
             );
         }
-        server.post_form("/oauth2/revoke", &format!("token={refresh}")).await;
+        server
+            .post_form("/oauth2/revoke", &format!("token={refresh}"))
+            .await;
         assert_eq!(rotate(&server, &root, true).await, 204);
         let mut revocation_snapshot = RevocationSnapshotFile::new(dir.path(), None);
         if has_snapshot {
-            server.aegis.sync_revocation_snapshot(&mut revocation_snapshot).await.unwrap();
+            server
+                .aegis
+                .sync_revocation_snapshot(&mut revocation_snapshot)
+                .await
+                .unwrap();
         }
         restore(&server, &backup).await;
-        server.aegis.sync_revocation_snapshot(&mut revocation_snapshot).await.unwrap();
+        server
+            .aegis
+            .sync_revocation_snapshot(&mut revocation_snapshot)
+            .await
+            .unwrap();
 
         let is_accepted = async |token: &str| server.get("/v1/users", token).await.status == 200;
-        assert!(!is_accepted(&revoked.str("/secret")).await, "the revoked key works");
+        assert!(
+            !is_accepted(&revoked.str("/secret")).await,
+            "the revoked key works"
+        );
         assert!(!is_accepted(&root).await, "the retired signing key is accepted");
         assert_eq!(server.token_for_credentials(&refresh).await.status, 400);
         assert_eq!(is_accepted(&retained.str("/secret")).await, has_snapshot);
@@ -289,13 +318,21 @@ async fn a_restore_ends_all_sessions_and_keeps_secrets_only_with_a_current_revoc
             store.commit(commit).await.unwrap();
         }
         let mut revocation_snapshot = RevocationSnapshotFile::new(dir.path(), None);
-        server.aegis.sync_revocation_snapshot(&mut revocation_snapshot).await.unwrap();
+        server
+            .aegis
+            .sync_revocation_snapshot(&mut revocation_snapshot)
+            .await
+            .unwrap();
         if !is_current {
             server.create_project(&root, "later").await;
         }
         let backup = store.list("/aegis/").await.unwrap();
         restore(&server, &backup).await;
-        server.aegis.sync_revocation_snapshot(&mut revocation_snapshot).await.unwrap();
+        server
+            .aegis
+            .sync_revocation_snapshot(&mut revocation_snapshot)
+            .await
+            .unwrap();
 
         for kind in session_kinds {
             assert!(store.get(&key_of_kind(kind)).await.unwrap().is_none(), "{kind}");

@@ -9,9 +9,9 @@ use iam_server::store::Commit;
 use iam_server::store::records::{FactorRecord, factor_key};
 use serde_json::{Value, json};
 
-use crate::common::browser::{Browser, field, form, redirect_target, parameter};
+use crate::common::browser::{Browser, field, form, parameter, redirect_target};
 use crate::common::relying_party::{RelyingParty, call, claims, edit_records, jwt_part};
-use crate::common::{TestResponse, Server, URL, bootstrapped, memory_store};
+use crate::common::{Server, TestResponse, URL, bootstrapped, memory_store};
 use crate::oauth_clients::approve_device;
 
 const PROMPT_LOGIN: [(&str, Option<&str>); 1] = [("prompt", Some("login"))];
@@ -56,14 +56,21 @@ async fn signing_in_again_keeps_the_other_applications_signed_in() {
         let mut browser_with_old_cookie = browser.clone();
         let started_at_s = now_s();
         let tokens = chat
-            .redeem(&server, &chat.authorization_code(&server, &mut browser, &changes).await)
+            .redeem(
+                &server,
+                &chat.authorization_code(&server, &mut browser, &changes).await,
+            )
             .await;
         let id_claims = claims(&tokens.str("/id_token"));
         assert!(id_claims["auth_time"].as_u64().unwrap() >= started_at_s);
         assert_eq!(id_claims["sid"], claims(&first.str("/id_token"))["sid"]);
         assert!(is_access_token_valid(&server, &first).await);
         assert!(
-            field(&browser_with_old_cookie.get(&server, "/device").await.text, "then").is_some(),
+            field(
+                &browser_with_old_cookie.get(&server, "/device").await.text,
+                "then"
+            )
+            .is_some(),
             "the old cookie must no longer be valid"
         );
     }
@@ -100,7 +107,10 @@ async fn a_client_that_requires_mfa_gets_no_code_without_it() {
         .await;
     assert!(!is_access_token_valid(&server, &earlier).await);
     assert_eq!(approve_device(&server, &vault, &mut browser).await.1.status, 401);
-    for request in [vault.authorize_path(&[]), wiki.authorize_path(&[("acr_values", Some("2"))])] {
+    for request in [
+        vault.authorize_path(&[]),
+        wiki.authorize_path(&[("acr_values", Some("2"))]),
+    ] {
         let page = browser.get(&server, &request).await;
         let page = browser.sign_in(&server, &page, "root").await;
         assert!(
@@ -124,10 +134,17 @@ async fn a_client_that_requires_mfa_gets_no_code_without_it() {
     .unwrap();
     assert_eq!(parameter(&location, "error").unwrap(), "login_required");
     let response = browser
-        .submit(&server, "/second-factor", &[("code", &code), ("then", &return_path)])
+        .submit(
+            &server,
+            "/second-factor",
+            &[("code", &code), ("then", &return_path)],
+        )
         .await;
     let tokens = vault
-        .redeem(&server, &parameter(&redirect_target(&response).unwrap(), "code").unwrap())
+        .redeem(
+            &server,
+            &parameter(&redirect_target(&response).unwrap(), "code").unwrap(),
+        )
         .await;
     assert_eq!(claims(&tokens.str("/id_token"))["acr"], "2");
     assert!(is_access_token_valid(&server, &first).await);
@@ -144,7 +161,10 @@ async fn a_user_without_a_second_factor_sets_one_up_for_a_client() {
     let page = browser.get(&server, &vault.authorize_path(&[])).await;
     let page = browser.sign_in(&server, &page, "root").await;
     let [token, key, return_path] = ["token", "key", "then"].map(|name| field(&page.text, name).unwrap());
-    let stored = memory_store(&server).list("/aegis/v1/secret/factors/").await.unwrap();
+    let stored = memory_store(&server)
+        .list("/aegis/v1/secret/factors/")
+        .await
+        .unwrap();
     let code = totp::code(&stored[0].read::<FactorRecord>().unwrap().key, now_s() / 30);
     let fields = [
         ("token", token.as_str()),
@@ -158,7 +178,9 @@ async fn a_user_without_a_second_factor_sets_one_up_for_a_client() {
     let response = browser.submit(&server, "/second-factor/enrol", &fields).await;
     assert_eq!(response.status, 200, "{}", response.text);
     let location = redirect_target(&browser.get(&server, &return_path).await).unwrap();
-    let tokens = vault.redeem(&server, &parameter(&location, "code").unwrap()).await;
+    let tokens = vault
+        .redeem(&server, &parameter(&location, "code").unwrap())
+        .await;
     assert_eq!(claims(&tokens.str("/id_token"))["acr"], "2");
 }
 
@@ -196,7 +218,13 @@ async fn an_id_token_ends_its_session_without_a_cookie() {
             "invalid_grant"
         );
         assert_eq!(wiki.redeem(&server, &code).await.str("/error"), "invalid_grant");
-        assert!(field(&browser.get(&server, &wiki.authorize_path(&[])).await.text, "then").is_some());
+        assert!(
+            field(
+                &browser.get(&server, &wiki.authorize_path(&[])).await.text,
+                "then"
+            )
+            .is_some()
+        );
     }
     assert!(is_access_token_valid(&server, &other_session).await);
     assert!(
@@ -304,8 +332,18 @@ async fn clients_get_a_logout_token_whenever_a_session_is_ended() {
     let logout_claims = claims(&token);
     let id_claims = claims(&id_token);
     assert_eq!(
-        [&logout_claims["sid"], &logout_claims["sub"], &logout_claims["aud"], &logout_claims["iss"]],
-        [&id_claims["sid"], &id_claims["sub"], &id_claims["aud"], &json!(URL)]
+        [
+            &logout_claims["sid"],
+            &logout_claims["sub"],
+            &logout_claims["aud"],
+            &logout_claims["iss"]
+        ],
+        [
+            &id_claims["sid"],
+            &id_claims["sub"],
+            &id_claims["aud"],
+            &json!(URL)
+        ]
     );
     assert_eq!(
         logout_claims["events"],

@@ -95,7 +95,10 @@ impl<'a> PermissionTest<'a> {
     /// Loads the permission table of `service`, which must be listed in [`SERVICES`].
     #[must_use]
     pub fn new(service: &str, transport: Transport<'a>, caller: Caller) -> Self {
-        let service = SERVICES.into_iter().find(|candidate| candidate.name == service).unwrap();
+        let service = SERVICES
+            .into_iter()
+            .find(|candidate| candidate.name == service)
+            .unwrap();
         Self {
             steps: Table::load(service).steps.into_iter(),
             operations: Operations::load(service),
@@ -241,7 +244,8 @@ impl<'a> PermissionTest<'a> {
             grants[index].scope = permission.scope.widest_insufficient();
             self.caller.set_grants(&grants);
             let caller_label = format!("a caller without `{}`", permission.action);
-            self.expect_refusal(case, &caller_label, request.clone(), refusal).await;
+            self.expect_refusal(case, &caller_label, request.clone(), refusal)
+                .await;
             if permission.action == ADMIN_ROLE {
                 let mut grants = exact_grants(permissions);
                 grants[index].action = ALL_PERMISSIONS;
@@ -260,7 +264,11 @@ impl<'a> PermissionTest<'a> {
     async fn expect_refusal(&mut self, case: &Case, caller_label: &str, request: Request, status: u16) {
         let response = self.transport.send(request).await;
         if response.status != status || case.expected.matches(&response) {
-            self.record_failure(case, &format!("{caller_label} is not refused with {status}"), &response);
+            self.record_failure(
+                case,
+                &format!("{caller_label} is not refused with {status}"),
+                &response,
+            );
         } else if response.status == 401 && case.request.path.starts_with("/v1/") && !response.has_challenge {
             self.record_failure(case, "the 401 lacks `WWW-Authenticate`", &response);
         }

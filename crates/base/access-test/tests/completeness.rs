@@ -120,7 +120,9 @@ fn every_permission_that_a_service_names_has_a_row_in_its_table() {
         let tested = tested_actions(service);
         let mut missing = named_actions(service);
         missing.retain(|action| !tested.contains(*action));
-        let exempt = UNTESTABLE_PERMISSIONS.iter().filter(|(name, ..)| *name == service.name);
+        let exempt = UNTESTABLE_PERMISSIONS
+            .iter()
+            .filter(|(name, ..)| *name == service.name);
         let exempt: BTreeSet<&str> = exempt.map(|(_, action, _)| *action).collect();
         assert_eq!(
             missing, exempt,

@@ -154,7 +154,10 @@ struct Prober<'a> {
 impl Prober<'_> {
     fn describe_table(&self, path: &[&str], table: &Table, facts: &mut Facts) -> Result<()> {
         let item = format!("{} [{}]", self.name, path.join("."));
-        let known_keys = expected_names(self.try_with(path, UNKNOWN_NAME, Some(0.into()))?, "unknown field");
+        let known_keys = expected_names(
+            self.try_with(path, UNKNOWN_NAME, Some(0.into()))?,
+            "unknown field",
+        );
         for key in &known_keys {
             // A key that is missing from the sample would go untested. Mark it as `unsampled`, which the
             // generator checks for.
@@ -172,9 +175,10 @@ impl Prober<'_> {
                 facts.add(&item, format!("{key} is optional"));
             }
             if value.is_str() {
-                for variant in
-                    expected_names(self.try_with(path, key, Some(UNKNOWN_NAME.into()))?, "unknown variant")
-                {
+                for variant in expected_names(
+                    self.try_with(path, key, Some(UNKNOWN_NAME.into()))?,
+                    "unknown variant",
+                ) {
                     facts.add(&item, format!("{key} = {variant}"));
                 }
             }

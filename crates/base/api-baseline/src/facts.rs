@@ -51,7 +51,9 @@ impl Facts {
                 breaks.push(format!("`{item}` is gone"));
                 continue;
             };
-            let removed = old.difference(new).filter(|fact| !fact.starts_with(REQUIRED_PREFIX));
+            let removed = old
+                .difference(new)
+                .filter(|fact| !fact.starts_with(REQUIRED_PREFIX));
             breaks.extend(removed.map(|fact| format!("{item}: `{fact}` is gone")));
             for names in requirements(new) {
                 // A requirement is not new if every way to meet some old requirement also meets it.
@@ -70,7 +72,9 @@ impl Facts {
     pub fn breaks_ignoring_names(&self, current: &Self) -> Vec<String> {
         let missing = |(item, old): (&String, &BTreeSet<String>)| {
             let differences = current.0.values().map(|new| Vec::from_iter(old.difference(new)));
-            let fewest = differences.min_by_key(Vec::len).unwrap_or_else(|| Vec::from_iter(old));
+            let fewest = differences
+                .min_by_key(Vec::len)
+                .unwrap_or_else(|| Vec::from_iter(old));
             Vec::from_iter(fewest.into_iter().map(|fact| format!("{item}: `{fact}` is gone")))
         };
         self.0.iter().flat_map(missing).collect()

@@ -111,7 +111,10 @@ impl Documents<'_> {
         }
         for parameter in items(&new["parameters"]).filter(|parameter| parameter["required"] == true) {
             if find_parameter(old, parameter).is_none_or(|old| old["required"] != true) {
-                breaks.push(format!("{location} parameter {} is now required", parameter["name"]));
+                breaks.push(format!(
+                    "{location} parameter {} is now required",
+                    parameter["name"]
+                ));
             }
         }
         let old_body = &old["requestBody"];
@@ -119,12 +122,19 @@ impl Documents<'_> {
         if new_body["required"] == true && old_body["required"] != true {
             breaks.push(format!("{location} request is now required"));
         }
-        breaks.extend(self.compare_body(&format!("{location} request"), old_body, new_body, Direction::Request));
+        breaks.extend(self.compare_body(
+            &format!("{location} request"),
+            old_body,
+            new_body,
+            Direction::Request,
+        ));
         for (status, response) in entries(&old["responses"]) {
             let location = format!("{location} response {status}");
             match &new["responses"][status] {
                 Value::Null => breaks.push(format!("{location} is gone")),
-                current => breaks.extend(self.compare_body(&location, response, current, Direction::Response)),
+                current => {
+                    breaks.extend(self.compare_body(&location, response, current, Direction::Response))
+                }
             }
         }
         breaks
@@ -192,7 +202,8 @@ impl Documents<'_> {
         }
         if new["oneOf"].is_array() {
             // The old schema needs to match only one variant, so report the closest.
-            let per_variant = items(&new["oneOf"]).map(|variant| self.compare_schema(location, old, variant, direction, ancestors));
+            let per_variant = items(&new["oneOf"])
+                .map(|variant| self.compare_schema(location, old, variant, direction, ancestors));
             return per_variant.min_by_key(Vec::len).unwrap_or_default();
         }
         let mut breaks = compare_constraints(location, old, new, direction);
@@ -200,12 +211,20 @@ impl Documents<'_> {
             let location = format!("{location} .{name}");
             match &new["properties"][name] {
                 Value::Null => breaks.push(format!("{location} is gone")),
-                current => breaks.extend(self.compare_schema(&location, field, current, direction, ancestors)),
+                current => {
+                    breaks.extend(self.compare_schema(&location, field, current, direction, ancestors))
+                }
             }
         }
         for inner in ["items", "additionalProperties"] {
             if old[inner].is_object() {
-                breaks.extend(self.compare_schema(&format!("{location}[]"), &old[inner], &new[inner], direction, ancestors));
+                breaks.extend(self.compare_schema(
+                    &format!("{location}[]"),
+                    &old[inner],
+                    &new[inner],
+                    direction,
+                    ancestors,
+                ));
             }
         }
         breaks
@@ -234,7 +253,9 @@ fn compare_constraints(location: &str, old: &Value, new: &Value, direction: Dire
         }
     }
     if new["enum"].is_array() {
-        breaks.extend(missing(&old["enum"], &new["enum"]).map(|value| format!("{location} value {value} is gone")));
+        breaks.extend(
+            missing(&old["enum"], &new["enum"]).map(|value| format!("{location} value {value} is gone")),
+        );
     }
     breaks
 }
@@ -252,7 +273,8 @@ fn without_null(schema: &Value) -> Value {
 }
 
 fn find_parameter<'a>(operation: &'a Value, parameter: &Value) -> Option<&'a Value> {
-    items(&operation["parameters"]).find(|other| other["name"] == parameter["name"] && other["in"] == parameter["in"])
+    items(&operation["parameters"])
+        .find(|other| other["name"] == parameter["name"] && other["in"] == parameter["in"])
 }
 
 fn resolve<'a>(document: &'a Value, schema: &'a Value) -> &'a Value {

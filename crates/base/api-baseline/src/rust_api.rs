@@ -79,7 +79,8 @@ pub(crate) fn attribute_arguments(attributes: &[Attribute], name: &str) -> Vec<S
     let lists = attributes
         .iter()
         .filter(|attribute| attribute.path().is_ident(name));
-    let lists = lists.filter_map(|attribute| Some(tokens_to_string(&attribute.meta.require_list().ok()?.tokens)));
+    let lists =
+        lists.filter_map(|attribute| Some(tokens_to_string(&attribute.meta.require_list().ok()?.tokens)));
     lists
         .flat_map(|list| {
             list.split(',')
@@ -224,7 +225,8 @@ impl Scanner<'_> {
                 .ident
                 .as_ref()
                 .map_or_else(|| index.to_string(), ToString::to_string);
-            self.facts.add(item, format!("{name}: {}", tokens_to_string(&field.ty)));
+            self.facts
+                .add(item, format!("{name}: {}", tokens_to_string(&field.ty)));
             if allows_literal {
                 self.facts.require(item, &[name]);
             }
@@ -232,15 +234,21 @@ impl Scanner<'_> {
     }
 
     fn record_methods(&mut self, block: &ItemImpl) {
-        let item = format!("{} {}", self.crate_name, last_segment(&tokens_to_string(&block.self_ty)));
+        let item = format!(
+            "{} {}",
+            self.crate_name,
+            last_segment(&tokens_to_string(&block.self_ty))
+        );
         for member in &block.items {
             match member {
                 ImplItem::Fn(method) if is_public(&method.vis) => {
                     self.facts.add(&item, signature(&method.sig))
                 }
                 ImplItem::Const(constant) if is_public(&constant.vis) => {
-                    self.facts
-                        .add(&item, format!("const {}: {}", constant.ident, tokens_to_string(&constant.ty)));
+                    self.facts.add(
+                        &item,
+                        format!("const {}: {}", constant.ident, tokens_to_string(&constant.ty)),
+                    );
                 }
                 _ => {}
             }

@@ -139,7 +139,8 @@ impl Scanner {
             by_name.entry(&candidate.name).or_default().push(candidate);
         }
         let mut facts = Facts::default();
-        let mut pending: Vec<&SerializedType> = self.types.iter().filter(|candidate| candidate.is_root).collect();
+        let mut pending: Vec<&SerializedType> =
+            self.types.iter().filter(|candidate| candidate.is_root).collect();
         while let Some(stored) = pending.pop() {
             for member in &stored.members {
                 facts.add(&format!("{}::{}", stored.package, stored.name), member);

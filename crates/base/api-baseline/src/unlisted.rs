@@ -165,7 +165,11 @@ impl Visit<'_> for Scanner {
             (call.method == "route", call.args.get(0), call.args.get(1))
         {
             for method in http_methods(handler) {
-                let route = format!("{} {}", method.to_uppercase(), tokens_to_string(path).trim_matches('"'));
+                let route = format!(
+                    "{} {}",
+                    method.to_uppercase(),
+                    tokens_to_string(path).trim_matches('"')
+                );
                 self.facts.add(&route, route.clone());
             }
         }

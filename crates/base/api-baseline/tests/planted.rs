@@ -300,6 +300,12 @@ fn configuration_breaks_are_found() {
     assert_breaks(&breaks(describe::<Extended<Option<u8>>>()), "");
     assert_breaks(&breaks(describe::<Extended<u8>>()), "missing field `added`");
     assert_breaks(&breaks(describe::<Renamed>()), "unknown field `mode`");
-    assert_breaks(&breaks(describe::<File<TwoVariants>>()), "`mode is optional` is gone");
-    assert_breaks(&breaks(describe::<File<Option<OneVariant>>>()), "`mode = B` is gone");
+    assert_breaks(
+        &breaks(describe::<File<TwoVariants>>()),
+        "`mode is optional` is gone",
+    );
+    assert_breaks(
+        &breaks(describe::<File<Option<OneVariant>>>()),
+        "`mode = B` is gone",
+    );
 }

@@ -90,7 +90,9 @@ fn opaque_type(item: &Item) -> Option<String> {
     let hides_errors =
         options.any(|name| ["untagged", "tag", "try_from", "with", "deserialize_with"].contains(&name));
     match item {
-        Item::Struct(structure) if code.contains("Deserialize") => hides_errors.then(|| structure.ident.to_string()),
+        Item::Struct(structure) if code.contains("Deserialize") => {
+            hides_errors.then(|| structure.ident.to_string())
+        }
         Item::Enum(enumeration) if code.contains("Deserialize") => {
             let has_data = enumeration
                 .variants
@@ -142,7 +144,10 @@ fn no_call_bypasses_the_tolerant_decoder() {
     }
     assert_eq!(
         parsing_files,
-        DIRECT_PARSERS.iter().map(|(path, _)| PathBuf::from(path)).collect(),
+        DIRECT_PARSERS
+            .iter()
+            .map(|(path, _)| PathBuf::from(path))
+            .collect(),
         "read responses with `RestClient::json` or `decode`"
     );
 }
@@ -159,5 +164,8 @@ fn the_check_finds_each_way_to_hide_an_error() {
         impl<'de> Deserialize<'de> for Manual {}
     "#;
     let opaque_types = Vec::from_iter(non_test_items(source).iter().filter_map(opaque_type));
-    assert_eq!(opaque_types, ["Untagged", "Data", "Converted", "Custom", "Manual"]);
+    assert_eq!(
+        opaque_types,
+        ["Untagged", "Data", "Converted", "Custom", "Manual"]
+    );
 }

@@ -143,7 +143,8 @@ mod tests {
         );
         assert_eq!(feature.require(FeatureLevel::NEWEST), Ok(()));
 
-        let blocks_rollback = |build, cluster| unknown_to(build, cluster).any(|candidate| *candidate == feature);
+        let blocks_rollback =
+            |build, cluster| unknown_to(build, cluster).any(|candidate| *candidate == feature);
         assert!(blocks_rollback(FeatureLevel::PREVIOUS, FeatureLevel::NEWEST));
         assert_eq!(
             unknown_to(FeatureLevel::PREVIOUS, FeatureLevel::PREVIOUS).count(),

@@ -83,7 +83,13 @@ impl Service {
         }
     }
 
-    async fn send(&self, user: usize, request_line: &str, key: Option<&str>, body: impl Into<Body>) -> Response {
+    async fn send(
+        &self,
+        user: usize,
+        request_line: &str,
+        key: Option<&str>,
+        body: impl Into<Body>,
+    ) -> Response {
         let (method, path) = request_line.split_once(' ').unwrap();
         let mut request = Request::builder()
             .method(method)
@@ -120,7 +126,9 @@ impl Service {
 async fn request_flood_fills_only_its_own_tenants_outbox() {
     let service = Service::start().await;
     service.flood("PUT /v1/projects/other/things/a", 700).await;
-    let statuses = service.flood(&format!("{PUT_THING}{}", "a".repeat(250)), 4000).await;
+    let statuses = service
+        .flood(&format!("{PUT_THING}{}", "a".repeat(250)), 4000)
+        .await;
     assert_eq!(statuses.last(), Some(&429));
     let accepted = statuses.iter().filter(|status| **status == 200).count();
     assert_eq!(service.events().await.len(), 600 + accepted);
@@ -141,7 +149,9 @@ async fn request_flood_fills_only_its_own_tenants_outbox() {
 async fn a_tenant_evicts_only_its_own_idempotency_records() {
     let service = Service::start().await;
     let is_replayed = async |user, key: usize| {
-        let response = service.send(user, PUT_THING, Some(&key.to_string()), "400000").await;
+        let response = service
+            .send(user, PUT_THING, Some(&key.to_string()), "400000")
+            .await;
         assert_eq!(response.status(), 200);
         response.headers().contains_key("idempotent-replayed")
     };
@@ -157,7 +167,12 @@ async fn a_tenant_evicts_only_its_own_idempotency_records() {
 async fn interrupted_requests_fail_and_are_recorded() {
     let service = Service::start().await;
     let stalled_body = || Body::from_stream(stream::pending::<std::io::Result<Bytes>>());
-    assert!(service.send(ADA, PUT_THING, None, stalled_body()).now_or_never().is_none());
+    assert!(
+        service
+            .send(ADA, PUT_THING, None, stalled_body())
+            .now_or_never()
+            .is_none()
+    );
     let mut pending_request = Box::pin(service.send(ADA, PUT_THING, None, stalled_body()));
     assert!((&mut pending_request).now_or_never().is_none());
     let mut file = service

@@ -4,7 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "test helpers")]
 
 mod fixture;
-mod middleware;
 mod guards;
+mod middleware;
 mod policy_lag;
 mod tables;

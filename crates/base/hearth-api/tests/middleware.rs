@@ -90,7 +90,12 @@ fn servers(chainfire: &Chainfire, total: &Total) -> [Router; 2] {
     })
 }
 
-async fn call(server: &Router, request_line: &str, headers: &[(&str, &str)], body: &str) -> (u16, Value, HeaderMap) {
+async fn call(
+    server: &Router,
+    request_line: &str,
+    headers: &[(&str, &str)],
+    body: &str,
+) -> (u16, Value, HeaderMap) {
     let (method, path) = request_line.split_once(' ').unwrap();
     let request = Request::builder()
         .method(method)
@@ -122,15 +127,31 @@ async fn a_request_with_an_idempotency_key_runs_at_most_once() {
     let [server_a, server_b] = &servers(&chainfire, &total);
     let headers_with_key = |user, key| [("user", user), ("idempotency-key", key)];
 
-    assert_eq!(call(server_a, ADD_TO_COUNTER, &[("idempotency-key", "k")], "5").await.0, 401);
-    assert_eq!(call(server_a, ADD_TO_COUNTER, &headers_with_key("a", "not valid"), "5").await.0, 400);
-    assert_eq!(call(server_a, ADD_TO_COUNTER, &headers_with_key("a", "k"), "not JSON").await.0, 400);
+    assert_eq!(
+        call(server_a, ADD_TO_COUNTER, &[("idempotency-key", "k")], "5")
+            .await
+            .0,
+        401
+    );
+    assert_eq!(
+        call(server_a, ADD_TO_COUNTER, &headers_with_key("a", "not valid"), "5")
+            .await
+            .0,
+        400
+    );
+    assert_eq!(
+        call(server_a, ADD_TO_COUNTER, &headers_with_key("a", "k"), "not JSON")
+            .await
+            .0,
+        400
+    );
     assert!(chainfire.client.list("/test/").await.unwrap().kvs.is_empty());
 
     let headers = headers_with_key("a", "k");
-    let responses =
-        futures::future::join_all([server_a, server_b, server_a, server_b].map(|server| call(server, ADD_TO_COUNTER, &headers, "5")))
-            .await;
+    let responses = futures::future::join_all(
+        [server_a, server_b, server_a, server_b].map(|server| call(server, ADD_TO_COUNTER, &headers, "5")),
+    )
+    .await;
     assert!(
         responses
             .iter()
@@ -144,12 +165,28 @@ async fn a_request_with_an_idempotency_key_runs_at_most_once() {
             .count(),
         3
     );
-    assert_eq!(call(server_b, ADD_TO_COUNTER, &headers_with_key("a", "k"), "6").await.0, 409);
-    assert_eq!(call(server_b, ADD_TO_COUNTER, &headers_with_key("b", "k"), "5").await.1["total"], 10);
+    assert_eq!(
+        call(server_b, ADD_TO_COUNTER, &headers_with_key("a", "k"), "6")
+            .await
+            .0,
+        409
+    );
+    assert_eq!(
+        call(server_b, ADD_TO_COUNTER, &headers_with_key("b", "k"), "5")
+            .await
+            .1["total"],
+        10
+    );
 
     let flaky = "PUT /v1/counters/flaky/add";
-    assert_eq!(call(server_a, flaky, &headers_with_key("a", "f"), "1").await.0, 503);
-    assert_eq!(call(server_b, flaky, &headers_with_key("a", "f"), "1").await.0, 409);
+    assert_eq!(
+        call(server_a, flaky, &headers_with_key("a", "f"), "1").await.0,
+        503
+    );
+    assert_eq!(
+        call(server_b, flaky, &headers_with_key("a", "f"), "1").await.0,
+        409
+    );
     assert_eq!(total.load(SeqCst), 11);
     let records = chainfire.client.list("/test/").await.unwrap().kvs;
     assert_eq!(records.iter().filter(|record| record.lease != 0).count(), 3);
@@ -164,16 +201,22 @@ async fn only_one_of_concurrent_updates_with_the_same_etag_succeeds() {
     let conditional = [("user", "a"), ("if-match", headers["etag"].to_str().unwrap())];
 
     let responses = futures::future::join_all(
-        [server_a, server_b, server_a, server_b].map(|server| call(server, ADD_TO_COUNTER, &conditional, "1")),
+        [server_a, server_b, server_a, server_b]
+            .map(|server| call(server, ADD_TO_COUNTER, &conditional, "1")),
     )
     .await;
     let mut statuses: Vec<u16> = responses.iter().map(|response| response.0).collect();
     statuses.sort_unstable();
     assert_eq!((statuses, total.load(SeqCst)), (vec![200, 412, 412, 412], 1));
     assert_eq!(
-        call(server_a, ADD_TO_COUNTER, &[("user", "a"), ("if-match", "\"x\", *")], "1")
-            .await
-            .0,
+        call(
+            server_a,
+            ADD_TO_COUNTER,
+            &[("user", "a"), ("if-match", "\"x\", *")],
+            "1"
+        )
+        .await
+        .0,
         200
     );
     assert!(chainfire.client.list("/test/").await.unwrap().kvs.is_empty());

@@ -26,7 +26,8 @@ pub(crate) struct KeyFile {
 
 /// Derives the key that encrypts the master key from the passphrase.
 fn derive_passphrase_key(passphrase: &str, salt: &[u8]) -> Result<MasterKey> {
-    let params = Params::new(ARGON2_MEMORY_KIB, ARGON2_PASSES, ARGON2_LANES, None).map_err(BackupError::internal)?;
+    let params =
+        Params::new(ARGON2_MEMORY_KIB, ARGON2_PASSES, ARGON2_LANES, None).map_err(BackupError::internal)?;
     let mut key = [0; KEY_BYTES];
     Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
         .hash_password_into(passphrase.as_bytes(), salt, &mut key)

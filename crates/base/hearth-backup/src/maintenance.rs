@@ -201,7 +201,8 @@ impl Repository {
         for kind in ["chunks", "damaged"] {
             let objects = self.store().list(&format!("{kind}/{namespace}/")).await?;
             garbage.extend(objects.into_iter().filter(|object| {
-                object.is_temporary() || chunk::parse_chunk_id(&object.name).is_some_and(|id| !referenced.contains(&id))
+                object.is_temporary()
+                    || chunk::parse_chunk_id(&object.name).is_some_and(|id| !referenced.contains(&id))
             }));
         }
         for prefix in [

@@ -49,7 +49,8 @@ impl BackupWriter {
             let chunk = run_blocking(move || {
                 let mut chunk = vec![0; chunk_length(size - offset)];
                 let read = source.read_exact_at(&mut chunk, offset);
-                read.map(|()| chunk).map_err(|error| local_io_error("read", &name, &error))
+                read.map(|()| chunk)
+                    .map_err(|error| local_io_error("read", &name, &error))
             });
             file.write(offset, &chunk.await?).await?;
         }
@@ -84,16 +85,19 @@ impl Repository {
         );
         let mut position = range.start;
         let chunks = self.read_chunks(backup, name, range).await?;
-        let filled = chunks.chain(stream::iter([Ok(end_marker)])).flat_map(move |chunk| {
-            let (offset, data) = match chunk {
-                Ok(chunk) => chunk,
-                Err(error) => return stream::iter([Err(error)]).boxed(),
-            };
-            let gap = (position..offset).step_by(CHUNK_BYTES);
-            position = offset + data.len() as u64;
-            let zeroes = gap.map(move |gap_offset| Bytes::from(vec![0; chunk_length(offset - gap_offset)]));
-            stream::iter(zeroes.chain([data]).map(Ok)).boxed()
-        });
+        let filled = chunks
+            .chain(stream::iter([Ok(end_marker)]))
+            .flat_map(move |chunk| {
+                let (offset, data) = match chunk {
+                    Ok(chunk) => chunk,
+                    Err(error) => return stream::iter([Err(error)]).boxed(),
+                };
+                let gap = (position..offset).step_by(CHUNK_BYTES);
+                position = offset + data.len() as u64;
+                let zeroes =
+                    gap.map(move |gap_offset| Bytes::from(vec![0; chunk_length(offset - gap_offset)]));
+                stream::iter(zeroes.chain([data]).map(Ok)).boxed()
+            });
         Ok(filled.boxed())
     }
 

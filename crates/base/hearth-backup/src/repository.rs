@@ -299,7 +299,10 @@ impl Repository {
                         .unwrap_or(usize::MAX)
                         .min(data.len())
                 };
-                Ok((offset.max(start), data.slice(index_in_chunk(start)..index_in_chunk(end))))
+                Ok((
+                    offset.max(start),
+                    data.slice(index_in_chunk(start)..index_in_chunk(end)),
+                ))
             }
         });
         Ok(chunks.buffered(PARALLEL_CHUNKS).boxed())

@@ -277,7 +277,11 @@ impl FileWriter<'_> {
             let start = (self.position % CHUNK_BYTES_U64) as usize;
             let count = (end - self.position).min(CHUNK_BYTES_U64 - start as u64) as usize;
             self.position += count as u64;
-            if self.current_chunk.as_ref().is_some_and(|(current_number, _)| *current_number != number) {
+            if self
+                .current_chunk
+                .as_ref()
+                .is_some_and(|(current_number, _)| *current_number != number)
+            {
                 self.flush().await?;
             }
             // The whole chunk is overwritten, so its contents in the base need not be read.

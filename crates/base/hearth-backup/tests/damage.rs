@@ -5,7 +5,7 @@ use std::path::Path;
 
 use hearth_backup::{BackupError, Location, Repository};
 
-use crate::support::{MIB, PASSPHRASE, PROJECT, back_up, files, temp_repository, noise, restore};
+use crate::support::{MIB, PASSPHRASE, PROJECT, back_up, files, noise, restore, temp_repository};
 
 fn flip_a_bit(path: &Path) {
     let mut bytes = fs::read(path).unwrap();

@@ -5,7 +5,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
-use crate::support::{MIB, PASSPHRASE, PROJECT, back_up, files, temp_repository, noise, restore};
+use crate::support::{MIB, PASSPHRASE, PROJECT, back_up, files, noise, restore, temp_repository};
 
 /// Takes incremental backups of a growing disk, deletes them in random order, and compares each restore with
 /// an in-memory copy.
@@ -140,7 +140,10 @@ async fn only_the_current_passphrase_opens_the_repository() {
     repository.change_passphrase("another one").await.unwrap();
     let location = Location::Directory(directory.path().to_owned());
     let with_old_passphrase = Repository::open_or_create(&location, PASSPHRASE, "elsewhere").await;
-    assert!(matches!(with_old_passphrase, Err(BackupError::WrongPassphrase(_))));
+    assert!(matches!(
+        with_old_passphrase,
+        Err(BackupError::WrongPassphrase(_))
+    ));
     let reopened = Repository::open(&location, "another one", "elsewhere")
         .await
         .unwrap();

@@ -33,7 +33,9 @@ fn box_future(mut function: ItemFn) -> syn::Result<ItemFn> {
         return Err(Error::new_spanned(&signature.ident, message));
     }
     let mut captures = vec![];
-    let mut lifetime_namer = LifetimeNamer { has_elided_lifetime: false };
+    let mut lifetime_namer = LifetimeNamer {
+        has_elided_lifetime: false,
+    };
     for input in &mut signature.inputs {
         lifetime_namer.visit_fn_arg_mut(input);
         captures.push(match input {

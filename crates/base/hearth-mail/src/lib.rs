@@ -200,7 +200,8 @@ impl SmtpServer {
     #[hearth_service::boxed]
     pub async fn send(&self, mail: Mail<'_>) -> Result<(), String> {
         let result = tokio::time::timeout(SEND_TIMEOUT, self.submit(mail)).await;
-        result.map_err(|_| "the SMTP server did not respond in time")?
+        result
+            .map_err(|_| "the SMTP server did not respond in time")?
             .map_err(|error| {
                 error
                     .to_string()

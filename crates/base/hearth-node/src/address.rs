@@ -26,7 +26,8 @@ impl Layout {
         if path.is_symlink() {
             return Err(NodeError::ManagedElsewhere(path));
         }
-        let mut spec = SpecFile::read(&path)?.map_or_else(|| Ok(original.spec.clone()), |file| file.spec())?;
+        let mut spec =
+            SpecFile::read(&path)?.map_or_else(|| Ok(original.spec.clone()), |file| file.spec())?;
         if spec.local_nodes > 1 || spec.base_port.is_some() {
             let reason = "a cluster that was created with several local nodes or with --base-port cannot take an address; \
                           back it up, then run `hearth cluster restore --address ADDRESS` with another data directory";

@@ -67,7 +67,12 @@ fn update_table(target: &mut dyn TableLike, old: &Table, new: &Table, order: &[&
         .iter()
         .filter(|(key, value)| old.get(*key) != Some(value))
         .collect();
-    entries.sort_by_key(|(key, _)| order.iter().position(|ordered_key| ordered_key == key).unwrap_or(usize::MAX));
+    entries.sort_by_key(|(key, _)| {
+        order
+            .iter()
+            .position(|ordered_key| ordered_key == key)
+            .unwrap_or(usize::MAX)
+    });
     for (key, value) in entries {
         match (target.get_mut(key), old.get(key), value) {
             (Some(item), Some(Value::Table(old)), Value::Table(new)) => {

@@ -86,7 +86,8 @@ impl Layout {
     /// # Errors
     /// Fails if there is no node, or its spec is unreadable, invalid, or changes an immutable setting.
     pub fn load(data: &Path) -> Result<Self, NodeError> {
-        let cluster_file = ClusterFile::read(data)?.ok_or_else(|| NodeError::NotInitialized(data.to_owned()))?;
+        let cluster_file =
+            ClusterFile::read(data)?.ok_or_else(|| NodeError::NotInitialized(data.to_owned()))?;
         let Some(file) = SpecFile::read(&SpecFile::path(data))? else {
             return Self::new(data, cluster_file.to_spec()?);
         };
@@ -97,7 +98,8 @@ impl Layout {
 
     /// Loads the node from `conf/cluster.toml` alone, for use when its spec cannot be read.
     pub fn as_created(data: &Path) -> Result<Self, NodeError> {
-        let cluster_file = ClusterFile::read(data)?.ok_or_else(|| NodeError::NotInitialized(data.to_owned()))?;
+        let cluster_file =
+            ClusterFile::read(data)?.ok_or_else(|| NodeError::NotInitialized(data.to_owned()))?;
         Self::new(data, cluster_file.to_spec()?)
     }
 

@@ -31,7 +31,8 @@ fn certificate_names(layout: &Layout, certificate: &str) -> Option<PeerNames> {
 /// by this name. Kindling assigns the name to joining nodes.
 #[must_use]
 pub fn machine_name(layout: &Layout) -> String {
-    let assigned = certificate_names(layout, &layout.operator()).and_then(|names| names.machine().map(str::to_owned));
+    let assigned =
+        certificate_names(layout, &layout.operator()).and_then(|names| names.machine().map(str::to_owned));
     assigned
         .or_else(|| layout.recorded_machine_name())
         .unwrap_or_else(|| {
@@ -74,7 +75,8 @@ fn public_name<'a>(layout: &'a Layout, process: &Process) -> Option<&'a String> 
 /// spec requires.
 #[must_use]
 pub fn is_current(layout: &Layout, process: &Process) -> bool {
-    let has_dns_name = |name| certificate_names(layout, &process.name).is_some_and(|names| names.dns.contains(name));
+    let has_dns_name =
+        |name| certificate_names(layout, &process.name).is_some_and(|names| names.dns.contains(name));
     is_valid(layout, &process.name) && public_name(layout, process).is_none_or(has_dns_name)
 }
 

@@ -561,7 +561,8 @@ fn flashdns_settings(layout: &Layout, process: &Process) -> Value {
     let reverse6 = spec.networks.routed6.map(|network| network.to_string());
     // Guests' queries arrive on loopback, from their node's agent. A node without guests must not forward
     // loopback queries, or the clients of a local proxy would get recursion.
-    let forward_networks = Vec::from_iter((spec.runs("plasmavmc") || spec.runs("agent")).then_some("127.0.0.0/8"));
+    let forward_networks =
+        Vec::from_iter((spec.runs("plasmavmc") || spec.runs("agent")).then_some("127.0.0.0/8"));
     json!({
         "listen_dns": process.listen(1).into_iter().chain(external_listen).collect::<Vec<_>>(),
         "listen_api": process.listen(0),

@@ -272,7 +272,8 @@ impl NodeSpec {
             validate_url("issuer", issuer)?;
         }
         for target in self.overrides.keys() {
-            let matches_target = |role: &Role| role.name == target || self.process_names(role).contains(target);
+            let matches_target =
+                |role: &Role| role.name == target || self.process_names(role).contains(target);
             if target != ALL_TARGET && !ROLES.iter().any(matches_target) {
                 let roles: Vec<_> = ROLES.iter().map(|role| role.name).collect();
                 let reason = format!(

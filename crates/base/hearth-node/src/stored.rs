@@ -159,7 +159,10 @@ impl Layout {
     fn store(&self, process: &Process) -> Option<(StoreKind, PathBuf)> {
         let kind = StoreKind::of(process.role.name)?;
         let dir = self.text_setting(process, "service", "data_dir");
-        Some((kind, dir.map_or_else(|| self.state_dir(&process.name), PathBuf::from)))
+        Some((
+            kind,
+            dir.map_or_else(|| self.state_dir(&process.name), PathBuf::from),
+        ))
     }
 
     /// Returns whether the process is known to have created its store at some point.
@@ -182,7 +185,10 @@ impl Layout {
         let partial = kind.missing_part(&dir);
         let state = self.text_setting(process, "chainfire", "initial_cluster_state");
         let may_join = partial.is_none() && state.as_deref() == Some("existing");
-        let path = partial.or_else(|| kind.absent_part(&dir).filter(|_| self.has_created_store(process, &dir)))?;
+        let path = partial.or_else(|| {
+            kind.absent_part(&dir)
+                .filter(|_| self.has_created_store(process, &dir))
+        })?;
         Some(MissingNodeData {
             may_join,
             ..MissingNodeData::store(kind, &process.name, &path)

@@ -57,7 +57,12 @@ impl Layout {
     pub(crate) fn write_cluster_file(&self) -> Result<(), NodeError> {
         let path = ClusterFile::path(&self.data);
         let header = ClusterFile::header(&self.spec.name);
-        write_table(&path, &header, &to_table(&path, &ClusterFile::from_layout(self))?, &[])
+        write_table(
+            &path,
+            &header,
+            &to_table(&path, &ClusterFile::from_layout(self))?,
+            &[],
+        )
     }
 
     /// Writes `self.spec` to `conf/node.toml`, preserving the file's comments. Call [`Layout::sync`]
@@ -174,7 +179,11 @@ impl Layout {
             Some(current) => current.rebased(baseline.as_ref().unwrap_or(&generated), &generated),
             None => generated.clone(),
         };
-        self.write_with_baseline(PLAN_NAME, &to_table(&path, &edited)?, &to_table(&path, &generated)?)
+        self.write_with_baseline(
+            PLAN_NAME,
+            &to_table(&path, &edited)?,
+            &to_table(&path, &generated)?,
+        )
     }
 
     fn write_with_baseline(&self, name: &str, edited: &Table, generated: &Table) -> Result<(), NodeError> {

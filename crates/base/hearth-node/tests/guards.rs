@@ -80,7 +80,11 @@ fn a_partial_unrecorded_store_is_detected_and_its_files_are_preserved() {
         );
         layout.accept_loss(&process).unwrap();
         assert_eq!(layout.missing_store(&process), None);
-        let archive_dir = fs::read_dir(layout.state_dir(name)).unwrap().next().unwrap().unwrap();
+        let archive_dir = fs::read_dir(layout.state_dir(name))
+            .unwrap()
+            .next()
+            .unwrap()
+            .unwrap();
         assert!(archive_dir.path().join(file).exists());
     }
 }
@@ -179,7 +183,10 @@ fn settings_that_stored_data_depends_on_are_immutable() {
             other => panic!("{other:?}"),
         }
     };
-    assert_eq!(rejected_key(|spec| spec.domain = "other.test".to_owned()), "domain");
+    assert_eq!(
+        rejected_key(|spec| spec.domain = "other.test".to_owned()),
+        "domain"
+    );
     assert_eq!(
         rejected_key(|spec| spec.address = Some([192, 0, 2, 1].into())),
         "address"

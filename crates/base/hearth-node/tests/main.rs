@@ -58,7 +58,10 @@ fn first_release_process_names(layout: &Layout) -> String {
         .processes()
         .into_iter()
         .filter(|process| process.role.is_in_first_release());
-    processes.map(|process| process.name).collect::<Vec<_>>().join(" ")
+    processes
+        .map(|process| process.name)
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 fn replace(path: &Path, from: &str, to: &str) {

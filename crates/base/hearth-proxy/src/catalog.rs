@@ -53,7 +53,11 @@ impl Catalog {
     pub(crate) async fn refresh_if_stale(&self, backends: &[Backend]) -> Arc<Snapshot> {
         let mut refreshed_at = self.refreshed_at.lock().await;
         let old = self.current();
-        let max_age = if old.first_missing().is_some() { RETRY_INTERVAL } else { MAX_AGE };
+        let max_age = if old.first_missing().is_some() {
+            RETRY_INTERVAL
+        } else {
+            MAX_AGE
+        };
         if refreshed_at.is_some_and(|at| at.elapsed() < max_age) {
             return old;
         }

@@ -206,7 +206,11 @@ pub(crate) mod tests {
                 return test_env::skip("openssl is not installed (apt install openssl)");
             }
             let key_and_certificate = String::from_utf8(output.stdout).unwrap();
-            assert_eq!(load(&key_and_certificate, &key_and_certificate).map(|chain| chain.len()), Ok(1), "{generate}");
+            assert_eq!(
+                load(&key_and_certificate, &key_and_certificate).map(|chain| chain.len()),
+                Ok(1),
+                "{generate}"
+            );
         }
     }
 

@@ -46,7 +46,8 @@ impl Cluster {
         if checked_at.is_some_and(|at| at.elapsed() < MAX_AGE) {
             return status.clone();
         }
-        let (problems, members) = join(join_all(backends.iter().map(readiness_problem)), self.members()).await;
+        let (problems, members) =
+            join(join_all(backends.iter().map(readiness_problem)), self.members()).await;
         let not_ready = backends
             .iter()
             .zip(&problems)

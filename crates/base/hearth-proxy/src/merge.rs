@@ -64,7 +64,8 @@ impl MergedDocument {
         let renames = self.renames(service, &components);
         for (key, component) in &components {
             let key = renames.get(key).unwrap_or(key);
-            self.components.insert(key.clone(), apply_renames(component, &renames));
+            self.components
+                .insert(key.clone(), apply_renames(component, &renames));
         }
         for (path, item) in entries(&document["paths"]).filter(|(path, _)| !skipped.contains(&path.as_str()))
         {
@@ -150,7 +151,8 @@ fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
 fn components(document: &Value) -> Components {
     let mut flattened = Components::new();
     for (section, components) in entries(&document["components"]) {
-        flattened.extend(entries(components).map(|(name, value)| (format!("{section}/{name}"), value.clone())));
+        flattened
+            .extend(entries(components).map(|(name, value)| (format!("{section}/{name}"), value.clone())));
     }
     flattened
 }
@@ -159,7 +161,10 @@ fn components(document: &Value) -> Components {
 /// in discriminator mappings as well as in `$ref`.
 fn apply_renames(value: &Value, renames: &Renames) -> Value {
     match value {
-        Value::String(text) => match text.strip_prefix(COMPONENT_REF_PREFIX).and_then(|key| renames.get(key)) {
+        Value::String(text) => match text
+            .strip_prefix(COMPONENT_REF_PREFIX)
+            .and_then(|key| renames.get(key))
+        {
             Some(key) => format!("{COMPONENT_REF_PREFIX}{key}").into(),
             None => value.clone(),
         },
@@ -205,7 +210,10 @@ mod tests {
                     .checked_sub(1)
                     .map_or(Value::Null, |depth| resolve_refs(target, document, depth))
             }
-            Value::Array(items) => items.iter().map(|item| resolve_refs(item, document, depth)).collect(),
+            Value::Array(items) => items
+                .iter()
+                .map(|item| resolve_refs(item, document, depth))
+                .collect(),
             Value::Object(fields) => fields
                 .iter()
                 .map(|(name, field)| (name.clone(), resolve_refs(field, document, depth)))

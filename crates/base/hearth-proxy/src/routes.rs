@@ -50,7 +50,9 @@ impl Routes {
         let segments: Vec<&str> = path.split('/').skip(1).collect();
         let ranked = self.0.iter().map(|route| {
             let pairs = route.segments.iter().zip(&segments);
-            let shared = pairs.take_while(|(expected, actual)| expected.as_deref().is_none_or(|expected| expected == **actual));
+            let shared = pairs.take_while(|(expected, actual)| {
+                expected.as_deref().is_none_or(|expected| expected == **actual)
+            });
             let (count, literals) = shared.fold((0, 0), |(count, literals), (expected, _)| {
                 (count + 1, literals + usize::from(expected.is_some()))
             });

@@ -339,7 +339,10 @@ impl Proxy {
         }
         let route_match = snapshot.routes.find(path);
         let missing_backend = snapshot.first_missing().filter(|_| !route_match.exact);
-        Ok((route_match.backend, missing_backend.map(|index| self.backend_name(index))))
+        Ok((
+            route_match.backend,
+            missing_backend.map(|index| self.backend_name(index)),
+        ))
     }
 
     async fn service_document(&self, index: usize, name: &str) -> Result<Response, ApiError> {

@@ -45,7 +45,10 @@ impl PublicCertificate {
 
     fn state(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        if state.checked_at.is_none_or(|at| at.elapsed() >= RELOAD_CHECK_INTERVAL) {
+        if state
+            .checked_at
+            .is_none_or(|at| at.elapsed() >= RELOAD_CHECK_INTERVAL)
+        {
             self.reload(&mut state);
         }
         state

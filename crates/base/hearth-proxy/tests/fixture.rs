@@ -58,7 +58,13 @@ impl Fixture {
     }
 
     /// Serves `router` as the service `name`, with an OpenAPI document that lists `paths`.
-    pub(crate) async fn start_service(&self, name: &str, address: SocketAddr, paths: &[&str], router: Router) {
+    pub(crate) async fn start_service(
+        &self,
+        name: &str,
+        address: SocketAddr,
+        paths: &[&str],
+        router: Router,
+    ) {
         let paths: Value = paths.iter().map(|path| (*path, json!({"get": {}}))).collect();
         let router = router
             .route("/openapi.json", get(Json(json!({ "paths": paths }))))

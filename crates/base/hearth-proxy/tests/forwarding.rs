@@ -85,7 +85,8 @@ async fn routes_are_learned_from_services_that_start_later() {
             .1
             .contains("/services/flashdns/v1/keys")
     );
-    let dns_document: Value = serde_json::from_str(&fixture.get("/services/flashdns/openapi.json").await.1).unwrap();
+    let dns_document: Value =
+        serde_json::from_str(&fixture.get("/services/flashdns/openapi.json").await.1).unwrap();
     assert_eq!(dns_document["servers"][0]["url"], "/services/flashdns");
     for path in [
         "/v1/nothing",
@@ -185,7 +186,9 @@ async fn bodies_are_streamed_in_both_directions() {
     let fixture = Fixture::new();
     let service = free_address();
     let echo = Router::new().route("/echo", put(async |body: Body| body));
-    fixture.start_service("plasmavmc", service, &["/echo"], echo).await;
+    fixture
+        .start_service("plasmavmc", service, &["/echo"], echo)
+        .await;
     fixture.start_proxy(&[("plasmavmc", service)], json!({})).await;
     let (mut chunks, body) = futures::channel::mpsc::channel::<std::io::Result<Vec<u8>>>(1);
     chunks.send(Ok(vec![0; 100_000])).await.unwrap();

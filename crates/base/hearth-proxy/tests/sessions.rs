@@ -76,7 +76,11 @@ async fn a_session_is_exchanged_for_the_least_privileged_token() {
         ("POST /services/flashdns/v1/zones", "Bearer ordinary"),
     ] {
         assert_eq!(
-            send(request_line, "live", &own_origin).await.text().await.unwrap(),
+            send(request_line, "live", &own_origin)
+                .await
+                .text()
+                .await
+                .unwrap(),
             token,
             "{request_line}"
         );

@@ -114,7 +114,9 @@ pub fn external_channel(
 
 fn open(endpoint: &str, security: Security, options: &ChannelOptions) -> Result<Channel, AddressError> {
     let invalid_address = || AddressError(endpoint.to_owned());
-    let uri: Uri = format!("http://{endpoint}").parse().map_err(|_| invalid_address())?;
+    let uri: Uri = format!("http://{endpoint}")
+        .parse()
+        .map_err(|_| invalid_address())?;
     if uri.port_u16().is_none() || uri.host().is_none_or(str::is_empty) {
         return Err(invalid_address());
     }

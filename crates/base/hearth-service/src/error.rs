@@ -98,9 +98,12 @@ impl ApiError {
     /// Creates an error for a bug or an internal failure. The caller sees only `operation`; the cause is logged.
     #[must_use]
     pub fn internal(operation: &str, source: impl Error + Send + Sync + 'static) -> Self {
-        Self::new(ErrorKind::Internal, format!("{operation} failed inside the server"))
-            .hint("look for the request id in the server's log")
-            .source(source)
+        Self::new(
+            ErrorKind::Internal,
+            format!("{operation} failed inside the server"),
+        )
+        .hint("look for the request id in the server's log")
+        .source(source)
     }
 }
 

@@ -144,7 +144,8 @@ fn is_named(suite: rustls::SupportedCipherSuite, name: &str) -> bool {
 impl TlsSettings {
     fn modified_times(&self) -> Vec<Option<SystemTime>> {
         let key_pair_paths = self.key_pair.iter().flat_map(|pair| [&pair.cert, &pair.key]);
-        key_pair_paths.chain(&self.ca)
+        key_pair_paths
+            .chain(&self.ca)
             .chain(&self.crl)
             .map(|path| std::fs::metadata(path).and_then(|meta| meta.modified()).ok())
             .collect()

@@ -38,12 +38,20 @@ impl Health {
 
     /// Marks the server as ready.
     pub fn set_ready(&self) {
-        *self.0.not_ready_reason.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self
+            .0
+            .not_ready_reason
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = None;
     }
 
     /// Marks the server as not ready.
     pub fn set_not_ready(&self, reason: impl Into<String>) {
-        *self.0.not_ready_reason.lock().unwrap_or_else(PoisonError::into_inner) = Some(reason.into());
+        *self
+            .0
+            .not_ready_reason
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = Some(reason.into());
     }
 
     /// Returns the reason why the server is not ready, or `None` if it is ready.

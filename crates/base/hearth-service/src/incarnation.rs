@@ -101,8 +101,8 @@ impl<V: ?Sized> IncarnationVerifier<V> {
         if peer_incarnation == self.own || !is_internal() {
             return Ok(());
         }
-        let [peer_incarnation, own] =
-            [&peer_incarnation, &self.own].map(|side| side.as_ref().map_or("original", |side| side.0.as_str()));
+        let [peer_incarnation, own] = [&peer_incarnation, &self.own]
+            .map(|side| side.as_ref().map_or("original", |side| side.0.as_str()));
         Err(Error::General(format!(
             "the peer belongs to another incarnation of this cluster (`{peer_incarnation}`, not `{own}`); a restored cluster and its original refuse each other"
         )))
@@ -236,7 +236,11 @@ mod tests {
                 };
                 assert!(accepts("user/ada"));
                 for path in ["service/aegis", "node/node01", "operator/root"] {
-                    assert_eq!(accepts(path), own == peer_incarnation, "{path} of {peer_incarnation:?} at {own:?}");
+                    assert_eq!(
+                        accepts(path),
+                        own == peer_incarnation,
+                        "{path} of {peer_incarnation:?} at {own:?}"
+                    );
                 }
             }
         }

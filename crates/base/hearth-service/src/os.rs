@@ -10,7 +10,6 @@ pub use std::os::unix::{
 pub use windows::{CommandExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 
 #[cfg(windows)]
-#[expect(missing_docs, reason = "the methods are those of `std::os::unix`")]
 mod windows {
     use std::fs::{File, Metadata, OpenOptions, Permissions};
     use std::io::{self, Read, Seek, SeekFrom, Write};

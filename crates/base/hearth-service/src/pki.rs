@@ -238,7 +238,9 @@ fn leaf_params(request: &LeafRequest, now: SystemTime) -> Result<CertificatePara
     };
     params.subject_alt_names.push(SanType::URI(to_ia5_string(&uri)?));
     for name in &request.dns {
-        params.subject_alt_names.push(SanType::DnsName(to_ia5_string(name)?));
+        params
+            .subject_alt_names
+            .push(SanType::DnsName(to_ia5_string(name)?));
     }
     params
         .subject_alt_names

@@ -31,7 +31,10 @@ impl ConfirmedStream {
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, message));
         }
         let skip = PREFACE.len();
-        Ok(Self { stream, bytes_to_skip: skip })
+        Ok(Self {
+            stream,
+            bytes_to_skip: skip,
+        })
     }
 }
 
@@ -58,7 +61,9 @@ impl AsyncWrite for ConfirmedStream {
         if self.bytes_to_skip == 0 {
             return Pin::new(&mut self.stream).poll_write_vectored(context, slices);
         }
-        let skipped = self.bytes_to_skip.min(slices.iter().map(|slice| slice.len()).sum());
+        let skipped = self
+            .bytes_to_skip
+            .min(slices.iter().map(|slice| slice.len()).sum());
         self.bytes_to_skip -= skipped;
         Poll::Ready(Ok(skipped))
     }

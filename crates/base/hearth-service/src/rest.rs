@@ -260,7 +260,8 @@ impl RestClient {
         let path = target.split('?').next().unwrap_or_default();
         let body = request.body().and_then(reqwest::Body::as_bytes);
         let method = request.method().as_str();
-        if let Some(completed) = body.and_then(|body| self.decoder.restore_unknown_parts(method, path, body)) {
+        if let Some(completed) = body.and_then(|body| self.decoder.restore_unknown_parts(method, path, body))
+        {
             *request.body_mut() = Some(completed.into());
         }
         let is_read = request.method() == Method::GET;

@@ -53,7 +53,8 @@ use crate::machines::PeerNames;
 use crate::socket::Stream;
 use crate::tasks::{Kind, Tasks, chain};
 use crate::tls::{
-    ClientAuth, CommonName, Identity, PeerIdentity, Plaintext, RELOAD_CHECK_INTERVAL, bare_common_name, peer_identity,
+    ClientAuth, CommonName, Identity, PeerIdentity, Plaintext, RELOAD_CHECK_INTERVAL, bare_common_name,
+    peer_identity,
 };
 
 /// Time limit for a client's TLS handshake, and for its first byte on ports that accept both TLS and plain
@@ -308,7 +309,9 @@ pub async fn serve(
         tasks.spawn("connection", Kind::Background, async move {
             let _slot = slot;
             // Connection errors are caused by clients, so they are logged only at debug level.
-            if let Err(error) = handle_connection(stream, remote, router, &options, settings, &connection_tasks).await {
+            if let Err(error) =
+                handle_connection(stream, remote, router, &options, settings, &connection_tasks).await
+            {
                 tracing::debug!(%remote, error = %chain(error.as_ref()), "connection ended");
             }
             Ok(())
@@ -494,7 +497,8 @@ async fn serve_connection(
     let first_request_deadline = Instant::now() + FIRST_REQUEST_GRACE;
     let handler = Arc::new(Handler::new(router, remote, peer, &limits.dispatch));
     let service_handler = handler.clone();
-    let service = hyper::service::service_fn(move |request: Request<Incoming>| service_handler.clone().handle(request));
+    let service =
+        hyper::service::service_fn(move |request: Request<Incoming>| service_handler.clone().handle(request));
     let mut builder = hyper_util::server::conn::auto::Builder::new(executor);
     builder
         .http1()

@@ -109,7 +109,12 @@ impl Tasks {
     }
 
     /// Handles a task's exit. If the task was critical, records the first failure and stops the group.
-    fn on_task_exit(&self, name: &'static str, kind: Kind, outcome: std::thread::Result<Result<(), TaskError>>) {
+    fn on_task_exit(
+        &self,
+        name: &'static str,
+        kind: Kind,
+        outcome: std::thread::Result<Result<(), TaskError>>,
+    ) {
         let failure = match (outcome, kind) {
             (Ok(Ok(())), Kind::Critical) if !self.is_stopping() => TaskFailure::Ended(name),
             (Ok(Ok(())), _) => return,
@@ -259,7 +264,10 @@ mod tests {
         tasks.spawn("work", Kind::Critical, async move {
             group.stopping().await;
             tokio::task::yield_now().await;
-            assert!(!dependency_handle.is_stopping(), "the dependency group stopped too early");
+            assert!(
+                !dependency_handle.is_stopping(),
+                "the dependency group stopped too early"
+            );
             Ok(())
         });
         let dependency_handle = dependencies.clone();

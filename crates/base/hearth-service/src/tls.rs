@@ -219,7 +219,10 @@ impl Identity {
         let mut last_check = self.0.last_check.lock().unwrap_or_else(PoisonError::into_inner);
         // Check once per wall-clock tick rather than per elapsed interval, so that a task that wakes on the
         // tick sees the current files.
-        if last_check.0.elapsed() + crate::clock::until_tick(crate::clock::since_epoch(), RELOAD_CHECK_INTERVAL) < RELOAD_CHECK_INTERVAL {
+        if last_check.0.elapsed()
+            + crate::clock::until_tick(crate::clock::since_epoch(), RELOAD_CHECK_INTERVAL)
+            < RELOAD_CHECK_INTERVAL
+        {
             return;
         }
         let times = modification_times(&self.0.files);
@@ -321,11 +324,12 @@ impl LoadedIdentity {
         let (not_before, not_after) = validity(leaf).ok_or_else(no_identity)?;
 
         let verifier_builder = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
-        let [optional_verifier, client_verifier] = [verifier_builder.clone().allow_unauthenticated(), verifier_builder].map(|verifier| {
-            verifier
-                .build()
-                .map_err(|error| certificate_error(rustls::Error::General(error.to_string())))
-        });
+        let [optional_verifier, client_verifier] =
+            [verifier_builder.clone().allow_unauthenticated(), verifier_builder].map(|verifier| {
+                verifier
+                    .build()
+                    .map_err(|error| certificate_error(rustls::Error::General(error.to_string())))
+            });
         let optional_verifier = optional_verifier?;
         let client_verifier = client_verifier?;
         let server_verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider())
@@ -336,7 +340,9 @@ impl LoadedIdentity {
             let mut config = ServerConfig::builder_with_provider(provider())
                 .with_safe_default_protocol_versions()
                 .map_err(certificate_error)?
-                .with_client_cert_verifier(IncarnationVerifier::<dyn ClientCertVerifier>::new(&names, verifier))
+                .with_client_cert_verifier(IncarnationVerifier::<dyn ClientCertVerifier>::new(
+                    &names, verifier,
+                ))
                 .with_single_cert(certs.clone(), key.clone_key())
                 .map_err(certificate_error)?;
             config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
@@ -346,7 +352,10 @@ impl LoadedIdentity {
             .with_safe_default_protocol_versions()
             .map_err(certificate_error)?
             .dangerous()
-            .with_custom_certificate_verifier(IncarnationVerifier::<WebPkiServerVerifier>::new(&names, server_verifier))
+            .with_custom_certificate_verifier(IncarnationVerifier::<WebPkiServerVerifier>::new(
+                &names,
+                server_verifier,
+            ))
             .with_client_auth_cert(certs.clone(), key.clone_key())
             .map_err(certificate_error)?;
         client.alpn_protocols = vec![b"h2".to_vec()];
@@ -357,10 +366,11 @@ impl LoadedIdentity {
         let trusted = subjects
             .iter()
             .filter_map(|name| X509Name::from_der(name.as_ref()).ok());
-        let removed_machines = machines::read_refused(&files.ca).map_err(|source| TlsError::RemovedMachinesFile {
-            path: machines::refused_file(&files.ca),
-            source,
-        })?;
+        let removed_machines =
+            machines::read_refused(&files.ca).map_err(|source| TlsError::RemovedMachinesFile {
+                path: machines::refused_file(&files.ca),
+                source,
+            })?;
         Ok(Self {
             identity,
             names,

@@ -96,7 +96,8 @@ fn classify<'a>(path: &Path, mounts: &'a str) -> Option<(Volatility, &'a str)> {
         .max_by_key(|mount| mount.point.as_os_str().len())
         .unwrap_or_default();
     // The cleanup of a temporary directory does not descend into file systems mounted below it.
-    let is_cleaned_with = |temp_dir: &str| path.starts_with(temp_dir) && Path::new(temp_dir).starts_with(&mount.point);
+    let is_cleaned_with =
+        |temp_dir: &str| path.starts_with(temp_dir) && Path::new(temp_dir).starts_with(&mount.point);
     let rules = [
         (mount.root.contains("/systemd-private-"), Volatility::Private),
         (
@@ -113,8 +114,8 @@ fn classify<'a>(path: &Path, mounts: &'a str) -> Option<(Volatility, &'a str)> {
 
 fn relative_volatility(directory: &Path, data_dir: &Path, mounts: &str) -> Option<Volatility> {
     let (volatility, device) = classify(directory, mounts)?;
-    let is_throwaway =
-        classify(data_dir, mounts).is_some_and(|(data_volatility, data_device)| data_volatility >= volatility && data_device == device);
+    let is_throwaway = classify(data_dir, mounts)
+        .is_some_and(|(data_volatility, data_device)| data_volatility >= volatility && data_device == device);
     (!is_throwaway).then_some(volatility)
 }
 

@@ -128,7 +128,10 @@ async fn one_port_serves_tls_and_plain_text_and_identifies_peers() {
             .2,
         "node/node01"
     );
-    assert_eq!(send_get(address, "/who", None, None).await.unwrap().2, "plaintext");
+    assert_eq!(
+        send_get(address, "/who", None, None).await.unwrap().2,
+        "plaintext"
+    );
 
     let wrong_server = send_get(address, "/who", Some(&node), Some("service/other"))
         .await
@@ -143,7 +146,9 @@ async fn one_port_serves_tls_and_plain_text_and_identifies_peers() {
         &Authority::create(DOMAIN, SystemTime::now()).unwrap(),
         "node/evil",
     );
-    send_get(address, "/who", Some(&untrusted_client), None).await.unwrap_err();
+    send_get(address, "/who", Some(&untrusted_client), None)
+        .await
+        .unwrap_err();
 
     tasks.stop("test over");
     assert!(tasks.finished(Duration::from_secs(10)).await);
@@ -159,8 +164,12 @@ async fn a_restored_cluster_refuses_other_incarnations_and_serves_its_users() {
     let restored = start_server(identity("service/restored", Some(1)), &tasks).await;
 
     let restored_node = identity("node/own", Some(1));
-    send_get(restored, "/who", Some(&restored_node), None).await.unwrap();
-    let error = send_get(original, "/who", Some(&restored_node), None).await.unwrap_err();
+    send_get(restored, "/who", Some(&restored_node), None)
+        .await
+        .unwrap();
+    let error = send_get(original, "/who", Some(&restored_node), None)
+        .await
+        .unwrap_err();
     assert!(error.contains("another incarnation"), "{error}");
 
     // These clients verify only the CA, as older builds and users' programs do.
@@ -262,7 +271,9 @@ async fn status_after_go_away(last_stream: u8) -> tonic::Status {
 #[tokio::test]
 async fn only_a_call_that_a_stopping_server_did_not_accept_is_safe_to_retry() {
     assert!(hearth_service::client::never_sent(&status_after_go_away(0).await));
-    assert!(!hearth_service::client::never_sent(&status_after_go_away(1).await));
+    assert!(!hearth_service::client::never_sent(
+        &status_after_go_away(1).await
+    ));
 }
 
 #[tokio::test]
@@ -293,7 +304,10 @@ async fn certificate_signed_from_a_csr_loads_only_with_its_own_key() {
     std::fs::write(&files.ca, authority.cert_pem()).unwrap();
     std::fs::write(&files.cert, &cert_pem).unwrap();
     hearth_service::pki::write_private(&files.key, key_pem.as_bytes()).unwrap();
-    assert_eq!(Identity::load(&files).unwrap().local_identity().path, "service/one");
+    assert_eq!(
+        Identity::load(&files).unwrap().local_identity().path,
+        "service/one"
+    );
     let other = authority.issue(&request, SystemTime::now()).unwrap();
     std::fs::write(&files.key, other.key_pem).unwrap();
     assert!(

@@ -61,7 +61,10 @@ pub fn decode_with(
     bytes: &[u8],
     on_invalid_byte: fn(&mut String, u8) -> Result<(), EncodingError>,
 ) -> Result<String, EncodingError> {
-    if let Some((_, format)) = UNSUPPORTED_FORMATS.iter().find(|(magic, _)| bytes.starts_with(magic)) {
+    if let Some((_, format)) = UNSUPPORTED_FORMATS
+        .iter()
+        .find(|(magic, _)| bytes.starts_with(magic))
+    {
         return Err(EncodingError::Format(format));
     }
     // Without a byte order mark, UTF-16 is recognised by the zero byte in its first (ASCII) character.

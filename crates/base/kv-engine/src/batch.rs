@@ -46,8 +46,10 @@ impl Batch {
     /// of the range.
     pub fn delete_range(&mut self, keyspace: &Keyspace, bounds: (Bound<&[u8]>, Bound<&[u8]>)) {
         let to_owned_bound = |b: Bound<&[u8]>| b.map(Bytes::copy_from_slice);
-        self.ops
-            .push(Op::DeleteRange(keyspace.clone(), (to_owned_bound(bounds.0), to_owned_bound(bounds.1))));
+        self.ops.push(Op::DeleteRange(
+            keyspace.clone(),
+            (to_owned_bound(bounds.0), to_owned_bound(bounds.1)),
+        ));
     }
 
     /// Number of changes.

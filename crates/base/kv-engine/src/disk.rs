@@ -182,7 +182,10 @@ impl Disk {
                 continue;
             };
             if base_name == name && suffix != generation.to_string() {
-                let stale = self.inner.db.keyspace(&fjall_name, KeyspaceCreateOptions::default);
+                let stale = self
+                    .inner
+                    .db
+                    .keyspace(&fjall_name, KeyspaceCreateOptions::default);
                 let stale = stale.map_err(|e| self.error(e))?;
                 self.inner.db.delete_keyspace(stale).map_err(|e| self.error(e))?;
             }

@@ -181,7 +181,8 @@ impl ExportReader {
                 }
             }
             KIND_PAIRS => {
-                let name = take_length_prefixed(&mut payload, |p| p.try_get_u8().map(usize::from)).ok_or(TRUNCATED_FRAME)?;
+                let name = take_length_prefixed(&mut payload, |p| p.try_get_u8().map(usize::from))
+                    .ok_or(TRUNCATED_FRAME)?;
                 let keyspace = String::from_utf8_lossy(&name).into_owned();
                 let mut pairs = Vec::new();
                 while payload.has_remaining() {
@@ -245,7 +246,10 @@ impl Import {
 }
 
 /// Reads a length with `length`, then splits off that many bytes.
-fn take_length_prefixed<E>(payload: &mut Bytes, length: impl FnOnce(&mut Bytes) -> Result<usize, E>) -> Option<Bytes> {
+fn take_length_prefixed<E>(
+    payload: &mut Bytes,
+    length: impl FnOnce(&mut Bytes) -> Result<usize, E>,
+) -> Option<Bytes> {
     let length = length(payload).ok()?;
     (payload.len() >= length).then(|| payload.split_to(length))
 }

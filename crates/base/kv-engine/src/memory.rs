@@ -244,7 +244,11 @@ impl MemoryRange {
             return None;
         }
         let mut range = self.map.range::<[u8], _>(bounds);
-        let pair = if from_back { range.next_back() } else { range.next() };
+        let pair = if from_back {
+            range.next_back()
+        } else {
+            range.next()
+        };
         let pair = pair.map(|(k, v)| (k.clone(), v.clone()));
         match &pair {
             None => self.done = true,

@@ -36,7 +36,10 @@ fn read_all(snapshot: &Snapshot, keyspace: &Keyspace) -> Vec<(String, String)> {
 }
 
 fn pairs(items: &[(&str, &str)]) -> Vec<(String, String)> {
-    items.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect()
+    items
+        .iter()
+        .map(|(k, v)| (k.to_string(), v.to_string()))
+        .collect()
 }
 
 #[test]
@@ -163,7 +166,10 @@ fn an_import_replaces_everything_in_one_step_or_not_at_all() {
         let mut damaged = engine.import(&[a.clone(), b.clone()]).unwrap();
         assert!(matches!(damaged.feed(&flipped), Err(EngineError::Import(_))));
         drop(damaged);
-        assert_eq!(read_all(&engine.snapshot().unwrap(), &a), pairs(&[("stale", "1")]));
+        assert_eq!(
+            read_all(&engine.snapshot().unwrap(), &a),
+            pairs(&[("stale", "1")])
+        );
 
         let mut import = engine.import(&[a.clone(), b.clone()]).unwrap();
         for piece in bytes.chunks(7) {
@@ -428,7 +434,10 @@ fn deleted_data_frees_its_space_and_the_rest_survives() {
         );
         let (engine, keyspaces) = open();
         for keyspace in keyspaces {
-            assert_eq!(read_all(&engine.snapshot().unwrap(), &keyspace), pairs(&surviving_pairs));
+            assert_eq!(
+                read_all(&engine.snapshot().unwrap(), &keyspace),
+                pairs(&surviving_pairs)
+            );
         }
     }
 }

@@ -79,7 +79,10 @@ pub(crate) fn from_wire(
     let mut entries = Vec::with_capacity(wire.entries.len());
     for wire_entry in wire.entries {
         if kind == eraftpb::MessageType::MsgAppend {
-            if wire_entry.index != previous.0 + 1 || wire_entry.term < previous.1 || wire_entry.term > message.term {
+            if wire_entry.index != previous.0 + 1
+                || wire_entry.term < previous.1
+                || wire_entry.term > message.term
+            {
                 return Err("entries that do not follow each other");
             }
             previous = (wire_entry.index, wire_entry.term);
@@ -135,7 +138,12 @@ pub(crate) fn snapshot_message(
 }
 
 /// Builds a message with all fields except its entries and snapshot.
-fn message_header(kind: eraftpb::MessageType, from: u64, to: u64, wire: &wire::RaftMessage) -> eraftpb::Message {
+fn message_header(
+    kind: eraftpb::MessageType,
+    from: u64,
+    to: u64,
+    wire: &wire::RaftMessage,
+) -> eraftpb::Message {
     let mut message = eraftpb::Message::default();
     message.set_msg_type(kind);
     message.from = from;

@@ -11,8 +11,8 @@ use crate::group::{Group, ReplayMode};
 use crate::log::Log;
 use crate::nodes::NodeLiveness;
 use crate::{
-    AppliedProposal, ConfChange, ConfChangeError, Fatal, GroupConfig, GroupId, HostConfig, LeaderInfo, Membership,
-    NodeId, OpenError, PeerMessage, ProposeError, ReadError, Status, TransferError,
+    AppliedProposal, ConfChange, ConfChangeError, Fatal, GroupConfig, GroupId, HostConfig, LeaderInfo,
+    Membership, NodeId, OpenError, PeerMessage, ProposeError, ReadError, Status, TransferError,
 };
 
 /// A caller-chosen request id, returned in the [`Reply`].
@@ -279,7 +279,11 @@ impl<F: FileSystem> Host<F> {
     /// leader's appends, so that its followers write in parallel (Ongaro's thesis, 10.2.1), and the replies
     /// for entries that were already committed. Output that `before_sync` takes is valid even if the round fails.
     /// Output that it leaves is returned with the rest.
-    pub fn round(&mut self, inputs: Vec<Input>, before_sync: &mut dyn FnMut(&mut Output)) -> Result<Output, Fatal> {
+    pub fn round(
+        &mut self,
+        inputs: Vec<Input>,
+        before_sync: &mut dyn FnMut(&mut Output),
+    ) -> Result<Output, Fatal> {
         if let Some(fatal) = &self.fatal_error {
             return Err(fatal.clone());
         }
@@ -290,7 +294,11 @@ impl<F: FileSystem> Host<F> {
         result
     }
 
-    fn run_round(&mut self, inputs: Vec<Input>, before_sync: &mut dyn FnMut(&mut Output)) -> Result<Output, Fatal> {
+    fn run_round(
+        &mut self,
+        inputs: Vec<Input>,
+        before_sync: &mut dyn FnMut(&mut Output),
+    ) -> Result<Output, Fatal> {
         let mut out = Output::default();
         self.clock = None;
         let ticked = inputs.iter().any(|input| matches!(input, Input::Tick));

@@ -97,7 +97,8 @@ impl Membership {
         ids.sort_unstable();
         let address = |id: NodeId| {
             let added_address = added.iter().find(|p| p.id == id).map(|p| p.address.clone());
-            added_address.or_else(|| self.get(id).map(|m| m.address.clone()))
+            added_address
+                .or_else(|| self.get(id).map(|m| m.address.clone()))
                 .unwrap_or_default()
         };
         Membership {

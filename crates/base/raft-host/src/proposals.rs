@@ -104,7 +104,11 @@ impl Proposals {
     pub(crate) fn resend_after(&mut self, seq: u64, data: Bytes, now: u64, backoff_ticks: u64) {
         if let Some(proposal) = self.pending.get_mut(&seq) {
             let due_at = now + backoff_ticks;
-            proposal.resend = Some(Resend { data, due_at, backoff_ticks });
+            proposal.resend = Some(Resend {
+                data,
+                due_at,
+                backoff_ticks,
+            });
         }
     }
 
@@ -144,7 +148,9 @@ impl Proposals {
     pub(crate) fn on_snapshot_installed(&mut self, term: u64) -> Vec<RequestId> {
         self.applied_term = self.applied_term.max(term);
         let removed = self.remove_by_term(|proposal_term| proposal_term < term);
-        self.pending.values_mut().for_each(|proposal| proposal.term = None);
+        self.pending
+            .values_mut()
+            .for_each(|proposal| proposal.term = None);
         removed
     }
 
@@ -244,7 +250,10 @@ mod tests {
         assert_eq!(deduplicator.decide(origin(1), 5, Some(5)), ForwardAction::Accept);
         assert_eq!(deduplicator.decide(origin(1), 5, Some(5)), ForwardAction::Ignore);
         for term in [4, 6] {
-            assert_eq!(deduplicator.decide(origin(2), term, Some(5)), ForwardAction::Ignore);
+            assert_eq!(
+                deduplicator.decide(origin(2), term, Some(5)),
+                ForwardAction::Ignore
+            );
         }
         let restarted = Origin {
             incarnation: 2,
@@ -264,10 +273,16 @@ mod tests {
     fn an_evicted_proposal_is_not_accepted_again() {
         let mut deduplicator = ForwardDeduplicator::default();
         for seq in 1..=MAX_SEEN_PER_ORIGIN as u64 + 1 {
-            assert_eq!(deduplicator.decide(origin(seq), 5, Some(5)), ForwardAction::Accept);
+            assert_eq!(
+                deduplicator.decide(origin(seq), 5, Some(5)),
+                ForwardAction::Accept
+            );
         }
         for seq in [1, 2] {
-            assert_eq!(deduplicator.decide(origin(seq), 5, Some(5)), ForwardAction::Ignore);
+            assert_eq!(
+                deduplicator.decide(origin(seq), 5, Some(5)),
+                ForwardAction::Ignore
+            );
         }
     }
 

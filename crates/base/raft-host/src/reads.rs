@@ -69,7 +69,10 @@ impl Reads {
     /// request was sent. Returns `None` for an invalidated context.
     pub(crate) fn confirm(&mut self, context: u64, index: u64) -> Option<Duration> {
         let index_request = self.in_flight.remove(&context)?;
-        self.confirmed.entry(index).or_default().extend(index_request.reads);
+        self.confirmed
+            .entry(index)
+            .or_default()
+            .extend(index_request.reads);
         Some(index_request.sent_at_clock)
     }
 
@@ -131,9 +134,12 @@ impl Reads {
             });
         };
         sweep(&mut self.waiting);
-        self.in_flight.values_mut().for_each(|index_request| sweep(&mut index_request.reads));
+        self.in_flight
+            .values_mut()
+            .for_each(|index_request| sweep(&mut index_request.reads));
         self.confirmed.values_mut().for_each(&mut sweep);
-        self.in_flight.retain(|_, index_request| !index_request.reads.is_empty());
+        self.in_flight
+            .retain(|_, index_request| !index_request.reads.is_empty());
         self.confirmed.retain(|_, reads| !reads.is_empty());
         timed_out
     }

@@ -15,9 +15,9 @@ use tokio::sync::{oneshot, watch};
 use crate::barriers::{Admission, Barriers, Reader};
 use crate::host::{Host, Input, Output, Reply, RequestId};
 use crate::{
-    AppliedProposal, ConfChange, ConfChangeError, Fatal, FileSystem, GroupConfig, GroupId, HostConfig, LeaderInfo,
-    Membership, NodeId, OpenError, PeerMessage, ProposeError, ReadError, Role, Status, TransferError,
-    Transport,
+    AppliedProposal, ConfChange, ConfChangeError, Fatal, FileSystem, GroupConfig, GroupId, HostConfig,
+    LeaderInfo, Membership, NodeId, OpenError, PeerMessage, ProposeError, ReadError, Role, Status,
+    TransferError, Transport,
 };
 
 /// Maximum number of inputs per round, which bounds the size of one append.
@@ -299,13 +299,14 @@ impl HostHandle {
     pub async fn add_group(&self, group: GroupConfig) -> Result<(), OpenError> {
         let stopped = || OpenError::Config("the raft host has stopped".to_owned());
         let (tx, rx) = oneshot::channel();
-        self.send(Request::AddGroup(Box::new(group), tx)).map_err(|is_queue_full| {
-            if is_queue_full {
-                OpenError::Config("too many requests are waiting; retry later".to_owned())
-            } else {
-                stopped()
-            }
-        })?;
+        self.send(Request::AddGroup(Box::new(group), tx))
+            .map_err(|is_queue_full| {
+                if is_queue_full {
+                    OpenError::Config("too many requests are waiting; retry later".to_owned())
+                } else {
+                    stopped()
+                }
+            })?;
         rx.await.unwrap_or_else(|_| Err(stopped()))
     }
 
@@ -419,7 +420,9 @@ impl<F: FileSystem, T: Transport> HostThread<F, T> {
             host_state
                 .ticks_stopped
                 .store(next_tick.is_none(), Ordering::Relaxed);
-            host_state.sleeping_groups.store(self.host.sleeping_groups(), Ordering::Relaxed);
+            host_state
+                .sleeping_groups
+                .store(self.host.sleeping_groups(), Ordering::Relaxed);
             if stop {
                 return;
             }
@@ -457,7 +460,9 @@ impl<F: FileSystem, T: Transport> HostThread<F, T> {
         };
         self.dispatcher.barriers.clear_single_member(std::iter::once(id));
         self.dispatcher.leaders.remove(&id);
-        self.dispatcher.host_state.update_leader(id, LeaderInfo::default());
+        self.dispatcher
+            .host_state
+            .update_leader(id, LeaderInfo::default());
         self.dispatcher.memberships.remove(&id);
         self.watches
             .write()
@@ -518,7 +523,9 @@ impl<F: FileSystem, T: Transport> HostThread<F, T> {
         let due_tick = next_tick.filter(|at| Instant::now() >= *at);
         for (group, readers) in self.dispatcher.barriers.take_due(due_tick.is_some()) {
             let id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
-            self.dispatcher.waiters.insert(id, Waiter::Barrier(group, readers));
+            self.dispatcher
+                .waiters
+                .insert(id, Waiter::Barrier(group, readers));
             inputs.push(Input::ReadIndex { group, id });
         }
         let now = Instant::now();
@@ -530,7 +537,12 @@ impl<F: FileSystem, T: Transport> HostThread<F, T> {
         if let Some(due) = due_tick {
             inputs.push(Input::Tick);
             let host_state = &self.dispatcher.host_state;
-            if now > due + tick && host_state.led_groups.read().is_ok_and(|led_groups| !led_groups.is_empty()) {
+            if now > due + tick
+                && host_state
+                    .led_groups
+                    .read()
+                    .is_ok_and(|led_groups| !led_groups.is_empty())
+            {
                 host_state.late_ticks.fetch_add(1, Ordering::Relaxed);
             }
             // Ticks missed during a stall (a slow fsync, SIGSTOP) are not replayed, because a burst of ticks
@@ -565,7 +577,8 @@ impl<T: Transport> OutputDispatcher<T> {
             let membership = membership.borrow();
             membership.members.len() == 1 && membership.outgoing.is_empty()
         };
-        self.leaders.get(&group).is_some_and(is_leader) && self.memberships.get(&group).is_some_and(has_one_member)
+        self.leaders.get(&group).is_some_and(is_leader)
+            && self.memberships.get(&group).is_some_and(has_one_member)
     }
 
     fn deliver(&mut self, output: Output) {
@@ -602,7 +615,8 @@ impl<T: Transport> OutputDispatcher<T> {
                 (Some(Waiter::Propose(tx)), Reply::Proposed(_, result)) => drop(tx.send(result)),
                 (Some(Waiter::Read(tx)), Reply::Read(_, result)) => drop(tx.send(result)),
                 (Some(Waiter::Barrier(group, readers)), Reply::Read(_, result)) => {
-                    let is_sole_member = result.is_ok() && has_no_messages && self.leads_as_sole_member(group);
+                    let is_sole_member =
+                        result.is_ok() && has_no_messages && self.leads_as_sole_member(group);
                     self.barriers.complete_request(group, is_sole_member);
                     for reader in readers {
                         let _ = reader.send(result.clone().map(drop));

@@ -165,7 +165,11 @@ enum ReceiveState {
 
 impl IncomingSnapshot {
     /// Writes the next in-order chunk to the sink, followed by any buffered chunks that continue it.
-    fn advance(&mut self, chunk: SnapshotChunk, max_bytes: Option<u64>) -> Result<ReceiveState, MachineError> {
+    fn advance(
+        &mut self,
+        chunk: SnapshotChunk,
+        max_bytes: Option<u64>,
+    ) -> Result<ReceiveState, MachineError> {
         let mut next_chunk = Some(chunk);
         while let Some(chunk) = next_chunk {
             self.bytes += chunk.data.len() as u64;
@@ -259,7 +263,10 @@ impl SnapshotReceiver {
                 last_progress_at: now,
             });
         }
-        let Some(mut incoming) = self.current.take_if(|i| i.transfer_id == transfer && i.from == from) else {
+        let Some(mut incoming) = self
+            .current
+            .take_if(|i| i.transfer_id == transfer && i.from == from)
+        else {
             // A chunk beyond the first window means that the start of the transfer was acknowledged, before a
             // restart or before the transfer was dropped. The transfer cannot complete, so reject it instead
             // of letting the sender time out.
@@ -414,9 +421,9 @@ mod tests {
             sink_in_use: bool,
         ) -> (Option<u64>, Option<String>) {
             let machine = &mut self.machine;
-            let result = self
-                .arrivals
-                .handle_chunk(from, chunk.clone(), &self.config, machine, sink_in_use, 0);
+            let result =
+                self.arrivals
+                    .handle_chunk(from, chunk.clone(), &self.config, machine, sink_in_use, 0);
             let (ack, received) = result.unwrap();
             let text = received.map(|r| {
                 let sink: Box<dyn std::any::Any> = r.sink;
@@ -435,13 +442,25 @@ mod tests {
             (None, None),
             "no transfer has started"
         );
-        assert_eq!(receiver.deliver(1, &sent[0], true), (None, None), "the sink is in use");
+        assert_eq!(
+            receiver.deliver(1, &sent[0], true),
+            (None, None),
+            "the sink is in use"
+        );
         assert_eq!(receiver.deliver(1, &sent[0], false), (Some(1), None));
-        assert_eq!(receiver.deliver(1, &sent[2], false), (Some(1), None), "chunk 1 is missing");
+        assert_eq!(
+            receiver.deliver(1, &sent[2], false),
+            (Some(1), None),
+            "chunk 1 is missing"
+        );
         let mut damaged = sent[1].clone();
         damaged.data = Bytes::from("twa");
         assert_eq!(receiver.deliver(1, &damaged, false), (None, None));
-        assert_eq!(receiver.deliver(1, &sent[0], false), (Some(1), None), "a duplicate chunk");
+        assert_eq!(
+            receiver.deliver(1, &sent[0], false),
+            (Some(1), None),
+            "a duplicate chunk"
+        );
         assert_eq!(
             receiver.deliver(1, &sent[1], false),
             (Some(3), Some("onetwothree".to_owned())),

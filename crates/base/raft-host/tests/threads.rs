@@ -14,9 +14,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_host::wire::{Body, Entry, PeerMessage, RaftMessage};
 use raft_host::{
-    AppliedProposal, Committed, ConfChange, ConfChangeError, DefaultFileSystem, GroupConfig, HostConfig, HostHandle,
-    LogConfig, MachineError, NodeId, OpenError, Payload, Peer, ProposeError, SnapshotSink, SnapshotSource,
-    StateMachine, TransferError, Transport,
+    AppliedProposal, Committed, ConfChange, ConfChangeError, DefaultFileSystem, GroupConfig, HostConfig,
+    HostHandle, LogConfig, MachineError, NodeId, OpenError, Payload, Peer, ProposeError, SnapshotSink,
+    SnapshotSource, StateMachine, TransferError, Transport,
 };
 use test_env::wait;
 
@@ -147,7 +147,12 @@ fn start(node: NodeId, dir: &Path, initial: &[Peer], lines: &LineMachine, routes
     start_with_config(config(node, dir), initial, lines, routes)
 }
 
-fn start_with_config(config: HostConfig, initial: &[Peer], lines: &LineMachine, routes: &Routes) -> HostHandle {
+fn start_with_config(
+    config: HostConfig,
+    initial: &[Peer],
+    lines: &LineMachine,
+    routes: &Routes,
+) -> HostHandle {
     let node = config.node;
     let group = GroupConfig {
         id: 1,
@@ -180,12 +185,13 @@ async fn wait_for_leader(host: &HostHandle) -> NodeId {
 /// guarantee that the proposal was not applied.
 async fn propose(host: &HostHandle, text: String) -> AppliedProposal {
     let host = host.clone();
-    wait::until_async("a leader accepts the proposal", TIMEOUT, async move || {
-        match host.propose(1, text.clone().into()).await {
-            Ok(applied) => Some(applied),
-            Err(ProposeError::NotLeader { .. } | ProposeError::Dropped | ProposeError::Busy) => None,
-            Err(error) => panic!("{error}"),
-        }
+    wait::until_async("a leader accepts the proposal", TIMEOUT, async move || match host
+        .propose(1, text.clone().into())
+        .await
+    {
+        Ok(applied) => Some(applied),
+        Err(ProposeError::NotLeader { .. } | ProposeError::Dropped | ProposeError::Busy) => None,
+        Err(error) => panic!("{error}"),
     })
     .await
 }
@@ -281,13 +287,23 @@ async fn idle_groups_sleep_until_there_is_activity() {
     }
     wait_until_all_asleep(&cluster).await;
     // A write and a read on a follower wake the group, which then goes back to sleep.
-    let follower = cluster.hosts.keys().copied().find(|id| *id != first_leader).unwrap();
+    let follower = cluster
+        .hosts
+        .keys()
+        .copied()
+        .find(|id| *id != first_leader)
+        .unwrap();
     let applied = propose(&cluster.hosts[&follower], "news".to_owned()).await;
     assert!(cluster.hosts[&follower].read_index(1).await.unwrap() >= applied.index);
     wait_until_all_asleep(&cluster).await;
     // A sleeping leader sends no Raft heartbeats, but its failure is still detected.
     let stopped_leader = wait_for_leader(&cluster.hosts[&follower]).await;
-    stop(cluster.hosts.remove(&stopped_leader).unwrap(), &cluster.routes, stopped_leader).await;
+    stop(
+        cluster.hosts.remove(&stopped_leader).unwrap(),
+        &cluster.routes,
+        stopped_leader,
+    )
+    .await;
     let survivor = cluster.hosts.keys().copied().next().unwrap();
     wait_until("another leader is elected", async || {
         let known_leader = cluster.hosts[&survivor].leader(1).unwrap().borrow().leader;
@@ -382,7 +398,10 @@ async fn leadership_transfer_and_membership_changes_work_with_snapshots() {
         cluster.hosts[&first_leader].transfer_leader(1, 9).await,
         Err(TransferError::NotVoter(9))
     );
-    cluster.hosts[&first_leader].transfer_leader(1, new_leader).await.unwrap();
+    cluster.hosts[&first_leader]
+        .transfer_leader(1, new_leader)
+        .await
+        .unwrap();
     wait_until("the new leader has taken over", async || {
         cluster.hosts[&new_leader].leader(1).unwrap().borrow().leader == Some(new_leader)
     })
@@ -496,7 +515,10 @@ async fn a_restarted_host_replays_its_log_and_a_locked_directory_is_refused() {
         LocalTransport(routes.clone()),
         vec![],
     );
-    assert!(matches!(second_start, Err(OpenError::Locked { .. })), "{second_start:?}");
+    assert!(
+        matches!(second_start, Err(OpenError::Locked { .. })),
+        "{second_start:?}"
+    );
     stop(host, &routes, 1).await;
     // Restart with an empty state machine, so that the whole log is replayed.
     let lines = LineMachine::default();
@@ -521,7 +543,10 @@ async fn shared_barriers_see_every_acknowledged_write() {
                 let text = format!("{reader}/{round}");
                 propose(&cluster.hosts[&write_node], text.clone()).await;
                 cluster.hosts[&read_node].read_barrier(1).await.unwrap();
-                assert!(cluster.machines[&read_node].lines().contains(&text), "{text} is missing");
+                assert!(
+                    cluster.machines[&read_node].lines().contains(&text),
+                    "{text} is missing"
+                );
             }
         });
     }
@@ -591,7 +616,10 @@ async fn a_group_added_to_a_host_without_ticks_elects_its_leader() {
         machine: Box::new(LineMachine::default()),
     };
     host.add_group(group).await.unwrap();
-    wait_until("the host leads both groups", async || host.led_groups().len() == 2).await;
+    wait_until("the host leads both groups", async || {
+        host.led_groups().len() == 2
+    })
+    .await;
     wait_until_ticks_stop(&host).await;
     stop(host, &routes, 1).await;
 }
@@ -865,7 +893,11 @@ async fn a_log_of_few_large_entries_is_trimmed() {
     for _ in 0..100 {
         propose(&host, "x".repeat(7_000)).await;
     }
-    assert_eq!(trim().await.first_index, first_large_index, "recent entries are kept");
+    assert_eq!(
+        trim().await.first_index,
+        first_large_index,
+        "recent entries are kept"
+    );
     let status = trim().await;
     assert!(status.log_bytes <= config.log.purge_bytes, "{status:?}");
     stop(host, &routes, 1).await;

@@ -121,7 +121,11 @@ impl Client {
         )
     }
 
-    fn open(config: &ClientConfig, open: &dyn Fn(&str) -> ChannelResult, login: Option<Login>) -> Result<Client> {
+    fn open(
+        config: &ClientConfig,
+        open: &dyn Fn(&str) -> ChannelResult,
+        login: Option<Login>,
+    ) -> Result<Client> {
         if config.endpoints.is_empty() {
             return Err(Error::Endpoint {
                 endpoint: String::new(),
@@ -262,7 +266,9 @@ impl Client {
                 },
                 // Only the sign-in was sent, so the call itself was not applied.
                 Ok(Err(status)) => match classify_status(&status) {
-                    AttemptFailure::Unknown(detail) => AttemptFailure::NotApplied(Error::Unavailable { detail }),
+                    AttemptFailure::Unknown(detail) => {
+                        AttemptFailure::NotApplied(Error::Unavailable { detail })
+                    }
                     other => other,
                 },
                 Err(_) => AttemptFailure::NotApplied(Error::Unavailable {
@@ -277,7 +283,9 @@ impl Client {
             let error = match (failure, kind) {
                 (AttemptFailure::Final(error), _) => return Err(error),
                 (AttemptFailure::NotApplied(error), _) => error,
-                (AttemptFailure::Unknown(detail), CallKind::Write) => return Err(Error::UnknownOutcome { detail }),
+                (AttemptFailure::Unknown(detail), CallKind::Write) => {
+                    return Err(Error::UnknownOutcome { detail });
+                }
                 (AttemptFailure::Unknown(_), _) if Instant::now() >= deadline => {
                     return Err(last_error.unwrap_or(Error::Timeout));
                 }

@@ -61,7 +61,9 @@ impl Election {
                 return Ok(self.leadership(outcome.revision));
             }
             match outcome.get(0) {
-                Some(holder) if holder.lease == lease.id() => return Ok(self.leadership(holder.create_revision)),
+                Some(holder) if holder.lease == lease.id() => {
+                    return Ok(self.leadership(holder.create_revision));
+                }
                 Some(_) => self.wait_until_vacant(outcome.revision + 1).await?,
                 None => {}
             }

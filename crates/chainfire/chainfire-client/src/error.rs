@@ -216,7 +216,10 @@ mod tests {
         }
         for text in ["etcdserver: leader changed", "etcdserver: server stopped"] {
             assert!(
-                matches!(classify_status(&Status::unavailable(text)), AttemptFailure::Unknown(_)),
+                matches!(
+                    classify_status(&Status::unavailable(text)),
+                    AttemptFailure::Unknown(_)
+                ),
                 "{text}"
             );
         }

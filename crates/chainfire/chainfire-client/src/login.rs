@@ -123,8 +123,8 @@ pub(crate) fn discard_rejected_token(login: Option<&Arc<Login>>, message: &str) 
     let Some(login) = login else {
         return false;
     };
-    let stale =
-        STALE_TOKEN_ERRORS.contains(&message) || (message == "etcdserver: user name is empty" && login.token().is_none());
+    let stale = STALE_TOKEN_ERRORS.contains(&message)
+        || (message == "etcdserver: user name is empty" && login.token().is_none());
     if stale {
         login.set_token(None);
     }

@@ -77,7 +77,10 @@ impl Client {
                 Ok(stub.snapshot(pb::SnapshotRequest {}).await?.into_inner())
             })
             .await?;
-        Ok(SnapshotPieces { stream, is_complete: false })
+        Ok(SnapshotPieces {
+            stream,
+            is_complete: false,
+        })
     }
 
     /// Returns a checksum of the serving member's state up to `revision` (0 for the latest). The member reads

@@ -238,7 +238,9 @@ impl Watcher {
                             }
                         }
                         Some(Err(status)) => self.handle_stream_error(endpoint, &status),
-                        None => self.handle_stream_error(endpoint, &Status::unavailable("the watch stream ended")),
+                        None => {
+                            self.handle_stream_error(endpoint, &Status::unavailable("the watch stream ended"))
+                        }
                     }
                 }
             }
@@ -305,7 +307,9 @@ impl Watcher {
                     };
                     self.state = State::Done(error);
                 }
-                (false, false) => self.handle_stream_error(endpoint, &Status::unavailable(reply.cancel_reason)),
+                (false, false) => {
+                    self.handle_stream_error(endpoint, &Status::unavailable(reply.cancel_reason))
+                }
             }
             return None;
         }

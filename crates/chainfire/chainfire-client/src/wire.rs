@@ -3,7 +3,6 @@
 //! Server stubs live here too so that `chainfire-server` does not compile the same files again.
 
 #![allow(
-    missing_docs,
     clippy::all,
     clippy::pedantic,
     clippy::allow_attributes_without_reason,

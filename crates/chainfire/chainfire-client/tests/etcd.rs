@@ -85,9 +85,11 @@ fn start() -> Option<(Etcd, Client)> {
 }
 
 async fn wait_until_ready(client: &Client) {
-    timeout(WAIT_TIMEOUT, async { while client.get("ready").await.is_err() {} })
-        .await
-        .expect("etcd did not start");
+    timeout(WAIT_TIMEOUT, async {
+        while client.get("ready").await.is_err() {}
+    })
+    .await
+    .expect("etcd did not start");
 }
 
 async fn next_update(watcher: &mut chainfire_client::Watcher) -> WatchUpdate {
@@ -161,7 +163,10 @@ async fn a_watcher_survives_a_restart_without_gap_or_duplicate() {
     let head = client.put("w/0", "y").await.unwrap().revision;
     client.compact(head).await.unwrap();
     let mut late = client.watch("w/", first);
-    assert_eq!(next_update(&mut late).await, WatchUpdate::Compacted { revision: head });
+    assert_eq!(
+        next_update(&mut late).await,
+        WatchUpdate::Compacted { revision: head }
+    );
     assert_eq!(late.next().await, Err(Error::Compacted));
 }
 
@@ -192,7 +197,9 @@ async fn revoking_a_lease_deletes_its_keys_and_elects_the_next_candidate() {
     let second_campaign = election.campaign(&second, "second");
     tokio::pin!(second_campaign);
     assert!(
-        timeout(Duration::from_millis(300), &mut second_campaign).await.is_err(),
+        timeout(Duration::from_millis(300), &mut second_campaign)
+            .await
+            .is_err(),
         "two leaders at once"
     );
     let guarded = Txn::new().when([leader.guard()]).then([Op::put("act", "1")]);

@@ -59,7 +59,9 @@ impl Alarms {
             kind: AlarmKind::Corrupt,
             member: 0,
         };
-        if self.is_active(unattributed_corruption) && !matches!(command, Command::Alarm(_) | Command::LeaseExpire { .. }) {
+        if self.is_active(unattributed_corruption)
+            && !matches!(command, Command::Alarm(_) | Command::LeaseExpire { .. })
+        {
             return Some(OpError::Corrupt);
         }
         let adds_data = match command {
@@ -144,6 +146,9 @@ mod tests {
         assert_eq!(alarms.rejection_for(&revoke), None);
         alarms.raise(corrupt(0));
         assert_eq!(alarms.rejection_for(&revoke), Some(OpError::Corrupt));
-        assert_eq!(alarms.rejection_for(&Command::LeaseExpire { leases: vec![] }), None);
+        assert_eq!(
+            alarms.rejection_for(&Command::LeaseExpire { leases: vec![] }),
+            None
+        );
     }
 }

@@ -187,7 +187,10 @@ mod tests {
         assert_eq!(check_ops(vec![put("b"), delete("a", "c")]), duplicate);
         assert_eq!(check_ops(vec![put("c"), delete("a", "c")]), Ok(()));
         assert_eq!(check_ops(vec![delete("a", "c"), delete("b", "")]), Ok(()));
-        assert_eq!(check_ops(vec![put("a"), nested(vec![put("a")], vec![])]), duplicate);
+        assert_eq!(
+            check_ops(vec![put("a"), nested(vec![put("a")], vec![])]),
+            duplicate
+        );
         assert_eq!(check_ops(vec![nested(vec![put("a")], vec![put("a")])]), Ok(()));
         assert_eq!(
             check_ops(vec![
@@ -226,7 +229,10 @@ mod tests {
     #[test]
     fn sizes_are_checked_first_and_nested_transactions_share_the_budget() {
         let duplicate_puts = |n| (0..n).map(|_| put("same")).collect::<Vec<_>>();
-        assert_eq!(check_ops(duplicate_puts(MAX_TXN_OPS + 1)), Err(OpError::TooManyOps));
+        assert_eq!(
+            check_ops(duplicate_puts(MAX_TXN_OPS + 1)),
+            Err(OpError::TooManyOps)
+        );
         assert_eq!(check_ops(duplicate_puts(MAX_TXN_OPS)), Err(OpError::DuplicateKey));
         let child = |n: usize| nested((0..n).map(|_| delete("x", "")).collect(), vec![]);
         assert_eq!(check_ops(vec![child(MAX_TXN_OPS - 1)]), Ok(()));

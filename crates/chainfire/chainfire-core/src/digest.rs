@@ -22,7 +22,6 @@ impl Default for Digest {
 /// numbers must not change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-#[expect(missing_docs, reason = "the names say it")]
 pub enum Effect {
     Change = 1,
     LeaseGranted = 2,
@@ -96,7 +95,11 @@ impl Digest {
             self.add(Effect::Compacted, &[revision], &[]);
         }
         for (alarm, is_raised) in &applied.alarms {
-            let numbers = [alarm.kind as i64, alarm.member.cast_signed(), i64::from(*is_raised)];
+            let numbers = [
+                alarm.kind as i64,
+                alarm.member.cast_signed(),
+                i64::from(*is_raised),
+            ];
             self.add(Effect::Alarms, &numbers, &[]);
         }
     }

@@ -8,7 +8,6 @@ use std::fmt;
 /// gRPC status codes, with their wire values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(i32)]
-#[expect(missing_docs, reason = "the names are the gRPC specification's")]
 pub enum Code {
     Canceled = 1,
     InvalidArgument = 3,

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::{Event, EventKind, KeyRange, EventRevision};
+use crate::{Event, EventKind, EventRevision, KeyRange};
 
 /// The metadata of one version of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,7 +70,10 @@ impl KeyIndex {
         }
         match self.keys.get_mut(key.as_ref()) {
             Some(current) => {
-                assert!(current.revision < version.revision, "versions are recorded in order");
+                assert!(
+                    current.revision < version.revision,
+                    "versions are recorded in order"
+                );
                 Some(std::mem::replace(current, version))
             }
             // Copy the key: it is a slice of a whole request, and would keep that buffer alive.

@@ -104,7 +104,10 @@ impl Leases {
     /// Records a lease's remaining time, or clears it if `remaining_s` is 0. Returns the record to persist,
     /// or `None` if the lease no longer exists.
     pub(crate) fn checkpoint(&mut self, lease_ref: LeaseRef, remaining_s: i64) -> Option<SavedLease> {
-        let lease = self.leases.get_mut(&lease_ref.id).filter(|lease| lease_ref.matches(lease))?;
+        let lease = self
+            .leases
+            .get_mut(&lease_ref.id)
+            .filter(|lease| lease_ref.matches(lease))?;
         lease.remaining_s = remaining_s.clamp(0, lease.ttl_s);
         Some(SavedLease {
             id: lease_ref.id,
@@ -116,7 +119,9 @@ impl Leases {
 
     /// Whether the referenced lease still exists, and has not been replaced by another with the same ID.
     pub(crate) fn contains(&self, lease_ref: LeaseRef) -> bool {
-        self.leases.get(&lease_ref.id).is_some_and(|lease| lease_ref.matches(lease))
+        self.leases
+            .get(&lease_ref.id)
+            .is_some_and(|lease| lease_ref.matches(lease))
     }
 
     pub(crate) fn remove(&mut self, id: i64) -> Option<Lease> {

@@ -51,5 +51,5 @@ pub use request::{
     AlarmChange, Command, Compare, CompareOp, CompareTarget, DeleteOutcome, DeleteRange, Op, OpReply, Put,
     PutOutcome, Range, RangeOutcome, Reply, SortOrder, SortTarget, Txn, TxnOutcome,
 };
-pub use store::{ApplyOutcome, StoreFailure, SavedState, Store};
-pub use types::{Event, EventKind, KeyValue, EventRevision};
+pub use store::{ApplyOutcome, SavedState, Store, StoreFailure};
+pub use types::{Event, EventKind, EventRevision, KeyValue};

@@ -77,10 +77,11 @@ impl RangePlan {
             Selection::Current { count, entries } => (count, entries),
             Selection::Past(read_revision) => {
                 let mut selector = Selector::new(&self.range);
-                let is_readable = storage.versions_at(&self.range.keys, read_revision, &mut |key, version| {
-                    selector.offer(key, version);
-                    ControlFlow::Continue(())
-                })?;
+                let is_readable =
+                    storage.versions_at(&self.range.keys, read_revision, &mut |key, version| {
+                        selector.offer(key, version);
+                        ControlFlow::Continue(())
+                    })?;
                 if !is_readable {
                     return Ok(None);
                 }
@@ -106,7 +107,11 @@ enum PageSelection {
         more: bool,
     },
     /// Up to `limit` keys of the range, at the past revision `revision`.
-    Past { keys: KeyRange, revision: i64, limit: usize },
+    Past {
+        keys: KeyRange,
+        revision: i64,
+        limit: usize,
+    },
 }
 
 impl Page {
@@ -131,7 +136,11 @@ impl Page {
         let keys = keys.clone();
         Page {
             store_revision,
-            selection: PageSelection::Past { keys, revision: read_revision, limit },
+            selection: PageSelection::Past {
+                keys,
+                revision: read_revision,
+                limit,
+            },
         }
     }
 
@@ -145,7 +154,11 @@ impl Page {
     ) -> Result<Option<(Vec<KeyValue>, bool)>, S::Error> {
         let (entries, more) = match self.selection {
             PageSelection::Current { entries, more } => (entries, more),
-            PageSelection::Past { keys, revision: read_revision, limit } => {
+            PageSelection::Past {
+                keys,
+                revision: read_revision,
+                limit,
+            } => {
                 let mut entries = Vec::new();
                 let mut more = false;
                 let is_readable = storage.versions_at(&keys, read_revision, &mut |key, version| {
@@ -305,12 +318,15 @@ fn is_filtered(range: &Range) -> bool {
 
 fn matches_filters(range: &Range, version: &Version) -> bool {
     let within = |value: i64, min: i64, max: i64| (min == 0 || value >= min) && (max == 0 || value <= max);
-    within(version.revision.main, range.min_mod_revision, range.max_mod_revision)
-        && within(
-            version.create_revision,
-            range.min_create_revision,
-            range.max_create_revision,
-        )
+    within(
+        version.revision.main,
+        range.min_mod_revision,
+        range.max_mod_revision,
+    ) && within(
+        version.create_revision,
+        range.min_create_revision,
+        range.max_create_revision,
+    )
 }
 
 /// Sorts `entries` if the index has the sort target. If the target is the value, returns the order for the

@@ -20,10 +20,15 @@ use crate::{
 /// Every event at exactly `compacted` is retained, because a watcher may start there. That includes deletes,
 /// and a put that the same revision overwrote, which nested transactions can do. The next scan therefore
 /// starts with the events of `compacted` again.
-pub fn obsolete_events(at: EventRevision, event: &Event, compacted: i64) -> impl Iterator<Item = EventRevision> {
+pub fn obsolete_events(
+    at: EventRevision,
+    event: &Event,
+    compacted: i64,
+) -> impl Iterator<Item = EventRevision> {
     assert!(at.main <= compacted, "only what is compacted is reclaimed");
-    let obsolete_tombstone = (event.kind == EventKind::Delete && at.main < compacted || planted::is(Bug::CompactsTooMuch))
-        .then_some(at);
+    let obsolete_tombstone = (event.kind == EventKind::Delete && at.main < compacted
+        || planted::is(Bug::CompactsTooMuch))
+    .then_some(at);
     let replaced = event.prev.filter(|prev| prev.main < compacted);
     replaced.into_iter().chain(obsolete_tombstone)
 }

@@ -16,7 +16,6 @@ pub enum SortOrder {
 
 /// The field by which a range is sorted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[expect(missing_docs, reason = "the names are the fields of a pair")]
 pub enum SortTarget {
     #[default]
     Key,
@@ -28,10 +27,6 @@ pub enum SortTarget {
 
 /// A read request: etcd's `RangeRequest`. A limit or a revision bound of 0 is disabled.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(
-    missing_docs,
-    reason = "etcd's RangeRequest, field by field; 0 switches a bound off"
-)]
 pub struct Range {
     pub keys: KeyRange,
     pub limit: i64,
@@ -79,7 +74,6 @@ pub struct RangeOutcome {
 
 /// A request to write one key: etcd's `PutRequest`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-#[expect(missing_docs, reason = "etcd's PutRequest, field by field")]
 pub struct Put {
     pub key: Bytes,
     pub value: Bytes,
@@ -100,7 +94,6 @@ pub struct PutOutcome {
 
 /// A request to delete keys: etcd's `DeleteRangeRequest`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(missing_docs, reason = "etcd's DeleteRangeRequest, field by field")]
 pub struct DeleteRange {
     pub keys: KeyRange,
     pub prev_kv: bool,
@@ -119,7 +112,6 @@ pub struct DeleteOutcome {
 
 /// How two values are compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names say it")]
 pub enum CompareOp {
     Equal,
     Greater,
@@ -129,7 +121,6 @@ pub enum CompareOp {
 
 /// The field of a key to compare, and the value to compare it with.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names are the fields of a pair")]
 pub enum CompareTarget {
     Version(i64),
     Create(i64),
@@ -140,7 +131,6 @@ pub enum CompareTarget {
 
 /// A condition that must hold for every key in a range.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct Compare {
     pub keys: KeyRange,
     pub op: CompareOp,
@@ -149,7 +139,6 @@ pub struct Compare {
 
 /// One operation of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names say it")]
 pub enum Op {
     Range(Range),
     Put(Put),
@@ -162,7 +151,6 @@ pub enum Op {
 
 /// A transaction: etcd's `TxnRequest`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-#[expect(missing_docs, reason = "etcd's TxnRequest, field by field")]
 pub struct Txn {
     pub compare: Vec<Compare>,
     pub success: Vec<Op>,
@@ -193,7 +181,6 @@ pub struct TxnOutcome {
 
 /// The result of an [`Op`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names say it")]
 pub enum OpReply {
     Range(RangeOutcome),
     Put(PutOutcome),
@@ -246,7 +233,6 @@ pub enum AlarmChange {
 
 /// The result of a [`Command`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names say it")]
 pub enum Reply {
     Put(PutOutcome),
     Delete(DeleteOutcome),

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ops::ControlFlow};
 
 use bytes::Bytes;
 
-use crate::{Event, KeyRange, EventRevision, Version, reclaim::obsolete_events};
+use crate::{Event, EventRevision, KeyRange, Version, reclaim::obsolete_events};
 
 /// Reads the [`Event`] stored at each [`EventRevision`] that has not been reclaimed.
 pub trait RevisionReader {

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 
 use crate::{
-    Alarm, AlarmChange, Alarms, Command, DeleteOutcome, DeleteRange, Event, EventKind, KeyIndex, KeyRange,
-    KeyValue, Leases, OpError, Page, EventRevision, Put, PutOutcome, Range, RangeOutcome, RangePlan, Reply,
-    SavedLease, Txn, TxnOutcome, Version,
+    Alarm, AlarmChange, Alarms, Command, DeleteOutcome, DeleteRange, Event, EventKind, EventRevision,
+    KeyIndex, KeyRange, KeyValue, Leases, OpError, Page, Put, PutOutcome, Range, RangeOutcome, RangePlan,
+    Reply, SavedLease, Txn, TxnOutcome, Version,
     auth::{Auth, AuthChange, Principal},
     check, plan,
     planted::{self, Bug},
@@ -221,7 +221,11 @@ impl<S: RevisionStore> Store<S> {
         self.range_at(range, self.revision)
     }
 
-    pub(crate) fn range_at(&self, range: &Range, current_revision: i64) -> Result<RangeOutcome, StoreFailure<S::Error>> {
+    pub(crate) fn range_at(
+        &self,
+        range: &Range,
+        current_revision: i64,
+    ) -> Result<RangeOutcome, StoreFailure<S::Error>> {
         let plan = self.plan_at(range, current_revision)?;
         // Nothing can be compacted between plan and fetch: both borrow the store.
         plan.fetch(&self.storage)
@@ -280,7 +284,11 @@ impl<S: RevisionStore> Store<S> {
             Command::Txn(txn) => self.write(&mut applied, |writer| writer.txn(txn).map(Reply::Txn)),
             Command::Compact { revision } => self.compact(*revision, &mut applied),
             Command::Alarm(change) => Ok(Reply::Alarms(self.change_alarms(*change, &mut applied))),
-            Command::LeaseGrant { id, ttl_s, generation: life } => match self.leases.grant(*id, *ttl_s, *life) {
+            Command::LeaseGrant {
+                id,
+                ttl_s,
+                generation: life,
+            } => match self.leases.grant(*id, *ttl_s, *life) {
                 Ok(ttl_s) => {
                     applied.granted = Some(SavedLease {
                         id: *id,
@@ -324,7 +332,10 @@ impl<S: RevisionStore> Store<S> {
         applied.reply = match reply {
             Ok(reply) => reply,
             Err(StoreFailure::Refused(error)) => {
-                assert_eq!(self.revision, revision_before, "a refused command changes nothing");
+                assert_eq!(
+                    self.revision, revision_before,
+                    "a refused command changes nothing"
+                );
                 Reply::Refused(error)
             }
             Err(StoreFailure::Storage(error)) => return Err(error),
@@ -353,7 +364,11 @@ impl<S: RevisionStore> Store<S> {
 
     /// Makes the revisions before `revision` unreadable. Their storage is reclaimed separately (see
     /// [`crate::reclaim`]).
-    fn compact(&mut self, revision: i64, applied: &mut ApplyOutcome) -> Result<Reply, StoreFailure<S::Error>> {
+    fn compact(
+        &mut self,
+        revision: i64,
+        applied: &mut ApplyOutcome,
+    ) -> Result<Reply, StoreFailure<S::Error>> {
         if revision <= self.compacted {
             return Err(OpError::Compacted.into());
         }
@@ -444,7 +459,11 @@ impl<S: RevisionStore> Writer<'_, S> {
     }
 
     fn fetch(&self, version: Version) -> Result<KeyValue, StoreFailure<S::Error>> {
-        let event = self.store.storage.get(version.revision).map_err(StoreFailure::Storage)?;
+        let event = self
+            .store
+            .storage
+            .get(version.revision)
+            .map_err(StoreFailure::Storage)?;
         event
             .map(|event| event.kv)
             .ok_or(StoreFailure::Refused(OpError::Corrupt))
@@ -532,7 +551,10 @@ impl<S: RevisionStore> Writer<'_, S> {
             main: self.store.revision + 1,
             sub,
         };
-        self.store.storage.put(at, &event).map_err(StoreFailure::Storage)?;
+        self.store
+            .storage
+            .put(at, &event)
+            .map_err(StoreFailure::Storage)?;
         self.store.index_event(at, &event);
         self.events.push(event);
         Ok(())

@@ -73,7 +73,11 @@ impl LeaseTimers {
         let mut timers = LeaseTimers::default();
         for (id, lease) in leases.iter() {
             let is_checkpointed = lease.remaining_s > 0;
-            let left_s = if is_checkpointed { lease.remaining_s } else { lease.ttl_s };
+            let left_s = if is_checkpointed {
+                lease.remaining_s
+            } else {
+                lease.ttl_s
+            };
             timers.insert_timer(
                 id,
                 seconds_to_ms(lease.ttl_s),
@@ -111,8 +115,14 @@ impl LeaseTimers {
     /// Renews a lease, unless it is expiring or has a checkpoint.
     pub fn renew(&mut self, id: i64, now_ms: u64) -> Renewal {
         match self.timers.get(&id) {
-            None | Some(Timer { is_expiring: true, .. }) => Renewal::Unknown,
-            Some(Timer { is_checkpointed: true, .. }) => Renewal::Checkpointed,
+            None
+            | Some(Timer {
+                is_expiring: true, ..
+            }) => Renewal::Unknown,
+            Some(Timer {
+                is_checkpointed: true,
+                ..
+            }) => Renewal::Checkpointed,
             Some(Timer { ttl_ms, .. }) => {
                 let ttl_ms = *ttl_ms;
                 self.insert_timer(id, ttl_ms, now_ms.saturating_add(ttl_ms), now_ms, false);

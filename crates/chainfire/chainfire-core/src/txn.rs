@@ -49,7 +49,10 @@ fn choose_path<S: RevisionStore>(store: &Store<S>, txn: &Txn) -> Result<BranchPa
 }
 
 /// Whether the comparison holds for every key in its range.
-fn compare_holds<S: RevisionStore>(store: &Store<S>, compare: &Compare) -> Result<bool, StoreFailure<S::Error>> {
+fn compare_holds<S: RevisionStore>(
+    store: &Store<S>,
+    compare: &Compare,
+) -> Result<bool, StoreFailure<S::Error>> {
     let mut has_keys = false;
     for (_, version) in store.index().range(&compare.keys) {
         has_keys = true;
@@ -82,7 +85,10 @@ fn version_holds<S: RevisionStore>(
         CompareTarget::Mod(value) => version.revision.main.cmp(value),
         CompareTarget::Lease(value) => version.lease.cmp(value),
         CompareTarget::Value(value) => {
-            let event = store.storage().get(version.revision).map_err(StoreFailure::Storage)?;
+            let event = store
+                .storage()
+                .get(version.revision)
+                .map_err(StoreFailure::Storage)?;
             event
                 .ok_or(StoreFailure::Refused(OpError::Corrupt))?
                 .kv
@@ -142,7 +148,10 @@ fn check_range<S: RevisionStore>(store: &Store<S>, range: &Range) -> Result<(), 
 }
 
 /// Executes a read-only transaction.
-pub(crate) fn read<S: RevisionStore>(store: &Store<S>, txn: &Txn) -> Result<TxnOutcome, StoreFailure<S::Error>> {
+pub(crate) fn read<S: RevisionStore>(
+    store: &Store<S>,
+    txn: &Txn,
+) -> Result<TxnOutcome, StoreFailure<S::Error>> {
     let path = choose_path(store, txn)?;
     check_each_op(txn, &path, &mut |op| match op {
         Op::Range(range) => check_range(store, range),

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use chainfire_core::{
     Command, DeleteRange, KeyRange, OpError, Put, Reply, Store,
-    auth::{Access, AuthCommand as C, Principal, Permission, RangeSet},
+    auth::{Access, AuthCommand as C, Permission, Principal, RangeSet},
     storage::MemoryStore,
 };
 use proptest::prelude::*;
@@ -129,13 +129,21 @@ fn admin_commands_match_etcd_errors_and_revisions() {
             Some(E::InvalidAuthMgmt),
             4,
         ),
-        (grant_permission("none", Access::Read, "", ""), Some(E::InvalidAuthMgmt), 4),
+        (
+            grant_permission("none", Access::Read, "", ""),
+            Some(E::InvalidAuthMgmt),
+            4,
+        ),
         (
             grant_permission("none", Access::Read, "a", "a"),
             Some(E::InvalidAuthMgmt),
             4,
         ),
-        (grant_permission("none", Access::Read, "a", "b"), Some(E::RoleNotFound), 4),
+        (
+            grant_permission("none", Access::Read, "a", "b"),
+            Some(E::RoleNotFound),
+            4,
+        ),
         (grant_permission("r", Access::Read, "a", "b"), None, 5),
         (grant_permission("r", Access::Read, "a", "b"), None, 6),
         (grant_permission("r", Access::ReadWrite, "a", "\0"), None, 7),
@@ -194,7 +202,13 @@ fn granting_again_replaces_the_access_when_several_ranges_share_a_key() {
         .unwrap()
         .permissions
         .iter()
-        .map(|permission| (permission.key.clone(), permission.range_end.clone(), permission.access))
+        .map(|permission| {
+            (
+                permission.key.clone(),
+                permission.range_end.clone(),
+                permission.access,
+            )
+        })
         .collect();
     assert_eq!(
         actual,
@@ -281,10 +295,19 @@ fn permissions_are_checked_again_when_a_command_is_applied() {
     assert_eq!(refusal(&mut store, &root, &administration), None);
     let old_revision = Some(E::AuthOldRevision);
     assert_eq!(refusal(&mut store, &alice, &put("a", 0, false)), old_revision);
-    assert_eq!(refusal(&mut store, &old_root, &Command::Auth(add_user("y"))), old_revision);
-    assert_eq!(refusal(&mut store, &Principal::System, &put("zzz", 0, false)), None);
+    assert_eq!(
+        refusal(&mut store, &old_root, &Command::Auth(add_user("y"))),
+        old_revision
+    );
+    assert_eq!(
+        refusal(&mut store, &Principal::System, &put("zzz", 0, false)),
+        None
+    );
     apply(&mut store, C::Disable).unwrap();
-    assert_eq!(refusal(&mut store, &Principal::ANONYMOUS, &put("zzz", 0, false)), None);
+    assert_eq!(
+        refusal(&mut store, &Principal::ANONYMOUS, &put("zzz", 0, false)),
+        None
+    );
 }
 
 #[test]
@@ -313,7 +336,10 @@ fn a_lease_with_another_users_keys_cannot_be_used_or_revoked() {
     let revoke_lease = |id| Command::LeaseRevoke { id };
     assert_eq!(refusal(&mut store, &alice, &revoke_lease(1)), denied);
     assert_eq!(refusal(&mut store, &alice, &revoke_lease(2)), None);
-    assert_eq!(refusal(&mut store, &alice, &revoke_lease(3)), Some(OpError::LeaseNotFound));
+    assert_eq!(
+        refusal(&mut store, &alice, &revoke_lease(3)),
+        Some(OpError::LeaseNotFound)
+    );
     assert_eq!(
         refusal(&mut store, &Principal::ANONYMOUS, &revoke_lease(1)),
         Some(OpError::UserEmpty)
@@ -437,7 +463,10 @@ fn a_user_sees_only_itself_and_its_roles_and_only_at_the_current_revision() {
     };
     assert_eq!(auth.may_see_user(&stale, "alice"), Err(OpError::AuthOldRevision));
     assert_eq!(auth.may_see_role(&stale, "r"), Err(OpError::AuthOldRevision));
-    assert_eq!(auth.require_authenticated(&as_user(&store, "")), Err(OpError::UserEmpty));
+    assert_eq!(
+        auth.require_authenticated(&as_user(&store, "")),
+        Err(OpError::UserEmpty)
+    );
 }
 
 #[test]
@@ -485,7 +514,10 @@ fn naive_covers(permitted: &[KeyRange], requested: &KeyRange) -> bool {
         std::ops::Bound::Excluded(end) => Some(end.to_vec()),
         std::ops::Bound::Unbounded => None,
     });
-    covered(requested.start()) && ends.filter(|end| requested.contains(end)).all(|end| covered(&end))
+    covered(requested.start())
+        && ends
+            .filter(|end| requested.contains(end))
+            .all(|end| covered(&end))
 }
 
 proptest! {

@@ -1,6 +1,6 @@
 //! Tests that every part of a transaction, and every other command, is authorized separately.
 
-use chainfire_core::auth::{Access, Auth, Principal, Permission, Role, User};
+use chainfire_core::auth::{Access, Auth, Permission, Principal, Role, User};
 use chainfire_core::storage::MemoryStore;
 use chainfire_core::{
     Alarm, AlarmChange, AlarmKind, Command, Compare, CompareOp, CompareTarget, DeleteRange, KeyRange, Op,
@@ -119,7 +119,10 @@ fn leases_need_a_user_and_only_root_expires_them() {
         Command::LeaseExpire { leases: Vec::new() },
         Command::LeaseCheckpoint { leases: Vec::new() },
     ] {
-        assert_eq!(refusal(&as_user("alice"), &command), Some(OpError::PermissionDenied));
+        assert_eq!(
+            refusal(&as_user("alice"), &command),
+            Some(OpError::PermissionDenied)
+        );
         assert_eq!(refusal(&as_user("root"), &command), None);
     }
 }
@@ -140,7 +143,10 @@ fn compaction_and_revocation_need_a_user_and_alarms_need_root() {
     };
     for change in [AlarmChange::Raise(alarm), AlarmChange::Clear(alarm)] {
         let command = Command::Alarm(change);
-        assert_eq!(refusal(&as_user("alice"), &command), Some(OpError::PermissionDenied));
+        assert_eq!(
+            refusal(&as_user("alice"), &command),
+            Some(OpError::PermissionDenied)
+        );
         assert_eq!(refusal(&as_user("root"), &command), None);
     }
 }

@@ -6,7 +6,7 @@ use chainfire_core::storage::MemoryStore;
 use chainfire_core::timers::{LeaseTimers, Renewal};
 use chainfire_core::{
     Alarm, AlarmChange, AlarmKind, Command, DeleteRange, KeyRange, LeaseRef, MAX_LEASE_TTL_S, Op, OpError,
-    Put, Range, Reply, SavedState, SavedLease, Store, Txn, check,
+    Put, Range, Reply, SavedLease, SavedState, Store, Txn, check,
 };
 
 type TestStore = Store<MemoryStore>;
@@ -31,7 +31,11 @@ fn store_after(commands: impl IntoIterator<Item = Command>) -> TestStore {
 }
 
 fn grant(id: i64, generation: u64) -> Command {
-    Command::LeaseGrant { id, ttl_s: 60, generation }
+    Command::LeaseGrant {
+        id,
+        ttl_s: 60,
+        generation,
+    }
 }
 
 fn put(key: &'static str, lease: i64) -> Put {
@@ -84,17 +88,27 @@ fn an_expiry_applies_only_to_the_matching_lease_generation() {
             Command::Put(put("first", 1)),
             Command::Put(put("second", 2)),
         ]);
-        let lease_ref = |id, generation| LeaseRef { id, generation: Some(generation) };
+        let lease_ref = |id, generation| LeaseRef {
+            id,
+            generation: Some(generation),
+        };
         let checkpoint = Command::LeaseCheckpoint {
             leases: vec![(lease_ref(1, expired_generation), 30)],
         };
         apply(&mut store, checkpoint);
         let is_checkpointed = store.leases().get(1).unwrap().remaining_s == 30;
-        assert_eq!(is_checkpointed, should_expire, "{granted_generation} {expired_generation}");
+        assert_eq!(
+            is_checkpointed, should_expire,
+            "{granted_generation} {expired_generation}"
+        );
 
         let leases = vec![lease_ref(2, 5), lease_ref(1, expired_generation)];
         apply(&mut store, Command::LeaseExpire { leases });
-        assert_eq!(has_key(&store, "first"), !should_expire, "{granted_generation} {expired_generation}");
+        assert_eq!(
+            has_key(&store, "first"),
+            !should_expire,
+            "{granted_generation} {expired_generation}"
+        );
         assert!(!has_key(&store, "second"));
     }
 }

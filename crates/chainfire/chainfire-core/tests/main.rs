@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 mod auth;
+mod authorization;
 mod guards;
 mod model;
-mod authorization;
 mod watch_stream;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use chainfire_core::storage::RevisionReader;
 use chainfire_core::{
-    Command, Compare, CompareOp, CompareTarget, DeleteRange, EventKind, KeyRange, KeyValue, LeaseRef, Op,
-    OpError, OpReply, EventRevision, Put, Range, Reply, SavedState, SavedLease, Store, Txn, Version, check,
+    Command, Compare, CompareOp, CompareTarget, DeleteRange, EventKind, EventRevision, KeyRange, KeyValue,
+    LeaseRef, Op, OpError, OpReply, Put, Range, Reply, SavedLease, SavedState, Store, Txn, Version, check,
     storage::MemoryStore,
 };
 use proptest::prelude::*;

@@ -19,7 +19,10 @@ use std::{collections::BTreeMap, convert::Infallible};
 use bytes::Bytes;
 use chainfire_core::{
     Event, EventKind, KeyRange, KeyValue, OpError,
-    watch::{Change, CreateWatcher, WatchFilter, Limits, Mark, Page, PullOutcome, Response, ResponseKind, ChangeSource, Stream},
+    watch::{
+        Change, ChangeSource, CreateWatcher, Limits, Mark, Page, PullOutcome, Response, ResponseKind, Stream,
+        WatchFilter,
+    },
 };
 use expect_test::{Expect, expect};
 use proptest::prelude::*;
@@ -157,7 +160,8 @@ impl Fixture {
     fn create(&mut self, request: CreateWatcher, permitted: Result<(), OpError>) {
         if let Some(registration) = self.stream.create(request, self.history.revision(), permitted) {
             self.registered.insert(registration.watch_id, registration.keys);
-            self.stream.confirm_registration(registration.watch_id, self.matched);
+            self.stream
+                .confirm_registration(registration.watch_id, self.matched);
             self.stream.set_published(self.matched);
         }
     }
@@ -818,7 +822,11 @@ impl Client {
             .filter(|event| keys.contains(&event.kv.key))
             .map(|event| (event.kv.mod_revision, event.kv.key.clone()))
             .collect();
-        let received: Vec<_> = received.iter().filter(|(at, _)| *at <= revision).cloned().collect();
+        let received: Vec<_> = received
+            .iter()
+            .filter(|(at, _)| *at <= revision)
+            .cloned()
+            .collect();
         assert_eq!(received, expected, "watcher {id} from {from} at {revision}");
     }
 }

@@ -70,7 +70,9 @@ impl RevisionSamples {
     fn record(&mut self, now: Instant, revision: i64, retention: Retention) -> Option<i64> {
         let retention_period = match retention {
             Retention::Time(time) => time,
-            Retention::Revisions(count) => return Some(revision - count).filter(|compact_to| *compact_to > 0),
+            Retention::Revisions(count) => {
+                return Some(revision - count).filter(|compact_to| *compact_to > 0);
+            }
         };
         self.0.push_back((now, revision));
         let mut compact_to = None;
@@ -111,7 +113,9 @@ async fn compact_on_demand(node: &Node) {
             baseline_bytes = used_bytes;
             backoff = Duration::ZERO;
         }
-        if used_bytes > baseline_bytes + quota / 20 || (used_bytes > quota / 10 * 7 && last_compaction.elapsed() >= backoff) {
+        if used_bytes > baseline_bytes + quota / 20
+            || (used_bytes > quota / 10 * 7 && last_compaction.elapsed() >= backoff)
+        {
             let revision = node.shared.store().revision();
             tokio::time::sleep(SHORTEST_RETENTION).await;
             compact(node, revision).await;
@@ -216,9 +220,18 @@ mod tests {
                 "step {step}"
             );
         }
-        assert_eq!(samples.record(start + MAX_SAMPLE_INTERVAL * 12, 120, HOUR), Some(0));
-        assert_eq!(samples.record(start + MAX_SAMPLE_INTERVAL * 13, 130, HOUR), Some(10));
+        assert_eq!(
+            samples.record(start + MAX_SAMPLE_INTERVAL * 12, 120, HOUR),
+            Some(0)
+        );
+        assert_eq!(
+            samples.record(start + MAX_SAMPLE_INTERVAL * 13, 130, HOUR),
+            Some(10)
+        );
         // After a stall several samples expire at once, and the newest of them is used.
-        assert_eq!(samples.record(start + MAX_SAMPLE_INTERVAL * 20, 200, HOUR), Some(80));
+        assert_eq!(
+            samples.record(start + MAX_SAMPLE_INTERVAL * 20, 200, HOUR),
+            Some(80)
+        );
     }
 }

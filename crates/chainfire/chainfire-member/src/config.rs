@@ -345,8 +345,9 @@ impl Chainfire {
             return Err(ChainfireConfigError::BcryptCost(self.bcrypt_cost));
         }
         TokenConfig::parse(&self.auth_token)?;
-        self.invalid_setting()
-            .map_or(Ok(()), |(key, reason)| Err(ChainfireConfigError::Setting(key, reason)))
+        self.invalid_setting().map_or(Ok(()), |(key, reason)| {
+            Err(ChainfireConfigError::Setting(key, reason))
+        })
     }
 
     /// Returns the name of the first invalid limit or timing setting, and the reason.
@@ -508,7 +509,10 @@ mod tests {
             watch_progress_notify_interval_ms: 99,
             ..config(&["one"])
         };
-        assert_eq!(too_frequent.check(), Err(ChainfireConfigError::ProgressInterval(99)));
+        assert_eq!(
+            too_frequent.check(),
+            Err(ChainfireConfigError::ProgressInterval(99))
+        );
     }
 
     #[test]

@@ -6,7 +6,8 @@ use hearth_service::{server::BindError, tls::TlsError};
 use raft_host::OpenError;
 
 use crate::{
-    auth::TokenConfigError, config::ChainfireConfigError, peer::wire::MEMBER_IDENTITY, state::error::StorageError,
+    auth::TokenConfigError, config::ChainfireConfigError, peer::wire::MEMBER_IDENTITY,
+    state::error::StorageError,
 };
 
 /// Why a member cannot start, or had to stop.

@@ -197,15 +197,27 @@ impl EtcdMetrics {
         let server = registry.sub_registry_with_prefix("etcd_server");
         let mut gauge = |name: &str, help: &str, gauge: &IntGauge| server.register(name, help, gauge.clone());
         gauge("has_leader", "Whether a leader is known", &metrics.has_leader);
-        gauge("is_leader", "Whether this member is the leader", &metrics.is_leader);
-        gauge("is_learner", "Whether this member is a learner", &metrics.is_learner);
+        gauge(
+            "is_leader",
+            "Whether this member is the leader",
+            &metrics.is_leader,
+        );
+        gauge(
+            "is_learner",
+            "Whether this member is a learner",
+            &metrics.is_learner,
+        );
         // As in etcd, these are gauges although their names end in `_total`.
         gauge(
             "proposals_committed_total",
             "Last log entry known to be committed",
             &metrics.committed,
         );
-        gauge("proposals_applied_total", "Last log entry applied", &metrics.applied);
+        gauge(
+            "proposals_applied_total",
+            "Last log entry applied",
+            &metrics.applied,
+        );
         let changes = metrics.leader_changes.clone();
         server.register("leader_changes_seen", "Changes of leader seen", changes);
         server.register(
@@ -238,7 +250,8 @@ impl EtcdMetrics {
         self.has_leader.set(i64::from(leader.is_some()));
         self.is_leader.set(i64::from(leader == Some(node.id)));
         let own_member = raft.membership.get(node.id);
-        self.is_learner.set(i64::from(own_member.is_some_and(|own_member| own_member.learner)));
+        self.is_learner
+            .set(i64::from(own_member.is_some_and(|own_member| own_member.learner)));
         if leader.is_some() && leader != self.last_leader {
             self.last_leader = leader;
             self.leader_changes.inc();

@@ -33,7 +33,11 @@ impl LeaderlessTimer {
 }
 
 /// Updates `timer` on each change of the leader, until the member stops.
-pub(crate) async fn track_leader(timer: &LeaderlessTimer, mut leader: watch::Receiver<LeaderInfo>, tasks: &Tasks) {
+pub(crate) async fn track_leader(
+    timer: &LeaderlessTimer,
+    mut leader: watch::Receiver<LeaderInfo>,
+    tasks: &Tasks,
+) {
     let updates = async {
         loop {
             let is_leaderless = leader.borrow_and_update().leader.is_none();

@@ -25,20 +25,16 @@
 //!  members <────────────────── peer (mTLS, Raft messages) ─────────────┘
 //! ```
 
-#![expect(
-    missing_docs,
-    missing_debug_implementations,
-    reason = "public only for chainfire-server"
-)]
+#![expect(missing_debug_implementations, reason = "public only for chainfire-server")]
 
 pub mod activity;
 pub mod auth;
 mod compaction;
 pub mod config;
 mod continuations;
-mod etcd_metrics;
 pub mod disk_space;
 pub mod error;
+mod etcd_metrics;
 pub mod gateway;
 mod grpc;
 pub mod incarnation;

@@ -55,7 +55,11 @@ pub(crate) async fn run(node: &Node, health: &Health, reporter: &HealthReporter)
             exported.revision,
         );
         registry.register("has_leader", "1 when a leader is known", exported.has_leader);
-        registry.register("is_leader", "1 when this member is the leader", exported.is_leader);
+        registry.register(
+            "is_leader",
+            "1 when this member is the leader",
+            exported.is_leader,
+        );
         registry.register(
             "raft_applied_index",
             "Last log entry applied here",
@@ -83,7 +87,11 @@ pub(crate) async fn run(node: &Node, health: &Health, reporter: &HealthReporter)
         );
         registry.register("keys", "Live keys", exported.keys);
         registry.register("leases", "Leases", exported.leases);
-        registry.register("is_learner", "1 when this member is a learner", exported.is_learner);
+        registry.register(
+            "is_learner",
+            "1 when this member is a learner",
+            exported.is_learner,
+        );
         registry.register(
             "cluster_level",
             "Feature level that all members support; 0 until all have reported theirs",

@@ -231,7 +231,8 @@ impl Node {
                 Err(refusal @ (OpError::AuthOldRevision | OpError::UserEmpty)) => refusal,
                 result => return result,
             };
-            let current_caller = CallerRecord::from_principal(self.caller(caller.credential()).await?.principal());
+            let current_caller =
+                CallerRecord::from_principal(self.caller(caller.credential()).await?.principal());
             if current_caller == record.caller {
                 // Nothing changed: the caller has a signed token of an old revision, or is in fact anonymous.
                 return Err(refusal);
@@ -306,7 +307,11 @@ impl Node {
         }
         let mut leader = self.leader.clone();
         while leader.wait_for(|info| info.leader.is_none()).await.is_ok() {
-            if self.await_leader(self.config.leader_wait_timeout()).await.is_err() {
+            if self
+                .await_leader(self.config.leader_wait_timeout())
+                .await
+                .is_err()
+            {
                 return;
             }
         }

@@ -64,7 +64,11 @@ impl Collector for ProcessMetrics {
                 "Resident memory",
                 status_bytes("VmRSS:"),
             ),
-            ("process_virtual_memory_bytes", "Virtual memory", status_bytes("VmSize:")),
+            (
+                "process_virtual_memory_bytes",
+                "Virtual memory",
+                status_bytes("VmSize:"),
+            ),
             ("process_open_fds", "Open file descriptors", open_files),
             ("os_fd_used", "Open file descriptors", open_files),
             ("os_fd_limit", "Limit on open file descriptors", max_files),

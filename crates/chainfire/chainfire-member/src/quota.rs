@@ -112,8 +112,16 @@ mod tests {
         assert_eq!(next_transition(6400, quota, false), None);
         assert_eq!(next_transition(6401, quota, false), Some(AlarmTransition::Raise));
         assert_eq!(next_transition(6401, quota, true), None);
-        assert_eq!(next_transition(6301, quota, true), None, "still within the margin");
+        assert_eq!(
+            next_transition(6301, quota, true),
+            None,
+            "still within the margin"
+        );
         assert_eq!(next_transition(6300, quota, true), Some(AlarmTransition::Clear));
-        assert_eq!(next_transition(0, 0, true), Some(AlarmTransition::Clear), "a quota of zero");
+        assert_eq!(
+            next_transition(0, 0, true),
+            Some(AlarmTransition::Clear),
+            "a quota of zero"
+        );
     }
 }

@@ -70,7 +70,10 @@ const FOR_START: ReleasePolicy = ReleasePolicy {
 impl ReleasePolicy {
     /// Returns the size that the reserve should have, given its current size and the free space.
     fn target_size(self, size: u64, free: u64) -> u64 {
-        let released = self.target_free_bytes.saturating_sub(free).min(size.saturating_sub(self.min_reserve_bytes));
+        let released = self
+            .target_free_bytes
+            .saturating_sub(free)
+            .min(size.saturating_sub(self.min_reserve_bytes));
         (size - released + free.saturating_sub(GROW_THRESHOLD_BYTES)).min(FULL_SIZE_BYTES)
     }
 
@@ -151,7 +154,9 @@ fn preallocate(dir: &Path) -> io::Result<()> {
         }
         // On a full disk, take the space from the reserve, because other processes need what is still free.
         let target_bytes = MIN_PREALLOCATED_BYTES + LOG_GROWTH_BYTES;
-        let free = free_bytes(dir)?.clamp(FOR_SERVICES.target_free_bytes, MIN_PREALLOCATED_BYTES) + target_bytes - preallocated;
+        let free = free_bytes(dir)?.clamp(FOR_SERVICES.target_free_bytes, MIN_PREALLOCATED_BYTES)
+            + target_bytes
+            - preallocated;
         ReleasePolicy {
             target_free_bytes: free,
             min_reserve_bytes: LAST_RESORT_BYTES,
@@ -236,10 +241,19 @@ mod tests {
 
     #[test]
     fn the_reserve_shrinks_as_needed_and_grows_only_above_the_threshold() {
-        assert_eq!(WHEN_FULL.target_size(0, GROW_THRESHOLD_BYTES + 2 * FULL_SIZE_BYTES), FULL_SIZE_BYTES);
+        assert_eq!(
+            WHEN_FULL.target_size(0, GROW_THRESHOLD_BYTES + 2 * FULL_SIZE_BYTES),
+            FULL_SIZE_BYTES
+        );
         assert_eq!(WHEN_FULL.target_size(0, GROW_THRESHOLD_BYTES), 0);
-        assert_eq!(WHEN_FULL.target_size(FULL_SIZE_BYTES, WHEN_FULL.target_free_bytes), FULL_SIZE_BYTES);
-        assert_eq!(WHEN_FULL.target_size(FULL_SIZE_BYTES, 0), FULL_SIZE_BYTES - WHEN_FULL.target_free_bytes);
+        assert_eq!(
+            WHEN_FULL.target_size(FULL_SIZE_BYTES, WHEN_FULL.target_free_bytes),
+            FULL_SIZE_BYTES
+        );
+        assert_eq!(
+            WHEN_FULL.target_size(FULL_SIZE_BYTES, 0),
+            FULL_SIZE_BYTES - WHEN_FULL.target_free_bytes
+        );
         assert_eq!(FOR_START.target_size(LAST_RESORT_BYTES + 1, 0), LAST_RESORT_BYTES);
     }
 

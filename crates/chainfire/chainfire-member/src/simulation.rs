@@ -8,9 +8,9 @@ use std::sync::{Arc, atomic::AtomicU64};
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb as pb;
 use chainfire_core::{
-    Event, StoreFailure, KeyValue, OpError, EventRevision, check,
+    Event, EventRevision, KeyValue, OpError, StoreFailure, check,
     storage::RevisionReader,
-    watch::{Change, Page, ChangeSource},
+    watch::{Change, ChangeSource, Page},
 };
 use kv_engine::{Batch, Engine};
 use prost::Message;
@@ -37,7 +37,6 @@ const PAGE_REVISIONS: usize = 16;
 
 /// A command that the simulator proposes to Raft.
 #[derive(Clone, Debug, PartialEq)]
-#[expect(missing_docs, reason = "the names are those of etcd's calls")]
 pub enum Command {
     Put(pb::PutRequest),
     Delete(pb::DeleteRangeRequest),
@@ -63,7 +62,6 @@ pub struct LeaseDecision {
 
 /// The state machine's response to a [`Command`].
 #[derive(Clone, Debug, PartialEq)]
-#[expect(missing_docs, reason = "the names are those of etcd's calls")]
 pub enum CommandResponse {
     Put(pb::PutResponse),
     Delete(pb::DeleteRangeResponse),
@@ -97,7 +95,9 @@ impl Command {
                 grant_indexes: decision.grant_indexes,
                 term: decision.term,
             }),
-            Command::Checkpoint(decision, remaining_s) => LogBody::Checkpoint(checkpoint_record(decision, remaining_s)),
+            Command::Checkpoint(decision, remaining_s) => {
+                LogBody::Checkpoint(checkpoint_record(decision, remaining_s))
+            }
         };
         let record = LogRecord {
             body: Some(body),
@@ -306,7 +306,8 @@ impl Member {
     /// Reports that a checkpoint command was applied.
     pub fn on_checkpoint_applied(&self, command: &Command) {
         if let Command::Checkpoint(decision, remaining_s) = command.clone() {
-            self.shared.on_checkpoint_applied(&checkpoint_record(decision, remaining_s));
+            self.shared
+                .on_checkpoint_applied(&checkpoint_record(decision, remaining_s));
         }
     }
 
@@ -376,7 +377,9 @@ impl ChangeSource for Member {
             .scan(EventRevision { main: from, sub: 0 }, usize::MAX)?;
         let mut changes: Vec<(i64, Vec<Event>)> = Vec::new();
         for (position, event) in events {
-            let same_revision = changes.last().is_some_and(|(revision, _)| *revision == position.main);
+            let same_revision = changes
+                .last()
+                .is_some_and(|(revision, _)| *revision == position.main);
             if !same_revision && (position.main > until || changes.len() == PAGE_REVISIONS) {
                 break;
             }

@@ -151,10 +151,11 @@ async fn open_node(
     crate::reserve::release_for_start(&config.service.data_dir);
     adopt::learn_incarnation(&config, &dialer).await?;
     // From here on, the configuration yields the ids of the cluster's current incarnation.
-    let current_incarnation = incarnation::read(&config.service.data_dir).map_err(|source| ServerError::Incarnation {
-        path: config.service.data_dir.join(incarnation::FILE),
-        source,
-    })?;
+    let current_incarnation =
+        incarnation::read(&config.service.data_dir).map_err(|source| ServerError::Incarnation {
+            path: config.service.data_dir.join(incarnation::FILE),
+            source,
+        })?;
     config.chainfire = incarnation::apply_to_config(&config.chainfire, &current_incarnation);
     let identity = bootstrap::load_identity(&config, &dialer).await?;
     let member_id = identity.file.id;

@@ -20,7 +20,7 @@ mod start;
 
 pub use chainfire_member::{
     auth::TokenConfigError,
-    config::{Chainfire, CompactionMode, Config, ChainfireConfigError, InitialState, Member},
+    config::{Chainfire, ChainfireConfigError, CompactionMode, Config, InitialState, Member},
     error::ServerError,
     reserve::{release_for_node_start, release_for_pid_file},
 };

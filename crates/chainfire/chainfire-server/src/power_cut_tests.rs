@@ -58,7 +58,10 @@ async fn run_until_a_backup_is_replaced(scenario: &Scenario, config: Config) {
     scenario.protect("backups/*.chainfire");
     let tasks = Tasks::new();
     crate::run(config, tasks.clone()).await.unwrap();
-    wait::until_async("the old backup is deleted", WAIT_TIMEOUT, async || !old_backup.exists()).await;
+    wait::until_async("the old backup is deleted", WAIT_TIMEOUT, async || {
+        !old_backup.exists()
+    })
+    .await;
     tasks.stop("the test is over");
     assert!(tasks.finished(WAIT_TIMEOUT).await);
     scenario.acknowledge("start and back up");

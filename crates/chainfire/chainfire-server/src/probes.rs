@@ -46,12 +46,18 @@ const READINESS_CHECKS: &[Check] = &[
 pub(crate) fn router(node: &Node) -> Router {
     Router::new()
         .route("/health", get(health))
-        .route("/livez", get(|node, query| run_all_checks(node, query, LIVENESS_CHECKS)))
+        .route(
+            "/livez",
+            get(|node, query| run_all_checks(node, query, LIVENESS_CHECKS)),
+        )
         .route(
             "/livez/{check}",
             get(|node, path, query| run_named_check(node, path, query, LIVENESS_CHECKS)),
         )
-        .route("/readyz", get(|node, query| run_all_checks(node, query, READINESS_CHECKS)))
+        .route(
+            "/readyz",
+            get(|node, query| run_all_checks(node, query, READINESS_CHECKS)),
+        )
         .route(
             "/readyz/{check}",
             get(|node, path, query| run_named_check(node, path, query, READINESS_CHECKS)),
@@ -160,7 +166,11 @@ async fn health(State(node): State<Node>, RawQuery(query): RawQuery) -> Response
     }
 }
 
-async fn run_all_checks(State(node): State<Node>, RawQuery(query): RawQuery, checks: &'static [Check]) -> Response {
+async fn run_all_checks(
+    State(node): State<Node>,
+    RawQuery(query): RawQuery,
+    checks: &'static [Check],
+) -> Response {
     let excluded = query_values(query.as_deref(), "exclude");
     let selected = checks.iter().filter(|check| !excluded.contains(check.name()));
     report(&node, selected.copied().collect(), query.as_deref()).await

@@ -148,7 +148,10 @@ fn create_users_and_roles(ctl: &Etcdctl<'_>) {
     ctl.ok(&["role", "grant-permission", "writer", "readwrite", "w", "w5"]);
     ctl.ok(&["role", "grant-permission", "writer", "write", "z", "--from-key"]);
     let output = ctl.ok(&["role", "get", "reader"]);
-    assert!(output.contains("KV Read:\n\tk\n\t[p, q) (prefix p)\n"), "{output}");
+    assert!(
+        output.contains("KV Read:\n\tk\n\t[p, q) (prefix p)\n"),
+        "{output}"
+    );
     let output = ctl.ok(&["role", "get", "writer"]);
     assert!(
         output.contains("\t[w, w5)\n") && output.contains("\t[z, <open ended>\n"),
@@ -485,13 +488,18 @@ async fn a_watch_is_canceled_when_its_permission_is_revoked() {
     root.auth().user_delete(root.request(message)).await.unwrap();
     let end = next_response(&mut key_watch).await;
     assert!(end.canceled && end.events.is_empty(), "{end:?}");
-    assert_eq!(alice.put("x").await, refused(Code::Unauthenticated, INVALID_TOKEN));
+    assert_eq!(
+        alice.put("x").await,
+        refused(Code::Unauthenticated, INVALID_TOKEN)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn simple_tokens_survive_their_issuer_and_users_survive_a_full_restart() {
     let mut cluster = Cluster::start_with(3, FAST_BCRYPT).await;
-    let clients: Vec<RawClient> = (0..3).map(|member| RawClient::connect(&cluster, member)).collect();
+    let clients: Vec<RawClient> = (0..3)
+        .map(|member| RawClient::connect(&cluster, member))
+        .collect();
     clients[0].set_up().await;
     let token = clients[0].authenticate("alice").await.unwrap();
     // The token works immediately, even on members that have not applied its log entry yet.
@@ -521,7 +529,11 @@ async fn simple_tokens_survive_their_issuer_and_users_survive_a_full_restart() {
     }
     common::eventually("the members serve", async || {
         for member in 0..3 {
-            if RawClient::connect(&cluster, member).authenticate("alice").await.is_err() {
+            if RawClient::connect(&cluster, member)
+                .authenticate("alice")
+                .await
+                .is_err()
+            {
                 return false;
             }
         }
@@ -605,7 +617,9 @@ async fn signed_tokens_are_valid_on_every_member_until_auth_changes() {
         secret.display()
     );
     let cluster = Cluster::start_with(3, &extra_config).await;
-    let clients: Vec<RawClient> = (0..3).map(|member| RawClient::connect(&cluster, member)).collect();
+    let clients: Vec<RawClient> = (0..3)
+        .map(|member| RawClient::connect(&cluster, member))
+        .collect();
     clients[0].set_up().await;
     let token = clients[0].authenticate("alice").await.unwrap();
     for client in &clients {
@@ -625,7 +639,10 @@ async fn signed_tokens_are_valid_on_every_member_until_auth_changes() {
             client.with_token(&token).put("a").await,
             refused(Code::InvalidArgument, old_revision_error)
         );
-        assert_eq!(client.with_token(&token).get("a", "").await, Err(old_revision_error.into()));
+        assert_eq!(
+            client.with_token(&token).get("a", "").await,
+            Err(old_revision_error.into())
+        );
     }
     let list = root
         .auth()
@@ -645,7 +662,9 @@ async fn signed_tokens_are_valid_on_every_member_until_auth_changes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lagging_member_rejects_no_request_during_auth_changes() {
     let cluster = Cluster::start_with(3, FAST_BCRYPT).await;
-    let clients: Vec<RawClient> = (0..3).map(|member| RawClient::connect(&cluster, member)).collect();
+    let clients: Vec<RawClient> = (0..3)
+        .map(|member| RawClient::connect(&cluster, member))
+        .collect();
     clients[0].set_up().await;
     let signed_in = async |name: &str| -> Vec<RawClient> {
         let token = clients[0].authenticate(name).await.unwrap();
@@ -747,7 +766,10 @@ async fn a_client_without_a_certificate_needs_a_token_if_certificates_are_option
         return;
     }
     assert!(
-        !without_client_cert(&strict, None).run(&["get", "a"]).status.success(),
+        !without_client_cert(&strict, None)
+            .run(&["get", "a"])
+            .status
+            .success(),
         "TLS must require a client certificate"
     );
 
@@ -756,7 +778,10 @@ async fn a_client_without_a_certificate_needs_a_token_if_certificates_are_option
     without_client_cert(&lenient, None).fails(&["get", "a"], DENIED);
     RawClient::connect(&lenient, 0).set_up().await;
     without_client_cert(&lenient, None).fails(&["put", "a", "1"], "user name is empty");
-    assert_eq!(without_client_cert(&lenient, Some("alice:alice")).ok(&["put", "a", "1"]), "OK\n");
+    assert_eq!(
+        without_client_cert(&lenient, Some("alice:alice")).ok(&["put", "a", "1"]),
+        "OK\n"
+    );
     without_client_cert(&lenient, Some("alice:alice")).fails(&["put", "z", "1"], DENIED);
     without_client_cert(&lenient, Some("alice:guessed")).fails(&["put", "a", "1"], "authentication failed");
 }
@@ -764,9 +789,12 @@ async fn a_client_without_a_certificate_needs_a_token_if_certificates_are_option
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_with_credentials_signs_in_and_renews_its_token() {
     let cluster = Cluster::start_with(3, "bcrypt_cost = 4\nauth_token_ttl_s = 1").await;
-    let clients: Vec<RawClient> = (0..3).map(|member| RawClient::connect(&cluster, member)).collect();
+    let clients: Vec<RawClient> = (0..3)
+        .map(|member| RawClient::connect(&cluster, member))
+        .collect();
     let config = ClientConfig::new(cluster.endpoints());
-    let connect_user = |name: &str, password: &str| Client::connect_as(&config, None, name, password).unwrap();
+    let connect_user =
+        |name: &str, password: &str| Client::connect_as(&config, None, name, password).unwrap();
     // While auth is disabled, the credentials are ignored.
     let early = connect_user("alice", "not-hers-yet");
     early.put("free", "1").await.unwrap();
@@ -791,7 +819,10 @@ async fn a_client_with_credentials_signs_in_and_renews_its_token() {
     let denied = alice.put("z", "1").await.unwrap_err();
     assert_eq!(denied, Error::PermissionDenied);
     let wrong_password = connect_user("alice", "guessed").put("a", "1").await.unwrap_err();
-    assert!(wrong_password.to_string().contains("authentication failed"), "{wrong_password}");
+    assert!(
+        wrong_password.to_string().contains("authentication failed"),
+        "{wrong_password}"
+    );
     let anonymous = Client::connect(&config, None)
         .unwrap()
         .put("a", "1")

@@ -109,7 +109,10 @@ async fn wall_clock_jumps_do_not_affect_leases_or_writes() {
     for jump in CLOCK_OFFSETS_S {
         for (file, offset_s) in files.iter().zip(jump) {
             set_offset(file, offset_s);
-            assert!((measure_offset(file) - offset_s).abs() < 60, "the clock did not jump");
+            assert!(
+                (measure_offset(file) - offset_s).abs() < 60,
+                "the clock did not jump"
+            );
         }
         for _ in 0..20 {
             assert_eq!(client.lease_keep_alive_once(renewed.id()).await, Ok(6));
@@ -128,7 +131,10 @@ async fn wall_clock_jumps_do_not_affect_leases_or_writes() {
         }
         assert!(client.get("kept").await.unwrap().is_some());
         let remaining_s = client.lease_time_to_live(long_lease.id()).await.unwrap().ttl;
-        assert!((300..=600).contains(&remaining_s), "{remaining_s} s are left of 600");
+        assert!(
+            (300..=600).contains(&remaining_s),
+            "{remaining_s} s are left of 600"
+        );
     }
     let mut seen = 0;
     while seen < puts {

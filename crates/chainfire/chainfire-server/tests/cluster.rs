@@ -90,7 +90,10 @@ async fn every_member_serves_requests_and_a_killed_member_catches_up() {
             let WatchEvent::Put { kv, .. } = event else {
                 panic!("nothing was deleted")
             };
-            assert!(kv.mod_revision > last_revision, "an event is out of order or duplicated");
+            assert!(
+                kv.mod_revision > last_revision,
+                "an event is out of order or duplicated"
+            );
             last_revision = kv.mod_revision;
             seen.insert(
                 kv.key_text().into_owned(),
@@ -160,7 +163,11 @@ async fn a_renewed_lease_survives_a_leader_change_and_an_abandoned_one_expires()
         root.get("kept").await.unwrap().is_some(),
         "a renewed lease must not expire"
     );
-    assert!(timeout(Duration::from_millis(10), keep_alive.lost()).await.is_err());
+    assert!(
+        timeout(Duration::from_millis(10), keep_alive.lost())
+            .await
+            .is_err()
+    );
     assert_eq!(abandoned.keep_alive_once().await, Err(Error::LeaseNotFound));
     tasks.stop("end of test");
     assert!(tasks.finished(WAIT_TIMEOUT).await);
@@ -190,7 +197,10 @@ async fn permissions_apply_to_reads_writes_transactions_and_watches() {
             Op::get("/plasmavmc/v1/sessions/node01"),
             Op::txn(Txn::new().then([Op::get("/aegis/v1/secret/x")])),
         ]);
-    assert_eq!(node.txn(nested_forbidden_read).await, Err(Error::PermissionDenied));
+    assert_eq!(
+        node.txn(nested_forbidden_read).await,
+        Err(Error::PermissionDenied)
+    );
     let mut watcher = node.watch("/aegis/", 0);
     assert_eq!(
         timeout(WAIT_TIMEOUT, watcher.next()).await.unwrap(),

@@ -191,7 +191,9 @@ impl MemberClients {
             | E::NotSupportedForLearner
             | E::Unhealthy => TestedElsewhere("tests/members.rs"),
             E::NoSpace => TestedElsewhere("a full disk (tests/faults.rs in the root) and the quota's tests"),
-            E::TooManyRequests => TestedElsewhere("raft-host's bounded queues: a proposal beyond them is Busy"),
+            E::TooManyRequests => {
+                TestedElsewhere("raft-host's bounded queues: a proposal beyond them is Busy")
+            }
             E::Timeout | E::Stopped => TestedElsewhere("tests/faults.rs: members that are killed and paused"),
             E::TimeoutLeaderFailed => {
                 Impossible("needs a leadership transfer that times out, which no test can force")
@@ -210,7 +212,9 @@ impl MemberClients {
             E::TimeoutConnectionLost | E::TimeoutWaitApplied => {
                 Impossible("Chainfire reports all of etcd's timeout reasons as `request timed out`")
             }
-            E::Corrupt => Impossible("needs a stored record that cannot be read, which stops the member first"),
+            E::Corrupt => {
+                Impossible("needs a stored record that cannot be read, which stops the member first")
+            }
             E::RootUserNotExist
             | E::RootRoleNotExist
             | E::UserAlreadyExists

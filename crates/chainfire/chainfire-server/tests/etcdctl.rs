@@ -325,7 +325,8 @@ fn leases(ctl: &Etcdctl<'_>) {
     assert_eq!(keep_alive_output, format!("lease {id} keepalived with TTL(60)\n"));
     let ttl_output = ctl.ok(&["lease", "timetolive", id, "--keys"]);
     assert!(
-        ttl_output.contains("granted with TTL(60s), remaining(") && ttl_output.contains("attached keys([leased])"),
+        ttl_output.contains("granted with TTL(60s), remaining(")
+            && ttl_output.contains("attached keys([leased])"),
         "{ttl_output}"
     );
     assert!(ctl.ok(&["lease", "list"]).contains(id));
@@ -567,7 +568,10 @@ fn members(ctl: &Etcdctl<'_>) {
     let promote_error = ctl.fails(&["member", "promote", id]);
     assert!(promote_error.contains("in sync with leader"), "{promote_error}");
     let duplicate_error = ctl.fails(&["member", "add", "m4", "--peer-urls=https://127.0.0.1:9"]);
-    assert!(duplicate_error.contains("Peer URLs already exists"), "{duplicate_error}");
+    assert!(
+        duplicate_error.contains("Peer URLs already exists"),
+        "{duplicate_error}"
+    );
     ctl.ok(&["member", "update", id, "--peer-urls=https://127.0.0.1:10"]);
     wait_for_member_line(Some(&format!("{id}, unstarted, , https://127.0.0.1:10, , true")));
     assert!(ctl.ok(&["member", "remove", id]).contains("removed from cluster"));

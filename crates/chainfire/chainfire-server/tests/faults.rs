@@ -107,7 +107,9 @@ enum Fault {
 /// Pauses the leader until another member is elected, then resumes it with a read pending. The old leader
 /// must notice the new term before it responds.
 async fn pause_until_deposed(cluster: &mut Cluster, leader: usize) {
-    let paused = cluster.client_of(leader, "operator/root").with_deadline(WAIT_TIMEOUT);
+    let paused = cluster
+        .client_of(leader, "operator/root")
+        .with_deadline(WAIT_TIMEOUT);
     let other = cluster.client_of((leader + 1) % 3, "operator/root");
     let other = other.with_deadline(Duration::from_secs(2));
     eventually("a write", async || paused.put("paused", "old").await.is_ok()).await;

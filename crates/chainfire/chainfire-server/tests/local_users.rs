@@ -53,7 +53,11 @@ impl User {
 
     fn ok(&self, line: &str) -> String {
         let output = self.etcdctl_command(line).output().unwrap();
-        assert!(output.status.success(), "etcdctl {line}: {}", combined_output(&output));
+        assert!(
+            output.status.success(),
+            "etcdctl {line}: {}",
+            combined_output(&output)
+        );
         combined_output(&output)
     }
 
@@ -162,7 +166,9 @@ async fn etcdctl_as_the_owner_and_as_another_user() {
         other.assert_refused(line, KeyReserved);
     }
     let compare = format!("value(\"{SECRET}\") > \"a\"\n\n\n\n");
-    assert!(combined_output(&run_with_stdin(other.etcdctl_command("txn"), &compare)).contains(KeyReserved.text()));
+    assert!(
+        combined_output(&run_with_stdin(other.etcdctl_command("txn"), &compare)).contains(KeyReserved.text())
+    );
     let files = tempfile::tempdir().unwrap();
     std::os::unix::fs::chown(files.path(), Some(OTHER_UID), None).unwrap();
     let save = format!("snapshot save {}/backup", files.path().display());
@@ -184,7 +190,8 @@ async fn etcdctl_as_the_owner_and_as_another_user() {
     other.assert_refused(&format!("lease revoke {service_lease:x}"), LeaseReserved);
     let all_leases = root.ok("lease list");
     assert!(
-        all_leases.contains(&format!("{service_lease:x}")) && all_leases.contains(&format!("{unused_lease:x}")),
+        all_leases.contains(&format!("{service_lease:x}"))
+            && all_leases.contains(&format!("{unused_lease:x}")),
         "{all_leases}"
     );
 
@@ -231,9 +238,17 @@ fn requests(service_lease: i64) -> Vec<(&'static str, Value, Option<OpError>)> {
         ),
         ("RangeStream", all_keys.clone(), Some(KeyReserved)),
         ("Put", json!({"key": secret}), Some(KeyReserved)),
-        ("Put", json!({"key": own_key, "lease": service_lease}), Some(LeaseReserved)),
+        (
+            "Put",
+            json!({"key": own_key, "lease": service_lease}),
+            Some(LeaseReserved),
+        ),
         ("DeleteRange", all_keys.clone(), Some(KeyReserved)),
-        ("Txn", nested(json!({"request_range": all_keys})), Some(KeyReserved)),
+        (
+            "Txn",
+            nested(json!({"request_range": all_keys})),
+            Some(KeyReserved),
+        ),
         (
             "Txn",
             nested(json!({"request_put": {"key": own_key, "lease": service_lease}})),
@@ -243,10 +258,22 @@ fn requests(service_lease: i64) -> Vec<(&'static str, Value, Option<OpError>)> {
         ("LeaseGrant", json!({"TTL": 60}), None),
         ("LeaseLeases", json!({}), None),
         ("LeaseRevoke", json!({"ID": service_lease}), Some(LeaseReserved)),
-        ("LeaseKeepAlive", json!({"ID": service_lease}), Some(LeaseReserved)),
-        ("LeaseTimeToLive", json!({"ID": service_lease}), Some(LeaseReserved)),
+        (
+            "LeaseKeepAlive",
+            json!({"ID": service_lease}),
+            Some(LeaseReserved),
+        ),
+        (
+            "LeaseTimeToLive",
+            json!({"ID": service_lease}),
+            Some(LeaseReserved),
+        ),
         ("Lock", json!({"name": name}), Some(KeyReserved)),
-        ("Lock", json!({"name": own_key, "lease": service_lease}), Some(LeaseReserved)),
+        (
+            "Lock",
+            json!({"name": own_key, "lease": service_lease}),
+            Some(LeaseReserved),
+        ),
         ("Unlock", json!({"key": secret}), Some(KeyReserved)),
         ("Campaign", json!({"name": name}), Some(KeyReserved)),
         ("Leader", json!({"name": name}), Some(KeyReserved)),
@@ -327,6 +354,10 @@ async fn another_user_cannot_use_up_the_quota() {
     assert!(output.status.success(), "{}", combined_output(&output));
     // The owner could make a write of this size, although it would exceed the quota.
     let output = run_with_stdin(other.etcdctl_command("put /app/more"), &"x".repeat(QUOTA * 2 / 3));
-    assert!(combined_output(&output).contains(SpaceReserved.text()), "{}", combined_output(&output));
+    assert!(
+        combined_output(&output).contains(SpaceReserved.text()),
+        "{}",
+        combined_output(&output)
+    );
     cluster.client("service/aegis").put(SECRET, "new").await.unwrap();
 }

@@ -224,7 +224,10 @@ async fn a_cluster_grows_from_one_to_five_under_load() {
     assert!(added.is_learner && added.name.is_empty() && added.client_ur_ls.is_empty());
     assert_eq!(added.peer_ur_ls, [peer_url(&cluster, 1)]);
     let second_learner = admin.add(&peer_url(&cluster, 2), true).await;
-    assert_eq!(error_message(second_learner), "etcdserver: too many learner members in cluster");
+    assert_eq!(
+        error_message(second_learner),
+        "etcdserver: too many learner members in cluster"
+    );
     let not_ready = "etcdserver: can only promote a learner member which is in sync with leader";
     assert_eq!(error_message(admin.promote(id).await), not_ready);
     cluster.configure_joining(1, "");
@@ -238,7 +241,8 @@ async fn a_cluster_grows_from_one_to_five_under_load() {
             .is_ok_and(|status| status.raft_applied_index > 1)
     })
     .await;
-    let is_learner_error = |error: &Error| format!("{error:?}").contains("etcdserver: rpc not supported for learner");
+    let is_learner_error =
+        |error: &Error| format!("{error:?}").contains("etcdserver: rpc not supported for learner");
     let error = member_client.put("x", "y").await.unwrap_err();
     assert!(is_learner_error(&error), "{error:?}");
     let error = member_client.get("x").await.unwrap_err();
@@ -358,10 +362,19 @@ async fn unsafe_membership_changes_are_refused_and_peer_url_can_change() {
     let mut admin = Admin::connect(&cluster, 0).await;
     let invalid_url = "etcdserver: given member URLs are invalid";
     assert_eq!(error_message(admin.add("nonsense", false).await), invalid_url);
-    assert_eq!(error_message(admin.update(ids["m1"], "https://a/b:1").await), invalid_url);
+    assert_eq!(
+        error_message(admin.update(ids["m1"], "https://a/b:1").await),
+        invalid_url
+    );
     let duplicate_url = "etcdserver: Peer URLs already exists";
-    assert_eq!(error_message(admin.add(&peer_url(&cluster, 1), false).await), duplicate_url);
-    assert_eq!(error_message(admin.update(ids["m1"], &peer_url(&cluster, 2)).await), duplicate_url);
+    assert_eq!(
+        error_message(admin.add(&peer_url(&cluster, 1), false).await),
+        duplicate_url
+    );
+    assert_eq!(
+        error_message(admin.update(ids["m1"], &peer_url(&cluster, 2)).await),
+        duplicate_url
+    );
     let not_found = "etcdserver: member not found";
     assert_eq!(error_message(admin.remove(1).await), not_found);
     assert_eq!(error_message(admin.promote(1).await), not_found);
@@ -582,13 +595,19 @@ async fn large_snapshot_transfer_survives_restarts_with_bounded_memory() {
     cluster.members[0].start();
     eventually("the leader is back", async || root.put("back", "x").await.is_ok()).await;
     promote(&cluster, 0, id).await;
-    let member_client = cluster.client_of(spare, "operator/root").with_deadline(WAIT_TIMEOUT);
+    let member_client = cluster
+        .client_of(spare, "operator/root")
+        .with_deadline(WAIT_TIMEOUT);
     eventually("the new member serves reads", async || {
         member_client.get("big/00000/00").await.is_ok()
     })
     .await;
     for n in [0, mib / 2, mib - 1] {
-        let kv = member_client.get(format!("big/{n:05}/63")).await.unwrap().unwrap();
+        let kv = member_client
+            .get(format!("big/{n:05}/63"))
+            .await
+            .unwrap()
+            .unwrap();
         assert!(kv.value.starts_with(format!("{n} ").as_bytes()) && kv.value.len() > 16 << 10);
     }
     let peak = peak_mib(cluster.members[spare].pid());
@@ -607,13 +626,17 @@ async fn slow_disk_transfers_leadership_and_failing_disk_stops_the_member() {
     let slow = cluster.leader().await;
     let fault = cluster.members[slow].dir.join(FAULT_FILE_NAME);
     std::fs::write(&fault, "slow 350").unwrap();
-    wait::until_async("the slow leader transfers leadership", WAIT_TIMEOUT * 2, async || {
-        let log = cluster.members[slow].log();
-        wait::require(
-            log.contains("transferring leadership: this member's disk is slow"),
-            || cluster.logs(),
-        )
-    })
+    wait::until_async(
+        "the slow leader transfers leadership",
+        WAIT_TIMEOUT * 2,
+        async || {
+            let log = cluster.members[slow].log();
+            wait::require(
+                log.contains("transferring leadership: this member's disk is slow"),
+                || cluster.logs(),
+            )
+        },
+    )
     .await;
     let mut leader = slow;
     eventually("another member is the leader", async || {

@@ -100,7 +100,9 @@ fn run_with_timeout(mut command: Command, dir: &Path, limit: Duration) -> Result
         let _ = child.kill();
         let _ = child.wait();
         let stdout_file = std::fs::read_to_string(&stdout_file).unwrap();
-        return Err(format!("{name} did not finish within {limit:?}; output: {stdout_file}"));
+        return Err(format!(
+            "{name} did not finish within {limit:?}; output: {stdout_file}"
+        ));
     };
     Ok(Output {
         status,

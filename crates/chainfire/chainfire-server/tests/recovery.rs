@@ -113,7 +113,8 @@ async fn transfer(client: Client, seed: usize, stop: Arc<AtomicBool>) {
         if from == to {
             continue;
         }
-        let (Ok(Some(source)), Ok(Some(destination))) = (client.get(&from).await, client.get(&to).await) else {
+        let (Ok(Some(source)), Ok(Some(destination))) = (client.get(&from).await, client.get(&to).await)
+        else {
             continue;
         };
         let parse_balance = |value: &[u8]| std::str::from_utf8(value).unwrap().parse::<i64>().unwrap();
@@ -237,7 +238,11 @@ async fn backups_under_load_are_consistent_and_restore_one_or_three_members() {
         start_all(&mut cluster);
         cluster.ready().await;
         let root = cluster.client("operator/root");
-        assert_eq!(total_balance(&root).await, INITIAL_BALANCE * ACCOUNTS as i64, "backup {round}");
+        assert_eq!(
+            total_balance(&root).await,
+            INITIAL_BALANCE * ACCOUNTS as i64,
+            "backup {round}"
+        );
         assert!(root.get("after").await.unwrap().is_none());
         let lease_status = root.lease_time_to_live(lease.id()).await.unwrap();
         assert!(
@@ -265,10 +270,7 @@ async fn backups_under_load_are_consistent_and_restore_one_or_three_members() {
         let backup_file = backup_file.clone();
         offline(move || offline::restore(&backup_file, &member_config, &RESTORE_OPTIONS)).await
     };
-    assert!(
-        matches!(result, Err(OfflineError::NotEmpty { .. })),
-        "{result:?}"
-    );
+    assert!(matches!(result, Err(OfflineError::NotEmpty { .. })), "{result:?}");
     std::fs::remove_dir_all(data_dir(&single, 0)).unwrap();
     offline(move || offline::restore(&backup_file, &member_config, &RESTORE_OPTIONS).unwrap()).await;
     start_all(&mut single);
@@ -282,7 +284,8 @@ async fn backups_under_load_are_consistent_and_restore_one_or_three_members() {
 async fn assert_restore_is_idempotent(cluster: &Cluster, file: &Path) {
     let all_configs = configs(cluster);
     let backup_file = file.to_owned();
-    let repeated = offline(move || offline::restore(&backup_file, &all_configs, &RESTORE_OPTIONS).unwrap()).await;
+    let repeated =
+        offline(move || offline::restore(&backup_file, &all_configs, &RESTORE_OPTIONS).unwrap()).await;
     assert_eq!((repeated.members.len(), repeated.already_restored.len()), (0, 3));
     let all_configs = configs(cluster);
     let backup_file = file.to_owned();
@@ -291,10 +294,7 @@ async fn assert_restore_is_idempotent(cluster: &Cluster, file: &Path) {
         ..RESTORE_OPTIONS
     };
     let result = offline(move || offline::restore(&backup_file, &all_configs, &other_token)).await;
-    assert!(
-        matches!(result, Err(OfflineError::NotEmpty { .. })),
-        "{result:?}"
-    );
+    assert!(matches!(result, Err(OfflineError::NotEmpty { .. })), "{result:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -369,7 +369,12 @@ async fn recovery_after_losing_two_of_three_disks_keeps_acknowledged_writes() {
         recovered.revision >= newest + i64::from(DEFAULT_BUMP),
         "{recovered:?}"
     );
-    assert_eq!(recovered.old_data_dirs.len(), 2, "old data is kept: {:?}", recovered.old_data_dirs);
+    assert_eq!(
+        recovered.old_data_dirs.len(),
+        2,
+        "old data is kept: {:?}",
+        recovered.old_data_dirs
+    );
     start_all(&mut cluster);
     cluster.ready().await;
 
@@ -399,7 +404,8 @@ async fn recovery_after_losing_two_of_three_disks_keeps_acknowledged_writes() {
     // A recovered cluster can be recovered again. This time a single member continues alone.
     kill_all(&mut cluster);
     let single_config = vec![config(&cluster, wiped)];
-    let recovered = offline(move || offline::recover(&single_config, &recover_options("life3")).unwrap()).await;
+    let recovered =
+        offline(move || offline::recover(&single_config, &recover_options("life3")).unwrap()).await;
     assert_eq!((recovered.members.len(), recovered.missing.len()), (1, 2));
     cluster.members[wiped].start();
     cluster.ready().await;
@@ -473,7 +479,13 @@ async fn recovery_is_refused_unless_a_majority_is_lost_and_a_member_survives() {
     let all_configs = configs(&cluster);
     let with_majority = offline(move || offline::recover(&all_configs, &recover_options("x"))).await;
     assert!(
-        matches!(with_majority, Err(OfflineError::MajorityIntact { intact: 3, members: 3 })),
+        matches!(
+            with_majority,
+            Err(OfflineError::MajorityIntact {
+                intact: 3,
+                members: 3
+            })
+        ),
         "{with_majority:?}"
     );
     for n in 0..3 {

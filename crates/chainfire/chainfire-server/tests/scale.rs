@@ -224,7 +224,8 @@ async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory()
             channels.push(connect(&address));
         }
         let ids = first..watchers.min(first + WATCHERS_PER_STREAM);
-        let creates = ids.map(|id| create_watch_request(i64::try_from(id + 1).unwrap(), &format!("w/{id}"), "", 0));
+        let creates =
+            ids.map(|id| create_watch_request(i64::try_from(id + 1).unwrap(), &format!("w/{id}"), "", 0));
         let watching = open_watch_stream(channels.last().unwrap(), creates.collect()).await;
         let received = received.clone();
         tasks.spawn("watcher", Kind::Background, async move {
@@ -232,7 +233,11 @@ async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory()
             Ok(())
         });
     }
-    let prefix_stream = open_watch_stream(&connect(&address), vec![create_watch_request(PREFIX_WATCH_ID, "w/", "w0", 0)]).await;
+    let prefix_stream = open_watch_stream(
+        &connect(&address),
+        vec![create_watch_request(PREFIX_WATCH_ID, "w/", "w0", 0)],
+    )
+    .await;
     let received_clone = received.clone();
     tasks.spawn("watcher of everything", Kind::Background, async move {
         record_events(prefix_stream, received_clone, start).await;
@@ -241,13 +246,19 @@ async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory()
     // Stuck clients never read. Each has its own connection, and each of its watchers matches every event.
     let mut stuck_streams = Vec::new();
     for _ in 0..stuck {
-        let creates = (1..=10).map(|id| create_watch_request(id, "w/", "w0", 0)).collect();
+        let creates = (1..=10)
+            .map(|id| create_watch_request(id, "w/", "w0", 0))
+            .collect();
         stuck_streams.push(open_watch_stream(&connect(&address), creates).await);
     }
     let with_watchers_kib = resident_kib(pid);
 
     // The lagging watcher starts at the first revision.
-    let (_requests, mut lagging) = open_watch_stream(&connect(&address), vec![create_watch_request(1, "load/", "load0", 2)]).await;
+    let (_requests, mut lagging) = open_watch_stream(
+        &connect(&address),
+        vec![create_watch_request(1, "load/", "load0", 2)],
+    )
+    .await;
     let lag_started = Instant::now();
     let caught_up = Arc::new(AtomicUsize::new(0));
     let seen = caught_up.clone();
@@ -289,7 +300,9 @@ async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory()
     assert_eq!(*received.revisions.lock().unwrap(), expected);
     wait::until_async("all watchers catch up", WAIT_TIMEOUT * 10, async || {
         let received_count = caught_up.load(Ordering::SeqCst);
-        wait::require(received_count >= backlog, || format!("{received_count} events received"))
+        wait::require(received_count >= backlog, || {
+            format!("{received_count} events received")
+        })
     })
     .await;
     println!("put without watchers: {}", format_percentiles(&mut idle));
@@ -299,8 +312,14 @@ async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory()
         format_percentiles(&mut loaded[..puts_during_catch_up].to_vec()),
         format_percentiles(&mut loaded[puts_during_catch_up..].to_vec())
     );
-    println!("put beside {watchers} watchers: {}", format_percentiles(&mut loaded));
-    println!("event: {}", format_percentiles(&mut received.latencies.lock().unwrap()));
+    println!(
+        "put beside {watchers} watchers: {}",
+        format_percentiles(&mut loaded)
+    );
+    println!(
+        "event: {}",
+        format_percentiles(&mut received.latencies.lock().unwrap())
+    );
     let streams = watchers.div_ceil(WATCHERS_PER_STREAM) + 2;
     println!(
         "resident KiB: {baseline_kib} before, {with_watchers_kib} with {streams} streams and {stuck} stuck ones, {final_kib} after the \
@@ -308,7 +327,10 @@ async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory()
         load_average()
     );
     let bound = BASE_KIB + streams * STREAM_KIB + stuck * STUCK_KIB;
-    assert!(final_kib <= baseline_kib + bound, "{final_kib} KiB, {baseline_kib} before");
+    assert!(
+        final_kib <= baseline_kib + bound,
+        "{final_kib} KiB, {baseline_kib} before"
+    );
 
     // When a stuck client finally reads, it must receive every event.
     let (_requests, replies) = stuck_streams.first_mut().unwrap();
@@ -325,7 +347,11 @@ async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory()
             .map(|event| event.kv.unwrap().mod_revision);
         delivered.entry(reply.watch_id).or_default().extend(revisions);
     }
-    assert!(delivered.values().all(|revisions| *revisions == expected[&PREFIX_WATCH_ID]));
+    assert!(
+        delivered
+            .values()
+            .all(|revisions| *revisions == expected[&PREFIX_WATCH_ID])
+    );
     drop(stuck_streams);
     drop(cluster);
     tasks.stop("end of test");
@@ -366,7 +392,12 @@ async fn grant(address: &str, ids: impl Iterator<Item = i64>, ttl_s: i64) {
 
 /// Renews each of the given leases once every third of its TTL. Moves on to the next member whenever the
 /// stream fails.
-async fn renew_leases(endpoints: Vec<String>, first: usize, indices: Vec<usize>, tracker: Arc<RenewalTracker>) {
+async fn renew_leases(
+    endpoints: Vec<String>,
+    first: usize,
+    indices: Vec<usize>,
+    tracker: Arc<RenewalTracker>,
+) {
     let interval = tracker.ttl / 3 / u32::try_from(indices.len()).unwrap();
     let mut endpoint = first;
     loop {
@@ -385,7 +416,9 @@ async fn renew_leases(endpoints: Vec<String>, first: usize, indices: Vec<usize>,
             let mut next_send = Instant::now();
             for index in indices.iter().cycle() {
                 in_flight.lock().unwrap().push_back((*index, Instant::now()));
-                let send_renewal = pb::LeaseKeepAliveRequest { id: renewed_lease_id(*index) };
+                let send_renewal = pb::LeaseKeepAliveRequest {
+                    id: renewed_lease_id(*index),
+                };
                 if requests.send(send_renewal).await.is_err() {
                     return;
                 }
@@ -404,7 +437,8 @@ async fn renew_leases(endpoints: Vec<String>, first: usize, indices: Vec<usize>,
                     renewed[index] = sent;
                 } else if Instant::now() < renewed[index] + tracker.ttl {
                     let remaining = renewed[index] + tracker.ttl - Instant::now();
-                    tracker.expired_early
+                    tracker
+                        .expired_early
                         .lock()
                         .unwrap()
                         .push(format!("{index}: {remaining:?} early"));
@@ -487,7 +521,12 @@ async fn leases_survive_leader_changes_and_expire_without_renewal() {
     for renewer in 0..renewer_count {
         let indices: Vec<usize> = (renewer..renewed_count).step_by(renewer_count).collect();
         let before = Instant::now();
-        grant(&endpoints[0], indices.iter().map(|index| renewed_lease_id(*index)), ttl_i64).await;
+        grant(
+            &endpoints[0],
+            indices.iter().map(|index| renewed_lease_id(*index)),
+            ttl_i64,
+        )
+        .await;
         indices
             .iter()
             .for_each(|index| tracker.renewed.lock().unwrap()[*index] = before);
@@ -567,7 +606,10 @@ async fn leases_survive_leader_changes_and_expire_without_renewal() {
     cluster.ready().await;
 
     println!("put beside no lease: {}", format_percentiles(&mut idle));
-    println!("put beside {renewed_count} kept leases: {}", format_percentiles(&mut loaded));
+    println!(
+        "put beside {renewed_count} kept leases: {}",
+        format_percentiles(&mut loaded)
+    );
     println!(
         "put from the pause of the leader on, elections and expiry included: {}; {failed} failed",
         format_percentiles(&mut latencies_during_expiry)
@@ -578,7 +620,10 @@ async fn leases_survive_leader_changes_and_expire_without_renewal() {
         all_expired_after.unwrap(),
         load_average()
     );
-    assert!(tracker.renewals.load(Ordering::Relaxed) > 0, "no lease was renewed");
+    assert!(
+        tracker.renewals.load(Ordering::Relaxed) > 0,
+        "no lease was renewed"
+    );
     let early = tracker.expired_early.lock().unwrap().clone();
     assert!(early.is_empty(), "revoked early: {early:?}\n{}", cluster.logs());
     // Every lease that was renewed in time must still exist, on every member.

@@ -217,7 +217,13 @@ async fn an_election_has_one_leader_after_another() {
     assert_eq!(next().await, "1c");
 
     let mut second = elections.clone();
-    let waiting = async { second.campaign(campaign(second_lease, "2")).await.unwrap().into_inner() };
+    let waiting = async {
+        second
+            .campaign(campaign(second_lease, "2"))
+            .await
+            .unwrap()
+            .into_inner()
+    };
     let resign = async {
         eventually("the second candidate is waiting", async || {
             count_keys(&channel, "e/").await == 2
@@ -232,9 +238,15 @@ async fn an_election_has_one_leader_after_another() {
         .await
         .unwrap();
     assert_eq!(next().await, "2");
-    assert!(second.leader.unwrap().rev > leader_key.rev, "the fencing token grows");
+    assert!(
+        second.leader.unwrap().rev > leader_key.rev,
+        "the fencing token grows"
+    );
     assert_eq!(leader(&mut elections).await.unwrap(), "2");
-    let stale_proclaim = elections.proclaim(proclaim(&leader_key, "late")).await.unwrap_err();
+    let stale_proclaim = elections
+        .proclaim(proclaim(&leader_key, "late"))
+        .await
+        .unwrap_err();
     assert_eq!(
         (stale_proclaim.code(), stale_proclaim.message()),
         (Code::Unknown, "election: not leader")
@@ -564,7 +576,9 @@ async fn gateway_responses_match_etcd() {
                     expected.0 = 400;
                 }
                 if (actual.0, strip_server_ids(&actual.1)) != (expected.0, strip_server_ids(&expected.1)) {
-                    differences.push(format!("{path} {body}\n  ours   {actual:?}\n  etcd's {expected:?}"));
+                    differences.push(format!(
+                        "{path} {body}\n  ours   {actual:?}\n  etcd's {expected:?}"
+                    ));
                 }
             }
             assert!(differences.is_empty(), "{}", differences.join("\n"));

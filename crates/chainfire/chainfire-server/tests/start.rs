@@ -54,13 +54,21 @@ async fn startup_errors_explain_a_used_port_bad_config_and_damaged_log() {
     );
 
     cluster.members[0].kill();
-    std::fs::write(&conf, valid_config.replace("member = \"m0\"", "member = \"nobody\"")).unwrap();
+    std::fs::write(
+        &conf,
+        valid_config.replace("member = \"m0\"", "member = \"nobody\""),
+    )
+    .unwrap();
     let (code, output) = cluster.members[0].run_to_exit();
     assert!(
         code != Some(0) && output.contains("`nobody` is not listed in [[chainfire.members]]"),
         "{output}"
     );
-    std::fs::write(&conf, valid_config.replace("[chainfire]", "[chainfire]\nunknown = 1")).unwrap();
+    std::fs::write(
+        &conf,
+        valid_config.replace("[chainfire]", "[chainfire]\nunknown = 1"),
+    )
+    .unwrap();
     let (code, output) = cluster.members[0].run_to_exit();
     assert!(code != Some(0) && output.contains("unknown"), "{output}");
     std::fs::write(&conf, valid_config).unwrap();
@@ -73,7 +81,10 @@ async fn startup_errors_explain_a_used_port_bad_config_and_damaged_log() {
     );
     // A second start must fail too: the first must not have "repaired" the log by discarding records.
     let (code, second_output) = cluster.members[0].run_to_exit();
-    assert!(code != Some(0) && second_output.contains("damaged"), "{second_output}");
+    assert!(
+        code != Some(0) && second_output.contains("damaged"),
+        "{second_output}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -143,7 +154,11 @@ fn resource_usage(pid: u32) -> (u64, u64) {
 async fn idle_member_uses_little_memory_and_cpu() {
     let cluster = Cluster::start(3).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let before: Vec<(u64, u64)> = cluster.members.iter().map(|member| resource_usage(member.pid())).collect();
+    let before: Vec<(u64, u64)> = cluster
+        .members
+        .iter()
+        .map(|member| resource_usage(member.pid()))
+        .collect();
     let seconds = 10;
     tokio::time::sleep(Duration::from_secs(seconds)).await;
     for (member, before) in cluster.members.iter().zip(before) {

@@ -137,7 +137,10 @@ async fn kill_during_reclamation_keeps_data_and_reclamation_resumes() {
             assert!(pairs(&mut kv, revision).await == *expected, "at {revision}");
         }
         let (_, current_size) = hash_and_size(&cluster, 0).await;
-        assert!(current_size <= previous_size, "{current_size} bytes after {previous_size}");
+        assert!(
+            current_size <= previous_size,
+            "{current_size} bytes after {previous_size}"
+        );
         previous_size = current_size;
     }
     // The hash does not depend on how far reclamation has progressed. A physical compaction responds only
@@ -339,7 +342,10 @@ async fn only_the_member_with_corrupt_state_stops() {
         let running = process.is_running();
         assert_eq!(running, member != corrupt, "member {member}");
     }
-    assert_eq!(&healthy_client.get("outcome").await.unwrap().unwrap().value[..], b"then");
+    assert_eq!(
+        &healthy_client.get("outcome").await.unwrap().unwrap().value[..],
+        b"then"
+    );
     // The state is still corrupt after a restart, so the member stops again.
     cluster.members[corrupt].start();
     wait::until_async("the corrupt member stops", WAIT_TIMEOUT, async || {

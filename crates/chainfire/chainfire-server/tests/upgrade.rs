@@ -166,7 +166,10 @@ async fn members_restart_one_by_one_and_no_call_fails() {
         cluster.members[n].start();
         cluster.ready().await;
         let before = written();
-        eventually("writes resume", async || written() > before + 50 || !workload.should_continue()).await;
+        eventually("writes resume", async || {
+            written() > before + 50 || !workload.should_continue()
+        })
+        .await;
         stops += 1;
         leadership_transfers = cluster
             .logs()
@@ -209,10 +212,12 @@ async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_
     if test_env::requires_full("the upgrade from the baseline release") {
         return;
     }
-    let Some(old_program) =
-        std::env::var_os(BASELINE_ENV_VAR).map(|baseline_dir| PathBuf::from(baseline_dir).join(PREVIOUS_RELEASE).join("hearthd"))
+    let Some(old_program) = std::env::var_os(BASELINE_ENV_VAR)
+        .map(|baseline_dir| PathBuf::from(baseline_dir).join(PREVIOUS_RELEASE).join("hearthd"))
     else {
-        return test_env::skip(format_args!("{BASELINE_ENV_VAR} is not set; ./test --full sets it"));
+        return test_env::skip(format_args!(
+            "{BASELINE_ENV_VAR} is not set; ./test --full sets it"
+        ));
     };
     let baseline_dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start_release(baseline_dir, 3, "", None, Some(old_program.clone())).await;
@@ -278,7 +283,10 @@ async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_
     let stored = root.list("w/").await.unwrap();
     assert_eq!(stored.kvs.len() as u64, count, "an acknowledged write is gone");
     let lease_status = root.lease_time_to_live(lease.id()).await.unwrap();
-    assert!(lease_status.ttl > 0 && lease_status.granted_ttl == 600, "{lease_status:?}");
+    assert!(
+        lease_status.ttl > 0 && lease_status.granted_ttl == 600,
+        "{lease_status:?}"
+    );
     // A lease that was granted by the earlier release can be revoked, which deletes its key.
     root.lease_revoke(lease.id()).await.unwrap();
     assert!(root.get("kept").await.unwrap().is_none());

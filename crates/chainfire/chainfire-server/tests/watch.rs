@@ -277,7 +277,9 @@ async fn watch_transcript_matches_etcd() {
     let chainfire_transcript = run_script(channel(&cluster)).await;
     let dir = tempfile::tempdir().unwrap();
     let Some((_etcd, etcd)) = start_etcd(dir.path()) else {
-        println!("SKIPPED: the comparison, etcd is not installed (apt install etcd-server)\n{chainfire_transcript:#?}");
+        println!(
+            "SKIPPED: the comparison, etcd is not installed (apt install etcd-server)\n{chainfire_transcript:#?}"
+        );
         return;
     };
     common::eventually("etcd serves", async || {
@@ -383,7 +385,9 @@ async fn large_revision_is_fragmented_only_on_request() {
     kv.delete_range(all).await.unwrap();
     let mut unfragmented = Vec::new();
     let mut fragments = Vec::new();
-    while unfragmented.iter().sum::<usize>() < 192 || fragments.iter().map(|(count, _)| count).sum::<usize>() < 192 {
+    while unfragmented.iter().sum::<usize>() < 192
+        || fragments.iter().map(|(count, _)| count).sum::<usize>() < 192
+    {
         let reply = stream.next().await;
         match reply.watch_id {
             1 => unfragmented.push(reply.events.len()),

@@ -129,7 +129,10 @@ impl StateMachine for AuditedMachine {
         self.applied = index;
         let digest = self.member.digest()?;
         let digests = self.audit.digests.lock().unwrap_or_else(PoisonError::into_inner);
-        if digests.get(&index).is_some_and(|sender_digest| *sender_digest != digest) {
+        if digests
+            .get(&index)
+            .is_some_and(|sender_digest| *sender_digest != digest)
+        {
             let message = format!(
                 "node {} restored a state at {index} that differs from the sender's",
                 self.node

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 
 use chainfire_client::wire::etcdserverpb as pb;
 use chainfire_core::OpError;
-use chainfire_member::simulation::{CommandResponse, Command};
+use chainfire_member::simulation::{Command, CommandResponse};
 use raft_host::{Input, ProposeError, Reply};
 use testkit::sim::{Fault, GROUP, MS, SimRng, World};
 
 use crate::ops::{ClientRequest, OpGenerator};
-use crate::{PendingRequest, Bug, Chainfire, Event};
+use crate::{Bug, Chainfire, Event, PendingRequest};
 
 /// A client abandons an operation after this time, and records its outcome as unknown.
 const OPERATION_TIMEOUT_US: u64 = 3_500 * MS;
@@ -184,7 +184,9 @@ fn submit(world: &mut World<'_, Chainfire>, client: u32, op: u64, node: u64, req
             }),
             Err(error) => complete(world, client, op, world.now, Outcome::Refused(error), 0),
         },
-        ClientRequest::Range(range) if range.serializable || has_stale_read_bug => read(world, client, op, node, world.now),
+        ClientRequest::Range(range) if range.serializable || has_stale_read_bug => {
+            read(world, client, op, node, world.now)
+        }
         ClientRequest::Range(_) | ClientRequest::Read(_) => {
             world.send_request(node, pending, |id| Input::ReadIndex { group: GROUP, id });
         }
@@ -298,7 +300,9 @@ pub(crate) fn on_reply(
                 applied.index,
             );
         }
-        Reply::Proposed(_, Err(ProposeError::Unknown | ProposeError::Stopped)) => on_no_reply(world, client, op),
+        Reply::Proposed(_, Err(ProposeError::Unknown | ProposeError::Stopped)) => {
+            on_no_reply(world, client, op)
+        }
         _ => complete(world, client, op, at, Outcome::Dropped, 0),
     }
 }

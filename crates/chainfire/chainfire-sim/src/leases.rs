@@ -7,7 +7,7 @@ use chainfire_member::simulation::{Command, LeaseStep};
 use raft_host::{Input, LeaderInfo, Reply, Role};
 use testkit::sim::{GROUP, MS, SimRng, World};
 
-use crate::{PendingRequest, Bug, Chainfire, Event};
+use crate::{Bug, Chainfire, Event, PendingRequest};
 
 /// Maximum time between two checks of the leader's lease timers.
 const MAX_TIMER_CHECK_INTERVAL_US: u64 = 150 * MS;
@@ -104,7 +104,12 @@ pub(crate) fn on_granted(world: &mut World<'_, Chainfire>, id: i64, ttl_s: i64, 
 
 /// Records that a client has revoked a lease.
 pub(crate) fn on_revoked(world: &mut World<'_, Chainfire>, id: i64) {
-    world.service.clients.generator.leases.retain(|other| *other != id);
+    world
+        .service
+        .clients
+        .generator
+        .leases
+        .retain(|other| *other != id);
     world.service.clients.generator.revoked_leases.push(id);
     if let Some(lease) = world.service.leases.latest_grant(id) {
         lease.is_abandoned = true;
@@ -140,7 +145,12 @@ pub(crate) fn keep_alive(world: &mut World<'_, Chainfire>, lease: usize) {
     if is_draining || should_abandon {
         state.is_abandoned = true;
         let id = state.id;
-        world.service.clients.generator.leases.retain(|other| *other != id);
+        world
+            .service
+            .clients
+            .generator
+            .leases
+            .retain(|other| *other != id);
         return;
     }
     state.renewals.push(Renewal {
@@ -176,7 +186,12 @@ pub(crate) fn keep_alive(world: &mut World<'_, Chainfire>, lease: usize) {
 }
 
 /// Handles a renewal that another member has forwarded to this one.
-pub(crate) fn on_forwarded_renewal(world: &mut World<'_, Chainfire>, from: u64, to: u64, attempt: RenewalAttempt) {
+pub(crate) fn on_forwarded_renewal(
+    world: &mut World<'_, Chainfire>,
+    from: u64,
+    to: u64,
+    attempt: RenewalAttempt,
+) {
     if world.free_at(to) > world.now {
         world.schedule(world.free_at(to), Event::PeerRenew { from, to, attempt });
     } else if world.view(to).is_some() && world.connected(from, to) {
@@ -243,7 +258,11 @@ fn renew(world: &mut World<'_, Chainfire>, node: u64, attempt: RenewalAttempt, a
 
 /// Delivers the result of a renewal to the owner. A TTL of 0 means that the lease no longer exists.
 pub(crate) fn on_renewed(world: &mut World<'_, Chainfire>, attempt: RenewalAttempt, ttl_s: i64) {
-    world.record_trace(&[attempt.lease as u64, attempt.renewal_index as u64, ttl_s.cast_unsigned()]);
+    world.record_trace(&[
+        attempt.lease as u64,
+        attempt.renewal_index as u64,
+        ttl_s.cast_unsigned(),
+    ]);
     let mut abandoned_id = None;
     let now = world.now;
     let leases = &mut world.service.leases;
@@ -262,10 +281,19 @@ pub(crate) fn on_renewed(world: &mut World<'_, Chainfire>, attempt: RenewalAttem
         }
     }
     if let Some(id) = abandoned_id {
-        world.service.clients.generator.leases.retain(|other| *other != id);
+        world
+            .service
+            .clients
+            .generator
+            .leases
+            .retain(|other| *other != id);
     }
-    world.faults.add_service_event("LeaseRenewed", u64::from(ttl_s > 0));
-    world.faults.add_service_event("LeaseFoundGone", u64::from(ttl_s == 0));
+    world
+        .faults
+        .add_service_event("LeaseRenewed", u64::from(ttl_s > 0));
+    world
+        .faults
+        .add_service_event("LeaseFoundGone", u64::from(ttl_s == 0));
 }
 
 /// Handles a change of leader or term on a member. Its lease task notices the change after a delay.
@@ -328,13 +356,30 @@ pub(crate) fn on_leader_barrier(
     at: u64,
 ) {
     if !matches!(reply, Reply::Read(_, Ok(_))) {
-        return world.schedule(at + 100 * MS, Event::RetryLeaderBarrier { node, incarnation, term });
+        return world.schedule(
+            at + 100 * MS,
+            Event::RetryLeaderBarrier {
+                node,
+                incarnation,
+                term,
+            },
+        );
     }
     crate::set_clock(world, node);
-    if let Some(view) = world.view(node).filter(|view| view.observed_role == (term, Role::Leader)) {
+    if let Some(view) = world
+        .view(node)
+        .filter(|view| view.observed_role == (term, Role::Leader))
+    {
         view.member.begin_leading(term);
         world.service.leases.timer_starts.push(at);
-        world.schedule(at, Event::CheckLeaseTimers { node, incarnation, term });
+        world.schedule(
+            at,
+            Event::CheckLeaseTimers {
+                node,
+                incarnation,
+                term,
+            },
+        );
     }
 }
 
@@ -343,12 +388,19 @@ pub(crate) fn check_timers(world: &mut World<'_, Chainfire>, node: u64, incarnat
     if world.generation(node) != incarnation {
         return;
     }
-    let next_check = Event::CheckLeaseTimers { node, incarnation, term };
+    let next_check = Event::CheckLeaseTimers {
+        node,
+        incarnation,
+        term,
+    };
     if world.free_at(node) > world.now {
         return world.schedule(world.free_at(node), next_check);
     }
     crate::set_clock(world, node);
-    let Some(view) = world.view(node).filter(|view| view.observed_role == (term, Role::Leader)) else {
+    let Some(view) = world
+        .view(node)
+        .filter(|view| view.observed_role == (term, Role::Leader))
+    else {
         return;
     };
     match view.member.next_lease_step() {
@@ -466,5 +518,12 @@ pub(crate) fn on_lease_command_reply(
         }
     }
     let pause = if failed { 500 * MS } else { 0 };
-    world.schedule(at + pause, Event::CheckLeaseTimers { node, incarnation, term });
+    world.schedule(
+        at + pause,
+        Event::CheckLeaseTimers {
+            node,
+            incarnation,
+            term,
+        },
+    );
 }

@@ -45,7 +45,7 @@ use testkit::sim::{self, BootContext, Fault, MS, Options, Report, Service, SimRn
 
 use audit::{AuditedMachine, SharedAudit};
 use clients::{Clients, Outcome};
-use leases::{RenewalAttempt, Leases};
+use leases::{Leases, RenewalAttempt};
 use watchers::Watchers;
 
 pub use bug::Bug;
@@ -84,7 +84,6 @@ pub struct MemberView {
 /// Events of a member's lease task carry the incarnation of its process, so that they are ignored after a
 /// restart.
 #[derive(Debug)]
-#[expect(missing_docs, reason = "the handlers document the fields")]
 #[expect(private_interfaces, reason = "only this crate constructs events")]
 pub enum Event {
     /// A client starts its next operation.
@@ -94,7 +93,11 @@ pub enum Event {
     /// A lease's owner sends a renewal.
     KeepAlive { lease: usize },
     /// A forwarded renewal reaches the leader.
-    PeerRenew { from: u64, to: u64, attempt: RenewalAttempt },
+    PeerRenew {
+        from: u64,
+        to: u64,
+        attempt: RenewalAttempt,
+    },
     /// The leader retries a renewal.
     RetryRenewal { node: u64, attempt: RenewalAttempt },
     /// The result of a forwarded renewal reaches the lease's owner.
@@ -135,7 +138,6 @@ pub enum Event {
 
 /// Identifies a request that is waiting for a reply from a member's Raft host.
 #[derive(Debug)]
-#[expect(missing_docs, reason = "the handlers document the fields")]
 #[expect(private_interfaces, reason = "only this crate constructs requests")]
 pub enum PendingRequest {
     /// A client's proposal or linearizable read.
@@ -207,7 +209,14 @@ impl Service for Chainfire {
             audit: self.audit.clone(),
         };
         let observed_role = (0, Role::Follower);
-        Ok((boot.one_group(Box::new(machine)), MemberView { member, clock, observed_role }))
+        Ok((
+            boot.one_group(Box::new(machine)),
+            MemberView {
+                member,
+                clock,
+                observed_role,
+            },
+        ))
     }
 
     fn on_start(world: &mut World<'_, Chainfire>) {
@@ -227,9 +236,19 @@ impl Service for Chainfire {
             Event::PeerRenew { from, to, attempt } => leases::on_forwarded_renewal(world, from, to, attempt),
             Event::RetryRenewal { node, attempt } => leases::retry_renewal(world, node, attempt),
             Event::Renewed { attempt, ttl_s } => leases::on_renewed(world, attempt, ttl_s),
-            Event::LeaderChangeObserved { node, incarnation } => leases::observe_leader_change(world, node, incarnation),
-            Event::RetryLeaderBarrier { node, incarnation, term } => leases::start_leader_barrier(world, node, incarnation, term),
-            Event::CheckLeaseTimers { node, incarnation, term } => leases::check_timers(world, node, incarnation, term),
+            Event::LeaderChangeObserved { node, incarnation } => {
+                leases::observe_leader_change(world, node, incarnation)
+            }
+            Event::RetryLeaderBarrier {
+                node,
+                incarnation,
+                term,
+            } => leases::start_leader_barrier(world, node, incarnation, term),
+            Event::CheckLeaseTimers {
+                node,
+                incarnation,
+                term,
+            } => leases::check_timers(world, node, incarnation, term),
             Event::Expire {
                 node,
                 incarnation,
@@ -266,13 +285,17 @@ impl Service for Chainfire {
                 clients::on_reply(world, client, op, node, reply, at);
             }
             PendingRequest::Renew { attempt } => leases::on_renewal_barrier(world, node, attempt, &reply, at),
-            PendingRequest::LeaderBarrier { incarnation, term } => leases::on_leader_barrier(world, node, incarnation, term, &reply, at),
+            PendingRequest::LeaderBarrier { incarnation, term } => {
+                leases::on_leader_barrier(world, node, incarnation, term, &reply, at)
+            }
             PendingRequest::Expire {
                 incarnation,
                 term,
                 command,
                 ids,
-            } => leases::on_lease_command_reply(world, node, (incarnation, term), (&command, &ids), &reply, at),
+            } => {
+                leases::on_lease_command_reply(world, node, (incarnation, term), (&command, &ids), &reply, at)
+            }
         }
     }
 

@@ -13,7 +13,7 @@ use chainfire_client::wire::{
     mvccpb::{Event, KeyValue, event::EventType},
 };
 use chainfire_core::OpError;
-use chainfire_member::simulation::{CommandResponse, Command};
+use chainfire_member::simulation::{Command, CommandResponse};
 
 /// The shortest TTL that is granted, in seconds.
 const MIN_TTL_S: i64 = 2;
@@ -270,7 +270,8 @@ impl Model {
                 .filter(|kv| in_range(&kv.key, &compare.key, &compare.range_end))
                 .peekable();
             if pairs.peek().is_none() {
-                return compare.target() != CompareTarget::Value && comparison_holds(compare, &KeyValue::default());
+                return compare.target() != CompareTarget::Value
+                    && comparison_holds(compare, &KeyValue::default());
             }
             pairs.all(|kv| comparison_holds(compare, kv))
         })
@@ -364,9 +365,22 @@ impl Model {
     }
 
     /// Evaluates a range request as if `current_revision` were the latest revision. Ignores compaction.
-    pub(crate) fn range_at(&self, range: &pb::RangeRequest, current_revision: i64) -> Option<pb::RangeResponse> {
-        let read_revision = if range.revision > 0 { range.revision } else { current_revision };
-        Some(evaluate_range(self.state(read_revision).filter(|_| read_revision <= current_revision)?, range, current_revision))
+    pub(crate) fn range_at(
+        &self,
+        range: &pb::RangeRequest,
+        current_revision: i64,
+    ) -> Option<pb::RangeResponse> {
+        let read_revision = if range.revision > 0 {
+            range.revision
+        } else {
+            current_revision
+        };
+        Some(evaluate_range(
+            self.state(read_revision)
+                .filter(|_| read_revision <= current_revision)?,
+            range,
+            current_revision,
+        ))
     }
 
     /// Evaluates a read-only transaction as if `current_revision` were the latest revision. Ignores

@@ -188,8 +188,14 @@ impl OpGenerator {
                 let version = i64::try_from(self.rng.below(4)).unwrap_or(0);
                 (CompareTarget::Version, TargetUnion::Version(version))
             }
-            1 => (CompareTarget::Create, TargetUnion::CreateRevision(self.nearby_revision())),
-            2 => (CompareTarget::Mod, TargetUnion::ModRevision(self.nearby_revision())),
+            1 => (
+                CompareTarget::Create,
+                TargetUnion::CreateRevision(self.nearby_revision()),
+            ),
+            2 => (
+                CompareTarget::Mod,
+                TargetUnion::ModRevision(self.nearby_revision()),
+            ),
             3 => {
                 let value = format!("v{}", self.next_value.saturating_sub(self.rng.below(12)));
                 (CompareTarget::Value, TargetUnion::Value(value.into()))

@@ -7,7 +7,9 @@
 
 use bytes::Bytes;
 use chainfire_core::KeyRange;
-use chainfire_core::watch::{CreateWatcher, WatchFilter, Limits, Mark, NO_WATCHER, PullOutcome, Response, ResponseKind, Stream};
+use chainfire_core::watch::{
+    CreateWatcher, Limits, Mark, NO_WATCHER, PullOutcome, Response, ResponseKind, Stream, WatchFilter,
+};
 use testkit::sim::{MS, SimRng, World};
 
 use crate::{Chainfire, Event};
@@ -136,7 +138,11 @@ impl Watchers {
     /// Marks the watchers that are still open at the end of the run.
     pub(crate) fn finish(&mut self) {
         for client in &self.clients {
-            for current in client.subscriptions.iter().filter_map(|subscription| subscription.current) {
+            for current in client
+                .subscriptions
+                .iter()
+                .filter_map(|subscription| subscription.current)
+            {
                 if let Some(watcher) = self.all.get_mut(current) {
                     watcher.open = client.session.is_some();
                 }
@@ -217,7 +223,9 @@ fn is_connected(world: &World<'_, Chainfire>, client: usize) -> bool {
     let is_draining = world.service.clients.is_draining;
     session.is_some_and(|s| {
         // At the end of a run, clients leave a member that has been removed but has not noticed.
-        world.view(s.node).is_some() && world.generation(s.node) == s.incarnation && (!is_draining || world.is_member(s.node))
+        world.view(s.node).is_some()
+            && world.generation(s.node) == s.incarnation
+            && (!is_draining || world.is_member(s.node))
     })
 }
 
@@ -298,7 +306,11 @@ fn create_missing_watchers(world: &mut World<'_, Chainfire>, client: usize) {
     let mut enrolled = Vec::new();
     let mut resumed = 0;
     for subscription in &mut client_state.subscriptions {
-        let Some(session) = client_state.session.as_mut().filter(|_| subscription.current.is_none()) else {
+        let Some(session) = client_state
+            .session
+            .as_mut()
+            .filter(|_| subscription.current.is_none())
+        else {
             continue;
         };
         subscription.current = Some(watchers.all.len());
@@ -358,7 +370,11 @@ fn replace_subscription(world: &mut World<'_, Chainfire>, client: usize) {
         return;
     };
     let old = std::mem::replace(old, new);
-    let current_revision = client_state.session.as_ref().map(|session| session.notified_revision).unwrap_or(0);
+    let current_revision = client_state
+        .session
+        .as_ref()
+        .map(|session| session.notified_revision)
+        .unwrap_or(0);
     if let (Some(current), Some(session)) = (old.current, client_state.session.as_mut()) {
         session
             .stream
@@ -396,7 +412,12 @@ fn trigger_progress(world: &mut World<'_, Chainfire>, client: usize, is_requeste
 }
 
 /// Completes the registration of a watcher on its member.
-pub(crate) fn on_enrolled(world: &mut World<'_, Chainfire>, client: usize, session_number: u64, watch_id: i64) {
+pub(crate) fn on_enrolled(
+    world: &mut World<'_, Chainfire>,
+    client: usize,
+    session_number: u64,
+    watch_id: i64,
+) {
     notify_published(world, client, session_number);
     if let Some(session) = world.service.watchers.session(client, session_number) {
         let notified_revision = session.notified_revision;
@@ -433,7 +454,8 @@ fn schedule_pump(world: &mut World<'_, Chainfire>, client: usize, at: u64) {
         .clients
         .get_mut(client)
         .and_then(|c| c.session.as_mut());
-    let Some(session) = session.filter(|session| session.pump_at.is_none_or(|scheduled| at < scheduled)) else {
+    let Some(session) = session.filter(|session| session.pump_at.is_none_or(|scheduled| at < scheduled))
+    else {
         return;
     };
     session.pump_at = Some(at);
@@ -460,7 +482,11 @@ fn notify_published(world: &mut World<'_, Chainfire>, client: usize, session_num
     let one_at_a_time = world.service.watchers.rng.chance(500);
     let session = world.service.watchers.session(client, session_number)?;
     while session.notified_revision < published {
-        let last = if one_at_a_time { session.notified_revision + 1 } else { published };
+        let last = if one_at_a_time {
+            session.notified_revision + 1
+        } else {
+            published
+        };
         session.stream.mark_all(Mark {
             first: session.notified_revision + 1,
             last,
@@ -589,7 +615,12 @@ fn send(world: &mut World<'_, Chainfire>, client: usize, session_number: u64, re
 }
 
 /// Delivers a response to its client, and records it for the checker.
-pub(crate) fn on_response(world: &mut World<'_, Chainfire>, client: usize, session_number: u64, response: Response) {
+pub(crate) fn on_response(
+    world: &mut World<'_, Chainfire>,
+    client: usize,
+    session_number: u64,
+    response: Response,
+) {
     let now = world.now;
     world.record_trace(&[
         client as u64,
@@ -611,10 +642,16 @@ pub(crate) fn on_response(world: &mut World<'_, Chainfire>, client: usize, sessi
     let stream_wide = response.watch_id == NO_WATCHER && response.kind == ResponseKind::Progress;
     let mut kind = None;
     for subscription in &mut client_state.subscriptions {
-        let Some(watcher) = subscription.current.and_then(|current| watchers.all.get_mut(current)) else {
+        let Some(watcher) = subscription
+            .current
+            .and_then(|current| watchers.all.get_mut(current))
+        else {
             continue;
         };
-        let created = watcher.responses.iter().any(|(_, received)| received.kind == ResponseKind::Created);
+        let created = watcher
+            .responses
+            .iter()
+            .any(|(_, received)| received.kind == ResponseKind::Created);
         if (stream_wide && created) || subscription.current == index {
             watcher.responses.push((now, response.clone()));
             kind = Some(subscription.advance(&response));

@@ -88,7 +88,10 @@ impl Stream {
         // No limit is needed here: the store limits the size of each response and the number of responses per
         // message.
         let mut stub = stub(connection).max_decoding_message_size(usize::MAX);
-        let responses = timeout(ATTEMPT_TIMEOUT, stub.batch_commands(body)).await.ok()?.ok()?;
+        let responses = timeout(ATTEMPT_TIMEOUT, stub.batch_commands(body))
+            .await
+            .ok()?
+            .ok()?;
         Some(Stream {
             requests,
             responses: responses.into_inner(),
@@ -99,11 +102,19 @@ impl Stream {
 
     /// Sends requests and delivers responses until the stream breaks, the store stops responding, or the
     /// stream is idle.
-    async fn serve(&mut self, calls: &mut Vec<(Asked, ReplySender)>, queue: &mut mpsc::Receiver<(Asked, ReplySender)>) {
+    async fn serve(
+        &mut self,
+        calls: &mut Vec<(Asked, ReplySender)>,
+        queue: &mut mpsc::Receiver<(Asked, ReplySender)>,
+    ) {
         let mut last_response_at = Instant::now();
         while self.send(calls) {
             let free_slots = MAX_IN_FLIGHT - self.in_flight.len();
-            let max_silence = if self.in_flight.is_empty() { IDLE_TIMEOUT } else { ATTEMPT_TIMEOUT };
+            let max_silence = if self.in_flight.is_empty() {
+                IDLE_TIMEOUT
+            } else {
+                ATTEMPT_TIMEOUT
+            };
             tokio::select! {
                 biased;
                 message = self.responses.message() => {

@@ -13,9 +13,9 @@ use prost::Message;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
-use crate::txn_status::BlockingLock;
 use crate::pd::next_start;
 use crate::router::Router;
+use crate::txn_status::BlockingLock;
 use crate::wire::errorpb;
 use crate::wire::own::content_client::ContentClient;
 use crate::wire::own::{Obstacle, ReadReply, ReadRequest};
@@ -156,7 +156,11 @@ impl Content {
                 let stub = ContentClient::new(target.connection);
                 async move {
                     let mut stub = stub.max_decoding_message_size(MAX_REPLY_BYTES);
-                    let reply = stub.read(request).await.map_err(explain_unimplemented)?.into_inner();
+                    let reply = stub
+                        .read(request)
+                        .await
+                        .map_err(explain_unimplemented)?
+                        .into_inner();
                     Ok((region_error(&reply)?, String::new(), reply))
                 }
             })
@@ -224,7 +228,9 @@ impl Content {
             match self.resolver.status_of_lock(&lock, self.ts, now).await? {
                 Some(Fate::Running) => running = Some(lock),
                 Some(Fate::Committed(commit_ts)) if commit_ts <= self.ts => {
-                    self.resolver.resolve_locks_in_region(&lock.key, lock.start_ts, commit_ts).await?;
+                    self.resolver
+                        .resolve_locks_in_region(&lock.key, lock.start_ts, commit_ts)
+                        .await?;
                 }
                 Some(Fate::Committed(_) | Fate::RolledBack) | None => {
                     self.bypassed_txns.insert(lock.start_ts);

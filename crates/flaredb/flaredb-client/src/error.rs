@@ -42,7 +42,9 @@ pub enum NamingError {
 impl NamingError {
     /// Moves a name conflict into the inner result, leaving the outer one for the failures that the client's
     /// retry loop handles.
-    pub(crate) fn from_reply<T>(reply: Result<tonic::Response<T>, Status>) -> Result<Result<T, Self>, Status> {
+    pub(crate) fn from_reply<T>(
+        reply: Result<tonic::Response<T>, Status>,
+    ) -> Result<Result<T, Self>, Status> {
         match reply {
             Err(status) if status.code() == Code::AlreadyExists => {
                 Ok(Err(Self::Taken(status.message().to_owned())))
@@ -91,7 +93,11 @@ impl Error {
     /// as text, so [`DATABASE_FULL_MESSAGE`] is part of the protocol, and this is the one place that reads it.
     pub fn quota_exceeded(&self) -> Option<&str> {
         match self {
-            Error::Invalid(message) if message.starts_with("the database `") && message.contains(DATABASE_FULL_MESSAGE) => Some(message),
+            Error::Invalid(message)
+                if message.starts_with("the database `") && message.contains(DATABASE_FULL_MESSAGE) =>
+            {
+                Some(message)
+            }
             _ => None,
         }
     }

@@ -19,7 +19,6 @@ mod batcher;
 mod content;
 mod erase;
 mod error;
-mod txn_status;
 pub mod gateway;
 pub mod import;
 mod kv;
@@ -32,12 +31,12 @@ mod remote;
 mod router;
 mod split;
 pub mod summary;
+mod txn_status;
 pub mod wire;
 
 pub use content::{Content, Item};
 pub use erase::Eraser;
 pub use error::{Error, NamingError};
-pub use txn_status::{Fate, Fates};
 pub use flaredb_core::keys::{DEFAULT, IAM, KeyspaceId, METRICS, Mode, prefix_end};
 pub use flaredb_core::tso::physical_ms;
 pub use kv::Kv;
@@ -45,6 +44,7 @@ pub use pd::{Pd, Route};
 pub use raw::{Pair, Raw, Swap};
 pub use region::{from_wire, to_wire};
 pub use split::Splitter;
+pub use txn_status::{Fate, Fates};
 
 /// Result of this crate's calls.
 pub type Result<T> = std::result::Result<T, Error>;

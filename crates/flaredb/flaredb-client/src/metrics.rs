@@ -137,7 +137,10 @@ pub async fn course(raw: &Raw, metric: &str, since_ms: u64) -> Result<BTreeMap<S
         for series in block.series {
             let samples = block.times_ms.iter().copied().zip(series.values);
             let in_range = samples.filter(|(time_ms, value)| *time_ms >= since_ms && !value.is_nan());
-            samples_by_labels.entry(series.labels).or_default().extend(in_range);
+            samples_by_labels
+                .entry(series.labels)
+                .or_default()
+                .extend(in_range);
         }
     }
     samples_by_labels.retain(|_, samples| !samples.is_empty());

@@ -103,7 +103,11 @@ impl Pd {
     async fn find_leader(&self) -> bool {
         for (_, endpoint) in &self.0.endpoints {
             let mut stub = PdClient::new(endpoint.clone());
-            let members = timeout(ATTEMPT_TIMEOUT, stub.get_members(pdpb::GetMembersRequest::default())).await;
+            let members = timeout(
+                ATTEMPT_TIMEOUT,
+                stub.get_members(pdpb::GetMembersRequest::default()),
+            )
+            .await;
             let Ok(Ok(members)) = members else { continue };
             let urls = members.into_inner().leader.map(|leader| leader.client_urls);
             let url = urls.into_iter().flatten().next().unwrap_or_default();
@@ -138,7 +142,9 @@ impl Pd {
             let Some(channel) = channels.get(index) else {
                 return Err(Error::Address(String::new()));
             };
-            let attempt_timeout = deadline.saturating_duration_since(Instant::now()).min(ATTEMPT_TIMEOUT);
+            let attempt_timeout = deadline
+                .saturating_duration_since(Instant::now())
+                .min(ATTEMPT_TIMEOUT);
             let error = match timeout(attempt_timeout, attempt(channel.clone())).await {
                 Ok(Ok(response)) => return Ok(response),
                 Ok(Err(status)) => match Error::from_status(&status) {
@@ -172,7 +178,9 @@ impl Pd {
                 match timeout(SLOW_CALL_TIMEOUT, attempt(endpoint)).await {
                     Ok(Ok(response)) => return Ok(response),
                     // This placement driver is not the leader, or is unreachable.
-                    Ok(Err(status)) if status.code() == Code::Unavailable => last_error = Error::from_status(&status),
+                    Ok(Err(status)) if status.code() == Code::Unavailable => {
+                        last_error = Error::from_status(&status)
+                    }
                     Ok(Err(status)) => return Err(Error::Invalid(status.message().to_owned())),
                     Err(_) => return Err(Error::Unknown("timed out".to_owned())),
                 }

@@ -233,7 +233,13 @@ impl Raw {
         Ok(pairs.into_iter().map(|pair| pair.key).collect())
     }
 
-    async fn scan_regions(&self, start: &[u8], end: &[u8], limit: usize, key_only: bool) -> Result<Vec<Pair>> {
+    async fn scan_regions(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        limit: usize,
+        key_only: bool,
+    ) -> Result<Vec<Pair>> {
         let (_, keyspace_end) = keys::bounds(Mode::Raw, self.keyspace);
         let mut from = self.prefixed_key(start);
         let to = if end.is_empty() {

@@ -136,7 +136,9 @@ impl Router {
             let reason = match self.attempt(key, &attempt).await {
                 Ok(response) => return Ok(response),
                 Err(AttemptError::Permanent(error)) => return Err(error),
-                Err(AttemptError::OutcomeUnknown(reason)) if !is_idempotent => return Err(Error::Unknown(reason)),
+                Err(AttemptError::OutcomeUnknown(reason)) if !is_idempotent => {
+                    return Err(Error::Unknown(reason));
+                }
                 Err(AttemptError::OutcomeUnknown(reason) | AttemptError::NotApplied(reason)) => reason,
             };
             if Instant::now() + backoff >= deadline {
@@ -253,7 +255,9 @@ impl Router {
             .map(|l| l.store_id);
         let mut routes = lock(&self.0.routes);
         match (hint, routes.get_mut(&route.region.start)) {
-            (Some(store), Some(cached)) if cached.region.replica(store).is_some() => cached.leader = Some(store),
+            (Some(store), Some(cached)) if cached.region.replica(store).is_some() => {
+                cached.leader = Some(store)
+            }
             _ => drop(routes.remove(&route.region.start)),
         }
     }

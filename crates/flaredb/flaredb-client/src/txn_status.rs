@@ -116,7 +116,8 @@ impl Fates {
             Some(Fate::Running) => return Ok(Resolution::Wait),
             None => return Ok(Resolution::Bypass),
         };
-        self.resolve_locks_in_region(&lock.key, lock.start_ts, commit_ts).await?;
+        self.resolve_locks_in_region(&lock.key, lock.start_ts, commit_ts)
+            .await?;
         Ok(Resolution::Removed)
     }
 
@@ -140,7 +141,12 @@ impl Fates {
     ///
     /// `None` means that the transaction is running and will commit after `ts`. A transaction whose TTL has
     /// not expired is never rolled back.
-    pub(crate) async fn status_of_lock(&self, lock: &BlockingLock, ts: u64, now: u64) -> Result<Option<Fate>> {
+    pub(crate) async fn status_of_lock(
+        &self,
+        lock: &BlockingLock,
+        ts: u64,
+        now: u64,
+    ) -> Result<Option<Fate>> {
         let expires_at_ms = physical_ms(lock.start_ts).saturating_add(lock.ttl_ms);
         let request = kv::CheckTxnStatusRequest {
             primary_key: lock.primary.clone(),
@@ -168,7 +174,12 @@ impl Fates {
 
     /// Resolves a transaction's remaining locks in the region of `key`: commits them at `commit_ts`, or rolls
     /// them back if `commit_ts` is 0.
-    pub(crate) async fn resolve_locks_in_region(&self, key: &Bytes, start_ts: u64, commit_ts: u64) -> Result<()> {
+    pub(crate) async fn resolve_locks_in_region(
+        &self,
+        key: &Bytes,
+        start_ts: u64,
+        commit_ts: u64,
+    ) -> Result<()> {
         let error = self
             .0
             .call(key, |mut stub, context| async move {
@@ -187,7 +198,12 @@ impl Fates {
 
     /// Derives a transaction's status from the response for its primary key. For an expired async-commit
     /// transaction, this also checks the secondary keys.
-    async fn interpret_status(&self, status: kv::CheckTxnStatusResponse, start_ts: u64, now: u64) -> Result<Fate> {
+    async fn interpret_status(
+        &self,
+        status: kv::CheckTxnStatusResponse,
+        start_ts: u64,
+        now: u64,
+    ) -> Result<Fate> {
         if let Some(error) = &status.error {
             return Err(Error::Invalid(status_error_message(error)));
         }
@@ -222,7 +238,10 @@ impl Fates {
         Ok(Fate::Committed(commit_ts))
     }
 
-    async fn check_txn_status(&self, request: &kv::CheckTxnStatusRequest) -> Result<kv::CheckTxnStatusResponse> {
+    async fn check_txn_status(
+        &self,
+        request: &kv::CheckTxnStatusRequest,
+    ) -> Result<kv::CheckTxnStatusResponse> {
         self.0
             .call(&request.primary_key, |mut stub, context| async move {
                 let request = kv::CheckTxnStatusRequest {
@@ -235,7 +254,11 @@ impl Fates {
             .await
     }
 
-    async fn check_secondary_lock(&self, key: &Bytes, start_ts: u64) -> Result<kv::CheckSecondaryLocksResponse> {
+    async fn check_secondary_lock(
+        &self,
+        key: &Bytes,
+        start_ts: u64,
+    ) -> Result<kv::CheckSecondaryLocksResponse> {
         let reply = self
             .0
             .call(key, |mut stub, context| async move {

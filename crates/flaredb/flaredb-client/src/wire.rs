@@ -3,7 +3,6 @@
 //! The server stubs are here too, so that the server crates do not compile the same files again.
 
 #![allow(
-    missing_docs,
     clippy::all,
     clippy::pedantic,
     clippy::allow_attributes_without_reason,

@@ -43,7 +43,10 @@ pub struct Grants(BTreeMap<String, BTreeSet<KeyspaceId>>);
 impl Grants {
     /// Grants `identity` access to `keyspace`. A grant of a reserved keyspace is ignored.
     pub fn add(&mut self, identity: &str, keyspace: KeyspaceId) {
-        if RESERVED_KEYSPACES.iter().all(|(_, reserved)| *reserved != keyspace) {
+        if RESERVED_KEYSPACES
+            .iter()
+            .all(|(_, reserved)| *reserved != keyspace)
+        {
             self.0.entry(identity.to_owned()).or_default().insert(keyspace);
         }
     }
@@ -95,7 +98,8 @@ mod tests {
 
     #[test]
     fn a_v1_client_gets_default_or_its_only_database() {
-        let keyspace_for = |ids: &[u32]| Access::Some(ids.iter().copied().map(KeyspaceId).collect()).v1_keyspace();
+        let keyspace_for =
+            |ids: &[u32]| Access::Some(ids.iter().copied().map(KeyspaceId).collect()).v1_keyspace();
         assert_eq!(Access::All.v1_keyspace(), Ok(DEFAULT));
         assert_eq!(keyspace_for(&[0, 7]), Ok(DEFAULT));
         assert_eq!(keyspace_for(&[7]), Ok(KeyspaceId(7)));

@@ -55,7 +55,11 @@ impl WaitForGraph {
                 key: wait.key,
                 expires_at_ms: now_ms.saturating_add(WAIT_TTL_MS),
             };
-            let previous = self.edges.entry(wait.waiter).or_default().insert(wait.holder, edge);
+            let previous = self
+                .edges
+                .entry(wait.waiter)
+                .or_default()
+                .insert(wait.holder, edge);
             self.edge_count += usize::from(previous.is_none());
         }
         None
@@ -63,7 +67,10 @@ impl WaitForGraph {
 
     /// Removes the edges of a transaction that has acquired its lock or given up.
     pub fn remove_waiter(&mut self, waiter: u64) {
-        self.edge_count -= self.edges.remove(&waiter).map_or(0, |waiter_edges| waiter_edges.len());
+        self.edge_count -= self
+            .edges
+            .remove(&waiter)
+            .map_or(0, |waiter_edges| waiter_edges.len());
     }
 
     fn remove_expired(&mut self, now_ms: u64) {
@@ -81,7 +88,8 @@ impl WaitForGraph {
         let from = new_wait.holder;
         let to = new_wait.waiter;
         let keyspace = |key: &[u8]| keys::keyspace_of(key).ok();
-        let is_relevant = |edge: &Edge| edge.expires_at_ms > now_ms && keyspace(&edge.key) == keyspace(&new_wait.key);
+        let is_relevant =
+            |edge: &Edge| edge.expires_at_ms > now_ms && keyspace(&edge.key) == keyspace(&new_wait.key);
         // For each visited transaction, the edge through which the search reached it.
         let mut predecessors: BTreeMap<u64, Wait> = BTreeMap::new();
         let mut visited = BTreeSet::from([from]);

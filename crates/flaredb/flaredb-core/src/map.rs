@@ -221,7 +221,10 @@ mod tests {
                 order.reverse();
             }
             for half in &order {
-                assert!(matches!(map.apply_report(entry(half, 5)), ReportOutcome::Changed { .. }));
+                assert!(matches!(
+                    map.apply_report(entry(half, 5)),
+                    ReportOutcome::Changed { .. }
+                ));
             }
             assert_eq!(first_gap_or_overlap(map.iter().map(|e| &e.region)), None);
             assert_eq!(
@@ -266,7 +269,9 @@ mod tests {
         let merged = rest.absorb(&frozen).unwrap();
         assert_eq!(
             map.apply_report(entry(&merged, 5)),
-            ReportOutcome::Changed { replaced: vec![high.id] }
+            ReportOutcome::Changed {
+                replaced: vec![high.id]
+            }
         );
         assert_eq!(first_gap_or_overlap(map.iter().map(|e| &e.region)), None);
         // Reports from before the merge are stale.
@@ -307,7 +312,10 @@ mod tests {
         assert_eq!(map.apply_report(entry(&region, 4)), ReportOutcome::Stale);
         let mut moved = region.clone();
         moved.set_replicas(vec![]);
-        assert!(matches!(map.apply_report(entry(&moved, 5)), ReportOutcome::Changed { .. }));
+        assert!(matches!(
+            map.apply_report(entry(&moved, 5)),
+            ReportOutcome::Changed { .. }
+        ));
         assert_eq!(map.apply_report(entry(&region, 6)), ReportOutcome::Stale);
     }
 }

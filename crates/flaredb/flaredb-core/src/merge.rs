@@ -179,7 +179,8 @@ pub fn merge_status(source: &Region, observed: &Region) -> MergeStatus {
     if observed.absorbed.contains(&source.id) {
         return MergeStatus::Merged;
     }
-    let is_past_merge_epoch = observed.epoch.version > merging.epoch.version || observed.epoch.conf_ver > merging.epoch.conf_ver;
+    let is_past_merge_epoch =
+        observed.epoch.version > merging.epoch.version || observed.epoch.conf_ver > merging.epoch.conf_ver;
     if observed.id == merging.target && is_past_merge_epoch || observed.absorbed.contains(&merging.target) {
         MergeStatus::Aborted
     } else {
@@ -192,7 +193,12 @@ pub fn merge_status(source: &Region, observed: &Region) -> MergeStatus {
 /// - `target` is the newest observed state of the target, or of the region that has absorbed the target.
 /// - `ready_stores` have both the frozen source and the target on disk.
 /// - `overdue` means that the source has been frozen for too long.
-pub fn next_action(source: &Region, target: Option<&Region>, ready_stores: &BTreeSet<u64>, overdue: bool) -> MergeAction {
+pub fn next_action(
+    source: &Region,
+    target: Option<&Region>,
+    ready_stores: &BTreeSet<u64>,
+    overdue: bool,
+) -> MergeAction {
     let (Some(merging), Some(target)) = (source.merging, target) else {
         return MergeAction::Wait;
     };
@@ -202,8 +208,12 @@ pub fn next_action(source: &Region, target: Option<&Region>, ready_stores: &BTre
         MergeStatus::Merged => MergeAction::Wait,
         MergeStatus::Aborted => MergeAction::Thaw,
         // An outdated state of the target says nothing about the merge.
-        MergeStatus::Undecided if (target.id, target.epoch) != (merging.target, merging.epoch) => MergeAction::Wait,
-        MergeStatus::Undecided if target.replicas.iter().all(|r| ready_stores.contains(&r.store)) => MergeAction::Absorb,
+        MergeStatus::Undecided if (target.id, target.epoch) != (merging.target, merging.epoch) => {
+            MergeAction::Wait
+        }
+        MergeStatus::Undecided if target.replicas.iter().all(|r| ready_stores.contains(&r.store)) => {
+            MergeAction::Absorb
+        }
         MergeStatus::Undecided if overdue => MergeAction::Fence,
         MergeStatus::Undecided => MergeAction::Wait,
     }
@@ -309,7 +319,10 @@ mod tests {
         let source = region(2, "m", "y", 5);
         let frozen = source.freeze(for_target(&target)).unwrap();
         let old = region(1, "a", "m", 4);
-        assert_eq!([merge_status(&frozen, &old), merge_status(&frozen, &target)], [MergeStatus::Undecided; 2]);
+        assert_eq!(
+            [merge_status(&frozen, &old), merge_status(&frozen, &target)],
+            [MergeStatus::Undecided; 2]
+        );
         // After a merge and a later split, both halves record the merge.
         let whole = target.absorb(&frozen).unwrap();
         let (low, high) = whole.split(&source.start, 9).unwrap();
@@ -349,7 +362,12 @@ mod tests {
             (Some(&old), &all, true, MergeAction::Wait),
             (None, &all, true, MergeAction::Wait),
             (Some(&target.thaw()), &all, false, MergeAction::Thaw),
-            (Some(&target.absorb(&frozen).unwrap()), &some, true, MergeAction::Wait),
+            (
+                Some(&target.absorb(&frozen).unwrap()),
+                &some,
+                true,
+                MergeAction::Wait,
+            ),
         ] {
             assert_eq!(
                 next_action(&frozen, observed, stores, overdue),

@@ -37,7 +37,9 @@ impl TokenBucket {
         let elapsed_ms = now_ms.saturating_sub(self.refilled_at_ms).min(1_000);
         // Never move the refill time backwards, so that a clock reset cannot credit the same period twice.
         self.refilled_at_ms = self.refilled_at_ms.max(now_ms);
-        let filled = self.millitokens.saturating_add(elapsed_ms.saturating_mul(self.per_s));
+        let filled = self
+            .millitokens
+            .saturating_add(elapsed_ms.saturating_mul(self.per_s));
         self.millitokens = filled.min(self.per_s.saturating_mul(1_000));
         match self.millitokens.checked_sub(1_000) {
             Some(remaining) => {
@@ -54,7 +56,10 @@ impl TokenBucket {
 pub fn rate_share(per_s: u64, led_regions: usize, regions: usize) -> u64 {
     let led_regions = led_regions as u64;
     let regions = (regions as u64).max(1);
-    per_s.saturating_mul(led_regions.min(regions)).div_ceil(regions).max(1)
+    per_s
+        .saturating_mul(led_regions.min(regions))
+        .div_ceil(regions)
+        .max(1)
 }
 
 #[cfg(test)]
@@ -80,7 +85,12 @@ mod tests {
     #[test]
     fn rate_share_is_proportional_to_led_regions() {
         assert_eq!(
-            [rate_share(90, 1, 3), rate_share(90, 3, 3), rate_share(90, 0, 3), rate_share(2, 1, 3)],
+            [
+                rate_share(90, 1, 3),
+                rate_share(90, 3, 3),
+                rate_share(90, 0, 3),
+                rate_share(2, 1, 3)
+            ],
             [30, 90, 1, 1]
         );
     }

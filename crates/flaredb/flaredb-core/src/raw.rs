@@ -86,7 +86,11 @@ mod tests {
             (Some(&a), Some(&a), true),
             (Some(&a), Some(&b), false),
         ] {
-            assert_eq!(cas_succeeds(current, expected), succeeds, "{current:?} {expected:?}");
+            assert_eq!(
+                cas_succeeds(current, expected),
+                succeeds,
+                "{current:?} {expected:?}"
+            );
         }
     }
 }

@@ -293,7 +293,11 @@ mod tests {
         );
         assert_eq!((low.epoch.version, high.epoch.version), (2, 2));
         for split_key in ["b", "a", "y", "z"] {
-            assert_eq!(whole.split(split_key.as_bytes(), 2), Err(SplitError::Outside), "{split_key}");
+            assert_eq!(
+                whole.split(split_key.as_bytes(), 2),
+                Err(SplitError::Outside),
+                "{split_key}"
+            );
         }
         assert_eq!(whole.split(b"m", 1), Err(SplitError::SameId));
     }

@@ -73,7 +73,11 @@ pub fn collectable_ts(map: &RegionMap, keyspace: KeyspaceId, settled_ts_of: impl
     if !covers_both_ends || !is_contiguous {
         return 0;
     }
-    regions.iter().map(|region| settled_ts_of(region.id)).min().unwrap_or(0)
+    regions
+        .iter()
+        .map(|region| settled_ts_of(region.id))
+        .min()
+        .unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -95,9 +99,15 @@ mod tests {
             next_safe_point(ts(30_000), lifetime_ms, ts(5_000), Some(ts(7_000))),
             Some(ts(7_000))
         );
-        assert_eq!(next_safe_point(ts(30_000), lifetime_ms, ts(7_000), Some(ts(7_000))), None);
+        assert_eq!(
+            next_safe_point(ts(30_000), lifetime_ms, ts(7_000), Some(ts(7_000))),
+            None
+        );
         // A barrier older than the current safe point does not move the safe point backwards.
-        assert_eq!(next_safe_point(ts(30_000), lifetime_ms, ts(7_000), Some(ts(3_000))), None);
+        assert_eq!(
+            next_safe_point(ts(30_000), lifetime_ms, ts(7_000), Some(ts(3_000))),
+            None
+        );
     }
 
     #[test]

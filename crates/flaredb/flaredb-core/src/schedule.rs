@@ -178,16 +178,26 @@ impl StoreLoads {
 
     /// Picks the store for an additional replica: fewest voters in its zone first, then lowest weight.
     fn pick_store_to_add(&self, region: &Region, voters: &[u64]) -> Option<u64> {
-        let candidates = self.replica_weights.iter().filter(|(id, _)| region.replica(**id).is_none());
-        candidates.min_by_key(|(id, store_weight)| (self.voters_in_zone(voters, **id), **store_weight))
+        let candidates = self
+            .replica_weights
+            .iter()
+            .filter(|(id, _)| region.replica(**id).is_none());
+        candidates
+            .min_by_key(|(id, store_weight)| (self.voters_in_zone(voters, **id), **store_weight))
             .map(|(id, _)| *id)
     }
 
     /// Picks the voter to remove. Prefers, in this order: an unavailable store, the zone with most voters, a
     /// store that the merge target is not on, the heaviest store, and a follower.
-    fn pick_voter_to_remove(&self, voters: &[u64], leader: u64, merge_target: Option<&Region>) -> Option<u64> {
+    fn pick_voter_to_remove(
+        &self,
+        voters: &[u64],
+        leader: u64,
+        merge_target: Option<&Region>,
+    ) -> Option<u64> {
         voters.iter().copied().max_by_key(|store| {
-            let is_off_target = merge_target.is_some_and(|merge_target| merge_target.replica(*store).is_none());
+            let is_off_target =
+                merge_target.is_some_and(|merge_target| merge_target.replica(*store).is_none());
             let store_weight = self.replica_weights.get(store);
             (
                 store_weight.is_none(),
@@ -277,7 +287,12 @@ fn has_voter_on(region: &Region, store: u64) -> bool {
 
 /// Returns the next step towards the desired replica count and zone spread. If the region is to be merged, a
 /// surplus replica is preferably removed from a store that the merge target is not on.
-fn repair_step(entry: &Entry, merge_target: Option<&Region>, replicas: usize, loads: &StoreLoads) -> Option<Step> {
+fn repair_step(
+    entry: &Entry,
+    merge_target: Option<&Region>,
+    replicas: usize,
+    loads: &StoreLoads,
+) -> Option<Step> {
     let region = &entry.region;
     let leader = entry.leader;
     if let Some(learner) = region.replicas.iter().find(|r| r.learner) {
@@ -303,7 +318,11 @@ fn repair_step(entry: &Entry, merge_target: Option<&Region>, replicas: usize, lo
         return loads.removal_step(&voters, leader, store);
     }
     if voters.len() > replicas {
-        return loads.removal_step(&voters, leader, loads.pick_voter_to_remove(&voters, leader, merge_target)?);
+        return loads.removal_step(
+            &voters,
+            leader,
+            loads.pick_voter_to_remove(&voters, leader, merge_target)?,
+        );
     }
     if !loads.has_zones {
         return None;
@@ -321,7 +340,11 @@ fn repair_step(entry: &Entry, merge_target: Option<&Region>, replicas: usize, lo
 
 /// Returns the neighbours to merge, as pairs of source and target. The smaller region is the source, and no
 /// region is in two pairs.
-fn merge_candidates<'a>(stores: &[StoreView], regions: &[&'a Entry], options: &ScheduleOptions) -> Vec<(&'a Entry, &'a Entry)> {
+fn merge_candidates<'a>(
+    stores: &[StoreView],
+    regions: &[&'a Entry],
+    options: &ScheduleOptions,
+) -> Vec<(&'a Entry, &'a Entry)> {
     let Some(thresholds) = options.merge else {
         return Vec::new();
     };
@@ -329,17 +352,31 @@ fn merge_candidates<'a>(stores: &[StoreView], regions: &[&'a Entry], options: &S
     let is_mergeable = |entry: &Entry| {
         let is_old_enough = options.now_ms.saturating_sub(entry.boundaries_since_ms) >= thresholds.min_age_ms;
         // A new leader has not measured the request rate yet.
-        let has_load_data = options.now_ms.saturating_sub(entry.leader_since_ms) >= thresholds.min_age_ms.min(LOAD_WARMUP_MS);
-        let is_schedulable = entry.region.merging.is_none() && !options.excluded_regions.contains(&entry.region.id);
+        let has_load_data =
+            options.now_ms.saturating_sub(entry.leader_since_ms) >= thresholds.min_age_ms.min(LOAD_WARMUP_MS);
+        let is_schedulable =
+            entry.region.merging.is_none() && !options.excluded_regions.contains(&entry.region.id);
         let is_healthy = entry.region.replicas.iter().all(|r| alive(r.store));
-        is_old_enough && has_load_data && is_schedulable && is_healthy && entry.measured && entry.load < BUSY_REQUESTS_PER_S && entry.leader != 0
+        is_old_enough
+            && has_load_data
+            && is_schedulable
+            && is_healthy
+            && entry.measured
+            && entry.load < BUSY_REQUESTS_PER_S
+            && entry.leader != 0
     };
     let mut pairs: Vec<(&Entry, &Entry)> = Vec::new();
     let mut last_paired_id = 0;
     for (low, high) in regions.iter().zip(regions.iter().skip(1)) {
         let neighbours = low.region.merged_range(&high.region).is_some();
-        let fits = low.bytes + high.bytes <= thresholds.max_bytes && low.keys + high.keys <= thresholds.max_keys;
-        if last_paired_id == low.region.id || !neighbours || !fits || !is_mergeable(low) || !is_mergeable(high) {
+        let fits =
+            low.bytes + high.bytes <= thresholds.max_bytes && low.keys + high.keys <= thresholds.max_keys;
+        if last_paired_id == low.region.id
+            || !neighbours
+            || !fits
+            || !is_mergeable(low)
+            || !is_mergeable(high)
+        {
             continue;
         }
         last_paired_id = high.region.id;
@@ -381,10 +418,12 @@ fn balance_by_load(regions: &[&Entry], loads: &StoreLoads, now_ms: u64) -> Optio
     let led_regions = regions.iter().filter(|entry| entry.leader == *busiest_store);
     let moves = led_regions.flat_map(|entry| {
         let others = loads.request_rates.iter();
-        let others = others.filter(|(store, _)| *store != busiest_store && has_voter_on(&entry.region, **store));
+        let others =
+            others.filter(|(store, _)| *store != busiest_store && has_voter_on(&entry.region, **store));
         others.map(|(store, load)| ((max_load - entry.load).max(load + entry.load), *store, *entry))
     });
-    let (new_peak, to, entry) = moves.min_by_key(|(new_peak, store, entry)| (*new_peak, *store, entry.region.id))?;
+    let (new_peak, to, entry) =
+        moves.min_by_key(|(new_peak, store, entry)| (*new_peak, *store, entry.region.id))?;
     let is_worthwhile = new_peak * (100 + MIN_LOAD_GAIN_PERCENT) <= max_load * 100;
     is_worthwhile.then(|| operator(entry, Step::TransferLeader(to)))
 }
@@ -396,7 +435,12 @@ fn balance_by_leader_count(regions: &[&Entry], loads: &StoreLoads) -> Option<Ope
     let led_regions = regions.iter().filter(|entry| entry.leader == *fullest_store);
     let moves = led_regions.flat_map(|entry| {
         let voters = entry.region.replicas.iter().filter(|r| !r.learner);
-        voters.filter_map(move |r| loads.leader_counts.get(&r.store).map(|count| (*count, r.store, *entry)))
+        voters.filter_map(move |r| {
+            loads
+                .leader_counts
+                .get(&r.store)
+                .map(|count| (*count, r.store, *entry))
+        })
     });
     let (min_count, to, entry) =
         moves.min_by_key(|(count, store, entry)| (*count, entry.load, *store, entry.region.id))?;
@@ -407,10 +451,16 @@ fn balance_by_leader_count(regions: &[&Entry], loads: &StoreLoads) -> Option<Ope
 /// replica from the fullest possible store.
 fn balance_by_size(regions: &[&Entry], loads: &StoreLoads) -> Option<Operator> {
     let max_weight = *loads.replica_weights.values().max()?;
-    let mut emptiest: Vec<(usize, u64)> = loads.replica_weights.iter().map(|(id, store_weight)| (*store_weight, *id)).collect();
+    let mut emptiest: Vec<(usize, u64)> = loads
+        .replica_weights
+        .iter()
+        .map(|(id, store_weight)| (*store_weight, *id))
+        .collect();
     emptiest.sort_unstable();
     let mut zones = BTreeSet::new();
-    emptiest.retain(|(target_weight, store)| max_weight >= target_weight + IMBALANCE_THRESHOLD && zones.insert(loads.zone(*store)));
+    emptiest.retain(|(target_weight, store)| {
+        max_weight >= target_weight + IMBALANCE_THRESHOLD && zones.insert(loads.zone(*store))
+    });
     emptiest.into_iter().find_map(|(target_weight, store)| {
         let movable = regions
             .iter()
@@ -420,8 +470,10 @@ fn balance_by_size(regions: &[&Entry], loads: &StoreLoads) -> Option<Operator> {
             voters.push(store);
             let source_store = loads.pick_voter_to_remove(&voters, entry.leader, None)?;
             let store_weight = *loads.replica_weights.get(&source_store)?;
-            (store_weight >= target_weight + IMBALANCE_THRESHOLD * weight(entry))
-                .then_some(((store_weight, weight(entry), source_store != entry.leader), *entry))
+            (store_weight >= target_weight + IMBALANCE_THRESHOLD * weight(entry)).then_some((
+                (store_weight, weight(entry), source_store != entry.leader),
+                *entry,
+            ))
         });
         let (_, entry) = candidates.max_by_key(|(rank, _)| *rank)?;
         Some(operator(entry, Step::AddLearner(store)))

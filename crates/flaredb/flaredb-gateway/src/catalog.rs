@@ -125,7 +125,8 @@ impl Catalog {
                     .databases
                     .get(&database.name)
                     .map(|entry| entry.slots.clone());
-                let slots = existing_slots.unwrap_or_else(|| Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)));
+                let slots =
+                    existing_slots.unwrap_or_else(|| Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)));
                 (database.name.clone(), Entry { database, slots })
             };
             *entries = Arc::new(CatalogSnapshot {
@@ -155,7 +156,9 @@ impl Catalog {
         pd: &[String],
     ) -> Result<DatabaseDescription, ApiError> {
         let entries = self.entries(ctx, Duration::ZERO).await?;
-        let database = find_authorized(ctx, &[GET_PERMISSION], &entries, name)?.database.clone();
+        let database = find_authorized(ctx, &[GET_PERMISSION], &entries, name)?
+            .database
+            .clone();
         Ok(DatabaseDescription::new(
             database,
             pd.to_vec(),
@@ -179,7 +182,8 @@ impl Catalog {
         }
         let entry = find_authorized(ctx, actions, &entries, name)?;
         let slot = entry.slots.clone().try_acquire_owned().map_err(|_| {
-            let message = format!("the database `{name}` already has {MAX_CONCURRENT_REQUESTS} requests in progress");
+            let message =
+                format!("the database `{name}` already has {MAX_CONCURRENT_REQUESTS} requests in progress");
             ApiError::new(ErrorKind::ResourceExhausted, message)
                 .hint("reduce concurrency; the database may be at its request rate limit")
         })?;

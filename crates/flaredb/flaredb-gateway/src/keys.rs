@@ -214,13 +214,20 @@ fn etag_matches(headers: &HeaderMap, header: HeaderName, current: &str) -> bool 
     lists
         .flat_map(|list| list.as_bytes().split(|byte| *byte == b','))
         .map(<[u8]>::trim_ascii)
-        .any(|candidate| candidate == b"*" || candidate.strip_prefix(weak_prefix).unwrap_or(candidate) == current.as_bytes())
+        .any(|candidate| {
+            candidate == b"*"
+                || candidate.strip_prefix(weak_prefix).unwrap_or(candidate) == current.as_bytes()
+        })
 }
 
 /// Whether the request's preconditions hold for the current value (RFC 9110, sections 13.1.1 and 13.1.2).
 fn conditions_hold(headers: &HeaderMap, current: Option<&[u8]>) -> bool {
     let current = current.map(compute_etag);
-    let header_matches = |header| current.as_ref().is_some_and(|tag| etag_matches(headers, header, tag));
+    let header_matches = |header| {
+        current
+            .as_ref()
+            .is_some_and(|tag| etag_matches(headers, header, tag))
+    };
     (!headers.contains_key(IF_MATCH) || header_matches(IF_MATCH)) && !header_matches(IF_NONE_MATCH)
 }
 
@@ -278,7 +285,8 @@ pub(crate) async fn list_keys(
     let database = app.catalog.open(&ctx, &[READ_PERMISSION], &name).await?;
     if listing.values || listing.mode == KeyMode::Txn {
         let read = tokio::time::timeout_at(ctx.deadline().into(), listing.scan(&database.raw)).await;
-        let timeout_error = |_| flaredb_client::Error::Unavailable("the keys could not be read in time".to_owned());
+        let timeout_error =
+            |_| flaredb_client::Error::Unavailable("the keys could not be read in time".to_owned());
         return read.map_err(timeout_error)?.map(Json);
     }
     let keys = database
@@ -370,7 +378,10 @@ pub(crate) async fn get_key(
     target: Target,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let database = app.catalog.open(&ctx, &[READ_PERMISSION], &target.database).await?;
+    let database = app
+        .catalog
+        .open(&ctx, &[READ_PERMISSION], &target.database)
+        .await?;
     let value = target.mode.keys(&database.raw).get(&target.key).await?;
     let value = value.ok_or_else(|| ApiError::new(ErrorKind::NotFound, "there is no such key"))?;
     let tag = compute_etag(&value);
@@ -399,7 +410,10 @@ pub(crate) async fn put_key(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, EtagHeader), ApiError> {
-    let database = app.catalog.open(&ctx, write_permissions(&headers), &target.database).await?;
+    let database = app
+        .catalog
+        .open(&ctx, write_permissions(&headers), &target.database)
+        .await?;
     let value = tokio::time::timeout_at(ctx.deadline().into(), read_value(body)).await;
     let value = value.map_err(invalid)??;
     write(&database.raw, &target, &headers, Some(&value)).await?;
@@ -419,7 +433,10 @@ pub(crate) async fn delete_key(
     target: Target,
     headers: HeaderMap,
 ) -> Result<StatusCode, ApiError> {
-    let database = app.catalog.open(&ctx, write_permissions(&headers), &target.database).await?;
+    let database = app
+        .catalog
+        .open(&ctx, write_permissions(&headers), &target.database)
+        .await?;
     write(&database.raw, &target, &headers, None).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -441,7 +458,9 @@ mod tests {
         loop {
             let start = listing.start().unwrap();
             let candidates = stored.into_iter().filter(|key| **key >= *start).take(3);
-            let page = listing.page(candidates.map(Bytes::from_static).collect(), 2).unwrap();
+            let page = listing
+                .page(candidates.map(Bytes::from_static).collect(), 2)
+                .unwrap();
             assert_eq!(page.more, page.next_page_token.is_some());
             pages.push(page.keys);
             listing.page_token = page.next_page_token;

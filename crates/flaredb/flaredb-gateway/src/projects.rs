@@ -70,7 +70,12 @@ impl App {
 
 impl ProjectResources for App {
     async fn owners(&self) -> Result<BTreeSet<ProjectId>, ApiError> {
-        Ok(self.project_databases().await?.into_iter().map(|(owner, _)| owner).collect())
+        Ok(self
+            .project_databases()
+            .await?
+            .into_iter()
+            .map(|(owner, _)| owner)
+            .collect())
     }
 
     async fn usage(

@@ -60,7 +60,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         };
         let health = Health::new(&config.service.name);
         health.set_ready();
-        let extra_routes = health::router(health.clone()).merge(iam_client::projects::service::router(app.clone()));
+        let extra_routes =
+            health::router(health.clone()).merge(iam_client::projects::service::router(app.clone()));
         let router = http::router(app, &chainfire, &tasks, extra_routes);
         let router = crate::metrics::count_requests(router, &health);
         let options = ServeOptions::tls(identity, ClientAuth::Optional);

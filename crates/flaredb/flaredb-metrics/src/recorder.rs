@@ -65,7 +65,11 @@ impl Recorder {
         let ttl_s = metrics.keep_days.max(1).saturating_mul(24 * 3_600);
         Ok(Recorder {
             node_name: config.service.name.clone(),
-            processes: metrics.scrape.iter().map(connect_target).collect::<Result<_, _>>()?,
+            processes: metrics
+                .scrape
+                .iter()
+                .map(connect_target)
+                .collect::<Result<_, _>>()?,
             pd: metrics.pd.clone(),
             identity,
             period: Duration::from_secs(period_s),
@@ -136,7 +140,9 @@ impl Recorder {
                     Line::Sample(_, labels, 0.0) if !labels.is_empty() && metadata.kind == "counter" => {}
                     Line::Sample(metric, labels, value) => {
                         let comma = if labels.is_empty() { "" } else { "," };
-                        let (_, samples) = metrics.entry(metric).or_insert_with(|| (metadata.clone(), vec![]));
+                        let (_, samples) = metrics
+                            .entry(metric)
+                            .or_insert_with(|| (metadata.clone(), vec![]));
                         samples.push((format!("process=\"{process}\"{comma}{labels}"), value));
                     }
                 }
@@ -177,7 +183,10 @@ impl Recorder {
             Some(raw) => raw,
             None => database.insert(Raw::open(&self.pd, Some(self.identity.clone()), KEYSPACE).await?),
         };
-        let metadata_pairs = self.pending_metadata.iter().map(|(metric, metadata)| metadata.pair(metric));
+        let metadata_pairs = self
+            .pending_metadata
+            .iter()
+            .map(|(metric, metadata)| metadata.pair(metric));
         let blocks = self.blocks.iter();
         let blocks = blocks.map(|(metric, block)| block.pair(metric, self.begin_ms, &self.node_name));
         let pairs: Vec<_> = metadata_pairs.chain(blocks).collect();

@@ -158,7 +158,8 @@ pub(crate) struct Store {
 impl Store {
     /// Whether the store has sent a heartbeat recently.
     pub(crate) fn is_alive(&self) -> bool {
-        self.last_heartbeat.is_some_and(|received_at| received_at.elapsed() < HEARTBEAT_TIMEOUT)
+        self.last_heartbeat
+            .is_some_and(|received_at| received_at.elapsed() < HEARTBEAT_TIMEOUT)
     }
 }
 
@@ -212,16 +213,29 @@ impl Cluster {
     /// Returns how long a keyspace's old versions stay readable. For `None` (all keyspaces), returns the
     /// longest such time.
     pub(crate) fn gc_life_ms(&self, keyspace: Option<KeyspaceId>, default_ms: u64) -> u64 {
-        let custom_life_ms = |record: &DatabaseRecord| record.custom_gc_life_time_s().map(|s| s.saturating_mul(1_000));
+        let custom_life_ms =
+            |record: &DatabaseRecord| record.custom_gc_life_time_s().map(|s| s.saturating_mul(1_000));
         match keyspace {
-            Some(id) => self.databases.get(&id).and_then(custom_life_ms).unwrap_or(default_ms),
-            None => self.databases.values().filter_map(custom_life_ms).fold(default_ms, u64::max),
+            Some(id) => self
+                .databases
+                .get(&id)
+                .and_then(custom_life_ms)
+                .unwrap_or(default_ms),
+            None => self
+                .databases
+                .values()
+                .filter_map(custom_life_ms)
+                .fold(default_ms, u64::max),
         }
     }
 
     /// Returns the earliest active barrier on a keyspace's safe point, or on the common safe point for
     /// `None`.
-    pub(crate) fn earliest_barrier(&self, keyspace: Option<KeyspaceId>, now_ms: u64) -> Option<&BarrierRecord> {
+    pub(crate) fn earliest_barrier(
+        &self,
+        keyspace: Option<KeyspaceId>,
+        now_ms: u64,
+    ) -> Option<&BarrierRecord> {
         let active = self
             .barriers
             .values()
@@ -251,7 +265,9 @@ impl Cluster {
         if current_version == Some(version) {
             let report = self.settled.entry(region).or_default();
             *report = match *report {
-                (reported_version, previous_until) if reported_version == version => (version, until.max(previous_until)),
+                (reported_version, previous_until) if reported_version == version => {
+                    (version, until.max(previous_until))
+                }
                 _ => (version, until),
             };
         }

@@ -28,12 +28,12 @@ use hearth_types::{Name, ProjectId};
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
-use crate::cluster::{Cluster, DatabaseRecord, ProjectRecord, HEARTBEAT_TIMEOUT, Stage};
+use crate::cluster::{Cluster, DatabaseRecord, HEARTBEAT_TIMEOUT, ProjectRecord, Stage};
 use crate::gc::{BarrierRequest, SafePointRequest};
-use crate::storage::TermError;
-use crate::leader::{Event, StateOwner, Shared, Term};
+use crate::leader::{Event, Shared, StateOwner, Term};
 use crate::members::Member;
 use crate::pd::access;
+use crate::storage::TermError;
 
 /// Maximum number of databases that exist at the same time.
 const MAX_DATABASES: usize = 10_000;
@@ -114,7 +114,9 @@ impl Databases for DatabaseService {
         let started_at = Instant::now();
         validate_create_request(&request)?;
         // A new leader knows the next keyspace ID only after the stores have reported.
-        while self.shared.term()?.cluster().next_keyspace().is_err() && started_at.elapsed() < PROPAGATION_TIMEOUT {
+        while self.shared.term()?.cluster().next_keyspace().is_err()
+            && started_at.elapsed() < PROPAGATION_TIMEOUT
+        {
             sleep(POLL_INTERVAL).await;
         }
         let id = self
@@ -122,7 +124,9 @@ impl Databases for DatabaseService {
             .submit(|reply| Event::CreateDatabase(request, reply))
             .await?;
         let view = self
-            .wait_for_stores(id, started_at, |database| database.state() != DatabaseState::Making)
+            .wait_for_stores(id, started_at, |database| {
+                database.state() != DatabaseState::Making
+            })
             .await?;
         view.map(Response::new).ok_or_else(deleted_concurrently)
     }
@@ -207,7 +211,11 @@ impl Cluster {
 
     /// Fails when the name is taken or there are too many databases.
     pub(crate) fn check_can_add_database(&self, name: &str) -> Result<(), Status> {
-        if self.keyspaces().iter().any(|(existing_name, _)| existing_name == name) {
+        if self
+            .keyspaces()
+            .iter()
+            .any(|(existing_name, _)| existing_name == name)
+        {
             return Err(Status::already_exists(format!(
                 "the database `{name}` already exists"
             )));
@@ -244,7 +252,8 @@ impl Cluster {
     /// each database's region count.
     pub(crate) fn update_ready_databases(&mut self) {
         let tenant_databases = self.databases.iter();
-        let tenant_databases = tenant_databases.filter(|(id, record)| record.stage() == Stage::Enabled && !self.ready.contains(id));
+        let tenant_databases = tenant_databases
+            .filter(|(id, record)| record.stage() == Stage::Enabled && !self.ready.contains(id));
         let ready = tenant_databases.filter(|(id, _)| self.regions.missing_splits(**id).is_empty());
         let ready: Vec<KeyspaceId> = ready.map(|(id, _)| *id).collect();
         self.rules_revision += ready.len() as u64;
@@ -397,7 +406,8 @@ impl StateOwner {
     ) -> Result<Result<KeyspaceId, Status>, TermError> {
         let next = {
             let cluster = self.term.cluster();
-            let not_ready = |message| Status::unavailable(format!("{message}; `hearth db status` shows the stores"));
+            let not_ready =
+                |message| Status::unavailable(format!("{message}; `hearth db status` shows the stores"));
             let capacity_check = cluster.check_can_add_database(&request.name);
             match capacity_check.and_then(|()| cluster.next_keyspace().map_err(not_ready)) {
                 Ok(next) => next,
@@ -532,7 +542,11 @@ impl StateOwner {
 
     /// Returns up to `limit` split operators for regions that `store` leads, to give new databases their own
     /// regions.
-    pub(crate) async fn split_operators(&mut self, store: u64, limit: usize) -> Result<Vec<Operator>, TermError> {
+    pub(crate) async fn split_operators(
+        &mut self,
+        store: u64,
+        limit: usize,
+    ) -> Result<Vec<Operator>, TermError> {
         let splits = {
             let mut cluster = self.term.cluster();
             cluster.update_ready_databases();

@@ -11,8 +11,8 @@ use flaredb_client::wire::own::{ChangeStoreReply, ChangeStoreRequest, StoreChang
 use tonic::Status;
 
 use crate::cluster::{Cluster, Store, StoreRecord};
-use crate::storage::TermError;
 use crate::leader::{StateOwner, Term};
+use crate::storage::TermError;
 
 /// Finds a store by ID or name. A replacement store has the same name as its predecessor; the name then
 /// refers to the store that is not responding.
@@ -22,7 +22,12 @@ fn find_store<'a>(term: &Term, cluster: &'a Cluster, name_or_id: &str) -> Result
         .values()
         .filter(|store| store.record.name == name_or_id || name_or_id.parse() == Ok(store.record.id));
     let (live, unresponsive): (Vec<_>, Vec<_>) = named.partition(|store| term.store_view(store).alive);
-    let mut candidates = if unresponsive.is_empty() { live } else { unresponsive }.into_iter();
+    let mut candidates = if unresponsive.is_empty() {
+        live
+    } else {
+        unresponsive
+    }
+    .into_iter();
     match (candidates.next(), candidates.next()) {
         (Some(only), None) => Ok(only),
         (None, _) => Err(format!(
@@ -69,10 +74,12 @@ fn validate_change(term: &Term, request: &ChangeStoreRequest) -> Result<(StoreRe
         )),
         // An unresponsive store is exempt: if the unreported regions were lost with it, they will never be
         // reported.
-        StoreChange::Remove if term.store_view(store).alive && cluster.unreported_regions() > 0 => Err(format!(
-            "cannot remove `{name}` yet: some regions have not reported since a split and may have a replica there; \
+        StoreChange::Remove if term.store_view(store).alive && cluster.unreported_regions() > 0 => {
+            Err(format!(
+                "cannot remove `{name}` yet: some regions have not reported since a split and may have a replica there; \
              retry in a few seconds"
-        )),
+            ))
+        }
         _ => Ok((record.clone(), replica_count)),
     }
 }

@@ -9,8 +9,8 @@ use hearth_service::clock::now_ms;
 use tonic::Status;
 
 use crate::cluster::{BarrierRecord, Cluster};
-use crate::storage::TermError;
 use crate::leader::StateOwner;
+use crate::storage::TermError;
 
 /// Maximum number of barriers for one set of keyspaces. Each is a record in Chainfire. A global limit would
 /// let the clients of one keyspace block the backups of the others.
@@ -49,7 +49,10 @@ pub(crate) fn accessible_keyspaces(access: Access) -> Option<Vec<KeyspaceId>> {
 
 /// Returns the earliest safe point of these keyspaces, or the common one for `None`.
 pub(crate) fn safe_point(cluster: &Cluster, keyspaces: Option<&[KeyspaceId]>) -> u64 {
-    let safe_points = keyspaces.unwrap_or_default().iter().map(|id| cluster.safe_point(*id));
+    let safe_points = keyspaces
+        .unwrap_or_default()
+        .iter()
+        .map(|id| cluster.safe_point(*id));
     safe_points.min().unwrap_or(cluster.gc_safe_point)
 }
 
@@ -85,7 +88,10 @@ impl StateOwner {
     }
 
     /// Advances safe points at a client's request, but not past a barrier. Returns the resulting safe point.
-    pub(crate) async fn update_safe_point(&self, request: SafePointRequest) -> Result<Result<u64, Status>, TermError> {
+    pub(crate) async fn update_safe_point(
+        &self,
+        request: SafePointRequest,
+    ) -> Result<Result<u64, Status>, TermError> {
         if request.ts > request.now {
             let message = "a safe point cannot be in the future; use a timestamp that has been issued";
             return Ok(Err(Status::invalid_argument(message)));
@@ -95,7 +101,11 @@ impl StateOwner {
             Some(keyspaces) => keyspaces.iter().copied().map(Some).collect(),
         };
         for keyspace in scopes {
-            let barrier = self.term.cluster().earliest_barrier(keyspace, now_ms()).map(|b| b.ts);
+            let barrier = self
+                .term
+                .cluster()
+                .earliest_barrier(keyspace, now_ms())
+                .map(|b| b.ts);
             self.advance(keyspace, request.ts.min(barrier.unwrap_or(u64::MAX)))
                 .await?;
         }
@@ -154,7 +164,9 @@ impl StateOwner {
         let mut cluster = self.term.cluster();
         cluster.barriers.insert(name, record);
         let first_keyspace = ids.first().copied();
-        Ok(Ok(cluster.earliest_barrier(first_keyspace, now_ms).map_or(current_safe_point, |earliest| earliest.ts)))
+        Ok(Ok(cluster
+            .earliest_barrier(first_keyspace, now_ms)
+            .map_or(current_safe_point, |earliest| earliest.ts)))
     }
 
     async fn delete_expired_barriers(&self, now_ms: u64) -> Result<(), TermError> {
@@ -198,7 +210,9 @@ impl StateOwner {
             let next = {
                 let cluster = self.term.cluster();
                 let current = keyspace.map_or(cluster.gc_safe_point, |id| cluster.safe_point(id));
-                let barrier = cluster.earliest_barrier(keyspace, now_ms()).map(|earliest| earliest.ts);
+                let barrier = cluster
+                    .earliest_barrier(keyspace, now_ms())
+                    .map(|earliest| earliest.ts);
                 safepoint::next_safe_point(
                     now,
                     cluster.gc_life_ms(keyspace, self.gc_life_ms),
@@ -215,7 +229,11 @@ impl StateOwner {
         let points = keyspaces.into_iter().map(|id| SafePoint {
             keyspace: id.0,
             safe_point: cluster.safe_point(id),
-            settled: if all_stores_support_gc { cluster.collectable(id) } else { 0 },
+            settled: if all_stores_support_gc {
+                cluster.collectable(id)
+            } else {
+                0
+            },
         });
         Ok(Ok(SettleReply {
             keyspaces: points.collect(),

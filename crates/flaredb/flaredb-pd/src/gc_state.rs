@@ -26,7 +26,8 @@ pub(crate) fn barriers<'a>(
     let now_ms = now_ms();
     cluster.barriers.values().filter(move |barrier| {
         let is_accessible = |id: &u32| access.allows(Some(KeyspaceId(*id)));
-        barrier.expires_at_ms > now_ms && (*access == Access::All || barrier.keyspaces.iter().any(is_accessible))
+        barrier.expires_at_ms > now_ms
+            && (*access == Access::All || barrier.keyspaces.iter().any(is_accessible))
     })
 }
 
@@ -61,7 +62,9 @@ impl PdService {
         };
         Ok((
             old,
-            self.shared.submit(|reply| Event::GcSafePoint(request, reply)).await?,
+            self.shared
+                .submit(|reply| Event::GcSafePoint(request, reply))
+                .await?,
         ))
     }
 

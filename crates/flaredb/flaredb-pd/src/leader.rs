@@ -34,10 +34,10 @@ use tonic::Status;
 use crate::cluster::{Cluster, StoreRecord};
 use crate::databases;
 use crate::gc::{BarrierRequest, SafePointRequest};
-use crate::storage::{Storage, TermError, LEADER_KEY};
 use crate::members;
 use crate::plan::{MAX_OPERATORS_PER_HEARTBEAT, Settings};
 use crate::restore;
+use crate::storage::{LEADER_KEY, Storage, TermError};
 
 /// TTL of the leader's lease. A failed leader is replaced after this time.
 const LEASE_TTL_S: i64 = 5;
@@ -361,17 +361,27 @@ impl StateOwner {
                 Event::ChangeStore(request, reply) => send_reply(reply, self.change_store(request).await)?,
                 Event::Retire(request, reply) => send_reply(reply, self.retire(request).await)?,
                 Event::Alloc(count, reply) => send_reply(reply, self.alloc(count).await)?,
-                Event::GcSafePoint(safe_point, reply) => send_reply(reply, self.update_safe_point(safe_point).await)?,
-                Event::Barrier(safe_point, service, reply) => send_reply(reply, self.update_barrier(safe_point, service).await)?,
+                Event::GcSafePoint(safe_point, reply) => {
+                    send_reply(reply, self.update_safe_point(safe_point).await)?
+                }
+                Event::Barrier(safe_point, service, reply) => {
+                    send_reply(reply, self.update_barrier(safe_point, service).await)?
+                }
                 Event::Settle(request, now, reply) => send_reply(reply, self.settle(request, now).await)?,
-                Event::CreateDatabase(request, reply) => send_reply(reply, self.create_database(request).await)?,
-                Event::ChangeDatabase(request, reply) => send_reply(reply, self.change_database(request).await)?,
+                Event::CreateDatabase(request, reply) => {
+                    send_reply(reply, self.create_database(request).await)?
+                }
+                Event::ChangeDatabase(request, reply) => {
+                    send_reply(reply, self.change_database(request).await)?
+                }
                 Event::DeleteDatabase(name, reply) => send_reply(reply, self.delete_database(&name).await)?,
                 Event::Erased(id, reply) => send_reply(reply, self.mark_erased(id).await)?,
                 Event::Reconcile(request, reply) => send_reply(reply, self.reconcile(*request).await)?,
                 Event::AdoptOrphan(request, reply) => send_reply(reply, self.adopt_orphan(request).await)?,
                 Event::DeleteOrphan(id, reply) => send_reply(reply, self.delete_orphan(id).await)?,
-                Event::RecoverRegions(request, reply) => send_reply(reply, self.recover_regions(request).await)?,
+                Event::RecoverRegions(request, reply) => {
+                    send_reply(reply, self.recover_regions(request).await)?
+                }
             }
             if may_delete {
                 self.term.deletions.notify_one();
@@ -543,7 +553,9 @@ impl StateOwner {
             }
             self.term.cluster().regions.apply_report(entry);
         }
-        let mut operators = self.split_operators(request.store, MAX_OPERATORS_PER_HEARTBEAT).await?;
+        let mut operators = self
+            .split_operators(request.store, MAX_OPERATORS_PER_HEARTBEAT)
+            .await?;
         let mut cluster = self.term.cluster();
         cluster.update_full_databases();
         operators.extend(self.term.operators_for_store(&cluster, request.store));

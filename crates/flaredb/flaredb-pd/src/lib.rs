@@ -40,7 +40,6 @@ mod gc_state;
 mod health;
 mod http;
 mod http_api;
-mod storage;
 mod leader;
 mod lookup;
 mod lost_stores;
@@ -52,6 +51,7 @@ mod plan;
 mod restore;
 mod retire;
 mod start;
+mod storage;
 mod version1;
 
 pub use config::{Config, Grant, Pd};

@@ -164,7 +164,8 @@ impl<'a> Lookup<'a> {
     pub(crate) fn all(&self) -> Result<Vec<Entry>, Status> {
         let term = self.shared.term()?;
         let cluster = term.cluster();
-        let is_visible = |entry: &&Entry| self.can_access(entry) && self.codec.boundaries(&entry.region).is_some();
+        let is_visible =
+            |entry: &&Entry| self.can_access(entry) && self.codec.boundaries(&entry.region).is_some();
         Ok(cluster.regions.iter().filter(is_visible).cloned().collect())
     }
 
@@ -180,7 +181,8 @@ impl<'a> Lookup<'a> {
             let mut is_complete = true;
             let mut covered_until = Some(&start);
             for entry in map.overlapping(&start, &end) {
-                is_complete &= covered_until.is_some_and(|covered_until| entry.region.start <= *covered_until);
+                is_complete &=
+                    covered_until.is_some_and(|covered_until| entry.region.start <= *covered_until);
                 covered_until = Some(&entry.region.end).filter(|end| !end.is_empty());
                 if self.can_access(entry) {
                     entries.push(entry.clone());
@@ -191,7 +193,8 @@ impl<'a> Lookup<'a> {
             }
             (
                 entries,
-                is_complete && covered_until.is_none_or(|covered_until| !end.is_empty() && end <= *covered_until),
+                is_complete
+                    && covered_until.is_none_or(|covered_until| !end.is_empty() && end <= *covered_until),
             )
         };
         self.read_when_complete(read).await

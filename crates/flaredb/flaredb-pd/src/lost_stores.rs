@@ -14,8 +14,8 @@ use flaredb_core::region::{Epoch, Region, Replica};
 use tonic::Status;
 
 use crate::cluster::{Cluster, HEARTBEAT_TIMEOUT, StoreRecord};
-use crate::storage::TermError;
 use crate::leader::StateOwner;
+use crate::storage::TermError;
 
 /// Resolves the named stores, which must be unresponsive. Without names, returns all unresponsive stores.
 fn lost_stores(cluster: &Cluster, named: &[String]) -> Result<BTreeSet<u64>, Status> {
@@ -25,7 +25,8 @@ fn lost_stores(cluster: &Cluster, named: &[String]) -> Result<BTreeSet<u64>, Sta
     }
     let find = |name_or_id: &String| {
         let mut records = unresponsive().map(|store| &store.record);
-        let matching = records.find(|record| record.name == *name_or_id || name_or_id.parse() == Ok(record.id));
+        let matching =
+            records.find(|record| record.name == *name_or_id || name_or_id.parse() == Ok(record.id));
         matching.map(|record| record.id).ok_or_else(|| {
             Status::invalid_argument(format!(
                 "`{name_or_id}` is not an unresponsive store; `hearth db status` lists the stores"
@@ -66,8 +67,8 @@ fn plan(
         .map(|store| store.record.id)
         // A dry run creates no replicas, so it needs no running store.
         .or(dry_run.then_some(0));
-    let fallback_store =
-        fallback_store.ok_or_else(|| Status::invalid_argument("no store is running; start one with `hearth up`"))?;
+    let fallback_store = fallback_store
+        .ok_or_else(|| Status::invalid_argument("no store is running; start one with `hearth up`"))?;
     let without_quorum = cluster
         .regions
         .iter()

@@ -79,7 +79,11 @@ impl Members {
             leader.ok_or_else(|| Status::unavailable("no placement driver is the leader at the moment"))?;
         let registered = client.list(MEMBERS_PREFIX).await.map_err(unavailable)?.kvs;
         let mut all = vec![leader.clone()];
-        for member in registered.into_iter().filter_map(parse).chain([this_member.clone()]) {
+        for member in registered
+            .into_iter()
+            .filter_map(parse)
+            .chain([this_member.clone()])
+        {
             if all.iter().all(|listed| listed.name != member.name) {
                 all.push(member);
             }

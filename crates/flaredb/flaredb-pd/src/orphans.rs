@@ -17,17 +17,20 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use crate::cluster::{DatabaseRecord, ProjectRecord, Stage};
-use crate::databases::{DatabaseService, validate_create_request, deleted_concurrently, new_generation};
-use crate::storage::TermError;
+use crate::databases::{DatabaseService, deleted_concurrently, new_generation, validate_create_request};
 use crate::leader::{Event, StateOwner};
 use crate::placement::check_store;
+use crate::storage::TermError;
 
 #[tonic::async_trait]
 impl Recovery for DatabaseService {
     async fn reconcile(&self, request: Request<ReconcileRequest>) -> Result<Response<Rules>, Status> {
         check_store(&request)?;
         let request = Box::new(request.into_inner());
-        let rules = self.shared.submit(|reply| Event::Reconcile(request, reply)).await?;
+        let rules = self
+            .shared
+            .submit(|reply| Event::Reconcile(request, reply))
+            .await?;
         Ok(Response::new(rules))
     }
 
@@ -90,7 +93,8 @@ impl Recovery for DatabaseService {
 impl StateOwner {
     fn find_orphan(&self, id: KeyspaceId) -> Result<DatabaseRecord, Status> {
         let record = self.term.cluster().databases.get(&id).cloned();
-        let not_found = || Status::not_found(format!("there is no orphaned database with the number {}", id.0));
+        let not_found =
+            || Status::not_found(format!("there is no orphaned database with the number {}", id.0));
         record.filter(|record| record.orphan).ok_or_else(not_found)
     }
 
@@ -104,7 +108,8 @@ impl StateOwner {
             project: request.project,
             ..CreateRequest::default()
         };
-        let validation = validate_create_request(&spec).and_then(|()| self.term.cluster().check_can_add_database(&spec.name));
+        let validation = validate_create_request(&spec)
+            .and_then(|()| self.term.cluster().check_can_add_database(&spec.name));
         let orphan = match validation.and_then(|()| self.find_orphan(id)) {
             Ok(orphan) => orphan,
             Err(status) => return Ok(Err(status)),

@@ -189,7 +189,10 @@ impl PdApi for PdService {
         }))
     }
 
-    async fn get_members(&self, request: Request<pb::GetMembersRequest>) -> RpcResult<pb::GetMembersResponse> {
+    async fn get_members(
+        &self,
+        request: Request<pb::GetMembersRequest>,
+    ) -> RpcResult<pb::GetMembersResponse> {
         access(&self.shared, &self.grants, &request)?;
         if self.shared.term().is_ok() {
             // Make a V1 client without a database fail when it connects, not after the retries of its first
@@ -214,7 +217,9 @@ impl PdApi for PdService {
         let mut header = self.header();
         if let Some(header) = header.as_mut().filter(|header| header.cluster_id == 0) {
             // A follower reads the cluster ID from Chainfire.
-            header.cluster_id = crate::storage::cluster_id(&self.client).await.map_err(unavailable)?;
+            header.cluster_id = crate::storage::cluster_id(&self.client)
+                .await
+                .map_err(unavailable)?;
         }
         Ok(Response::new(pb::GetMembersResponse {
             header,
@@ -318,7 +323,10 @@ impl PdApi for PdService {
         Ok(self.region_response(&lookup, entry))
     }
 
-    async fn get_prev_region(&self, request: Request<pb::GetRegionRequest>) -> RpcResult<pb::GetRegionResponse> {
+    async fn get_prev_region(
+        &self,
+        request: Request<pb::GetRegionRequest>,
+    ) -> RpcResult<pb::GetRegionResponse> {
         let key = &request.get_ref().region_key;
         let lookup = self.lookup(request.extensions(), &[key])?;
         let entry = lookup.previous(key).await?;
@@ -403,7 +411,8 @@ impl PdApi for PdService {
             Status::new(hearth_service::error::grpc_code(error.kind()), error.to_string())
         };
         let identity = Some(self.identity.clone());
-        let pd = Pd::connect(std::slice::from_ref(&self.this_member.address), identity.clone()).map_err(to_status)?;
+        let pd = Pd::connect(std::slice::from_ref(&self.this_member.address), identity.clone())
+            .map_err(to_status)?;
         let regions_id = Splitter::new(pd, identity).split(keys).await.map_err(to_status)?;
         Ok(Response::new(pb::SplitRegionsResponse {
             header: self.header(),
@@ -529,7 +538,10 @@ impl PdApi for PdService {
         }))
     }
 
-    async fn get_gc_state(&self, request: Request<pb::GetGcStateRequest>) -> RpcResult<pb::GetGcStateResponse> {
+    async fn get_gc_state(
+        &self,
+        request: Request<pb::GetGcStateRequest>,
+    ) -> RpcResult<pb::GetGcStateResponse> {
         let state = self.gc_state(request.extensions(), request.get_ref())?;
         Ok(Response::new(pb::GetGcStateResponse {
             header: self.header(),

@@ -66,7 +66,10 @@ impl Placement for PlacementService {
     ) -> Result<Response<HeartbeatReply>, Status> {
         check_store(&request)?;
         let request = Box::new(request.into_inner());
-        let reply = self.shared.submit(|reply| Event::Heartbeat(request, reply)).await?;
+        let reply = self
+            .shared
+            .submit(|reply| Event::Heartbeat(request, reply))
+            .await?;
         Ok(Response::new(reply))
     }
 
@@ -163,7 +166,9 @@ impl Placement for PlacementService {
             address: store.record.address.clone(),
             zone: store.record.zone.clone(),
             draining: store.record.draining,
-            silent_s: store.last_heartbeat.map(|received_at| received_at.elapsed().as_secs()),
+            silent_s: store
+                .last_heartbeat
+                .map(|received_at| received_at.elapsed().as_secs()),
             leaders: cluster.leaders(store.record.id),
             replicas: store.replicas,
             used_bytes: store.used_bytes,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use flaredb_client::wire::own::operator::Act;
 use flaredb_client::wire::own::{Operator, Planned};
 use flaredb_core::map::Entry;
-use flaredb_core::schedule::{self, MergeThresholds, Step, StoreView, ScheduleOptions, schedule};
+use flaredb_core::schedule::{self, MergeThresholds, ScheduleOptions, Step, StoreView, schedule};
 use tokio::time::Instant;
 
 use crate::cluster::{Cluster, HEARTBEAT_TIMEOUT, Store};
@@ -60,7 +60,10 @@ impl Term {
 
     /// Returns the lowest feature level among the stores that are not dead.
     pub(crate) fn min_feature_level(&self, cluster: &Cluster) -> u32 {
-        let stores = cluster.stores.values().filter(|store| !self.store_view(store).dead);
+        let stores = cluster
+            .stores
+            .values()
+            .filter(|store| !self.store_view(store).dead);
         stores.map(|store| store.feature_level).min().unwrap_or(0)
     }
 
@@ -68,7 +71,10 @@ impl Term {
     /// supported by every store.
     fn merge_thresholds(&self, cluster: &Cluster) -> Option<MergeThresholds> {
         let after_ms = millis(self.settings.merge_after);
-        let stores = cluster.stores.values().filter(|store| !self.store_view(store).dead);
+        let stores = cluster
+            .stores
+            .values()
+            .filter(|store| !self.store_view(store).dead);
         let (bytes, keys) = stores
             .map(|store| (store.region_max_bytes, store.region_max_keys))
             .reduce(|a, b| (a.0.min(b.0), a.1.min(b.1)))?;
@@ -113,7 +119,10 @@ impl Term {
         let store_views: Vec<StoreView> = stores().map(view).collect();
         let entries: Vec<&Entry> = cluster.regions.iter().collect();
         let now = Instant::now();
-        let suspended = cluster.suspended_regions.iter().filter(|(_, until)| **until > now);
+        let suspended = cluster
+            .suspended_regions
+            .iter()
+            .filter(|(_, until)| **until > now);
         let options = ScheduleOptions {
             replicas: self.replicas(cluster),
             merge: self.merge_thresholds(cluster),
@@ -137,7 +146,9 @@ impl Term {
             what: operator.step.to_string(),
             held_s: 0,
         });
-        steps.chain(suspended.filter(|planned| planned.held_s > 0)).collect()
+        steps
+            .chain(suspended.filter(|planned| planned.held_s > 0))
+            .collect()
     }
 
     /// Returns the operators for the regions that `store` leads. They are recomputed for every heartbeat, so
@@ -153,7 +164,10 @@ impl Term {
                 Step::Remove(from) => (Act::RemoveFrom(from), from),
                 Step::MergeInto(target) => (Act::MergeInto(target), 0),
             };
-            let address = cluster.stores.get(&target_store).map(|s| s.record.address.clone());
+            let address = cluster
+                .stores
+                .get(&target_store)
+                .map(|s| s.record.address.clone());
             Some(Operator {
                 region: operator.region,
                 conf_ver: region.epoch.conf_ver,
@@ -163,6 +177,9 @@ impl Term {
                 id: 0,
             })
         };
-        store_steps.filter_map(to_wire_operator).take(MAX_OPERATORS_PER_HEARTBEAT).collect()
+        store_steps
+            .filter_map(to_wire_operator)
+            .take(MAX_OPERATORS_PER_HEARTBEAT)
+            .collect()
     }
 }

@@ -22,8 +22,8 @@ use tonic::Status;
 
 use crate::cluster::{Cluster, DatabaseRecord, ProjectRecord, Stage, StoreRecord};
 use crate::databases::new_generation;
-use crate::storage::{Storage, TermError, StoredState};
 use crate::leader::StateOwner;
+use crate::storage::{Storage, StoredState, TermError};
 
 pub(crate) const RESTORE_KEY: &str = "/flaredb/v1/restore";
 /// The version of [`RestoreRecord`] that this build writes.
@@ -180,11 +180,13 @@ impl Cluster {
                 Some(rule) if rule.name == record.name => with_access_of(record, rule),
                 // The database was deleted after the backup. It comes back empty, but its certificates stay
                 // invalid.
-                None if record.changed_at_revision > 0 || record.created_at_ms < rules.revision => DatabaseRecord {
-                    generation: new_generation(),
-                    identities: Vec::new(),
-                    ..record.clone()
-                },
+                None if record.changed_at_revision > 0 || record.created_at_ms < rules.revision => {
+                    DatabaseRecord {
+                        generation: new_generation(),
+                        identities: Vec::new(),
+                        ..record.clone()
+                    }
+                }
                 _ => return None,
             };
             (corrected != *record).then_some(corrected)
@@ -301,7 +303,11 @@ impl StateOwner {
     }
 
     /// Marks a store as reconciled: its rules no longer correct the records, and it is never readmitted.
-    pub(crate) async fn mark_store_reconciled(&self, store: u64, rules_revision: u64) -> Result<(), TermError> {
+    pub(crate) async fn mark_store_reconciled(
+        &self,
+        store: u64,
+        rules_revision: u64,
+    ) -> Result<(), TermError> {
         let mut restore = self.term.cluster().restore.clone();
         if !restore.reconciled_stores.contains(&store) {
             restore.reconciled_stores.push(store);

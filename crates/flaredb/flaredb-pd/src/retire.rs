@@ -12,11 +12,11 @@ use flaredb_core::region::Region;
 use tonic::Status;
 
 use crate::cluster::{Cluster, HEARTBEAT_TIMEOUT, Store, StoreRecord};
-use crate::storage::TermError;
 use crate::leader::{StateOwner, Term};
 use crate::lost_stores::has_quorum;
 use crate::members::{Member, Members};
 use crate::placement::PlacementService;
+use crate::storage::TermError;
 
 /// Maximum number of retired store names in the cluster record. The oldest are dropped first.
 const MAX_RETIRED_NAMES: usize = 64;
@@ -100,7 +100,11 @@ fn decide_action(term: &Term, leaving: &BTreeSet<u64>) -> Result<(Action, usize)
     if affected_regions.is_empty() {
         return Ok((Action::Drain, region_count));
     }
-    let down_stores: Vec<&Store> = cluster.stores.values().filter(|store| !store.is_alive()).collect();
+    let down_stores: Vec<&Store> = cluster
+        .stores
+        .values()
+        .filter(|store| !store.is_alive())
+        .collect();
     // Early in a term, running stores may not have sent their first heartbeat yet.
     if !down_stores.is_empty() && term.started_at.elapsed() < HEARTBEAT_TIMEOUT {
         return Ok((Action::Wait, region_count));
@@ -173,10 +177,11 @@ impl StateOwner {
         if stores.is_empty() {
             return Ok(Ok(RetireReply::default()));
         }
-        let (action, regions) = match decide_action(&self.term, &stores.iter().map(|store| store.id).collect()) {
-            Ok(decision) => decision,
-            Err(reason) => return Ok(Err(Status::invalid_argument(reason))),
-        };
+        let (action, regions) =
+            match decide_action(&self.term, &stores.iter().map(|store| store.id).collect()) {
+                Ok(decision) => decision,
+                Err(reason) => return Ok(Err(Status::invalid_argument(reason))),
+            };
         match action {
             Action::Wait => {}
             Action::Drain if regions == 0 && request.remove => {

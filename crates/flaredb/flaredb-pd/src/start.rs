@@ -96,7 +96,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             v1_txn_port: txn_port.as_ref().map(|port| port.local_addr().port()),
             v1_raw_port: raw_port.as_ref().map(|port| port.local_addr().port()),
         };
-        let value = serde_json::to_string(&own_member).map_err(|_| ServerError::Name(own_member.name.clone()))?;
+        let value =
+            serde_json::to_string(&own_member).map_err(|_| ServerError::Name(own_member.name.clone()))?;
         let (shared, events) = Shared::new();
         let leader = Leader {
             client: client.clone(),

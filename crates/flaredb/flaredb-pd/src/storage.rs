@@ -140,7 +140,11 @@ impl Storage {
         }
     }
 
-    pub(crate) async fn save_cluster(&self, record: &ClusterRecord, regions: &[Region]) -> Result<(), TermError> {
+    pub(crate) async fn save_cluster(
+        &self,
+        record: &ClusterRecord,
+        regions: &[Region],
+    ) -> Result<(), TermError> {
         let mut ops = vec![Op::put(CLUSTER_KEY, record.encode_to_vec())];
         ops.extend(regions.iter().map(put_region));
         self.write(ops).await
@@ -163,14 +167,22 @@ impl Storage {
         self.write(vec![Op::put(GC_KEY, safe_point.to_string())]).await
     }
 
-    pub(crate) async fn save_keyspace_safe_point(&self, keyspace: KeyspaceId, safe_point: u64) -> Result<(), TermError> {
+    pub(crate) async fn save_keyspace_safe_point(
+        &self,
+        keyspace: KeyspaceId,
+        safe_point: u64,
+    ) -> Result<(), TermError> {
         let key = format!("{GC_KEYSPACES_PREFIX}{}", keyspace.0);
         self.write(vec![Op::put(key, safe_point.to_string())]).await
     }
 
     /// Saves a database's record together with the format version. `needs_format_v2` says whether any record
     /// needs version 2 after this write.
-    pub(crate) async fn save_database(&self, record: &DatabaseRecord, needs_format_v2: bool) -> Result<(), TermError> {
+    pub(crate) async fn save_database(
+        &self,
+        record: &DatabaseRecord,
+        needs_format_v2: bool,
+    ) -> Result<(), TermError> {
         let key = format!("{DATABASES_PREFIX}{:08x}", record.id);
         let format = if needs_format_v2 {
             Op::put(FORMAT_KEY, "2")
@@ -182,7 +194,11 @@ impl Storage {
     }
 
     /// Saves a barrier, or deletes it if `record` is `None`.
-    pub(crate) async fn save_barrier(&self, name: &str, record: Option<&BarrierRecord>) -> Result<(), TermError> {
+    pub(crate) async fn save_barrier(
+        &self,
+        name: &str,
+        record: Option<&BarrierRecord>,
+    ) -> Result<(), TermError> {
         let key = format!("{BARRIERS_PREFIX}{name}");
         let op = match record {
             Some(record) => Op::put(key, record.encode_to_vec()),

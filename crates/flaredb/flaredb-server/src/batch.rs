@@ -81,7 +81,10 @@ pub(crate) fn serve(
 
 /// Takes a lock-waiter permit for a pessimistic lock request. If none is free, cuts the request's wait to the
 /// shortest timeout that kvproto can express.
-fn acquire_wait_permit<'a>(lock_waiters: &'a Semaphore, command: &mut RequestCmd) -> Option<SemaphorePermit<'a>> {
+fn acquire_wait_permit<'a>(
+    lock_waiters: &'a Semaphore,
+    command: &mut RequestCmd,
+) -> Option<SemaphorePermit<'a>> {
     let RequestCmd::PessimisticLock(request) = command else {
         return None;
     };
@@ -123,7 +126,11 @@ macro_rules! calls {
     };
 }
 
-async fn dispatch(service: &ApiV1Adapter, caller: Extensions, command: RequestCmd) -> Result<ResponseCmd, Status> {
+async fn dispatch(
+    service: &ApiV1Adapter,
+    caller: Extensions,
+    command: RequestCmd,
+) -> Result<ResponseCmd, Status> {
     Ok(calls!(service, caller, command;
         Get => kv_get,
         Scan => kv_scan,

@@ -197,10 +197,17 @@ impl Collector {
 
     fn update_metrics(&self, points: &SafePoints, led_regions: &[(Region, KeyspaceId)]) {
         let min_seconds = |field: fn(&SafePoint) -> u64| {
-            let min_ts = led_regions.iter().filter_map(|(_, id)| points.get(id)).map(field).min();
+            let min_ts = led_regions
+                .iter()
+                .filter_map(|(_, id)| points.get(id))
+                .map(field)
+                .min();
             i64::try_from(physical_ms(min_ts.unwrap_or(0)) / 1_000).unwrap_or(i64::MAX)
         };
-        self.store.metrics.safe_point.set(min_seconds(|point| point.safe_point));
+        self.store
+            .metrics
+            .safe_point
+            .set(min_seconds(|point| point.safe_point));
         self.store.metrics.settled.set(min_seconds(|point| point.settled));
     }
 
@@ -322,7 +329,12 @@ impl Collector {
         safe_point: u64,
         command_budget: &mut usize,
     ) -> Result<(), StorageError> {
-        let write_count = self.store.registry.lock().get(&region.id).map(|entry| entry.writes);
+        let write_count = self
+            .store
+            .registry
+            .lock()
+            .get(&region.id)
+            .map(|entry| entry.writes);
         let (Some(writes), Some(progress)) = (write_count, self.regions.get_mut(&region.id)) else {
             return Ok(());
         };
@@ -346,7 +358,8 @@ impl Collector {
             let started_at = Instant::now();
             let chunk = scan_chunk(&self.store, region, from.clone(), safe_point).await?;
             tokio::time::sleep(started_at.elapsed() * SLEEP_FACTOR).await;
-            let (removed_in_chunk, is_complete) = remove_garbage(&self.store, region, chunk.keys, safe_point, command_budget).await;
+            let (removed_in_chunk, is_complete) =
+                remove_garbage(&self.store, region, chunk.keys, safe_point, command_budget).await;
             removed += removed_in_chunk;
             if !is_complete {
                 // Scan this chunk again in the next round.
@@ -398,7 +411,12 @@ fn scan_old_locks(
 }
 
 /// Scans one chunk of the region for garbage, starting at `from`, on a blocking thread.
-async fn scan_chunk(store: &Store, region: &Region, from: Bytes, safe_point: u64) -> Result<ScannedChunk, StorageError> {
+async fn scan_chunk(
+    store: &Store,
+    region: &Region,
+    from: Bytes,
+    safe_point: u64,
+) -> Result<ScannedChunk, StorageError> {
     let tables = store.tables.clone();
     let region = region.clone();
     let scan = move || scan_chunk_blocking(&tables, &region, &from, safe_point, SCAN_CHUNK_RECORDS);
@@ -529,7 +547,10 @@ mod tests {
         };
         assert_eq!(batch_sizes(&[]), Vec::<usize>::new());
         assert_eq!(batch_sizes(&[("a", 1), ("b", MAX_RECORDS_PER_COMMAND - 1)]), [2]);
-        assert_eq!(batch_sizes(&[("a", 1), ("b", MAX_RECORDS_PER_COMMAND * 2), ("c", 1)]), [2, 1, 2]);
+        assert_eq!(
+            batch_sizes(&[("a", 1), ("b", MAX_RECORDS_PER_COMMAND * 2), ("c", 1)]),
+            [2, 1, 2]
+        );
     }
 
     #[test]

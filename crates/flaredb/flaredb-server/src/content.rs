@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status};
 
 use crate::mvcc::Mvcc;
 use crate::store::{ReadView, Refusal, Store};
-use crate::tables::{StorageError, key_bounds, as_slices};
+use crate::tables::{StorageError, as_slices, key_bounds};
 
 /// A page is complete once its keys and values reach this size.
 const MAX_PAGE_BYTES: usize = 1 << 20;
@@ -139,7 +139,8 @@ fn txn_page(
     let ts = request.ts;
     let collected = region.collected;
     if ts < collected {
-        let message = format!("the timestamp {ts} is too old: versions up to {collected} were garbage-collected");
+        let message =
+            format!("the timestamp {ts} is too old: versions up to {collected} were garbage-collected");
         return Err(Status::out_of_range(message).into());
     }
     let mut page = Page::default();

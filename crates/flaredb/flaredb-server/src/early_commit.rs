@@ -29,7 +29,11 @@ pub(crate) struct EarlyCommit {
 
 impl EarlyCommit {
     /// Returns `None` for an ordinary two-phase commit.
-    pub(crate) fn for_prewrite(prewrite: &Prewrite, one_phase: bool, max_commit_ts: u64) -> Option<EarlyCommit> {
+    pub(crate) fn for_prewrite(
+        prewrite: &Prewrite,
+        one_phase: bool,
+        max_commit_ts: u64,
+    ) -> Option<EarlyCommit> {
         let locked = prewrite.mutations.iter().filter(|m| m.op() != Op::CheckAbsent);
         (one_phase || prewrite.async_commit).then(|| EarlyCommit {
             keys: locked.map(|m| m.key.clone()).collect(),

@@ -184,7 +184,10 @@ impl GroupManager {
         let needs_campaign = |info: LeaderInfo| info.leader.is_none() && info.role != Role::Candidate;
         self.campaigns.retain(|id, retries| {
             *retries += 1;
-            *retries <= MAX_CAMPAIGNS && raft.leader(*id).is_some_and(|leader| needs_campaign(*leader.borrow()))
+            *retries <= MAX_CAMPAIGNS
+                && raft
+                    .leader(*id)
+                    .is_some_and(|leader| needs_campaign(*leader.borrow()))
         });
         self.campaigns.keys().for_each(|id| raft.campaign(*id));
     }
@@ -208,9 +211,19 @@ impl GroupManager {
             let leader = self.store.raft.leader(*id);
             leader.is_some_and(|leader| leader.borrow().leader.is_none())
         };
-        let leaderless = next_round_robin(&self.running, &mut self.leaderless_cursor, MAX_LEADERLESS_CHECKS, is_leaderless);
+        let leaderless = next_round_robin(
+            &self.running,
+            &mut self.leaderless_cursor,
+            MAX_LEADERLESS_CHECKS,
+            is_leaderless,
+        );
         let hibernating_count = self.store.raft.sleeping_groups().min(MAX_HIBERNATING_CHECKS);
-        let others = next_round_robin(&self.running, &mut self.hibernating_cursor, hibernating_count, |_| true);
+        let others = next_round_robin(
+            &self.running,
+            &mut self.hibernating_cursor,
+            hibernating_count,
+            |_| true,
+        );
         for id in leaderless.into_iter().chain(others) {
             match self.is_left_over(id).await {
                 Ok(true) => drop(self.remove(id).await),
@@ -236,7 +249,12 @@ impl GroupManager {
             None => Some(self.pd.region(&local.start).await?),
         };
         let successor = successor.map(|route| route.region);
-        Ok(is_leftover(&local, self.store.id, pd_region.as_ref(), successor.as_ref()))
+        Ok(is_leftover(
+            &local,
+            self.store.id,
+            pd_region.as_ref(),
+            successor.as_ref(),
+        ))
     }
 
     /// Handles a Raft message for a region that has no replica here. If the placement driver confirms that

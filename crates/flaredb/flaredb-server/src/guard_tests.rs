@@ -259,11 +259,19 @@ fn expiry_skips_renewed_values_and_keys_outside_the_region() {
     let expire = Expire {
         keys: keys.iter().map(|(key, _)| Bytes::from(*key)).collect(),
     };
-    replica.apply_at_version(VERSION + 1, Some(Action::Expire(expire))).unwrap();
-    assert_eq!(keys.map(|(key, _)| replica.has_key(key)), [false, true, true, true]);
+    replica
+        .apply_at_version(VERSION + 1, Some(Action::Expire(expire)))
+        .unwrap();
+    assert_eq!(
+        keys.map(|(key, _)| replica.has_key(key)),
+        [false, true, true, true]
+    );
 
     replica.machine.remove().unwrap();
-    assert_eq!(keys.map(|(key, _)| replica.has_key(key)), [false, false, false, true]);
+    assert_eq!(
+        keys.map(|(key, _)| replica.has_key(key)),
+        [false, false, false, true]
+    );
     assert_eq!(replica.durable_regions(), [2]);
 }
 
@@ -494,14 +502,18 @@ fn removing_an_absorbed_replica_leaves_its_keys_to_the_target() {
     };
     let absorb = Some(Action::Absorb(frozen.clone()));
     let mut without_source = Replica::new(std::slice::from_ref(&target));
-    without_source.apply_at_version(VERSION, absorb.clone()).unwrap_err();
+    without_source
+        .apply_at_version(VERSION, absorb.clone())
+        .unwrap_err();
 
     let mut replica = Replica::new(&[target, frozen]);
     let registry = Arc::new(crate::machine::RegionRegistry::default());
     replica.machine = RegionMachine::open(1, replica.tables.clone(), registry.clone()).unwrap();
     let mut source = RegionMachine::open(2, replica.tables.clone(), registry).unwrap();
     replica.apply_at_version(VERSION, absorb).unwrap();
-    replica.apply_at_version(VERSION + 1, Some(put("r\0\0\0n", 0))).unwrap();
+    replica
+        .apply_at_version(VERSION + 1, Some(put("r\0\0\0n", 0)))
+        .unwrap();
     assert!(source.has_ended());
     source.remove().unwrap();
     assert!(replica.has_key("r\0\0\0n"));

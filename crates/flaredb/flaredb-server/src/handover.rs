@@ -62,7 +62,13 @@ pub(crate) async fn run(store: &Store) {
 
 async fn hand_over_all(store: &Store) {
     let transfers = stream::iter(store.registry.all()).map(|region| hand_over(store, region.id));
-    let results = timeout(TRANSFER_TIMEOUT, transfers.buffer_unordered(MAX_CONCURRENT_TRANSFERS).collect::<Vec<_>>()).await;
+    let results = timeout(
+        TRANSFER_TIMEOUT,
+        transfers
+            .buffer_unordered(MAX_CONCURRENT_TRANSFERS)
+            .collect::<Vec<_>>(),
+    )
+    .await;
     match results.map(|transfers| transfers.into_iter().flatten().count()) {
         Ok(0) => {}
         Ok(regions) => {

@@ -96,7 +96,10 @@ impl HeartbeatTask {
         let mut sent = SentReports::default();
         loop {
             let sleeping = i64::try_from(self.store.raft.sleeping_groups());
-            self.store.metrics.sleeping_regions.set(sleeping.unwrap_or(i64::MAX));
+            self.store
+                .metrics
+                .sleeping_regions
+                .set(sleeping.unwrap_or(i64::MAX));
             let interval = if self.store.tables.is_bootstrapped()? {
                 if let Err(error) = self.send_heartbeat(&mut is_registered, &mut sent).await {
                     sent.regions.clear();
@@ -111,7 +114,11 @@ impl HeartbeatTask {
                 } else {
                     last_error.clear();
                 }
-                if fast_heartbeats_left > 0 { FAST_HEARTBEAT_INTERVAL } else { HEARTBEAT_INTERVAL }
+                if fast_heartbeats_left > 0 {
+                    FAST_HEARTBEAT_INTERVAL
+                } else {
+                    HEARTBEAT_INTERVAL
+                }
             } else {
                 self.bootstrap().await?;
                 BOOTSTRAP_POLL_INTERVAL
@@ -157,7 +164,11 @@ impl HeartbeatTask {
         Ok(())
     }
 
-    async fn send_heartbeat(&self, is_registered: &mut bool, sent: &mut SentReports) -> flaredb_client::Result<()> {
+    async fn send_heartbeat(
+        &self,
+        is_registered: &mut bool,
+        sent: &mut SentReports,
+    ) -> flaredb_client::Result<()> {
         if !*is_registered {
             self.reconcile(None).await?;
             // The store's address may have changed across a restart, and heartbeats do not carry it.
@@ -247,8 +258,7 @@ impl HeartbeatTask {
         }
         drop(regions);
         if sent.regions.len() > led.len() {
-            sent
-                .regions
+            sent.regions
                 .retain(|id, _| led.binary_search_by_key(id, |(id, _)| *id).is_ok());
         }
         self.store.rules.update_rate_shares(&by_keyspace);
@@ -316,7 +326,11 @@ impl HeartbeatTask {
     /// Starts a merge by freezing the source region. All replicas must be caught up first, so that the region
     /// is unavailable only briefly.
     async fn freeze(&self, region: &Region, target: u64) -> Result<(), String> {
-        let target = self.store.registry.get(target).ok_or("its neighbour is not here")?;
+        let target = self
+            .store
+            .registry
+            .get(target)
+            .ok_or("its neighbour is not here")?;
         target.check_can_absorb(region).map_err(|e| e.to_string())?;
         for replica in region.replicas.iter().filter(|r| r.store != self.store.id) {
             self.check_caught_up(region.id, replica.store).await?;

@@ -63,7 +63,9 @@ impl Load {
         let inside = self.samples.iter().filter(|key| region.contains(key));
         let mut keys: Vec<&Bytes> = inside.collect();
         keys.sort();
-        let median = *keys.get(keys.len() / 2).filter(|_| keys.len() >= MAX_SAMPLES / 2)?;
+        let median = *keys
+            .get(keys.len() / 2)
+            .filter(|_| keys.len() >= MAX_SAMPLES / 2)?;
         let below = keys.iter().filter(|key| **key < median).count();
         let is_balanced = below * 4 >= keys.len() && median > &region.start;
         is_balanced.then(|| median.clone())
@@ -87,7 +89,11 @@ mod tests {
             end: Bytes::from_static(&[200]),
             ..Region::default()
         };
-        let median = |keys: Vec<u8>| load_with_samples(keys.into_iter()).median_key(&region).map(|key| key[0]);
+        let median = |keys: Vec<u8>| {
+            load_with_samples(keys.into_iter())
+                .median_key(&region)
+                .map(|key| key[0])
+        };
         assert_eq!(median((10..74).collect()), Some(42));
         // Old samples are evicted, samples outside the region are ignored, and too few samples give no
         // result.

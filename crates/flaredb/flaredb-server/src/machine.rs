@@ -156,14 +156,19 @@ impl RegionRegistry {
     /// Records that a region was merged into another, which stops its state machine.
     fn mark_absorbed(&self, id: u64) {
         self.lock().remove(&id);
-        self.lock_absorbed_flags().entry(id).or_default().store(true, Ordering::Relaxed);
+        self.lock_absorbed_flags()
+            .entry(id)
+            .or_default()
+            .store(true, Ordering::Relaxed);
         self.changed.notify_one();
     }
 
     /// Returns the regions that were merged away but whose Raft groups have not been removed yet.
     pub(crate) fn absorbed_regions(&self) -> Vec<u64> {
         let flags = self.lock_absorbed_flags();
-        let absorbed = flags.iter().filter(|(_, absorbed)| absorbed.load(Ordering::Relaxed));
+        let absorbed = flags
+            .iter()
+            .filter(|(_, absorbed)| absorbed.load(Ordering::Relaxed));
         absorbed.map(|(id, _)| *id).collect()
     }
 
@@ -219,7 +224,11 @@ enum RegionEvent {
 }
 
 impl RegionMachine {
-    pub(crate) fn open(id: u64, tables: Tables, registry: Arc<RegionRegistry>) -> Result<RegionMachine, StorageError> {
+    pub(crate) fn open(
+        id: u64,
+        tables: Tables,
+        registry: Arc<RegionRegistry>,
+    ) -> Result<RegionMachine, StorageError> {
         let region = tables.region_in(&tables.engine.snapshot()?, id)?;
         let applied = tables.applied_index(id)?;
         if let Some(region) = &region {
@@ -297,12 +306,18 @@ impl RegionMachine {
         self.tables.engine.write(changes.batch)?;
         self.applied = index;
         if changes.keys > 0 || changes.deleted > 0 {
-            self.registry.record_writes(self.id, changes.bytes, changes.keys, changes.deleted);
+            self.registry
+                .record_writes(self.id, changes.bytes, changes.keys, changes.deleted);
         }
         Ok(())
     }
 
-    fn apply_command(&mut self, data: &[u8], index: u64, pending: &mut PendingChanges) -> Result<Outcome, StorageError> {
+    fn apply_command(
+        &mut self,
+        data: &[u8],
+        index: u64,
+        pending: &mut PendingChanges,
+    ) -> Result<Outcome, StorageError> {
         let command = Command::decode(data).map_err(|_| StorageError::Corrupt("entry of the log"))?;
         let Some(region) = &self.region else {
             return Err(StorageError::Corrupt("description of a region"));
@@ -385,7 +400,12 @@ impl RegionMachine {
         Outcome::default()
     }
 
-    fn apply_cas(&self, cas: RawCas, now_s: u64, pending: &mut PendingChanges) -> Result<Outcome, StorageError> {
+    fn apply_cas(
+        &self,
+        cas: RawCas,
+        now_s: u64,
+        pending: &mut PendingChanges,
+    ) -> Result<Outcome, StorageError> {
         if !self.contains_key(&cas.key) {
             return Ok(Outcome::stale());
         }
@@ -418,7 +438,12 @@ impl RegionMachine {
     }
 
     /// Deletes the given keys if they have expired. A key that was rewritten after the leader's scan is kept.
-    fn apply_expire(&self, expire: Expire, now_s: u64, pending: &mut PendingChanges) -> Result<Outcome, StorageError> {
+    fn apply_expire(
+        &self,
+        expire: Expire,
+        now_s: u64,
+        pending: &mut PendingChanges,
+    ) -> Result<Outcome, StorageError> {
         for key in expire.keys {
             if !self.contains_key(&key) {
                 continue;
@@ -435,7 +460,11 @@ impl RegionMachine {
         Ok(Outcome::default())
     }
 
-    fn apply_txn(&mut self, command: TxnCommand, pending: &mut PendingChanges) -> Result<Outcome, StorageError> {
+    fn apply_txn(
+        &mut self,
+        command: TxnCommand,
+        pending: &mut PendingChanges,
+    ) -> Result<Outcome, StorageError> {
         let action = command.action.ok_or(StorageError::Corrupt(
             "entry of the log (a later release wrote it)",
         ))?;
@@ -527,7 +556,11 @@ impl RegionMachine {
 
     /// Applies one step of a merge (see `flaredb_core::apply_merge_step`). An absorbed region's description is deleted
     /// in the same batch as the entry's applied index.
-    fn apply_merge_step(&mut self, action: &Action, pending: &mut PendingChanges) -> Result<Outcome, StorageError> {
+    fn apply_merge_step(
+        &mut self,
+        action: &Action,
+        pending: &mut PendingChanges,
+    ) -> Result<Outcome, StorageError> {
         let Some(region) = &self.region else {
             return Ok(Outcome::stale());
         };
@@ -648,7 +681,12 @@ impl StateMachine for RegionMachine {
             .ok_or(StorageError::Corrupt("description of a region"))?;
         let snapshot = self.tables.engine.snapshot()?;
         let skip_every = self.bug_sends_incomplete_snapshot().then_some(3);
-        Ok(Box::new(RegionSnapshotSource::new(self.tables.clone(), snapshot, region, skip_every)))
+        Ok(Box::new(RegionSnapshotSource::new(
+            self.tables.clone(),
+            snapshot,
+            region,
+            skip_every,
+        )))
     }
 
     fn receive(&mut self) -> Result<Box<dyn SnapshotSink>, MachineError> {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use flaredb_client::wire::own::LookRequest;
 use flaredb_client::wire::own::peer_client::PeerClient;
-use flaredb_core::merge::{self, MergeStatus, MergeAction};
+use flaredb_core::merge::{self, MergeAction, MergeStatus};
 use flaredb_core::region::Region;
 use futures::future::join_all;
 use hearth_service::client::{ChannelOptions, channel};
@@ -83,7 +83,12 @@ impl PeerClients {
 
     /// Returns the region's durable state on each of the given stores that responds. A store on which the
     /// region was merged away returns the absorbing region.
-    async fn query_region(&mut self, store: &Store, store_ids: &BTreeSet<u64>, region: u64) -> Vec<(u64, Region)> {
+    async fn query_region(
+        &mut self,
+        store: &Store,
+        store_ids: &BTreeSet<u64>,
+        region: u64,
+    ) -> Vec<(u64, Region)> {
         let mut states = Vec::new();
         let mut requests = Vec::new();
         for id in store_ids {
@@ -141,7 +146,11 @@ impl Merger {
                 () = next_tick(period) => {}
             }
             let frozen = self.store.registry.all_frozen();
-            period = if frozen.is_empty() { IDLE_CHECK_INTERVAL } else { CHECK_INTERVAL };
+            period = if frozen.is_empty() {
+                IDLE_CHECK_INTERVAL
+            } else {
+                CHECK_INTERVAL
+            };
             self.frozen_since
                 .retain(|id, _| frozen.iter().any(|region| region.id == *id));
             for region in frozen {
@@ -162,11 +171,16 @@ impl Merger {
             let stores: BTreeSet<u64> = stores.map(|replica| replica.store).collect();
             // The target may absorb the source only when each of the target's stores has both the target and
             // the frozen source on disk.
-            let states = self.peers.query_region(&self.store, &stores, merging.target).await;
+            let states = self
+                .peers
+                .query_region(&self.store, &stores, merging.target)
+                .await;
             let with_target = states.iter().filter(|(_, region)| region.id == merging.target);
             let stores = with_target.map(|(store, _)| *store).collect();
             let states = self.peers.query_region(&self.store, &stores, source.id).await;
-            let frozen = states.iter().filter(|(_, region)| region.merging == source.merging);
+            let frozen = states
+                .iter()
+                .filter(|(_, region)| region.merging == source.merging);
             let frozen = frozen.map(|(store, _)| *store).collect();
             let overdue = frozen_since.elapsed() >= FREEZE_TIMEOUT;
             let step = merge::next_action(source, target.as_ref(), &frozen, overdue);

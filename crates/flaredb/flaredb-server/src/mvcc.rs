@@ -9,7 +9,7 @@ use flaredb_core::txn::{Change, Lock, Reader, Write};
 use kv_engine::{Batch, Range, Snapshot};
 use prost::Message;
 
-use crate::tables::{StorageError, Tables, key_bounds, as_slices};
+use crate::tables::{StorageError, Tables, as_slices, key_bounds};
 
 /// Length of the timestamp that follows an encoded key.
 const TS_BYTES: usize = 8;

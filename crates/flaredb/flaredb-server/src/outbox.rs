@@ -88,7 +88,13 @@ impl Outbox {
             unknown_groups: unknown_tx,
             addresses,
         };
-        (outbox, OutboxReceivers { messages, unknown_groups })
+        (
+            outbox,
+            OutboxReceivers {
+                messages,
+                unknown_groups,
+            },
+        )
     }
 }
 

@@ -10,7 +10,7 @@ use hearth_service::clock::now_s;
 use crate::record::{Action, KeyRange, Put, RawCas, RawWrite};
 use crate::response_size::{self, ResponseSize};
 use crate::store::{ReadView, Refusal, Store, check_write_size};
-use crate::tables::{StorageError, key_bounds, as_slices};
+use crate::tables::{StorageError, as_slices, key_bounds};
 
 /// Maximum number of ranges in one request.
 const MAX_RANGES: usize = 1_024;
@@ -43,7 +43,9 @@ pub(crate) async fn batch_get(
     access: &Access,
     request: &kv::RawBatchGetRequest,
 ) -> Result<Vec<kv::KvPair>, Refusal> {
-    let view = store.read_view(request.context.as_ref(), access, Mode::Raw).await?;
+    let view = store
+        .read_view(request.context.as_ref(), access, Mode::Raw)
+        .await?;
     store.check_keys(&view.region, &request.keys)?;
     let now = now_s();
     let mut pairs = Vec::new();
@@ -85,7 +87,11 @@ pub(crate) async fn write(
     let now = now_s();
     let to_put = |(key, value, ttl_s): (Bytes, Bytes, u64)| {
         let ends_at_s = expiry_time(ttl_s, now);
-        let value = RawValue { expires_at_s: ends_at_s, value }.encode();
+        let value = RawValue {
+            expires_at_s: ends_at_s,
+            value,
+        }
+        .encode();
         Put { key, value }
     };
     let write = RawWrite {
@@ -153,7 +159,9 @@ pub(crate) async fn scan(
     access: &Access,
     request: kv::RawScanRequest,
 ) -> Result<Vec<kv::KvPair>, Refusal> {
-    let view = store.read_view(request.context.as_ref(), access, Mode::Raw).await?;
+    let view = store
+        .read_view(request.context.as_ref(), access, Mode::Raw)
+        .await?;
     let scan = Scan {
         start: request.start_key,
         end: request.end_key,
@@ -181,7 +189,9 @@ pub(crate) async fn batch_scan(
     request: kv::RawBatchScanRequest,
 ) -> Result<Vec<kv::KvPair>, Refusal> {
     check_ranges(&request.ranges)?;
-    let view = store.read_view(request.context.as_ref(), access, Mode::Raw).await?;
+    let view = store
+        .read_view(request.context.as_ref(), access, Mode::Raw)
+        .await?;
     response_size::scan(store, view, move |store, view| {
         let mut pairs = Vec::new();
         let mut size = ResponseSize::default();

@@ -50,7 +50,10 @@ fn overlap(a: &Region, b: &Region) -> bool {
 
 /// Returns the replacement regions in `reply` that do not exist here yet, and the old local replicas that
 /// overlap them.
-fn pending_replacements(tables: &Tables, reply: &JoinReply) -> Result<(Vec<Region>, Vec<Region>), StorageError> {
+fn pending_replacements(
+    tables: &Tables,
+    reply: &JoinReply,
+) -> Result<(Vec<Region>, Vec<Region>), StorageError> {
     let mut local = tables.regions()?;
     let mut new = Vec::new();
     for bytes in &reply.regions {
@@ -58,7 +61,8 @@ fn pending_replacements(tables: &Tables, reply: &JoinReply) -> Result<(Vec<Regio
         // A region that was split off a replacement looks like a replacement too, and the placement driver
         // may know of it before this store does.
         let is_already_rebuilt = |replica: &Region| {
-            overlap(replica, &region) && rebuild_count(replica.epoch.version) >= rebuild_count(region.epoch.version)
+            overlap(replica, &region)
+                && rebuild_count(replica.epoch.version) >= rebuild_count(region.epoch.version)
         };
         if region.epoch.conf_ver == REBUILT_CONF_VER
             && !local.iter().any(is_already_rebuilt)

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use flaredb_client::wire::own;
 use flaredb_core::access::{Access, Grants};
 use flaredb_core::keys::KeyspaceId;
-use flaredb_core::quota::{TokenBucket, DATABASE_FULL_MESSAGE, rate_share};
+use flaredb_core::quota::{DATABASE_FULL_MESSAGE, TokenBucket, rate_share};
 use flaredb_core::region::Region;
 use hearth_disk::durable;
 use hearth_service::clock::now_ms;
@@ -52,7 +52,11 @@ impl RuleSet {
         for rule in rules.databases {
             let id = KeyspaceId(rule.keyspace);
             for identity in &rule.identities {
-                current.keyspaces_by_identity.entry(identity.clone()).or_default().insert(id);
+                current
+                    .keyspaces_by_identity
+                    .entry(identity.clone())
+                    .or_default()
+                    .insert(id);
             }
             let limited = rule.quota_rps > 0;
             let bucket = limited.then(|| Mutex::new(TokenBucket::new(rule.quota_rps, now_ms())));
@@ -130,7 +134,13 @@ impl Rules {
             let mut access = self.configured.access_for(&identity.path);
             if let Access::Some(keyspaces) = &mut access {
                 let current = self.current();
-                keyspaces.extend(current.keyspaces_by_identity.get(&identity.path).into_iter().flatten());
+                keyspaces.extend(
+                    current
+                        .keyspaces_by_identity
+                        .get(&identity.path)
+                        .into_iter()
+                        .flatten(),
+                );
             }
             return Ok(access);
         }
@@ -154,8 +164,15 @@ impl Rules {
         for (id, database) in &self.current().databases {
             if let Some(bucket) = &database.bucket {
                 let led_regions = led.get(id).copied().unwrap_or(0);
-                let rate = rate_share(database.rule.quota_rps, led_regions, database.rule.regions as usize);
-                bucket.lock().unwrap_or_else(PoisonError::into_inner).set_rate(rate);
+                let rate = rate_share(
+                    database.rule.quota_rps,
+                    led_regions,
+                    database.rule.regions as usize,
+                );
+                bucket
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .set_rate(rate);
             }
         }
     }
@@ -248,8 +265,14 @@ mod tests {
         };
         let tenant = Access::Some(BTreeSet::from([KeyspaceId(3)]));
         let check_quota = |id, access| rules.check_size_quota(&region(id), access);
-        assert!(matches!(check_quota(3, &tenant), Err(Refusal::LimitReached(message)) if message.contains("`db3`")));
-        assert!(check_quota(4, &tenant).is_ok() && check_quota(0, &tenant).is_ok() && check_quota(3, &Access::All).is_ok());
+        assert!(
+            matches!(check_quota(3, &tenant), Err(Refusal::LimitReached(message)) if message.contains("`db3`"))
+        );
+        assert!(
+            check_quota(4, &tenant).is_ok()
+                && check_quota(0, &tenant).is_ok()
+                && check_quota(3, &Access::All).is_ok()
+        );
         let count = |id, access| {
             (0..10)
                 .filter(|_| rules.check_rate_limit(&region(id), access).is_ok())

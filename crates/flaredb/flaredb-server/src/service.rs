@@ -132,7 +132,11 @@ impl TikvService {
         check_batch(request.pairs.len())?;
         let puts = with_ttls(&request)?;
         let result = raw::write(&self.store, &access, request.context.as_ref(), Vec::new(), puts).await;
-        answer!(result, RawBatchPutResponse, |()| kv::RawBatchPutResponse::default())
+        answer!(
+            result,
+            RawBatchPutResponse,
+            |()| kv::RawBatchPutResponse::default()
+        )
     }
 
     pub(crate) async fn raw_delete(
@@ -162,7 +166,10 @@ impl TikvService {
         })
     }
 
-    pub(crate) async fn raw_scan(&self, request: Request<kv::RawScanRequest>) -> RpcResult<kv::RawScanResponse> {
+    pub(crate) async fn raw_scan(
+        &self,
+        request: Request<kv::RawScanRequest>,
+    ) -> RpcResult<kv::RawScanResponse> {
         let access = self.access(&request)?;
         let request = request.into_inner();
         check_cf(&request.cf)?;
@@ -279,7 +286,10 @@ impl TikvService {
         Ok(Response::new(response))
     }
 
-    pub(crate) async fn kv_commit(&self, request: Request<kv::CommitRequest>) -> RpcResult<kv::CommitResponse> {
+    pub(crate) async fn kv_commit(
+        &self,
+        request: Request<kv::CommitRequest>,
+    ) -> RpcResult<kv::CommitResponse> {
         let access = self.access(&request)?;
         let response = txn_service::commit(&self.store, &access, request.into_inner()).await?;
         Ok(Response::new(response))
@@ -421,7 +431,11 @@ impl TikvService {
     ) -> RpcResult<kv::DeleteRangeResponse> {
         let access = self.access(&request)?;
         let result = txn::delete_range(&self.store, &access, &request.into_inner()).await;
-        answer!(result, DeleteRangeResponse, |()| kv::DeleteRangeResponse::default())
+        answer!(
+            result,
+            DeleteRangeResponse,
+            |()| kv::DeleteRangeResponse::default()
+        )
     }
 
     pub(crate) async fn unsafe_destroy_range(

@@ -49,7 +49,12 @@ pub(crate) struct RegionSnapshotSource {
 }
 
 impl RegionSnapshotSource {
-    pub(crate) fn new(tables: Tables, snapshot: Snapshot, region: Region, skip_every: Option<u64>) -> RegionSnapshotSource {
+    pub(crate) fn new(
+        tables: Tables,
+        snapshot: Snapshot,
+        region: Region,
+        skip_every: Option<u64>,
+    ) -> RegionSnapshotSource {
         RegionSnapshotSource {
             tables,
             snapshot,
@@ -153,7 +158,8 @@ impl RegionSnapshotSink {
             buffer.extend_from_slice(&chunk?.1);
             if let Some((kind, _, value)) = take_frame(&mut buffer) {
                 let description = Region::decode(value).ok();
-                let description = description.filter(|description| kind == KIND_DESCRIPTION && description.id == self.region);
+                let description = description
+                    .filter(|description| kind == KIND_DESCRIPTION && description.id == self.region);
                 return description.ok_or(StorageError::Corrupt("snapshot"));
             }
         }
@@ -164,12 +170,17 @@ impl RegionSnapshotSink {
     /// it; that region must be updated or removed before the snapshot can be installed.
     fn absorbed_regions(&self, description: &Region) -> Result<Option<Vec<Region>>, StorageError> {
         let others = self.tables.regions()?.into_iter();
-        let (merged, others): (Vec<Region>, Vec<Region>) =
-            others.filter(|other| other.id != description.id).partition(|other| {
-                let is_frozen_for_target = other.merging.is_some_and(|merging| merging.target == description.id);
+        let (merged, others): (Vec<Region>, Vec<Region>) = others
+            .filter(|other| other.id != description.id)
+            .partition(|other| {
+                let is_frozen_for_target = other
+                    .merging
+                    .is_some_and(|merging| merging.target == description.id);
                 is_frozen_for_target && description.absorbed.contains(&other.id)
             });
-        let blocked = others.iter().any(|other| other.overlaps(&description.start, &description.end));
+        let blocked = others
+            .iter()
+            .any(|other| other.overlaps(&description.start, &description.end));
         Ok((!blocked).then_some(merged))
     }
 
@@ -201,11 +212,14 @@ impl RegionSnapshotSink {
                             return Err(damaged());
                         }
                         if let Some(previous) = previous {
-                            self.tables.delete_data(&mut batch, &previous.start, &previous.end);
+                            self.tables
+                                .delete_data(&mut batch, &previous.start, &previous.end);
                         }
-                        self.tables.delete_data(&mut batch, &description.start, &description.end);
+                        self.tables
+                            .delete_data(&mut batch, &description.start, &description.end);
                         for absorbed in self.absorbed_regions(&description)?.ok_or_else(damaged)? {
-                            self.tables.delete_data(&mut batch, &absorbed.start, &absorbed.end);
+                            self.tables
+                                .delete_data(&mut batch, &absorbed.start, &absorbed.end);
                             self.tables.delete_region(&mut batch, &absorbed);
                             merged.push(absorbed.id);
                         }
@@ -222,7 +236,9 @@ impl RegionSnapshotSink {
                 }
             }
         }
-        let region = region.filter(|_| saw_end && buffer.is_empty()).ok_or_else(damaged)?;
+        let region = region
+            .filter(|_| saw_end && buffer.is_empty())
+            .ok_or_else(damaged)?;
         self.tables.put_region(&mut batch, &region);
         self.tables.put_applied(&mut batch, region.id, index);
         self.tables.clear_tombstone(&mut batch, region.id);

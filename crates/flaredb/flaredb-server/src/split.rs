@@ -44,7 +44,8 @@ pub(crate) async fn run(store: Store, pd: Pd, limits: SplitLimits, tasks: Tasks)
             () = tasks.stopping() => return Ok(()),
             () = sleep(limits.period) => {}
         }
-        let due = |entry: &RegionEntry| needs_measurement(&store, entry, limits).then(|| entry.region.clone());
+        let due =
+            |entry: &RegionEntry| needs_measurement(&store, entry, limits).then(|| entry.region.clone());
         for region in filter_led_regions(&store, due) {
             measure_and_split(&store, &pd, region, limits).await?;
         }
@@ -88,7 +89,12 @@ fn quota_needs_measurement(store: &Store, entry: &RegionEntry) -> bool {
     }
 }
 
-async fn measure_and_split(store: &Store, pd: &Pd, region: Region, limits: SplitLimits) -> Result<(), StorageError> {
+async fn measure_and_split(
+    store: &Store,
+    pd: &Pd,
+    region: Region,
+    limits: SplitLimits,
+) -> Result<(), StorageError> {
     if let Some(entry) = store.registry.lock().get_mut(&region.id) {
         entry.written_bytes = 0;
         entry.written_keys = 0;
@@ -131,7 +137,11 @@ pub(crate) async fn split_if_larger(
     Ok(true)
 }
 
-async fn measure_blocking(store: &Store, region: &Region, limits: SplitLimits) -> Result<Measurement, StorageError> {
+async fn measure_blocking(
+    store: &Store,
+    region: &Region,
+    limits: SplitLimits,
+) -> Result<Measurement, StorageError> {
     let tables = store.tables.clone();
     let region = region.clone();
     let measurement = tokio::task::spawn_blocking(move || measure(&tables, &region, limits)).await;
@@ -153,7 +163,16 @@ async fn split_at(store: &Store, pd: &Pd, region: &Region, split_keys: Vec<Bytes
         let Some(current) = store.registry.get(region.id) else {
             return;
         };
-        match store.write(&current, Action::Split(Split { split_key, new_region_id: id })).await {
+        match store
+            .write(
+                &current,
+                Action::Split(Split {
+                    split_key,
+                    new_region_id: id,
+                }),
+            )
+            .await
+        {
             Ok(_) => tracing::info!(region = region.id, new = id, "a region was split"),
             Err(refusal) => {
                 tracing::info!(region = region.id, ?refusal, "a region was not split");

@@ -44,7 +44,15 @@ pub(crate) async fn split(
         for (split_key, id) in keys.into_iter().rev().zip(first_id..) {
             let halves = lower.split(&split_key, id);
             let (left, right) = halves.map_err(|error| Status::invalid_argument(error.to_string()))?;
-            store.write(&lower, Action::Split(Split { split_key, new_region_id: id })).await?;
+            store
+                .write(
+                    &lower,
+                    Action::Split(Split {
+                        split_key,
+                        new_region_id: id,
+                    }),
+                )
+                .await?;
             parts.push(to_wire(&right));
             lower = left;
         }

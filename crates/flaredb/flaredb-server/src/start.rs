@@ -29,12 +29,12 @@ use crate::identity::{self, StoreFile};
 use crate::machine::RegionRegistry;
 use crate::merge::Merger;
 use crate::metrics::Metrics;
-use crate::outbox::{Addresses, OutboxReceivers, MAX_FRAME_BYTES, Outbox, Router, STORE_IDENTITY};
+use crate::outbox::{Addresses, MAX_FRAME_BYTES, Outbox, OutboxReceivers, Router, STORE_IDENTITY};
 use crate::peers::PeerService;
 use crate::rules::Rules;
 use crate::service::TikvService;
 use crate::split::{self, SplitLimits};
-use crate::store::{StoreInner, MAX_ENTRY_BYTES, Store};
+use crate::store::{MAX_ENTRY_BYTES, Store, StoreInner};
 use crate::sweep;
 use crate::tables::{StorageError, Tables};
 use crate::version1::ApiV1Adapter;
@@ -232,7 +232,11 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
 
 /// Asks the placement driver for a store ID until it assigns one. Returns `None` if the process shuts down
 /// first.
-async fn register_store(pd: &Pd, join: &JoinRequest, tasks: &Tasks) -> Result<Option<JoinReply>, ServerError> {
+async fn register_store(
+    pd: &Pd,
+    join: &JoinRequest,
+    tasks: &Tasks,
+) -> Result<Option<JoinReply>, ServerError> {
     let mut logged_waiting = false;
     loop {
         let joined = tokio::select! {
@@ -364,22 +368,31 @@ fn supervise_raft(tasks: &Tasks, store: &Store, health: &Health) {
     });
 }
 
-fn spawn_cluster_tasks(tasks: &Tasks, router: Router, groups: GroupManager, heartbeat: HeartbeatTask, receivers: OutboxReceivers) {
-    let OutboxReceivers { messages, unknown_groups } = receivers;
-    tasks.dependency_group().spawn("router", Kind::Critical, async move {
-        router.run(messages).await;
-        Ok(())
-    });
+fn spawn_cluster_tasks(
+    tasks: &Tasks,
+    router: Router,
+    groups: GroupManager,
+    heartbeat: HeartbeatTask,
+    receivers: OutboxReceivers,
+) {
+    let OutboxReceivers {
+        messages,
+        unknown_groups,
+    } = receivers;
+    tasks
+        .dependency_group()
+        .spawn("router", Kind::Critical, async move {
+            router.run(messages).await;
+            Ok(())
+        });
     let stop = tasks.clone();
     tasks.spawn("groups", Kind::Critical, async move {
         Ok(groups.run(stop, unknown_groups).await?)
     });
     let stop = tasks.clone();
-    tasks.spawn(
-        "heartbeat",
-        Kind::Critical,
-        async move { Ok(heartbeat.run(stop).await?) },
-    );
+    tasks.spawn("heartbeat", Kind::Critical, async move {
+        Ok(heartbeat.run(stop).await?)
+    });
 }
 
 async fn spawn_server(

@@ -241,7 +241,9 @@ impl Store {
         let snapshot = self.tables.engine.snapshot()?;
         let region = self.tables.region_in(&snapshot, id)?;
         match region {
-            Some(region) if region.epoch.version == admitted.epoch.version => Ok(ReadView { snapshot, region }),
+            Some(region) if region.epoch.version == admitted.epoch.version => {
+                Ok(ReadView { snapshot, region })
+            }
             Some(region) => Err(self.stale_epoch_error(&region)),
             None => Err(convert::region_not_found(id).into()),
         }

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use crate::collect::Collector;
 use crate::record::{Action, Expire};
 use crate::store::Store;
-use crate::tables::{StorageError, key_bounds, as_slices};
+use crate::tables::{StorageError, as_slices, key_bounds};
 
 /// Maximum number of keys in one expiry command.
 const MAX_BATCH_KEYS: usize = 1_024;

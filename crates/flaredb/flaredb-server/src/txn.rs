@@ -21,7 +21,7 @@ use crate::lock_wait;
 use crate::record::{Action, KeyRange};
 use crate::store::{Refusal, Store};
 use crate::txn_record::{
-    Cleanup, Commit, TxnDecision, HeartBeat, Resolve, Rollback, TxnAction, TxnCommand, TxnOutcome,
+    Cleanup, Commit, HeartBeat, Resolve, Rollback, TxnAction, TxnCommand, TxnDecision, TxnOutcome,
 };
 
 mod pessimistic;
@@ -41,7 +41,11 @@ const MAX_CONCURRENT_DESTROYS: usize = 256;
 
 /// Proposes a transaction command and waits until it is applied. Then wakes the requests that wait for locks
 /// it may have released.
-pub(crate) async fn propose_txn(store: &Store, region: &Region, action: TxnAction) -> Result<TxnOutcome, Refusal> {
+pub(crate) async fn propose_txn(
+    store: &Store,
+    region: &Region,
+    action: TxnAction,
+) -> Result<TxnOutcome, Refusal> {
     let holders = lock_wait::may_release(&action);
     let command = TxnCommand { action: Some(action) };
     let outcome = store.write(region, Action::Txn(command)).await?;
@@ -64,7 +68,10 @@ fn admit_keys(
 
 /// Fails unless the keys that decide a transaction's outcome are in the region's keyspace. A client that
 /// encounters a lock looks up those keys, and so does the store when it resolves old transactions.
-fn check_same_keyspace<'a>(region: &Region, deciding_keys: impl IntoIterator<Item = &'a Bytes>) -> Result<(), Status> {
+fn check_same_keyspace<'a>(
+    region: &Region,
+    deciding_keys: impl IntoIterator<Item = &'a Bytes>,
+) -> Result<(), Status> {
     let region_keyspace = region.keyspace();
     for key in deciding_keys {
         if keys::keyspace_of(key).ok() != region_keyspace {

@@ -5,7 +5,9 @@
 use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
 use flaredb_core::region::Region;
-use flaredb_core::txn::{self, StatusAction, Change, KeyError, Lock, LockKind, LockView, Reader, ConflictReason};
+use flaredb_core::txn::{
+    self, Change, ConflictReason, KeyError, Lock, LockKind, LockView, Reader, StatusAction,
+};
 
 use crate::mvcc::Mvcc;
 use crate::tables::StorageError;
@@ -61,16 +63,18 @@ pub(crate) fn evaluate(
             outcome.commit_ts = earlier_commit_ts.unwrap_or(request.commit_ts);
             (changes, outcome)
         }
-        TxnAction::Seal(request) => match txn::seal(mvcc, &request.keys, request.start_ts, request.commit_ts)? {
-            Ok((latest, changes)) => {
-                let outcome = TxnOutcome {
-                    number: latest,
-                    ..TxnOutcome::default()
-                };
-                (changes, outcome)
+        TxnAction::Seal(request) => {
+            match txn::seal(mvcc, &request.keys, request.start_ts, request.commit_ts)? {
+                Ok((latest, changes)) => {
+                    let outcome = TxnOutcome {
+                        number: latest,
+                        ..TxnOutcome::default()
+                    };
+                    (changes, outcome)
+                }
+                Err(error) => failed(error),
             }
-            Err(error) => failed(error),
-        },
+        }
         TxnAction::Rollback(request) => from_result(txn::rollback(mvcc, &request.keys, request.start_ts)?),
         TxnAction::Cleanup(request) => {
             match txn::cleanup(mvcc, &request.key, request.start_ts, request.now_ts)? {
@@ -141,7 +145,10 @@ pub(crate) fn evaluate(
         },
         TxnAction::Secondaries(request) => {
             let secondaries = txn::check_secondaries(mvcc, &request.keys, request.start_ts)?;
-            let locks = secondaries.locks.iter().map(|(key, lock)| lock_to_wire(key, lock));
+            let locks = secondaries
+                .locks
+                .iter()
+                .map(|(key, lock)| lock_to_wire(key, lock));
             let outcome = TxnOutcome {
                 locks: locks.collect(),
                 commit_ts: secondaries.commit_ts,

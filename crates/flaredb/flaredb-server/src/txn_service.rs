@@ -92,7 +92,10 @@ pub(crate) async fn pessimistic_lock(
 }
 
 /// Builds the response for `WakeUpModeForceLock`, in which the key is locked even if it has a newer version.
-fn force_lock_response(request: &kv::PessimisticLockRequest, outcome: TxnOutcome) -> kv::PessimisticLockResponse {
+fn force_lock_response(
+    request: &kv::PessimisticLockRequest,
+    outcome: TxnOutcome,
+) -> kv::PessimisticLockResponse {
     let value = outcome.values.into_iter().find_map(|entry| entry.value);
     let mut result = kv::PessimisticLockKeyResult {
         existence: value.is_some(),

@@ -44,7 +44,11 @@ impl Waiters {
 /// Reports the outcome of a pessimistic lock request to the deadlock detector. If the request's wait closes a
 /// cycle, replaces its errors with a deadlock error. While the placement driver is unreachable, clients wait
 /// until their own timeouts.
-pub(crate) async fn detect_deadlock(store: &Store, request: &kv::PessimisticLockRequest, outcome: &mut TxnOutcome) {
+pub(crate) async fn detect_deadlock(
+    store: &Store,
+    request: &kv::PessimisticLockRequest,
+    outcome: &mut TxnOutcome,
+) {
     let waiter = request.start_version;
     let blocking_lock = outcome.errors.iter().find_map(|error| error.locked.as_ref());
     let wait = match blocking_lock {

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::common::{Cluster, Options, WAIT_TIMEOUT, Server, retry_transient};
+use crate::common::{Cluster, Options, Server, WAIT_TIMEOUT, retry_transient};
 use flaredb_client::Raw;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::machines::PeerNames;
@@ -136,10 +136,15 @@ async fn old_records_are_archived_and_writes_do_not_need_the_database() {
     cluster.stores.iter_mut().for_each(Server::start);
 
     // A record that is missing from the database is reported as data loss.
-    let lost = retry_transient(|| iam.scan(b"trail/", b"", 1)).await.unwrap().remove(0);
+    let lost = retry_transient(|| iam.scan(b"trail/", b"", 1))
+        .await
+        .unwrap()
+        .remove(0);
     retry_transient(|| iam.delete(&lost.key)).await.unwrap();
     assert_eq!(audit.records(0).await.unwrap_err().kind, ErrorKind::DataLoss);
-    retry_transient(|| iam.put(&lost.key, &lost.value, 0)).await.unwrap();
+    retry_transient(|| iam.put(&lost.key, &lost.value, 0))
+        .await
+        .unwrap();
 
     assert_eq!(audit.aegis.expire_audit_records(u64::MAX).await.unwrap(), 768);
     assert_eq!(audit.paged_ids(100, 10).await, Vec::from_iter((768..804).rev()));

@@ -83,7 +83,9 @@ async fn read_all(subject: &Subject) -> Vec<Item> {
 fn by_key(items: &[Item], mode: Mode) -> BTreeMap<String, String> {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     let matching = items.iter().filter(|item| item.mode == mode);
-    matching.map(|item| (text(&item.key), text(&item.value))).collect()
+    matching
+        .map(|item| (text(&item.key), text(&item.value)))
+        .collect()
 }
 
 async fn create_database(cluster: &Cluster, name: &str, quota_bytes: u64) -> KeyspaceId {
@@ -121,7 +123,9 @@ async fn backup_during_transfers_is_consistent_and_restorable() {
             .await
             .unwrap();
     }
-    retry_transient(|| raw.put(b"short", b"gone soon", 1)).await.unwrap();
+    retry_transient(|| raw.put(b"short", b"gone soon", 1))
+        .await
+        .unwrap();
     let start_ts = db.now().await;
     for client in 0..CLIENTS {
         let names = (0..ACCOUNTS).map(|number| account(client, number));
@@ -158,7 +162,9 @@ async fn backup_during_transfers_is_consistent_and_restorable() {
     save(&other, &database_named("other"), &mut empty_file, |_| {})
         .await
         .unwrap();
-    retry_transient(|| other_client.put(b"raw000x", b"mine", 0)).await.unwrap();
+    retry_transient(|| other_client.put(b"raw000x", b"mine", 0))
+        .await
+        .unwrap();
     let result = backup.restore(&other, |_| {}).await;
     assert!(
         matches!(&result, Err(BackupError::NotEmpty(key)) if key == "raw000x"),
@@ -174,7 +180,9 @@ async fn backup_during_transfers_is_consistent_and_restorable() {
         matches!(&result, Err(BackupError::NotEmpty(key)) if key == "raw000x"),
         "{result:?}"
     );
-    retry_transient(|| other_client.put(b"raw000", b"mine", 0)).await.unwrap();
+    retry_transient(|| other_client.put(b"raw000", b"mine", 0))
+        .await
+        .unwrap();
     let result = backup.restore(&other, |_| {}).await;
     assert!(
         matches!(&result, Err(BackupError::NotEmpty(key)) if key == "raw000"),
@@ -214,12 +222,15 @@ async fn back_up_under_load(cluster: &mut Cluster, db: &Txn) -> (Header, Totals,
     let stop = AtomicBool::new(false);
     let transfer_count = AtomicU64::new(0);
     let bank = subject(cluster, DEFAULT);
-    let clients = futures::future::join_all((0..CLIENTS).map(|client| transfer(db, client, &stop, &transfer_count)));
+    let clients =
+        futures::future::join_all((0..CLIENTS).map(|client| transfer(db, client, &stop, &transfer_count)));
     let work = async {
         wait_for_transfers(&transfer_count, 20).await;
         cluster.stores[1].kill();
         let mut file = Vec::new();
-        let (header, totals) = save(&bank, &database_named("DEFAULT"), &mut file, |_| {}).await.unwrap();
+        let (header, totals) = save(&bank, &database_named("DEFAULT"), &mut file, |_| {})
+            .await
+            .unwrap();
         cluster.stores[1].start();
         wait_for_transfers(&transfer_count, 20).await;
         stop.store(true, Ordering::Relaxed);
@@ -238,7 +249,9 @@ async fn restore_and_verify(cluster: &Cluster, backup: &mut Backup<Cursor<Vec<u8
     let copy = subject(cluster, create_database(cluster, "copy", 20_000).await);
     let pairs_read = AtomicU64::new(0);
     {
-        let restoring = backup.restore(&copy, |totals| pairs_read.store(totals.pairs(), Ordering::Relaxed));
+        let restoring = backup.restore(&copy, |totals| {
+            pairs_read.store(totals.pairs(), Ordering::Relaxed)
+        });
         let interruption = async {
             while pairs_read.load(Ordering::Relaxed) < totals.raw + 10 {
                 tokio::time::sleep(Duration::from_millis(1)).await;

@@ -134,7 +134,8 @@ async fn one_client_outlives_splits_kills_and_restarts() {
     });
     drop(cluster.raw("tenant/a", "DEFAULT").await);
     let pd = cluster.pd();
-    let databases = ["current-v1", "current-v2", "old-v1"].map(|name| create(&pd, create_request(name, 0, 0)));
+    let databases =
+        ["current-v1", "current-v2", "old-v1"].map(|name| create(&pd, create_request(name, 0, 0)));
     let identities: Vec<String> = futures::future::join_all(databases)
         .await
         .iter()

@@ -47,10 +47,17 @@ pub(crate) async fn create(pd: &Pd, request: CreateRequest) -> Database {
             Err(error @ (Error::Invalid(_) | Error::Refused(_))) => panic!("{error}"),
             _ => {}
         }
-        assert!(Instant::now() < deadline, "`{}` was not created in time", request.name);
+        assert!(
+            Instant::now() < deadline,
+            "`{}` was not created in time",
+            request.name
+        );
         tokio::time::sleep(Duration::from_millis(200)).await;
         let databases = retry_transient(|| pd.databases()).await.unwrap();
-        result = match databases.into_iter().find(|database| database.name == request.name) {
+        result = match databases
+            .into_iter()
+            .find(|database| database.name == request.name)
+        {
             Some(database) => Ok(database),
             None => pd.create_database(&request).await,
         };
@@ -72,7 +79,9 @@ async fn tenant_database_is_isolated_limited_and_deletable() {
     let slow = create(&pd, create_request("slow", 0, 1)).await;
     for (name, expected) in [("acme", "already"), ("iam", "already"), ("Ä", "character")] {
         let request = create_request(name, 0, 0);
-        let error = retry_transient(|| pd.create_database(&request)).await.unwrap_err();
+        let error = retry_transient(|| pd.create_database(&request))
+            .await
+            .unwrap_err();
         assert!(
             matches!(&error, Error::Invalid(text) if text.contains(expected)),
             "{error:?}"
@@ -135,8 +144,14 @@ async fn tenant_database_is_isolated_limited_and_deletable() {
     // Reusing the name creates a new, empty database.
     let recreated = create(&pd, create_request("acme", 0, 0)).await;
     assert!(recreated.keyspace > slow.keyspace);
-    assert!(open(&cluster, &client_identity_of(&created), "acme").await.is_err());
-    let acme = open(&cluster, &client_identity_of(&recreated), "acme").await.unwrap();
+    assert!(
+        open(&cluster, &client_identity_of(&created), "acme")
+            .await
+            .is_err()
+    );
+    let acme = open(&cluster, &client_identity_of(&recreated), "acme")
+        .await
+        .unwrap();
     assert_eq!(retry_transient(|| acme.scan(b"", b"", 10)).await.unwrap(), []);
     cluster.assert_alive();
 }
@@ -225,7 +240,10 @@ async fn check_rate_limit(cluster: &Cluster, keyspace: KeyspaceId, default: &Raw
             break busy;
         }
     };
-    assert!(busy_error.reason.contains("`slow`") && busy_error.backoff_ms > 0, "{busy_error:?}");
+    assert!(
+        busy_error.reason.contains("`slow`") && busy_error.backoff_ms > 0,
+        "{busy_error:?}"
+    );
     retry_transient(|| default.get(b"k")).await.unwrap();
 }
 
@@ -254,7 +272,10 @@ async fn check_update(cluster: &Cluster, pd: &Pd) {
     let slow = open(cluster, "tenant/new", "slow").await.unwrap();
     assert_eq!(retry_transient(|| slow.get(b"k")).await, Ok(None));
     let with_old_identity = open(cluster, "tenant/slow", "slow").await;
-    assert!(matches!(with_old_identity, Err(Error::NoKeyspace(_))), "{with_old_identity:?}");
+    assert!(
+        matches!(with_old_identity, Err(Error::NoKeyspace(_))),
+        "{with_old_identity:?}"
+    );
     let missing = ChangeRequest {
         name: "iam".to_owned(),
         ..ChangeRequest::default()
@@ -346,9 +367,11 @@ async fn check_foreign_access_is_denied(cluster: &Cluster, keyspace: KeyspaceId)
         let identity = cluster.identity("tenant/a");
         let connection = channel(address, Some(&identity), &ChannelOptions::default()).unwrap();
         // A lagging store may not have all of the regions yet.
-        wait::until_async(&format!("{address} refuses everything"), WAIT_TIMEOUT, async || {
-            count_denied(&connection, &requests).await == Some(requests.len())
-        })
+        wait::until_async(
+            &format!("{address} refuses everything"),
+            WAIT_TIMEOUT,
+            async || count_denied(&connection, &requests).await == Some(requests.len()),
+        )
         .await;
     }
 }

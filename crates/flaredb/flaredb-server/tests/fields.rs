@@ -60,7 +60,11 @@ async fn a_rollback_without_keys_releases_only_that_transactions_pessimistic_loc
     let other = db.now().await;
     // These keys are too large for one log entry together.
     for n in 0..12 {
-        assert_eq!(db.pessimistic_lock(&format!("{n:030000}"), "a", abandoned, -1).await, []);
+        assert_eq!(
+            db.pessimistic_lock(&format!("{n:030000}"), "a", abandoned, -1)
+                .await,
+            []
+        );
     }
     assert_eq!(db.prewrite(&put("written", "v"), "a", abandoned, 1).await, []);
     assert_eq!(db.pessimistic_lock("other", "other", other, -1).await, []);
@@ -175,7 +179,10 @@ async fn a_forced_lock_reports_its_conflict() {
             index: 0,
             expected_for_update_ts: if expects_conflict_ts { newer } else { start },
         }];
-        assert_eq!(call!(db.kv_prewrite(request)).errors.is_empty(), expects_conflict_ts);
+        assert_eq!(
+            call!(db.kv_prewrite(request)).errors.is_empty(),
+            expects_conflict_ts
+        );
     }
 }
 
@@ -227,7 +234,10 @@ async fn reads_follow_their_options() {
             .is_some()
     );
     let read_committed = get("a", kv::IsolationLevel::Rc, true).await;
-    assert_eq!((read_committed.value, read_committed.commit_ts), ("old".into(), written));
+    assert_eq!(
+        (read_committed.value, read_committed.commit_ts),
+        ("old".into(), written)
+    );
     assert_eq!(get("c", kv::IsolationLevel::RcCheckTs, false).await.value, "old");
     db.write(put("c", "newer")).await;
     for name in ["a", "c"] {

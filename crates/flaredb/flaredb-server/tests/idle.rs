@@ -49,7 +49,13 @@ async fn wait_until_all_hibernate(cluster: &mut Cluster) {
 /// Prints the CPU time and memory that the idle stores use.
 async fn report_idle_usage(cluster: &Cluster) {
     let seconds = test_env::size(2, 60);
-    let cpu_time = || cluster.stores.iter().map(common::Server::cpu_time).sum::<Duration>();
+    let cpu_time = || {
+        cluster
+            .stores
+            .iter()
+            .map(common::Server::cpu_time)
+            .sum::<Duration>()
+    };
     let before = cpu_time();
     tokio::time::sleep(Duration::from_secs(seconds)).await;
     let cpu_time = cpu_time() - before;
@@ -72,7 +78,10 @@ async fn create_regions(cluster: &mut Cluster, db: &Raw, target_count: usize) {
     let region_count = wait::until_async("the regions split", WAIT_TIMEOUT * 5, async || {
         cluster.assert_alive();
         let region_count = retry_transient(|| pd.status()).await.unwrap().regions.len();
-        wait::require(region_count >= target_count, || format!("only {region_count} regions")).map(|()| region_count)
+        wait::require(region_count >= target_count, || {
+            format!("only {region_count} regions")
+        })
+        .map(|()| region_count)
     })
     .await;
     println!("{region_count} regions");
@@ -82,8 +91,16 @@ async fn create_regions(cluster: &mut Cluster, db: &Raw, target_count: usize) {
 async fn idle_regions_hibernate_and_wake_on_demand() {
     let large_region_count = test_env::size(None, Some(10_000));
     let options = Options {
-        sweep_ms: if large_region_count.is_some() { 60_000 } else { 1_000 },
-        region_max_keys: if large_region_count.is_some() { 1 } else { 1_000_000 },
+        sweep_ms: if large_region_count.is_some() {
+            60_000
+        } else {
+            1_000
+        },
+        region_max_keys: if large_region_count.is_some() {
+            1
+        } else {
+            1_000_000
+        },
         sleep_after_ms: 1_000,
         ..Options::default()
     };
@@ -104,10 +121,17 @@ async fn idle_regions_hibernate_and_wake_on_demand() {
     // The leader of a hibernating region sends no heartbeats, but its failure must still be detected.
     let pd = cluster.pd();
     let (start, _) = bounds(Mode::Raw, DEFAULT);
-    let leader = retry_transient(|| pd.region(&start)).await.unwrap().leader.unwrap();
+    let leader = retry_transient(|| pd.region(&start))
+        .await
+        .unwrap()
+        .leader
+        .unwrap();
     let stores = retry_transient(|| pd.status()).await.unwrap().stores;
     let address = &stores.iter().find(|store| store.store == leader).unwrap().address;
-    let index = cluster.store_addresses.iter().position(|candidate| candidate == address);
+    let index = cluster
+        .store_addresses
+        .iter()
+        .position(|candidate| candidate == address);
     cluster.stores[index.unwrap()].kill();
     assert_eq!(
         retry_transient(|| db.get(b"k")).await.unwrap().as_deref(),

@@ -5,9 +5,13 @@ use flaredb_client::import::{ApiVersion, Import, ImportError, OnConflict, Source
 use flaredb_client::{KeyspaceId, Mode, Pair, Raw};
 
 use crate::common::txn::{Txn, put};
-use crate::common::{Cluster, retry_transient, pairs};
+use crate::common::{Cluster, pairs, retry_transient};
 
-async fn run_import(source: &Source, target: &Subject, on_conflict: OnConflict) -> Result<Summary, ImportError> {
+async fn run_import(
+    source: &Source,
+    target: &Subject,
+    on_conflict: OnConflict,
+) -> Result<Summary, ImportError> {
     Import::open(source).await?.run(target, on_conflict, |_| {}).await
 }
 
@@ -27,7 +31,9 @@ pub(crate) async fn check_import_from_every_api(cluster: &Cluster, default: &Raw
     };
     let raw_pairs: Vec<Pair> = (0..300).map(pair).collect();
     retry_transient(|| default.put_all(&raw_pairs, 0)).await.unwrap();
-    retry_transient(|| default.put(b"j", b"brief", 3_600)).await.unwrap();
+    retry_transient(|| default.put(b"j", b"brief", 3_600))
+        .await
+        .unwrap();
     // Simulate two crashed clients: one after committing its primary key, and one before.
     let db = Txn::new(cluster);
     let start = db.now().await;
@@ -54,13 +60,18 @@ pub(crate) async fn check_import_from_every_api(cluster: &Cluster, default: &Raw
 
         source.prefix = "i".into();
         assert_eq!(
-            run_import(&source, &target, OnConflict::Fail).await.unwrap().written,
+            run_import(&source, &target, OnConflict::Fail)
+                .await
+                .unwrap()
+                .written,
             prefixed_count
         );
         let repeated = run_import(&source, &target, OnConflict::Fail).await.unwrap();
         assert_eq!((repeated.written, repeated.unchanged), (0, prefixed_count));
 
-        retry_transient(|| copy.set(b"extra", Some(b""), 0)).await.unwrap();
+        retry_transient(|| copy.set(b"extra", Some(b""), 0))
+            .await
+            .unwrap();
         let mut source = Source::new(vec![cluster.pd_address.clone()], mode);
         let files = cluster.tls_files("tenant/a");
         source.api = ApiVersion::V2;

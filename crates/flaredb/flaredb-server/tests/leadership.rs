@@ -36,7 +36,11 @@ async fn a_leader_hands_over_before_its_machine_is_removed() {
         pd.retire(&request).await.unwrap();
         pd.status().await.unwrap().leader
     };
-    assert_eq!(leader_after("node01", true).await, FIRST_PD, "there is no successor");
+    assert_eq!(
+        leader_after("node01", true).await,
+        FIRST_PD,
+        "there is no successor"
+    );
 
     let _second = cluster.second_pd();
     let identity = cluster.identity("operator/root");

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
 use flaredb_client::{Mode, Pair};
 
-use crate::common::v1::{Request, Response, V1Client, batch, retry_until_ok, check_region_error};
+use crate::common::v1::{Request, Response, V1Client, batch, check_region_error, retry_until_ok};
 use crate::common::{Cluster, Options, retry_transient};
 
 /// An oversized value or an unknown command does not affect other requests on its stream. A request for too
@@ -30,7 +30,8 @@ pub(crate) async fn check_request_limits(cluster: &Cluster) {
         else {
             panic!("{responses:?}");
         };
-        check_region_error(&small.region_error).map(|()| (huge.region_error.clone().unwrap(), unknown.clone()))
+        check_region_error(&small.region_error)
+            .map(|()| (huge.region_error.clone().unwrap(), unknown.clone()))
     })
     .await;
     assert!(

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::common::writers::{check_writers, wait_for_full_coverage, regions, write_paced_until};
+use crate::common::writers::{check_writers, regions, wait_for_full_coverage, write_paced_until};
 use crate::common::{Cluster, Options, WAIT_TIMEOUT, retry_transient};
 use flaredb_client::Raw;
 use flaredb_core::keys::{DEFAULT, Mode};
@@ -22,7 +22,9 @@ async fn wait_for_region_count(cluster: &mut Cluster, description: &str, predica
     wait::until_async(description, WAIT_TIMEOUT, async || {
         let region_count = raw_region_count(cluster).await;
         cluster.assert_alive();
-        wait::require(predicate(region_count), || format!("there are {region_count} regions"))
+        wait::require(predicate(region_count), || {
+            format!("there are {region_count} regions")
+        })
     })
     .await;
 }
@@ -68,14 +70,23 @@ async fn small_regions_merge_while_clients_write() {
         let writer = write_paced_until(&db, &stop, &write_count, 0, 10, pause);
         let work = async {
             fill(&db, KEYS).await;
-            wait_for_region_count(&mut cluster, "the region splits", |region_count| region_count >= 6).await;
+            wait_for_region_count(&mut cluster, "the region splits", |region_count| {
+                region_count >= 6
+            })
+            .await;
             clear(&db, KEYS).await;
             // One store misses some of the merges, and catches up from the logs or from snapshots.
-            wait_for_region_count(&mut cluster, "some regions merge", |region_count| region_count <= 4).await;
+            wait_for_region_count(&mut cluster, "some regions merge", |region_count| {
+                region_count <= 4
+            })
+            .await;
             cluster.stores[round % 3].kill();
             tokio::time::sleep(Duration::from_secs(1)).await;
             cluster.stores[round % 3].start();
-            wait_for_region_count(&mut cluster, "all regions merge", |region_count| region_count == 1).await;
+            wait_for_region_count(&mut cluster, "all regions merge", |region_count| {
+                region_count == 1
+            })
+            .await;
             stop.store(true, Ordering::Relaxed);
         };
         let (written, ()) = tokio::join!(writer, work);
@@ -87,7 +98,10 @@ async fn small_regions_merge_while_clients_write() {
     // Every store has the fully merged region, so any two stores can serve it.
     for victim in 0..3 {
         cluster.stores[victim].kill();
-        assert_eq!(retry_transient(|| db.scan(b"w", b"x", 100)).await.unwrap().len(), 10);
+        assert_eq!(
+            retry_transient(|| db.scan(b"w", b"x", 100)).await.unwrap().len(),
+            10
+        );
         cluster.stores[victim].start();
     }
 }

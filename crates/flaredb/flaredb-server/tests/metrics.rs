@@ -23,10 +23,7 @@ async fn metrics_are_recorded_in_a_private_keyspace() {
     };
     for other in ["tenant/a", "service/aegis", "service/plasmavmc"] {
         let result = open(&cluster, other).await;
-        assert!(
-            matches!(result, Err(Error::NoKeyspace(_))),
-            "{other}: {result:?}"
-        );
+        assert!(matches!(result, Err(Error::NoKeyspace(_))), "{other}: {result:?}");
     }
 
     let tasks = Tasks::new();
@@ -79,7 +76,9 @@ async fn wait_for_samples(raw: &Raw, since_ms: u64) {
         "each store has samples",
         WAIT_TIMEOUT,
         async || match metrics::course(raw, METRIC, since_ms).await {
-            Ok(series) if series.len() == 3 && series.values().all(|samples| samples.len() >= 2) => Ok(series),
+            Ok(series) if series.len() == 3 && series.values().all(|samples| samples.len() >= 2) => {
+                Ok(series)
+            }
             other => Err(format!("{other:?}")),
         },
     )

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use crate::common;
-use crate::common::writers::{check_writers, wait_for_full_coverage, regions, write_until};
+use crate::common::writers::{check_writers, regions, wait_for_full_coverage, write_until};
 use crate::common::{Cluster, Options, WAIT_TIMEOUT};
 use flaredb_client::{Error, Raw};
 use flaredb_core::region::first_gap_or_overlap;

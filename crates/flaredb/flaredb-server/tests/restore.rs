@@ -28,7 +28,9 @@ async fn open(cluster: &Cluster, database: &Database) -> Result<Raw, Error> {
 
 async fn put(cluster: &Cluster, database: &Database) {
     let raw = open(cluster, database).await.unwrap();
-    retry_transient(|| raw.put(b"salary", b"secret", 0)).await.unwrap();
+    retry_transient(|| raw.put(b"salary", b"secret", 0))
+        .await
+        .unwrap();
 }
 
 async fn get(cluster: &Cluster, database: &Database) -> Option<bytes::Bytes> {
@@ -40,7 +42,10 @@ async fn get(cluster: &Cluster, database: &Database) -> Option<bytes::Bytes> {
 async fn backup(chainfire: &Client) -> Vec<KeyValue> {
     let mut records = chainfire.list("/flaredb/").await.unwrap().kvs;
     records.retain(|kv| !kv.key_text().contains("/leader") && !kv.key_text().ends_with("/restore"));
-    for kv in records.iter_mut().filter(|kv| kv.key_text().contains("/databases/")) {
+    for kv in records
+        .iter_mut()
+        .filter(|kv| kv.key_text().contains("/databases/"))
+    {
         kv.value =
             prost::Message::encode_to_vec(&<OldRecord as prost::Message>::decode(&*kv.value).unwrap()).into();
     }

@@ -15,7 +15,14 @@ async fn upstream_integration_tests_pass() {
     }
     let program = build();
     // Ten keys per region, as in the TiKV configuration that the client's own tests use.
-    run_tests(&program, 10, true, &["--skip", LARGE_BATCH_TEST, "--skip", REVERSE_SCAN_TEST], 25).await;
+    run_tests(
+        &program,
+        10,
+        true,
+        &["--skip", LARGE_BATCH_TEST, "--skip", REVERSE_SCAN_TEST],
+        25,
+    )
+    .await;
     run_tests(&program, 10_000, false, &[LARGE_BATCH_TEST], 1).await;
     run_tests(&program, 10_000, false, &[REVERSE_SCAN_TEST], 1).await;
 }
@@ -29,7 +36,13 @@ const REVERSE_SCAN_TEST: &str = "raw_write_million";
 
 /// Runs the selected upstream tests on a new cluster. With `split_first`, they create 40 regions before they
 /// start.
-async fn run_tests(program: &Path, region_max_keys: u64, split_first: bool, filter_args: &[&str], expected_passes: usize) {
+async fn run_tests(
+    program: &Path,
+    region_max_keys: u64,
+    split_first: bool,
+    filter_args: &[&str],
+    expected_passes: usize,
+) {
     let mut cluster = Cluster::start(&Options {
         region_max_keys,
         ..Options::default()

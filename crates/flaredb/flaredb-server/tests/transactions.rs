@@ -31,7 +31,10 @@ async fn one_phase_commit_lock_waits_and_deadlock_detection_work() {
     // Repeating the request returns the same commit timestamp. A transaction that started before the commit
     // conflicts.
     assert_eq!(db.commit_one_phase(&mutations, start).await, Ok(commit_ts));
-    let errors = db.commit_one_phase(&mutations, earlier_read_ts).await.unwrap_err();
+    let errors = db
+        .commit_one_phase(&mutations, earlier_read_ts)
+        .await
+        .unwrap_err();
     assert!(errors[0].conflict.is_some(), "{errors:?}");
 
     check_deadlock_detection(&db).await;
@@ -49,7 +52,10 @@ async fn check_deadlock_detection(db: &Txn) {
     let mut starts = Vec::new();
     for member in 0..MEMBERS {
         let start = db.now().await;
-        assert_eq!(db.pessimistic_lock(&key(member), &key(member), start, 1).await, []);
+        assert_eq!(
+            db.pessimistic_lock(&key(member), &key(member), start, 1).await,
+            []
+        );
         starts.push(start);
     }
     // The detector expires waits unless they are repeated, as clients do. A slow machine may need several
@@ -58,7 +64,9 @@ async fn check_deadlock_detection(db: &Txn) {
     let deadlock = 'found: loop {
         assert!(Instant::now() < deadline, "no deadlock was reported");
         for (member, start) in starts.iter().enumerate() {
-            let errors = db.pessimistic_lock(&key(member + 1), &key(member), *start, 1).await;
+            let errors = db
+                .pessimistic_lock(&key(member + 1), &key(member), *start, 1)
+                .await;
             if let Some(deadlock) = &errors[0].deadlock {
                 break 'found (member, deadlock.clone());
             }
@@ -77,13 +85,20 @@ async fn check_lock_waits(db: &Txn) {
     assert_eq!(db.pessimistic_lock("w", "w", holder, -1).await, []);
     let waiter = db.now().await;
     let started_at = Instant::now();
-    assert!(db.pessimistic_lock("w", "w", waiter, 300).await[0].locked.is_some());
+    assert!(
+        db.pessimistic_lock("w", "w", waiter, 300).await[0]
+            .locked
+            .is_some()
+    );
     assert!(started_at.elapsed() >= Duration::from_millis(300));
 
     // On a slow machine the wait can time out before the release, so retry.
     let deadline = Instant::now() + WAIT_TIMEOUT;
     for round in 0.. {
-        assert!(Instant::now() < deadline, "releasing a lock never woke the waiter");
+        assert!(
+            Instant::now() < deadline,
+            "releasing a lock never woke the waiter"
+        );
         let name = format!("w{round}");
         let holder = db.now().await;
         let waiter = db.now().await;
@@ -148,12 +163,17 @@ async fn check_read_at_max_timestamp(db: &Txn) {
 async fn check_single_key_operations(cluster: &Cluster, db: &Txn) {
     let keys = Raw::new(cluster.pd(), Some(cluster.identity("tenant/a")), DEFAULT).kv(Mode::Txn);
     assert_eq!(
-        common::retry_transient(|| keys.get(b"n2")).await.unwrap().unwrap(),
+        common::retry_transient(|| keys.get(b"n2"))
+            .await
+            .unwrap()
+            .unwrap(),
         "new"
     );
     // Leave a lock as a crashed client would.
     assert_eq!(db.prewrite(&put("n3", "lost"), "n3", db.now().await, 1).await, []);
-    common::retry_transient(|| keys.set(b"n3", Some(b"1"), 0)).await.unwrap();
+    common::retry_transient(|| keys.set(b"n3", Some(b"1"), 0))
+        .await
+        .unwrap();
     assert_eq!(
         keys.compare_and_set(b"n3", Some(b"lost"), None, 0).await,
         Ok(false)
@@ -162,7 +182,9 @@ async fn check_single_key_operations(cluster: &Cluster, db: &Txn) {
         keys.compare_and_set(b"n3", Some(b"1"), Some(b"2"), 0).await,
         Ok(true)
     );
-    common::retry_transient(|| keys.set(b"n1", None, 0)).await.unwrap();
+    common::retry_transient(|| keys.set(b"n1", None, 0))
+        .await
+        .unwrap();
     assert!(
         keys.set(b"n3", Some(b"3"), 60)
             .await

@@ -14,8 +14,8 @@ use hearth_service::client::{ChannelOptions, channel};
 use serde_json::Value;
 use tonic::Code;
 
-use crate::common::v1::{Request, Response, V1Client, batch, retry_until_ok, check_region_error};
-use crate::common::{Cluster, Options, retry_transient, pairs, until};
+use crate::common::v1::{Request, Response, V1Client, batch, check_region_error, retry_until_ok};
+use crate::common::{Cluster, Options, pairs, retry_transient, until};
 use crate::databases::{client_identity_of, create, create_request};
 use crate::{import, limits};
 

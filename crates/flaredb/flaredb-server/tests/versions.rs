@@ -47,7 +47,11 @@ async fn old_versions_are_collected_without_affecting_readers() {
             let key = format!("k{number:02}");
             let value = format!("{version} {}", "v".repeat(number * 40));
             let is_delete = (version + number) % 5 == 0;
-            let mutation = if is_delete { delete(&key) } else { put(&key, &value) };
+            let mutation = if is_delete {
+                delete(&key)
+            } else {
+                put(&key, &value)
+            };
             let commit_ts = db.write(mutation).await;
             history
                 .entry(key)
@@ -66,7 +70,10 @@ async fn old_versions_are_collected_without_affecting_readers() {
 
     // The safe point advances, but collection stops short of the long-running transaction.
     let last_commit_ts = half_commit_ts;
-    let keyspace = wait_for_keyspace(&cluster, |status| status.safe_point > last_commit_ts && status.settled > 0).await;
+    let keyspace = wait_for_keyspace(&cluster, |status| {
+        status.safe_point > last_commit_ts && status.settled > 0
+    })
+    .await;
     assert!(keyspace.settled < long_txn_ts, "{keyspace:?}");
     assert!(read_safe_point_like_client_go(&cluster).await > last_commit_ts);
     for key in history.keys() {
@@ -151,7 +158,10 @@ async fn check_service_safe_point(cluster: &Cluster, db: &Txn) {
     .await;
     let keyspace = wait_for_keyspace(cluster, |status| !status.held_by.is_empty()).await;
     assert_eq!(keyspace.held_by, "backup");
-    assert!(keyspace.safe_point <= old && keyspace.settled <= old, "{keyspace:?}");
+    assert!(
+        keyspace.safe_point <= old && keyspace.settled <= old,
+        "{keyspace:?}"
+    );
     assert_eq!(db.get("k00", old).await.unwrap().as_deref(), Some(&b"old"[..]));
     // A service cannot move the safe point back to versions that are already collected.
     assert!(update_safe_point(600, 1).await > 1);

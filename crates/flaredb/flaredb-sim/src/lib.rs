@@ -210,7 +210,12 @@ pub fn run(seed: u64, members: u64, bug: Option<Bug>) -> std::io::Result<Report>
         Some(Bug::Machine(planted)) => (Some(planted), None),
         Some(Bug::LowerLayer(lower_layer_bug)) => (None, Some(lower_layer_bug)),
     };
-    registers::run_on(seed, members, lower_layer_bug, Box::new(RegionBackend { planted }))
+    registers::run_on(
+        seed,
+        members,
+        lower_layer_bug,
+        Box::new(RegionBackend { planted }),
+    )
 }
 
 /// Runs `seeds` consecutive seeds, starting at `first`. See [`testkit::sim::run_many`].

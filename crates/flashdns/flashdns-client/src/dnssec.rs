@@ -282,7 +282,9 @@ impl DnsClient {
 
     /// Returns the DNSSEC state of a signed zone.
     pub async fn dnssec_status(&self, zone: &str) -> Result<DnssecStatus, RestError> {
-        let request = self.rest.request(Method::GET, &format!("{}/dnssec", zone_path(zone)));
+        let request = self
+            .rest
+            .request(Method::GET, &format!("{}/dnssec", zone_path(zone)));
         self.rest.json(request).await
     }
 

@@ -297,7 +297,9 @@ impl DnsClient {
 
     /// Returns the details of one zone.
     pub async fn get_zone(&self, zone: &str) -> Result<ZoneDetails, RestError> {
-        self.rest.json(self.rest.request(Method::GET, &zone_path(zone))).await
+        self.rest
+            .json(self.rest.request(Method::GET, &zone_path(zone)))
+            .await
     }
 
     /// Creates a primary or a secondary zone.

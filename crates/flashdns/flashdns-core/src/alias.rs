@@ -7,7 +7,7 @@
 use std::{cell::OnceCell, net::IpAddr};
 
 use crate::{
-    answer::{AnswerError, StepOutcome, Responder, ChainStep},
+    answer::{AnswerError, ChainStep, Responder, StepOutcome},
     guest::Guest,
     limits::MAX_CNAME_CHAIN,
     message::{Section, rcode},
@@ -64,7 +64,10 @@ impl Addresses {
     pub(crate) fn resolved(set: Option<RrSet>) -> Self {
         let mut row = Vec::new();
         node::write(&mut row, &[0], 0, set.as_slice());
-        Self { row, is_resolved: true }
+        Self {
+            row,
+            is_resolved: true,
+        }
     }
 }
 
@@ -72,7 +75,8 @@ impl Addresses {
 pub(crate) fn implied_types(node: Node<'_>, denied: Rtype) -> impl Iterator<Item = u16> {
     let address_types = [Rtype::A, Rtype::AAAA];
     let has_alias = node.set(Rtype::ALIAS).is_some();
-    address_types.into_iter()
+    address_types
+        .into_iter()
         .filter(move |rtype| has_alias && *rtype != denied)
         .map(|rtype| rtype.0)
 }
@@ -121,13 +125,19 @@ impl<'a> Responder<'_, 'a> {
 
     /// Follows an ALIAS chain and returns the target's addresses as `guest` sees them, or `None` if it has
     /// none. The TTL is the lowest along the chain.
-    fn resolve_alias(&mut self, alias: Set<'a>, guest: Option<&'a Guest>) -> Result<Option<Set<'a>>, AnswerError> {
+    fn resolve_alias(
+        &mut self,
+        alias: Set<'a>,
+        guest: Option<&'a Guest>,
+    ) -> Result<Option<Set<'a>>, AnswerError> {
         let home = self.snapshot;
         let qtype = self.question.rtype;
         let mut current = alias;
         let mut ttl_s = alias.ttl_s;
         for _ in 0..MAX_CNAME_CHAIN {
-            let Some(name) = current.rdatas().next() else { break };
+            let Some(name) = current.rdatas().next() else {
+                break;
+            };
             self.switch_to_target_tree(name, home, guest);
             let step = self.lookup(name).filter(|step| step.walk.cut.is_none());
             let node = match &step {
@@ -153,7 +163,9 @@ impl<'a> Responder<'_, 'a> {
     /// and fails.
     fn external_node(&self, name: &[u8]) -> Result<Option<Node<'a>>, AnswerError> {
         match self.external_target {
-            ExternalTarget::Resolved(addresses) if addresses.is_resolved => Ok(Some(Node::from_row(&addresses.row))),
+            ExternalTarget::Resolved(addresses) if addresses.is_resolved => {
+                Ok(Some(Node::from_row(&addresses.row)))
+            }
             ExternalTarget::Pending(cell) => {
                 if let Ok(name) = DnsName::from_wire(name) {
                     // A query has at most one external target, so the cell is set only once.

@@ -84,7 +84,12 @@ pub fn answer(snapshot: &Snapshot, query: &[u8], transport: Transport, out: &mut
 
 /// Like [`answer()`], with a full context. Also returns whether the client sent a valid server cookie, which
 /// proves that its source address is not spoofed.
-pub fn answer_with_context(snapshot: &Snapshot, query: &[u8], context: &QueryContext<'_>, out: &mut Vec<u8>) -> (Outcome, bool) {
+pub fn answer_with_context(
+    snapshot: &Snapshot,
+    query: &[u8],
+    context: &QueryContext<'_>,
+    out: &mut Vec<u8>,
+) -> (Outcome, bool) {
     out.clear();
     let Some((id, flags)) = message::header(query) else {
         return (Outcome::NoReply, false);
@@ -108,7 +113,9 @@ pub fn answer_with_context(snapshot: &Snapshot, query: &[u8], context: &QueryCon
     };
     let cookie = edns.and_then(|edns| edns.cookie).zip(context.cookies);
     let has_valid_cookie = cookie.is_some_and(|(option, cookies)| cookies.is_valid(option));
-    let limit = response_size_limit(context.transport, edns).saturating_sub(context.reserved_bytes).max(MIN_RESPONSE_LIMIT);
+    let limit = response_size_limit(context.transport, edns)
+        .saturating_sub(context.reserved_bytes)
+        .max(MIN_RESPONSE_LIMIT);
     let writer = Writer::new(out, limit, id, flags, Some(question), edns)
         .with_cookie(cookie.map(|(option, cookies)| cookies.response_cookie(option)));
     let synthesized_names = SynthesizedNames::default();
@@ -491,7 +498,11 @@ impl<'a> Responder<'_, 'a> {
 
     /// Writes a NODATA response, or an NXDOMAIN response if `node` is `None`. The SOA gives the negative
     /// caching TTL (RFC 2308, 3).
-    pub(crate) fn put_negative_answer(&mut self, step: &ChainStep<'a>, node: Option<Node<'a>>) -> Result<(), AnswerError> {
+    pub(crate) fn put_negative_answer(
+        &mut self,
+        step: &ChainStep<'a>,
+        node: Option<Node<'a>>,
+    ) -> Result<(), AnswerError> {
         let Some(soa) = step.zone.set(Rtype::SOA) else {
             return Ok(());
         };
@@ -518,14 +529,23 @@ impl<'a> Responder<'_, 'a> {
     /// For a referral, `cut` is the offset of the zone cut in the name. Glue that is required to follow the
     /// referral and does not fit truncates the response (RFC 9471, 3.1). Other addresses that do not fit are
     /// omitted.
-    fn put_additional_addresses(&mut self, step: &ChainStep<'a>, set: Set<'a>, cut: Option<usize>) -> Result<(), AnswerError> {
+    fn put_additional_addresses(
+        &mut self,
+        step: &ChainStep<'a>,
+        set: Set<'a>,
+        cut: Option<usize>,
+    ) -> Result<(), AnswerError> {
         self.prove_expansions()?;
         let mut signed_sets = 0;
-        let targets = set.rdatas().filter_map(|rdata| additional_target(set.rtype, rdata));
+        let targets = set
+            .rdatas()
+            .filter_map(|rdata| additional_target(set.rtype, rdata));
         for name in targets.take(MAX_ADDITIONAL_LOOKUPS) {
             let target_step = self.lookup(name);
             // Names below a DNAME are occluded (RFC 6672, 2.4).
-            let is_in_zone = |target_step: &ChainStep<'_>| target_step.zone.ptr_eq(step.zone) && target_step.walk.dname.is_none();
+            let is_in_zone = |target_step: &ChainStep<'_>| {
+                target_step.zone.ptr_eq(step.zone) && target_step.walk.dname.is_none()
+            };
             let Some(target_step) = target_step.filter(is_in_zone) else {
                 continue;
             };
@@ -537,15 +557,27 @@ impl<'a> Responder<'_, 'a> {
             let below_cut = target_step.walk.cut.is_some();
             // The walk does not filter names below a cut, so filter here: of another tenant's names, a guest
             // gets only the required glue.
-            if below_cut && !is_required_glue && self.guest.is_some_and(|guest| guest.is_foreign(target_step.lower())) {
+            if below_cut
+                && !is_required_glue
+                && self
+                    .guest
+                    .is_some_and(|guest| guest.is_foreign(target_step.lower()))
+            {
                 continue;
             }
-            let node = target_step
-                .walk
-                .exact
-                .or_else(|| if below_cut { None } else { self.wildcard(&target_step) });
+            let node = target_step.walk.exact.or_else(|| {
+                if below_cut {
+                    None
+                } else {
+                    self.wildcard(&target_step)
+                }
+            });
             let Some(node) = node else { continue };
-            let zone = if below_cut { None } else { self.signature_source(step) };
+            let zone = if below_cut {
+                None
+            } else {
+                self.signature_source(step)
+            };
             for rtype in [Rtype::A, Rtype::AAAA] {
                 let Some(set) = node.set(rtype) else { continue };
                 signed_sets += usize::from(zone.is_some());

@@ -15,11 +15,11 @@ use std::{
 };
 
 use crate::{
-    packed::NameRows,
     dnssec,
     journal::JournalStep,
     name::{DnsName, parent},
     node::{self, Node},
+    packed::NameRows,
     render::RenderInputs,
     reverse,
     rr::{RrSet, RrSetError, Rtype},
@@ -281,7 +281,11 @@ impl Catalog {
             inputs: self.previous_inputs.take(),
             ..JournalStep::default()
         };
-        let changed_names = self.previous_records.as_mut().map(std::mem::take).unwrap_or_default();
+        let changed_names = self
+            .previous_records
+            .as_mut()
+            .map(std::mem::take)
+            .unwrap_or_default();
         for (name, before) in changed_names {
             step.add_diff(&name, &before, &self.served(&name));
         }
@@ -371,13 +375,18 @@ impl Catalog {
     pub fn all_stored(&self) -> impl Iterator<Item = NameRows> {
         const NAMES_PER_BATCH: usize = 4096;
         let with_sources = self.owners.iter().filter(|(_, owner)| !owner.stored.is_empty());
-        let with_sources = with_sources.map(|(name, owner)| NameRows::from_iter([(name.clone(), owner.stored.clone())]));
+        let with_sources =
+            with_sources.map(|(name, owner)| NameRows::from_iter([(name.clone(), owner.stored.clone())]));
         let mut stored_only = self
             .tree
             .nodes()
             .filter(|node| node.sets().next().is_some() && !self.owners.contains_key(node.name()));
         with_sources.chain(std::iter::from_fn(move || {
-            let rows: Vec<&[u8]> = stored_only.by_ref().take(NAMES_PER_BATCH).map(Node::row).collect();
+            let rows: Vec<&[u8]> = stored_only
+                .by_ref()
+                .take(NAMES_PER_BATCH)
+                .map(Node::row)
+                .collect();
             (!rows.is_empty()).then(|| NameRows::from_bytes(rows.concat()))
         }))
     }
@@ -391,7 +400,8 @@ impl Catalog {
     /// Equivalent to calling [`Catalog::set_records`] for each name, but several times faster.
     pub fn store_all(&mut self, names: &NameRows) {
         for row in node::rows(names.bytes()) {
-            let can_copy_row = row.sets().next().is_some() && !row.is_apex() && row.set(Rtype::CNAME).is_none();
+            let can_copy_row =
+                row.sets().next().is_some() && !row.is_apex() && row.set(Rtype::CNAME).is_none();
             if can_copy_row && self.previous_records.is_none() && !self.owners.contains_key(row.name()) {
                 self.tree.put_row(row);
             } else if let Ok(name) = DnsName::from_wire(row.name()) {
@@ -456,7 +466,10 @@ impl RecordSources {
         let zone = self.soa.iter().chain(&self.fixed).chain(&self.keys);
         let mut sets: Vec<RrSet> = zone.cloned().collect();
         for default in &self.defaults {
-            if !stored.iter().any(|set| overrides_default(set.rtype(), default.rtype())) {
+            if !stored
+                .iter()
+                .any(|set| overrides_default(set.rtype(), default.rtype()))
+            {
                 sets.push(default.clone());
             } else if default.rtype() == Rtype::SOA {
                 sets.extend(stored.iter().find(|set| set.rtype() == Rtype::SOA).cloned());
@@ -464,7 +477,10 @@ impl RecordSources {
         }
         let host = self.hosts.iter().filter(|host| host.network == network);
         sets.extend(host.flat_map(Host::records));
-        let pointers = self.pointers.iter().filter(|((target_network, _), _)| *target_network == network);
+        let pointers = self
+            .pointers
+            .iter()
+            .filter(|((target_network, _), _)| *target_network == network);
         if let Some(ttl_s) = pointers.clone().map(|(_, ttl_s)| *ttl_s).min() {
             let targets = pointers.map(|((_, name), _)| name.wire().into()).collect();
             sets.extend(RrSet::new(Rtype::PTR, ttl_s, targets));

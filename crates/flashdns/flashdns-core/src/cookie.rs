@@ -218,8 +218,14 @@ mod tests {
             now_s: 1_559_731_985 + seconds,
             ..cookies
         };
-        assert!(later(1700).is_valid(option_with(&cookie)) && later(1700).response_cookie(option_with(&cookie)) == cookie);
-        assert!(later(1900).is_valid(option_with(&cookie)) && later(1900).response_cookie(option_with(&cookie)) != cookie);
+        assert!(
+            later(1700).is_valid(option_with(&cookie))
+                && later(1700).response_cookie(option_with(&cookie)) == cookie
+        );
+        assert!(
+            later(1900).is_valid(option_with(&cookie))
+                && later(1900).response_cookie(option_with(&cookie)) != cookie
+        );
         assert!(!later(3601).is_valid(option_with(&cookie)));
         let early = Cookies {
             now_s: 1_559_731_985 - 301,
@@ -242,7 +248,10 @@ mod tests {
             ..other
         };
         assert!(!too_late.is_valid(with_reserved_bytes));
-        assert_ne!(too_late.response_cookie(with_reserved_bytes)[..], *with_reserved_bytes.server);
+        assert_ne!(
+            too_late.response_cookie(with_reserved_bytes)[..],
+            *with_reserved_bytes.server
+        );
         // After a secret rotation the old cookie is still valid, but not from another address.
         let new_secret = [9; 16];
         let rolled = Cookies {

@@ -15,7 +15,7 @@ use crate::{
     cookie::Cookies,
     dnssec::denial::negative_ttl,
     journal::Rr,
-    limits::{MAX_NEGATIVE_CACHE_TTL_S, MAX_CACHE_TTL_S, MAX_UDP_REPLY},
+    limits::{MAX_CACHE_TTL_S, MAX_NEGATIVE_CACHE_TTL_S, MAX_UDP_REPLY},
     message::{self, Flags, Section, Writer, rcode},
     name::DnsName,
     rr::{RrSet, Rtype},
@@ -148,7 +148,9 @@ pub fn may_end_in_unresolved_cname(reply: &[u8]) -> bool {
         Some((question.rtype, Rtype(wire::u16_at(reply, fixed)?)))
     });
     // A chain starts with a CNAME or DNAME, so checking the first record is enough.
-    first.is_some_and(|(forward_query, first)| matches!(first, Rtype::CNAME | Rtype::DNAME) && forward_query != first)
+    first.is_some_and(|(forward_query, first)| {
+        matches!(first, Rtype::CNAME | Rtype::DNAME) && forward_query != first
+    })
 }
 
 /// A parsed response from an upstream. It may be partial while a CNAME chain is being followed.
@@ -174,7 +176,11 @@ impl UpstreamResponse {
     }
 
     /// Parses `reply` and checks that it matches the query and its `id`.
-    pub fn read(forward_query: &ForwardQuery, id: [u8; 2], reply: &[u8]) -> Result<Self, UpstreamResponseError> {
+    pub fn read(
+        forward_query: &ForwardQuery,
+        id: [u8; 2],
+        reply: &[u8],
+    ) -> Result<Self, UpstreamResponseError> {
         let (reply_id, flags) = message::header(reply).ok_or(UpstreamResponseError::Mismatched)?;
         let mut reader = Reader::new(reply);
         if reply_id != id || !flags.is_response() || reader.question_count() != 1 {
@@ -227,15 +233,21 @@ impl UpstreamResponse {
     /// Returns the addresses of type `rtype` at the end of the CNAME chain, with the TTL reduced by `age_s`.
     #[must_use]
     pub fn addresses(&self, rtype: Rtype, age_s: u32) -> Addresses {
-        let records_in = |target_section: Section| self.records.iter().filter(move |(section, _)| *section == target_section);
+        let records_in = |target_section: Section| {
+            self.records
+                .iter()
+                .filter(move |(section, _)| *section == target_section)
+        };
         let answers = records_in(Section::Answer);
         // Use the lowest TTL of the chain, because a CNAME may expire before the addresses do.
         let ttl_s = answers.clone().map(|(_, rr)| rr.ttl_s).min().unwrap_or(0);
         let rdatas = answers.filter(|(_, rr)| rr.rtype == rtype);
         let rdatas: Vec<_> = rdatas.map(|(_, rr)| rr.rdata.clone()).collect();
-        let authority_has = |record_type: Rtype| records_in(Section::Authority).any(|(_, rr)| rr.rtype == record_type);
+        let authority_has =
+            |record_type: Rtype| records_in(Section::Authority).any(|(_, rr)| rr.rtype == record_type);
         // A referral does not prove that the name has no addresses (RFC 2308, 2.2).
-        let is_referral = self.rcode == rcode::NOERROR && authority_has(Rtype::NS) && !authority_has(Rtype::SOA);
+        let is_referral =
+            self.rcode == rcode::NOERROR && authority_has(Rtype::NS) && !authority_has(Rtype::SOA);
         if self.is_failure() || (rdatas.is_empty() && is_referral) {
             return Addresses::failed();
         }
@@ -291,7 +303,11 @@ impl UpstreamResponse {
         if self.is_failure() {
             return FAILURE_TTL_S;
         }
-        let records_in = |target_section: Section| self.records.iter().filter(move |(section, _)| *section == target_section);
+        let records_in = |target_section: Section| {
+            self.records
+                .iter()
+                .filter(move |(section, _)| *section == target_section)
+        };
         let answer_ttl_s = records_in(Section::Answer).map(|(_, rr)| rr.ttl_s).min();
         let is_positive = self.rcode == rcode::NOERROR && answer_ttl_s.is_some();
         let mut soas = records_in(Section::Authority).filter(|(_, rr)| rr.rtype == Rtype::SOA);
@@ -328,8 +344,15 @@ impl UpstreamResponse {
             return Outcome::NoReply;
         };
         let cookie = edns.and_then(|edns| edns.cookie).zip(cookies);
-        let mut writer = Writer::new(out, response_size_limit(transport, edns), id, flags, Some(question), edns)
-            .with_cookie(cookie.map(|(option, cookies)| cookies.response_cookie(option)));
+        let mut writer = Writer::new(
+            out,
+            response_size_limit(transport, edns),
+            id,
+            flags,
+            Some(question),
+            edns,
+        )
+        .with_cookie(cookie.map(|(option, cookies)| cookies.response_cookie(option)));
         writer.set_flag(RECURSION_AVAILABLE);
         // RFC 6840, 5.8: set AD only if the query had the AD or DO bit.
         if self.is_authentic && (flags.has(AUTHENTIC_DATA) || edns.is_some_and(|edns| edns.dnssec_ok)) {
@@ -408,7 +431,8 @@ impl Cache {
     }
 
     fn insert(&mut self, forward_query: ForwardQuery, answer: Arc<UpstreamResponse>, since_s: u64) {
-        let entry_size = answer.estimated_size() + size_of::<ForwardQuery>() + forward_query.name.wire().len();
+        let entry_size =
+            answer.estimated_size() + size_of::<ForwardQuery>() + forward_query.name.wire().len();
         if self.bytes + entry_size > self.limit / 2 {
             self.older = std::mem::take(&mut self.newer);
             self.bytes = 0;

@@ -78,7 +78,9 @@ impl Guest {
 
     /// Whether a name is the shared domain or one of its direct children.
     pub(crate) fn is_common(&self, name: &[u8]) -> bool {
-        self.domain_child(name).is_some_and(|child| child.len() == name.len()) || Some(name) == parent(self.zone.wire())
+        self.domain_child(name)
+            .is_some_and(|child| child.len() == name.len())
+            || Some(name) == parent(self.zone.wire())
     }
 
     /// Returns the visibility of a name to this guest. `name` must be lower case.

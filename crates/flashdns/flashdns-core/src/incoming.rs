@@ -9,11 +9,11 @@
 use std::{cmp::Ordering, collections::BTreeMap};
 
 use crate::{
-    packed::NameRows,
     journal::Rr,
     limits::{MAX_INBOUND_TRANSFER_BYTES, MAX_INBOUND_TRANSFER_RECORDS},
     message::{self, Flags},
     name::DnsName,
+    packed::NameRows,
     rr::{RrSet, RrSetError, Rtype, comparison_key},
     serial,
     tree::Snapshot,
@@ -81,7 +81,9 @@ pub enum IncomingError {
     #[error("the incremental transfer does not apply to the current data")]
     Diverged,
     /// The transfer exceeds the record or size limit.
-    #[error("the zone has more than {MAX_INBOUND_TRANSFER_RECORDS} records or {MAX_INBOUND_TRANSFER_BYTES} bytes")]
+    #[error(
+        "the zone has more than {MAX_INBOUND_TRANSFER_RECORDS} records or {MAX_INBOUND_TRANSFER_BYTES} bytes"
+    )]
     TooLarge,
     /// The records of one name and type do not form a valid record set.
     #[error("cannot store the records of type {} at `{name}`", .rtype.0)]
@@ -93,7 +95,11 @@ pub enum IncomingError {
 }
 
 /// Checks a reply's header and question, and returns a reader positioned at the answer section.
-fn check_reply<'m>(message: &'m [u8], id: [u8; 2], zone: &DnsName) -> Result<(Reader<'m>, Flags), IncomingError> {
+fn check_reply<'m>(
+    message: &'m [u8],
+    id: [u8; 2],
+    zone: &DnsName,
+) -> Result<(Reader<'m>, Flags), IncomingError> {
     let (reply_id, flags) = message::header(message).ok_or(IncomingError::Malformed)?;
     if reply_id != id || !flags.is_response() {
         return Err(IncomingError::Mismatched);
@@ -326,7 +332,8 @@ impl InboundTransfer {
     }
 
     fn kind(&mut self, edit: EditKind, rr: Rr) -> Result<(), IncomingError> {
-        if self.edits.len() >= MAX_INBOUND_TRANSFER_RECORDS || self.bytes.len() >= MAX_INBOUND_TRANSFER_BYTES {
+        if self.edits.len() >= MAX_INBOUND_TRANSFER_RECORDS || self.bytes.len() >= MAX_INBOUND_TRANSFER_BYTES
+        {
             return Err(IncomingError::TooLarge);
         }
         // Ignore out-of-zone records: the primary has no authority over them.
@@ -364,9 +371,14 @@ impl InboundTransfer {
         edits.sort_by_key(|kind| kind.owner(&bytes));
         let mut changed = NameRows::default();
         for name_edits in edits.chunk_by(|a, b| a.owner(&bytes) == b.owner(&bytes)) {
-            let name = DnsName::from_wire(name_edits[0].owner(&bytes)).map_err(|_| IncomingError::Malformed)?;
+            let name =
+                DnsName::from_wire(name_edits[0].owner(&bytes)).map_err(|_| IncomingError::Malformed)?;
             let before = current_sets(snapshot, &name);
-            let base = if self.is_full_transfer { &[] } else { before.as_slice() };
+            let base = if self.is_full_transfer {
+                &[]
+            } else {
+                before.as_slice()
+            };
             let sets = apply_edits(&name, base, name_edits, &bytes)?;
             if before != sets {
                 changed.push(&name, &sets);
@@ -467,7 +479,10 @@ pub enum CatalogError {
 ///
 /// # Errors
 /// Any [`CatalogError`] makes the whole catalog unusable.
-pub fn catalog_members(apex: &DnsName, catalog: &Snapshot) -> Result<BTreeMap<DnsName, DnsName>, CatalogError> {
+pub fn catalog_members(
+    apex: &DnsName,
+    catalog: &Snapshot,
+) -> Result<BTreeMap<DnsName, DnsName>, CatalogError> {
     const VERSION: &[u8] = b"\x012";
     let child_name = |label| apex.child(label).map_err(|_| CatalogError::Version);
     let version = child_name("version")?;
@@ -483,7 +498,8 @@ pub fn catalog_members(apex: &DnsName, catalog: &Snapshot) -> Result<BTreeMap<Dn
     let mut members = BTreeMap::new();
     for node in catalog.names_within(&zones) {
         let sets = catalog.sets(&node);
-        let Some(targets) = rdatas_of(&sets, Rtype::PTR).filter(|_| node.parent().as_ref() == Some(&zones)) else {
+        let Some(targets) = rdatas_of(&sets, Rtype::PTR).filter(|_| node.parent().as_ref() == Some(&zones))
+        else {
             continue;
         };
         let [zone] = targets.as_slice() else {

@@ -65,9 +65,14 @@ impl JournalStep {
 }
 
 /// Returns the records of `sets` that are not in `others` with the same TTL.
-fn difference<'a>(name: &'a DnsName, sets: &'a [RrSet], others: &'a [RrSet]) -> impl Iterator<Item = Rr> + 'a {
+fn difference<'a>(
+    name: &'a DnsName,
+    sets: &'a [RrSet],
+    others: &'a [RrSet],
+) -> impl Iterator<Item = Rr> + 'a {
     sets.iter().flat_map(move |set| {
-        let has_same_type_and_ttl = |other: &&RrSet| other.rtype() == set.rtype() && other.ttl_s() == set.ttl_s();
+        let has_same_type_and_ttl =
+            |other: &&RrSet| other.rtype() == set.rtype() && other.ttl_s() == set.ttl_s();
         let other = others.iter().find(has_same_type_and_ttl);
         let is_in_other = move |rdata: &[u8]| {
             other.is_some_and(|other| {

@@ -35,7 +35,11 @@ pub(crate) const FOREIGN_COMMENT: &str = "#";
 
 impl<'t> Lexer<'t> {
     pub(crate) fn new(text: &'t str) -> Self {
-        Self { text, offset: 0, line: 1 }
+        Self {
+            text,
+            offset: 0,
+            line: 1,
+        }
     }
 
     fn peek(&self) -> Option<u8> {
@@ -73,7 +77,9 @@ impl<'t> Lexer<'t> {
                     depth += 1;
                     self.offset += 1;
                 }
-                b')' if depth == 0 => return Err(OffsetError::new(self.offset, "there is no `(` for this `)`")),
+                b')' if depth == 0 => {
+                    return Err(OffsetError::new(self.offset, "there is no `(` for this `)`"));
+                }
                 b')' => {
                     depth -= 1;
                     self.offset += 1;
@@ -130,7 +136,12 @@ impl<'t> Lexer<'t> {
         let mut bytes = Vec::new();
         loop {
             match self.peek() {
-                None | Some(b'\n') => return Err(OffsetError::new(quote_offset, "this quote is not closed on its line")),
+                None | Some(b'\n') => {
+                    return Err(OffsetError::new(
+                        quote_offset,
+                        "this quote is not closed on its line",
+                    ));
+                }
                 Some(b'"') => break,
                 Some(byte) => self.consume_byte(byte, &mut bytes)?,
             }
@@ -160,7 +171,10 @@ impl<'t> Lexer<'t> {
             ));
         }
         while let Some(byte) = self.peek() {
-            let previous_byte = self.offset.checked_sub(1).and_then(|at| self.text.as_bytes().get(at));
+            let previous_byte = self
+                .offset
+                .checked_sub(1)
+                .and_then(|at| self.text.as_bytes().get(at));
             match byte {
                 b' ' | b'\t' | b'\r' | b'\n' | b';' | b'(' | b')' => break,
                 b'"' if self.offset > start && previous_byte == Some(&b'=') => {
@@ -188,7 +202,8 @@ impl<'t> Lexer<'t> {
             b'\\' => {
                 let after_backslash = self.text.as_bytes().get(self.offset + 1..).unwrap_or(&[]);
                 let reason = "`\\` must be followed by a character or three digits up to 255";
-                let (value, escape_len) = decode_escape(after_backslash).ok_or_else(|| OffsetError::new(self.offset, reason))?;
+                let (value, escape_len) =
+                    decode_escape(after_backslash).ok_or_else(|| OffsetError::new(self.offset, reason))?;
                 bytes.push(value);
                 self.offset += 1 + escape_len;
             }

@@ -29,7 +29,9 @@ pub(crate) fn parse(tokens: &[Token<'_>]) -> Result<Vec<u8>, usize> {
     let mut extents = DEFAULT_EXTENTS;
     for extent in &mut extents {
         let Some(token) = tokens.get(index) else { break };
-        *extent = parse_centimetres(token.raw).and_then(encode_extent).ok_or(index)?;
+        *extent = parse_centimetres(token.raw)
+            .and_then(encode_extent)
+            .ok_or(index)?;
         index += 1;
     }
     if index < tokens.len() {
@@ -44,7 +46,12 @@ pub(crate) fn parse(tokens: &[Token<'_>]) -> Result<Vec<u8>, usize> {
 }
 
 /// Parses `degrees [minutes [seconds]] {N|S}` (or `{E|W}`) and advances the token index past it.
-fn parse_angle(tokens: &[Token<'_>], index: &mut usize, max_degrees: u32, signs: [&str; 2]) -> Result<u32, usize> {
+fn parse_angle(
+    tokens: &[Token<'_>],
+    index: &mut usize,
+    max_degrees: u32,
+    signs: [&str; 2],
+) -> Result<u32, usize> {
     let mut total = 0;
     for (position, unit) in [DEGREE, MINUTE, SECOND].into_iter().enumerate() {
         let token = tokens.get(*index).ok_or(*index)?;

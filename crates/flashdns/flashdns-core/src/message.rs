@@ -1,7 +1,7 @@
 //! DNS messages: parses the header, question and EDNS of a query, and writes size-limited replies.
 
 use crate::{
-    cookie::{CLIENT_COOKIE_LEN, SERVER_COOKIE_LEN, CookieOption},
+    cookie::{CLIENT_COOKIE_LEN, CookieOption, SERVER_COOKIE_LEN},
     limits::{MAX_COMPRESSION_NAMES, MAX_QUERY_RECORDS, MAX_UDP_REPLY},
     name,
     node::Set,
@@ -378,7 +378,12 @@ impl<'o, 'a> Writer<'o, 'a> {
     }
 
     /// Writes a record set, or nothing if it does not fit completely.
-    pub(crate) fn put_set(&mut self, section: Section, owner: &'a [u8], set: Set<'a>) -> Result<(), MessageFull> {
+    pub(crate) fn put_set(
+        &mut self,
+        section: Section,
+        owner: &'a [u8],
+        set: Set<'a>,
+    ) -> Result<(), MessageFull> {
         let start_len = self.out.len();
         let saved_name_count = self.name_count;
         for (written, rdata) in set.rdatas().enumerate() {
@@ -481,12 +486,16 @@ impl<'o, 'a> Writer<'o, 'a> {
 
     /// Returns the offset at which a name suffix already occurs in the reply.
     fn find_suffix(&self, suffix: &[u8]) -> Option<u16> {
-        self.names.iter().take(self.name_count).find_map(|&(offset, written_name)| {
-            let skip = written_name.len().checked_sub(suffix.len())?;
-            let is_match = written_name.get(skip..)?.eq_ignore_ascii_case(suffix) && starts_label(written_name, skip);
-            let skip = u16::try_from(skip).ok()?;
-            is_match.then(|| offset + skip)
-        })
+        self.names
+            .iter()
+            .take(self.name_count)
+            .find_map(|&(offset, written_name)| {
+                let skip = written_name.len().checked_sub(suffix.len())?;
+                let is_match = written_name.get(skip..)?.eq_ignore_ascii_case(suffix)
+                    && starts_label(written_name, skip);
+                let skip = u16::try_from(skip).ok()?;
+                is_match.then(|| offset + skip)
+            })
     }
 
     pub(crate) fn clear_flag(&mut self, flag: u16) {

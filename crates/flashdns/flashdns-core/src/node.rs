@@ -83,7 +83,14 @@ pub(crate) fn write(out: &mut Vec<u8>, name: &[u8], children: u32, sets: &[RrSet
 
 /// Returns an upper bound on the number of bytes that [`write`] appends.
 pub(crate) fn size(name: &[u8], sets: &[RrSet]) -> usize {
-    let set_size = |set_size: &RrSet| SET_HEADER_LEN + set_size.rdatas().iter().map(|rdata| rdata.len() + 2).sum::<usize>();
+    let set_size = |set_size: &RrSet| {
+        SET_HEADER_LEN
+            + set_size
+                .rdatas()
+                .iter()
+                .map(|rdata| rdata.len() + 2)
+                .sum::<usize>()
+    };
     ROW_HEADER_LEN + name.len() + sets.iter().map(set_size).sum::<usize>()
 }
 
@@ -170,7 +177,10 @@ impl<'a> Node<'a> {
 
     /// Returns the length of the row in bytes.
     pub(crate) fn len(self) -> usize {
-        let sets = self.sets().map(|set| SET_HEADER_LEN + set.data.len()).sum::<usize>();
+        let sets = self
+            .sets()
+            .map(|set| SET_HEADER_LEN + set.data.len())
+            .sum::<usize>();
         ROW_HEADER_LEN + self.name().len() + sets
     }
 

@@ -141,15 +141,17 @@ impl Snapshot {
                 .take_while(|apex| apex.len() >= min_apex_len)
                 .any(|apex| self.has_apex(apex))
         };
-        let ds_parent = parent(lower)
-            .filter(|ds_parent| is_ds && (primaries.closest(ds_parent, viewer).is_some() || has_main_apex(ds_parent, 0)));
+        let ds_parent = parent(lower).filter(|ds_parent| {
+            is_ds && (primaries.closest(ds_parent, viewer).is_some() || has_main_apex(ds_parent, 0))
+        });
         let name = ds_parent.unwrap_or(lower);
         let primary = primaries.closest(name, viewer)?;
         let is_in_private_network = |guest: &Guest| self.private_node(guest.network, lower).is_some();
         // If the main tree has a zone with the same apex, that zone wins over a private zone and loses to a
         // public one.
         let min_apex_len = primary.apex.wire().len() + usize::from(primary.audience == Audience::Owner);
-        let is_main_closer = has_main_apex(name, min_apex_len) || viewer.guest.is_some_and(is_in_private_network);
+        let is_main_closer =
+            has_main_apex(name, min_apex_len) || viewer.guest.is_some_and(is_in_private_network);
         (!is_main_closer).then_some(primary)
     }
 }

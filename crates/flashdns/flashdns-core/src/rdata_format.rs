@@ -230,7 +230,11 @@ pub(crate) const SPF: Rtype = Rtype(99);
 const GENERIC_SYNTAX_HINT: &str = "write `\\#`, the number of bytes, and two hexadecimal digits for each";
 
 /// Parses a record's RDATA into wire format.
-pub(crate) fn parse(rtype: Rtype, tokens: &[Token<'_>], names: NameSyntax<'_>) -> Result<Vec<u8>, RdataSyntaxError> {
+pub(crate) fn parse(
+    rtype: Rtype,
+    tokens: &[Token<'_>],
+    names: NameSyntax<'_>,
+) -> Result<Vec<u8>, RdataSyntaxError> {
     let error_at_start = |reason: String| RdataSyntaxError {
         token: Some(0),
         reason,
@@ -295,16 +299,22 @@ fn decode_hex(digits: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Parses `tokenize` as the given sequence of fields.
-fn parse_fields(fields: &[Field], hint: &str, mut tokens: &[Token<'_>], names: NameSyntax<'_>) -> Result<Vec<u8>, RdataSyntaxError> {
+fn parse_fields(
+    fields: &[Field],
+    hint: &str,
+    mut tokens: &[Token<'_>],
+    names: NameSyntax<'_>,
+) -> Result<Vec<u8>, RdataSyntaxError> {
     let mut wire = Vec::new();
     let count = tokens.len();
     for field in fields {
         let token = Some(count - tokens.len());
         if *field == Params {
-            let params = svcb::parse(std::mem::take(&mut tokens)).map_err(|(at, reason)| RdataSyntaxError {
-                token: token.map(|token| token + at),
-                reason,
-            })?;
+            let params =
+                svcb::parse(std::mem::take(&mut tokens)).map_err(|(at, reason)| RdataSyntaxError {
+                    token: token.map(|token| token + at),
+                    reason,
+                })?;
             wire.extend(params);
             break;
         }
@@ -504,7 +514,8 @@ pub(crate) fn format_rdata(rtype: Rtype, rdata: &[u8]) -> Option<String> {
     // Special fields can have several encodings with the same text, such as padded bitmaps. Use the text only
     // if it parses back to the same bytes.
     let round_trips = || {
-        let wire = |tokens: Vec<Token<'_>>| parse(rtype, &tokens, NameSyntax::RelativeTo(&DnsName::root())).ok();
+        let wire =
+            |tokens: Vec<Token<'_>>| parse(rtype, &tokens, NameSyntax::RelativeTo(&DnsName::root())).ok();
         text::tokenize(&output).ok().and_then(wire).as_deref() == Some(rdata)
     };
     (!fields.iter().any(|field| matches!(field, Other(_))) || round_trips()).then_some(output)

@@ -89,7 +89,10 @@ impl Limiter {
     }
 
     const fn bucket_capacity(limits: Limits) -> u32 {
-        limits.per_second.saturating_mul(BURST_S).saturating_mul(TOKENS_PER_REPLY)
+        limits
+            .per_second
+            .saturating_mul(BURST_S)
+            .saturating_mul(TOKENS_PER_REPLY)
     }
 
     /// Counts a reply and decides whether to send it. `now_ms` may wrap around.
@@ -148,7 +151,13 @@ mod tests {
     }
 
     /// Submits `replies` replies and returns how many were sent, slipped and dropped.
-    fn count_verdicts(limiter: &mut Limiter, client: &str, kind: ReplyClass, now_ms: u32, replies: usize) -> [usize; 3] {
+    fn count_verdicts(
+        limiter: &mut Limiter,
+        client: &str,
+        kind: ReplyClass,
+        now_ms: u32,
+        replies: usize,
+    ) -> [usize; 3] {
         let mut counts = [0; 3];
         for _ in 0..replies {
             match limiter.count(client.parse().unwrap(), kind, now_ms) {
@@ -178,7 +187,10 @@ mod tests {
             count_verdicts(&mut limiter, "192.0.3.1", ReplyClass::NxDomain, 499, 20),
             [20, 0, 0]
         );
-        assert_eq!(count_verdicts(&mut limiter, "2001:db8::1", ReplyClass::Answer, 499, 30)[0], 20);
+        assert_eq!(
+            count_verdicts(&mut limiter, "2001:db8::1", ReplyClass::Answer, 499, 30)[0],
+            20
+        );
         assert_eq!(
             count_verdicts(&mut limiter, "2001:db8::ffff:1", ReplyClass::Answer, 499, 30)[0],
             0

@@ -4,13 +4,13 @@ use std::{collections::VecDeque, sync::Arc};
 
 use crate::{
     catalog::merge_records,
-    packed::ZoneRows,
     dnssec::presigned::Chain,
     incoming::ZoneDelta,
     journal::JournalStep,
     limits::MAX_IXFR_RECORDS,
     name::DnsName,
     node::{self, Node},
+    packed::ZoneRows,
     primary::{Audience, Primary},
     rr::{RrSet, Rtype},
     serial,
@@ -124,7 +124,11 @@ impl SecondaryTree {
             ..JournalStep::default()
         };
         for (name, _) in transfer.names.iter() {
-            step.add_diff(&name, &comparable_sets(self.tree(), &name), &comparable_sets(after, &name));
+            step.add_diff(
+                &name,
+                &comparable_sets(self.tree(), &name),
+                &comparable_sets(after, &name),
+            );
             if step.removed.len() + step.added.len() > MAX_IXFR_RECORDS {
                 return None;
             }

@@ -155,7 +155,9 @@ impl Shard {
     }
 
     pub(crate) fn set_children(&mut self, tag: u32, name: &[u8], children: u32) {
-        let slot = self.position(tag, name).and_then(|slot_index| self.slots.get(slot_index));
+        let slot = self
+            .position(tag, name)
+            .and_then(|slot_index| self.slots.get(slot_index));
         if let Some(offset) = slot.and_then(|slot| slot.row_ref.checked_sub(1))
             && let Some(row) = self.arena.get_mut(to_usize(offset)..)
         {

@@ -5,7 +5,7 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use crate::rdata_format::{Token, encode_base64, quoted, decode_base64};
+use crate::rdata_format::{Token, decode_base64, encode_base64, quoted};
 
 /// Key names, indexed by key number (RFC 9460, 14.3.2; RFC 9461; RFC 9540).
 const KEYS: [&str; 9] = [
@@ -68,7 +68,10 @@ pub(crate) fn parse(tokens: &[Token<'_>]) -> Result<Vec<u8>, (usize, String)> {
     for (key, value, token_index) in &params {
         let missing = |key: &u16| !has(*key);
         if *key == MANDATORY && mandatory_keys(value).any(|key| missing(&key)) {
-            return Err((*token_index, "a mandatory key is missing (RFC 9460, 8)".to_owned()));
+            return Err((
+                *token_index,
+                "a mandatory key is missing (RFC 9460, 8)".to_owned(),
+            ));
         }
         if *key == NO_DEFAULT_ALPN && !has(ALPN) {
             return Err((
@@ -93,7 +96,10 @@ fn parse_key(name: &str) -> Option<u16> {
         let digits = name.strip_prefix("key")?;
         let is_canonical =
             digits.bytes().all(|digit| digit.is_ascii_digit()) && (digits == "0" || !digits.starts_with('0'));
-        digits.parse().ok().filter(|key| is_canonical && *key != INVALID_KEY)
+        digits
+            .parse()
+            .ok()
+            .filter(|key| is_canonical && *key != INVALID_KEY)
     };
     named_key
         .or((name == TLS_GROUPS.0).then_some(TLS_GROUPS.1))
@@ -270,7 +276,10 @@ fn format_param(key: u16, value: &[u8]) -> Option<String> {
     Some(format!("{name}={text}"))
 }
 
-fn format_addresses<const N: usize>(value: &[u8], format_address: impl Fn([u8; N]) -> String) -> Option<String> {
+fn format_addresses<const N: usize>(
+    value: &[u8],
+    format_address: impl Fn([u8; N]) -> String,
+) -> Option<String> {
     if value.is_empty() || !value.len().is_multiple_of(N) {
         return None;
     }

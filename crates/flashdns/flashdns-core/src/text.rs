@@ -9,9 +9,9 @@
 //! 3597, which every type also accepts.
 
 use crate::{
-    rdata_format::{self, NameSyntax, Token},
     limits::MAX_RDATA_TEXT,
     name::DnsName,
+    rdata_format::{self, NameSyntax, Token},
     rr::Rtype,
 };
 
@@ -168,7 +168,8 @@ pub(crate) fn parse_with(rtype: Rtype, data: &str, names: NameSyntax<'_>) -> Res
         return Err(TextError::TooLong);
     }
     let tokens = tokenize(data).map_err(|reason| data_error(rtype, data, reason.to_owned()))?;
-    let wire = rdata_format::parse(rtype, &tokens, names).map_err(|error| data_error(rtype, data, error.reason))?;
+    let wire =
+        rdata_format::parse(rtype, &tokens, names).map_err(|error| data_error(rtype, data, error.reason))?;
     Ok(wire.into())
 }
 
@@ -377,7 +378,10 @@ mod tests {
 
     #[test]
     fn rejects_invalid_rdata_and_types() {
-        assert_eq!(parse_rdata(Rtype::TXT, &"a".repeat(20_000)), Err(TextError::TooLong));
+        assert_eq!(
+            parse_rdata(Rtype::TXT, &"a".repeat(20_000)),
+            Err(TextError::TooLong)
+        );
         for (rtype, data) in [
             ("A", ""),
             ("A", "192.0.2.1 192.0.2.2"),

@@ -10,7 +10,7 @@ use std::{cmp::Ordering, sync::Arc};
 
 use crate::{
     dnssec::Unsignable,
-    journal::{Rr, JournalStep},
+    journal::{JournalStep, Rr},
     limits::MAX_IXFR_RECORDS,
     message::{self, Flags, HEADER_LEN, Section, Writer, rcode},
     name::DnsName,
@@ -60,15 +60,19 @@ pub fn parse_request(query: &[u8]) -> Option<Result<TransferRequest, u16>> {
     }
     let (zone, rtype, class) = reader.question()?;
     match rtype {
-        Rtype::AXFR if class == CLASS_IN => Some(Ok(TransferRequest { zone, client_serial: None })),
-        Rtype::IXFR if class == CLASS_IN => {
-            Some(read_ixfr_serial(&zone, &mut reader).map_or(Err(rcode::FORMERR), |client_serial| {
+        Rtype::AXFR if class == CLASS_IN => Some(Ok(TransferRequest {
+            zone,
+            client_serial: None,
+        })),
+        Rtype::IXFR if class == CLASS_IN => Some(read_ixfr_serial(&zone, &mut reader).map_or(
+            Err(rcode::FORMERR),
+            |client_serial| {
                 Ok(TransferRequest {
                     client_serial: Some(client_serial),
                     zone: zone.clone(),
                 })
-            }))
-        }
+            },
+        )),
         Rtype::AXFR | Rtype::IXFR => Some(Err(rcode::REFUSED)),
         _ => None,
     }
@@ -168,7 +172,12 @@ impl Transfer {
         Ok(Some((transfer, None)))
     }
 
-    fn begin_changes(&mut self, zone: &RenderedZone, from: u32, steps: &[Arc<JournalStep>]) -> Option<TransferStream> {
+    fn begin_changes(
+        &mut self,
+        zone: &RenderedZone,
+        from: u32,
+        steps: &[Arc<JournalStep>],
+    ) -> Option<TransferStream> {
         let stream = TransferStream::ixfr(zone, &self.soa, from, steps)?;
         let soa = self
             .snapshot
@@ -295,7 +304,11 @@ impl Transfer {
         Ok(())
     }
 
-    fn write_from_tree<'a>(&'a self, writer: &mut Writer<'_, 'a>, cursor: &mut Cursor) -> Result<(), message::MessageFull> {
+    fn write_from_tree<'a>(
+        &'a self,
+        writer: &mut Writer<'_, 'a>,
+        cursor: &mut Cursor,
+    ) -> Result<(), message::MessageFull> {
         loop {
             match *cursor {
                 Cursor::OpeningSoa => {
@@ -374,7 +387,8 @@ impl Transfer {
             return None;
         }
         let walk = self.snapshot.walk(name);
-        let is_zone = |candidate: Option<(Node<'_>, usize)>| candidate.is_some_and(|(zone, _)| zone.name() == apex);
+        let is_zone =
+            |candidate: Option<(Node<'_>, usize)>| candidate.is_some_and(|(zone, _)| zone.name() == apex);
         match (is_zone(walk.zone), is_zone(walk.parent)) {
             (true, _) => Some(NodePart::All),
             // This is the apex of a child zone that is also served here. Its NS records form the delegation.
@@ -392,7 +406,11 @@ enum NodePart {
 
 /// Moves records from `stream` to `pending` until they fill a message of `limit` bytes. Returns whether the
 /// stream has ended.
-fn fill_pending(pending: &mut Vec<Rr>, stream: &mut TransferStream, limit: usize) -> Result<bool, Unsignable> {
+fn fill_pending(
+    pending: &mut Vec<Rr>,
+    stream: &mut TransferStream,
+    limit: usize,
+) -> Result<bool, Unsignable> {
     // A record takes at least 12 bytes besides its RDATA: name pointer, type, class, TTL and length.
     let min_size = |records: &[Rr]| records.iter().map(|rr| rr.rdata.len() + 12).sum::<usize>();
     let mut pending_bytes = min_size(pending);
@@ -431,7 +449,13 @@ pub struct Changes {
 
 impl Changes {
     /// Returns `None` if there are too many changes, in which case the whole zone is sent.
-    fn new(snapshot: &Snapshot, zone: &DnsName, soa: &RrSet, from: u32, steps: &[Arc<JournalStep>]) -> Option<Self> {
+    fn new(
+        snapshot: &Snapshot,
+        zone: &DnsName,
+        soa: &RrSet,
+        from: u32,
+        steps: &[Arc<JournalStep>],
+    ) -> Option<Self> {
         let is_in_zone = |rr: &&Rr| {
             let walk = snapshot.walk(rr.owner.wire());
             walk.zone.is_some_and(|(apex, _)| apex.name() == zone.wire())

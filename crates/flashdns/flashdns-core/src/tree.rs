@@ -17,7 +17,7 @@ use crate::{
     name::{DnsName, parent},
     node::{self, Node},
     primary::Primaries,
-    render::{RenderInputs, RenderCache},
+    render::{RenderCache, RenderInputs},
     rr::{RrSet, Rtype},
     shard::Shard,
 };
@@ -132,7 +132,10 @@ impl Snapshot {
         if count >= MAX_SHARDS || self.names < count * NAMES_PER_SHARD {
             return;
         }
-        let old = std::mem::replace(&mut self.shards, Self::with_shards(MAX_SHARDS.min(count * 32)).shards);
+        let old = std::mem::replace(
+            &mut self.shards,
+            Self::with_shards(MAX_SHARDS.min(count * 32)).shards,
+        );
         for row in old.iter().flat_map(|shard| shard.nodes()) {
             self.edit(row.name(), |shard, tag| shard.store_row(tag, row, row.children()));
         }
@@ -230,7 +233,10 @@ impl Snapshot {
 
     /// Returns the node that overrides a name for the guests of a private network.
     pub(crate) fn private_node(&self, network: u16, wire: &[u8]) -> Option<Node<'_>> {
-        self.networks.get(&network)?.get(wire).map(|row| Node::from_row(row))
+        self.networks
+            .get(&network)?
+            .get(wire)
+            .map(|row| Node::from_row(row))
     }
 
     /// Replaces a name's records for the guests of a private network. An empty list removes the override.
@@ -394,7 +400,9 @@ impl Snapshot {
         loop {
             let removed = self.edit(current, |shard, tag| shard.remove(tag, current));
             self.names -= usize::from(removed == Some(true));
-            let Some(parent_name) = parent(current) else { return };
+            let Some(parent_name) = parent(current) else {
+                return;
+            };
             let Some(children) = self.node(parent_name).map(Node::children) else {
                 return;
             };
@@ -435,17 +443,11 @@ impl Snapshot {
                 }
             }
             if node.is_apex() {
-                walk.parent = walk
-                    .zone
-                    .filter(|_| walk.cut.is_none() && walk.dname.is_none());
+                walk.parent = walk.zone.filter(|_| walk.cut.is_none() && walk.dname.is_none());
                 walk.zone = Some((node, start));
                 walk.cut = None;
                 walk.dname = None;
-            } else if walk.zone.is_some()
-                && walk.cut.is_none()
-                && walk.dname.is_none()
-                && node.has_ns()
-            {
+            } else if walk.zone.is_some() && walk.cut.is_none() && walk.dname.is_none() && node.has_ns() {
                 walk.cut = Some((node, start));
             }
             // RFC 6672, 2.3: a DNAME redirects the names below its owner, not the owner itself.

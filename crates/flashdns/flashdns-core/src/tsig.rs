@@ -283,7 +283,13 @@ impl TsigRecord<'_> {
         }
         let mut digest = key.secret.clone();
         self.digest_message(&mut digest)?;
-        digest.update(&encode_variables(key, self.time_s, self.fudge_s, self.error, self.other));
+        digest.update(&encode_variables(
+            key,
+            self.time_s,
+            self.fudge_s,
+            self.error,
+            self.other,
+        ));
         let tag = digest.sign();
         let expected = tag.get(..self.mac.len()).unwrap_or(&[]);
         if verify_slices_are_equal(expected, self.mac).is_err() {
@@ -379,7 +385,9 @@ impl ReplyVerifier {
             return Err(ReplyError::Signature);
         }
         let mut digest = std::mem::replace(&mut self.digest, chained_digest(&self.key, signature.mac));
-        signature.digest_message(&mut digest).map_err(|_| ReplyError::Malformed)?;
+        signature
+            .digest_message(&mut digest)
+            .map_err(|_| ReplyError::Malformed)?;
         let time_s = signature.time_s;
         let fudge_s = signature.fudge_s;
         if self.is_first {

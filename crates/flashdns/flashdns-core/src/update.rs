@@ -177,11 +177,15 @@ impl Update {
             (CLASS_ANY, Rtype::ANY) if is_empty => Prerequisite::NameInUse(name),
             (CLASS_NONE, Rtype::ANY) if is_empty => Prerequisite::NameNotInUse(name),
             (CLASS_ANY, rtype) if is_empty && is_storable(rtype) => Prerequisite::SetExists(name, rtype),
-            (CLASS_NONE, rtype) if is_empty && is_storable(rtype) => Prerequisite::SetDoesNotExist(name, rtype),
+            (CLASS_NONE, rtype) if is_empty && is_storable(rtype) => {
+                Prerequisite::SetDoesNotExist(name, rtype)
+            }
             (CLASS_IN, rtype) if is_storable(rtype) => {
                 let rdata = read_rdata(message, record)?;
                 let existing_rdatas = self.prerequisites.iter_mut().find_map(|existing| match existing {
-                    Prerequisite::SetEquals(owner, set_type, rdatas) if *owner == name && *set_type == rtype => {
+                    Prerequisite::SetEquals(owner, set_type, rdatas)
+                        if *owner == name && *set_type == rtype =>
+                    {
                         Some(rdatas)
                     }
                     _ => None,
@@ -249,7 +253,9 @@ impl Update {
             | Prerequisite::SetDoesNotExist(name, _)
             | Prerequisite::SetEquals(name, ..) => name,
         });
-        let mut names: Vec<&DnsName> = prerequisite_names.chain(self.changes.iter().map(Change::name)).collect();
+        let mut names: Vec<&DnsName> = prerequisite_names
+            .chain(self.changes.iter().map(Change::name))
+            .collect();
         names.sort_unstable();
         names.dedup();
         names
@@ -367,7 +373,10 @@ fn remove(sets: &mut Vec<RrSet>, rtype: Rtype, rdata: &[u8]) -> Result<(), u16> 
     rdatas.retain(|existing| !same_record(rtype, existing, rdata));
     sets.remove(index);
     if !rdatas.is_empty() {
-        sets.insert(index, RrSet::new(rtype, ttl_s, rdatas).map_err(|_| rcode::SERVFAIL)?);
+        sets.insert(
+            index,
+            RrSet::new(rtype, ttl_s, rdatas).map_err(|_| rcode::SERVFAIL)?,
+        );
     }
     Ok(())
 }

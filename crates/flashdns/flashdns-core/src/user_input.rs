@@ -163,7 +163,8 @@ pub fn parse_record_data(rtype: Rtype, data: &str) -> Result<Box<[u8]>, TextErro
 
 /// Parses a TTL in seconds, or with units as in a zone file. The error is a syntax hint.
 pub fn parse_ttl(text: &str) -> Result<u32, &'static str> {
-    rdata_format::parse_duration(text.trim_start_matches('+')).ok_or("use seconds, or a duration such as 5m, 1h30m or 2d")
+    rdata_format::parse_duration(text.trim_start_matches('+'))
+        .ok_or("use seconds, or a duration such as 5m, 1h30m or 2d")
 }
 
 /// Unescapes the slash of a classless reverse zone in a formatted name, or in RDATA that ends with such a

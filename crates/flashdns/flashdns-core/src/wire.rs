@@ -42,7 +42,10 @@ pub(crate) fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
 impl<'m> Reader<'m> {
     /// Creates a reader positioned after the header.
     pub(crate) fn new(message: &'m [u8]) -> Self {
-        Self { message, offset: HEADER_LEN }
+        Self {
+            message,
+            offset: HEADER_LEN,
+        }
     }
 
     /// Returns the current offset in the message.

@@ -3,11 +3,12 @@
 
 use std::cell::OnceCell;
 
-use crate::common::{Edns, query_text, load, query, format_reply, zone};
+use crate::common::{Edns, format_reply, load, query, query_text, zone};
 use expect_test::{Expect, expect};
 use flashdns_core::{
-    Addresses, QueryContext, Catalog, ExternalTarget, Outcome, Rtype, Snapshot, Transport, answer, answer_with_context,
-    forward::{UpstreamResponse, ForwardQuery},
+    Addresses, Catalog, ExternalTarget, Outcome, QueryContext, Rtype, Snapshot, Transport, answer,
+    answer_with_context,
+    forward::{ForwardQuery, UpstreamResponse},
     zonefile::ZoneFile,
 };
 
@@ -378,7 +379,11 @@ fn large_answers_are_truncated_over_udp_only() {
         let query = query("big.example", 16, edns.map(|size| Edns { size, version: 0 }));
         let udp = reply(&snapshot, &query, Transport::Udp).unwrap();
         assert!(udp.len() <= max_len, "{} bytes", udp.len());
-        assert!(format_reply(&udp).starts_with("NOERROR aa tc rd"), "{}", format_reply(&udp));
+        assert!(
+            format_reply(&udp).starts_with("NOERROR aa tc rd"),
+            "{}",
+            format_reply(&udp)
+        );
         let tcp = reply(&snapshot, &query, Transport::Tcp).unwrap();
         assert_eq!(format_reply(&tcp).matches("TXT \"0").count(), 60);
     }
@@ -403,7 +408,11 @@ fn glue_that_does_not_fit_sets_tc() {
         Transport::Udp,
     )
     .unwrap();
-    assert!(format_reply(&udp).starts_with("NOERROR tc rd"), "{}", format_reply(&udp));
+    assert!(
+        format_reply(&udp).starts_with("NOERROR tc rd"),
+        "{}",
+        format_reply(&udp)
+    );
 }
 
 #[test]
@@ -422,7 +431,11 @@ fn edns_version_and_unknown_options() {
         Transport::Udp,
     )
     .unwrap();
-    assert!(format_reply(&bad_version_reply).starts_with("BADVERS rd"), "{}", format_reply(&bad_version_reply));
+    assert!(
+        format_reply(&bad_version_reply).starts_with("BADVERS rd"),
+        "{}",
+        format_reply(&bad_version_reply)
+    );
     let plain = reply(&snapshot, &query("www.example", 1, None), Transport::Udp).unwrap();
     assert_eq!(plain[11], 0, "a query without OPT gets no OPT");
     let mut query_with_option = query(
@@ -437,7 +450,11 @@ fn edns_version_and_unknown_options() {
     query_with_option[end - 2..].copy_from_slice(&6_u16.to_be_bytes());
     query_with_option.extend([0xfd, 0xe9, 0, 2, 7, 7]);
     let option_reply = reply(&snapshot, &query_with_option, Transport::Udp).unwrap();
-    assert!(format_reply(&option_reply).starts_with("NOERROR aa rd"), "{}", format_reply(&option_reply));
+    assert!(
+        format_reply(&option_reply).starts_with("NOERROR aa rd"),
+        "{}",
+        format_reply(&option_reply)
+    );
     assert_eq!(
         option_reply[option_reply.len() - 11..],
         [0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 0]
@@ -542,11 +559,17 @@ fn query_alias(
         cookies: None,
         now_s: 0,
         guest: None,
-        external_target: resolved.map_or(ExternalTarget::Pending(&unresolved_target), ExternalTarget::Resolved),
+        external_target: resolved.map_or(
+            ExternalTarget::Pending(&unresolved_target),
+            ExternalTarget::Resolved,
+        ),
     };
     let mut reply = Vec::new();
     answer_with_context(snapshot, &query(name, rtype.0, None), &context, &mut reply);
-    (format_reply(&reply), unresolved_target.get().map(ToString::to_string))
+    (
+        format_reply(&reply),
+        unresolved_target.get().map(ToString::to_string),
+    )
 }
 
 #[test]
@@ -592,7 +615,11 @@ fn an_alias_has_the_addresses_of_another_name() {
             "NOERROR aa rd\n? {name} {}\n",
             flashdns_core::text::format_type(rtype)
         );
-        assert_eq!((reply, unresolved_target), (format!("{head}{expected}"), None), "{name}");
+        assert_eq!(
+            (reply, unresolved_target),
+            (format!("{head}{expected}"), None),
+            "{name}"
+        );
     }
 
     // An external target must be resolved first. The query fails until its addresses are supplied.
@@ -605,7 +632,12 @@ fn an_alias_has_the_addresses_of_another_name() {
     );
     let upstream_query = ForwardQuery::new("lb.test".parse().unwrap(), Rtype::A);
     let mut reply = Vec::new();
-    answer(&external_zone, &upstream_query.to_message([1, 2]), Transport::Udp, &mut reply);
+    answer(
+        &external_zone,
+        &upstream_query.to_message([1, 2]),
+        Transport::Udp,
+        &mut reply,
+    );
     let upstream_answer = UpstreamResponse::read(&upstream_query, [1, 2], &reply).unwrap();
     let (reply, _) = query_alias(
         &snapshot,
@@ -639,7 +671,12 @@ fn an_alias_has_the_addresses_of_another_name() {
         "$TTL 40\n@ SOA ns h 1 2 3 4 5\nlb NS ns.lb\nns.lb A 198.51.100.8\n",
     );
     let mut reply = Vec::new();
-    answer(&delegating_zone, &upstream_query.to_message([1, 2]), Transport::Udp, &mut reply);
+    answer(
+        &delegating_zone,
+        &upstream_query.to_message([1, 2]),
+        Transport::Udp,
+        &mut reply,
+    );
     let upstream_answer = UpstreamResponse::read(&upstream_query, [1, 2], &reply).unwrap();
     let addresses = upstream_answer.addresses(Rtype::A, 0);
     let (reply, _) = query_alias(&snapshot, "out.example", Rtype::A, Some(&addresses));

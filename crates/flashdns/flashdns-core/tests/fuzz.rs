@@ -22,13 +22,13 @@ use std::{
 };
 
 use crate::common;
-use crate::common::{Edns, query, format_reply};
+use crate::common::{Edns, format_reply, query};
 use crate::differential::zones::{Random, random_query, zone_text};
 use domain::base::Message;
 use flashdns_core::{
-    QueryContext, DnsName, ExternalTarget, Outcome, Snapshot, Transport, answer_with_context,
+    DnsName, ExternalTarget, Outcome, QueryContext, Snapshot, Transport, answer_with_context,
     cookie::Cookies,
-    forward::{UpstreamResponse, ForwardQuery},
+    forward::{ForwardQuery, UpstreamResponse},
     freshness,
     incoming::{self, InboundTransfer, Query},
     transfer::{self, Transfer},
@@ -94,7 +94,12 @@ fn mutate(random: &mut Random, input: &mut Vec<u8>, other: &[u8]) {
 
 /// Fuzzes one target until its share of the run time is used up. `run` returns a coarse hash of the outcome,
 /// which takes the place of coverage feedback.
-fn fuzz_target(name: &'static str, random: &mut Random, mut corpus: Vec<Vec<u8>>, run: impl Fn(&[u8]) -> u64) {
+fn fuzz_target(
+    name: &'static str,
+    random: &mut Random,
+    mut corpus: Vec<Vec<u8>>,
+    run: impl Fn(&[u8]) -> u64,
+) {
     let seconds = test_env::size(RUN_TIME_S, 600);
     let end = Instant::now() + Duration::from_secs(seconds) / 6;
     let mut seen_outcomes: HashSet<u64> = corpus.iter().map(|input| run(input)).collect();
@@ -285,7 +290,9 @@ fn check_signature(message: &[u8]) -> u64 {
 /// Parses `message` as a reply from another server: as a zone transfer from a primary, and as an upstream's
 /// answer to a forwarded query.
 fn check_reply(zone: &DnsName, forwarded_query: &ForwardQuery, snapshot: &Snapshot, message: &[u8]) -> u64 {
-    let mut seen = vec![hash_outcome(incoming::parse_soa_reply(zone, [1, 2], message).is_ok())];
+    let mut seen = vec![hash_outcome(
+        incoming::parse_soa_reply(zone, [1, 2], message).is_ok(),
+    )];
     for kind in [Query::Axfr, Query::Ixfr(7)] {
         let mut incoming = InboundTransfer::new(zone.clone(), [1, 2], kind);
         let result = incoming.push_message(message);
@@ -307,7 +314,10 @@ fn check_reply(zone: &DnsName, forwarded_query: &ForwardQuery, snapshot: &Snapsh
         for mut section in [answers, authority, additional] {
             assert!(section.all(|record| record.is_ok()));
         }
-        seen.push(hash_outcome((reply_shape(&out), answer.unresolved_target(forwarded_query).is_some())));
+        seen.push(hash_outcome((
+            reply_shape(&out),
+            answer.unresolved_target(forwarded_query).is_some(),
+        )));
     }
     let mut request = incoming::encode_query(zone, [1, 2], Query::Axfr);
     let mut signer = Signer::request(key());
@@ -389,9 +399,10 @@ fn untrusted_input_causes_no_panic_or_unbounded_memory_growth() {
     }
     let axfr_query = incoming::encode_query(&apex, [1, 2], Query::Axfr);
     let axfr_request = transfer::parse_request(&axfr_query).unwrap().unwrap();
-    let (mut transfer, mut changes) = Transfer::start(snapshot.clone(), &axfr_request, None, &axfr_query, NOW_S)
-        .unwrap()
-        .unwrap();
+    let (mut transfer, mut changes) =
+        Transfer::start(snapshot.clone(), &axfr_request, None, &axfr_query, NOW_S)
+            .unwrap()
+            .unwrap();
     let mut out = Vec::new();
     while transfer.next(&mut changes, MAX_INPUT_BYTES, &mut out) {
         replies.push(out.clone());

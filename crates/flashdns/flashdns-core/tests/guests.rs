@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use crate::common;
-use crate::common::{load, format_reply};
+use crate::common::{format_reply, load};
 use flashdns_core::{
-    QueryContext, Catalog, DnsName, ExternalTarget, Guest, Host, Snapshot, Transport, answer_with_context,
+    Catalog, DnsName, ExternalTarget, Guest, Host, QueryContext, Snapshot, Transport, answer_with_context,
     dnssec::{self, ZoneKey, keys},
 };
 
@@ -187,7 +187,11 @@ fn answers_depend_on_the_clients_tenant_and_network() {
             ["web.b.h.i. 10.0.1.6", "web.b.h.i.", "web.b.h.i."],
         ),
     ] {
-        assert_eq!(answers_per_client(&tenants, qname, rtype), expected, "{qname} {rtype}");
+        assert_eq!(
+            answers_per_client(&tenants, qname, rtype),
+            expected,
+            "{qname} {rtype}"
+        );
     }
 }
 
@@ -225,7 +229,8 @@ fn replies_to_guests_reveal_nothing_about_other_tenants() {
         1, 2, 5, 6, 12, 15, 16, 28, 33, 39, 43, 46, 47, 48, 252, 255, 65_280, 65_401,
     ];
     let count = test_env::size(30_000, 1_000_000);
-    let snapshot_pairs = [false, true].map(|is_signed| (build_snapshot(true, is_signed), build_snapshot(false, is_signed)));
+    let snapshot_pairs =
+        [false, true].map(|is_signed| (build_snapshot(true, is_signed), build_snapshot(false, is_signed)));
     let guests = [guest(0), guest(7)];
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut random = |bound: usize| {
@@ -255,17 +260,25 @@ fn replies_to_guests_reveal_nothing_about_other_tenants() {
         let transport = [Transport::Udp, Transport::Tcp][random(2)];
         let (with_others, without_others) = &snapshot_pairs[random(2)];
         let guest = &guests[random(2)];
-        let [with_others, without_others] = [with_others, without_others].map(|snapshot| send_query(snapshot, &query, Some(guest), transport));
-        assert_eq!(format_reply(&with_others), format_reply(&without_others), "question {number}");
+        let [with_others, without_others] = [with_others, without_others]
+            .map(|snapshot| send_query(snapshot, &query, Some(guest), transport));
+        assert_eq!(
+            format_reply(&with_others),
+            format_reply(&without_others),
+            "question {number}"
+        );
         assert_eq!(with_others, without_others, "question {number}");
         answered += usize::from(with_others[7] > 0);
         if number % 64 == 0 {
-            let [with_others, without_others] =
-                [&snapshot_pairs[0].0, &snapshot_pairs[0].1].map(|snapshot| send_query(snapshot, &query, None, transport));
+            let [with_others, without_others] = [&snapshot_pairs[0].0, &snapshot_pairs[0].1]
+                .map(|snapshot| send_query(snapshot, &query, None, transport));
             non_guest_differences += usize::from(format_reply(&with_others) != format_reply(&without_others));
         }
     }
     println!("{count} questions, {answered} with answers");
     // Sanity check: enough queries had answers, and a non-guest client does see the other tenants.
-    assert!(answered * 20 > count && non_guest_differences > 0, "{answered} {non_guest_differences}");
+    assert!(
+        answered * 20 > count && non_guest_differences > 0,
+        "{answered} {non_guest_differences}"
+    );
 }

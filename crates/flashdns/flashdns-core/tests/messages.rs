@@ -4,16 +4,16 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use crate::common;
-use crate::common::{load, query, format_reply};
+use crate::common::{format_reply, load, query};
 use flashdns_core::{
-    Catalog, ZoneRows, DnsName, Host, RrSet, Rtype, Snapshot, Transport, answer,
-    forward::{UpstreamResponse, ForwardQuery as ForwardedQuery, Cache, UpstreamResponseError},
+    Catalog, DnsName, Host, RrSet, Rtype, Snapshot, Transport, ZoneRows, answer,
+    forward::{Cache, ForwardQuery as ForwardedQuery, UpstreamResponse, UpstreamResponseError},
     incoming::{self, InboundTransfer, IncomingError, Query, ZoneDelta},
     journal::{Journal, JournalStep},
     primary::Primaries,
     secondary::SecondaryTree,
-    transfer::{self, TransferRequest, TransferKind, Transfer},
-    tsig::{self, Algorithm, Key, Refusal, ReplyVerifier, ReplyError, Signer},
+    transfer::{self, Transfer, TransferKind, TransferRequest},
+    tsig::{self, Algorithm, Key, Refusal, ReplyError, ReplyVerifier, Signer},
     update::{Update, is_update, rcode},
 };
 use proptest::{collection::vec, prelude::*};
@@ -389,7 +389,10 @@ fn updates_are_applied_according_to_rfc_2136() {
     };
     let a_record = |last: u8, ttl_s| record("x", 1, 1, ttl_s, &[192, 0, 2, last]);
     let cname = |ttl_s, target: &[u8]| record("x", 5, 1, ttl_s, target);
-    assert_eq!(apply(&[a_record(1, 60), a_record(2, 61), a_record(1, 62)]), [(1, 62, 2)]);
+    assert_eq!(
+        apply(&[a_record(1, 60), a_record(2, 61), a_record(1, 62)]),
+        [(1, 62, 2)]
+    );
     assert_eq!(
         apply(&[cname(5, b"\x01a\0")]),
         [(1, 62, 2)],
@@ -631,7 +634,10 @@ fn signed_replies_verify_only_in_order() {
         let results = messages.map(|message| replies.check(message, 1_000));
         assert!(results.contains(&outcome), "{results:?}");
     }
-    assert_eq!(ReplyVerifier::new(&request_signer).check(&first, 2_000), Err(ReplyError::Time));
+    assert_eq!(
+        ReplyVerifier::new(&request_signer).check(&first, 2_000),
+        Err(ReplyError::Time)
+    );
     // Intermediate messages may be unsigned, but the next signature must cover them. `second` does not.
     let mut replies = ReplyVerifier::new(&request_signer);
     replies.check(&first, 1_000).unwrap();
@@ -814,14 +820,25 @@ fn secondary_zone_is_served_with_its_own_serial_and_without_vm_records() {
 
 /// Forwards `query` to an authoritative server and parses the reply. Also checks that the reply is rejected
 /// for another ID or name.
-fn forward_query(snapshot: &Snapshot, query: &[u8]) -> (ForwardedQuery, Result<UpstreamResponse, UpstreamResponseError>) {
+fn forward_query(
+    snapshot: &Snapshot,
+    query: &[u8],
+) -> (ForwardedQuery, Result<UpstreamResponse, UpstreamResponseError>) {
     let upstream_query = ForwardedQuery::read(query).unwrap();
     let mut reply = Vec::new();
-    answer(snapshot, &upstream_query.to_message([3, 4]), Transport::Udp, &mut reply);
+    answer(
+        snapshot,
+        &upstream_query.to_message([3, 4]),
+        Transport::Udp,
+        &mut reply,
+    );
     let result = UpstreamResponse::read(&upstream_query, [3, 4], &reply);
     for (id, other) in [([3, 5], "ns.example"), ([3, 4], "ns2.example")] {
         let upstream_query = ForwardedQuery::read(&query_for(other, 1)).unwrap();
-        assert_eq!(UpstreamResponse::read(&upstream_query, id, &reply), Err(UpstreamResponseError::Mismatched));
+        assert_eq!(
+            UpstreamResponse::read(&upstream_query, id, &reply),
+            Err(UpstreamResponseError::Mismatched)
+        );
     }
     (upstream_query, result)
 }

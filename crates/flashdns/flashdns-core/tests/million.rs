@@ -4,7 +4,7 @@
 
 use std::time::Instant;
 
-use crate::common::{query_text, load};
+use crate::common::{load, query_text};
 use flashdns_core::{Catalog, DnsName, RrSet, Rtype};
 
 /// The memory budget: 250 MiB for a million names.
@@ -37,7 +37,9 @@ fn memory_of_a_large_zone_and_of_its_edits() {
     let resident_growth = resident_bytes().saturating_sub(before);
     let published = catalog.snapshot(serial);
     let reported_bytes = published.bytes();
-    println!("{names} names: {load_time:?}, {resident_growth} bytes resident, {reported_bytes} bytes counted");
+    println!(
+        "{names} names: {load_time:?}, {resident_growth} bytes resident, {reported_bytes} bytes counted"
+    );
     let limit = BYTES_PER_NAME * usize::try_from(names).unwrap() / 2;
     assert!(reported_bytes < limit, "half of the budget is {limit}");
     assert!(resident_growth < limit * 2, "the budget is {}", limit * 2);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::common;
-use crate::common::{Edns, query, format_reply, zone};
+use crate::common::{Edns, format_reply, query, zone};
 use flashdns_core::{Catalog, DnsName, Host, Outcome, RrSet, Rtype, Snapshot, Transport, answer, text};
 use proptest::{collection::vec, prelude::*};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use flashdns_core::dnssec::{
     KEY_TTL_S, VALIDITY_S,
-    roll::{Key, Keys, Unsigning, Phase, Role, RollError, Step, Timing},
+    roll::{Key, Keys, Phase, Role, RollError, Step, Timing, Unsigning},
 };
 
 /// Simulated time between two observations of the zone.
@@ -53,7 +53,11 @@ impl Simulation {
 
     fn tick(&mut self) {
         self.now_s += TICK_S;
-        while let Some(step) = self.keys.next(self.now_s, &self.timing).filter(|_| self.is_signed) {
+        while let Some(step) = self
+            .keys
+            .next(self.now_s, &self.timing)
+            .filter(|_| self.is_signed)
+        {
             match step {
                 Step::Make(role) => self.create_key(role),
                 Step::Unsign => self.is_signed = false,
@@ -137,7 +141,8 @@ impl Simulation {
                         algorithms(&(signers & &keys.keys)) != algorithms(&keys.keys)
                     };
                     if lacks_an_algorithm(&keys.key_signers)
-                        || cacheable(tick, VALIDITY_S + lag_s).any(|data| lacks_an_algorithm(&data.data_signers))
+                        || cacheable(tick, VALIDITY_S + lag_s)
+                            .any(|data| lacks_an_algorithm(&data.data_signers))
                     {
                         return bogus("an algorithm has no signature by a published key");
                     }
@@ -182,7 +187,10 @@ fn simulate_lifecycle(timing: Timing) -> Simulation {
     assert_eq!(simulation.keys.may_roll(Role::Zsk), Err(RollError::Unsigning));
     simulation.run(5 * 86_400);
     simulation.update_parent_ds();
-    assert!(matches!(simulation.keys.unsigning, Some(Unsigning::DsRemoved { .. })));
+    assert!(matches!(
+        simulation.keys.unsigning,
+        Some(Unsigning::DsRemoved { .. })
+    ));
     simulation.run(timing.ds_ttl_s + timing.propagation_s + 10 * TICK_S);
     assert!(!simulation.is_signed);
     simulation
@@ -192,7 +200,10 @@ fn simulate_lifecycle(timing: Timing) -> Simulation {
 fn no_validator_sees_bogus_data_during_the_key_lifecycle() {
     let timing = Timing::default();
     let simulation = simulate_lifecycle(timing);
-    assert_eq!(simulation.validate_history(timing.ds_ttl_s, timing.propagation_s), Ok(()));
+    assert_eq!(
+        simulation.validate_history(timing.ds_ttl_s, timing.propagation_s),
+        Ok(())
+    );
 }
 
 #[test]
@@ -202,9 +213,20 @@ fn validation_detects_waits_that_are_too_short() {
         ds_ttl_s: 86_400,
         ..safe_timing
     };
-    assert!(simulate_lifecycle(short_timing).validate_history(safe_timing.ds_ttl_s, safe_timing.propagation_s).is_err());
-    let short_timing = Timing { propagation_s: 0, ..safe_timing };
-    assert!(simulate_lifecycle(short_timing).validate_history(safe_timing.ds_ttl_s, safe_timing.propagation_s).is_err());
+    assert!(
+        simulate_lifecycle(short_timing)
+            .validate_history(safe_timing.ds_ttl_s, safe_timing.propagation_s)
+            .is_err()
+    );
+    let short_timing = Timing {
+        propagation_s: 0,
+        ..safe_timing
+    };
+    assert!(
+        simulate_lifecycle(short_timing)
+            .validate_history(safe_timing.ds_ttl_s, safe_timing.propagation_s)
+            .is_err()
+    );
 }
 
 #[test]
@@ -241,7 +263,10 @@ fn algorithm_rollover(timing: Timing, is_combined_key: bool) -> Simulation {
     simulation.first_new_tag = 3;
     simulation.next_tag = 5;
     // The current tick has already been observed, so the rollover starts at the next one.
-    simulation.keys.roll_algorithm(3, 4, simulation.now_s + TICK_S).unwrap();
+    simulation
+        .keys
+        .roll_algorithm(3, 4, simulation.now_s + TICK_S)
+        .unwrap();
     assert_eq!(simulation.keys.may_roll(Role::Zsk), Err(RollError::Algorithm));
     let Err(RollError::Early { ready_s, .. }) = simulation.keys.ds_seen(3, simulation.now_s, &timing) else {
         panic!("the DS was accepted early")
@@ -263,9 +288,18 @@ fn algorithm_rollover(timing: Timing, is_combined_key: bool) -> Simulation {
 fn an_algorithm_rollover_is_never_bogus() {
     let safe_timing = Timing::default();
     for is_combined_key in [false, true] {
-        let validate = |timing| algorithm_rollover(timing, is_combined_key).validate_history(safe_timing.ds_ttl_s, safe_timing.propagation_s);
+        let validate = |timing| {
+            algorithm_rollover(timing, is_combined_key)
+                .validate_history(safe_timing.ds_ttl_s, safe_timing.propagation_s)
+        };
         assert_eq!(validate(safe_timing), Ok(()));
-        assert!(validate(Timing { propagation_s: 0, ..safe_timing }).is_err());
+        assert!(
+            validate(Timing {
+                propagation_s: 0,
+                ..safe_timing
+            })
+            .is_err()
+        );
         assert!(
             validate(Timing {
                 ds_ttl_s: 3600,

@@ -95,9 +95,14 @@ impl Client {
     fn into_guest(self, domain: &DnsName, origin: &Origin) -> Self {
         let [a, b, c, d] = origin.guest.ip().octets();
         let [high, low] = [[a, b], [c, d]].map(u16::from_be_bytes);
-        let project = origin.project.as_ref().map_or(UNKNOWN_PROJECT_LABEL, |name| name.as_str());
+        let project = origin
+            .project
+            .as_ref()
+            .map_or(UNKNOWN_PROJECT_LABEL, |name| name.as_str());
         // A project has no zone if the zone's name would be too long for DNS.
-        let zone = domain.child(project).or_else(|_| domain.child(UNKNOWN_PROJECT_LABEL));
+        let zone = domain
+            .child(project)
+            .or_else(|_| domain.child(UNKNOWN_PROJECT_LABEL));
         Self {
             // A synthetic address in the discard-only prefix `100::/64` (RFC 6666).
             address: Ipv6Addr::new(0x100, 0, 0, 0, 0, origin.network, high, low).into(),
@@ -206,7 +211,8 @@ mod tests {
         let mut datagram = origin.header(false);
         let length = datagram.len();
         datagram.extend(b"question");
-        let read = |peer: &str, datagram| Client::from_datagram(peer.parse().unwrap(), datagram, &domain, &[]);
+        let read =
+            |peer: &str, datagram| Client::from_datagram(peer.parse().unwrap(), datagram, &domain, &[]);
         let (client, question) = read("127.0.0.1:9", &datagram).unwrap();
         let guest = client.guest.unwrap();
         assert_eq!((guest.zone.to_string().as_str(), guest.network), ("shop.h.i.", 7));

@@ -309,8 +309,10 @@ impl FlashDnsConfig {
             encrypted(&self.listen_doh, 443),
         ]
         .map(|addresses| {
-            let is_covered = |address: &SocketAddr| addresses.iter().any(|wildcard| covers(*wildcard, *address));
-            addresses.iter()
+            let is_covered =
+                |address: &SocketAddr| addresses.iter().any(|wildcard| covers(*wildcard, *address));
+            addresses
+                .iter()
                 .copied()
                 .filter(|address| !is_covered(address))
                 .collect()

@@ -245,7 +245,11 @@ async fn connect(socket: &Path) -> io::Result<UnixStream> {
     let kind = stream.read_u32().await?;
     let mut fields = vec![0; usize::try_from(length - 4).unwrap_or(0)];
     stream.read_exact(&mut fields).await?;
-    if kind != ACCEPT || !fields.windows(DNSTAP_CONTENT_TYPE.len()).any(|part| part == DNSTAP_CONTENT_TYPE) {
+    if kind != ACCEPT
+        || !fields
+            .windows(DNSTAP_CONTENT_TYPE.len())
+            .any(|part| part == DNSTAP_CONTENT_TYPE)
+    {
         return Err(io::Error::other("the receiver does not accept dnstap"));
     }
     stream.write_all(&control_frame(START, true)).await?;

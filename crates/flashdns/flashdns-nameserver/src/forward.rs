@@ -25,8 +25,9 @@ use std::{
 
 use arc_swap::ArcSwap;
 use flashdns_core::{
-    Addresses, QueryContext, DnsName, ExternalTarget, Guest, Outcome, Rtype, Snapshot, Transport, answer_with_context,
-    forward::{UpstreamResponse, ForwardQuery, Cache, UpstreamResponseError, may_end_in_unresolved_cname},
+    Addresses, DnsName, ExternalTarget, Guest, Outcome, QueryContext, Rtype, Snapshot, Transport,
+    answer_with_context,
+    forward::{Cache, ForwardQuery, UpstreamResponse, UpstreamResponseError, may_end_in_unresolved_cname},
     limits::MAX_UDP_REPLY,
 };
 use hearth_service::clock::now_s;
@@ -38,7 +39,7 @@ use tokio::{
 };
 
 use crate::{
-    client::{Client, ClientPermit, ClientLimiter},
+    client::{Client, ClientLimiter, ClientPermit},
     config::{FlashDnsConfig, SettingsError},
     listener::{datagram::ReplySocket, queries::rotate},
     metrics::{ForwardLabels, Metrics},
@@ -170,7 +171,11 @@ impl Forwarder {
     pub fn new(
         config: &FlashDnsConfig,
         own_addresses: &[SocketAddr],
-        (local_zones, secondaries, published): (Vec<DnsName>, Arc<ArcSwap<SecondaryZones>>, Arc<ArcSwap<Snapshot>>),
+        (local_zones, secondaries, published): (
+            Vec<DnsName>,
+            Arc<ArcSwap<SecondaryZones>>,
+            Arc<ArcSwap<Snapshot>>,
+        ),
         cookies: Arc<ArcSwap<Secrets>>,
         metrics: Metrics,
     ) -> Result<ForwarderAndJobs, SettingsError> {
@@ -182,7 +187,10 @@ impl Forwarder {
         for zone in &config.zones {
             let name: Option<DnsName> = zone.name.parse().ok();
             let name = name.ok_or_else(|| SettingsError::Upstream(zone.name.clone()))?;
-            routes.push(Route::new(name, Upstreams::Configured(parse_upstreams(&zone.upstreams)?)));
+            routes.push(Route::new(
+                name,
+                Upstreams::Configured(parse_upstreams(&zone.upstreams)?),
+            ));
         }
         let default_upstreams = if config.upstreams.is_empty() {
             Upstreams::System(Mutex::new((None, Vec::new())))
@@ -232,10 +240,14 @@ impl Forwarder {
         if !is_incomplete || !self.allows_client(client) {
             return None;
         }
-        let upstream_query = ForwardQuery::read(query)?.for_tenant(client.guest.as_ref().map(|guest| &guest.zone));
+        let upstream_query =
+            ForwardQuery::read(query)?.for_tenant(client.guest.as_ref().map(|guest| &guest.zone));
         if rcode == REFUSED {
             let partial_answer = UpstreamResponse::default();
-            return (!self.is_in_local_zone(upstream_query.name())).then_some(PendingQuery { upstream_query, partial_answer });
+            return (!self.is_in_local_zone(upstream_query.name())).then_some(PendingQuery {
+                upstream_query,
+                partial_answer,
+            });
         }
         let partial_answer = UpstreamResponse::read(&upstream_query, *query.first_chunk()?, reply).ok()?;
         let name = partial_answer.unresolved_target(&upstream_query)?;
@@ -257,7 +269,8 @@ impl Forwarder {
     }
 
     fn is_in_local_zone(&self, name: &DnsName) -> bool {
-        self.local_zones.iter().any(|zone| name.is_within(zone)) || self.secondaries.load().enclosing(name).is_some()
+        self.local_zones.iter().any(|zone| name.is_within(zone))
+            || self.secondaries.load().enclosing(name).is_some()
     }
 
     /// Resolves a host name as the cluster's nodes would.
@@ -288,7 +301,10 @@ impl Forwarder {
         client: Client,
         out: &mut Vec<u8>,
     ) -> bool {
-        let PendingQuery { upstream_query, partial_answer } = &question;
+        let PendingQuery {
+            upstream_query,
+            partial_answer,
+        } = &question;
         let cached = lock(&self.cache).find(upstream_query, now_s());
         let complete = cached.filter(|(answer, _)| answer.unresolved_target(upstream_query).is_none());
         if let Some((answer, age_s)) = complete.filter(|_| *partial_answer == UpstreamResponse::default()) {
@@ -316,7 +332,13 @@ impl Forwarder {
     }
 
     /// Resolves a query, waiting for upstreams if necessary, and writes the reply to `out`.
-    pub(crate) async fn reply(&self, question: PendingQuery, query: &[u8], client: &Client, out: &mut Vec<u8>) {
+    pub(crate) async fn reply(
+        &self,
+        question: PendingQuery,
+        query: &[u8],
+        client: &Client,
+        out: &mut Vec<u8>,
+    ) {
         let answer = self.answer(question, client.guest.as_ref()).await;
         self.write(&answer, 0, query, client, out);
     }
@@ -326,7 +348,12 @@ impl Forwarder {
     }
 
     /// Returns the addresses of an external name if they are cached.
-    pub(crate) fn cached_addresses(&self, name: &DnsName, rtype: Rtype, client: &Client) -> Option<Addresses> {
+    pub(crate) fn cached_addresses(
+        &self,
+        name: &DnsName,
+        rtype: Rtype,
+        client: &Client,
+    ) -> Option<Addresses> {
         let upstream_query = Self::address_query(name, rtype, client);
         let (answer, age_s) = lock(&self.cache).find(&upstream_query, now_s())?;
         answer
@@ -363,7 +390,10 @@ impl Forwarder {
 
     /// Resolves a query completely, following CNAMEs across local and external zones.
     async fn answer(&self, question: PendingQuery, guest: Option<&Guest>) -> UpstreamResponse {
-        let PendingQuery { mut upstream_query, mut partial_answer } = question;
+        let PendingQuery {
+            mut upstream_query,
+            mut partial_answer,
+        } = question;
         for _ in 0..MAX_CHAIN_LOOKUPS {
             let (step_answer, age_s) = if self.resolves_locally(upstream_query.name(), guest) {
                 (Arc::new(self.resolve_locally(&upstream_query, guest).await), 0)
@@ -371,7 +401,9 @@ impl Forwarder {
                 self.resolve_upstream(&upstream_query).await
             };
             partial_answer = partial_answer.followed_by(&step_answer, age_s);
-            let Some(name) = step_answer.unresolved_target(&upstream_query) else { break };
+            let Some(name) = step_answer.unresolved_target(&upstream_query) else {
+                break;
+            };
             upstream_query = upstream_query.with_name(name);
         }
         partial_answer
@@ -379,10 +411,15 @@ impl Forwarder {
 
     /// Answers from the local zones. If that requires the addresses of an external ALIAS target, resolves
     /// them and answers again.
-    async fn resolve_locally(&self, upstream_query: &ForwardQuery, guest: Option<&Guest>) -> UpstreamResponse {
+    async fn resolve_locally(
+        &self,
+        upstream_query: &ForwardQuery,
+        guest: Option<&Guest>,
+    ) -> UpstreamResponse {
         let (answer, alias_target) = {
             let target_cell = OnceCell::new();
-            let answer = self.answer_from_snapshot(upstream_query, guest, ExternalTarget::Pending(&target_cell));
+            let answer =
+                self.answer_from_snapshot(upstream_query, guest, ExternalTarget::Pending(&target_cell));
             (answer, target_cell.into_inner())
         };
         let Some(name) = alias_target.filter(|name| !self.resolves_locally(name, guest)) else {
@@ -393,7 +430,12 @@ impl Forwarder {
         self.answer_from_snapshot(upstream_query, guest, ExternalTarget::Resolved(&addresses))
     }
 
-    fn answer_from_snapshot(&self, upstream_query: &ForwardQuery, guest: Option<&Guest>, external: ExternalTarget<'_>) -> UpstreamResponse {
+    fn answer_from_snapshot(
+        &self,
+        upstream_query: &ForwardQuery,
+        guest: Option<&Guest>,
+        external: ExternalTarget<'_>,
+    ) -> UpstreamResponse {
         let context = QueryContext {
             transport: Transport::Tcp,
             reserved_bytes: 0,
@@ -405,7 +447,12 @@ impl Forwarder {
         };
         let id = [0; 2];
         let mut reply = Vec::new();
-        answer_with_context(&self.published.load(), &upstream_query.to_message(id), &context, &mut reply);
+        answer_with_context(
+            &self.published.load(),
+            &upstream_query.to_message(id),
+            &context,
+            &mut reply,
+        );
         UpstreamResponse::read(upstream_query, id, &reply).unwrap_or_else(|_| UpstreamResponse::failure())
     }
 
@@ -445,7 +492,10 @@ impl Forwarder {
         };
         if let Some(mut subscription) = subscription {
             let answer = subscription.recv().await;
-            return (answer.unwrap_or_else(|_| Arc::new(UpstreamResponse::failure())), 0);
+            return (
+                answer.unwrap_or_else(|_| Arc::new(UpstreamResponse::failure())),
+                0,
+            );
         }
         let mut guard = InFlightGuard {
             forwarder: self,
@@ -503,7 +553,10 @@ impl Forwarder {
             Upstreams::Configured(configured) => configured.clone(),
             Upstreams::System(cached) => {
                 let mut cached = lock(cached);
-                if cached.0.is_none_or(|read_at| read_at.elapsed() > RESOLV_CONF_RELOAD_INTERVAL) {
+                if cached
+                    .0
+                    .is_none_or(|read_at| read_at.elapsed() > RESOLV_CONF_RELOAD_INTERVAL)
+                {
                     let text = fs::read_to_string(RESOLV_CONF).unwrap_or_default();
                     *cached = (Some(Instant::now()), parse_resolv_conf(&text));
                 }

@@ -17,11 +17,7 @@
 //! - Secrets are stored in Chainfire only in encrypted form.
 //! - Until the state is loaded every query is refused, so no resolver caches a wrong NXDOMAIN.
 
-#![expect(
-    missing_docs,
-    missing_debug_implementations,
-    reason = "public only for flashdns-server"
-)]
+#![expect(missing_debug_implementations, reason = "public only for flashdns-server")]
 
 pub mod catalog_zone;
 mod client;

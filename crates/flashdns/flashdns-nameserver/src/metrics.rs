@@ -124,7 +124,11 @@ impl Collector for QueriesCollector {
                     .enumerate()
                     .filter(|(_, cell)| cell.load(Relaxed) > 0)
                 {
-                    let fallback = if type_index == TYPES.len() { "other" } else { "none" };
+                    let fallback = if type_index == TYPES.len() {
+                        "other"
+                    } else {
+                        "none"
+                    };
                     let rtype = TYPES.get(type_index).map_or(fallback, |(_, name)| name);
                     let labels = [("transport", *transport), ("rcode", rcode), ("type", rtype)];
                     let counter = Counter::<u64>::default();
@@ -359,7 +363,10 @@ mod tests {
             "flashdns_queries_total{transport=\"udp\",rcode=\"FORMERR\",type=\"none\"} 1",
             "flashdns_queries_total{transport=\"udp\",rcode=\"silence\",type=\"none\"} 1",
         ] {
-            assert!(text.lines().any(|exported| exported == line), "no `{line}` in\n{text}");
+            assert!(
+                text.lines().any(|exported| exported == line),
+                "no `{line}` in\n{text}"
+            );
         }
     }
 }

@@ -78,7 +78,9 @@ impl NameData {
     }
 
     pub fn annotation(&self, rtype: Rtype) -> Option<&Annotation> {
-        self.annotations.iter().find(|annotation| annotation.rtype == rtype)
+        self.annotations
+            .iter()
+            .find(|annotation| annotation.rtype == rtype)
     }
 
     /// Adds a set, or replaces the one of its type.
@@ -117,8 +119,8 @@ impl NameData {
     pub fn normalize(&mut self) {
         self.sets.sort_by_key(RrSet::rtype);
         self.annotations.retain(|annotation| {
-            let has_spellings =
-                !annotation.spellings.is_empty() && self.sets.iter().any(|set| set.rtype() == annotation.rtype);
+            let has_spellings = !annotation.spellings.is_empty()
+                && self.sets.iter().any(|set| set.rtype() == annotation.rtype);
             has_spellings || !annotation.disabled.is_empty() || !annotation.comments.is_empty()
         });
         self.annotations.sort_by_key(|annotation| annotation.rtype);
@@ -128,7 +130,9 @@ impl NameData {
     pub fn differing_types(&self, other: &Self) -> Vec<Rtype> {
         let sets = self.sets.iter().chain(&other.sets).map(RrSet::rtype);
         let all_annotations = self.annotations.iter().chain(&other.annotations);
-        let mut types: Vec<Rtype> = sets.chain(all_annotations.map(|annotation| annotation.rtype)).collect();
+        let mut types: Vec<Rtype> = sets
+            .chain(all_annotations.map(|annotation| annotation.rtype))
+            .collect();
         types.retain(|&rtype| {
             self.set(rtype) != other.set(rtype) || self.annotation(rtype) != other.annotation(rtype)
         });

@@ -38,7 +38,10 @@ struct ReplayCache {
 
 impl ReplayCache {
     fn expire(&mut self, now_s: u64) {
-        while let Some((_, expired)) = self.order.pop_front_if(|(at_s, _)| *at_s + REPLAY_WINDOW_S < now_s) {
+        while let Some((_, expired)) = self
+            .order
+            .pop_front_if(|(at_s, _)| *at_s + REPLAY_WINDOW_S < now_s)
+        {
             self.codes.remove(&expired);
         }
     }
@@ -123,13 +126,21 @@ mod tests {
             busy.record_response(&number.to_be_bytes(), 0, 6);
         }
         let new_mac = [0xff; 16];
-        assert_eq!(busy.check_replay(&[0; 16], REPLAY_WINDOW_S), ReplayStatus::Answered(6));
+        assert_eq!(
+            busy.check_replay(&[0; 16], REPLAY_WINDOW_S),
+            ReplayStatus::Answered(6)
+        );
         assert_eq!(busy.check_replay(&new_mac, REPLAY_WINDOW_S), ReplayStatus::Full);
         assert_eq!(
-            table.get_or_insert(&"other".parse().unwrap(), 1).check_replay(&new_mac, 1),
+            table
+                .get_or_insert(&"other".parse().unwrap(), 1)
+                .check_replay(&new_mac, 1),
             ReplayStatus::New
         );
-        assert_eq!(busy.check_replay(&[0; 16], REPLAY_WINDOW_S + 1), ReplayStatus::New);
+        assert_eq!(
+            busy.check_replay(&[0; 16], REPLAY_WINDOW_S + 1),
+            ReplayStatus::New
+        );
     }
 
     #[test]
@@ -142,10 +153,22 @@ mod tests {
         table.get_or_insert(&new, 1);
         in_progress.record_response(&mac, 1, 7);
 
-        assert_eq!(table.get_or_insert(&idle, 2).check_replay(&mac, 2), ReplayStatus::Answered(6));
-        assert_eq!(table.get_or_insert(&busy, 2).check_replay(&mac, 2), ReplayStatus::Answered(7));
-        assert_eq!(table.get_or_insert(&new, 2).check_replay(&mac, 2), ReplayStatus::New);
+        assert_eq!(
+            table.get_or_insert(&idle, 2).check_replay(&mac, 2),
+            ReplayStatus::Answered(6)
+        );
+        assert_eq!(
+            table.get_or_insert(&busy, 2).check_replay(&mac, 2),
+            ReplayStatus::Answered(7)
+        );
+        assert_eq!(
+            table.get_or_insert(&new, 2).check_replay(&mac, 2),
+            ReplayStatus::New
+        );
         // A signature is valid for 300 seconds before and after its time.
-        assert_eq!(table.get_or_insert(&idle, 600).check_replay(&mac, 600), ReplayStatus::Answered(6));
+        assert_eq!(
+            table.get_or_insert(&idle, 600).check_replay(&mac, 600),
+            ReplayStatus::Answered(6)
+        );
     }
 }

@@ -54,7 +54,12 @@ pub(crate) fn handle_datagram(
 
 /// Verifies and queues an update that arrived over TCP or TLS, waits for the result, and writes the reply to
 /// `out`.
-pub(crate) async fn handle_stream_message(shared: &ServerContext, message: &[u8], client: IpAddr, out: &mut Vec<u8>) {
+pub(crate) async fn handle_stream_message(
+    shared: &ServerContext,
+    message: &[u8],
+    client: IpAddr,
+    out: &mut Vec<u8>,
+) {
     let Some((key, signer)) = authenticate(shared, message, out) else {
         return;
     };

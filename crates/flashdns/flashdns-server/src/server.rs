@@ -26,7 +26,7 @@ use flashdns_nameserver::{
         parse_cache, persist,
         secondary::SecondaryZones,
         state::State,
-        state_task::{Event, EVENT_QUEUE_CAPACITY, StateTask},
+        state_task::{EVENT_QUEUE_CAPACITY, Event, StateTask},
     },
     transfer::{
         local_address::LocalAddresses,
@@ -292,8 +292,12 @@ impl Server {
         let (settle, settle_rx) = watch::channel(0);
         let (serial, serial_rx) = watch::channel(0);
         let (snapshots, snapshots_rx) = watch::channel(());
-        let context =
-            secondary::RefreshContext::new(self.shared.clone(), events.clone(), &self.data_dir, tasks.clone());
+        let context = secondary::RefreshContext::new(
+            self.shared.clone(),
+            events.clone(),
+            &self.data_dir,
+            tasks.clone(),
+        );
         tasks.spawn(
             "secondaries",
             Kind::Critical,
@@ -349,7 +353,8 @@ impl Server {
             let run = dnssec::presign::run(self.shared.clone(), serial_rx.clone(), tasks.clone());
             tasks.spawn("signer", Kind::Critical, run);
         }
-        let note_zones = feed::record_configured_zones(self.client.clone(), Zones::clone(&self.zones), tasks.clone());
+        let note_zones =
+            feed::record_configured_zones(self.client.clone(), Zones::clone(&self.zones), tasks.clone());
         tasks.spawn("zones", Kind::Background, note_zones);
         let (notify_requests, requests) = mpsc::channel(notify::REQUEST_QUEUE_CAPACITY);
         // In a restore drill, the zones' secondaries belong to the original cluster and must not be notified.
@@ -483,7 +488,8 @@ impl ApiTask {
         let monitor_routes = api::health::router(app.clone(), self.shared.clone());
         let run = updates::run(app.clone(), self.shared, self.update_jobs, tasks.clone());
         tasks.spawn("updates", Kind::Critical, run);
-        let extra_routes = health::router(self.health).merge(iam_client::projects::service::router(app.clone()));
+        let extra_routes =
+            health::router(self.health).merge(iam_client::projects::service::router(app.clone()));
         let router = api::router(app, &tasks, extra_routes.merge(monitor_routes));
         let options = ServeOptions::tls(self.identity, ClientAuth::Optional);
         Ok(serve(self.listener, router, options, tasks).await?)

@@ -34,7 +34,7 @@ use flashdns_nameserver::{
     update_queue::count,
     update_sources::{self, UPDATE_SOURCES},
 };
-use hearth_api::audit::{self, AuditedCall, RequestMetadata, Outbox};
+use hearth_api::audit::{self, AuditedCall, Outbox, RequestMetadata};
 use hearth_service::SyncArc;
 use hearth_service::clock::now_s;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -120,7 +120,13 @@ fn describe_for_audit(job: &UpdateJob, update: &Update, project: Option<hearth_t
 }
 
 /// Applies an update unless it is a duplicate, and sends the signed reply.
-async fn process_job(app: &App, outbox: &Outbox, shared: &ServerContext, share: &KeyLimits, mut job: UpdateJob) {
+async fn process_job(
+    app: &App,
+    outbox: &Outbox,
+    shared: &ServerContext,
+    share: &KeyLimits,
+    mut job: UpdateJob,
+) {
     let started_s = now_s();
     let code = match share.check_replay(job.signer.last_mac(), started_s) {
         // The message is a retransmission or a replay. Send the same reply without applying it again.
@@ -229,7 +235,8 @@ impl App {
     async fn update(&self, share: &KeyLimits, job: &UpdateJob) -> Result<(), u16> {
         debug_assert!(is_update(&job.message));
         let update = Update::read(&job.message)?;
-        let refused = |reason: String| failure_rcode(job, &ApiError::new(ErrorKind::PermissionDenied, reason));
+        let refused =
+            |reason: String| failure_rcode(job, &ApiError::new(ErrorKind::PermissionDenied, reason));
         let actor = job
             .key
             .actor(&self.authorizer)

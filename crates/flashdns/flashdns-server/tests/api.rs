@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
-use crate::common::{TestCluster, TestRng, RunningServer, dig_until};
+use crate::common::{RunningServer, TestCluster, TestRng, dig_until};
 use iam_client::{Node, Role, testing::TestWorld};
 use serde_json::{Value, json};
 
@@ -123,8 +123,20 @@ async fn records_are_served_when_the_call_returns() {
     );
 
     let record_path = format!("{zone}/www.p.hearth.internal/A?data=192.0.2.1");
-    assert_eq!(server.call(&cluster.pki, "DELETE", &record_path, operator, None).await.0, 204);
-    assert_eq!(server.call(&cluster.pki, "DELETE", &record_path, operator, None).await.0, 404);
+    assert_eq!(
+        server
+            .call(&cluster.pki, "DELETE", &record_path, operator, None)
+            .await
+            .0,
+        204
+    );
+    assert_eq!(
+        server
+            .call(&cluster.pki, "DELETE", &record_path, operator, None)
+            .await
+            .0,
+        404
+    );
     assert_eq!(server.dig(&["www.p.hearth.internal", "A"]).answer.len(), 1);
     server.stop().await;
 }
@@ -190,9 +202,13 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
     let delete = format!("DELETE {set}");
     let stale_etag = send(&read, DEFAULT_HEADER, "").await.1;
     assert_eq!(
-        send(&create, DEFAULT_HEADER, &record("www.p.hearth.internal", "192.0.2.2"))
-            .await
-            .0,
+        send(
+            &create,
+            DEFAULT_HEADER,
+            &record("www.p.hearth.internal", "192.0.2.2")
+        )
+        .await
+        .0,
         201
     );
     assert_eq!(send(&delete, ("if-match", &stale_etag), "").await.0, 412);
@@ -205,9 +221,13 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
     file += "new.p.hearth.internal. 60 IN A 192.0.2.3\n";
     let other_zone_record = record("www.hearth.internal", "192.0.2.9");
     assert_eq!(
-        send("POST /v1/zones/hearth.internal/records", DEFAULT_HEADER, &other_zone_record)
-            .await
-            .0,
+        send(
+            "POST /v1/zones/hearth.internal/records",
+            DEFAULT_HEADER,
+            &other_zone_record
+        )
+        .await
+        .0,
         201
     );
     let import = format!("PUT {ZONE}/file");
@@ -261,7 +281,9 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
 
     // The proxy derives its routes from the served OpenAPI document, so the document must list the PowerDNS
     // API. That API has its own error format.
-    let (_, document) = server.call(&cluster.pki, "GET", "/openapi.json", None, None).await;
+    let (_, document) = server
+        .call(&cluster.pki, "GET", "/openapi.json", None, None)
+        .await;
     let document: Value = serde_json::from_str(&document).unwrap();
     let paths = document["paths"].as_object().unwrap();
     let powerdns: Vec<_> = paths
@@ -274,7 +296,8 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
             let path = path
                 .replace("{server}", "localhost")
                 .replace("{zone}", "hearth.internal");
-            let (status, _, body) = send(&format!("{} {path}", method.to_uppercase()), DEFAULT_HEADER, "").await;
+            let (status, _, body) =
+                send(&format!("{} {path}", method.to_uppercase()), DEFAULT_HEADER, "").await;
             assert!(
                 status == 401 && body.starts_with(r#"{"error":"invalid API key"#),
                 "{path}: {status} {body}"
@@ -301,11 +324,21 @@ async fn invalid_requests_are_rejected_with_a_reason() {
     assert_eq!(call(project_zone, txt("a.p.hearth.internal")).await.0, 201);
     assert_eq!(call(project_zone, txt("a.p.hearth.internal")).await.0, 409);
     for (zone, record, status, expected_message) in [
-        (project_zone, txt("a.q.hearth.internal"), 400, "is not in the zone"),
+        (
+            project_zone,
+            txt("a.q.hearth.internal"),
+            400,
+            "is not in the zone",
+        ),
         (project_zone, txt("p.hearth.internal"), 201, ""),
         (project_zone, txt("a..p.hearth.internal"), 400, "empty label"),
         (project_zone, txt("www"), 400, "is not in the zone"),
-        (project_zone, txt("\u{0}.p.hearth.internal"), 400, "invalid record name"),
+        (
+            project_zone,
+            txt("\u{0}.p.hearth.internal"),
+            400,
+            "invalid record name",
+        ),
         (project_zone, txt("\\000.p.hearth.internal"), 201, ""),
         ("hearth.internal", txt("a.p.hearth.internal"), 409, "already has"),
         ("hearth.internal", txt("ns.hearth.internal"), 201, ""),
@@ -404,7 +437,10 @@ async fn invalid_requests_are_rejected_with_a_reason() {
         let (status, text) = server.call(&cluster.pki, "GET", path, root, None).await;
         assert!(status == 404 || status == 400, "{path}: {status} {text}");
     }
-    assert_eq!(server.call(&cluster.pki, "PUT", "/v1/zones", root, None).await.0, 405);
+    assert_eq!(
+        server.call(&cluster.pki, "PUT", "/v1/zones", root, None).await.0,
+        405
+    );
     server.stop().await;
 }
 
@@ -417,7 +453,13 @@ async fn chainfire_outage_fails_changes_but_not_reads_or_queries() {
     let record = json!({"name": "a.p.hearth.internal", "type": "A", "data": "192.0.2.1"});
     let path = "/v1/zones/p.hearth.internal/records";
     let (status, text) = server
-        .call(&cluster.pki, "POST", path, user_tokens.token("admin"), Some(record))
+        .call(
+            &cluster.pki,
+            "POST",
+            path,
+            user_tokens.token("admin"),
+            Some(record),
+        )
         .await;
     assert!(status == 503 || status == 504, "{status}: {text}");
     let (status, _) = server
@@ -440,7 +482,10 @@ async fn changes_are_recorded_in_history_and_can_be_undone() {
         let record = json!({"name": www, "type": "A", "data": data});
         let path = format!("{zone}/records");
         assert_eq!(
-            server.call(&cluster.pki, "POST", &path, admin, Some(record)).await.0,
+            server
+                .call(&cluster.pki, "POST", &path, admin, Some(record))
+                .await
+                .0,
             201
         );
     };
@@ -484,7 +529,10 @@ async fn changes_are_recorded_in_history_and_can_be_undone() {
     // A zone file import is a single change.
     let file = "$TTL 60\n@ SOA x y 1 2 3 4 5\na A 192.0.2.3\nb A 192.0.2.4\n";
     assert_eq!(
-        server.import(&cluster.pki, "p.hearth.internal.", admin, file).await.0,
+        server
+            .import(&cluster.pki, "p.hearth.internal.", admin, file)
+            .await
+            .0,
         200
     );
     assert_eq!(addresses(), "");
@@ -577,7 +625,10 @@ async fn fuzzed_requests_cause_no_internal_error_or_crash() {
             .replace("{name}", &sample_name_in(zone))
             .replace("{type}", "TXT");
         if rng.below(2) == 0 {
-            path.insert_str(1 + rng.below(path.len() as u64) as usize, rng.pick(&URL_FRAGMENTS));
+            path.insert_str(
+                1 + rng.below(path.len() as u64) as usize,
+                rng.pick(&URL_FRAGMENTS),
+            );
         }
         let mut body = bodies[rng.below(bodies.len() as u64) as usize]
             .clone()
@@ -603,7 +654,12 @@ async fn fuzzed_requests_cause_no_internal_error_or_crash() {
             .header("X-API-Key", "k:AAAA")
             .header("content-type", content_type)
             .body(body.clone());
-        let describe_request = || format!("{method} {path} {content_type}: {:?}", String::from_utf8_lossy(&body));
+        let describe_request = || {
+            format!(
+                "{method} {path} {content_type}: {:?}",
+                String::from_utf8_lossy(&body)
+            )
+        };
         match request.send().await {
             Ok(reply) => {
                 let status = reply.status().as_u16();

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{TestCluster, WAIT_TIMEOUT, RunningServer, dig_until};
+use crate::common::{RunningServer, TestCluster, WAIT_TIMEOUT, dig_until};
 use flashdns_server::Config;
 use test_env::wait;
 
@@ -87,7 +87,11 @@ fn flood(server: &RunningServer, query: &[u8], queries: usize) -> (usize, usize,
     let mut reply = [0; 2048];
     let mut count_reply = |length: usize, reply: &[u8]| {
         bytes += length;
-        if reply[2] & 2 == 0 { complete += 1 } else { truncated += 1 }
+        if reply[2] & 2 == 0 {
+            complete += 1
+        } else {
+            truncated += 1
+        }
     };
     for number in 0..queries {
         socket.send(query).unwrap();
@@ -137,9 +141,15 @@ async fn clients_without_a_cookie_are_rate_limited() {
     // The limit is a burst of two seconds' worth, then ten replies per second. Every second reply above the
     // limit is truncated, and the others are dropped.
     let max_complete = 20 + 10 * (usize::try_from(started.elapsed().as_secs()).unwrap() + 1);
-    assert!(complete <= max_complete, "{complete} complete replies, at most {max_complete}");
+    assert!(
+        complete <= max_complete,
+        "{complete} complete replies, at most {max_complete}"
+    );
     let over_limit = sent - complete;
-    assert!(truncated.abs_diff(over_limit / 2) <= 1, "{truncated} of {over_limit} truncated");
+    assert!(
+        truncated.abs_diff(over_limit / 2) <= 1,
+        "{truncated} of {over_limit} truncated"
+    );
     assert!(
         bytes < sent * soa_query(None).len() * 3 / 2,
         "{bytes} bytes back for {sent} queries"

@@ -7,7 +7,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use crate::common::{DigOutput, TestCluster, WAIT_TIMEOUT, RunningServer, dig, dig_until, installed};
+use crate::common::{DigOutput, RunningServer, TestCluster, WAIT_TIMEOUT, dig, dig_until, installed};
 use crate::signed;
 use flashdns_server::{Clock, Config, Server};
 use hearth_types::PrincipalId;
@@ -31,7 +31,11 @@ fn system_time_s() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs()
 }
 
-async fn serve(cluster: &TestCluster, config: &Config, authorizer: Option<Authorizer>) -> (RunningServer, Clock) {
+async fn serve(
+    cluster: &TestCluster,
+    config: &Config,
+    authorizer: Option<Authorizer>,
+) -> (RunningServer, Clock) {
     let server = Server::bind(config).await.unwrap();
     let clock = server.clock();
     let running = cluster.start(server, authorizer);
@@ -148,7 +152,9 @@ async fn every_kind_of_answer_validates() {
     if !signed::can_verify() {
         return;
     }
-    let Some(fixture) = DnssecFixture::new().await else { return };
+    let Some(fixture) = DnssecFixture::new().await else {
+        return;
+    };
     fixture.import(ZONE, &example_zone_file()).await;
     fixture.cluster.publish("vm", &["10.77.0.9"]).await;
     let before = fixture.dig(&["mail.hearth.internal", "A", "+dnssec"]);
@@ -310,7 +316,12 @@ fn check_zone_transfer(fixture: &DnssecFixture, dnssec_status: &Value, dir: &Pat
         .lines()
         .filter(|line| !line.contains("DNSKEY"))
         .collect::<Vec<_>>();
-    let verification = signed::verify_zone(&without_dnskeys.join("\n"), dir, &dnskeys(ZONE, dnssec_status), system_time_s());
+    let verification = signed::verify_zone(
+        &without_dnskeys.join("\n"),
+        dir,
+        &dnskeys(ZONE, dnssec_status),
+        system_time_s(),
+    );
     assert!(
         verification.is_err() || !installed("ldns-verify-zone"),
         "ldns-verify-zone accepted a zone without DNSKEY records"
@@ -327,7 +338,10 @@ fn check_zone_transfer(fixture: &DnssecFixture, dnssec_status: &Value, dir: &Pat
     assert_eq!(count_soas(&transfer(&serial)), 1);
     let older = (serial.parse::<u32>().unwrap() - 1).to_string();
     let full_transfer = transfer(&older);
-    assert!(count_soas(&full_transfer) == 2 && full_transfer.contains("NSEC"), "{full_transfer}");
+    assert!(
+        count_soas(&full_transfer) == 2 && full_transfer.contains("NSEC"),
+        "{full_transfer}"
+    );
 }
 
 /// A seeded linear congruential generator.
@@ -384,7 +398,9 @@ async fn random_zones_validate() {
     if !signed::can_verify() {
         return;
     }
-    let Some(fixture) = DnssecFixture::new().await else { return };
+    let Some(fixture) = DnssecFixture::new().await else {
+        return;
+    };
     let dnssec_status = fixture.sign(ZONE).await;
     let dir = tempfile::tempdir().unwrap();
     let zones = test_env::size(4_u64, 200);
@@ -400,7 +416,13 @@ async fn random_zones_validate() {
                 (format!("{name}.{ZONE}"), rtype.to_owned())
             })
             .collect();
-        let verdicts = signed::verdicts(fixture.server.dns, ZONE, &[ksk_ds(&dnssec_status)], system_time_s(), &queries);
+        let verdicts = signed::verdicts(
+            fixture.server.dns,
+            ZONE,
+            &[ksk_ds(&dnssec_status)],
+            system_time_s(),
+            &queries,
+        );
         for (query, verdict) in queries.iter().zip(verdicts) {
             assert!(
                 !verdict.starts_with("BAD"),
@@ -409,7 +431,8 @@ async fn random_zones_validate() {
             *kinds.entry(verdict).or_default() += 1;
         }
         let zone = fixture.dig(&[ZONE, "AXFR", "+onesoa", "+noall", "+answer"]).text;
-        let verification = signed::verify_zone(&zone, dir.path(), &dnskeys(ZONE, &dnssec_status), system_time_s());
+        let verification =
+            signed::verify_zone(&zone, dir.path(), &dnskeys(ZONE, &dnssec_status), system_time_s());
         assert_eq!(verification, Ok(()), "zone {number}:\n{zone}");
     }
     println!("{zones} zones: {kinds:?}");
@@ -422,7 +445,9 @@ async fn a_chain_that_goes_through_one_dname_twice_validates() {
     if !signed::can_verify() {
         return;
     }
-    let Some(fixture) = DnssecFixture::new().await else { return };
+    let Some(fixture) = DnssecFixture::new().await else {
+        return;
+    };
     let ds = [ksk_ds(&fixture.sign(ZONE).await)];
     let file = "$TTL 60\n@ SOA x y 1 2 3 4 5\nold DNAME new\na.new CNAME b.old\nb.new A 192.0.2.1\n";
     fixture.import(ZONE, file).await;
@@ -564,7 +589,9 @@ async fn keys_roll_and_every_step_validates() {
     if !signed::can_verify() {
         return;
     }
-    let Some(fixture) = DnssecFixture::new().await else { return };
+    let Some(fixture) = DnssecFixture::new().await else {
+        return;
+    };
     let dir = tempfile::tempdir().unwrap();
     fixture
         .import(ZONE, "$TTL 300\n@ SOA x y 1 2 3 4 5\nwww A 192.0.2.1\n")
@@ -582,7 +609,9 @@ async fn keys_roll_and_every_step_validates() {
     fixture.assert_validates(dir.path(), ahead_s, &old_ds);
 
     ahead_s += DAY + 2 * HOUR;
-    let ready = fixture.wait_for_keys_at(ahead_s, &["ksk ready", "zsk active"]).await;
+    let ready = fixture
+        .wait_for_keys_at(ahead_s, &["ksk ready", "zsk active"])
+        .await;
     assert_eq!(ready["ds"].as_array().unwrap().len(), 1);
     assert_eq!(fixture.cds().len(), 1);
     fixture.confirm_ds(Some(first_tag)).await;
@@ -601,18 +630,26 @@ async fn keys_roll_and_every_step_validates() {
     let new_ds = ds_of(&rolling, second_tag);
     fixture.assert_validates(dir.path(), ahead_s, &old_ds);
     ahead_s += 3 * HOUR;
-    let ready = fixture.wait_for_keys_at(ahead_s, &["ksk active", "zsk active", "ksk ready"]).await;
+    let ready = fixture
+        .wait_for_keys_at(ahead_s, &["ksk active", "zsk active", "ksk ready"])
+        .await;
     assert!(ready["ds"][0].as_str().unwrap().to_lowercase().ends_with(&new_ds));
     fixture.assert_validates(dir.path(), ahead_s, &old_ds);
     fixture.assert_validates(dir.path(), ahead_s, &new_ds);
     ahead_s += 5 * DAY;
-    fixture.wait_for_keys_at(ahead_s, &["ksk active", "zsk active", "ksk ready"]).await;
+    fixture
+        .wait_for_keys_at(ahead_s, &["ksk active", "zsk active", "ksk ready"])
+        .await;
     fixture.confirm_ds(Some(second_tag)).await;
-    fixture.wait_for_keys_at(ahead_s, &["ksk retired", "zsk active", "ksk active"]).await;
+    fixture
+        .wait_for_keys_at(ahead_s, &["ksk retired", "zsk active", "ksk active"])
+        .await;
     fixture.assert_validates(dir.path(), ahead_s, &old_ds);
     fixture.assert_validates(dir.path(), ahead_s, &new_ds);
     ahead_s += 2 * DAY + 2 * HOUR;
-    fixture.wait_for_keys_at(ahead_s, &["zsk active", "ksk active"]).await;
+    fixture
+        .wait_for_keys_at(ahead_s, &["zsk active", "ksk active"])
+        .await;
     fixture.assert_validates(dir.path(), ahead_s, &new_ds);
 
     // The ZSK rolls over automatically.
@@ -622,10 +659,14 @@ async fn keys_roll_and_every_step_validates() {
         .await;
     fixture.assert_validates(dir.path(), ahead_s, &new_ds);
     ahead_s += 3 * HOUR;
-    fixture.wait_for_keys_at(ahead_s, &["zsk retired", "ksk active", "zsk active"]).await;
+    fixture
+        .wait_for_keys_at(ahead_s, &["zsk retired", "ksk active", "zsk active"])
+        .await;
     fixture.assert_validates(dir.path(), ahead_s, &new_ds);
     ahead_s += 8 * DAY + 2 * HOUR;
-    fixture.wait_for_keys_at(ahead_s, &["ksk active", "zsk active"]).await;
+    fixture
+        .wait_for_keys_at(ahead_s, &["ksk active", "zsk active"])
+        .await;
     fixture.assert_validates(dir.path(), ahead_s, &new_ds);
 
     // Unsign the zone.
@@ -633,7 +674,9 @@ async fn keys_roll_and_every_step_validates() {
         .call("DELETE", "/v1/zones/hearth.internal/dnssec", None)
         .await;
     assert_eq!(status, 204);
-    let leaving = fixture.wait_for_keys_at(ahead_s, &["ksk active", "zsk active"]).await;
+    let leaving = fixture
+        .wait_for_keys_at(ahead_s, &["ksk active", "zsk active"])
+        .await;
     assert_eq!(leaving["leaving"], true);
     assert_eq!(fixture.cds(), ["0 0 0 00"]);
     fixture.assert_validates(dir.path(), ahead_s, &new_ds);
@@ -651,7 +694,10 @@ async fn keys_roll_and_every_step_validates() {
     // A secondary gets a full transfer, because it has to drop all signatures.
     let full_transfer = fixture.dig(&[ZONE, &ixfr_query, "+noall", "+answer"]).text;
     assert_eq!(full_transfer.matches("\tSOA\t").count(), 2, "{full_transfer}");
-    assert!(full_transfer.contains("www") && !full_transfer.contains("RRSIG"), "{full_transfer}");
+    assert!(
+        full_transfer.contains("www") && !full_transfer.contains("RRSIG"),
+        "{full_transfer}"
+    );
     assert_eq!(
         fixture
             .call("GET", "/v1/zones/hearth.internal/dnssec", None)

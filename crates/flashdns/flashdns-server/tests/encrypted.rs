@@ -8,7 +8,7 @@ use std::{
 };
 
 use crate::common;
-use crate::common::{TestCluster, RunningServer, dig_until, installed, skip};
+use crate::common::{RunningServer, TestCluster, dig_until, installed, skip};
 use flashdns_server::{Server, config::FlashDnsConfig};
 use test_env::wait;
 
@@ -72,7 +72,9 @@ impl EncryptedFixture {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn over_tls_and_https_answers_are_the_same() {
-    let Some(fixture) = EncryptedFixture::new().await else { return };
+    let Some(fixture) = EncryptedFixture::new().await else {
+        return;
+    };
     let soa = fixture.server.dig(&["hearth.internal", "SOA"]).answer[0].clone();
     let serial = soa.split(' ').nth(6).unwrap().to_owned();
     for (address, transport_args) in [
@@ -87,7 +89,10 @@ async fn over_tls_and_https_answers_are_the_same() {
             "{transport_args:?}: {output}"
         );
         let output = query(&["no.hearth.internal", "A"]);
-        assert!(output.contains("status: NXDOMAIN"), "{transport_args:?}: {output}");
+        assert!(
+            output.contains("status: NXDOMAIN"),
+            "{transport_args:?}: {output}"
+        );
         let output = query(&["example.", "A"]);
         assert!(output.contains("status: REFUSED"), "{transport_args:?}: {output}");
     }
@@ -118,7 +123,9 @@ async fn over_tls_and_https_answers_are_the_same() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_tls_sessions_and_doh_requests_are_rejected() {
-    let Some(fixture) = EncryptedFixture::new().await else { return };
+    let Some(fixture) = EncryptedFixture::new().await else {
+        return;
+    };
     // Send plain DNS to the TLS port, then connect without sending anything.
     let started = Instant::now();
     for first_bytes in [
@@ -142,7 +149,13 @@ async fn invalid_tls_sessions_and_doh_requests_are_rejected() {
         .unwrap();
     let url = format!("https://127.0.0.1:{}/dns-query", fixture.doh.port());
     let content_type = ("content-type", "application/dns-message");
-    let post = |body: Vec<u8>| client.post(&url).header(content_type.0, content_type.1).body(body).send();
+    let post = |body: Vec<u8>| {
+        client
+            .post(&url)
+            .header(content_type.0, content_type.1)
+            .body(body)
+            .send()
+    };
     let query = b"\0\0\x01\0\0\x01\0\0\0\0\0\0\x06hearth\x08internal\0\0\x06\0\x01".to_vec();
     let good = post(query.clone()).await.unwrap();
     assert_eq!(
@@ -178,7 +191,10 @@ async fn custom_certificate_is_served_and_reloaded_after_renewal() {
         path
     };
     let untrusted_pki = common::Pki::new("hearth.internal");
-    let Some(fixture) = EncryptedFixture::with_config(|cluster, config| config.tls_certificate = Some(install(cluster, &untrusted_pki))).await
+    let Some(fixture) = EncryptedFixture::with_config(|cluster, config| {
+        config.tls_certificate = Some(install(cluster, &untrusted_pki))
+    })
+    .await
     else {
         return;
     };

@@ -3,7 +3,7 @@
 
 use std::{fmt::Write, process::Command};
 
-use crate::common::{TestCluster, RunningServer, dig_until, installed, skip};
+use crate::common::{RunningServer, TestCluster, dig_until, installed, skip};
 use flashdns_core::zonefile::{self, ZoneFile};
 use iam_client::{Node, Role, testing::TestWorld};
 use serde_json::{Value, json};
@@ -158,11 +158,18 @@ fn check_with_external_tools(zone: &str, file: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn exported_zone_matches_import_and_passes_external_checkers() {
-    let Some(fixture) = ZoneFileFixture::new().await else { return };
+    let Some(fixture) = ZoneFileFixture::new().await else {
+        return;
+    };
     fixture.cluster.publish("runs", &["10.77.0.5"]).await;
     let (status, text) = fixture
         .server
-        .import(&fixture.cluster.pki, PROJECT_ZONE, Some(&fixture.operator_token), ALL_TYPES)
+        .import(
+            &fixture.cluster.pki,
+            PROJECT_ZONE,
+            Some(&fixture.operator_token),
+            ALL_TYPES,
+        )
         .await;
     assert_eq!(status, 200, "{text}");
     let report: Value = serde_json::from_str(&text).unwrap();
@@ -172,22 +179,36 @@ async fn exported_zone_matches_import_and_passes_external_checkers() {
 
     let first = fixture.export(PROJECT_ZONE).await;
     check_with_external_tools(PROJECT_ZONE, &first);
-    assert_eq!(counts(&fixture.import_ok(PROJECT_ZONE, &first).await), [0, 0, 0, 12, 2, 0]);
+    assert_eq!(
+        counts(&fixture.import_ok(PROJECT_ZONE, &first).await),
+        [0, 0, 0, 12, 2, 0]
+    );
     assert_eq!(fixture.export(PROJECT_ZONE).await, first);
-    dig_until(fixture.server.dns, &["_dns.p.hearth.internal", "SVCB"], |answer| {
-        answer.answer.len() == 1
-    })
+    dig_until(
+        fixture.server.dns,
+        &["_dns.p.hearth.internal", "SVCB"],
+        |answer| answer.answer.len() == 1,
+    )
     .await;
 
     // Emptying the zone and importing the export restores it, except for the serial.
     let soa = "@ 60 SOA ns h 1 2 3 4 5\n";
-    assert_eq!(counts(&fixture.import_ok(PROJECT_ZONE, soa).await), [0, 0, 12, 0, 1, 1]);
+    assert_eq!(
+        counts(&fixture.import_ok(PROJECT_ZONE, soa).await),
+        [0, 0, 12, 0, 1, 1]
+    );
     assert!(!fixture.export(PROJECT_ZONE).await.contains("www"));
     fixture.import_ok(PROJECT_ZONE, &first).await;
-    assert_eq!(without_serial(&fixture.export(PROJECT_ZONE).await), without_serial(&first));
+    assert_eq!(
+        without_serial(&fixture.export(PROJECT_ZONE).await),
+        without_serial(&first)
+    );
     let changed = first.replace("192.0.2.3", "192.0.2.33").replace("mail.", "post.");
     fixture.import_ok(PROJECT_ZONE, &changed).await;
-    assert_eq!(without_serial(&fixture.export(PROJECT_ZONE).await), without_serial(&changed));
+    assert_eq!(
+        without_serial(&fixture.export(PROJECT_ZONE).await),
+        without_serial(&changed)
+    );
 
     // In the cluster's own zones, an import can replace the SOA, the NS and the name server's address.
     let domain =
@@ -202,22 +223,34 @@ async fn exported_zone_matches_import_and_passes_external_checkers() {
         "{exported}"
     );
     check_with_external_tools("hearth.internal.", &exported);
-    assert_eq!(fixture.server.dig(&["www.p.hearth.internal", "A"]).answer.len(), 2);
+    assert_eq!(
+        fixture.server.dig(&["www.p.hearth.internal", "A"]).answer.len(),
+        2
+    );
     let reverse = "$TTL 60\n@ SOA x y 1 2 3 4 5\n9.9 PTR www.hearth.internal.\n";
     fixture.import_ok("77.10.in-addr.arpa.", reverse).await;
-    check_with_external_tools("77.10.in-addr.arpa.", &fixture.export("77.10.in-addr.arpa.").await);
+    check_with_external_tools(
+        "77.10.in-addr.arpa.",
+        &fixture.export("77.10.in-addr.arpa.").await,
+    );
     fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bad_input_changes_nothing_and_reports_its_position() {
-    let Some(fixture) = ZoneFileFixture::new().await else { return };
+    let Some(fixture) = ZoneFileFixture::new().await else {
+        return;
+    };
     fixture.import_ok(PROJECT_ZONE, ALL_TYPES).await;
     let before = fixture.export(PROJECT_ZONE).await;
     let soa = "@ 60 SOA ns h 1 2 3 4 5\n";
     for (zone, text, expected_message) in [
         (PROJECT_ZONE, format!("{soa}a 60 A 192.0.2"), "line 2, column 8: "),
-        (PROJECT_ZONE, format!("{soa}a 60 TXT \"open"), "line 2, column 10: "),
+        (
+            PROJECT_ZONE,
+            format!("{soa}a 60 TXT \"open"),
+            "line 2, column 10: ",
+        ),
         (
             PROJECT_ZONE,
             format!("{soa}$INCLUDE /etc/shadow"),
@@ -243,7 +276,11 @@ async fn bad_input_changes_nothing_and_reports_its_position() {
             format!("{soa}a 60 HTTPS 1 . port=99999"),
             "line 2, column 16: ",
         ),
-        (PROJECT_ZONE, format!("{soa}a 60 LOC 91 N 0 E 0m"), "line 2, column 10: "),
+        (
+            PROJECT_ZONE,
+            format!("{soa}a 60 LOC 91 N 0 E 0m"),
+            "line 2, column 10: ",
+        ),
         (PROJECT_ZONE, "a 60 A 192.0.2.1".to_owned(), "has no SOA record"),
         (
             "hearth.internal.",
@@ -271,7 +308,9 @@ async fn bad_input_changes_nothing_and_reports_its_position() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_import_reports_its_transaction_count() {
-    let Some(fixture) = ZoneFileFixture::new().await else { return };
+    let Some(fixture) = ZoneFileFixture::new().await else {
+        return;
+    };
     let mut file = "$TTL 60\n@ SOA ns h 1 2 3 4 5\n".to_owned();
     for name in 0..1000 {
         writeln!(file, "n{name} A 192.0.2.{}", name % 250).unwrap();
@@ -280,7 +319,13 @@ async fn large_import_reports_its_transaction_count() {
     let body = Some(("text/dns", file.clone().into_bytes()));
     let (status, text) = fixture
         .server
-        .send(&fixture.cluster.pki, "PUT", &path, Some(&fixture.root_token), body)
+        .send(
+            &fixture.cluster.pki,
+            "PUT",
+            &path,
+            Some(&fixture.root_token),
+            body,
+        )
         .await;
     assert_eq!(status, 200, "{text}");
     let dry: Value = serde_json::from_str(&text).unwrap();
@@ -289,9 +334,15 @@ async fn large_import_reports_its_transaction_count() {
         ([1000, 0, 0, 0, 1, 1], &Value::Bool(true))
     );
     assert_eq!(fixture.export(PROJECT_ZONE).await.lines().count(), 3);
-    assert_eq!(counts(&fixture.import_ok(PROJECT_ZONE, &file).await), [1000, 0, 0, 0, 1, 1]);
+    assert_eq!(
+        counts(&fixture.import_ok(PROJECT_ZONE, &file).await),
+        [1000, 0, 0, 0, 1, 1]
+    );
     assert_eq!(fixture.export(PROJECT_ZONE).await.lines().count(), 1003);
-    assert_eq!(counts(&fixture.import_ok(PROJECT_ZONE, &file).await), [0, 0, 0, 1000, 1, 0]);
+    assert_eq!(
+        counts(&fixture.import_ok(PROJECT_ZONE, &file).await),
+        [0, 0, 0, 1000, 1, 0]
+    );
 
     // Two concurrent imports either run one after the other, or one fails with 409 and succeeds when it is
     // repeated. They are never mixed.
@@ -315,7 +366,9 @@ async fn large_import_reports_its_transaction_count() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_import_creates_the_zone_and_reports_what_it_did() {
-    let Some(fixture) = ZoneFileFixture::new().await else { return };
+    let Some(fixture) = ZoneFileFixture::new().await else {
+        return;
+    };
     let import = async |token: &str, request: Value| {
         let path = "/v1/zones/example.com/import";
         let (status, text) = fixture
@@ -361,17 +414,25 @@ async fn an_import_creates_the_zone_and_reports_what_it_did() {
 
     // Without an SOA, a file may change and add records but not delete RRsets.
     let fragment = "h1.lab 60 A 192.0.2.7\n";
-    assert_eq!(import(&fixture.root_token, json!({"file": fragment})).await.0, 400);
+    assert_eq!(
+        import(&fixture.root_token, json!({"file": fragment})).await.0,
+        400
+    );
     let all_rrsets = json!({"file": format!("{fragment}h2.lab A 192.0.2.2\n"), "dry_run": true});
     let diff = [
         "-h1.lab.example.com. 60 IN A 192.0.2.1",
         "+h1.lab.example.com. 60 IN A 192.0.2.7",
     ];
-    assert_eq!(import(&fixture.root_token, all_rrsets).await.1["diff"], json!(diff));
+    assert_eq!(
+        import(&fixture.root_token, all_rrsets).await.1["diff"],
+        json!(diff)
+    );
     for empty in ["", "; nothing\n", "www.example.org. 60 A 192.0.2.1\n"] {
         assert_eq!(import(&fixture.root_token, json!({"file": empty})).await.0, 400);
     }
-    fixture.import_ok("example.com", "@ 60 SOA ns h 1 2 3 4 5\n").await;
+    fixture
+        .import_ok("example.com", "@ 60 SOA ns h 1 2 3 4 5\n")
+        .await;
     assert_eq!(
         fixture.server.dig(&["example.com", "NS", "+short"]).text,
         "ns.example.com.\n"

@@ -45,7 +45,11 @@ async fn external_names_are_forwarded_and_cached() {
     // An answer that is too long for a datagram uses TCP, both from the upstream and to the client.
     let long = format!("long.{zone}");
     let truncated = server.dig(&[&long, "TXT", "+ignore"]);
-    assert!(truncated.flags.contains("tc") && truncated.answer.is_empty(), "{}", truncated.text);
+    assert!(
+        truncated.flags.contains("tc") && truncated.answer.is_empty(),
+        "{}",
+        truncated.text
+    );
     let complete = server.dig(&[&long, "TXT"]);
     assert!(complete.answer[0].len() > 1400, "{}", complete.text);
     let negative = server.dig(&[&format!("none.{zone}"), "A"]);

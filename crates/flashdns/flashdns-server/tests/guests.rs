@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{TestCluster, WAIT_TIMEOUT, RunningServer, dig_until, installed, skip};
+use crate::common::{RunningServer, TestCluster, WAIT_TIMEOUT, dig_until, installed, skip};
 use flashdns_core::{Rtype, forward::ForwardQuery};
 use flashdns_server::config::{ForwardConfig, ForwardZoneConfig};
 use plasmavmc_dns::{names::PublishedName, relay::Origin};
@@ -118,7 +118,11 @@ fn start_dnstap_listener(dir: &Path) -> (PathBuf, JoinHandle<String>) {
         stream.read_to_end(&mut captured).unwrap();
         std::fs::write(&file, captured).unwrap();
         let output = Command::new("dnstap-read").arg(&file).output().unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        assert!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         String::from_utf8(output.stdout).unwrap()
     };
     (socket, std::thread::spawn(body))
@@ -144,7 +148,8 @@ async fn guests_see_only_their_own_names_and_cannot_starve_each_other() {
             ttl_s: 30,
             network,
         };
-        cluster.store
+        cluster
+            .store
             .put(published.key(), published.value().unwrap())
             .await
             .unwrap();
@@ -181,8 +186,20 @@ async fn guests_see_only_their_own_names_and_cannot_starve_each_other() {
             NOERROR,
             Some(&[10, 77, 0, 5][..]),
         ),
-        (&default_guest, "web.shop.hearth.internal", Rtype::A, NXDOMAIN, None),
-        (&default_guest, "6.0.77.10.in-addr.arpa", Rtype::PTR, NXDOMAIN, None),
+        (
+            &default_guest,
+            "web.shop.hearth.internal",
+            Rtype::A,
+            NXDOMAIN,
+            None,
+        ),
+        (
+            &default_guest,
+            "6.0.77.10.in-addr.arpa",
+            Rtype::PTR,
+            NXDOMAIN,
+            None,
+        ),
         (
             &default_guest,
             "5.0.77.10.in-addr.arpa",
@@ -217,7 +234,10 @@ async fn guests_see_only_their_own_names_and_cannot_starve_each_other() {
     ] {
         let (actual_code, reply) = node.query(origin, name, rtype);
         assert_eq!(actual_code, code, "{name}");
-        assert!(data.is_none_or(|data| contains_bytes(&reply, data)), "{name}: {reply:?}");
+        assert!(
+            data.is_none_or(|data| contains_bytes(&reply, data)),
+            "{name}: {reply:?}"
+        );
     }
     assert_eq!(server.dig(&["db.shop.hearth.internal", "A"]).status, "NXDOMAIN");
 
@@ -228,7 +248,10 @@ async fn guests_see_only_their_own_names_and_cannot_starve_each_other() {
             let name = format!("n{batch}x{number}.silent.example");
             node.send(&default_guest, &build_query(&name, Rtype::A, [0; 2]));
         }
-        assert_eq!(node.query(&shop_guest, "web.shop.hearth.internal", Rtype::A).0, NOERROR);
+        assert_eq!(
+            node.query(&shop_guest, "web.shop.hearth.internal", Rtype::A).0,
+            NOERROR
+        );
     }
     let started = Instant::now();
     assert_eq!(node.query(&shop_guest, "other.example", Rtype::A).0, SERVFAIL);
@@ -249,7 +272,8 @@ async fn guests_see_only_their_own_names_and_cannot_starve_each_other() {
         (" CQ ", "n0x0.silent.example/IN/A"),
     ] {
         assert!(
-            dnstap_log.lines()
+            dnstap_log
+                .lines()
                 .any(|line| line.contains(kind) && line.contains(name)),
             "{kind} {name}"
         );

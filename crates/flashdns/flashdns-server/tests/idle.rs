@@ -23,7 +23,9 @@ const CONFIG_ENV_VAR: &str = "FLASHDNS_IDLE_CONFIG";
 #[tokio::test]
 #[ignore = "entry point of a child process"]
 async fn child() {
-    let Ok(path) = std::env::var(CONFIG_ENV_VAR) else { return };
+    let Ok(path) = std::env::var(CONFIG_ENV_VAR) else {
+        return;
+    };
     let config: Config = hearth_service::config::load(path.as_ref()).unwrap();
     let server = Server::bind(&config).await.unwrap();
     println!("\nlistening {}", server.dns_addresses()[0]);

@@ -11,7 +11,7 @@ use std::{
     process::{Child, Command, Output, Stdio},
 };
 
-use crate::common::{TestCluster, WAIT_TIMEOUT, RunningServer, dig_until, installed, skip};
+use crate::common::{RunningServer, TestCluster, WAIT_TIMEOUT, dig_until, installed, skip};
 use iam_client::{Node, Role, testing::TestWorld};
 use plasmavmc_dns::names::PublishedName;
 use serde_json::{Value, json};
@@ -147,8 +147,13 @@ impl PowerDnsFixture {
 
     async fn patch(&self, rrsets: Value) -> (u16, Value) {
         let path = format!("{SERVER_PATH}/zones/{ZONE}");
-        self.call(&self.operator_key, "PATCH", &path, Some(json!({ "rrsets": rrsets })))
-            .await
+        self.call(
+            &self.operator_key,
+            "PATCH",
+            &path,
+            Some(json!({ "rrsets": rrsets })),
+        )
+        .await
     }
 
     fn dig_short(&self, name: &str, rtype: &str) -> String {
@@ -169,8 +174,12 @@ fn rrset_change(name: &str, rtype: &str, contents: &[&str]) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn patch_is_atomic() {
-    let Some(fixture) = PowerDnsFixture::new().await else { return };
-    let (status, server) = fixture.call(&fixture.operator_key, "GET", SERVER_PATH, None).await;
+    let Some(fixture) = PowerDnsFixture::new().await else {
+        return;
+    };
+    let (status, server) = fixture
+        .call(&fixture.operator_key, "GET", SERVER_PATH, None)
+        .await;
     assert_eq!((status, &server["daemon_type"]), (200, &json!("authoritative")));
     for key in ["", "tools", "tools:x", "tools:AAAA", "other:AAAA"] {
         let (status, error) = fixture.call(key, "GET", SERVER_PATH, None).await;
@@ -190,7 +199,10 @@ async fn patch_is_atomic() {
     let alias = rrset_change("site", "ALIAS", &["www.p.hearth.internal."]);
     assert_eq!(fixture.patch(json!([alias])).await.0, 204);
     assert_eq!(fixture.dig_short("site", "A").lines().count(), 2);
-    assert_eq!(fixture.patch(json!([rrset_change("site", "ALIAS", &[])])).await.0, 204);
+    assert_eq!(
+        fixture.patch(json!([rrset_change("site", "ALIAS", &[])])).await.0,
+        204
+    );
     assert_eq!(fixture.dig_short("site", "A"), "");
 
     // One invalid RRset rejects the whole request.
@@ -204,13 +216,19 @@ async fn patch_is_atomic() {
             "not in the zone",
         ),
         (rrset_change("x", "CNAME", &["www"]), "parsed as 'www.'"),
-        (rrset_change("x", "TXT", &["v=spf1 -all"]), "Not in expected format"),
+        (
+            rrset_change("x", "TXT", &["v=spf1 -all"]),
+            "Not in expected format",
+        ),
     ] {
         let (status, error) = fixture
             .patch(json!([rrset_change("good", "A", &["192.0.2.9"]), invalid_rrset]))
             .await;
         let text = error["error"].as_str().unwrap_or_default();
-        assert!(status == 422 && text.contains(expected_message), "{expected_message}: {status} {error}");
+        assert!(
+            status == 422 && text.contains(expected_message),
+            "{expected_message}: {status} {error}"
+        );
         assert_eq!(fixture.dig_short("good", "A"), "");
     }
     check_absent_records_differ_from_empty(&fixture).await;
@@ -315,7 +333,10 @@ async fn check_absent_records_differ_from_empty(fixture: &PowerDnsFixture) {
         ),
     ] {
         assert_eq!(
-            fixture.patch(json!([rrset_change("kept", "A", &["192.0.2.7"])])).await.0,
+            fixture
+                .patch(json!([rrset_change("kept", "A", &["192.0.2.7"])]))
+                .await
+                .0,
             204
         );
         rrset["name"] = json!(format!("kept.{ZONE}"));
@@ -333,8 +354,20 @@ async fn check_absent_records_differ_from_empty(fixture: &PowerDnsFixture) {
 
 async fn check_endpoint_statuses(fixture: &PowerDnsFixture, zone: &str) {
     for (key, method, path, body, expected_status) in [
-        (&fixture.operator_key, "GET", format!("{SERVER_PATH}/zones"), None, 200),
-        (&fixture.operator_key, "GET", format!("{SERVER_PATH}/config"), None, 200),
+        (
+            &fixture.operator_key,
+            "GET",
+            format!("{SERVER_PATH}/zones"),
+            None,
+            200,
+        ),
+        (
+            &fixture.operator_key,
+            "GET",
+            format!("{SERVER_PATH}/config"),
+            None,
+            200,
+        ),
         (
             &fixture.operator_key,
             "GET",
@@ -374,8 +407,20 @@ async fn check_endpoint_statuses(fixture: &PowerDnsFixture, zone: &str) {
         (&fixture.operator_key, "GET", format!("{zone}/export"), None, 200),
         (&fixture.operator_key, "PUT", format!("{zone}/notify"), None, 200),
         (&fixture.viewer_key, "PUT", format!("{zone}/notify"), None, 403),
-        (&fixture.operator_key, "GET", format!("{zone}/metadata"), None, 200),
-        (&fixture.operator_key, "GET", format!("{zone}/cryptokeys"), None, 200),
+        (
+            &fixture.operator_key,
+            "GET",
+            format!("{zone}/metadata"),
+            None,
+            200,
+        ),
+        (
+            &fixture.operator_key,
+            "GET",
+            format!("{zone}/cryptokeys"),
+            None,
+            200,
+        ),
         (&fixture.viewer_key, "GET", zone.to_owned(), None, 200),
         (
             &fixture.viewer_key,
@@ -391,7 +436,13 @@ async fn check_endpoint_statuses(fixture: &PowerDnsFixture, zone: &str) {
             Some(json!({"rrsets": []})),
             204,
         ),
-        (&fixture.operator_key, "PATCH", zone.to_owned(), Some(json!({})), 422),
+        (
+            &fixture.operator_key,
+            "PATCH",
+            zone.to_owned(),
+            Some(json!({})),
+            422,
+        ),
     ] {
         let (status, reply) = fixture.call(key, method, &path, body).await;
         assert_eq!(status, expected_status, "{method} {path}: {reply}");
@@ -467,7 +518,9 @@ async fn octodns_creates_and_changes_a_zone_of_2000_names() {
         return;
     }
     let Some(octodns) = octodns() else { return };
-    let Some(fixture) = PowerDnsFixture::new().await else { return };
+    let Some(fixture) = PowerDnsFixture::new().await else {
+        return;
+    };
     let key = "A".repeat(400);
     for (network, server) in [("10.1", "ns2"), ("10.2", "ns3")] {
         let mut records = format!(
@@ -519,7 +572,9 @@ async fn octodns_creates_and_changes_a_zone_of_2000_names() {
 #[tokio::test(flavor = "multi_thread")]
 async fn octodns_syncs_a_zone_with_its_files() {
     let Some(octodns) = octodns() else { return };
-    let Some(fixture) = PowerDnsFixture::new().await else { return };
+    let Some(fixture) = PowerDnsFixture::new().await else {
+        return;
+    };
     let vm = PublishedName {
         project: "p".parse().unwrap(),
         name: "vm".parse().unwrap(),
@@ -528,7 +583,12 @@ async fn octodns_syncs_a_zone_with_its_files() {
         ttl_s: 30,
         network: 0,
     };
-    fixture.cluster.store.put(vm.key(), vm.value().unwrap()).await.unwrap();
+    fixture
+        .cluster
+        .store
+        .put(vm.key(), vm.value().unwrap())
+        .await
+        .unwrap();
     let sync = |records: &str| sync(&fixture, &octodns, ZONE, records);
     let records = "---\nwww:\n  - type: A\n    values: [192.0.2.1, 192.0.2.2]\n  - type: TXT\n    value: v=spf1 -all\n\
                    mail:\n  type: MX\n  value: {exchange: www.p.hearth.internal., preference: 10}\n\

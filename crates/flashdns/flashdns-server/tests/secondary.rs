@@ -9,7 +9,7 @@ use std::{
 };
 
 use crate::common;
-use crate::common::{TestCluster, WAIT_TIMEOUT, RunningServer, dig, dig_until, installed, skip};
+use crate::common::{RunningServer, TestCluster, WAIT_TIMEOUT, dig, dig_until, installed, skip};
 use crate::primaries::{KNOT_CATALOG, Primary, zones};
 use crate::secondaries;
 use crate::secondaries::{ServerKind, records};
@@ -83,9 +83,15 @@ impl SecondaryFixture {
         wait::until_async(&format!("{zone} matches the primary"), WAIT_TIMEOUT, async || {
             let primary_records = records(primary.server.address, zone, &["-y", primary.key()]);
             let local_records = records(self.server.dns, zone, &[]);
-            wait::require(primary_records == local_records && local_records.len() > 2, || {
-                format!("{local_records:?}, not {primary_records:?}\n{}", primary.server.log())
-            })
+            wait::require(
+                primary_records == local_records && local_records.len() > 2,
+                || {
+                    format!(
+                        "{local_records:?}, not {primary_records:?}\n{}",
+                        primary.server.log()
+                    )
+                },
+            )
         })
         .await;
     }
@@ -93,7 +99,10 @@ impl SecondaryFixture {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn secondary_zones_follow_their_primaries_and_expire() {
-    let kinds: Vec<ServerKind> = ServerKind::ALL.into_iter().filter(|kind| kind.is_installed()).collect();
+    let kinds: Vec<ServerKind> = ServerKind::ALL
+        .into_iter()
+        .filter(|kind| kind.is_installed())
+        .collect();
     let Some(fixture) = SecondaryFixture::new().await else {
         return;
     };
@@ -184,11 +193,16 @@ async fn secondary_zones_follow_their_primaries_and_expire() {
             answer.answer.iter().any(|line| line.ends_with("192.0.2.3"))
         })
         .await;
-        dig_until(server.dns, &[&short_lived, "SOA"], |answer| answer.status == "REFUSED").await;
+        dig_until(server.dns, &[&short_lived, "SOA"], |answer| {
+            answer.status == "REFUSED"
+        })
+        .await;
     }
     for zone in kinds.iter().flat_map(|kind| zones(*kind)) {
         let path = format!("/v1/zones/{zone}");
-        let deletion = server.call(&cluster.pki, "DELETE", &path, Some(&root_token), None).await;
+        let deletion = server
+            .call(&cluster.pki, "DELETE", &path, Some(&root_token), None)
+            .await;
         assert_eq!(deletion.0, 204, "{}", deletion.1);
         assert_eq!(dig(server.dns, &[&zone, "SOA"]).status, "REFUSED");
     }
@@ -225,7 +239,10 @@ async fn invalid_secondary_zones_and_failed_transfers_are_reported() {
         ),
     ] {
         let (status, text) = fixture.call("POST", "/v1/zones", Some(zone)).await;
-        assert!(status == 400 && text.contains(expected_message), "{status} {text}");
+        assert!(
+            status == 400 && text.contains(expected_message),
+            "{status} {text}"
+        );
     }
     // The zone list reports an unreachable primary.
     let zone = json!({"name": "a.example", "primaries": ["127.0.0.1:1"]});
@@ -316,12 +333,17 @@ async fn recreated_zone_is_transferred_again_and_newest_primary_wins() {
     };
     let define = async |zone: &str, primaries: &[SocketAddr]| {
         let value = json!({"version": 1, "primaries": primaries, "key": null}).to_string();
-        cluster.store
+        cluster
+            .store
             .put(format!("/flashdns/v1/secondary/{zone}."), value)
             .await
             .unwrap();
     };
-    define("again.example", &[serve_one_zone("again.example", 7, "192.0.2.1")]).await;
+    define(
+        "again.example",
+        &[serve_one_zone("again.example", 7, "192.0.2.1")],
+    )
+    .await;
     // The first primary has an old serial, and keeps reporting that nothing has changed.
     let two_primaries = [
         serve_one_zone("both.example", 7, "192.0.2.1"),
@@ -334,11 +356,16 @@ async fn recreated_zone_is_transferred_again_and_newest_primary_wins() {
     server.stop().await;
     // While the server is down, delete the zone and create it again with a primary that has different data
     // under the same serial.
-    cluster.store
+    cluster
+        .store
         .delete("/flashdns/v1/secondary/again.example.")
         .await
         .unwrap();
-    define("again.example", &[serve_one_zone("again.example", 7, "192.0.2.2")]).await;
+    define(
+        "again.example",
+        &[serve_one_zone("again.example", 7, "192.0.2.2")],
+    )
+    .await;
     let server = cluster.serve().await;
     dig_until(server.dns, &["www.again.example", "A"], has_address("192.0.2.2")).await;
     server.stop().await;
@@ -381,7 +408,9 @@ async fn catalog_members_are_transferred() {
     let www = format!("www.{zone}");
     dig_until(server.dns, &[&www, "A"], |answer| answer.answer.len() == 1).await;
     let path = format!("/v1/zones/{KNOT_CATALOG}");
-    let deletion = server.call(&cluster.pki, "DELETE", &path, Some(&root_token), None).await;
+    let deletion = server
+        .call(&cluster.pki, "DELETE", &path, Some(&root_token), None)
+        .await;
     assert_eq!(deletion.0, 204, "{}", deletion.1);
     dig_until(server.dns, &[&www, "A"], |answer| answer.status == "REFUSED").await;
     server.stop().await;
@@ -519,7 +548,10 @@ async fn large_catalog_loads_despite_a_silent_primary_and_reports_excluded_membe
         .serve_config(&fixture.config, Some(fixture.iam.authorizer()))
         .await;
     common::wait_for_zones("from disk", fixture.server.dns, &members);
-    assert_eq!(fixture.call("DELETE", "/v1/zones/catalog.test", None).await.0, 204);
+    assert_eq!(
+        fixture.call("DELETE", "/v1/zones/catalog.test", None).await.0,
+        204
+    );
     dig_until(fixture.server.dns, &["corp.test", "SOA"], |answer| {
         answer.status == "REFUSED"
     })

@@ -10,7 +10,7 @@ use std::{
 use test_env::wait;
 
 use crate::common;
-use crate::common::{TestCluster, Proxy, RunningServer, dig_until, installed, skip};
+use crate::common::{Proxy, RunningServer, TestCluster, dig_until, installed, skip};
 
 /// The time within which a change must be visible, according to docs/benchmarks.md.
 const MAX_PROPAGATION_DELAY: Duration = Duration::from_millis(100);
@@ -38,7 +38,10 @@ async fn vm_names_are_served_until_they_are_unpublished() {
         a_answer.status == "NOERROR"
     })
     .await;
-    assert_eq!(a_answer.answer, ["Web.Default.hearth.internal. 30 IN A 10.77.0.5"]);
+    assert_eq!(
+        a_answer.answer,
+        ["Web.Default.hearth.internal. 30 IN A 10.77.0.5"]
+    );
     let aaaa = server.dig(&["web.default.hearth.internal", "AAAA", "+tcp"]);
     assert_eq!(
         aaaa.answer,
@@ -101,7 +104,9 @@ async fn vm_names_are_served_until_they_are_unpublished() {
 /// `./test --full` makes enough writes for a meaningful p99.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_is_visible_on_every_server_within_100_ms() {
-    let Some(cluster) = TestCluster::with_members(3) else { return };
+    let Some(cluster) = TestCluster::with_members(3) else {
+        return;
+    };
     cluster.wait_until_ready().await;
     let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
     let mut servers = Vec::new();
@@ -141,7 +146,11 @@ async fn a_change_is_visible_on_every_server_within_100_ms() {
         delays.len()
     );
     // Only the median is asserted, because other tests may be loading the host.
-    assert!(percentile(50) < MAX_PROPAGATION_DELAY, "median {:?}", percentile(50));
+    assert!(
+        percentile(50) < MAX_PROPAGATION_DELAY,
+        "median {:?}",
+        percentile(50)
+    );
     for server in servers {
         server.stop().await;
     }
@@ -168,7 +177,9 @@ fn query_rcode(socket: &UdpSocket, name: &str) -> u8 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restart_without_chainfire_serves_the_saved_state() {
-    let Some(mut cluster) = TestCluster::new() else { return };
+    let Some(mut cluster) = TestCluster::new() else {
+        return;
+    };
     cluster.wait_until_ready().await;
     cluster.publish("web", &["10.77.0.5"]).await;
     let server = cluster.serve().await;
@@ -206,7 +217,9 @@ async fn restart_without_chainfire_serves_the_saved_state() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_crash_saved_state_is_served_only_if_chainfire_is_unreachable() {
-    let Some(mut cluster) = TestCluster::new() else { return };
+    let Some(mut cluster) = TestCluster::new() else {
+        return;
+    };
     cluster.wait_until_ready().await;
     cluster.publish("web", &["10.77.0.5"]).await;
     let args = ["web.default.hearth.internal", "A"];
@@ -270,10 +283,16 @@ async fn state_is_resynced_after_an_outage_with_compaction() {
     let removed = cluster.publish("goes", &["10.77.0.2"]).await;
     let proxy = Proxy::start(cluster.chainfire.all[0].client_port()).await;
     let server = cluster
-        .serve_config(&cluster.config_via(cluster.data.path().to_owned(), proxy.port), None)
+        .serve_config(
+            &cluster.config_via(cluster.data.path().to_owned(), proxy.port),
+            None,
+        )
         .await;
     let fqdn = |name: &str| format!("{name}.default.hearth.internal");
-    dig_until(server.dns, &[&fqdn("goes"), "A"], |answer| answer.answer.len() == 1).await;
+    dig_until(server.dns, &[&fqdn("goes"), "A"], |answer| {
+        answer.answer.len() == 1
+    })
+    .await;
 
     proxy.set_connected(false);
     cluster.store.delete(removed.key()).await.unwrap();
@@ -289,11 +308,17 @@ async fn state_is_resynced_after_an_outage_with_compaction() {
     );
 
     proxy.set_connected(true);
-    dig_until(server.dns, &[&fqdn("comes"), "A"], |answer| answer.answer.len() == 1).await;
+    dig_until(server.dns, &[&fqdn("comes"), "A"], |answer| {
+        answer.answer.len() == 1
+    })
+    .await;
     assert_eq!(server.dig(&[&fqdn("goes"), "A"]).status, "NXDOMAIN");
     assert_eq!(server.dig(&["-x", "10.77.0.2"]).status, "NXDOMAIN");
     assert_eq!(server.dig(&["-x", "10.77.0.1"]).status, "NXDOMAIN");
-    assert_eq!(server.dig(&[&fqdn("stays"), "A", "+short"]).text.trim(), "10.77.0.4");
+    assert_eq!(
+        server.dig(&[&fqdn("stays"), "A", "+short"]).text.trim(),
+        "10.77.0.4"
+    );
     wait_for_feeds(&server, &cluster, 2).await;
     // A period without changes must not be mistaken for a lost connection to Chainfire.
     tokio::time::sleep(Duration::from_secs(12)).await;
@@ -346,7 +371,11 @@ async fn query_counters_match_the_queries_sent() {
         ("transport=\"udp\",rcode=\"NXDOMAIN\",type=\"A\"", 500),
         ("transport=\"tcp\",rcode=\"NOERROR\",type=\"A\"", 300),
     ] {
-        assert_eq!(server.metric(&cluster.pki, &metric(labels)).await, sent, "{labels}");
+        assert_eq!(
+            server.metric(&cluster.pki, &metric(labels)).await,
+            sent,
+            "{labels}"
+        );
     }
     assert_eq!(server.get(&cluster.pki, "/readyz").await, "ok\n");
     server.stop().await;

@@ -56,7 +56,11 @@ async fn tcp_queries_are_reassembled_and_invalid_streams_are_closed() {
     let first = read_reply(&mut slow_client).unwrap();
     assert_eq!((first[3] & 0xf, &first[..2]), (0, &[0x12, 0x34][..]));
     slow_client.write_all(&framed(&soa_query())).unwrap();
-    assert_eq!(read_reply(&mut slow_client).unwrap(), first, "the connection stays open");
+    assert_eq!(
+        read_reply(&mut slow_client).unwrap(),
+        first,
+        "the connection stays open"
+    );
 
     for invalid_input in [
         &[0, 0][..],
@@ -89,7 +93,9 @@ async fn greedy_clients_do_not_starve_others() {
 
     // A client that sends queries and never reads the replies.
     let mut non_reader = connect(server.dns);
-    non_reader.set_write_timeout(Some(Duration::from_millis(500))).unwrap();
+    non_reader
+        .set_write_timeout(Some(Duration::from_millis(500)))
+        .unwrap();
     let queries = framed(&soa_query()).repeat(2000);
     while non_reader.write_all(&queries).is_ok() {}
 

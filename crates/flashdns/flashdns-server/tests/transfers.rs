@@ -8,9 +8,9 @@ use std::{
 };
 
 use crate::common;
-use crate::common::{DigOutput, TestCluster, TestRng, WAIT_TIMEOUT, RunningServer, dig_until};
+use crate::common::{DigOutput, RunningServer, TestCluster, TestRng, WAIT_TIMEOUT, dig_until};
 use crate::secondaries;
-use crate::secondaries::{ServerKind, PrimaryConfig, PeerServer, records};
+use crate::secondaries::{PeerServer, PrimaryConfig, ServerKind, records};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use flashdns_core::tsig::{Algorithm, Key, Signer};
 use flashdns_server::Config;
@@ -41,7 +41,12 @@ impl TransferFixture {
         Some(Self::on_cluster(TestCluster::new()?, notify, networks, catalog).await)
     }
 
-    async fn on_cluster(cluster: TestCluster, notify: &[SocketAddr], networks: &[&str], catalog: Option<&str>) -> Self {
+    async fn on_cluster(
+        cluster: TestCluster,
+        notify: &[SocketAddr],
+        networks: &[&str],
+        catalog: Option<&str>,
+    ) -> Self {
         cluster.wait_until_ready().await;
         let iam = TestWorld::new().unwrap();
         let project_node = Node::Project(iam.project("p").unwrap());
@@ -76,9 +81,13 @@ impl TransferFixture {
     /// Sends a request as the administrator, retrying while Chainfire is unavailable. Returns the status.
     async fn call_with_retry(&self, method: &str, path: &str, body: Option<Value>) -> u16 {
         wait::until_async(&format!("{method} {path}"), WAIT_TIMEOUT, async || {
-            let call = self
-                .server
-                .call(&self.cluster.pki, method, path, Some(&self.root_token), body.clone());
+            let call = self.server.call(
+                &self.cluster.pki,
+                method,
+                path,
+                Some(&self.root_token),
+                body.clone(),
+            );
             let (status, text) = call.await;
             wait::require(status < 500, || format!("{status} {text}")).map(|()| status)
         })
@@ -89,7 +98,9 @@ impl TransferFixture {
     async fn restart(self, while_stopped: impl AsyncFnOnce(&TestCluster)) -> Self {
         self.server.stop().await;
         while_stopped(&self.cluster).await;
-        let server = self.cluster.serve_config(&self.config, Some(self.authorizer.clone()));
+        let server = self
+            .cluster
+            .serve_config(&self.config, Some(self.authorizer.clone()));
         let server = server.await;
         Self { server, ..self }
     }
@@ -165,7 +176,9 @@ async fn transfer_requires_a_valid_signature_from_a_transfer_key() {
             "{algorithm}:{name}:{}",
             "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA="
         );
-        let answer = fixture.dig(&["www.hearth.internal", "A", "-y", &wrong_secret]).text;
+        let answer = fixture
+            .dig(&["www.hearth.internal", "A", "-y", &wrong_secret])
+            .text;
         assert!(
             answer.contains("BADSIG") || answer.contains("NOTAUTH"),
             "{answer}"
@@ -177,7 +190,8 @@ async fn transfer_requires_a_valid_signature_from_a_transfer_key() {
         let secret = STANDARD.decode(&secret).unwrap();
         let algorithm = Algorithm::from_name(algorithm).unwrap();
         let key = Arc::new(Key::new(name.parse().unwrap(), algorithm, &secret));
-        let mut stale_query = b"\xbe\xef\x01\0\0\x01\0\0\0\0\0\0\x06hearth\x08internal\0\0\x06\0\x01".to_vec();
+        let mut stale_query =
+            b"\xbe\xef\x01\0\0\x01\0\0\0\0\0\0\x06hearth\x08internal\0\0\x06\0\x01".to_vec();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
         Signer::request(key).sign(&mut stale_query, now - 3600);
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -199,7 +213,9 @@ async fn transfer_requires_a_valid_signature_from_a_transfer_key() {
     assert!(fixture.dig(&[DOMAIN, "AXFR"]).text.contains("Transfer failed"));
 
     // A key without the transfer permission cannot transfer, and an operator cannot create a key that has it.
-    let secret = fixture.create_key(&fixture.operator_token, json!({"name": "plain."})).await;
+    let secret = fixture
+        .create_key(&fixture.operator_token, json!({"name": "plain."}))
+        .await;
     let plain = format!("hmac-sha256:plain.:{secret}");
     assert!(
         fixture
@@ -215,7 +231,12 @@ async fn transfer_requires_a_valid_signature_from_a_transfer_key() {
         1
     );
     let transfer_key = Some(json!({"name": "greedy.", "transfer": true}));
-    assert_eq!(call("POST", "/v1/keys", &fixture.operator_token, transfer_key).await.0, 403);
+    assert_eq!(
+        call("POST", "/v1/keys", &fixture.operator_token, transfer_key)
+            .await
+            .0,
+        403
+    );
     for (key, expected_message) in [
         (json!({"name": "a."}), "already"),
         (
@@ -228,7 +249,10 @@ async fn transfer_requires_a_valid_signature_from_a_transfer_key() {
         (json!({"name": "."}), "needs a name"),
     ] {
         let (status, text) = call("POST", "/v1/keys", &fixture.root_token, Some(key)).await;
-        assert!(status >= 400 && text.contains(expected_message), "{status} {text}");
+        assert!(
+            status >= 400 && text.contains(expected_message),
+            "{status} {text}"
+        );
     }
 
     // Secrets are stored encrypted, and an operator sees only their own keys.
@@ -246,9 +270,16 @@ async fn transfer_requires_a_valid_signature_from_a_transfer_key() {
     assert!(!text.contains(&secret));
     let (_, text) = call("GET", "/v1/keys", &fixture.root_token, None).await;
     assert!(text.contains("b.example.") && text.contains("plain."), "{text}");
-    assert_eq!(call("DELETE", "/v1/keys/a.", &fixture.operator_token, None).await.0, 404);
     assert_eq!(
-        call("DELETE", "/v1/keys/plain.", &fixture.operator_token, None).await.0,
+        call("DELETE", "/v1/keys/a.", &fixture.operator_token, None)
+            .await
+            .0,
+        404
+    );
+    assert_eq!(
+        call("DELETE", "/v1/keys/plain.", &fixture.operator_token, None)
+            .await
+            .0,
         204
     );
     let answer = fixture.dig(&["www.hearth.internal", "A", "-y", &plain]).text;
@@ -290,9 +321,11 @@ async fn allowed_network_gets_full_and_incremental_transfers() {
     );
 
     fixture.cluster.publish("db", &["10.77.0.6"]).await;
-    dig_until(fixture.server.dns, &["db.default.hearth.internal", "A"], |answer| {
-        answer.answer.len() == 1
-    })
+    dig_until(
+        fixture.server.dns,
+        &["db.default.hearth.internal", "A"],
+        |answer| answer.answer.len() == 1,
+    )
     .await;
     let new_serial = fixture.serial(DOMAIN);
     let ixfr_query = format!("IXFR={old_serial}");
@@ -301,7 +334,10 @@ async fn allowed_network_gets_full_and_incremental_transfers() {
     let soas = lines.iter().filter(|line| line.contains("SOA")).count();
     assert_eq!((lines.len(), soas), (5, 4), "{changes}");
     // A client with the current serial, or a newer one, gets only the SOA.
-    for serial in [new_serial.parse::<u32>().unwrap(), new_serial.parse::<u32>().unwrap() + 5] {
+    for serial in [
+        new_serial.parse::<u32>().unwrap(),
+        new_serial.parse::<u32>().unwrap() + 5,
+    ] {
         let current = fixture
             .dig(&[DOMAIN, &format!("IXFR={serial}"), "+noall", "+answer"])
             .text;
@@ -318,7 +354,9 @@ async fn allowed_network_gets_full_and_incremental_transfers() {
         assert!(fixture.dig(&[zone, "AXFR"]).text.contains("Transfer failed"));
     }
     // IXFR over UDP is answered with only the SOA.
-    let udp = fixture.dig(&[DOMAIN, &ixfr_query, "+notcp", "+noall", "+answer"]).text;
+    let udp = fixture
+        .dig(&[DOMAIN, &ixfr_query, "+notcp", "+noall", "+answer"])
+        .text;
     assert!(
         udp.lines().filter(|line| line.contains("SOA")).count() >= 1,
         "{udp}"
@@ -328,7 +366,11 @@ async fn allowed_network_gets_full_and_incremental_transfers() {
 
 /// Returns the records of an incremental transfer, in order.
 fn ixfr_records(server: SocketAddr, zone: &str, from_serial: &str) -> Vec<String> {
-    let text = common::dig(server, &[zone, &format!("IXFR={from_serial}"), "+noall", "+answer"]).text;
+    let text = common::dig(
+        server,
+        &[zone, &format!("IXFR={from_serial}"), "+noall", "+answer"],
+    )
+    .text;
     let lines = text.lines().filter(|line| !line.starts_with(';'));
     lines.map(str::to_owned).collect()
 }
@@ -391,8 +433,16 @@ async fn ixfr_covers_changes_made_before_the_server_started() {
     for zone in [DOMAIN, REVERSE] {
         for (serial, expected_count) in [(&first, 11), (&second, 8), (&third, 5)] {
             let transferred = ixfr_records(new_server.dns, zone, serial);
-            assert_eq!(transferred.len(), expected_count, "{zone} {serial}: {transferred:?}");
-            assert_eq!(ixfr_records(fixture.server.dns, zone, serial), transferred, "{zone} {serial}");
+            assert_eq!(
+                transferred.len(),
+                expected_count,
+                "{zone} {serial}: {transferred:?}"
+            );
+            assert_eq!(
+                ixfr_records(fixture.server.dns, zone, serial),
+                transferred,
+                "{zone} {serial}"
+            );
         }
     }
     new_server.stop().await;
@@ -482,9 +532,14 @@ async fn transfer_counts(fixture: &TransferFixture, server: &PeerServer) -> (u64
 
 #[tokio::test(flavor = "multi_thread")]
 async fn secondaries_follow_random_edits_incrementally() {
-    let kinds: Vec<ServerKind> = ServerKind::ALL.into_iter().filter(|kind| kind.is_installed()).collect();
+    let kinds: Vec<ServerKind> = ServerKind::ALL
+        .into_iter()
+        .filter(|kind| kind.is_installed())
+        .collect();
     let addresses: Vec<SocketAddr> = kinds.iter().map(|_| secondaries::free_address()).collect();
-    let Some(cluster) = TestCluster::with_members(3) else { return };
+    let Some(cluster) = TestCluster::with_members(3) else {
+        return;
+    };
     let mut fixture = TransferFixture::on_cluster(cluster, &addresses, &["127.0.0.0/8"], None).await;
     let mut kills = 0;
     let mut rng = TestRng::new();
@@ -513,7 +568,11 @@ async fn secondaries_follow_random_edits_incrementally() {
     let mut permanent_records = Vec::new();
     for round in 0..edits {
         if round % EDITS_PER_LEADER_KILL == EDITS_PER_LEADER_KILL / 2 {
-            fixture.cluster.chainfire.restart_leader(&fixture.cluster.store).await;
+            fixture
+                .cluster
+                .chainfire
+                .restart_leader(&fixture.cluster.store)
+                .await;
             kills += 1;
         }
         random_edit(&fixture, &mut rng).await;
@@ -556,7 +615,10 @@ async fn secondaries_follow_random_edits_incrementally() {
         })
         .await;
     let late = format!("late.default.{DOMAIN}");
-    dig_until(fixture.server.dns, &[&late, "A"], |answer| answer.answer.len() == 1).await;
+    dig_until(fixture.server.dns, &[&late, "A"], |answer| {
+        answer.answer.len() == 1
+    })
+    .await;
     wait_until_in_sync(&fixture, &servers);
     for server in &servers {
         let (incremental, full) = transfer_counts(&fixture, server).await;
@@ -578,9 +640,11 @@ async fn secondaries_load_the_zones_in_the_catalog() {
     let kinds = [ServerKind::Knot, ServerKind::Bind]
         .into_iter()
         .filter(|kind| kind.is_installed());
-    let servers: Vec<(ServerKind, SocketAddr)> = kinds.map(|kind| (kind, secondaries::free_address())).collect();
+    let servers: Vec<(ServerKind, SocketAddr)> =
+        kinds.map(|kind| (kind, secondaries::free_address())).collect();
     let addresses: Vec<SocketAddr> = servers.iter().map(|(_, address)| *address).collect();
-    let Some(mut fixture) = TransferFixture::with_catalog(&addresses, &["127.0.0.0/8"], Some(CATALOG)).await else {
+    let Some(mut fixture) = TransferFixture::with_catalog(&addresses, &["127.0.0.0/8"], Some(CATALOG)).await
+    else {
         return;
     };
     let zone = records(fixture.server.dns, CATALOG, &[]);

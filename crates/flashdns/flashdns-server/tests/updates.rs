@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use crate::common::{TestCluster, RunningServer, dig_until, installed, nsupdate, skip};
+use crate::common::{RunningServer, TestCluster, dig_until, installed, nsupdate, skip};
 use iam_client::{Node, Role, testing::TestWorld};
 use serde_json::{Value, json};
 
@@ -85,15 +85,19 @@ impl UpdateFixture {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nsupdate_is_limited_to_the_principals_permissions() {
-    let Some(fixture) = UpdateFixture::new().await else { return };
+    let Some(fixture) = UpdateFixture::new().await else {
+        return;
+    };
     let operator_key = fixture.create_key(&fixture.operator_token, "operator.").await;
     let root_key = fixture.create_key(&fixture.root_token, "root.").await;
     let viewer_key = fixture.create_key(&fixture.viewer_token, "viewer.").await;
     let fqdn = |name: &str| format!("{name}.p.hearth.internal.");
     fixture.cluster.publish("vm", &["10.77.0.9"]).await;
-    dig_until(fixture.server.dns, &["vm.default.hearth.internal", "A"], |answer| {
-        answer.answer.len() == 1
-    })
+    dig_until(
+        fixture.server.dns,
+        &["vm.default.hearth.internal", "A"],
+        |answer| answer.answer.len() == 1,
+    )
     .await;
     // The cases run in order. Each has a key, whether to use TCP, a script, and the expected error (empty for
     // success).
@@ -277,19 +281,30 @@ async fn nsupdate_is_limited_to_the_principals_permissions() {
             "{zone}\nupdate delete {www} A\nupdate add {www} 7 A 192.0.2.77\nupdate add {www} 7 AAAA ::1"
         ),
     ] {
-        assert_eq!(fixture.update(Some(&operator_key), false, &script), "", "{script}");
+        assert_eq!(
+            fixture.update(Some(&operator_key), false, &script),
+            "",
+            "{script}"
+        );
     }
     assert_eq!(
         fixture.answers(&["www.p.hearth.internal", "A"]),
         ["www.p.hearth.internal. 7 IN A 192.0.2.77"]
     );
     for name in ["txt", "new"] {
-        assert_eq!(fixture.server.dig(&[&fqdn(name), "TXT"]).status, "NXDOMAIN", "{name}");
+        assert_eq!(
+            fixture.server.dig(&[&fqdn(name), "TXT"]).status,
+            "NXDOMAIN",
+            "{name}"
+        );
     }
     let many_adds: String = (0..120)
         .map(|n| format!("\nupdate add n{n}.{} 60 A 192.0.2.1", fqdn("m")))
         .collect();
-    assert_eq!(fixture.update(Some(&operator_key), true, &format!("{zone}{many_adds}")), "");
+    assert_eq!(
+        fixture.update(Some(&operator_key), true, &format!("{zone}{many_adds}")),
+        ""
+    );
     assert_eq!(fixture.answers(&["n119.m.p.hearth.internal", "A"]).len(), 1);
     let larger_script = format!("{zone}{many_adds}\nupdate add last.{} 60 A 192.0.2.1", fqdn("m"));
     assert_eq!(fixture.update(Some(&operator_key), true, &larger_script), "");
@@ -316,7 +331,9 @@ async fn nsupdate_is_limited_to_the_principals_permissions() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn malformed_updates_change_nothing_and_do_not_crash_the_server() {
-    let Some(fixture) = UpdateFixture::new().await else { return };
+    let Some(fixture) = UpdateFixture::new().await else {
+        return;
+    };
     let key = fixture.create_key(&fixture.root_token, "root.").await;
     assert_eq!(
         fixture.update(Some(&key), false, "update add a.hearth.internal. 60 A 192.0.2.1"),
@@ -370,7 +387,9 @@ async fn malformed_updates_change_nothing_and_do_not_crash_the_server() {
 /// lower-case letters.
 #[tokio::test(flavor = "multi_thread")]
 async fn names_in_record_data_compare_without_case_and_numbers_exactly() {
-    let Some(fixture) = UpdateFixture::new().await else { return };
+    let Some(fixture) = UpdateFixture::new().await else {
+        return;
+    };
     let key = fixture.create_key(&fixture.operator_token, "operator.").await;
     let name = "app.p.hearth.internal.";
     let update = |lines: &str| {
@@ -423,7 +442,13 @@ async fn names_in_record_data_compare_without_case_and_numbers_exactly() {
     let call = async |method: &str, path: &str, body: Option<Value>| {
         fixture
             .server
-            .call(&fixture.cluster.pki, method, path, Some(&fixture.operator_token), body)
+            .call(
+                &fixture.cluster.pki,
+                method,
+                path,
+                Some(&fixture.operator_token),
+                body,
+            )
             .await
             .0
     };

@@ -45,7 +45,11 @@ impl KindlingClient {
         Self::with_tls(url, tls, Some(token))
     }
 
-    pub(crate) fn with_tls(url: &str, tls: rustls::ClientConfig, token: Option<&str>) -> Result<Self, RestError> {
+    pub(crate) fn with_tls(
+        url: &str,
+        tls: rustls::ClientConfig,
+        token: Option<&str>,
+    ) -> Result<Self, RestError> {
         let rest = RestClient::new(KINDLING, url, tls, token, CALL_TIMEOUT)?.with_tolerance(crate::TOLERANCE);
         Ok(Self {
             rest,

@@ -10,7 +10,7 @@ use hearth_disk::durable;
 use kindling_client::manifest::{INITRD, KERNEL};
 
 use crate::host::LocalDisk;
-use crate::program::{run, path_arg};
+use crate::program::{path_arg, run};
 use crate::storage::partition_device;
 
 /// Mount point of the boot partition that is being written.
@@ -59,7 +59,10 @@ pub(crate) fn install(local_disk: &LocalDisk, files: &Path, image: &str, argumen
 
 /// Adds UEFI boot entries. Most firmware boots a disk without one, and some cannot store one, so a failure is a warning.
 pub(crate) fn add_entries(disks: &[LocalDisk]) -> String {
-    let devices: Vec<String> = disks.iter().map(|local_disk| path_arg(&local_disk.device)).collect();
+    let devices: Vec<String> = disks
+        .iter()
+        .map(|local_disk| path_arg(&local_disk.device))
+        .collect();
     let devices: Vec<&str> = devices.iter().map(String::as_str).collect();
     run("add-boot-entry", &devices, "").unwrap_or_else(|error| format!("warning: {error:#}"))
 }

@@ -121,7 +121,10 @@ mod tests {
             return;
         };
         let device = scenario.dir().join("disk");
-        File::create(&device).unwrap().set_len(4 * END_REGION_BYTES).unwrap();
+        File::create(&device)
+            .unwrap()
+            .set_len(4 * END_REGION_BYTES)
+            .unwrap();
         scenario.assume_durable();
         save_secret(&device, "secret").unwrap();
         scenario.acknowledge("remember");

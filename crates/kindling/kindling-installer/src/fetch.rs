@@ -63,7 +63,12 @@ struct PartialDownload {
 }
 
 /// Downloads one file to `path`, resuming after broken connections, and checks its hash.
-async fn download_artifact(kindling: &KindlingClient, order: &Order, artifact: &Artifact, path: &Path) -> Result<()> {
+async fn download_artifact(
+    kindling: &KindlingClient,
+    order: &Order,
+    artifact: &Artifact,
+    path: &Path,
+) -> Result<()> {
     let name = &artifact.name;
     let file = File::create(path).with_context(|| format!("cannot make `{}`", path.display()))?;
     let mut partial = PartialDownload {
@@ -148,7 +153,11 @@ mod tests {
                     }
                 }
                 let rest = &files[&path][offset..];
-                let status = if offset > 0 { "206 Partial Content" } else { "200 OK" };
+                let status = if offset > 0 {
+                    "206 Partial Content"
+                } else {
+                    "200 OK"
+                };
                 let head = format!(
                     "HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n",
                     rest.len()
@@ -201,7 +210,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (files, key) = signed_files();
         let order = order(serve(files.clone(), 2500), key);
-        let log = download_all(&client(dir.path()), &order, dir.path()).await.unwrap();
+        let log = download_all(&client(dir.path()), &order, dir.path())
+            .await
+            .unwrap();
         assert!(log.contains("kernel: 6000 bytes"), "{log}");
         for name in ARTIFACTS {
             assert_eq!(std::fs::read(dir.path().join(name)).unwrap(), files[name]);

@@ -57,7 +57,10 @@ fn read_serial(dir: &Path) -> String {
         read_attribute(&dir.join("wwid")),
         read_attribute(&dir.join("device/wwid")),
     ];
-    candidates.into_iter().find(|text| !text.is_empty()).unwrap_or_default()
+    candidates
+        .into_iter()
+        .find(|text| !text.is_empty())
+        .unwrap_or_default()
 }
 
 impl Host {
@@ -87,7 +90,10 @@ impl Host {
         // The namespaces of an NVMe drive share its serial number, and some disks have none. Identify such
         // disks by their WWID, or failing that, by their bus path.
         for fallback in [Self::wwid, Self::bus_path] {
-            let serials: Vec<String> = disks.iter().map(|local_disk| local_disk.disk.serial.clone()).collect();
+            let serials: Vec<String> = disks
+                .iter()
+                .map(|local_disk| local_disk.disk.serial.clone())
+                .collect();
             for LocalDisk { disk, .. } in &mut disks {
                 if disk.serial.is_empty()
                     || serials.iter().filter(|serial| **serial == disk.serial).count() > 1
@@ -140,7 +146,8 @@ impl Host {
     }
 
     fn wwid(&self, name: &str) -> Option<String> {
-        let files = ["wwid", "device/wwid"].map(|file| read_attribute(&self.sys.join("block").join(name).join(file)));
+        let files =
+            ["wwid", "device/wwid"].map(|file| read_attribute(&self.sys.join("block").join(name).join(file)));
         files.into_iter().find(|wwid| !wwid.is_empty())
     }
 
@@ -185,7 +192,11 @@ impl Host {
         let is_fixed_disk = dir.join("device").exists() && read_attribute(&dir.join("removable")) != "1";
         // The kernel also lists the boot areas of flash cards and the individual paths of dual-port NVMe
         // drives as disks.
-        if !is_fixed_disk || sectors == 0 || name.contains("boot") || read_attribute(&dir.join("hidden")) == "1" {
+        if !is_fixed_disk
+            || sectors == 0
+            || name.contains("boot")
+            || read_attribute(&dir.join("hidden")) == "1"
+        {
             return None;
         }
         let device = self.dev.join(name);
@@ -227,7 +238,11 @@ impl Host {
             firmware: if self.is_uefi() { "uefi" } else { "bios" }.to_owned(),
             cpus: u32::try_from(cpus).unwrap_or(u32::MAX),
             memory_bytes: kib.unwrap_or(0) << 10,
-            disks: self.disks().into_iter().map(|local_disk| local_disk.disk).collect(),
+            disks: self
+                .disks()
+                .into_iter()
+                .map(|local_disk| local_disk.disk)
+                .collect(),
         }
     }
 }
@@ -266,7 +281,11 @@ pub(crate) mod tests {
         );
         let device = dir.path().join(sata).join("host6/target6:0:0/6:0:0:0");
         std::os::unix::fs::symlink(device, dir.path().join("sys/block/sda/device")).unwrap();
-        let serials: Vec<String> = host.disks().into_iter().map(|local_disk| local_disk.disk.serial).collect();
+        let serials: Vec<String> = host
+            .disks()
+            .into_iter()
+            .map(|local_disk| local_disk.disk.serial)
+            .collect();
         assert_eq!(serials, ["eui.01", "eui.02", "pci-0000:00:1f.2-2-0:0:0"]);
         let devices = host.devices(&host.facts().disks);
         assert_eq!(devices.ids_of("nvme0n2"), ["eui.02"]);

@@ -12,9 +12,9 @@ use kindling_client::metal::layout::Layout;
 use kindling_client::metal::{Claim, Order, Outcome, Report, Step};
 
 use crate::host::Host;
+use crate::retry::with_retries;
 use crate::storage::{Storage, find_by_serial};
 use crate::system::{self, System};
-use crate::retry::with_retries;
 use crate::{disk, fetch};
 
 /// The lease that the image's DHCP client obtained. Its address becomes the node's address, unless the layout
@@ -36,7 +36,10 @@ impl Installer<'_> {
     /// Runs all installation steps, from verifying the manifest to making the disks bootable.
     pub(crate) async fn install(&self, order: &Order, layout: &Layout) -> Result<()> {
         self.run_step(Step::Verify, async {
-            Ok(((), fetch::download_all(self.kindling, order, self.download_dir).await?))
+            Ok((
+                (),
+                fetch::download_all(self.kindling, order, self.download_dir).await?,
+            ))
         })
         .await?;
         let storage = self
@@ -65,7 +68,8 @@ impl Installer<'_> {
         self.run_step(Step::Copy, async { Ok(((), system.unpack()?)) })
             .await?;
         self.run_step(Step::Configure, async {
-            let lease = fs::read_to_string(DHCP_LEASE_FILE).with_context(|| format!("cannot read `{DHCP_LEASE_FILE}`"))?;
+            let lease = fs::read_to_string(DHCP_LEASE_FILE)
+                .with_context(|| format!("cannot read `{DHCP_LEASE_FILE}`"))?;
             let config_dir = system.configure(&lease, &format!("KINDLING={}\n", self.kindling_address))?;
             fs::write(config_dir.join(kindling_client::os::KEY_FILE), &order.key)?;
             // The join token is written last, to a file that only root can read.
@@ -78,8 +82,10 @@ impl Installer<'_> {
             Ok(((), system.make_bootable(&order.kernel_args, self.host.is_uefi())?))
         })
         .await?;
-        self.run_step(Step::Finish, async { Ok((system::unmount_all()?, String::new())) })
-            .await?;
+        self.run_step(Step::Finish, async {
+            Ok((system::unmount_all()?, String::new()))
+        })
+        .await?;
         // Remove the secret only after Kindling has recorded the last step. If power fails before that, the
         // machine needs the secret to authenticate again.
         storage.remove_secret()

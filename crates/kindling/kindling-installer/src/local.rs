@@ -143,11 +143,7 @@ fn install(host: &Host, args: &Install, command_line: &str) -> Result<()> {
         ),
     };
     ensure!(
-        args.domain.contains('.')
-            && args
-                .domain
-                .split('.')
-                .all(|label| label.parse::<Name>().is_ok()),
+        args.domain.contains('.') && args.domain.split('.').all(|label| label.parse::<Name>().is_ok()),
         "`{}` is not a domain name such as `hearth.internal`",
         args.domain
     );

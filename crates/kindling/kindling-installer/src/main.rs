@@ -43,10 +43,10 @@ mod host;
 mod install;
 mod local;
 mod program;
+mod retry;
 mod settings;
 mod storage;
 mod system;
-mod retry;
 
 use host::Host;
 use install::Installer;
@@ -115,7 +115,10 @@ async fn run(command_line: &Path) -> Result<()> {
     let host = Host::real();
     // An interrupted installation leaves its secret on the disks. Reusing the secret keeps the approval
     // valid.
-    let mut saved_secret = host.disks().iter().find_map(|local_disk| disk::read_secret(&local_disk.device));
+    let mut saved_secret = host
+        .disks()
+        .iter()
+        .find_map(|local_disk| disk::read_secret(&local_disk.device));
     let claim = Claim {
         machine: settings.machine.clone(),
         secret: saved_secret.clone().unwrap_or_else(new_secret),
@@ -213,7 +216,9 @@ async fn connect(settings: &Settings) -> Result<KindlingClient> {
     let authority = loop {
         match kindling_client::authority(&url, &settings.authority).await {
             Ok(authority) => break authority,
-            Err(error) if !has_printed_error => println!("hearth: {:#}; retrying", anyhow::Error::from(error)),
+            Err(error) if !has_printed_error => {
+                println!("hearth: {:#}; retrying", anyhow::Error::from(error))
+            }
             Err(_) => {}
         }
         has_printed_error = true;

@@ -8,8 +8,8 @@ use anyhow::{Context, Result, bail, ensure};
 use kindling_client::metal::layout::{Layout, RaidLevel};
 
 use crate::disk;
-use crate::host::{LocalDisk, Host};
-use crate::program::{run, path_arg};
+use crate::host::{Host, LocalDisk};
+use crate::program::{path_arg, run};
 
 /// How long to wait for the device files of new partitions.
 const DEVICE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -139,7 +139,8 @@ impl Storage {
 
     pub(crate) fn remove_secret(&self) -> Result<()> {
         for local_disk in self.volumes().flat_map(|volume| &volume.disks) {
-            disk::remove_secret(&local_disk.device).context("cannot remove the installer's secret from the disk")?;
+            disk::remove_secret(&local_disk.device)
+                .context("cannot remove the installer's secret from the disk")?;
         }
         Ok(())
     }
@@ -172,7 +173,10 @@ impl Volume {
     }
 
     fn members(&self) -> Vec<String> {
-        let members = self.disks.iter().map(|local_disk| path_arg(&self.member(&local_disk.device)));
+        let members = self
+            .disks
+            .iter()
+            .map(|local_disk| path_arg(&self.member(&local_disk.device)));
         members.collect()
     }
 
@@ -205,7 +209,13 @@ impl Volume {
         );
         let log = run(
             "sfdisk",
-            &["--wipe", "always", "--wipe-partitions", "always", &path_arg(device)],
+            &[
+                "--wipe",
+                "always",
+                "--wipe-partitions",
+                "always",
+                &path_arg(device),
+            ],
             &table,
         )?;
         let member = self.member(device);
@@ -280,7 +290,9 @@ pub(crate) fn find_by_serial(disks: Vec<LocalDisk>, serial: &str) -> Result<Loca
         .iter()
         .map(|local_disk| format!("`{}` ({})", local_disk.disk.serial, local_disk.disk.name))
         .collect();
-    let mut matching = disks.into_iter().filter(|local_disk| local_disk.disk.serial == serial);
+    let mut matching = disks
+        .into_iter()
+        .filter(|local_disk| local_disk.disk.serial == serial);
     match (matching.next(), matching.next()) {
         (Some(local_disk), None) if !serial.is_empty() => Ok(local_disk),
         (Some(_), Some(_)) => bail!("several disks have the serial number `{serial}`; nothing was written"),

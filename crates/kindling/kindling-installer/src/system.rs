@@ -12,7 +12,7 @@ use kindling_client::release::Release;
 use sha2::{Digest, Sha256};
 
 use crate::boot;
-use crate::program::{run, path_arg};
+use crate::program::{path_arg, run};
 use crate::storage::{self, Storage};
 
 /// Mount point of the new root file system.
@@ -46,7 +46,11 @@ impl System<'_> {
     /// Mounts the file systems and unpacks the image into the first slot.
     pub(crate) fn unpack(&self) -> Result<String> {
         fs::create_dir_all(ROOT_MOUNT_POINT)?;
-        run("mount", &["-t", "ext4", &self.storage.root.device(), ROOT_MOUNT_POINT], "")?;
+        run(
+            "mount",
+            &["-t", "ext4", &self.storage.root.device(), ROOT_MOUNT_POINT],
+            "",
+        )?;
         if let Some(slots) = &self.storage.root.slots {
             fs::create_dir_all(SLOTS_DIR)?;
             run("mount", &["-t", "ext4", &path_arg(&slots.device), SLOTS_DIR], "")?;
@@ -69,10 +73,16 @@ impl System<'_> {
             ("NODE", Some(self.node.to_string())),
             ("MAC", Some(self.machine.with_colons())),
             ("DATA_UUID", data.map(|data| data.uuid.clone())),
-            ("DATA_RAID", data.and_then(|data| data.array_uuid()).map(str::to_owned)),
+            (
+                "DATA_RAID",
+                data.and_then(|data| data.array_uuid()).map(str::to_owned),
+            ),
         ]);
         fs::write(config_dir.join("machine"), machine + cluster)?;
-        fs::write(config_dir.join("network"), lease.to_owned() + &network_overrides(self.layout))?;
+        fs::write(
+            config_dir.join("network"),
+            lease.to_owned() + &network_overrides(self.layout),
+        )?;
         Ok(config_dir)
     }
 
@@ -165,7 +175,10 @@ mod tests {
     #[test]
     fn a_layout_overrides_only_what_it_sets() {
         let base_args = "console=tty0 console=ttyS0,115200 quiet hearth.ntp=old";
-        assert_eq!(kernel_arguments(base_args, &Layout::default()).join(" "), base_args);
+        assert_eq!(
+            kernel_arguments(base_args, &Layout::default()).join(" "),
+            base_args
+        );
         assert_eq!(network_overrides(&Layout::default()), "");
         let layout = json!({
             "console": "ttyS1,115200", "ntp": ["a", "b"], "vlan": 7, "address": "10.0.0.7/24", "bond": ["02:00:00:00:00:01"],

@@ -109,7 +109,10 @@ async fn a_join_token_is_invalid_after_expiry_or_without_its_creators_permission
         app.join_plan(&request).await.err().map(|error| error.kind)
     };
     assert_eq!(error_kind(&token.secret).await, None);
-    assert_eq!(error_kind("another secret").await, Some(ErrorKind::PermissionDenied));
+    assert_eq!(
+        error_kind("another secret").await,
+        Some(ErrorKind::PermissionDenied)
+    );
 
     iam.unbind(binding);
     assert_eq!(error_kind(&token.secret).await, Some(ErrorKind::PermissionDenied));

@@ -93,8 +93,11 @@ impl Evacuation {
     }
 
     fn still_draining_error(&self, remaining_data: &str) -> ApiError {
-        ApiError::new(ErrorKind::Conflict, format!("`{}` still has {remaining_data}", self.node))
-            .hint("its data is moving to the other nodes; keep it running, and repeat the request")
+        ApiError::new(
+            ErrorKind::Conflict,
+            format!("`{}` still has {remaining_data}", self.node),
+        )
+        .hint("its data is moving to the other nodes; keep it running, and repeat the request")
     }
 
     async fn retire_store(&self, remove: bool, deadline: Instant) -> Result<(), ApiError> {

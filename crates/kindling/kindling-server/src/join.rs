@@ -17,7 +17,7 @@ use kindling_client::types::{
 };
 
 use crate::app::{App, invalid};
-use crate::record::{MachineRecord, TokenRejection, JoinAttempt, Stage, JoinStep, VERSION, token_digest};
+use crate::record::{JoinAttempt, JoinStep, MachineRecord, Stage, TokenRejection, VERSION, token_digest};
 use crate::roles::Roles;
 use crate::signing::{self, GrantedRequests};
 
@@ -46,7 +46,11 @@ pub(crate) fn already_joined(node: &Name) -> ApiError {
 }
 
 fn machine_name(node: &Name) -> String {
-    format!("{:.MAX_MACHINE_PREFIX_CHARS$}-{:08x}", node.as_str(), rand::random::<u32>())
+    format!(
+        "{:.MAX_MACHINE_PREFIX_CHARS$}-{:08x}",
+        node.as_str(),
+        rand::random::<u32>()
+    )
 }
 
 fn cluster_settings(node_dir: &Path) -> Result<ClusterSettings, ApiError> {
@@ -228,7 +232,9 @@ impl App {
                 address: source,
             };
             let next = match record.next_step(attempt, now_s()).map_err(token_error)? {
-                JoinStep::Respond(certificates) => return self.join_response(node, record.machine, certificates).await,
+                JoinStep::Respond(certificates) => {
+                    return self.join_response(node, record.machine, certificates).await;
+                }
                 JoinStep::Admit(admitted) => {
                     self.check_address_is_free(node, source).await?;
                     admitted
@@ -291,7 +297,11 @@ impl App {
             };
             certificates.push(Certificate {
                 process: request.process.clone(),
-                certificate: aegis.issue_certificate(&issue).await.map_err(aegis_error)?.certificate,
+                certificate: aegis
+                    .issue_certificate(&issue)
+                    .await
+                    .map_err(aegis_error)?
+                    .certificate,
             });
         }
         Ok(certificates)

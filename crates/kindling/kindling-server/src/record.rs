@@ -130,7 +130,9 @@ impl MachineRecord {
             Stage::Admitted { keys, .. } | Stage::Joined { keys, .. } if keys != attempt.keys => {
                 Err(TokenRejection::Used)
             }
-            Stage::Admitted { address, .. } | Stage::Joined { address, .. } if *address != attempt.address => {
+            Stage::Admitted { address, .. } | Stage::Joined { address, .. }
+                if *address != attempt.address =>
+            {
                 Err(TokenRejection::AddressChanged)
             }
             Stage::Admitted { .. } => Ok(JoinStep::Sign),
@@ -189,12 +191,21 @@ mod tests {
             secret: Some(digest("right")),
             stage: Stage::Invited { expires_s: 100 },
         };
-        assert_eq!(invited.next_step(attempt("wrong", "k"), 1), Err(TokenRejection::Unknown));
-        assert_eq!(invited.next_step(attempt("right", "k"), 100), Err(TokenRejection::Expired));
+        assert_eq!(
+            invited.next_step(attempt("wrong", "k"), 1),
+            Err(TokenRejection::Unknown)
+        );
+        assert_eq!(
+            invited.next_step(attempt("right", "k"), 100),
+            Err(TokenRejection::Expired)
+        );
         let Ok(JoinStep::Admit(admitted)) = invited.next_step(attempt("right", "k"), 99) else {
             panic!("the machine was not admitted");
         };
-        assert_eq!(admitted.next_step(attempt("right", "k"), 1000), Ok(JoinStep::Sign));
+        assert_eq!(
+            admitted.next_step(attempt("right", "k"), 1000),
+            Ok(JoinStep::Sign)
+        );
         let certificates = vec![Certificate {
             process: "agent".into(),
             certificate: "pem".into(),
@@ -209,13 +220,22 @@ mod tests {
             Ok(JoinStep::Respond(certificates))
         );
         for record in [&admitted, &joined] {
-            assert_eq!(record.next_step(attempt("right", "other"), 1), Err(TokenRejection::Used));
-            assert_eq!(record.next_step(attempt("wrong", "k"), 1), Err(TokenRejection::Unknown));
+            assert_eq!(
+                record.next_step(attempt("right", "other"), 1),
+                Err(TokenRejection::Used)
+            );
+            assert_eq!(
+                record.next_step(attempt("wrong", "k"), 1),
+                Err(TokenRejection::Unknown)
+            );
             let from_other_address = JoinAttempt {
                 address: IpAddr::V4(Ipv4Addr::LOCALHOST),
                 ..attempt("right", "k")
             };
-            assert_eq!(record.next_step(from_other_address, 1), Err(TokenRejection::AddressChanged));
+            assert_eq!(
+                record.next_step(from_other_address, 1),
+                Err(TokenRejection::AddressChanged)
+            );
         }
     }
 

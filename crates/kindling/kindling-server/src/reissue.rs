@@ -90,7 +90,8 @@ impl App {
         let member = machines
             .iter()
             .find(|(_, stored)| names.machine() == Some(stored.value.machine.as_str()));
-        let (node, stored) = member.ok_or_else(|| reissue_denied("its machine was removed from the cluster"))?;
+        let (node, stored) =
+            member.ok_or_else(|| reissue_denied("its machine was removed from the cluster"))?;
         let mut record = stored.value.clone();
         let path =
             path.filter(|path| *path == format!("node/{node}"))
@@ -103,7 +104,11 @@ impl App {
             let may_move = !record.roles.has_control_plane() && self.is_valid_at(&old, UnixTime::now());
             match &mut record.stage {
                 Stage::Joined { address, .. } if may_move => *address = source,
-                _ => return Err(reissue_denied("the request does not come from the machine's address")),
+                _ => {
+                    return Err(reissue_denied(
+                        "the request does not come from the machine's address",
+                    ));
+                }
             }
             if client.machine() != Some(record.machine.as_str()) {
                 return Err(reissue_denied("a change of address requires the node's client certificate")

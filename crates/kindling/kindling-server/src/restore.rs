@@ -18,7 +18,11 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 ///
 /// The file is named after the restore's incarnation. A marker left over from an earlier use of the data
 /// directory must not remove the machines of the cluster that the node belongs to now.
-pub(crate) fn marker_path(data_dir: &Path, incarnation: Option<Incarnation>, has_joined: bool) -> Option<PathBuf> {
+pub(crate) fn marker_path(
+    data_dir: &Path,
+    incarnation: Option<Incarnation>,
+    has_joined: bool,
+) -> Option<PathBuf> {
     // Older builds restored without an incarnation.
     let name = incarnation.map_or_else(|| RESTORED_FILE.to_owned(), |own_machine| own_machine.to_string());
     (!has_joined).then(|| data_dir.join(name))

@@ -42,7 +42,12 @@ pub(crate) async fn run(store: Store, file: PathBuf, roster: PathBuf, health: He
 
 /// Reconciles the files and Chainfire after every change. The watches start before the first read, so no
 /// change is missed.
-async fn watch_and_sync(store: &Store, file: &Path, roster: &Path, health: &Health) -> Result<Infallible, SyncError> {
+async fn watch_and_sync(
+    store: &Store,
+    file: &Path,
+    roster: &Path,
+    health: &Health,
+) -> Result<Infallible, SyncError> {
     let mut revocations = store.client().list_watch(REVOKED_PREFIX);
     let mut machines = store.client().list_watch(MACHINES_PREFIX);
     tokio::try_join!(wait_for_change(&mut revocations), wait_for_change(&mut machines))?;
@@ -82,7 +87,10 @@ pub(crate) fn extend(
     // Write only if the list has changed, because every process watches the file's modification time.
     if revoked.len() > previous_len {
         write_lines(file, &revoked)?;
-        tracing::info!(machines = revoked.len(), "the list of revoked machines has changed");
+        tracing::info!(
+            machines = revoked.len(),
+            "the list of revoked machines has changed"
+        );
     }
     Ok(revoked)
 }

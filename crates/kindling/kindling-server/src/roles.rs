@@ -20,7 +20,8 @@ impl Roles {
     /// Parses role names. An empty list means all roles.
     pub(crate) fn parse(names: &[String]) -> Result<Self, ApiError> {
         let parse = |name: &String| {
-            ALL_ROLES.into_iter()
+            ALL_ROLES
+                .into_iter()
                 .chain([RoleSet::Witness])
                 .find(|set| set.as_str() == name)
                 .ok_or_else(|| {

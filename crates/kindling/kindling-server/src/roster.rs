@@ -64,7 +64,8 @@ fn read(file: &Path) -> Result<Machines, ApiError> {
     };
     let version = FORMAT.check_json(file.display(), "v", &bytes);
     version.map_err(|error| ApiError::internal(context, error))?;
-    let roster: Roster = serde_json::from_slice(&bytes).map_err(|error| ApiError::internal(context, error))?;
+    let roster: Roster =
+        serde_json::from_slice(&bytes).map_err(|error| ApiError::internal(context, error))?;
     Ok(roster.machines)
 }
 
@@ -72,7 +73,9 @@ fn read(file: &Path) -> Result<Machines, ApiError> {
 /// after repairs; the caller must then call it again.
 pub(crate) async fn sync(store: &Store, file: &Path, revoked: &BTreeSet<String>) -> Result<bool, ApiError> {
     let stored = store.machines().await?;
-    let records = stored.iter().map(|(node, stored)| (node.clone(), stored.value.clone()));
+    let records = stored
+        .iter()
+        .map(|(node, stored)| (node.clone(), stored.value.clone()));
     let mut machines: Machines = records.collect();
     let on_disk = read(file)?;
     let repairs = plan_repairs(&machines, &on_disk, revoked);

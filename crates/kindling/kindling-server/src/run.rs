@@ -64,7 +64,9 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         let listener = Listener::bind_with(config.kindling.listen, config.service.address).await?;
         let identity = Identity::load(&config.tls)?;
         let machine = identity.names().machine().map(str::to_owned);
-        let (machine, address) = machine.zip(config.service.address).ok_or(RunError::NoClusterAddress)?;
+        let (machine, address) = machine
+            .zip(config.service.address)
+            .ok_or(RunError::NoClusterAddress)?;
 
         let netboot = match &config.kindling.netboot {
             Some(netboot) if !identity.is_drill() => Some(NetbootListener::bind(netboot.listen).await?),
@@ -89,7 +91,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
             .map(Layout::load)
             .transpose()?;
         let has_joined = layout.as_ref().is_some_and(|layout| layout.spec.joined);
-        let marker = crate::restore::marker_path(&config.service.data_dir, identity.incarnation(), has_joined);
+        let marker =
+            crate::restore::marker_path(&config.service.data_dir, identity.incarnation(), has_joined);
         let roles = layout.map(|layout| Roles::from_sets(&layout.spec.roles));
         let health = Health::new(&config.service.name);
 

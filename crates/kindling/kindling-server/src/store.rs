@@ -65,7 +65,11 @@ impl Store {
     /// Returns the names of the revoked machines. Only the keys are read, so a record in an unknown format
     /// cannot hide a revocation.
     pub(crate) async fn revoked(&self) -> Result<Vec<String>, ApiError> {
-        let listing = self.client().list(REVOKED_PREFIX).await.map_err(TableError::from)?;
+        let listing = self
+            .client()
+            .list(REVOKED_PREFIX)
+            .await
+            .map_err(TableError::from)?;
         let keys = listing.kvs.iter().map(|kv| kv.key_text());
         Ok(keys
             .filter_map(|key| key.strip_prefix(REVOKED_PREFIX).map(str::to_owned))

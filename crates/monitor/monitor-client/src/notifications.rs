@@ -221,7 +221,9 @@ impl MonitorClient {
         &self,
         request: &NotificationTargetCreate,
     ) -> Result<NotificationTarget, RestError> {
-        self.0.json(self.0.request(Method::POST, TARGETS).json(request)).await
+        self.0
+            .json(self.0.request(Method::POST, TARGETS).json(request))
+            .await
     }
 
     /// Updates a target.

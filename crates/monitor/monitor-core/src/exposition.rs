@@ -102,7 +102,10 @@ pub fn cluster_metrics(facts: &ClusterFacts, report: &HealthReport) -> String {
                 ("severity", check.severity.as_str()),
                 ("node", node),
             ];
-            (labels, check_findings().filter(|finding| finding.node == node).count())
+            (
+                labels,
+                check_findings().filter(|finding| finding.node == node).count(),
+            )
         }));
     }
     text.gauge(

@@ -415,7 +415,7 @@ pub struct BackupFacts {
     pub due_ms: Option<u64>,
     /// When the next run is due. Used only while a run is in progress.
     #[serde(rename = "following_ms")]
-pub next_due_ms: Option<u64>,
+    pub next_due_ms: Option<u64>,
     /// How late a run may be. `None` selects the default.
     pub grace_ms: Option<u64>,
     /// Whether a run is in progress.
@@ -458,10 +458,10 @@ pub struct NetworkProbe {
     pub mac: String,
     /// The MAC addresses of the other nodes that replied.
     #[serde(rename = "heard")]
-pub replies: Vec<String>,
+    pub replies: Vec<String>,
     /// The replies to the previous probe, if the node was in the network at that time.
     #[serde(rename = "heard_before")]
-pub previous_replies: Option<Vec<String>>,
+    pub previous_replies: Option<Vec<String>>,
 }
 
 /// A problem with the host's network.

@@ -92,7 +92,9 @@ pub fn split_time(line: &str) -> (Option<&str>, &str) {
         }
     };
     match line.split_at_checked(TIMESTAMP_PATTERN.len()) {
-        Some((time, rest)) if time.bytes().zip(TIMESTAMP_PATTERN).all(matches_pattern) => (Some(time), rest.trim_start()),
+        Some((time, rest)) if time.bytes().zip(TIMESTAMP_PATTERN).all(matches_pattern) => {
+            (Some(time), rest.trim_start())
+        }
         _ => (None, line),
     }
 }

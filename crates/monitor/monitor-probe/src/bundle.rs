@@ -56,7 +56,8 @@ impl Probe {
                 let body = self.query_peer(&member, paths::FILES, NO_QUERY).await;
                 body.and_then(|body| parse(&body))
             };
-            let files = files.unwrap_or_else(|reason| Files::from([("unreachable.txt".to_owned(), reason + "\n")]));
+            let files =
+                files.unwrap_or_else(|reason| Files::from([("unreachable.txt".to_owned(), reason + "\n")]));
             // A peer chooses the file names, which must not escape its directory in the archive.
             let is_safe_path = |name: &str| !name.contains("..") && !name.starts_with('/');
             for (name, text) in files.iter().filter(|(name, _)| is_safe_path(name)) {
@@ -78,7 +79,9 @@ impl Probe {
         let layout = self.layout.clone();
         let files = tokio::task::spawn_blocking(move || {
             let secrets = known_secrets(&layout);
-            let texts = host_and_log_files(&layout).into_iter().chain(scrapes.into_iter().flatten());
+            let texts = host_and_log_files(&layout)
+                .into_iter()
+                .chain(scrapes.into_iter().flatten());
             let texts = texts.map(|(name, text)| (name, redact(&text, &secrets)));
             texts.chain(config_files(&layout, &secrets)).collect()
         });
@@ -115,7 +118,10 @@ fn config_files(layout: &Layout, secrets: &[String]) -> Files {
             .config(&process)
             .map(Value::Table)
             .map_err(|error| error_summary(&error));
-        files.insert(format!("conf/{}.toml", process.name), render_redacted_toml(config, secrets));
+        files.insert(
+            format!("conf/{}.toml", process.name),
+            render_redacted_toml(config, secrets),
+        );
     }
     files
 }

@@ -74,12 +74,17 @@ impl Probe {
         }
         let sent_ms = now_ms();
         let body = self.query_peer(member, paths::FACTS, NO_QUERY).await;
-        match (body.and_then(|body| parse::<NodeFacts>(&body)), member.probe_addresses()) {
+        match (
+            body.and_then(|body| parse::<NodeFacts>(&body)),
+            member.probe_addresses(),
+        ) {
             (Ok(facts), _) => Contact::Reported {
                 clock_offset_ms: clock_offset_ms((sent_ms, now_ms()), (facts.started_ms, facts.finished_ms)),
                 facts: Box::new(facts),
             },
-            (Err(reason), Some((_, service_address))) if is_listening(service_address).await => Contact::Unmonitored(reason),
+            (Err(reason), Some((_, service_address))) if is_listening(service_address).await => {
+                Contact::Unmonitored(reason)
+            }
             (Err(reason), _) => Contact::Unreachable(reason),
         }
     }
@@ -90,7 +95,10 @@ impl Probe {
         let mut members = self.cached_members();
         members.retain(|member| member.has_control_plane() && !self.is_self(member));
         let requests = members.into_iter().map(|member| async move {
-            let body = self.http.text(member.probe_addresses()?.0, path, NO_QUERY, timeout).await;
+            let body = self
+                .http
+                .text(member.probe_addresses()?.0, path, NO_QUERY, timeout)
+                .await;
             Some((member.name, body.ok()?))
         });
         futures::future::join_all(requests)

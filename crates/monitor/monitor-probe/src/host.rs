@@ -23,12 +23,13 @@ const MAX_CERTIFICATE_BYTES: u64 = 1 << 20;
 
 pub(crate) fn missing_data(layout: &Layout) -> Vec<MissingData> {
     let items = layout.missing_keys().into_iter().chain(layout.missing_stores());
-    items.map(|missing| MissingData {
-        process: missing.process,
-        cause: missing.cause,
-        fix: missing.fix,
-    })
-    .collect()
+    items
+        .map(|missing| MissingData {
+            process: missing.process,
+            cause: missing.cause,
+            fix: missing.fix,
+        })
+        .collect()
 }
 
 #[cfg(target_os = "linux")]
@@ -78,19 +79,25 @@ pub(crate) fn certificates(layout: &Layout, processes: &[Process]) -> Vec<Certif
         .iter()
         .filter(|_| layout.spec.runs("api"));
     let public = public.map(|path| inspect_certificate("public", CertificateKind::Public, path));
-    [ca].into_iter().chain(process_certificates).chain(public).collect()
+    [ca].into_iter()
+        .chain(process_certificates)
+        .chain(public)
+        .collect()
 }
 
 fn inspect_certificate(name: &str, kind: CertificateKind, path: &Path) -> CertificateFacts {
-    let validity = read_certificate_file(path)
-        .and_then(|text| validity_period(&text, kind).ok_or_else(|| "it holds no PEM certificate".to_owned()));
+    let validity = read_certificate_file(path).and_then(|text| {
+        validity_period(&text, kind).ok_or_else(|| "it holds no PEM certificate".to_owned())
+    });
     let (not_before_s, not_after_s) = validity.clone().unwrap_or_default();
     CertificateFacts {
         name: name.to_owned(),
         kind,
         not_before_s,
         not_after_s,
-        error: validity.err().map(|reason| format!("{}: {reason}", path.display())),
+        error: validity
+            .err()
+            .map(|reason| format!("{}: {reason}", path.display())),
     }
 }
 
@@ -189,7 +196,11 @@ mod tests {
             leaf.replace('\n', "\r"),
             format!("{}{leaf}", authority.cert_pem().trim_end()),
         ] {
-            assert_eq!(validity_period(&text, CertificateKind::Public), Some(expected), "{text}");
+            assert_eq!(
+                validity_period(&text, CertificateKind::Public),
+                Some(expected),
+                "{text}"
+            );
         }
         assert_eq!(validity_period(&leaf[..100], CertificateKind::Public), None);
     }

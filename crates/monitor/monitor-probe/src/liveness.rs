@@ -24,7 +24,10 @@ impl Probe {
         let checks: Vec<_> = members.iter().map(|member| self.liveness_of(member)).collect();
         let checks = futures::stream::iter(checks).buffer_unordered(CONCURRENT_MACHINES);
         let reports: Vec<LivenessReport> = checks.collect().await;
-        let mut unresponsive: Vec<_> = reports.into_iter().flat_map(|report| report.unresponsive).collect();
+        let mut unresponsive: Vec<_> = reports
+            .into_iter()
+            .flat_map(|report| report.unresponsive)
+            .collect();
         unresponsive.sort_by(|a, b| a.node.cmp(&b.node));
         unresponsive.into_iter().collect()
     }

@@ -12,7 +12,7 @@ use monitor_core::logs::{LogEntry, LogPage, LogQuery, MAX_SINCE_MS, select};
 
 use crate::cluster::CONCURRENT_MACHINES;
 use crate::http::parse;
-use crate::{ProcessHandle, Member, Probe, ProbeError, paths};
+use crate::{Member, Probe, ProbeError, ProcessHandle, paths};
 
 const SUPERVISOR: &str = "supervisor";
 /// Initial size of the window that is read from the end of a file. It is multiplied by `WINDOW_GROWTH_FACTOR` until enough
@@ -108,7 +108,10 @@ pub(crate) fn selected_logs(layout: &Layout, query: &LogQuery) -> Vec<String> {
         .processes()
         .into_iter()
         .filter(|process| is_selected(query, process));
-    let supervisor = query.process.as_deref().is_none_or(|requested| requested == SUPERVISOR);
+    let supervisor = query
+        .process
+        .as_deref()
+        .is_none_or(|requested| requested == SUPERVISOR);
     let names = processes.map(|process| process.name);
     names.chain(supervisor.then(|| SUPERVISOR.to_owned())).collect()
 }

@@ -5,7 +5,7 @@ use monitor_core::exposition::Exposition;
 
 use crate::http::{NO_QUERY, is_listening, parse};
 use crate::node::GuardStatus;
-use crate::{ProcessHandle, Member, Probe, ProbeError, paths};
+use crate::{Member, Probe, ProbeError, ProcessHandle, paths};
 
 impl Probe {
     /// Returns the OpenMetrics text of a process on any machine.

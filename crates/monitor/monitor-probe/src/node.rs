@@ -11,7 +11,7 @@ use monitor_core::facts::{GuardFacts, NodeFacts, ProcessFacts};
 use serde::Deserialize;
 
 use crate::http::{Failure, NO_QUERY, is_listening, parse};
-use crate::{ProcessHandle, Probe, chainfire, control, host, logs, raid};
+use crate::{Probe, ProcessHandle, chainfire, control, host, logs, raid};
 
 /// Timeout for a readiness check.
 pub(crate) const READY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -28,7 +28,7 @@ const SERVICE_FACTS_PATH: &str = "/internal/health";
 #[serde(default)]
 pub(crate) struct GuardStatus {
     #[serde(rename = "standing")]
-pub(crate) state: GuardState,
+    pub(crate) state: GuardState,
 }
 
 #[derive(Default, Deserialize)]
@@ -39,7 +39,7 @@ pub(crate) struct GuardState {
     pub(crate) movable_guests: u64,
     pub(crate) guests_killed: u64,
     #[serde(rename = "trouble")]
-failure_reason: String,
+    failure_reason: String,
 }
 
 impl Probe {
@@ -47,8 +47,14 @@ impl Probe {
     pub async fn processes(&self, processes: &[Process]) -> Vec<ProcessFacts> {
         let mut processes = processes.to_vec();
         processes.sort_by_key(|process| process.role.stage);
-        let probes: Vec<_> = processes.iter().map(|process| self.process_facts(process)).collect();
-        futures::stream::iter(probes).buffered(CONCURRENT_PROCESSES).collect().await
+        let probes: Vec<_> = processes
+            .iter()
+            .map(|process| self.process_facts(process))
+            .collect();
+        futures::stream::iter(probes)
+            .buffered(CONCURRENT_PROCESSES)
+            .collect()
+            .await
     }
 
     async fn process_facts(&self, process: &Process) -> ProcessFacts {
@@ -196,7 +202,9 @@ impl Probe {
                 .into_iter()
                 .flat_map(|process| (0..).map_while(|index| process.listen(index)))
             {
-                if is_listening(address).await && ProcessHandle::from_file(&self.layout.pid_file(name)).is_none() {
+                if is_listening(address).await
+                    && ProcessHandle::from_file(&self.layout.pid_file(name)).is_none()
+                {
                     state.taken_port = Some(address.port());
                 }
             }

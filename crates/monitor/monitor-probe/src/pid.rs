@@ -84,7 +84,9 @@ impl ProcessHandle {
 
     /// The sum of user and system CPU time.
     pub(crate) fn cpu_time(self) -> Option<Duration> {
-        Some(ticks_to_duration(stat_field(self.pid, 14)? + stat_field(self.pid, 15)?))
+        Some(ticks_to_duration(
+            stat_field(self.pid, 14)? + stat_field(self.pid, 15)?,
+        ))
     }
 
     pub(crate) fn open_files(self) -> Option<usize> {
@@ -112,7 +114,8 @@ mod tests {
         assert!(current.is_alive());
         assert!(current.age_s().unwrap() < 3600);
         assert!(
-            current.start_time_s()
+            current
+                .start_time_s()
                 .unwrap()
                 .abs_diff(hearth_service::clock::now_s())
                 < 3600

@@ -89,7 +89,10 @@ async fn scrape_health_metrics(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let (facts, report) = &*app.health().await?;
-    Ok(metrics_response(&headers, exposition::cluster_metrics(facts, report)))
+    Ok(metrics_response(
+        &headers,
+        exposition::cluster_metrics(facts, report),
+    ))
 }
 
 /// Scrape process metrics

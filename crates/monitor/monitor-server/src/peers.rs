@@ -95,7 +95,10 @@ async fn files(MonitorRequest(probe): MonitorRequest) -> Json<BTreeMap<String, S
     Json(probe.bundle_files().await)
 }
 
-async fn metrics(MonitorRequest(probe): MonitorRequest, Path(process): Path<String>) -> Result<String, ApiError> {
+async fn metrics(
+    MonitorRequest(probe): MonitorRequest,
+    Path(process): Path<String>,
+) -> Result<String, ApiError> {
     let node = probe.layout().spec.name.as_str();
     probe.metrics(node, &process).await.map_err(api_error)
 }

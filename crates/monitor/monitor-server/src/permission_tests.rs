@@ -28,8 +28,11 @@ async fn every_request_needs_exactly_its_permissions() {
         move |parts| authorizer.caller_scope(parts),
     );
     let internal_routes = peers::router(node.clone(), "monitor").merge(notifier.peer_router(node.clone()));
-    let router =
-        crate::api::api().into_router(App::new(node, world.authorizer(), notifier), requests, internal_routes);
+    let router = crate::api::api().into_router(
+        App::new(node, world.authorizer(), notifier),
+        requests,
+        internal_routes,
+    );
     PermissionTest::new("monitor", Transport::router(router), Caller::in_world(&world))
         .run()
         .await;

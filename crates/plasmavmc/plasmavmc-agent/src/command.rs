@@ -47,7 +47,9 @@ pub(crate) enum StopOutcome {
 
 /// Waits for the next command that interrupts a migration or a disk move. A lease request does not interrupt:
 /// it is deferred, and its export or import retries later.
-pub(crate) async fn next_interruption(commands: &mut tokio::sync::mpsc::Receiver<Command>) -> Option<Command> {
+pub(crate) async fn next_interruption(
+    commands: &mut tokio::sync::mpsc::Receiver<Command>,
+) -> Option<Command> {
     loop {
         match commands.recv().await? {
             Command::Lease(command) => command.defer(),

@@ -157,7 +157,9 @@ pub struct LanConfig {
 /// Memory that is reserved for the host when `memory_mib = 0`.
 pub const MEMORY_RESERVE_MIB: u64 = 1024;
 
-fn deserialize_pools<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<Name, PathBuf>, D::Error> {
+fn deserialize_pools<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<BTreeMap<Name, PathBuf>, D::Error> {
     const MAX_POOLS: usize = 32;
     let pools = BTreeMap::<Name, PathBuf>::deserialize(deserializer)?;
     for (name, path) in &pools {

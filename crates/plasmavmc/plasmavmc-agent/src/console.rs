@@ -75,7 +75,10 @@ impl Console {
             }
             let mut slot = console.0.lock().unwrap_or_else(PoisonError::into_inner);
             // Clear the slot unless a newer connection has replaced this one.
-            if slot.as_ref().is_some_and(|connection| connection.output.same_channel(&output_sender)) {
+            if slot
+                .as_ref()
+                .is_some_and(|connection| connection.output.same_channel(&output_sender))
+            {
                 *slot = None;
             }
             Ok(())
@@ -107,7 +110,9 @@ impl Console {
                 let chunk = Bytes::copy_from_slice(buffer.get(..n).unwrap_or_default());
                 let mut slot = self.0.lock().unwrap_or_else(PoisonError::into_inner);
                 match slot.as_mut() {
-                    Some(connection) if connection.output.same_channel(output_sender) => connection.publish(chunk),
+                    Some(connection) if connection.output.same_channel(output_sender) => {
+                        connection.publish(chunk)
+                    }
                     _ => break,
                 }
             }

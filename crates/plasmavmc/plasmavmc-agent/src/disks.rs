@@ -24,8 +24,10 @@ async fn copy_volume(node: &Node, volume: &Volume) -> Result<(), VmError> {
         return Ok(());
     }
     // Freeing space is best effort: the copy itself fails if the source is unreadable or the disk is full.
-    if let (Ok(bytes), Some(directory)) = (layers::largest_layer_bytes(&copy_plan.source_path), copy_plan.partial_path.parent())
-    {
+    if let (Ok(bytes), Some(directory)) = (
+        layers::largest_layer_bytes(&copy_plan.source_path),
+        copy_plan.partial_path.parent(),
+    ) {
         trash::ensure_free_space(node, directory, bytes + RESERVE_BYTES).await;
     }
     let copied_by_hypervisor = match node.vms.commands_for_volume(&volume.source_id) {
@@ -41,7 +43,10 @@ async fn copy_volume(node: &Node, volume: &Volume) -> Result<(), VmError> {
             })?;
             let reply = tokio::time::timeout(COPY_TIMEOUT, reply).await;
             let timed_out = |_| VmError::Spec("the copy timed out".to_owned());
-            reply.map_err(timed_out)?.map_err(guest_stopped)?.map_err(VmError::Spec)?
+            reply
+                .map_err(timed_out)?
+                .map_err(guest_stopped)?
+                .map_err(VmError::Spec)?
         }
     };
     if !copied_by_hypervisor {
@@ -52,7 +57,10 @@ async fn copy_volume(node: &Node, volume: &Volume) -> Result<(), VmError> {
 }
 
 /// Prepares the root disk: an overlay over the image, an empty disk, or the claimed boot volume.
-pub(crate) async fn root_disk(node: &Node, spec: &VmSpec) -> Result<(DiskSpec, Option<ReadyVolume>), VmError> {
+pub(crate) async fn root_disk(
+    node: &Node,
+    spec: &VmSpec,
+) -> Result<(DiskSpec, Option<ReadyVolume>), VmError> {
     if let Some(volume) = &spec.boot_volume {
         let ready = prepare_volume(node, volume).await?;
         let disk = DiskSpec {

@@ -65,8 +65,14 @@ mod tests {
             ..GuardState::default()
         };
         assert_eq!(check_guard_state(&state, "b", 4999, Some(1000)), Ok(()));
-        assert_eq!(check_guard_state(&state, "b", 5000, Some(1000)), Err(FencingError::NoLease));
-        assert_eq!(check_guard_state(&state, "a", 4999, Some(1000)), Err(FencingError::NoLease));
+        assert_eq!(
+            check_guard_state(&state, "b", 5000, Some(1000)),
+            Err(FencingError::NoLease)
+        );
+        assert_eq!(
+            check_guard_state(&state, "a", 4999, Some(1000)),
+            Err(FencingError::NoLease)
+        );
         assert_eq!(
             check_guard_state(&state, "b", 4999, Some(999)),
             Err(FencingError::NotAssignedSince)

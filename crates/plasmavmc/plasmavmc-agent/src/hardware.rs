@@ -32,7 +32,12 @@ pub(crate) fn from_spec(spec: &VmSpec, media: &[Option<Medium>]) -> Result<Hardw
         matches!(spec.hypervisor.as_str(), "" | "kvm") && plasmavmc_core::is_ignition(&spec.user_data);
     Ok(Hardware {
         root_bus: settings.disk_bus.map(hypervisor_bus).unwrap_or_default(),
-        volume_buses: settings.volume_buses.iter().copied().map(hypervisor_bus).collect(),
+        volume_buses: settings
+            .volume_buses
+            .iter()
+            .copied()
+            .map(hypervisor_bus)
+            .collect(),
         pcie_nic: match settings.nic_model {
             Some(NicModel::E1000e) => Some(PcieNic::E1000e),
             Some(NicModel::Vmxnet3) => Some(PcieNic::Vmxnet3),

@@ -24,7 +24,10 @@ pub(crate) async fn report(State(node): State<Arc<Node>>) -> Result<Json<Value>,
             volumes.filter(|volume| check_layers(&root.join(&volume.volume_id).join(DISK_FILE)).is_ok())
         });
         let volumes: Vec<String> = intact_volumes.map(|volume| volume.volume_id).collect();
-        let volatility = scan_node.volumes.shared_volatility().map(|reason| reason.to_string());
+        let volatility = scan_node
+            .volumes
+            .shared_volatility()
+            .map(|reason| reason.to_string());
         (
             volumes,
             roots.iter().any(|(class, ..)| class == "shared"),

@@ -110,9 +110,12 @@ async fn collect_holdings(node: &Node, confirmed: &[String]) -> Result<Holdings,
     // Scan on a blocking thread, because a shared directory may hang.
     let scan = tokio::task::spawn_blocking(move || {
         let all_volumes = roots.iter().flat_map(|(class, pool, root)| {
-            let volumes = scan_volumes(class, root)
-                .into_iter()
-                .filter(|volume| !root.join(&volume.volume_id).join(crate::volumes::INCOMING_MARKER_FILE).exists());
+            let volumes = scan_volumes(class, root).into_iter().filter(|volume| {
+                !root
+                    .join(&volume.volume_id)
+                    .join(crate::volumes::INCOMING_MARKER_FILE)
+                    .exists()
+            });
             volumes.map(|volume| HeldVolume {
                 pool: pool.clone(),
                 ..volume

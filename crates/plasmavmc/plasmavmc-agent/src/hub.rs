@@ -182,7 +182,8 @@ impl Session<'_> {
         let mut edge = futures::stream::iter(edge).flat_map(WatchStream::new);
         let mut sent_observations = BTreeMap::new();
         let mut sent_results = BTreeMap::new();
-        self.send_hello_and_inventory(&outbound, &mut sent_observations).await?;
+        self.send_hello_and_inventory(&outbound, &mut sent_observations)
+            .await?;
         let mut inbound = timeout(HUB_TIMEOUT, client.session(ReceiverStream::new(queue)))
             .await
             .map_err(|_| SessionError::Timeout)??
@@ -338,7 +339,9 @@ impl Session<'_> {
                     .into_keys()
                     .filter(|id| !assigned.contains(id.as_str()))
                     .collect();
-                unassigned_ids.iter().for_each(|id| self.node.handle_unassigned(id));
+                unassigned_ids
+                    .iter()
+                    .for_each(|id| self.node.handle_unassigned(id));
                 self.assign(sync.assignments);
                 self.node
                     .session
@@ -353,9 +356,15 @@ impl Session<'_> {
                         self.node.handle_unassigned(&id);
                     }
                 }
-                send(&context.outbound, agent_message::Kind::AckRevision(delta.revision)).await?;
+                send(
+                    &context.outbound,
+                    agent_message::Kind::AckRevision(delta.revision),
+                )
+                .await?;
             }
-            hub_message::Kind::Action(action) => self.spawn_request_task(context, "action", |context| run_action(context, action)),
+            hub_message::Kind::Action(action) => {
+                self.spawn_request_task(context, "action", |context| run_action(context, action))
+            }
             hub_message::Kind::GuestCall(call) => crate::guest::serve(self.node, self.current_hub, call),
             hub_message::Kind::EdgePlan(plan) => {
                 if let Some(edge) = self.node.network.edge() {
@@ -395,8 +404,12 @@ impl Session<'_> {
     }
 
     /// Spawns a task for one of the hub's requests, or drops the request if too many are in progress.
-    fn spawn_request_task<F>(&self, context: &RequestContext, name: &'static str, work: impl FnOnce(RequestContext) -> F)
-    where
+    fn spawn_request_task<F>(
+        &self,
+        context: &RequestContext,
+        name: &'static str,
+        work: impl FnOnce(RequestContext) -> F,
+    ) where
         F: Future<Output = ()> + Send + 'static,
     {
         let Ok(slot) = context.slots.clone().try_acquire_owned() else {
@@ -427,7 +440,8 @@ async fn send(outbound: &mpsc::Sender<AgentMessage>, kind: agent_message::Kind) 
 async fn run_action(context: RequestContext, action: Action) {
     let outcome = match action.kind {
         Some(action::Kind::Reset(_)) => {
-            context.node
+            context
+                .node
                 .vms
                 .reset_once(&action.action_id, &action.vm_id, action.epoch)
                 .await
@@ -447,7 +461,10 @@ async fn run_action(context: RequestContext, action: Action) {
 
 /// Makes a call on a separate connection, so that its traffic cannot congest the session. Retries until the
 /// call reaches the server that expects it.
-async fn call_on_new_connection<T, F>(context: &RequestContext, call: impl Fn(Channel) -> F) -> Result<T, Status>
+async fn call_on_new_connection<T, F>(
+    context: &RequestContext,
+    call: impl Fn(Channel) -> F,
+) -> Result<T, Status>
 where
     F: Future<Output = Result<T, Status>>,
 {
@@ -481,7 +498,10 @@ async fn serve_console(context: RequestContext, open: OpenConsole) {
         data: data.into(),
         error,
     };
-    let viewer = open.tunnel.is_none().then(|| context.node.vms.console(&open.vm_id));
+    let viewer = open
+        .tunnel
+        .is_none()
+        .then(|| context.node.vms.console(&open.vm_id));
     let first_chunk = match &viewer {
         Some(Ok(viewer)) => chunk(viewer.history.clone(), String::new()),
         Some(Err(error)) => chunk(Bytes::new(), error.to_string()),

@@ -306,7 +306,8 @@ impl Download {
         }
         let mut permissions = file.metadata().map_err(self.io_error("inspect"))?.permissions();
         permissions.set_readonly(true);
-        file.set_permissions(permissions).map_err(self.io_error("protect"))?;
+        file.set_permissions(permissions)
+            .map_err(self.io_error("protect"))?;
         let target = self.dir.join(&self.sha256);
         durable::commit(file, part, &target).map_err(self.io_error("store"))?;
         Ok(target)
@@ -366,13 +367,20 @@ mod tests {
         fn open(&self, _: &str, offset: u64) -> BoxFuture<'_, Result<Box<dyn ImageStream>, String>> {
             let n = self.open_count.fetch_add(1, Ordering::SeqCst);
             let from = usize::try_from(offset).unwrap();
-            let mut remaining_chunks: Vec<Bytes> = self.data[from..].chunks(10).map(Bytes::copy_from_slice).collect();
+            let mut remaining_chunks: Vec<Bytes> =
+                self.data[from..].chunks(10).map(Bytes::copy_from_slice).collect();
             let fails_at_end = n < self.failing_streams;
             if fails_at_end {
                 remaining_chunks.truncate(2);
             }
             remaining_chunks.reverse();
-            async move { Ok(Box::new(FakeStream { remaining_chunks, fails_at_end }) as Box<dyn ImageStream>) }.boxed()
+            async move {
+                Ok(Box::new(FakeStream {
+                    remaining_chunks,
+                    fails_at_end,
+                }) as Box<dyn ImageStream>)
+            }
+            .boxed()
         }
     }
 
@@ -498,7 +506,10 @@ mod tests {
         let cache = ImageCache::open(dir.path(), 1, source).unwrap();
         let used = BTreeSet::from(["old-used".to_owned()]);
         cache.ensure(&image, &used).await.unwrap();
-        assert_eq!(file_names(dir.path()), [image.sha256.clone(), "old-used".to_owned()]);
+        assert_eq!(
+            file_names(dir.path()),
+            [image.sha256.clone(), "old-used".to_owned()]
+        );
         let cache = ImageCache {
             limit_bytes: u64::MAX,
             ..cache
@@ -511,7 +522,10 @@ mod tests {
             cache.evict(&keep, bytes_to_free).unwrap();
             assert_eq!(file_names(dir.path()).len(), remaining);
         }
-        assert!(cache.contains(&image), "a recently requested image is not evicted");
+        assert!(
+            cache.contains(&image),
+            "a recently requested image is not evicted"
+        );
     }
 
     #[tokio::test]

@@ -230,11 +230,9 @@ pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
             Ok(())
         });
         let control_server = control::serve(control, node.clone(), health.clone());
-        tasks.spawn(
-            "control socket",
-            Kind::Critical,
-            async move { Ok(control_server.await?) },
-        );
+        tasks.spawn("control socket", Kind::Critical, async move {
+            Ok(control_server.await?)
+        });
         let usage_recorder = usage::record(node.clone());
         tasks.spawn("usage history", Kind::Background, async move {
             usage_recorder.await;

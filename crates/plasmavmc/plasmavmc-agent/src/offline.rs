@@ -8,7 +8,8 @@ use hearth_service::tls::Identity;
 use plasmavmc_client::agent::{Assignment, Shutdown};
 use plasmavmc_client::startup::StopReport;
 use plasmavmc_hypervisor::{
-    AdoptOutcome, ExitReason, HostSettings, HypervisorError, HypervisorRegistry, MachineId, AcceleratorPreference, RunState,
+    AcceleratorPreference, AdoptOutcome, ExitReason, HostSettings, HypervisorError, HypervisorRegistry,
+    MachineId, RunState,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -57,7 +58,8 @@ pub async fn stop_guests(config: Config, limits: ShutdownLimits) -> Result<StopR
         whole_node: true,
     };
     let announcement = async {
-        identity.is_none() || announce(&config.agent.hubs, identity.as_ref(), &request, ANNOUNCE_TIMEOUT).await
+        identity.is_none()
+            || announce(&config.agent.hubs, identity.as_ref(), &request, ANNOUNCE_TIMEOUT).await
     };
     let stop_all = shutdown::stop_in_order(&vms, limits, |id, grace| async move {
         let result = stop_guest(registry, &id, entries.get(&id)?, grace).await;

@@ -122,7 +122,9 @@ async fn reset_happens_exactly_once_despite_agent_crash() {
             "crash point {number}"
         );
         // Repeating the assignment does not reset the guest again.
-        fixture.assign(pause_reset_assignment(1 + number, false, number)).unwrap();
+        fixture
+            .assign(pause_reset_assignment(1 + number, false, number))
+            .unwrap();
         fixture.restart().await;
         fixture
             .wait_for_state_with(VmState::Running, |o| o.resets == number)
@@ -187,7 +189,9 @@ async fn pid_shows_whether_a_process_replacing_reset_completed() {
 
 #[tokio::test]
 async fn pause_and_reset_do_not_start_a_guest_that_powered_itself_off() {
-    let Some(fixture) = AgentFixture::new().await else { return };
+    let Some(fixture) = AgentFixture::new().await else {
+        return;
+    };
     fixture.assign(pause_reset_assignment(1, false, 0)).unwrap();
     fixture.wait_for_state(VmState::Running).await;
     fixture.host.power_off(&id());

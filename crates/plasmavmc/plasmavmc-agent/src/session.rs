@@ -35,8 +35,9 @@ impl SessionState {
         changed.mark_changed();
         while changed.changed().await.is_ok() {
             let has_ha_guests = observations.has_ha_guests();
-            self.published
-                .send_if_modified(|session| std::mem::replace(&mut session.has_ha_guests, has_ha_guests) != has_ha_guests);
+            self.published.send_if_modified(|session| {
+                std::mem::replace(&mut session.has_ha_guests, has_ha_guests) != has_ha_guests
+            });
         }
     }
 

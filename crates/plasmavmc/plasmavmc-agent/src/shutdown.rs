@@ -119,7 +119,9 @@ mod tests {
                 Some(StopOutcome::PoweredOff)
             },
         );
-        tokio::time::timeout(Duration::from_secs(60), shutdown).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(60), shutdown)
+            .await
+            .unwrap();
         log.take()
     }
 
@@ -135,7 +137,11 @@ mod tests {
     #[tokio::test]
     async fn guest_is_stopped_out_of_order_when_time_runs_out() {
         assert_eq!(
-            stop_order("db", Duration::from_millis(200)).await.last().unwrap().0,
+            stop_order("db", Duration::from_millis(200))
+                .await
+                .last()
+                .unwrap()
+                .0,
             "app"
         );
     }

@@ -198,8 +198,7 @@ pub(crate) mod tests {
         for second in 0..9000 {
             let now = boot + Duration::from_secs(second);
             for (index, (id, _)) in vms.iter().enumerate() {
-                if started[index].is_none() && second >= ready_at[index] && queue.blocker(id, now).is_none()
-                {
+                if started[index].is_none() && second >= ready_at[index] && queue.blocker(id, now).is_none() {
                     queue.mark_started(id, now);
                     started[index] = Some(second);
                 }

@@ -9,7 +9,7 @@ use plasmavmc_hypervisor::MachineId;
 use crate::journal::Entry;
 use crate::node::{Node, NodeComponents};
 use crate::vm::VmTask;
-use crate::vm_table::{Mailbox, AssignError};
+use crate::vm_table::{AssignError, Mailbox};
 
 /// Starts the tasks of the journaled VMs, which adopt running guests and start those that should run.
 pub(crate) fn start(components: NodeComponents, entries: Vec<(MachineId, Entry)>) -> Arc<Node> {

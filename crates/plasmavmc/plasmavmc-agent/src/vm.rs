@@ -48,8 +48,8 @@ use plasmavmc_client::agent::{
     Assignment, Meter, Observed, Power, Restart, StateCause, VmSpec, VmState, Volume,
 };
 use plasmavmc_hypervisor::{
-    AdoptOutcome, DiskSpec, ExitReason, Hardware, Hypervisor, HypervisorError, Machine, MachineId, MachineInfo,
-    MachineSpec, RunState, VolumeDisk, cpu_time_ms,
+    AdoptOutcome, DiskSpec, ExitReason, Hardware, Hypervisor, HypervisorError, Machine, MachineId,
+    MachineInfo, MachineSpec, RunState, VolumeDisk, cpu_time_ms,
 };
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -57,7 +57,7 @@ use tokio::time::Instant;
 use crate::command::{Command, StopOutcome};
 use crate::console::{Console, HISTORY_BYTES};
 use crate::error::VmError;
-use crate::journal::{Progress, LiveConfig};
+use crate::journal::{LiveConfig, Progress};
 use crate::net::Attachment;
 use crate::node::Node;
 use crate::shutdown::POWER_BUTTON_INTERVAL;
@@ -286,7 +286,10 @@ impl VmTask {
             return Ok(next);
         }
         let should_run = assignment.power() == Power::On && self.shutdown_hold.is_none();
-        if let Some(migration) = self.pending_migration(assignment).filter(|migration| migration.offline) {
+        if let Some(migration) = self
+            .pending_migration(assignment)
+            .filter(|migration| migration.offline)
+        {
             return self.migrate_out(assignment, migration, &*hypervisor).await;
         }
         match (should_run, self.machine.is_some()) {
@@ -304,7 +307,9 @@ impl VmTask {
                     Some(crash_reason) => format!("{crash_reason}; the restart policy is `never`"),
                     None => "the guest shut down".to_owned(),
                 };
-                let cause = self.crash_reason.map_or(StateCause::Other, |_| StateCause::Crashed);
+                let cause = self
+                    .crash_reason
+                    .map_or(StateCause::Other, |_| StateCause::Crashed);
                 Ok(self.stay_stopped(assignment, cause, reason).await)
             }
             (true, false) => self.start(assignment, &*hypervisor).await,
@@ -388,10 +393,14 @@ impl VmTask {
                 epoch,
                 generation,
             } => {
-                self.crash_reason =
-                    matches!(ended, ExitReason::Crashed | ExitReason::HostRebooted).then_some(PROCESS_FAILED_REASON);
-                let has_newer_request = epoch != assignment.epoch || generation < power_generation(assignment);
-                if self.crash_reason.is_some() && !has_newer_request && restart_policy(assignment) == Restart::Never {
+                self.crash_reason = matches!(ended, ExitReason::Crashed | ExitReason::HostRebooted)
+                    .then_some(PROCESS_FAILED_REASON);
+                let has_newer_request =
+                    epoch != assignment.epoch || generation < power_generation(assignment);
+                if self.crash_reason.is_some()
+                    && !has_newer_request
+                    && restart_policy(assignment) == Restart::Never
+                {
                     self.leave_off(assignment)?;
                 }
                 tracing::info!(vm = %self.id, ?ended, "found an exited guest");
@@ -437,11 +446,12 @@ impl VmTask {
         match (ended, restart_policy(assignment)) {
             _ if stale || outdated => Ok(()),
             (ExitReason::PoweredOff, _) if was_button_pressed => Ok(()),
-            (ExitReason::PoweredOff, Restart::OnFailure | Restart::Never) | (ExitReason::Crashed, Restart::Never) => {
-                self.leave_off(assignment)
-            }
+            (ExitReason::PoweredOff, Restart::OnFailure | Restart::Never)
+            | (ExitReason::Crashed, Restart::Never) => self.leave_off(assignment),
             (ExitReason::PoweredOff, Restart::Always) if should_run => Err(VmError::GuestPoweredOff),
-            (ExitReason::Crashed, _) if should_run => Err(crash.map_or(VmError::ProcessExited, VmError::Crashed)),
+            (ExitReason::Crashed, _) if should_run => {
+                Err(crash.map_or(VmError::ProcessExited, VmError::Crashed))
+            }
             _ => Ok(()),
         }
     }
@@ -470,7 +480,9 @@ impl VmTask {
                 if let Some(spec) = &assignment.spec {
                     self.cdrom_delay = cdrom::reconcile(&self.node, &mut **machine, spec).await;
                 }
-                self.hotplug.reconcile(&self.node, &mut **machine, assignment).await?
+                self.hotplug
+                    .reconcile(&self.node, &mut **machine, assignment)
+                    .await?
             }
         };
         let state = machine.status().await?;
@@ -480,7 +492,9 @@ impl VmTask {
                 // Keep the crash reason while the guest is paused. Otherwise nothing would show that it was
                 // restarted and lost its memory.
                 self.crash_reason = self.crash_reason.filter(|_| paused);
-                let restart_reason = self.crash_reason.map(|crash_reason| format!("{crash_reason}; the guest was restarted"));
+                let restart_reason = self
+                    .crash_reason
+                    .map(|crash_reason| format!("{crash_reason}; the guest was restarted"));
                 let reason = self.ceph_outage(assignment).or(restart_reason).unwrap_or(reason);
                 self.report_guest(assignment, VmState::Running, paused, reason);
             }
@@ -517,7 +531,10 @@ impl VmTask {
         let Some(machine) = self.machine.as_mut() else {
             return Ok(());
         };
-        let Some(progress) = self.progress.begin_reset(assignment, machine.info().pid, reset_in_place) else {
+        let Some(progress) = self
+            .progress
+            .begin_reset(assignment, machine.info().pid, reset_in_place)
+        else {
             return Ok(());
         };
         self.save_progress(progress)?;
@@ -665,7 +682,11 @@ impl VmTask {
             return Ok(Next::Again);
         };
         let now = Instant::now();
-        let grace = match (&self.shutdown_hold, assignment.power(), assignment.graceful_stop_timeout_s) {
+        let grace = match (
+            &self.shutdown_hold,
+            assignment.power(),
+            assignment.graceful_stop_timeout_s,
+        ) {
             (Some((grace, _)), _, _) => *grace,
             (None, Power::OffForced, _) => Duration::ZERO,
             (None, _, 0) => DEFAULT_SHUTDOWN_TIMEOUT,
@@ -707,7 +728,11 @@ impl VmTask {
         Ok(Next::Wait(wait))
     }
 
-    async fn remove(&mut self, assignment: &Assignment, hypervisor: &dyn Hypervisor) -> Result<Next, VmError> {
+    async fn remove(
+        &mut self,
+        assignment: &Assignment,
+        hypervisor: &dyn Hypervisor,
+    ) -> Result<Next, VmError> {
         self.update_meter();
         self.report(assignment, VmState::Stopping, "being deleted".to_owned());
         if let Some(mut machine) = self.machine.take() {
@@ -833,7 +858,13 @@ impl VmTask {
         self.node.observations.put(&self.id, observation);
     }
 
-    fn build_observation(&self, assignment: &Assignment, state: VmState, paused: bool, reason: String) -> Observed {
+    fn build_observation(
+        &self,
+        assignment: &Assignment,
+        state: VmState,
+        paused: bool,
+        reason: String,
+    ) -> Observed {
         let info = self.machine.as_ref().map(|m| m.info());
         let delay = self
             .cdrom_delay

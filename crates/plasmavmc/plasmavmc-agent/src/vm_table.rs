@@ -360,7 +360,9 @@ impl VmTable {
             outcome: None,
         };
         self.journal.put_action(started_record).map_err(|e| chain(&e))?;
-        let outcome = self.send_command(vm_id, |done| Command::Reset { epoch, done }).await;
+        let outcome = self
+            .send_command(vm_id, |done| Command::Reset { epoch, done })
+            .await;
         let finished_record = ActionRecord {
             id: action_id.to_owned(),
             outcome: Some(outcome.clone()),
@@ -411,7 +413,9 @@ impl VmTable {
                 commands.send(Command::Hold { grace, done }).await.ok()?;
                 reply.await.ok()
             };
-            tokio::time::timeout(grace + COMMAND_TIMEOUT, request).await.ok()?
+            tokio::time::timeout(grace + COMMAND_TIMEOUT, request)
+                .await
+                .ok()?
         })
         .await
     }

@@ -8,7 +8,7 @@ use plasmavmc_client::agent::{Assignment, ImageRef, Power, Volume};
 
 use crate::journal::{ActionRecord, Journal, Progress};
 use crate::observations::Observations;
-use crate::vm_table::{Mailbox, AssignError, VmTable};
+use crate::vm_table::{AssignError, Mailbox, VmTable};
 use crate::vm_tests::{id, vm_assignment};
 
 fn open(directory: &Path) -> VmTable {
@@ -118,7 +118,10 @@ fn progress_survives_a_new_assignment_but_not_a_removal() {
         None,
         "the assignment holds SSH keys and user data, so it must be erased"
     );
-    assert!(matches!(assign(&table, assignment_at_epoch(6)), Err(AssignError::Removed)));
+    assert!(matches!(
+        assign(&table, assignment_at_epoch(6)),
+        Err(AssignError::Removed)
+    ));
     assign(&table, assignment_at_epoch(7)).unwrap();
     assert_eq!(stored_entry().progress, Progress::default());
 }

@@ -35,7 +35,8 @@ struct SingleChunkStream(Option<Bytes>);
 
 impl ImageSource for StaticImageSource {
     fn open(&self, _: &str, _: u64) -> BoxFuture<'_, Result<Box<dyn ImageStream>, String>> {
-        async { Ok(Box::new(SingleChunkStream(Some(Bytes::from_static(IMAGE)))) as Box<dyn ImageStream>) }.boxed()
+        async { Ok(Box::new(SingleChunkStream(Some(Bytes::from_static(IMAGE)))) as Box<dyn ImageStream>) }
+            .boxed()
     }
 }
 
@@ -165,12 +166,19 @@ impl AgentFixture {
         self.wait_for_state_with(state, |_| true).await
     }
 
-    pub(crate) async fn wait_for_state_with(&self, state: VmState, predicate: impl Fn(&Observed) -> bool) -> Observed {
+    pub(crate) async fn wait_for_state_with(
+        &self,
+        state: VmState,
+        predicate: impl Fn(&Observed) -> bool,
+    ) -> Observed {
         let mut changed = self.node.observations.subscribe();
         let waiting = async {
             loop {
                 let observations = self.node.observations.all();
-                if let Some(o) = observations.get(&id()).filter(|o| o.state() == state && predicate(o)) {
+                if let Some(o) = observations
+                    .get(&id())
+                    .filter(|o| o.state() == state && predicate(o))
+                {
                     return o.clone();
                 }
                 changed.changed().await.unwrap();
@@ -264,7 +272,9 @@ async fn lower_epochs_are_rejected_even_after_restart_and_deletion() {
 
 #[tokio::test]
 async fn metrics_count_vms_by_observed_state() {
-    let Some(fixture) = AgentFixture::new().await else { return };
+    let Some(fixture) = AgentFixture::new().await else {
+        return;
+    };
     let health = hearth_service::health::Health::new("agent");
     crate::metrics::register(&health, &fixture.node);
     fixture.assign(vm_assignment(Power::On)).unwrap();
@@ -278,7 +288,9 @@ async fn metrics_count_vms_by_observed_state() {
 
 #[tokio::test]
 async fn a_higher_epoch_stops_the_old_guest_before_starting_a_new_one() {
-    let Some(fixture) = AgentFixture::new().await else { return };
+    let Some(fixture) = AgentFixture::new().await else {
+        return;
+    };
     fixture.assign(vm_assignment(Power::On)).unwrap();
     let old = fixture.wait_for_state(VmState::Running).await;
     fixture
@@ -326,7 +338,9 @@ async fn a_guest_that_powers_itself_off_stays_off_until_the_next_generation() {
 
 #[tokio::test]
 async fn failed_starts_and_crashes_are_reported_and_retried() {
-    let Some(fixture) = AgentFixture::new().await else { return };
+    let Some(fixture) = AgentFixture::new().await else {
+        return;
+    };
     fixture.host.fail_starts(1);
     fixture.assign(vm_assignment(Power::On)).unwrap();
     let failed = fixture.wait_for_state(VmState::Failed).await;
@@ -343,7 +357,9 @@ async fn failed_starts_and_crashes_are_reported_and_retried() {
 
 #[tokio::test]
 async fn a_stop_can_be_cancelled_and_an_unresponsive_guest_is_killed_at_the_deadline() {
-    let Some(fixture) = AgentFixture::new().await else { return };
+    let Some(fixture) = AgentFixture::new().await else {
+        return;
+    };
     fixture.assign(vm_assignment(Power::On)).unwrap();
     let running = fixture.wait_for_state(VmState::Running).await;
     fixture.host.set_ignore_power_button(true);
@@ -396,13 +412,21 @@ async fn a_restarted_agent_adopts_running_guests_and_starts_those_stopped_for_sh
     fixture.restart().await;
     assert_eq!(fixture.wait_for_state(VmState::Running).await.pid, running.pid);
     assert_eq!(fixture.host.starts(), 1);
-    let outcomes = fixture.node.vms.stop_guests(shutdown_limits(Duration::from_secs(5))).await;
+    let outcomes = fixture
+        .node
+        .vms
+        .stop_guests(shutdown_limits(Duration::from_secs(5)))
+        .await;
     assert_eq!(outcomes, BTreeMap::from([(id(), Some(StopOutcome::PoweredOff))]));
     assert!(fixture.host.running(&id()).is_none());
     fixture.host.set_ignore_power_button(true);
     fixture.restart().await;
     fixture.wait_for_state(VmState::Running).await;
-    let outcomes = fixture.node.vms.stop_guests(shutdown_limits(Duration::ZERO)).await;
+    let outcomes = fixture
+        .node
+        .vms
+        .stop_guests(shutdown_limits(Duration::ZERO))
+        .await;
     assert_eq!(outcomes, BTreeMap::from([(id(), Some(StopOutcome::Forced))]));
     fixture.stop_agent().await;
 }
@@ -412,7 +436,11 @@ async fn a_vm_assigned_during_node_shutdown_starts_only_after_the_agent_restarts
     let Some(mut fixture) = AgentFixture::new().await else {
         return;
     };
-    fixture.node.vms.stop_guests(shutdown_limits(Duration::ZERO)).await;
+    fixture
+        .node
+        .vms
+        .stop_guests(shutdown_limits(Duration::ZERO))
+        .await;
     fixture.assign(vm_assignment(Power::On)).unwrap();
     fixture.wait_for_state(VmState::Stopped).await;
     assert_eq!(fixture.host.starts(), 0);
@@ -449,7 +477,9 @@ async fn a_redelivered_action_takes_effect_once() {
 
 #[tokio::test]
 async fn unassigned_guests_keep_running_and_orphans_are_reported() {
-    let Some(fixture) = AgentFixture::new().await else { return };
+    let Some(fixture) = AgentFixture::new().await else {
+        return;
+    };
     fixture.assign(vm_assignment(Power::On)).unwrap();
     fixture.wait_for_state(VmState::Running).await;
     fixture.node.handle_unassigned(&id());
@@ -477,7 +507,9 @@ fn with_policy(restart: Restart, generation: u64) -> Assignment {
 
 #[tokio::test]
 async fn restart_policy_always_restarts_a_guest_unless_a_stop_was_requested() {
-    let Some(fixture) = AgentFixture::new().await else { return };
+    let Some(fixture) = AgentFixture::new().await else {
+        return;
+    };
     fixture.assign(with_policy(Restart::Always, 1)).unwrap();
     let first = fixture.wait_for_state(VmState::Running).await;
     fixture.host.power_off(&id());
@@ -509,7 +541,10 @@ async fn restart_policy_never_applies_even_if_the_agent_was_down_during_the_cras
         }
         fixture.restart().await;
         let stopped = fixture.wait_for_state(VmState::Stopped).await;
-        assert!(stopped.reason.contains("restart policy is `never`"), "{stopped:?}");
+        assert!(
+            stopped.reason.contains("restart policy is `never`"),
+            "{stopped:?}"
+        );
         assert_eq!(u64::from(fixture.host.starts()), generation);
     }
     fixture.stop_agent().await;
@@ -517,7 +552,9 @@ async fn restart_policy_never_applies_even_if_the_agent_was_down_during_the_cras
 
 #[tokio::test]
 async fn a_panicked_guest_follows_its_restart_policy() {
-    let Some(fixture) = AgentFixture::new().await else { return };
+    let Some(fixture) = AgentFixture::new().await else {
+        return;
+    };
     fixture.assign(with_policy(Restart::OnFailure, 1)).unwrap();
     let first = fixture.wait_for_state(VmState::Running).await;
     fixture.host.panic(&id());

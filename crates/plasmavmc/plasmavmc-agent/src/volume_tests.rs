@@ -41,7 +41,11 @@ fn assignment_with_volumes(generation: u64, power: Power, volumes: Vec<Volume>) 
 }
 
 /// Waits until the VM is reported as running at `generation`, with a volume list that satisfies `predicate`.
-async fn wait_for_report(fixture: &AgentFixture, generation: u64, predicate: impl Fn(&Observed) -> bool) -> Observed {
+async fn wait_for_report(
+    fixture: &AgentFixture,
+    generation: u64,
+    predicate: impl Fn(&Observed) -> bool,
+) -> Observed {
     fixture
         .wait_for_state_with(VmState::Running, |report| {
             report.observed_generation == generation && report.volumes_known && predicate(report)
@@ -65,15 +69,21 @@ async fn a_volume_is_attached_grown_and_detached_while_the_guest_runs() {
     let Some(mut fixture) = AgentFixture::new().await.filter(|_| !qemu_img_missing()) else {
         return;
     };
-    fixture.assign(assignment_with_volumes(1, Power::On, Vec::new())).unwrap();
+    fixture
+        .assign(assignment_with_volumes(1, Power::On, Vec::new()))
+        .unwrap();
     wait_for_report(&fixture, 1, |report| report.volumes.is_empty()).await;
-    fixture.assign(assignment_with_volumes(2, Power::On, vec![volume(2, 1)])).unwrap();
+    fixture
+        .assign(assignment_with_volumes(2, Power::On, vec![volume(2, 1)]))
+        .unwrap();
     let report = wait_for_report(&fixture, 2, |report| {
         report.volumes.iter().any(|v| v.plugged && v.size_bytes == MIB)
     })
     .await;
     assert_eq!((report.volumes.len(), report.volumes[0].epoch), (1, 2));
-    fixture.assign(assignment_with_volumes(3, Power::On, vec![volume(2, 3)])).unwrap();
+    fixture
+        .assign(assignment_with_volumes(3, Power::On, vec![volume(2, 3)]))
+        .unwrap();
     wait_for_report(&fixture, 3, |report| {
         report.volumes.iter().any(|v| v.size_bytes == 3 * MIB)
     })
@@ -84,7 +94,9 @@ async fn a_volume_is_attached_grown_and_detached_while_the_guest_runs() {
     fixture.restart().await;
     wait_for_report(&fixture, 3, |report| report.volumes.iter().any(|v| v.plugged)).await;
     fixture.host.set_ignore_unplug(true);
-    fixture.assign(assignment_with_volumes(4, Power::On, Vec::new())).unwrap();
+    fixture
+        .assign(assignment_with_volumes(4, Power::On, Vec::new()))
+        .unwrap();
     let report = wait_for_report(&fixture, 4, |report| report.volumes.iter().any(|v| v.kept)).await;
     assert!(
         report.volumes[0].trouble.contains("did not release the volume"),
@@ -94,13 +106,17 @@ async fn a_volume_is_attached_grown_and_detached_while_the_guest_runs() {
         report.volumes[0].epoch, 2,
         "the epoch comes from the volume's owner record"
     );
-    fixture.assign(assignment_with_volumes(5, Power::On, vec![volume(2, 3)])).unwrap();
+    fixture
+        .assign(assignment_with_volumes(5, Power::On, vec![volume(2, 3)]))
+        .unwrap();
     wait_for_report(&fixture, 5, |report| {
         report.volumes.iter().all(|v| v.plugged && !v.kept)
     })
     .await;
     fixture.host.set_ignore_unplug(false);
-    fixture.assign(assignment_with_volumes(6, Power::On, Vec::new())).unwrap();
+    fixture
+        .assign(assignment_with_volumes(6, Power::On, Vec::new()))
+        .unwrap();
     wait_for_report(&fixture, 6, |report| report.volumes.is_empty()).await;
     assert_eq!(fixture.host.disks(&id()), []);
     assert_eq!(fixture.host.starts(), 1);
@@ -111,7 +127,9 @@ async fn a_volume_is_attached_grown_and_detached_while_the_guest_runs() {
         .unwrap();
     fixture
         .wait_for_state_with(VmState::Stopped, |report| {
-            report.observed_generation == 7 && report.volumes_known && report.volumes.iter().all(|v| v.plugged)
+            report.observed_generation == 7
+                && report.volumes_known
+                && report.volumes.iter().all(|v| v.plugged)
         })
         .await;
     let power_on = Assignment {
@@ -156,7 +174,8 @@ async fn the_volume_of_a_stopped_vm_grows() {
         .path;
     let wait_for_volume = async |fixture: &AgentFixture, generation: u64, mib: u64| {
         let has_expected_size = |report: &Observed| {
-            report.observed_generation == generation && report.volumes.iter().any(|v| v.size_bytes == mib * MIB)
+            report.observed_generation == generation
+                && report.volumes.iter().any(|v| v.size_bytes == mib * MIB)
         };
         fixture
             .wait_for_state_with(VmState::Stopped, has_expected_size)
@@ -166,7 +185,11 @@ async fn the_volume_of_a_stopped_vm_grows() {
     };
     for (generation, mib) in [(1, 1), (2, 3)] {
         fixture
-            .assign(assignment_with_volumes(generation, Power::OffForced, vec![volume(2, mib)]))
+            .assign(assignment_with_volumes(
+                generation,
+                Power::OffForced,
+                vec![volume(2, mib)],
+            ))
             .unwrap();
         let report = wait_for_volume(&fixture, generation, mib).await;
         assert!(
@@ -190,9 +213,12 @@ async fn the_volume_of_a_stopped_vm_grows() {
     assert_eq!(volume_file::size(&path).await.unwrap(), Some(3 * MIB));
 
     // A detached volume disappears from the report, which tells the control plane that it is released.
-    fixture.assign(assignment_with_volumes(4, Power::OffForced, Vec::new())).unwrap();
-    let is_released =
-        |report: &Observed| report.observed_generation == 4 && report.volumes_known && report.volumes.is_empty();
+    fixture
+        .assign(assignment_with_volumes(4, Power::OffForced, Vec::new()))
+        .unwrap();
+    let is_released = |report: &Observed| {
+        report.observed_generation == 4 && report.volumes_known && report.volumes.is_empty()
+    };
     fixture.wait_for_state_with(VmState::Stopped, is_released).await;
     assert_eq!(fixture.host.starts(), 0);
     fixture.stop_agent().await;
@@ -204,13 +230,19 @@ async fn a_volume_claimed_in_a_later_epoch_is_not_plugged_and_the_guest_keeps_ru
         return;
     };
     drop(fixture.node.volumes.claim(&volume(9, 1)).await.unwrap());
-    fixture.assign(assignment_with_volumes(1, Power::On, Vec::new())).unwrap();
+    fixture
+        .assign(assignment_with_volumes(1, Power::On, Vec::new()))
+        .unwrap();
     wait_for_report(&fixture, 1, |_| true).await;
-    fixture.assign(assignment_with_volumes(2, Power::On, vec![volume(8, 1)])).unwrap();
+    fixture
+        .assign(assignment_with_volumes(2, Power::On, vec![volume(8, 1)]))
+        .unwrap();
     let report = wait_for_report(&fixture, 2, |report| !report.volumes.is_empty()).await;
     assert!(!report.volumes[0].plugged);
     assert!(
-        report.volumes[0].trouble.contains("epoch 9, which is later than 8"),
+        report.volumes[0]
+            .trouble
+            .contains("epoch 9, which is later than 8"),
         "{report:?}"
     );
     assert_eq!(fixture.host.disks(&id()), []);
@@ -248,11 +280,15 @@ async fn killing_the_agent_at_any_fail_point_leaves_the_volume_plugged_at_most_o
         {
             // Enter the agent's runtime, so that the VM's task is spawned on it too.
             let _runtime_guard = first_runtime.enter();
-            fixture.assign(assignment_with_volumes(1, Power::On, Vec::new())).unwrap();
+            fixture
+                .assign(assignment_with_volumes(1, Power::On, Vec::new()))
+                .unwrap();
         }
         wait_for_report(&fixture, 1, |_| true).await;
         if point.ends_with("unplugging") {
-            fixture.assign(assignment_with_volumes(2, Power::On, vec![volume(2, 1)])).unwrap();
+            fixture
+                .assign(assignment_with_volumes(2, Power::On, vec![volume(2, 1)]))
+                .unwrap();
             wait_for_report(&fixture, 2, |report| report.volumes.iter().any(|v| v.plugged)).await;
         }
         let reached = fixture.node.fail_points.arm(point);
@@ -261,15 +297,21 @@ async fn killing_the_agent_at_any_fail_point_leaves_the_volume_plugged_at_most_o
         } else {
             vec![volume(2, 1)]
         };
-        fixture.assign(assignment_with_volumes(3, Power::On, next_volumes)).unwrap();
+        fixture
+            .assign(assignment_with_volumes(3, Power::On, next_volumes))
+            .unwrap();
         let reached = tokio::time::timeout(std::time::Duration::from_secs(20), reached).await;
         assert!(matches!(reached, Ok(Ok(()))), "`{point}` was not reached");
         first_runtime.shutdown_background();
         let second_runtime = start_agent_on_own_runtime(&mut fixture).await;
-        fixture.assign(assignment_with_volumes(4, Power::On, vec![volume(2, 1)])).unwrap();
+        fixture
+            .assign(assignment_with_volumes(4, Power::On, vec![volume(2, 1)]))
+            .unwrap();
         wait_for_report(&fixture, 4, |report| report.volumes.iter().any(|v| v.plugged)).await;
         assert_eq!(fixture.host.disks(&id()), [disk()], "{point}");
-        fixture.assign(assignment_with_volumes(5, Power::On, Vec::new())).unwrap();
+        fixture
+            .assign(assignment_with_volumes(5, Power::On, Vec::new()))
+            .unwrap();
         wait_for_report(&fixture, 5, |report| report.volumes.is_empty()).await;
         assert_eq!(
             (fixture.host.disks(&id()), fixture.host.starts()),
@@ -304,7 +346,10 @@ async fn the_reconciler_creates_grows_and_deletes_a_detached_volume() {
         let waiting = async {
             loop {
                 let results = reconciler.results();
-                if let Some(wait_for_result) = results.values().find(|wait_for_result| wait_for_result.generation == generation) {
+                if let Some(wait_for_result) = results
+                    .values()
+                    .find(|wait_for_result| wait_for_result.generation == generation)
+                {
                     return wait_for_result.clone();
                 }
                 changed.changed().await.unwrap();

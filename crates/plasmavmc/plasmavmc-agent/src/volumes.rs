@@ -152,7 +152,10 @@ impl Volumes {
 
     /// The storage classes that this node has now.
     pub(crate) fn classes(&self) -> Vec<String> {
-        let shared = self.shared.iter().filter(|dir| dir.join(SHARED_MARKER_FILE).is_file());
+        let shared = self
+            .shared
+            .iter()
+            .filter(|dir| dir.join(SHARED_MARKER_FILE).is_file());
         let shared = shared.map(|_| "shared".to_owned());
         let rbd = self.ceph.iter().map(|_| ceph::CLASS.to_owned());
         std::iter::once("local".to_owned())
@@ -526,7 +529,11 @@ mod tests {
     #[test]
     fn a_newer_format_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join(OWNER_FILE), r#"{"version":2,"epoch":1,"node":"a"}"#).unwrap();
+        fs::write(
+            dir.path().join(OWNER_FILE),
+            r#"{"version":2,"epoch":1,"node":"a"}"#,
+        )
+        .unwrap();
         let error = hearth_service::tasks::chain(&read_owner_record(dir.path()).unwrap_err());
         assert!(error.contains("has format version 2"), "{error}");
     }

@@ -319,7 +319,9 @@ async fn run_lifecycle(
     first.read_until("# ").await;
     second.wait_for_login().await;
     second
-        .type_text("while [ ! -s /run/ud ]; do sleep 0.2; done; cat /root/.ssh/authorized_keys /run/ud; hostname\n")
+        .type_text(
+            "while [ ! -s /run/ud ]; do sleep 0.2; done; cat /root/.ssh/authorized_keys /run/ud; hostname\n",
+        )
         .await;
     for viewer in [&mut first, &mut second] {
         let output = viewer.read_until("from-user-data\r\nweb\r\n").await;
@@ -379,7 +381,10 @@ async fn run_lifecycle(
 async fn stop_guests_restart_and_delete(fixture: &Fixture, pid: u32, agent: Tasks) {
     // The guest is still booting and would ignore the power button, so it is killed immediately.
     let response = control_request(&fixture.data_dir(), "POST /stop-guests?deadline_s=0").await;
-    assert!(response.contains(&format!("\"forced\":[\"{VM_ID}\"]")), "{response}");
+    assert!(
+        response.contains(&format!("\"forced\":[\"{VM_ID}\"]")),
+        "{response}"
+    );
     assert!(!is_alive(pid));
     let guests = control_request(&fixture.data_dir(), "GET /guests").await;
     assert!(

@@ -85,7 +85,8 @@ impl<'a> Catalog<'a> {
         };
         Ok(std::iter::once(own_namespace.clone())
             .chain(
-                all_namespaces.into_iter()
+                all_namespaces
+                    .into_iter()
                     .filter(|other| *other != own_namespace && !other.starts_with(NAMESPACE_PREFIX)),
             )
             .collect())
@@ -151,14 +152,17 @@ impl<'a> Catalog<'a> {
         let repository = self.app.repositories.open(&target.value).await?;
         let namespaces = if locator.from_vm.is_some() {
             let all_namespaces = repository.namespaces().await.map_err(api_error)?.into_iter();
-            all_namespaces.filter(|namespace| namespace.starts_with(NAMESPACE_PREFIX))
+            all_namespaces
+                .filter(|namespace| namespace.starts_with(NAMESPACE_PREFIX))
                 .collect()
         } else {
             self.namespaces(&repository).await?
         };
         for namespace in namespaces {
             let manifest = match (repository.manifest(&namespace, id).await, &locator.from_vm) {
-                (Ok(cluster_manifest), Some(vm)) => Ok(cluster::single_vm::select_vm(&repository, cluster_manifest, vm).await?),
+                (Ok(cluster_manifest), Some(vm)) => {
+                    Ok(cluster::single_vm::select_vm(&repository, cluster_manifest, vm).await?)
+                }
                 (other, _) => other,
             };
             match manifest {
@@ -278,7 +282,8 @@ pub async fn list(
             Err(error) => merged.warnings.push(describe_error(&error)),
         }
     }
-    merged.items
+    merged
+        .items
         .retain(|backup| filter.vm.as_ref().is_none_or(|vm| backup.vm == *vm));
     let (items, next_page_token) =
         page.select(merged.items, |backup| format!("{}-{}", backup.id, backup.target));

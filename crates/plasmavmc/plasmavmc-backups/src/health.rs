@@ -77,7 +77,9 @@ async fn check(app: &Backups, target: &TargetRecord) -> Result<Value, ApiError> 
     let missing_reason = match location.repository_id().await {
         Ok(Some(id)) if id == target.repository => {
             let volatility = repositories.volatility(&target.location).await?;
-            return Ok(json!({ "name": target.name, "volatility": volatility.map(|reason| reason.to_string()) }));
+            return Ok(
+                json!({ "name": target.name, "volatility": volatility.map(|reason| reason.to_string()) }),
+            );
         }
         Ok(Some(_)) => format!("{location} holds another repository"),
         Ok(None) => format!("{location} is empty or not mounted"),

@@ -16,11 +16,7 @@
 //!   cannot see them.
 //! - Passphrases and S3 keys are stored encrypted, and are never sent to a node.
 
-#![allow(
-    missing_docs,
-    missing_debug_implementations,
-    reason = "internal to plasmavmc-server"
-)]
+#![allow(missing_debug_implementations, reason = "internal to plasmavmc-server")]
 
 pub mod catalog;
 pub mod cluster;

@@ -8,7 +8,7 @@ use plasmavmc_store::{Stored, while_doing};
 use plasmavmc_vms::vm::invalid;
 use sha2::{Digest, Sha256};
 
-use crate::repositories::{Secrets, api_error, run_blocking, repository_location};
+use crate::repositories::{Secrets, api_error, repository_location, run_blocking};
 use crate::{Backups, precondition, rescue};
 
 pub(super) fn display_location(target_location: &TargetLocation) -> String {
@@ -27,7 +27,9 @@ pub(super) fn display_location(target_location: &TargetLocation) -> String {
 fn former_target_key(target_location: &TargetLocation) -> String {
     format!(
         "{BACKUPS_PREFIX}former/{}",
-        hex::encode(Sha256::digest(display_location(target_location).trim_end_matches('/')))
+        hex::encode(Sha256::digest(
+            display_location(target_location).trim_end_matches('/')
+        ))
     )
 }
 
@@ -41,7 +43,8 @@ pub(super) fn record_former_target(target: &TargetRecord) -> Op {
 async fn canonical_location(target_location: &TargetLocation) -> String {
     const RESOLVE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
     if let TargetLocation::Directory(path) = target_location.clone()
-        && let Ok(Ok(resolved)) = tokio::time::timeout(RESOLVE_TIMEOUT, run_blocking(move || resolve(&path))).await
+        && let Ok(Ok(resolved)) =
+            tokio::time::timeout(RESOLVE_TIMEOUT, run_blocking(move || resolve(&path))).await
     {
         return resolved.display().to_string();
     }
@@ -49,8 +52,11 @@ async fn canonical_location(target_location: &TargetLocation) -> String {
 }
 
 pub(super) fn volatile_location_error(target_location: &TargetLocation, volatility: Volatility) -> ApiError {
-    invalid(format!("backups in `{}` would be lost: it is {volatility}", display_location(target_location)))
-        .hint("use a permanent directory, such as /var/backups/hearth")
+    invalid(format!(
+        "backups in `{}` would be lost: it is {volatility}",
+        display_location(target_location)
+    ))
+    .hint("use a permanent directory, such as /var/backups/hearth")
 }
 
 /// Returns the location that a new target should use, and warnings for the user.
@@ -96,7 +102,11 @@ pub(super) async fn validate_new_location(
                 .hint("mount its file system; if the repository is lost, delete that target first"));
         }
     }
-    let former_target = app.store().client().get(former_target_key(&target_location)).await;
+    let former_target = app
+        .store()
+        .client()
+        .get(former_target_key(&target_location))
+        .await;
     if let Some(former_target) = former_target.map_err(while_doing("reading former backup targets"))? {
         warnings.push(format!(
             "`{canonical_path}` once held the repository of target `{}`, and now has a new, empty one; if its file system is not mounted, delete this target, mount it, and create the target again",

@@ -81,7 +81,7 @@ pub(super) struct SavedVolume {
     /// Whether the volume is deleted with its VM.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "own")]
-pub(super) delete_with_vm: bool,
+    pub(super) delete_with_vm: bool,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) protected: bool,
 }

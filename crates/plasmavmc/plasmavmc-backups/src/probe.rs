@@ -33,7 +33,8 @@ pub(super) async fn check_shared(store: &Store, directory: &Path) -> Result<Vec<
     let name = Uuid::now_v7();
     let file = directory.join(format!(".probe-{name}"));
     let write_result = tokio::fs::write(&file, "").await;
-    write_result.map_err(|error| precondition(format!("cannot write to `{}`: {error}", directory.display())))?;
+    write_result
+        .map_err(|error| precondition(format!("cannot write to `{}`: {error}", directory.display())))?;
     let responses = collect_responses(store, &format!("{PROBES}{name}"), &file, &servers).await;
     // Failure is harmless: it only leaves an empty file behind.
     let _ = tokio::fs::remove_file(&file).await;
@@ -112,7 +113,10 @@ async fn respond_to_probes(store: &Store, address: SocketAddr) -> PassResult {
         // Announcements end in a UUID; responses end in an address.
         if keys::parse_last_segment::<Uuid>(&kv.key).is_some() {
             let open_result = tokio::fs::File::open(&*String::from_utf8_lossy(&kv.value)).await;
-            let error = open_result.err().map(|error| error.to_string()).unwrap_or_default();
+            let error = open_result
+                .err()
+                .map(|error| error.to_string())
+                .unwrap_or_default();
             let key = format!("{}/{address}", kv.key_text());
             let txn = Txn::new().when([Compare::exists(&kv.key), Compare::absent(&key)]);
             store

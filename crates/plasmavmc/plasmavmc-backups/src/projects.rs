@@ -72,7 +72,9 @@ impl ProjectResources for Backups {
                 repository.delete(&namespace, &id).await.map_err(api_error)?;
             }
             if repository.stored_bytes(&namespace).await.map_err(api_error)? > 0 {
-                store.request_garbage_collection(&target.value.name, &namespace).await?;
+                store
+                    .request_garbage_collection(&target.value.name, &namespace)
+                    .await?;
             }
         }
         Ok(store.purge_project(project).await?)

@@ -49,7 +49,10 @@ pub(crate) async fn admit(
 ) -> Result<(), ApiError> {
     let limits = store.limits(project).await?;
     for kind in [ResourceKind::Backups, ResourceKind::BackupBytes] {
-        if limits.get(kind).is_some_and(|limit| limit < UNENFORCED_LIMIT_BYTES) {
+        if limits
+            .get(kind)
+            .is_some_and(|limit| limit < UNENFORCED_LIMIT_BYTES)
+        {
             limits.admit(kind, measure(repository, project, kind).await?, 1)?;
         }
     }
@@ -91,6 +94,12 @@ pub(crate) async fn usage(
         .iter()
         .map(|target| try_measure(app, &target.value, project, kind))
         .collect();
-    let measurements = timeout(MEASURE_TIMEOUT, futures::future::join_all(measurements)).await.ok();
-    Ok(measurements.and_then(|measurements| measurements.into_iter().try_fold(0, |highest, used| Some(used?.max(highest)))))
+    let measurements = timeout(MEASURE_TIMEOUT, futures::future::join_all(measurements))
+        .await
+        .ok();
+    Ok(measurements.and_then(|measurements| {
+        measurements
+            .into_iter()
+            .try_fold(0, |highest, used| Some(used?.max(highest)))
+    }))
 }

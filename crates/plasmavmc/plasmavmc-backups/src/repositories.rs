@@ -74,8 +74,13 @@ impl Repositories {
 
     /// Returns the reason why backups at a location would be lost, if any. The host's `/var/tmp` is accepted,
     /// because repositories there are exempted from its cleanup.
-    pub(super) async fn volatility(&self, target_location: &TargetLocation) -> Result<Option<Volatility>, ApiError> {
-        let (TargetLocation::Directory(directory), data_dir) = (target_location.clone(), self.data_dir.clone()) else {
+    pub(super) async fn volatility(
+        &self,
+        target_location: &TargetLocation,
+    ) -> Result<Option<Volatility>, ApiError> {
+        let (TargetLocation::Directory(directory), data_dir) =
+            (target_location.clone(), self.data_dir.clone())
+        else {
             return Ok(None);
         };
         let volatility = run_blocking(move || Volatility::relative_to(&directory, &data_dir)).await?;
@@ -181,7 +186,11 @@ impl Repositories {
             format!("no backup is written to {location}, because it is {reason}; see `hearth status`")
         });
         let passphrase = secrets.passphrase.expose();
-        let repository = match self.is_drill().then(|| DRILL_READ_ONLY_MESSAGE.to_owned()).or(volatile_message) {
+        let repository = match self
+            .is_drill()
+            .then(|| DRILL_READ_ONLY_MESSAGE.to_owned())
+            .or(volatile_message)
+        {
             Some(reason) => Repository::open_read_only(&location, passphrase, reason).await,
             None => Repository::open(&location, passphrase, &holder).await,
         };
@@ -214,13 +223,18 @@ impl Repositories {
         let cache = || self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         let cached = cache().get(&target.name).cloned();
         let is_current = |cached_target: &TargetRecord| {
-            (&cached_target.repository, &cached_target.location, &cached_target.secrets)
-                == (&target.repository, &target.location, &target.secrets)
+            (
+                &cached_target.repository,
+                &cached_target.location,
+                &cached_target.secrets,
+            ) == (&target.repository, &target.location, &target.secrets)
         };
         let repository = match cached.filter(|(cached_target, _)| is_current(cached_target)) {
             Some((_, repository)) => repository,
             None => {
-                let repository = self.open_with_secrets(target, &self.unseal(target).await?).await?;
+                let repository = self
+                    .open_with_secrets(target, &self.unseal(target).await?)
+                    .await?;
                 // If another job opened the repository concurrently, use its instance, so that both jobs
                 // share one bandwidth limit.
                 let mut cache = cache();

@@ -51,7 +51,8 @@ async fn rescue(app: &Backups, stored: Stored<TargetRecord>) -> Result<(), ApiEr
     let TargetLocation::Directory(recorded_path) = target.location.clone() else {
         return Ok(());
     };
-    let Some(mut current_path) = find_repository(repositories, &recorded_path, &target.repository).await? else {
+    let Some(mut current_path) = find_repository(repositories, &recorded_path, &target.repository).await?
+    else {
         return Ok(());
     };
     if repositories
@@ -84,7 +85,11 @@ async fn rescue(app: &Backups, stored: Stored<TargetRecord>) -> Result<(), ApiEr
 
 /// Returns the directory that now holds the repository `id`: the recorded path, or its counterpart in a tree
 /// below `rescued/`.
-async fn find_repository(repositories: &Repositories, recorded_path: &Path, id: &str) -> Result<Option<PathBuf>, ApiError> {
+async fn find_repository(
+    repositories: &Repositories,
+    recorded_path: &Path,
+    id: &str,
+) -> Result<Option<PathBuf>, ApiError> {
     let recorded_path = recorded_path.to_owned();
     let rescue_dir = rescue_directory(repositories);
     for candidate in run_blocking(move || candidate_paths(&recorded_path, &rescue_dir)).await? {
@@ -119,7 +124,8 @@ async fn copy_repository(
     source: PathBuf,
     target: &TargetRecord,
 ) -> Result<PathBuf, ApiError> {
-    let destination = rescue_directory(repositories).join(format!("{}-{}", target.name, target.created_at_ms));
+    let destination =
+        rescue_directory(repositories).join(format!("{}-{}", target.name, target.created_at_ms));
     let from = Location::Directory(source);
     let to = Location::Directory(destination.clone());
     let copied_bytes = to.size_bytes().await.map_err(api_error)?;

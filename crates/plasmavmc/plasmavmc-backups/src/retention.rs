@@ -70,12 +70,13 @@ impl<'a> Candidate<'a> {
     pub(super) fn from_cluster_backup(files: Vec<&'a str>, metadata: &ClusterMetadata) -> Self {
         // An unverified or corrupt backup counts for nothing, and a partial one only for the files that it
         // contains.
-        let (items, covered_prefixes) = match (metadata.verification, metadata.omitted.is_empty(), metadata.disks) {
-            (None | Some((_, false)), ..) => (Vec::new(), &[][..]),
-            (_, false, _) => (files, &[][..]),
-            (_, true, false) => (vec![COMPLETE], CONTROL_PLANE_PREFIXES),
-            (_, true, true) => (vec![COMPLETE_WITH_DISKS], ALL_PREFIXES),
-        };
+        let (items, covered_prefixes) =
+            match (metadata.verification, metadata.omitted.is_empty(), metadata.disks) {
+                (None | Some((_, false)), ..) => (Vec::new(), &[][..]),
+                (_, false, _) => (files, &[][..]),
+                (_, true, false) => (vec![COMPLETE], CONTROL_PLANE_PREFIXES),
+                (_, true, true) => (vec![COMPLETE_WITH_DISKS], ALL_PREFIXES),
+            };
         Self {
             created_at_ms: metadata.created_at_ms,
             items,
@@ -119,15 +120,19 @@ pub(super) fn expired(backups: &[Candidate<'_>], retention: Retention, now_ms: i
         .filter(|(_, backup)| backup.created_at_ms <= now_ms)
         .collect();
     past_backups.sort_by_key(|(_, backup)| Reverse(backup.created_at_ms));
-    let times: Vec<i64> = past_backups.iter().map(|(_, backup)| backup.created_at_ms).collect();
+    let times: Vec<i64> = past_backups
+        .iter()
+        .map(|(_, backup)| backup.created_at_ms)
+        .collect();
     let expired_by_policy = BTreeSet::from_iter(retention.expired(&times));
     let mut newer_items = BTreeSet::<&str>::new();
     let mut newer_prefixes = BTreeSet::<&str>::new();
     let mut expired = Vec::new();
     // Go from newest to oldest, so that each backup is compared with the contents of all newer ones.
     for (position, (index, backup)) in past_backups.into_iter().enumerate() {
-        let is_last_copy =
-            |name: &&str| !newer_items.contains(*name) && !newer_prefixes.iter().any(|prefix| name.starts_with(prefix));
+        let is_last_copy = |name: &&str| {
+            !newer_items.contains(*name) && !newer_prefixes.iter().any(|prefix| name.starts_with(prefix))
+        };
         if expired_by_policy.contains(&position) && !backup.items.iter().any(is_last_copy) {
             expired.push(index);
         }
@@ -172,12 +177,18 @@ mod tests {
     fn last_good_cluster_backup_of_each_item_is_kept() {
         assert_eq!(deleted_indexes(&["", "", "partial", "partial", "future"]), [2, 0]);
         assert_eq!(deleted_indexes(&["disks", "disks", "", ""]), [2, 0]);
-        assert_eq!(deleted_indexes(&["disks", "disks unverified", "disks partial"]), [1]);
+        assert_eq!(
+            deleted_indexes(&["disks", "disks unverified", "disks partial"]),
+            [1]
+        );
         assert_eq!(
             deleted_indexes(&["disks partial vm/a", "disks partial vm/a", "disks partial vm/b"]),
             [0]
         );
-        assert_eq!(deleted_indexes(&["", "disks partial vm/deleted", "disks"]), [1, 0]);
+        assert_eq!(
+            deleted_indexes(&["", "disks partial vm/deleted", "disks"]),
+            [1, 0]
+        );
         assert_eq!(deleted_indexes(&["partial image/deleted", ""]), [0]);
     }
 

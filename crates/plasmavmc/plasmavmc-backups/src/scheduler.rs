@@ -74,7 +74,11 @@ async fn advance_all(app: &Backups, leader_guard: &Compare) -> PassResult {
 }
 
 /// Takes the schedule's next step, if one is due.
-async fn advance(app: &Backups, leader_guard: &Compare, stored: &Stored<ScheduleRecord>) -> Result<(), ApiError> {
+async fn advance(
+    app: &Backups,
+    leader_guard: &Compare,
+    stored: &Stored<ScheduleRecord>,
+) -> Result<(), ApiError> {
     let store = app.store();
     let mut schedule = stored.value.clone();
     let mut change = WriteSet {

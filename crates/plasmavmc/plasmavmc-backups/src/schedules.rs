@@ -78,7 +78,9 @@ async fn resolve_selection(
             for name in &requested.databases {
                 database::authorize(ctx, scope.project.id, &databases.find(name)?)?;
             }
-            Ok(Selection::Databases(requested.databases.iter().cloned().collect()))
+            Ok(Selection::Databases(
+                requested.databases.iter().cloned().collect(),
+            ))
         }
         (true, true, 0, 0) => Ok(Selection::All),
         (false, false, 0, 0) => Ok(Selection::Labels(requested.labels.clone())),
@@ -201,9 +203,13 @@ fn schedule_view(schedule: &ScheduleRecord, vms: &[VmRecord], restored_at_ms: Op
         Selection::Databases(names) => view.selection.databases = names.iter().cloned().collect(),
         Selection::Vms(selected_vms) => {
             let current_name = |id, name| {
-                scheduler::resolve_selected_vm(vms, id, name).map_or_else(|| name.to_string(), |vm| vm.name.to_string())
+                scheduler::resolve_selected_vm(vms, id, name)
+                    .map_or_else(|| name.to_string(), |vm| vm.name.to_string())
             };
-            view.selection.vms = selected_vms.iter().map(|(id, name)| current_name(*id, name)).collect();
+            view.selection.vms = selected_vms
+                .iter()
+                .map(|(id, name)| current_name(*id, name))
+                .collect();
         }
     }
     view.retention = retention_view(schedule.retention);
@@ -217,7 +223,10 @@ fn schedule_view(schedule: &ScheduleRecord, vms: &[VmRecord], restored_at_ms: Op
     view
 }
 
-async fn load_schedule_view(scope: &Scope<'_>, schedule: &ScheduleRecord) -> Result<BackupSchedule, ApiError> {
+async fn load_schedule_view(
+    scope: &Scope<'_>,
+    schedule: &ScheduleRecord,
+) -> Result<BackupSchedule, ApiError> {
     let (_, vms) = scope.store.vms_of(scope.project.id).await?;
     Ok(schedule_view(schedule, &vms, scope.store.restored_at_ms().await?))
 }
@@ -283,44 +292,50 @@ pub async fn create(
     let idempotent = scope.idempotent_request(key, "create_backup_schedule", request)?;
     let name = parse_name(&request.name)?;
     let cron = normalize_cron(&request.schedule)?;
-    idempotent.run(|| async {
-        let _quota_lock = scope.store.lock_counts(scope.project.id).await?;
-        let existing = scope.store.backup_schedules(Some(scope.project.id)).await?;
-        if existing.iter().any(|other| other.value.name == name) {
-            return Err(ApiError::new(
-                ErrorKind::AlreadyExists,
-                format!("backup schedule `{name}` already exists"),
-            )
-            .hint("choose another name, or change it with `hearth backup schedule update`"));
-        }
-        scope
-            .store
-            .limits(scope.project.id)
-            .await?
-            .admit_one(ResourceKind::BackupSchedules, existing.len())?;
-        let schedule = ScheduleRecord {
-            version: VERSION,
-            project_id: scope.project.id,
-            name: name.clone(),
-            target: match (request.snapshot, request.target.as_deref()) {
-                (true, None) => None,
-                (true, Some(_)) => return Err(snapshots::target_not_allowed_error()),
-                (false, target) => Some(targets::choose(&scope, target).await?.value.name),
-            },
-            excluded_volumes: validate_excluded_volumes(&scope, &request.exclude_volumes, &BTreeSet::new()).await?,
-            cron: cron.clone(),
-            selection: resolve_selection(app, ctx, &scope, &request.selection).await?,
-            retention: merge_retention(request.retention, Retention::default())?,
-            confirmed_restore_ms: scope.store.restored_at_ms().await?,
-            verify: request.verify,
-            enabled: true,
-            handled_at_ms: now_ms(),
-            run: None,
-            created_at_ms: now_ms(),
-        };
-        write(ctx, &scope, &idempotent, &schedule, 0).await
-    })
-    .await
+    idempotent
+        .run(|| async {
+            let _quota_lock = scope.store.lock_counts(scope.project.id).await?;
+            let existing = scope.store.backup_schedules(Some(scope.project.id)).await?;
+            if existing.iter().any(|other| other.value.name == name) {
+                return Err(ApiError::new(
+                    ErrorKind::AlreadyExists,
+                    format!("backup schedule `{name}` already exists"),
+                )
+                .hint("choose another name, or change it with `hearth backup schedule update`"));
+            }
+            scope
+                .store
+                .limits(scope.project.id)
+                .await?
+                .admit_one(ResourceKind::BackupSchedules, existing.len())?;
+            let schedule = ScheduleRecord {
+                version: VERSION,
+                project_id: scope.project.id,
+                name: name.clone(),
+                target: match (request.snapshot, request.target.as_deref()) {
+                    (true, None) => None,
+                    (true, Some(_)) => return Err(snapshots::target_not_allowed_error()),
+                    (false, target) => Some(targets::choose(&scope, target).await?.value.name),
+                },
+                excluded_volumes: validate_excluded_volumes(
+                    &scope,
+                    &request.exclude_volumes,
+                    &BTreeSet::new(),
+                )
+                .await?,
+                cron: cron.clone(),
+                selection: resolve_selection(app, ctx, &scope, &request.selection).await?,
+                retention: merge_retention(request.retention, Retention::default())?,
+                confirmed_restore_ms: scope.store.restored_at_ms().await?,
+                verify: request.verify,
+                enabled: true,
+                handled_at_ms: now_ms(),
+                run: None,
+                created_at_ms: now_ms(),
+            };
+            write(ctx, &scope, &idempotent, &schedule, 0).await
+        })
+        .await
 }
 
 #[hearth_service::boxed]
@@ -356,42 +371,47 @@ pub async fn update(
 ) -> Result<BackupSchedule, ApiError> {
     let scope = app.in_project(ctx, WRITE_PERMISSION, project)?;
     let idempotent = scope.idempotent_request(key, "update_backup_schedule", &(name, update))?;
-    idempotent.run(|| async {
-        let Stored {
-            value: mut schedule,
-            revision,
-        } = find(&scope, name).await?;
-        let old_timing = (schedule.cron.clone(), schedule.enabled);
-        if let Some(target) = &update.target {
-            let current_target = schedule.target.as_mut().ok_or_else(snapshots::target_not_allowed_error)?;
-            *current_target = targets::choose(&scope, Some(target)).await?.value.name;
-        }
-        if let Some(names) = &update.exclude_volumes {
-            schedule.excluded_volumes = validate_excluded_volumes(&scope, names, &schedule.excluded_volumes).await?;
-        }
-        if let Some(text) = &update.schedule {
-            schedule.cron = normalize_cron(text)?;
-        }
-        if let Some(requested) = &update.selection {
-            if matches!(schedule.selection, Selection::Databases(_)) == requested.databases.is_empty() {
-                return Err(invalid("a schedule cannot change between VMs and databases")
-                    .hint("create another schedule"));
+    idempotent
+        .run(|| async {
+            let Stored {
+                value: mut schedule,
+                revision,
+            } = find(&scope, name).await?;
+            let old_timing = (schedule.cron.clone(), schedule.enabled);
+            if let Some(target) = &update.target {
+                let current_target = schedule
+                    .target
+                    .as_mut()
+                    .ok_or_else(snapshots::target_not_allowed_error)?;
+                *current_target = targets::choose(&scope, Some(target)).await?.value.name;
             }
-            schedule.selection = resolve_selection(app, ctx, &scope, requested).await?;
-        }
-        if update.retention != BackupRetention::default() {
-            schedule.retention = merge_retention(update.retention, schedule.retention)?;
-            schedule.confirmed_restore_ms = scope.store.restored_at_ms().await?;
-        }
-        schedule.verify = update.verify.unwrap_or(schedule.verify);
-        schedule.enabled = update.enabled.unwrap_or(schedule.enabled);
-        if old_timing != (schedule.cron.clone(), schedule.enabled) {
-            // Start counting from now, so that earlier times of the new timing do not count as missed runs.
-            schedule.handled_at_ms = now_ms();
-        }
-        write(ctx, &scope, &idempotent, &schedule, revision).await
-    })
-    .await
+            if let Some(names) = &update.exclude_volumes {
+                schedule.excluded_volumes =
+                    validate_excluded_volumes(&scope, names, &schedule.excluded_volumes).await?;
+            }
+            if let Some(text) = &update.schedule {
+                schedule.cron = normalize_cron(text)?;
+            }
+            if let Some(requested) = &update.selection {
+                if matches!(schedule.selection, Selection::Databases(_)) == requested.databases.is_empty() {
+                    return Err(invalid("a schedule cannot change between VMs and databases")
+                        .hint("create another schedule"));
+                }
+                schedule.selection = resolve_selection(app, ctx, &scope, requested).await?;
+            }
+            if update.retention != BackupRetention::default() {
+                schedule.retention = merge_retention(update.retention, schedule.retention)?;
+                schedule.confirmed_restore_ms = scope.store.restored_at_ms().await?;
+            }
+            schedule.verify = update.verify.unwrap_or(schedule.verify);
+            schedule.enabled = update.enabled.unwrap_or(schedule.enabled);
+            if old_timing != (schedule.cron.clone(), schedule.enabled) {
+                // Start counting from now, so that earlier times of the new timing do not count as missed runs.
+                schedule.handled_at_ms = now_ms();
+            }
+            write(ctx, &scope, &idempotent, &schedule, revision).await
+        })
+        .await
 }
 
 #[hearth_service::boxed]
@@ -405,24 +425,25 @@ pub async fn run_now(
     let scope = app.in_project(ctx, WRITE_PERMISSION, project)?;
     app.repositories.check_not_drill()?;
     let idempotent = scope.idempotent_request(key, "run_backup_schedule", &name)?;
-    idempotent.run(|| async {
-        let Stored {
-            value: mut schedule,
-            revision,
-        } = find(&scope, name).await?;
-        if schedule.is_running() {
-            return Err(
-                precondition(format!("backup schedule `{name}` is already running"))
-                    .hint(format!("see `hearth backup schedule show {name}`")),
-            );
-        }
-        schedule.run = Some(ScheduleRun {
-            started_at_ms: now_ms(),
-            ..ScheduleRun::default()
-        });
-        write(ctx, &scope, &idempotent, &schedule, revision).await
-    })
-    .await
+    idempotent
+        .run(|| async {
+            let Stored {
+                value: mut schedule,
+                revision,
+            } = find(&scope, name).await?;
+            if schedule.is_running() {
+                return Err(
+                    precondition(format!("backup schedule `{name}` is already running"))
+                        .hint(format!("see `hearth backup schedule show {name}`")),
+                );
+            }
+            schedule.run = Some(ScheduleRun {
+                started_at_ms: now_ms(),
+                ..ScheduleRun::default()
+            });
+            write(ctx, &scope, &idempotent, &schedule, revision).await
+        })
+        .await
 }
 
 #[hearth_service::boxed]
@@ -435,18 +456,19 @@ pub async fn delete(
 ) -> Result<(), ApiError> {
     let scope = app.in_project(ctx, "vmc.backupschedule.delete", project)?;
     let idempotent = scope.idempotent_request(key, "delete_backup_schedule", &name)?;
-    idempotent.run(|| async {
-        let schedule = find(&scope, name).await?;
-        let mut change = idempotent.write_set(&())?;
-        change
-            .guards
-            .push(unchanged(&schedule.value.key(), schedule.revision));
-        change.writes.push(Op::delete(schedule.value.key()));
-        Ok(scope
-            .store
-            .commit("deleting a backup schedule", change)
-            .await?
-            .then_some(()))
-    })
-    .await
+    idempotent
+        .run(|| async {
+            let schedule = find(&scope, name).await?;
+            let mut change = idempotent.write_set(&())?;
+            change
+                .guards
+                .push(unchanged(&schedule.value.key(), schedule.revision));
+            change.writes.push(Op::delete(schedule.value.key()));
+            Ok(scope
+                .store
+                .commit("deleting a backup schedule", change)
+                .await?
+                .then_some(()))
+        })
+        .await
 }

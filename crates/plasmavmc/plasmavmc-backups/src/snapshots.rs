@@ -47,7 +47,12 @@ pub(crate) fn validate(schedule: &ScheduleRecord) -> Result<(), ApiError> {
         );
     }
     let retention = schedule.retention;
-    let retained_count = retention.last + retention.hourly + retention.daily + retention.weekly + retention.monthly + retention.yearly;
+    let retained_count = retention.last
+        + retention.hourly
+        + retention.daily
+        + retention.weekly
+        + retention.monthly
+        + retention.yearly;
     if (1..MAX_SNAPSHOTS).contains(&(retained_count as usize)) {
         return Ok(());
     }
@@ -97,7 +102,9 @@ pub(crate) async fn finish_snapshot(
     let operation = scope.store.operation(scope.project.id, operation).await?;
     let hold = RestoreHold::load(scope.store, schedule.confirmed_restore_ms).await?;
     match operation.map(|stored| stored.value) {
-        Some(operation) if operation.is_open() && now_ms() - operation.created_at_ms < SNAPSHOT_TIMEOUT_MS => {
+        Some(operation)
+            if operation.is_open() && now_ms() - operation.created_at_ms < SNAPSHOT_TIMEOUT_MS =>
+        {
             return Ok(None);
         }
         Some(operation) if operation.is_open() => {
@@ -160,7 +167,10 @@ async fn prune(
             scheduled_snapshots.push(entry);
         }
     }
-    let times: Vec<i64> = scheduled_snapshots.iter().map(|entry| created_at_ms(&entry.id)).collect();
+    let times: Vec<i64> = scheduled_snapshots
+        .iter()
+        .map(|entry| created_at_ms(&entry.id))
+        .collect();
     let mut change = WriteSet::default();
     for index in schedule.retention.expired(&times) {
         let Some(entry) = scheduled_snapshots

@@ -232,60 +232,63 @@ pub async fn create(
         "create_backup_target",
         &(&name, &location, &projects),
     )?;
-    idempotent.run(|| async {
-        let existing_targets = store.backup_targets().await?;
-        if existing_targets.iter().any(|other| other.value.name == name) {
-            return Err(ApiError::new(
-                ErrorKind::AlreadyExists,
-                format!("backup target `{name}` already exists"),
-            )
-            .hint("choose another name, or change it with `hearth backup target update`"));
-        }
-        if existing_targets.len() >= MAX_TARGETS {
-            let message = format!("the cluster has reached its limit of {MAX_TARGETS} backup targets");
-            return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete unused targets"));
-        }
-        let (repository, location, warnings) = with_target_timeout(&name, async {
-            let (location, warnings) = location::validate_new_location(app, &location, &secrets, &existing_targets).await?;
-            let repository = app.repositories.open_or_create(&location, &secrets).await?;
-            test_repository(store, &repository, &location).await?;
-            Ok((repository, location, warnings))
+    idempotent
+        .run(|| async {
+            let existing_targets = store.backup_targets().await?;
+            if existing_targets.iter().any(|other| other.value.name == name) {
+                return Err(ApiError::new(
+                    ErrorKind::AlreadyExists,
+                    format!("backup target `{name}` already exists"),
+                )
+                .hint("choose another name, or change it with `hearth backup target update`"));
+            }
+            if existing_targets.len() >= MAX_TARGETS {
+                let message = format!("the cluster has reached its limit of {MAX_TARGETS} backup targets");
+                return Err(
+                    ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete unused targets")
+                );
+            }
+            let (repository, location, warnings) = with_target_timeout(&name, async {
+                let (location, warnings) =
+                    location::validate_new_location(app, &location, &secrets, &existing_targets).await?;
+                let repository = app.repositories.open_or_create(&location, &secrets).await?;
+                test_repository(store, &repository, &location).await?;
+                Ok((repository, location, warnings))
+            })
+            .await?;
+            if let Some(other) = existing_targets
+                .iter()
+                .find(|other| other.value.repository == repository.id())
+            {
+                let message = format!(
+                    "backup target `{}` already uses that repository",
+                    other.value.name
+                );
+                return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+                    .hint("use that target, or delete it first"));
+            }
+            let target = TargetRecord {
+                version: VERSION,
+                name: name.clone(),
+                repository: repository.id().to_owned(),
+                location,
+                secrets: app.repositories.seal(&name, &secrets).await?,
+                projects: projects.clone(),
+                upload_limit,
+                download_limit,
+                created_at_ms: now_ms(),
+            };
+            let mut response = admin_view(app, store, &target).await?;
+            response.warnings = warnings;
+            let mut change = idempotent.write_set(&response)?;
+            change.guards.push(Compare::absent(target_key(&name)));
+            change.writes.push(encode(&target_key(&name), &target)?);
+            Ok(store
+                .commit("adding a backup target", change)
+                .await?
+                .then_some(response))
         })
-        .await?;
-        if let Some(other) = existing_targets
-            .iter()
-            .find(|other| other.value.repository == repository.id())
-        {
-            let message = format!(
-                "backup target `{}` already uses that repository",
-                other.value.name
-            );
-            return Err(
-                ApiError::new(ErrorKind::AlreadyExists, message).hint("use that target, or delete it first")
-            );
-        }
-        let target = TargetRecord {
-            version: VERSION,
-            name: name.clone(),
-            repository: repository.id().to_owned(),
-            location,
-            secrets: app.repositories.seal(&name, &secrets).await?,
-            projects: projects.clone(),
-            upload_limit,
-            download_limit,
-            created_at_ms: now_ms(),
-        };
-        let mut response = admin_view(app, store, &target).await?;
-        response.warnings = warnings;
-        let mut change = idempotent.write_set(&response)?;
-        change.guards.push(Compare::absent(target_key(&name)));
-        change.writes.push(encode(&target_key(&name), &target)?);
-        Ok(store
-            .commit("adding a backup target", change)
-            .await?
-            .then_some(response))
-    })
-    .await
+        .await
 }
 
 /// Updates a target with the location and secrets that were supplied to a cluster restore. `sealed` is a
@@ -335,8 +338,7 @@ pub async fn list_in_project(
         .filter(|target| target.value.is_offered_to(scope.project.id));
     let view = offered.map(|target| {
         let mut view = project_view(&target.value);
-        view
-            .projects
+        view.projects
             .extend((!view.all_projects).then(|| scope.project.name.to_string()));
         view
     });
@@ -369,46 +371,48 @@ pub async fn update(
         (update.upload_limit, update.download_limit),
     );
     let idempotent = IdempotentRequest::new(store, None, key, "update_backup_target", &non_secret_fields)?;
-    idempotent.run(|| async {
-        let Stored {
-            value: mut target,
-            revision,
-        } = find(store, name).await?;
-        target.projects = match (update.all_projects, &update.projects) {
-            (Some(true), Some(_)) => return Err(invalid("give either `all_projects` or `projects`")),
-            (Some(true), None) => None,
-            (_, Some(projects)) => Some(project_ids(app, projects)?),
-            (Some(false), None) => Some(target.projects.unwrap_or_default()),
-            (None, None) => target.projects,
-        };
-        target.upload_limit = validate_bandwidth_limit(update.upload_limit, target.upload_limit)?;
-        target.download_limit = validate_bandwidth_limit(update.download_limit, target.download_limit)?;
-        if let Some(directory) = &update.directory {
-            if matches!(target.location, TargetLocation::S3(_)) {
-                return Err(
-                    invalid("an S3 target has no directory").hint("delete it, and create a directory target")
-                );
+    idempotent
+        .run(|| async {
+            let Stored {
+                value: mut target,
+                revision,
+            } = find(store, name).await?;
+            target.projects = match (update.all_projects, &update.projects) {
+                (Some(true), Some(_)) => return Err(invalid("give either `all_projects` or `projects`")),
+                (Some(true), None) => None,
+                (_, Some(projects)) => Some(project_ids(app, projects)?),
+                (Some(false), None) => Some(target.projects.unwrap_or_default()),
+                (None, None) => target.projects,
+            };
+            target.upload_limit = validate_bandwidth_limit(update.upload_limit, target.upload_limit)?;
+            target.download_limit = validate_bandwidth_limit(update.download_limit, target.download_limit)?;
+            if let Some(directory) = &update.directory {
+                if matches!(target.location, TargetLocation::S3(_)) {
+                    return Err(invalid("an S3 target has no directory")
+                        .hint("delete it, and create a directory target"));
+                }
+                target.location = TargetLocation::Directory(directory.into());
+                if let Some(volatility) =
+                    with_target_timeout(&target.name, app.repositories.volatility(&target.location)).await?
+                {
+                    return Err(location::volatile_location_error(&target.location, volatility));
+                }
+                check_no_running_jobs(store, &target.name).await?;
             }
-            target.location = TargetLocation::Directory(directory.into());
-            if let Some(volatility) = with_target_timeout(&target.name, app.repositories.volatility(&target.location)).await?
-            {
-                return Err(location::volatile_location_error(&target.location, volatility));
+            if update.directory.is_some() || update.s3_credentials.is_some() || update.passphrase.is_some() {
+                target.secrets =
+                    with_target_timeout(&target.name, update_secrets(app, store, &target, update)).await?;
             }
-            check_no_running_jobs(store, &target.name).await?;
-        }
-        if update.directory.is_some() || update.s3_credentials.is_some() || update.passphrase.is_some() {
-            target.secrets = with_target_timeout(&target.name, update_secrets(app, store, &target, update)).await?;
-        }
-        let response = admin_view(app, store, &target).await?;
-        let mut change = idempotent.write_set(&response)?;
-        change.guards.push(unchanged(&target_key(&target.name), revision));
-        change.writes.push(encode(&target_key(&target.name), &target)?);
-        Ok(store
-            .commit("changing a backup target", change)
-            .await?
-            .then_some(response))
-    })
-    .await
+            let response = admin_view(app, store, &target).await?;
+            let mut change = idempotent.write_set(&response)?;
+            change.guards.push(unchanged(&target_key(&target.name), revision));
+            change.writes.push(encode(&target_key(&target.name), &target)?);
+            Ok(store
+                .commit("changing a backup target", change)
+                .await?
+                .then_some(response))
+        })
+        .await
 }
 
 /// Tests the updated secrets and returns them sealed. Changes the repository's passphrase if the new one does
@@ -431,7 +435,9 @@ async fn update_secrets(
     // was interrupted.
     match repositories.open_with_secrets(target, &secrets).await {
         Err(error) if error.kind == ErrorKind::InvalidArgument && update.passphrase.is_some() => {
-            let repository = repositories.open_with_secrets(target, &secrets_with(&old_secrets.passphrase)).await?;
+            let repository = repositories
+                .open_with_secrets(target, &secrets_with(&old_secrets.passphrase))
+                .await?;
             repository
                 .change_passphrase(secrets.passphrase.expose())
                 .await
@@ -490,36 +496,39 @@ pub async fn delete(
 ) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, "vmc.backuptarget.delete")?;
     let idempotent = IdempotentRequest::new(store, None, key, "delete_backup_target", &name)?;
-    idempotent.run(|| async {
-        let listing = store.client().list(backups::TARGETS).await;
-        let revision = listing.map_err(while_doing("reading backup targets"))?.revision;
-        let record = find(store, name).await?.value;
-        let target = record.name.clone();
-        check_unused(app, store, &target).await?;
-        crate::cluster::api::check_unused(store, &target).await?;
-        let mut change = idempotent.write_set(&())?;
-        // The checks above are valid only if no target or schedule was written, and no job was created, since
-        // `revision`.
-        change
-            .guards
-            .push(Compare::mod_revision(backups::BACKUPS_PREFIX).of_prefix().less(revision + 1));
-        change.guards.push(
-            Compare::create_revision(plasmavmc_store::jobs::JOBS)
-                .of_prefix()
-                .less(revision + 1),
-        );
-        change.writes.extend([
-            Op::delete(target_key(&target)),
-            location::record_former_target(&record),
-            Op::delete(collection_key(&target)),
-            Op::delete_prefix(garbage_key(&target, "")),
-        ]);
-        Ok(store
-            .commit("deleting a backup target", change)
-            .await?
-            .then_some(()))
-    })
-    .await
+    idempotent
+        .run(|| async {
+            let listing = store.client().list(backups::TARGETS).await;
+            let revision = listing.map_err(while_doing("reading backup targets"))?.revision;
+            let record = find(store, name).await?.value;
+            let target = record.name.clone();
+            check_unused(app, store, &target).await?;
+            crate::cluster::api::check_unused(store, &target).await?;
+            let mut change = idempotent.write_set(&())?;
+            // The checks above are valid only if no target or schedule was written, and no job was created, since
+            // `revision`.
+            change.guards.push(
+                Compare::mod_revision(backups::BACKUPS_PREFIX)
+                    .of_prefix()
+                    .less(revision + 1),
+            );
+            change.guards.push(
+                Compare::create_revision(plasmavmc_store::jobs::JOBS)
+                    .of_prefix()
+                    .less(revision + 1),
+            );
+            change.writes.extend([
+                Op::delete(target_key(&target)),
+                location::record_former_target(&record),
+                Op::delete(collection_key(&target)),
+                Op::delete_prefix(garbage_key(&target, "")),
+            ]);
+            Ok(store
+                .commit("deleting a backup target", change)
+                .await?
+                .then_some(()))
+        })
+        .await
 }
 
 /// Fails if a schedule of an existing project, or a running job, uses the target.

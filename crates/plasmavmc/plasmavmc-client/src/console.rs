@@ -37,7 +37,8 @@ impl PlasmaClient {
 
     /// Opens a VM's screen as an RFB (RFC 6143) stream.
     pub async fn vnc(&self, project: &Name, vm: &Name) -> Result<Console, ClientError> {
-        self.open_websocket(&format!("/v1/projects/{project}/vms/{vm}/vnc")).await
+        self.open_websocket(&format!("/v1/projects/{project}/vms/{vm}/vnc"))
+            .await
     }
 
     /// Streams a backup of a VM's boot disk or of one of its volumes.
@@ -102,7 +103,9 @@ impl PlasmaClient {
             .await
             .map_err(|source| self.transport_error(source))?;
         // Disable Nagle's algorithm, which would delay single keystrokes.
-        stream.set_nodelay(true).map_err(|source| self.transport_error(source))?;
+        stream
+            .set_nodelay(true)
+            .map_err(|source| self.transport_error(source))?;
         let server = ServerName::try_from(host.clone())
             .map_err(|_| ClientError::Setup(format!("`{host}` is neither a host name nor an address")))?;
         let stream = TlsConnector::from(self.tls.clone())

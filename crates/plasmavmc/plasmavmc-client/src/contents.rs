@@ -120,9 +120,11 @@ impl FileEncoder {
     #[cfg(target_os = "linux")]
     fn next_data(&self) -> u64 {
         use nix::unistd::{Whence, lseek};
-        let seek_result = i64::try_from(self.offset).map(|offset| lseek(&self.file, offset, Whence::SeekData));
+        let seek_result =
+            i64::try_from(self.offset).map(|offset| lseek(&self.file, offset, Whence::SeekData));
         match seek_result {
-            Ok(Ok(data_offset)) => (data_offset.unsigned_abs() / READ_CHUNK_BYTES * READ_CHUNK_BYTES).clamp(self.offset, self.size_bytes),
+            Ok(Ok(data_offset)) => (data_offset.unsigned_abs() / READ_CHUNK_BYTES * READ_CHUNK_BYTES)
+                .clamp(self.offset, self.size_bytes),
             Ok(Err(nix::Error::ENXIO)) => self.size_bytes,
             // The file system cannot report holes, so read everything.
             _ => self.offset,

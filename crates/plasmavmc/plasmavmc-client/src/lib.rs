@@ -15,7 +15,6 @@
 
 /// The node agent's protocol (`proto/hearth/agent/v1/agent.proto`): messages, client and server stubs.
 #[allow(
-    missing_docs,
     missing_debug_implementations,
     unreachable_pub,
     unused_qualifications,

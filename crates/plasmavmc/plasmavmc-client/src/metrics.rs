@@ -98,7 +98,10 @@ impl Collector for Exposition {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
         for (prefix, is_node) in [("hearth_node", true), ("hearth_vm", false)] {
             for (index, metric) in METRICS.iter().enumerate() {
-                let subjects = self.0.iter().filter(|(_, usage)| usage.vm_id.is_empty() == is_node);
+                let subjects = self
+                    .0
+                    .iter()
+                    .filter(|(_, usage)| usage.vm_id.is_empty() == is_node);
                 let mut samples = subjects
                     .filter_map(|(node, usage)| Some((node, usage, values(usage)[index]?)))
                     .peekable();
@@ -115,7 +118,11 @@ impl Collector for Exposition {
                 for (node, usage, value) in samples {
                     let mut labels = vec![("node", sanitize_label(node))];
                     if !is_node {
-                        let vm_labels = [("project", &usage.project), ("name", &usage.name), ("vm", &usage.vm_id)];
+                        let vm_labels = [
+                            ("project", &usage.project),
+                            ("name", &usage.name),
+                            ("vm", &usage.vm_id),
+                        ];
                         labels.extend(vm_labels.map(|(key, value)| (key, sanitize_label(value))));
                     }
                     let sample = family.encode_family(&labels)?;

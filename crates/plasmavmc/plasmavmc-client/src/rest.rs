@@ -215,7 +215,9 @@ impl PlasmaClient {
         let rest = RestClient::new(server, base_url, config.clone(), None, CALL_TIMEOUT)
             .map_err(|error| ClientError::Setup(format!("cannot set up the HTTP client: {error}")))?;
         Ok(Self {
-            rest: rest.with_rounds(MAX_RETRY_ROUNDS).with_tolerance(crate::TOLERANCE),
+            rest: rest
+                .with_rounds(MAX_RETRY_ROUNDS)
+                .with_tolerance(crate::TOLERANCE),
             tls: Arc::new(config),
             token,
             idempotency_key: None,
@@ -358,8 +360,11 @@ impl PlasmaClient {
     /// Requests that a VM be stopped.
     pub async fn stop_vm(&self, project: &Name, vm: &Name, options: &VmStop) -> Result<Vm, ClientError> {
         let path = vm_path(project, vm, "/stop");
-        self.mutate("stopping a VM", self.rest.request(Method::POST, &path).json(options))
-            .await
+        self.mutate(
+            "stopping a VM",
+            self.rest.request(Method::POST, &path).json(options),
+        )
+        .await
     }
 
     /// Requests a hard reset of a running VM.
@@ -370,10 +375,18 @@ impl PlasmaClient {
     }
 
     /// Requests live migration of a running VM to another node.
-    pub async fn migrate_vm(&self, project: &Name, vm: &Name, options: &VmMigrate) -> Result<Vm, ClientError> {
+    pub async fn migrate_vm(
+        &self,
+        project: &Name,
+        vm: &Name,
+        options: &VmMigrate,
+    ) -> Result<Vm, ClientError> {
         let path = vm_path(project, vm, "/migrate");
-        self.mutate("migrating a VM", self.rest.request(Method::POST, &path).json(options))
-            .await
+        self.mutate(
+            "migrating a VM",
+            self.rest.request(Method::POST, &path).json(options),
+        )
+        .await
     }
 
     /// Requests that a running VM be paused.
@@ -393,8 +406,11 @@ impl PlasmaClient {
     /// Requests that a VM boot from a rescue image, with its root disk attached as a secondary disk.
     pub async fn rescue_vm(&self, project: &Name, vm: &Name, options: &VmRescue) -> Result<Vm, ClientError> {
         let path = vm_path(project, vm, "/rescue");
-        self.mutate("rescuing a VM", self.rest.request(Method::POST, &path).json(options))
-            .await
+        self.mutate(
+            "rescuing a VM",
+            self.rest.request(Method::POST, &path).json(options),
+        )
+        .await
     }
 
     /// Requests that a VM in rescue mode boot from its root disk again.
@@ -496,7 +512,9 @@ impl PlasmaClient {
         action: &'static str,
         response: Response,
     ) -> Result<T, ClientError> {
-        let payload = Payload::read(response).await.map_err(|e| self.transport_error(e))?;
+        let payload = Payload::read(response)
+            .await
+            .map_err(|e| self.transport_error(e))?;
         self.rest.decode(&payload).map_err(|e| ClientError::Answer {
             what: action,
             source: e.into(),

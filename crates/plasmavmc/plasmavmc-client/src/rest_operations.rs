@@ -21,7 +21,9 @@ impl PlasmaClient {
     /// Cancels an operation of `project`, or a cluster operation if `project` is `None`. The operation is
     /// marked as failed once its work has stopped.
     pub async fn cancel_operation(&self, project: Option<&Name>, id: &str) -> Result<Operation, ClientError> {
-        let request = self.rest.request(Method::POST, &(operation_path(project, id) + "/cancel"));
+        let request = self
+            .rest
+            .request(Method::POST, &(operation_path(project, id) + "/cancel"));
         self.mutate("cancelling an operation", request).await
     }
 

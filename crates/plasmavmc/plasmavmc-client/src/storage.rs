@@ -220,8 +220,11 @@ impl PlasmaClient {
         destination: &DiskMove,
     ) -> Result<VolumeDetails, ClientError> {
         let path = format!("/v1/projects/{project}/volumes/{volume}/move");
-        self.mutate("moving a volume", self.rest.request(Method::POST, &path).json(destination))
-            .await
+        self.mutate(
+            "moving a volume",
+            self.rest.request(Method::POST, &path).json(destination),
+        )
+        .await
     }
 
     /// Moves a VM's root disk to another pool or class.

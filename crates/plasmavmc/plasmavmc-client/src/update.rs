@@ -153,8 +153,11 @@ impl PlasmaClient {
         options: &VmReboot,
     ) -> Result<VmDetails, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/reboot");
-        self.mutate("rebooting a VM", self.rest.request(Method::POST, &path).json(options))
-            .await
+        self.mutate(
+            "rebooting a VM",
+            self.rest.request(Method::POST, &path).json(options),
+        )
+        .await
     }
 }
 

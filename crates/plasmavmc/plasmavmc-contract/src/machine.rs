@@ -219,7 +219,8 @@ impl Machine {
                     "An error occurred when deserializing the json body of a request: invalid MAC `{mac}`."
                 ));
             }
-            let uses_same_mac = |(id, m): (&String, &Option<String>)| *id != nic.iface_id && m.as_ref() == Some(mac);
+            let uses_same_mac =
+                |(id, m): (&String, &Option<String>)| *id != nic.iface_id && m.as_ref() == Some(mac);
             if self.nics.iter().any(uses_same_mac) {
                 return reject(format!("The MAC address is already in use: {mac}"));
             }

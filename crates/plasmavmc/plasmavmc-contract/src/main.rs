@@ -107,7 +107,9 @@ async fn serve(stream: UnixStream, machine: Arc<Mutex<Machine>>) {
         async move {
             let (head, body) = request.into_parts();
             let api_response = match Limited::new(body, MAX_BODY_BYTES).collect().await {
-                Ok(body) => requests::handle_request(&machine, &head.method, head.uri.path(), &body.to_bytes()),
+                Ok(body) => {
+                    requests::handle_request(&machine, &head.method, head.uri.path(), &body.to_bytes())
+                }
                 Err(_) => ApiResponse::fault("Request payload with size too large."),
             };
             let mut response = hyper::Response::new(Full::new(Bytes::from(api_response.body)));

@@ -19,7 +19,12 @@ const PRE_BOOT_ERROR: &str = "The requested operation is not supported before st
 const POST_BOOT_ERROR: &str = "The requested operation is not supported after starting the microVM.";
 
 /// Handles one API request.
-pub(crate) fn handle_request(machine: &Mutex<Machine>, method: &Method, path: &str, body: &[u8]) -> ApiResponse {
+pub(crate) fn handle_request(
+    machine: &Mutex<Machine>,
+    method: &Method,
+    path: &str,
+    body: &[u8],
+) -> ApiResponse {
     let mut machine = machine.lock().unwrap_or_else(PoisonError::into_inner);
     machine.log(&format!(
         "The API server received a {method} request on \"{path}\"."
@@ -59,7 +64,9 @@ fn get(machine: &Machine, path: &str, body: &[u8]) -> Result<ApiResponse, String
             "id": machine.id, "state": machine.state.as_str(), "vmm_version": "0.0.0-imitation",
             "app_name": "Firecracker",
         }))),
-        "/version" => Ok(ApiResponse::json_body(&json!({"firecracker_version": "0.0.0-imitation"}))),
+        "/version" => Ok(ApiResponse::json_body(
+            &json!({"firecracker_version": "0.0.0-imitation"}),
+        )),
         "/machine-config" => Ok(ApiResponse::json_body(&json!({
             "vcpu_count": machine.vcpus, "mem_size_mib": machine.memory_mib, "smt": false,
             "track_dirty_pages": false, "huge_pages": "None",
@@ -118,7 +125,10 @@ fn put(machine: &mut Machine, path: &str, body: &[u8]) -> Result<ApiResponse, St
 }
 
 /// Binds `value` to its setter, so that the change can be applied after the state check.
-fn deferred<T: 'static>(value: T, set: impl FnOnce(&mut Machine, T) -> Result<(), String> + 'static) -> ConfigChange {
+fn deferred<T: 'static>(
+    value: T,
+    set: impl FnOnce(&mut Machine, T) -> Result<(), String> + 'static,
+) -> ConfigChange {
     Box::new(move |machine| set(machine, value))
 }
 

@@ -15,8 +15,9 @@ use crate::toy;
 use plasmavmc_hypervisor::fake::{FakeHost, FakeHypervisor};
 use plasmavmc_hypervisor::firecracker::Settings;
 use plasmavmc_hypervisor::{
-    Accelerator, AcceleratorKind, DirectBoot, Capabilities, DiskSpec, FirecrackerBackend, HostSettings, Hypervisor,
-    HypervisorRegistry, ImageFormat, KvmBackend, MachineId, MachineSpec, NetBackend, NicSpec, AcceleratorPreference,
+    Accelerator, AcceleratorKind, AcceleratorPreference, Capabilities, DirectBoot, DiskSpec,
+    FirecrackerBackend, HostSettings, Hypervisor, HypervisorRegistry, ImageFormat, KvmBackend, MachineId,
+    MachineSpec, NetBackend, NicSpec,
 };
 use serde_json::json;
 

@@ -133,8 +133,7 @@ fn accepts_backend_requests_and_tracks_vm_state() {
     assert_eq!(mock.send("GET", "/", "").1["state"], "Running");
     for (requested, state) in [("Paused", "Paused"), ("Paused", "Paused"), ("Resumed", "Running")] {
         assert_eq!(
-            mock
-                .send("PATCH", "/vm", &json!({"state": requested}).to_string())
+            mock.send("PATCH", "/vm", &json!({"state": requested}).to_string())
                 .0,
             204
         );

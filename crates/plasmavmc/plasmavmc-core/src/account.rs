@@ -16,10 +16,10 @@ const MAX_MONTHS: usize = 14;
 pub struct MonthlyUsage {
     /// How long the VM existed and occupied its disk, whether or not it ran.
     #[serde(rename = "here_ms")]
-pub existed_ms: u64,
+    pub existed_ms: u64,
     /// How long the VM ran and occupied its memory.
     #[serde(rename = "on_ms")]
-pub running_ms: u64,
+    pub running_ms: u64,
     /// CPU time used by the VM's process, including device emulation.
     pub cpu_ms: u64,
     /// Network bytes received by the guest.
@@ -42,13 +42,13 @@ pub struct CounterReading {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Account {
     #[serde(rename = "on")]
-running: bool,
+    running: bool,
     /// The Unix time in milliseconds up to which usage has been recorded.
     #[serde(rename = "since_ms")]
-recorded_until_ms: i64,
+    recorded_until_ms: i64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "last")]
-last_reading: Option<CounterReading>,
+    last_reading: Option<CounterReading>,
     /// Usage by UTC calendar month, with keys such as `2026-12`.
     pub months: BTreeMap<String, MonthlyUsage>,
 }

@@ -204,7 +204,8 @@ impl Alloc {
     pub fn claim_volume(&mut self, volume: VolumeId, bytes: u64, limit: Resources) -> bool {
         let before = self.volumes.insert(volume, bytes);
         // A claim that does not grow is accepted even if the disk is already overcommitted.
-        let fits = self.total().disk_bytes <= limit.disk_bytes || before.is_some_and(|before| before >= bytes);
+        let fits =
+            self.total().disk_bytes <= limit.disk_bytes || before.is_some_and(|before| before >= bytes);
         if !fits {
             match before {
                 Some(before) => self.volumes.insert(volume, before),

@@ -53,31 +53,33 @@ mod volume;
 
 pub use account::{Account, CounterReading, MonthlyUsage};
 pub use address::{Network, NetworkError};
-pub use alloc::{Alloc, AllocError, CellLimit, Resources, ClaimLimits};
+pub use alloc::{Alloc, AllocError, CellLimit, ClaimLimits, Resources};
 pub use explain::{Explain, Explanation};
 pub use firewall::{
     DEFAULT_GROUP, Direction, InvalidRule, MAX_RULES, MAX_SECURITY_GROUPS, Peer, SecurityRule, Traffic,
-    default_rules, allow_all_egress, is_reserved,
+    allow_all_egress, default_rules, is_reserved,
 };
 pub use hearth_text::{EncodingError, decode_text};
 pub use lifecycle::{
-    Desired, Effects, IllegalTransition, Phase, Publication, ReportError, Report, DisplayState, Step, TrackedVm, accept,
-    next_step, display_state,
+    Desired, DisplayState, Effects, IllegalTransition, Phase, Publication, Report, ReportError, Step,
+    TrackedVm, accept, display_state, next_step,
 };
-pub use migration::{Migration, MigrationReport, Side, Verdict as PassageVerdict, evaluate_migration_report, next_epoch};
+pub use migration::{
+    Migration, MigrationReport, Side, Verdict as PassageVerdict, evaluate_migration_report, next_epoch,
+};
 pub use operation::{Goal, OperationKind, OperationState, Progress, VmObservation, progress};
 pub use quota::{OverQuota, Quota, Usage};
 pub use request::{Hypervisor, InvalidRequest, Limits, NetworkMode, RawRequest, VmRequest, validate};
 pub use schedule::{
-    MAX_CANDIDATES, Cell, Cluster, Decision, Group, GroupRule, PlacementError, NodeVerdict, NodeView, Pick, Placement, Policy,
-    Verdict, Weigher, NodeScore, RejectionReason,
+    Cell, Cluster, Decision, Group, GroupRule, MAX_CANDIDATES, NodeScore, NodeVerdict, NodeView, Pick,
+    Placement, PlacementError, Policy, RejectionReason, Verdict, Weigher,
 };
 pub use ssh_keys::{AuthorizedKey, KeyProblem, SshKeyError, parse_ssh_keys};
 pub use subnet6::{Subnet6, Subnet6Error};
 pub use user_data::{MAX_USER_DATA_LIMIT, is_ignition};
 pub use user_data::{UserData, UserDataError, for_guest as user_data_for_guest};
 pub use volume::{
-    Holder, ReconcilerOutcome, ReconcilerReport, ReportedAttachment, MAX_VOLUME_BYTES, MAX_VOLUMES_OF_VM, MIN_VOLUME_BYTES,
-    VolumeTransition, StorageClass, TrashSource, AttachmentObservation, Volume, VolumeGoal, VolumeRequestError, check_volume_size,
-    volume_progress,
+    AttachmentObservation, Holder, MAX_VOLUME_BYTES, MAX_VOLUMES_OF_VM, MIN_VOLUME_BYTES, ReconcilerOutcome,
+    ReconcilerReport, ReportedAttachment, StorageClass, TrashSource, Volume, VolumeGoal, VolumeRequestError,
+    VolumeTransition, check_volume_size, volume_progress,
 };

@@ -356,7 +356,10 @@ mod tests {
             generation: 4,
             ..gone
         };
-        assert!(matches!(accept(&vm, &future), Err(ReportError::Generation { .. })));
+        assert!(matches!(
+            accept(&vm, &future),
+            Err(ReportError::Generation { .. })
+        ));
     }
 
     proptest! {

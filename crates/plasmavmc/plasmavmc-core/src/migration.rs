@@ -133,7 +133,12 @@ mod tests {
         for (known_address, side, report, verdict) in [
             (None, Side::Target, &empty, Verdict::Unchanged),
             (None, Side::Target, &listening, reachable.clone()),
-            (Some("10.0.0.2:4000"), Side::Target, &listening, Verdict::Unchanged),
+            (
+                Some("10.0.0.2:4000"),
+                Side::Target,
+                &listening,
+                Verdict::Unchanged,
+            ),
             (Some("10.0.0.2:3999"), Side::Target, &listening, reachable),
             (Some("10.0.0.2:4000"), Side::Source, &handover, Verdict::Moved),
             (None, Side::Source, &handover, Verdict::Unchanged),

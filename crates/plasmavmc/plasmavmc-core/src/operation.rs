@@ -150,7 +150,9 @@ pub fn progress(goal: &Goal, observation: &VmObservation<'_>) -> Progress {
         (_, Phase::Scheduled) => Progress::Pending,
         (Desired::Deleted, phase) => Progress::Running(phase, failure_reason(observation)),
         (_, Phase::Gone) => Progress::Failed(with_reason("the VM no longer exists on its node")),
-        (Desired::Running, Phase::Running) if observation.paused == goal.paused && observation.resets >= goal.resets => {
+        (Desired::Running, Phase::Running)
+            if observation.paused == goal.paused && observation.resets >= goal.resets =>
+        {
             Progress::Done
         }
         (Desired::Running, Phase::Stopped) => Progress::Failed(with_reason("the VM stopped again")),

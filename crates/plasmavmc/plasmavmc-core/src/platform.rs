@@ -279,7 +279,8 @@ mod tests {
             (Some(46), Some(46), None, None),
         ] {
             let requirement = Requirement::to_migrate(&guest(guest_bits), Some(&node("Intel", source)));
-            let expected = Vec::from_iter(required_bits.map(|needed| Mismatch::AddressBits { bits: 39, needed }));
+            let expected =
+                Vec::from_iter(required_bits.map(|needed| Mismatch::AddressBits { bits: 39, needed }));
             assert_eq!(
                 requirement.mismatches(Some(&node("Intel", target))),
                 expected,

@@ -41,7 +41,9 @@ pub struct Usage {
 pub enum OverQuota {
     #[error("the project has {used} VMs, and its quota is {limit}")]
     Vms { used: u32, limit: u32 },
-    #[error("the project uses {used} virtual CPUs, its quota is {limit}, and {requested} more were requested")]
+    #[error(
+        "the project uses {used} virtual CPUs, its quota is {limit}, and {requested} more were requested"
+    )]
     Vcpus { used: u32, requested: u32, limit: u32 },
     #[error("the project uses {} of memory, its quota is {}, and {} more were requested", format_size(*.used), format_size(*.limit), format_size(*.requested))]
     Memory { used: u64, requested: u64, limit: u64 },
@@ -197,7 +199,10 @@ mod tests {
         check(Quota::default(), &expect!["ok: 3 VMs"]);
         let unlimited = Quota::default();
         check(
-            Quota { vms: Some(2), ..unlimited },
+            Quota {
+                vms: Some(2),
+                ..unlimited
+            },
             &expect!["the project has 2 VMs, and its quota is 2"],
         );
         check(

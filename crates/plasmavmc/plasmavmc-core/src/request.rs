@@ -207,26 +207,33 @@ impl Explain for InvalidRequest {
     fn explain(&self) -> Explanation {
         match self {
             Self::Name(error) => error.explain(),
-            Self::Vcpus { requested: asked, max } => {
-                Explanation::new(format!("invalid number of virtual CPUs: {asked}"))
-                    .hint(format!("use 1 to {max}"))
-            }
-            Self::Memory { requested: asked, min, max } => Explanation::new(format!(
-                "invalid memory size {}",
-                format_size(*asked)
-            ))
-            .hint(format!("use {} to {}", format_size(*min), format_size(*max))),
+            Self::Vcpus {
+                requested: asked,
+                max,
+            } => Explanation::new(format!("invalid number of virtual CPUs: {asked}"))
+                .hint(format!("use 1 to {max}")),
+            Self::Memory {
+                requested: asked,
+                min,
+                max,
+            } => Explanation::new(format!("invalid memory size {}", format_size(*asked))).hint(format!(
+                "use {} to {}",
+                format_size(*min),
+                format_size(*max)
+            )),
             Self::MemoryGranularity(value) => {
                 Explanation::new(format!("{value} bytes of memory is not a whole number of MiB"))
                     .hint("round to a multiple of 1048576")
             }
-            Self::Disk { requested: asked, image, max } => {
-                Explanation::new(format!("invalid disk size {}", format_size(*asked))).hint(format!(
-                    "the image needs {} and the maximum is {}",
-                    format_size(*image),
-                    format_size(*max)
-                ))
-            }
+            Self::Disk {
+                requested: asked,
+                image,
+                max,
+            } => Explanation::new(format!("invalid disk size {}", format_size(*asked))).hint(format!(
+                "the image needs {} and the maximum is {}",
+                format_size(*image),
+                format_size(*max)
+            )),
             Self::SshKey { number, reason: why } => why
                 .clone()
                 .prefixed(&format!("SSH key number {number} is invalid:")),
@@ -238,8 +245,10 @@ impl Explain for InvalidRequest {
                 .hint("use `routed` or `user`, or omit it"),
             Self::Hypervisor(value) => Explanation::new(format!("invalid hypervisor name `{value}`"))
                 .hint("use one that `hearth node show` lists, or omit it"),
-            Self::ArchitectureOrFeature(value) => Explanation::new(format!("invalid architecture or feature `{value}`"))
-                .hint("use 1 to 63 characters from a-z, 0-9, -, _ and ."),
+            Self::ArchitectureOrFeature(value) => {
+                Explanation::new(format!("invalid architecture or feature `{value}`"))
+                    .hint("use 1 to 63 characters from a-z, 0-9, -, _ and .")
+            }
             Self::TooMany { count, what, max } => {
                 Explanation::new(format!("{count} {what} exceed the limit of {max}"))
             }

@@ -107,6 +107,9 @@ mod tests {
         let limit = size(4, 100);
         assert_eq!(exceeded_resource(size(8, 50), size(8, 100), limit), None);
         assert_eq!(exceeded_resource(size(8, 50), size(9, 50), limit), Some("CPUs"));
-        assert_eq!(exceeded_resource(size(8, 50), size(2, 101), limit), Some("memory"));
+        assert_eq!(
+            exceeded_resource(size(8, 50), size(2, 101), limit),
+            Some("memory")
+        );
     }
 }

@@ -62,7 +62,6 @@ impl Explain for SshKeyError {
 
 /// Why a line is not a valid public key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages describe the variants")]
 #[error("{}", self.explain())]
 pub enum KeyProblem {
     Private,
@@ -142,7 +141,11 @@ fn parse_openssh_line(line: &str) -> Result<AuthorizedKey, KeyProblem> {
     }
     let (options, rest) = match line.split_whitespace().next() {
         Some(first) if is_key_type(first) => ("", line),
-        _ => line.split_at(unquoted_separators(line, char::is_whitespace).next().unwrap_or(line.len())),
+        _ => line.split_at(
+            unquoted_separators(line, char::is_whitespace)
+                .next()
+                .unwrap_or(line.len()),
+        ),
     };
     let mut words = rest.split_whitespace();
     let Some(declared_type) = words.next().filter(|word| is_key_type(word)) else {
@@ -267,19 +270,21 @@ fn unquoted_separators(text: &str, is_separator: fn(char) -> bool) -> impl Itera
 /// Returns whether `list` contains only options that sshd knows. sshd skips a key that has an unknown option.
 fn are_valid_options(list: &str) -> bool {
     let mut start = 0;
-    unquoted_separators(list, |c| c == ',').chain([list.len()]).all(|end| {
-        let option = list.get(start..end).unwrap_or_default().to_ascii_lowercase();
-        start = end + 1;
-        match option.split_once('=') {
-            Some((name, value)) => {
-                OPTIONS_WITH_VALUE.contains(&name) && value.starts_with('"') && value.ends_with('"')
+    unquoted_separators(list, |c| c == ',')
+        .chain([list.len()])
+        .all(|end| {
+            let option = list.get(start..end).unwrap_or_default().to_ascii_lowercase();
+            start = end + 1;
+            match option.split_once('=') {
+                Some((name, value)) => {
+                    OPTIONS_WITH_VALUE.contains(&name) && value.starts_with('"') && value.ends_with('"')
+                }
+                None => {
+                    matches!(option.as_str(), "restrict" | "cert-authority")
+                        || SWITCHES.contains(&option.strip_prefix("no-").unwrap_or(&option))
+                }
             }
-            None => {
-                matches!(option.as_str(), "restrict" | "cert-authority")
-                    || SWITCHES.contains(&option.strip_prefix("no-").unwrap_or(&option))
-            }
-        }
-    })
+        })
 }
 
 /// Returns whether the truncated key on `line` becomes valid when the following lines are appended.

@@ -118,13 +118,13 @@ pub struct Volume {
     pub deleting: bool,
     /// The file has been created.
     #[serde(rename = "made")]
-pub provisioned: bool,
+    pub provisioned: bool,
     /// The size of the file as last reported by a node.
     #[serde(rename = "seen_bytes")]
-pub observed_bytes: u64,
+    pub observed_bytes: u64,
     /// The last error reported by the node.
     #[serde(rename = "trouble")]
-pub last_error: Option<String>,
+    pub last_error: Option<String>,
     /// The volume is a snapshot and is read-only.
     #[serde(default)]
     pub frozen: bool,
@@ -194,10 +194,11 @@ impl Explain for VolumeRequestError {
                 .hint("use `local`, `shared` or `rbd`"),
             Self::Size(value) => Explanation::new(format!("invalid volume size of {value} bytes"))
                 .hint("use whole MiB from 1 MiB to 2 TiB"),
-            Self::Shrinks(value) => {
-                Explanation::new(format!("the volume has {} and cannot shrink", format_size(*value)))
-                    .hint("create a smaller one and copy the data")
-            }
+            Self::Shrinks(value) => Explanation::new(format!(
+                "the volume has {} and cannot shrink",
+                format_size(*value)
+            ))
+            .hint("create a smaller one and copy the data"),
             Self::Deleting => Explanation::new("the volume is being deleted").hint("create another one"),
             Self::InUse(value) => Explanation::new(format!("the volume is already attached to VM {value}"))
                 .hint("detach it first"),
@@ -481,7 +482,11 @@ impl Volume {
     #[must_use]
     pub fn moved(&self, to: &str) -> Option<Self> {
         match &self.holder {
-            Holder::Vm { vm, leaving: detaching, .. } if self.class.is_shared() => {
+            Holder::Vm {
+                vm,
+                leaving: detaching,
+                ..
+            } if self.class.is_shared() => {
                 let holder = Holder::Vm {
                     vm: *vm,
                     node: to.to_owned(),
@@ -621,7 +626,7 @@ impl VolumeTransition {
 pub enum VolumeGoal {
     /// The file has been created.
     #[serde(rename = "made")]
-Provisioned,
+    Provisioned,
     /// The file has at least this size in bytes.
     Size(u64),
     /// The volume is attached to this VM.
@@ -646,7 +651,9 @@ pub fn volume_progress(goal: VolumeGoal, volume: &Volume) -> Result<Option<Strin
     match (goal, &volume.holder) {
         (VolumeGoal::Provisioned, _) if volume.provisioned => Ok(None),
         (VolumeGoal::Size(bytes), _) if volume.observed_bytes >= bytes => Ok(None),
-        (VolumeGoal::Provisioned | VolumeGoal::Size(_), _) if volume.deleting => failed("it is being deleted"),
+        (VolumeGoal::Provisioned | VolumeGoal::Size(_), _) if volume.deleting => {
+            failed("it is being deleted")
+        }
         (
             VolumeGoal::Attached(vm),
             Holder::Vm {
@@ -666,7 +673,9 @@ pub fn volume_progress(goal: VolumeGoal, volume: &Volume) -> Result<Option<Strin
         (
             VolumeGoal::Detached(vm),
             Holder::Vm {
-                vm: holder, leaving: detaching, ..
+                vm: holder,
+                leaving: detaching,
+                ..
             },
         ) if *holder == vm => {
             if *detaching {

@@ -142,7 +142,10 @@ fn every_key_type_is_read_in_every_layout() {
             assert_eq!(parsed_lines(&text), clean);
         }
         // Unlike OpenSSH, the parser also accepts concatenated files with byte order marks.
-        assert_eq!(parsed_lines(&format!("\u{feff}{}", clean.join("\r\n\u{feff}"))), clean);
+        assert_eq!(
+            parsed_lines(&format!("\u{feff}{}", clean.join("\r\n\u{feff}"))),
+            clean
+        );
     }
 }
 

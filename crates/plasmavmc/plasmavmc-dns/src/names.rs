@@ -167,7 +167,10 @@ pub fn parse(key: &[u8], value: &[u8]) -> Result<PublishedName, NameError> {
     let key_text = || String::from_utf8_lossy(key).into_owned();
     let published: PublishedName = check_version(value)
         .and_then(|()| serde_json::from_slice(value))
-        .map_err(|source| NameError::Value { key: key_text(), source })?;
+        .map_err(|source| NameError::Value {
+            key: key_text(),
+            source,
+        })?;
     if published.project != project || published.name != name {
         return Err(NameError::Mismatch {
             key: key_text(),

@@ -104,7 +104,8 @@ impl Origin {
         let (address, rest) = rest.split_first_chunk::<4>()?;
         let (gateway, rest) = rest.split_first_chunk::<4>()?;
         let (&[port_high, port_low, _, _], rest) = rest.split_first_chunk()?;
-        let (&[GUEST_TLV_TYPE, _, length, network_high, network_low], name) = rest.split_first_chunk()? else {
+        let (&[GUEST_TLV_TYPE, _, length, network_high, network_low], name) = rest.split_first_chunk()?
+        else {
             return None;
         };
         if usize::from(length) != 2 + name.len() {
@@ -128,10 +129,16 @@ impl Origin {
 type HeaderParts<'a> = (u8, u8, &'a [u8]);
 
 fn split_header(bytes: &[u8]) -> Result<Option<HeaderParts<'_>>, HeaderError> {
-    if !bytes.iter().zip(&SIGNATURE).all(|(byte, expected)| byte == expected) {
+    if !bytes
+        .iter()
+        .zip(&SIGNATURE)
+        .all(|(byte, expected)| byte == expected)
+    {
         return Ok(None);
     }
-    let (fixed, remainder) = bytes.split_first_chunk::<FIXED_HEADER_BYTES>().ok_or(HeaderError::Short)?;
+    let (fixed, remainder) = bytes
+        .split_first_chunk::<FIXED_HEADER_BYTES>()
+        .ok_or(HeaderError::Short)?;
     let [.., command, family, high, low] = *fixed;
     let length = usize::from(u16::from_be_bytes([high, low]));
     if length > MAX_PAYLOAD_BYTES {
@@ -261,9 +268,18 @@ mod tests {
             header.resize(FIXED_HEADER_BYTES + usize::from(length), 7);
             read_proxied(&header).ok().map(|(client, _)| client)
         };
-        assert_eq!(client(COMMAND_PROXY, UDP_OVER_IPV4, 12), Some(IpAddr::from([7_u8; 4])));
-        assert_eq!(client(COMMAND_PROXY, TCP_OVER_IPV6, 36), Some(IpAddr::from([7_u8; 16])));
-        assert_eq!(client(COMMAND_LOCAL, UDP_OVER_IPV4, 12), Some(IpAddr::from([0_u8; 4])));
+        assert_eq!(
+            client(COMMAND_PROXY, UDP_OVER_IPV4, 12),
+            Some(IpAddr::from([7_u8; 4]))
+        );
+        assert_eq!(
+            client(COMMAND_PROXY, TCP_OVER_IPV6, 36),
+            Some(IpAddr::from([7_u8; 16]))
+        );
+        assert_eq!(
+            client(COMMAND_LOCAL, UDP_OVER_IPV4, 12),
+            Some(IpAddr::from([0_u8; 4]))
+        );
         assert_eq!(client(COMMAND_PROXY, UDP_OVER_IPV4, 11), None);
         assert_eq!(client(COMMAND_PROXY, TCP_OVER_IPV6, 35), None);
         assert_eq!(client(COMMAND_PROXY, 0, 36), None);

@@ -52,5 +52,7 @@ pub(crate) fn fence_times(timeout_s: u64) -> Result<FenceTimings, GuardError> {
 
 fn fence_timeout_s<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
     let seconds = u64::deserialize(deserializer)?;
-    fence_times(seconds).map(|_| seconds).map_err(serde::de::Error::custom)
+    fence_times(seconds)
+        .map(|_| seconds)
+        .map_err(serde::de::Error::custom)
 }

@@ -60,7 +60,8 @@ impl Enforcer {
         }
         self.machines.retain(|machine| machine.process.is_alive());
         paused.retain(ProcessIdentity::is_alive);
-        self.shared.record_enforcement(level, paused, self.machines.len(), killed);
+        self.shared
+            .record_enforcement(level, paused, self.machines.len(), killed);
         self.shared.watchdog.tick(!self.machines.is_empty());
     }
 }
@@ -146,8 +147,14 @@ mod tests {
         assert_eq!(enforce_level(Level::Run, &machines, &mut paused), 0);
         assert_eq!(enforce_level(Level::Pause, &machines, &mut paused), 0);
         wait_for_state(&child, 'T');
-        assert_eq!((enforce_level(Level::Pause, &machines, &mut paused), paused.len()), (0, 1));
-        assert_eq!((enforce_level(Level::Run, &machines, &mut paused), paused.len()), (0, 0));
+        assert_eq!(
+            (enforce_level(Level::Pause, &machines, &mut paused), paused.len()),
+            (0, 1)
+        );
+        assert_eq!(
+            (enforce_level(Level::Run, &machines, &mut paused), paused.len()),
+            (0, 0)
+        );
         wait_for_state(&child, 'S');
         enforce_level(Level::Pause, &machines, &mut paused);
         assert_eq!(enforce_level(Level::Kill, &machines, &mut paused), 1);

@@ -13,7 +13,7 @@ use hearth_service::clock::{since_epoch, until_tick};
 use hearth_service::tasks::chain;
 use hearth_types::ErrorKind;
 use plasmavmc_client::guard::{self, GuardRecord};
-use plasmavmc_core::fence::{GuardInput, DEFAULT_TIMINGS};
+use plasmavmc_core::fence::{DEFAULT_TIMINGS, GuardInput};
 use plasmavmc_hypervisor::host_boot_id;
 
 use crate::clock::now_ms;
@@ -216,7 +216,10 @@ impl LeaseHolder {
         let lease_key_name = guard::lease_key(&self.node);
         let txn = Txn::new()
             .when([Compare::mod_revision(&record).equal(self.record_revision)])
-            .then([Op::put(&record, &value), Op::put_with_lease(&lease_key_name, &value, lease)])
+            .then([
+                Op::put(&record, &value),
+                Op::put_with_lease(&lease_key_name, &value, lease),
+            ])
             .otherwise([Op::get(&record)]);
         let outcome = match client.txn(txn).await {
             Err(error) if resumed.is_some() && error.kind() == ErrorKind::ResourceExhausted => {

@@ -15,7 +15,7 @@ use hearth_service::clock::next_tick;
 use hearth_service::tasks::chain;
 use hearth_service::tls::Identity;
 use plasmavmc_client::guard::Members;
-use plasmavmc_core::fence::{MemberResponse, DEFAULT_TIMINGS};
+use plasmavmc_core::fence::{DEFAULT_TIMINGS, MemberResponse};
 
 use crate::clock::now_ms;
 use crate::shared::Shared;
@@ -66,7 +66,8 @@ pub(crate) async fn poll_leaders(identity: Identity, shared: Arc<Shared>) {
             if let Some(chainfire) = &chainfire {
                 let began_ms = now_ms();
                 let answers = chainfire.ask_leaders(ROUND_TIMEOUT).await;
-                let mut responses: Vec<MemberResponse> = answers.into_iter().map(to_member_response).collect();
+                let mut responses: Vec<MemberResponse> =
+                    answers.into_iter().map(to_member_response).collect();
                 responses.resize(connected_members.count, MemberResponse::Nothing);
                 tracing::debug!(said = ?responses, "asked the members for their leaders");
                 shared.record_round(began_ms, &responses);
@@ -134,6 +135,9 @@ mod tests {
             member("", false),
             member("https://10.0.0.4:2379", true),
         ]);
-        assert_eq!((selection.count, selection.asked), (4, vec!["10.0.0.1:2379".to_owned()]));
+        assert_eq!(
+            (selection.count, selection.asked),
+            (4, vec!["10.0.0.1:2379".to_owned()])
+        );
     }
 }

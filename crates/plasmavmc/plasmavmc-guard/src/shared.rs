@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use hearth_disk::durable;
 use plasmavmc_client::guard::{self, GuardState, Members, StoppedProcess};
-use plasmavmc_core::fence::{Guard, GuardInput, Level, MemberResponse, FenceTimings};
+use plasmavmc_core::fence::{FenceTimings, Guard, GuardInput, Level, MemberResponse};
 use plasmavmc_hypervisor::{ProcessIdentity, host_boot_id};
 use tokio::sync::Notify;
 
@@ -55,11 +55,11 @@ pub(crate) struct FencingStatus {
     pub(crate) without_proof_ms: Option<u64>,
     pub(crate) movable_guests: usize,
     #[serde(rename = "guests_still")]
-pub(crate) guests_paused: usize,
+    pub(crate) guests_paused: usize,
     pub(crate) guests_killed: u64,
     /// Why the lease is not held. Empty while it is.
     #[serde(rename = "trouble")]
-pub(crate) lease_error: String,
+    pub(crate) lease_error: String,
     pub(crate) watchdog: String,
 }
 
@@ -149,7 +149,13 @@ impl Shared {
     }
 
     /// Stores the results of one enforcer tick.
-    pub(crate) fn record_enforcement(&self, level: Level, paused: Vec<ProcessIdentity>, movable_guests: usize, killed: u64) {
+    pub(crate) fn record_enforcement(
+        &self,
+        level: Level,
+        paused: Vec<ProcessIdentity>,
+        movable_guests: usize,
+        killed: u64,
+    ) {
         let mut inner = self.lock();
         if inner.paused != paused {
             self.changed.notify_one();
@@ -307,7 +313,12 @@ mod tests {
             };
             write_state_file(directory.path(), &previous).unwrap();
             let no_watchdog = Watchdog::open(Path::new(""));
-            let state = Shared::open(directory.path(), plasmavmc_core::fence::DEFAULT_TIMINGS, no_watchdog).state();
+            let state = Shared::open(
+                directory.path(),
+                plasmavmc_core::fence::DEFAULT_TIMINGS,
+                no_watchdog,
+            )
+            .state();
             assert_eq!(state.basis_ms.is_some(), is_resumed, "{previous:?}");
             assert_eq!(state.stopped == previous.stopped, is_resumed, "{previous:?}");
             assert_eq!(state.start_until_ms, None, "only a renewal allows a start");

@@ -14,7 +14,7 @@ use hearth_service::tasks::Tasks;
 use serde::Serialize;
 use tokio::net::UnixListener;
 
-use crate::shared::{Shared, FencingStatus};
+use crate::shared::{FencingStatus, Shared};
 
 const SOCKET: &str = "control.sock";
 
@@ -30,7 +30,7 @@ struct StatusResponse {
     node: String,
     memory: &'static str,
     #[serde(rename = "standing")]
-fencing: FencingStatus,
+    fencing: FencingStatus,
 }
 
 /// Binds the control socket, replacing one that a previous run left behind.

@@ -82,7 +82,10 @@ impl Watchdog {
         Self(Mutex::new(if path.as_os_str().is_empty() {
             State::Disabled("not configured".to_owned())
         } else {
-            probe(path).map_or_else(|error| disabled_state(path, &error), |()| State::Idle(path.to_owned()))
+            probe(path).map_or_else(
+                |error| disabled_state(path, &error),
+                |()| State::Idle(path.to_owned()),
+            )
         }))
     }
 

@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, oneshot};
 use tonic::{Status, Streaming};
 
 use crate::metrics::Metrics;
-use crate::{RESPONSE_TIMEOUT, PendingEntryGuard, Hub, lock};
+use crate::{Hub, PendingEntryGuard, RESPONSE_TIMEOUT, lock};
 
 /// Maximum number of console chunks queued for an agent.
 pub(super) const CONSOLE_QUEUE_CAPACITY: usize = 32;
@@ -81,7 +81,8 @@ impl Hub {
             vm_id: vm.id.to_string(),
             tunnel,
         };
-        self.send_to_agent(node, hub_message::Kind::OpenConsole(open)).await?;
+        self.send_to_agent(node, hub_message::Kind::OpenConsole(open))
+            .await?;
         let timeout_error = || {
             ApiError::new(
                 ErrorKind::DeadlineExceeded,

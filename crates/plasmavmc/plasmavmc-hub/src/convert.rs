@@ -6,8 +6,8 @@ use hearth_types::{LabelError, Labels, Name, VmId};
 use plasmavmc_client::agent::{self, Assignment, ImageRef, MigrateIn, MigrateOut, NodeStatus, VmSpec};
 use plasmavmc_client::types::RestartPolicy;
 use plasmavmc_core::{
-    Cell, Desired, InvalidRequest, ReconcilerOutcome, ReconcilerReport, ReportedAttachment, MigrationReport, Phase, CounterReading,
-    Resources,
+    Cell, CounterReading, Desired, InvalidRequest, MigrationReport, Phase, ReconcilerOutcome,
+    ReconcilerReport, ReportedAttachment, Resources,
 };
 use plasmavmc_store::records::{
     EvictedRecord, ImageReference, NodeRecord, ObservedRecord, VERSION, VmRecord, VmVolume, VolumeRecord,
@@ -92,7 +92,10 @@ pub(crate) fn node_record(
     })
 }
 
-pub(crate) fn observed_record(observed: &agent::Observed, reporter: &str) -> Result<ObservedRecord, InvalidReport> {
+pub(crate) fn observed_record(
+    observed: &agent::Observed,
+    reporter: &str,
+) -> Result<ObservedRecord, InvalidReport> {
     use agent::VmState;
     let phase = match VmState::try_from(observed.state) {
         Ok(VmState::Preparing) => Phase::Preparing,
@@ -153,16 +156,26 @@ pub(crate) fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> A
         resets: vm.resets,
         power_generation: vm.power_generation,
         boot_generation: vm.boot_generation,
-        migrate_out: migration.filter(|_| incoming.is_none()).map(|migration| MigrateOut {
-            epoch: migration.state.epoch,
-            node: migration.to.to_string(),
-            address: migration.state.address.clone().unwrap_or_default(),
-            offline: migration.offline,
-            volumes: migration.volumes.iter().map(crate::storage::volume_copy).collect(),
-        }),
+        migrate_out: migration
+            .filter(|_| incoming.is_none())
+            .map(|migration| MigrateOut {
+                epoch: migration.state.epoch,
+                node: migration.to.to_string(),
+                address: migration.state.address.clone().unwrap_or_default(),
+                offline: migration.offline,
+                volumes: migration
+                    .volumes
+                    .iter()
+                    .map(crate::storage::volume_copy)
+                    .collect(),
+            }),
         migrate_in: incoming.map(|migration| MigrateIn {
             offline: migration.offline,
-            volumes: migration.volumes.iter().map(crate::storage::volume_copy).collect(),
+            volumes: migration
+                .volumes
+                .iter()
+                .map(crate::storage::volume_copy)
+                .collect(),
             node: vm.placement.node.to_string(),
         }),
         spent_epoch: vm.aborted_epoch,
@@ -266,7 +279,9 @@ pub(crate) fn split_firewall_update(update: agent::Firewall, max_bytes: usize) -
     }];
     let mut bytes = 0;
     for group in update.groups {
-        bytes += BYTES_PER_GROUP + group.members.len() * BYTES_PER_MEMBER + (group.ingress.len() + group.egress.len()) * BYTES_PER_RULE;
+        bytes += BYTES_PER_GROUP
+            + group.members.len() * BYTES_PER_MEMBER
+            + (group.ingress.len() + group.egress.len()) * BYTES_PER_RULE;
         if let Some(last) = parts.last_mut() {
             last.groups.push(group);
             last.more = bytes > max_bytes;
@@ -400,16 +415,20 @@ pub(crate) fn keeper_report(result: &agent::VolumeWorkResult) -> ReconcilerRepor
 
 /// Extracts the volume states from a VM report. A truncated list is marked as not `is_complete`.
 pub(crate) fn reported_volumes(observed: &agent::Observed) -> ReportedVolumes {
-    let listed = observed.volumes.iter().take(MAX_REPORTED_VOLUMES).filter_map(|volume| {
-        let listed = ReportedAttachment {
-            epoch: volume.epoch,
-            plugged: volume.plugged,
-            detach_refused: volume.kept,
-            size_bytes: volume.size_bytes,
-            error: Some(volume.trouble.clone()).filter(|error| !error.is_empty()),
-        };
-        Some((volume.volume_id.parse().ok()?, listed))
-    });
+    let listed = observed
+        .volumes
+        .iter()
+        .take(MAX_REPORTED_VOLUMES)
+        .filter_map(|volume| {
+            let listed = ReportedAttachment {
+                epoch: volume.epoch,
+                plugged: volume.plugged,
+                detach_refused: volume.kept,
+                size_bytes: volume.size_bytes,
+                error: Some(volume.trouble.clone()).filter(|error| !error.is_empty()),
+            };
+            Some((volume.volume_id.parse().ok()?, listed))
+        });
     ReportedVolumes {
         is_complete: observed.volumes_known && observed.volumes.len() <= MAX_REPORTED_VOLUMES,
         listed: listed.collect(),

@@ -79,7 +79,10 @@ pub fn group_ids(project: ProjectId, groups: &BTreeSet<Name>) -> Vec<GroupId> {
     if groups.is_empty() {
         return vec![group_id(project, DEFAULT_GROUP)];
     }
-    groups.iter().map(|name| group_id(project, name.as_str())).collect()
+    groups
+        .iter()
+        .map(|name| group_id(project, name.as_str()))
+        .collect()
 }
 
 /// Returns the ids of a VM's security groups.
@@ -222,12 +225,20 @@ impl FirewallCache {
     ///
     /// The node needs those groups and every group that their rules refer to. `sent` holds the versions that
     /// the node already has, and is updated to match.
-    pub fn update_for_node(&self, used: &BTreeSet<GroupId>, sent: &mut GroupVersions) -> Option<agent::Firewall> {
+    pub fn update_for_node(
+        &self,
+        used: &BTreeSet<GroupId>,
+        sent: &mut GroupVersions,
+    ) -> Option<agent::Firewall> {
         let inner = self.lock();
         let mut required = GroupVersions::new();
         for group in used {
             required.insert(group.clone(), inner.version_of(group));
-            for peer in inner.rules(group).iter().filter_map(|rule| peer_group(group, rule)) {
+            for peer in inner
+                .rules(group)
+                .iter()
+                .filter_map(|rule| peer_group(group, rule))
+            {
                 let version = inner.version_of(&peer);
                 required.insert(peer, version);
             }
@@ -238,7 +249,9 @@ impl FirewallCache {
         let changed = required
             .iter()
             .filter(|(group, version)| sent.get(*group) != Some(version));
-        let groups = changed.map(|(group, _)| self.group_message(&inner, group)).collect();
+        let groups = changed
+            .map(|(group, _)| self.group_message(&inner, group))
+            .collect();
         let removed_groups = sent
             .keys()
             .filter(|group| !required.contains_key(*group))

@@ -27,7 +27,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::service::{Service, authenticate_caller, authenticate_node};
-use crate::{PendingEntryGuard, Hub, lock};
+use crate::{Hub, PendingEntryGuard, lock};
 
 /// Large enough for both output streams of a command, plus a margin.
 const MAX_REPLY_BYTES: usize = 2 * MAX_OUTPUT_BYTES + (1 << 20);
@@ -62,7 +62,8 @@ impl Hub {
             expected_identity: Some("service/plasmavmc"),
             ..ChannelOptions::default()
         };
-        let dial = |server: SocketAddr| channel(&server.to_string(), Some(&self.0.endpoints.identity), &options);
+        let dial =
+            |server: SocketAddr| channel(&server.to_string(), Some(&self.0.endpoints.identity), &options);
         let relay = self.remote_hub_address(node).await?.map(dial).transpose();
         Ok(NodeCalls {
             hub: self.clone(),
@@ -89,7 +90,8 @@ impl Hub {
         };
         let session = self.agent_connection(node)?;
         let call_timeout = Duration::from_millis(call.timeout_ms.into());
-        self.send_to_agent(node, hub_message::Kind::GuestCall(call)).await?;
+        self.send_to_agent(node, hub_message::Kind::GuestCall(call))
+            .await?;
         tokio::select! {
             reply = timeout(call_timeout + HOP_MARGIN, reply) => {
                 reply.ok().and_then(Result::ok).ok_or_else(|| unreachable_error(node, "it did not respond in time"))
@@ -150,7 +152,9 @@ impl GuestCalls for Service {
         let reply = request.into_inner();
         let mut calls = lock(&self.0.0.guest_calls);
         // Only the node that the call was sent to may reply to it.
-        if calls.get(&reply.call_id).is_some_and(|(expected_node, _)| *expected_node == node)
+        if calls
+            .get(&reply.call_id)
+            .is_some_and(|(expected_node, _)| *expected_node == node)
             && let Some((_, reply_sender)) = calls.remove(&reply.call_id)
         {
             // The caller may have timed out or been cancelled.

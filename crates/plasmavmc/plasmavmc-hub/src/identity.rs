@@ -40,8 +40,12 @@ impl Hub {
             } => ApiError::new(ErrorKind::InvalidArgument, error.to_string()),
             _ => ApiError::new(ErrorKind::Unavailable, "Aegis cannot issue a token now").source(error),
         };
-        let aegis =
-            AegisClient::with_identity(&self.0.endpoints.aegis_url, &self.0.endpoints.identity).map_err(aegis_error)?;
-        Ok(aegis.create_vm_token(&token_request).await.map_err(aegis_error)?.token)
+        let aegis = AegisClient::with_identity(&self.0.endpoints.aegis_url, &self.0.endpoints.identity)
+            .map_err(aegis_error)?;
+        Ok(aegis
+            .create_vm_token(&token_request)
+            .await
+            .map_err(aegis_error)?
+            .token)
     }
 }

@@ -172,7 +172,11 @@ impl ImageReplicator {
 ///
 /// The caller must hold [`ImageFiles::change_lock`]. Otherwise an import could store the same file and create
 /// its record between the check and the deletion.
-pub async fn delete_unreferenced_image_file(files: &ImageFiles, store: &Store, sha256: &str) -> Result<(), ApiError> {
+pub async fn delete_unreferenced_image_file(
+    files: &ImageFiles,
+    store: &Store,
+    sha256: &str,
+) -> Result<(), ApiError> {
     if store
         .images()
         .await?

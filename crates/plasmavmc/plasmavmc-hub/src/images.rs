@@ -22,7 +22,9 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use hearth_disk::durable;
 use plasmavmc_client::types::ImageFormat;
-use plasmavmc_image::{DataDisk, ImportError, Kind, Limits, Options, PreparedImage, Requirements, StoredFormat};
+use plasmavmc_image::{
+    DataDisk, ImportError, Kind, Limits, Options, PreparedImage, Requirements, StoredFormat,
+};
 use sha2::{Digest, Sha256};
 use tokio::fs::{self, File};
 use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
@@ -192,10 +194,7 @@ impl ImageFiles {
     /// Creates an empty upload file in a new directory. This is synchronous, so that a cancelled request
     /// cannot leave the directory behind before its drop guard exists.
     pub fn begin_upload(&self) -> std::io::Result<(StagedUpload, std::fs::File)> {
-        let directory = self
-            .dir
-            .join("incoming")
-            .join(uuid::Uuid::now_v7().to_string());
+        let directory = self.dir.join("incoming").join(uuid::Uuid::now_v7().to_string());
         std::fs::DirBuilder::new().mode(0o700).create(&directory)?;
         let incoming = StagedUpload {
             path: directory.join("upload"),

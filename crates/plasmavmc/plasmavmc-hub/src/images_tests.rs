@@ -35,7 +35,10 @@ async fn stores_upload_and_reads_it_from_an_offset() {
     let (_dir, files) = open_image_files().await;
     let upload = files.receive(body(&[b"a", b"bc"]), ABC_SHA256).await.unwrap();
     let inspected = files.inspect(upload, Some(ImageFormat::Raw)).await.unwrap();
-    assert_eq!((inspected.file.size_bytes, inspected.virtual_size_bytes), (3, 512));
+    assert_eq!(
+        (inspected.file.size_bytes, inspected.virtual_size_bytes),
+        (3, 512)
+    );
     assert!(!files.path(ABC_SHA256).exists());
     files.commit(inspected.file).await.unwrap();
     assert!(files.path(ABC_SHA256).exists());
@@ -71,7 +74,10 @@ async fn rejected_or_interrupted_uploads_leave_no_files() {
     let interrupted = body(&[b"ab"]).chain(futures::stream::iter([Err(std::io::Error::other("reset"))]));
     let interrupted = files.receive(interrupted, ABC_SHA256).await.unwrap_err();
     assert!(matches!(interrupted, ImageError::Interrupted { bytes: 2, .. }));
-    let stalled_upload = files.receive(futures::stream::pending::<Result<Bytes, std::io::Error>>(), ABC_SHA256);
+    let stalled_upload = files.receive(
+        futures::stream::pending::<Result<Bytes, std::io::Error>>(),
+        ABC_SHA256,
+    );
     tokio::time::timeout(Duration::from_millis(20), stalled_upload)
         .await
         .unwrap_err();

@@ -8,11 +8,7 @@
 //! Invariants: an agent is identified by its certificate and may act only for its own node. All durable
 //! session state is in Chainfire, so the in-memory state here may be lost at any time.
 
-#![allow(
-    missing_docs,
-    missing_debug_implementations,
-    reason = "internal to plasmavmc-server"
-)]
+#![allow(missing_debug_implementations, reason = "internal to plasmavmc-server")]
 
 pub mod config;
 pub mod console;

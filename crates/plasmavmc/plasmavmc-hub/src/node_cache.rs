@@ -13,9 +13,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use chainfire_client::{KeyValue, Listing, WatchEvent};
 use hearth_service::tasks::chain;
 use hearth_types::{Name, VmId};
-use plasmavmc_core::{Cluster, Decision, PlacementError, NodeVerdict, Pick, Placement, Policy, Resources};
+use plasmavmc_core::{Cluster, Decision, NodeVerdict, Pick, Placement, PlacementError, Policy, Resources};
 use plasmavmc_store::background::Cache;
-use plasmavmc_store::node::{NodeSnapshot, node_name_from_key, empty_alloc_record};
+use plasmavmc_store::node::{NodeSnapshot, empty_alloc_record, node_name_from_key};
 use plasmavmc_store::records::{AllocRecord, NodeRecord, Record};
 use plasmavmc_store::{Store, StoreError, Stored, decode, keys};
 use tokio::sync::watch;
@@ -169,7 +169,11 @@ impl PlacementBatch<'_> {
             Some(node) => node.clone(),
             None => self.inner.entries.get(&name)?.snapshot(&name)?,
         };
-        node.alloc.value.alloc.claim(vm, resources, decision.limits).ok()?;
+        node.alloc
+            .value
+            .alloc
+            .claim(vm, resources, decision.limits)
+            .ok()?;
         self.inner.cluster.upsert(node.view());
         self.nodes.insert(name.clone(), node);
         Some(name)
@@ -237,7 +241,10 @@ impl NodeCache {
                 let Some((name, kind)) = parse_node_key(key) else {
                     continue;
                 };
-                let cached_revision = inner.entries.get_mut(&name).map_or(0, |entry| *entry.revision_mut(&kind));
+                let cached_revision = inner
+                    .entries
+                    .get_mut(&name)
+                    .map_or(0, |entry| *entry.revision_mut(&kind));
                 if cached_revision < *mod_revision {
                     missed.push(key.clone());
                 }
@@ -301,7 +308,8 @@ impl NodeCache {
         let inner = self.lock();
         let nodes = inner.entries.iter();
         let nodes = nodes.filter_map(|(name, entry)| Some((name, &entry.info.as_ref()?.value)));
-        nodes.filter(|(_, info)| info.features.contains(feature))
+        nodes
+            .filter(|(_, info)| info.features.contains(feature))
             .map(|(name, info)| (name.clone(), info.draining))
             .collect()
     }
@@ -310,7 +318,8 @@ impl NodeCache {
     pub fn draining(&self) -> Vec<NodeSnapshot> {
         let inner = self.lock();
         let nodes = inner.entries.iter();
-        nodes.filter(|(_, entry)| entry.info.as_ref().is_some_and(|info| info.value.draining))
+        nodes
+            .filter(|(_, entry)| entry.info.as_ref().is_some_and(|info| info.value.draining))
             .filter_map(|(name, entry)| entry.snapshot(name))
             .collect()
     }

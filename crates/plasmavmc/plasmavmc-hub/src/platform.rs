@@ -2,7 +2,7 @@
 
 use plasmavmc_client::agent::{HostInfo, RunningPlatform};
 use plasmavmc_core::device::HostDevice;
-use plasmavmc_core::platform::{Host, GuestPlatform};
+use plasmavmc_core::platform::{GuestPlatform, Host};
 
 /// Maximum number of entries stored per list. QEMU 10 has about 200 CPU models and 400 flags.
 const MAX_LIST_ENTRIES: usize = 1024;
@@ -26,7 +26,12 @@ pub(super) fn host_record(info: &HostInfo) -> Host {
     Host {
         devices: devices.collect(),
         qemu_version: info.qemu_version.clone(),
-        machine_types: info.machine_types.iter().take(MAX_LIST_ENTRIES).cloned().collect(),
+        machine_types: info
+            .machine_types
+            .iter()
+            .take(MAX_LIST_ENTRIES)
+            .cloned()
+            .collect(),
         cpu_models: info.cpu_models.iter().take(MAX_LIST_ENTRIES).cloned().collect(),
         cpu_vendor: info.cpu_vendor.clone(),
         cpu_flags: info.cpu_flags.iter().take(MAX_LIST_ENTRIES).cloned().collect(),

@@ -15,11 +15,13 @@ use crate::firewall::group_ids;
 pub(super) fn nic(vm: &VmRecord, port: &Port, config: &PlasmaConfig) -> Nic {
     let is_routed = vm.placement.network_mode == NetworkMode::Routed;
     let private_network = port.network.as_ref();
-    let subnet = private_network.map(|network| network.subnet).unwrap_or(if is_routed {
-        config.routed_network
-    } else {
-        config.user_network
-    });
+    let subnet = private_network
+        .map(|network| network.subnet)
+        .unwrap_or(if is_routed {
+            config.routed_network
+        } else {
+            config.user_network
+        });
     let gateway = subnet.gateway().to_string();
     let options = &port.options;
     let allowed = options.allowed.iter().map(|allowed| agent::AllowedAddress {
@@ -33,7 +35,11 @@ pub(super) fn nic(vm: &VmRecord, port: &Port, config: &PlasmaConfig) -> Nic {
         mac: port.mac().to_string(),
         address: port.address.to_string(),
         prefix_length: subnet.prefix_length().into(),
-        resolvers: if is_routed { vec![gateway.clone()] } else { Vec::new() },
+        resolvers: if is_routed {
+            vec![gateway.clone()]
+        } else {
+            Vec::new()
+        },
         gateway: if is_routed { gateway } else { String::new() },
         search_domain: format!("{}.{}", vm.project, config.domain),
         network: port.network_number().unwrap_or(0).into(),

@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::{Hub, AGENT_QUEUE_CAPACITY, console, session};
+use crate::{AGENT_QUEUE_CAPACITY, Hub, console, session};
 
 /// Wraps the hub to implement the gRPC service traits.
 pub(super) struct Service(pub(super) Hub);
@@ -29,7 +29,10 @@ pub(super) fn authenticate_caller<T>(hub: &Hub, request: &Request<T>) -> Result<
         ApiError::new(ErrorKind::Unauthenticated, "a node certificate is required")
             .hint("connect with the certificate of an agent (`node/NAME`)")
     };
-    let peer = request.extensions().get::<PeerIdentity>().ok_or_else(missing_certificate)?;
+    let peer = request
+        .extensions()
+        .get::<PeerIdentity>()
+        .ok_or_else(missing_certificate)?;
     Ok(hub.0.authorizer.authenticate_peer(peer).map_err(ApiError::from)?)
 }
 
@@ -118,7 +121,9 @@ impl AgentHub for Service {
         let Some(bytes) = local_image.map_err(read_error)? else {
             // Only an agent's request is forwarded to other servers. Forwarding a server's request could
             // loop.
-            if !is_server && let Some(chunks) = images.fetch_from_peers(&request).await.map_err(ApiError::from)? {
+            if !is_server
+                && let Some(chunks) = images.fetch_from_peers(&request).await.map_err(ApiError::from)?
+            {
                 return Ok(Response::new(Box::pin(chunks)));
             }
             let message = format!("no reachable server has image {}", request.sha256);

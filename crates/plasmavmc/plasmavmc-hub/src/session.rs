@@ -40,7 +40,7 @@ use crate::convert::{self, InvalidReport};
 use crate::firewall::{GroupId, GroupVersions};
 use crate::host_network::StoredLeases;
 use crate::host_networks::CurrentHostNetworks;
-use crate::{AgentConnection, Hub, AgentSender, lock, send};
+use crate::{AgentConnection, AgentSender, Hub, lock, send};
 
 /// The version of the agent protocol that this server speaks.
 const PROTOCOL_VERSION: u32 = 1;
@@ -131,7 +131,10 @@ pub(super) async fn run(hub: Hub, node: Name, mut inbound: Streaming<AgentMessag
     {
         let mut sessions = lock(&hub.0.sessions);
         // A newer session of this node may have replaced the entry, and must stay registered.
-        if sessions.get(&node).is_some_and(|current| current.session == session_id) {
+        if sessions
+            .get(&node)
+            .is_some_and(|current| current.session == session_id)
+        {
             sessions.remove(&node);
         }
         hub.0
@@ -140,7 +143,9 @@ pub(super) async fn run(hub: Hub, node: Name, mut inbound: Streaming<AgentMessag
             .set(i64::try_from(sessions.len()).unwrap_or(i64::MAX));
     }
     match &end_reason {
-        SessionEnd::Closed | SessionEnd::ShuttingDown => tracing::info!(%node, why = %end_reason, "agent session ended"),
+        SessionEnd::Closed | SessionEnd::ShuttingDown => {
+            tracing::info!(%node, why = %end_reason, "agent session ended")
+        }
         _ => tracing::warn!(%node, why = %chain(&end_reason), "agent session ended"),
     }
     // If the queue is full, the agent is not reading. It will see the end of the stream instead of this
@@ -189,7 +194,10 @@ async fn receive_hello(inbound: &mut Streaming<AgentMessage>, node: &Name) -> Re
     let first = tokio::time::timeout(HELLO_TIMEOUT, inbound.message())
         .await
         .map_err(|_| SessionEnd::Refused("no hello within 10 seconds".to_owned()))?;
-    let Some(agent_message::Kind::Hello(hello)) = first.map_err(SessionEnd::StreamFailed)?.ok_or(SessionEnd::Closed)?.kind
+    let Some(agent_message::Kind::Hello(hello)) = first
+        .map_err(SessionEnd::StreamFailed)?
+        .ok_or(SessionEnd::Closed)?
+        .kind
     else {
         return Err(SessionEnd::Refused("the first message is not a hello".to_owned()));
     };
@@ -296,7 +304,10 @@ impl Session {
                 .wait_for(|change| *change > 0)
                 .await
                 .is_ok();
-            assert!(is_loaded, "the picture of security groups lives as long as the hub");
+            assert!(
+                is_loaded,
+                "the picture of security groups lives as long as the hub"
+            );
         }
         self.track_groups(&all_assignments, &[]);
         self.send_groups(true).await?;
@@ -367,7 +378,8 @@ impl Session {
                 let secondary = spec.secondary_nics.iter().flat_map(|nic| &nic.security_groups);
                 spec.security_groups.iter().chain(secondary)
             });
-            self.groups_by_vm.insert(vm.vm_id.clone(), groups.cloned().collect());
+            self.groups_by_vm
+                .insert(vm.vm_id.clone(), groups.cloned().collect());
         }
     }
 
@@ -378,7 +390,11 @@ impl Session {
             return Ok(());
         }
         let groups_in_use: BTreeSet<GroupId> = self.groups_by_vm.values().flatten().cloned().collect();
-        let update = self.hub.0.firewall.update_for_node(&groups_in_use, &mut self.sent_groups);
+        let update = self
+            .hub
+            .0
+            .firewall
+            .update_for_node(&groups_in_use, &mut self.sent_groups);
         if update.is_none() && !full {
             return Ok(());
         }
@@ -451,9 +467,12 @@ impl Session {
         let report = convert::keeper_report(result);
         let store = &self.hub.0.store;
         store.fail_points().reach("volume.heard").await;
-        let is_assigned = store.apply_volume_report(&self.node, volume, &report, now_ms()).await?;
+        let is_assigned = store
+            .apply_volume_report(&self.node, volume, &report, now_ms())
+            .await?;
         if !is_assigned {
-            self.send_volume_work(&[], vec![volume.to_string()], false).await?;
+            self.send_volume_work(&[], vec![volume.to_string()], false)
+                .await?;
         }
         Ok(())
     }
@@ -478,7 +497,12 @@ impl Session {
         let prefix = keys::assigned_to(&self.node);
         let mut assignments = self.hub.0.store.client().watch(prefix, self.revision + 1);
         let work = keys::volume_work_of(&self.node);
-        let mut work = self.hub.0.store.client().watch(work, self.volume_work_revision + 1);
+        let mut work = self
+            .hub
+            .0
+            .store
+            .client()
+            .watch(work, self.volume_work_revision + 1);
         let mut purges = self
             .hub
             .0
@@ -591,7 +615,10 @@ impl Session {
 
     async fn handle_observation(&self, observation: &agent::Observed) -> Result<(), SessionEnd> {
         let Ok(vm) = observation.vm_id.parse::<VmId>() else {
-            return Err(SessionEnd::Refused(format!("invalid VM id `{}`", observation.vm_id)));
+            return Err(SessionEnd::Refused(format!(
+                "invalid VM id `{}`",
+                observation.vm_id
+            )));
         };
         if let Some(migration) = &observation.passage {
             let report = convert::migration_report(migration);
@@ -665,7 +692,11 @@ impl Session {
         }
     }
 
-    async fn handle_assignment_events(&mut self, revision: i64, events: &[WatchEvent]) -> Result<(), SessionEnd> {
+    async fn handle_assignment_events(
+        &mut self,
+        revision: i64,
+        events: &[WatchEvent],
+    ) -> Result<(), SessionEnd> {
         let (mut upserts, mut removed): (Vec<agent::Assignment>, Vec<String>) = Default::default();
         for event in events {
             match event {
@@ -685,7 +716,9 @@ impl Session {
                         // disks are now on the other node.
                         let evicted = self.hub.0.store.evicted(&self.node, id).await?;
                         match evicted {
-                            Some(evicted) => upserts.push(convert::removal_assignment(id, evicted.epoch, &evicted)),
+                            Some(evicted) => {
+                                upserts.push(convert::removal_assignment(id, evicted.epoch, &evicted))
+                            }
                             None => removed.push(vm),
                         }
                     }

@@ -22,7 +22,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::service::{ResponseStream, Service, authenticate_caller, authenticate_node};
-use crate::{RESPONSE_TIMEOUT, PendingEntryGuard, Hub, MAX_MESSAGE_BYTES, lock};
+use crate::{Hub, MAX_MESSAGE_BYTES, PendingEntryGuard, RESPONSE_TIMEOUT, lock};
 
 /// Number of frames that can wait to be sent. Each frame is up to 4 MiB.
 const FRAME_QUEUE_CAPACITY: usize = 2;
@@ -68,8 +68,12 @@ impl Hub {
             table: &self.0.transfers,
             id: id.clone(),
         };
-        self.send_to_agent(node, hub_message::Kind::OpenTransfer(id)).await?;
-        let attached = timeout(RESPONSE_TIMEOUT, attached).await.ok().and_then(Result::ok);
+        self.send_to_agent(node, hub_message::Kind::OpenTransfer(id))
+            .await?;
+        let attached = timeout(RESPONSE_TIMEOUT, attached)
+            .await
+            .ok()
+            .and_then(Result::ok);
         attached.ok_or_else(|| unreachable_error(node, "it did not respond in time"))
     }
 
@@ -127,7 +131,10 @@ async fn relay(hub: &Hub, node: &Name, inbound: Streaming<TransferFrame>, out: m
     }
 }
 
-fn response_channel() -> (mpsc::Sender<TransferFrame>, Response<ResponseStream<TransferFrame>>) {
+fn response_channel() -> (
+    mpsc::Sender<TransferFrame>,
+    Response<ResponseStream<TransferFrame>>,
+) {
     let (out, queue) = mpsc::channel(FRAME_QUEUE_CAPACITY);
     (out, Response::new(Box::pin(ReceiverStream::new(queue).map(Ok))))
 }

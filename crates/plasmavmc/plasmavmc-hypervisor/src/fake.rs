@@ -16,8 +16,9 @@ use tokio::io::AsyncWriteExt;
 
 use crate::serial::ConsoleStream;
 use crate::{
-    Accelerator, AcceleratorKind, AdoptOutcome, Capabilities, DiskId, ExitReason, Hypervisor, HypervisorError,
-    Inventory, Machine, MachineId, MachineInfo, MachineSpec, PluggedDisk, RunState, VolumeDisk,
+    Accelerator, AcceleratorKind, AdoptOutcome, Capabilities, DiskId, ExitReason, Hypervisor,
+    HypervisorError, Inventory, Machine, MachineId, MachineInfo, MachineSpec, PluggedDisk, RunState,
+    VolumeDisk,
 };
 
 /// How often `changed` polls the machine's state.
@@ -227,7 +228,11 @@ impl FakeMachineHandle {
 
     /// Applies a change to the machine, or fails if it has no guest. `name` describes the action for the
     /// error.
-    fn with_guest(&self, name: &'static str, change: impl FnOnce(&mut FakeMachine)) -> Result<(), HypervisorError> {
+    fn with_guest(
+        &self,
+        name: &'static str,
+        change: impl FnOnce(&mut FakeMachine),
+    ) -> Result<(), HypervisorError> {
         self.current_state().require_guest(&self.info.id, name)?;
         match self.host.state().machines.get_mut(&self.info.id) {
             Some(machine) if machine.pid == self.info.pid && machine.exit_reason.is_none() => {
@@ -283,7 +288,12 @@ impl Machine for FakeMachineHandle {
 
     fn reset(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
         let replaces = self.host.state().reset_replaces_process;
-        if replaces && self.current_state().require_guest(&self.info.id, "be reset").is_ok() {
+        if replaces
+            && self
+                .current_state()
+                .require_guest(&self.info.id, "be reset")
+                .is_ok()
+        {
             self.host.replace_process(&self.info.id);
             let pid = self.host.state().machines.get(&self.info.id).map(|m| m.pid);
             self.info.pid = pid.unwrap_or(self.info.pid);
@@ -366,7 +376,11 @@ impl Machine for FakeMachineHandle {
         Box::pin(async move { result })
     }
 
-    fn start_copy<'a>(&'a mut self, id: &'a DiskId, to: &'a Path) -> BoxFuture<'a, Result<(), HypervisorError>> {
+    fn start_copy<'a>(
+        &'a mut self,
+        id: &'a DiskId,
+        to: &'a Path,
+    ) -> BoxFuture<'a, Result<(), HypervisorError>> {
         let mut is_open = false;
         let result = self.with_guest("have a volume copied", |m| is_open = m.disks.contains_key(id));
         Box::pin(async move {
@@ -437,7 +451,11 @@ impl Hypervisor for FakeHypervisor {
                 return Err(HypervisorError::io("open", &spec.disk.image)(error));
             }
             let mut state = self.host.state();
-            if state.machines.get(&spec.id).is_some_and(|m| m.exit_reason.is_none()) {
+            if state
+                .machines
+                .get(&spec.id)
+                .is_some_and(|m| m.exit_reason.is_none())
+            {
                 return Err(HypervisorError::AlreadyRunning(spec.id.to_string()));
             }
             if state.starts_to_fail > 0 {

@@ -292,7 +292,11 @@ pub trait Machine: Send + Sync + fmt::Debug {
     /// # Errors
     /// Same as [`Machine::plug`]. Also fails if a copy is already in progress, and cancels that copy so that
     /// the next attempt starts afresh.
-    fn start_copy<'a>(&'a mut self, _: &'a DiskId, _: &'a Path) -> BoxFuture<'a, Result<(), HypervisorError>> {
+    fn start_copy<'a>(
+        &'a mut self,
+        _: &'a DiskId,
+        _: &'a Path,
+    ) -> BoxFuture<'a, Result<(), HypervisorError>> {
         Box::pin(async { Err(hot_plug_unsupported()) })
     }
     /// Returns whether the copy is complete. Once it has completed or failed, the process no longer has the

@@ -68,7 +68,11 @@ impl Intent {
         Self {
             // Non-default hardware needs the newer format, so that an older agent rejects the record instead
             // of restarting the guest with a BIOS and virtio devices.
-            format: if spec.hardware.is_default() { 1 } else { FORMAT_VERSION },
+            format: if spec.hardware.is_default() {
+                1
+            } else {
+                FORMAT_VERSION
+            },
             spec,
             accelerator: accelerator.to_owned(),
             boot_id,
@@ -86,9 +90,11 @@ impl Intent {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(HypervisorError::io("read", path)(error)),
         };
-        let invalid_data =
-            |reason: String| HypervisorError::io("read", &path)(io::Error::new(io::ErrorKind::InvalidData, reason));
-        let VersionHeader { format } = serde_json::from_slice(&bytes).map_err(|e| invalid_data(e.to_string()))?;
+        let invalid_data = |reason: String| {
+            HypervisorError::io("read", &path)(io::Error::new(io::ErrorKind::InvalidData, reason))
+        };
+        let VersionHeader { format } =
+            serde_json::from_slice(&bytes).map_err(|e| invalid_data(e.to_string()))?;
         if format > FORMAT_VERSION {
             return Err(invalid_data(format!(
                 "it has format version {format}, but this build of Hearth reads only up to version {FORMAT_VERSION}; \

@@ -27,7 +27,6 @@ pub mod export;
 #[cfg(feature = "fake")]
 pub mod fake;
 pub mod firecracker;
-mod machine_dirs;
 mod guest_agent;
 mod guest_probe;
 mod hardware;
@@ -35,6 +34,7 @@ mod host_info;
 mod hypervisor;
 mod intent;
 pub mod kvm;
+mod machine_dirs;
 mod movable;
 #[cfg(test)]
 mod power_cut_tests;
@@ -56,7 +56,8 @@ pub use guest_probe::{AgentChannel, BootProgress, DiskCounters, GuestProbe};
 pub use hardware::{BootDevice, DiskBus, Firmware, Hardware, MAX_CDROMS, Medium, PcieNic};
 pub use host_info::{HostFeature, HostInfo, Platform, RunningPlatform};
 pub use hypervisor::{
-    AdoptOutcome, IncomingMigration, Capabilities, Hypervisor, Inventory, Machine, MachineInfo, MigrationProgress, MigrationSpec, RunState,
+    AdoptOutcome, Capabilities, Hypervisor, IncomingMigration, Inventory, Machine, MachineInfo,
+    MigrationProgress, MigrationSpec, RunState,
 };
 pub use intent::ExitReason;
 pub use kvm::KvmBackend;

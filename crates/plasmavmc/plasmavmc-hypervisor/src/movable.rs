@@ -9,8 +9,8 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::machine_dirs::ClaimedDirFn;
 use crate::intent::Intent;
+use crate::machine_dirs::ClaimedDirFn;
 use crate::{HypervisorError, MachineId, ProcessIdentity, firecracker, host_boot_id, kvm, process, registry};
 
 /// The backends that spawn processes, each with the function that reads a process's machine directory.
@@ -48,11 +48,13 @@ pub fn movable_machines(data_dir: &Path) -> Result<Vec<MovableMachine>, Hypervis
             let dir = entry.map_err(HypervisorError::io("list", &root))?.path();
             match Intent::read(&dir) {
                 Ok(Some(intent)) if intent.spec.movable && intent.boot_id == boot_id => {
-                    machines.extend(process_of(&dir, &intent, claimed_dir).map(|process| MovableMachine {
-                        id: intent.spec.id.clone(),
-                        epoch: intent.spec.epoch,
-                        process,
-                    }));
+                    machines.extend(
+                        process_of(&dir, &intent, claimed_dir).map(|process| MovableMachine {
+                            id: intent.spec.id.clone(),
+                            epoch: intent.spec.epoch,
+                            process,
+                        }),
+                    );
                 }
                 Ok(_) => {}
                 Err(error) => tracing::warn!(%error, "a machine's record cannot be read"),

@@ -7,10 +7,10 @@ use std::process::Command;
 use serde_json::json;
 use test_env::power_cut::{self, Scenario};
 
-use crate::machine_dirs::MachineDirs;
 use crate::intent::Intent;
 use crate::kvm::layers::{LayeredDisk, Pin, Step};
 use crate::kvm::{state_files, volume_file};
+use crate::machine_dirs::MachineDirs;
 use crate::{DiskId, DiskSpec, ImageFormat, MachineId};
 
 const MIB: u64 = 1 << 20;
@@ -115,7 +115,9 @@ async fn volume_files_are_durable() {
     scenario.ignore("inode-*");
     let path = |name| scenario.dir().join(name);
     let image = image(&scenario, "image");
-    volume_file::create(&path("empty.qcow2"), MIB, None).await.unwrap();
+    volume_file::create(&path("empty.qcow2"), MIB, None)
+        .await
+        .unwrap();
     scenario.acknowledge("create");
     volume_file::create(&path("filled.qcow2"), MIB, Some((&image.image, image.format)))
         .await

@@ -84,7 +84,8 @@ impl ProcessIdentity {
     pub fn is_alive(&self) -> bool {
         !self.boot_id.is_empty()
             && self.boot_id == host_boot_id()
-            && start_ticks_and_state(self.pid).is_some_and(|(ticks, state)| ticks == self.start_ticks && state != 'Z')
+            && start_ticks_and_state(self.pid)
+                .is_some_and(|(ticks, state)| ticks == self.start_ticks && state != 'Z')
     }
 
     /// Sends `SIGKILL`, unless the process has already exited.

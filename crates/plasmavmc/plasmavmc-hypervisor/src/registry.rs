@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::kvm::probe;
-use crate::{FirecrackerBackend, Hypervisor, HypervisorError, KvmBackend, AcceleratorPreference};
+use crate::{AcceleratorPreference, FirecrackerBackend, Hypervisor, HypervisorError, KvmBackend};
 
 /// The backend that is used when none is named.
 const DEFAULT_BACKEND: &str = "kvm";
@@ -51,7 +51,10 @@ impl HypervisorRegistry {
     /// # Errors
     /// Fails on an unknown backend name, on unknown settings, and if a backend cannot run on this host. No
     /// backend is skipped silently.
-    pub async fn open(host: &HostSettings, settings: &BTreeMap<String, Value>) -> Result<Self, HypervisorError> {
+    pub async fn open(
+        host: &HostSettings,
+        settings: &BTreeMap<String, Value>,
+    ) -> Result<Self, HypervisorError> {
         let mut registry = Self::new();
         let empty_settings = Value::Object(serde_json::Map::new());
         let qemu_settings = settings.get(DEFAULT_BACKEND).unwrap_or(&empty_settings);
@@ -75,14 +78,16 @@ impl HypervisorRegistry {
     /// Returns [`HypervisorError::Unknown`], which lists the registered names.
     pub fn get(&self, name: &str) -> Result<&Arc<dyn Hypervisor>, HypervisorError> {
         let backend_name = if name.is_empty() { DEFAULT_BACKEND } else { name };
-        self.backends.get(backend_name).ok_or_else(|| HypervisorError::Unknown {
-            name: backend_name.to_owned(),
-            available: if self.backends.is_empty() {
-                "none".to_owned()
-            } else {
-                self.backends.keys().copied().collect::<Vec<_>>().join(", ")
-            },
-        })
+        self.backends
+            .get(backend_name)
+            .ok_or_else(|| HypervisorError::Unknown {
+                name: backend_name.to_owned(),
+                available: if self.backends.is_empty() {
+                    "none".to_owned()
+                } else {
+                    self.backends.keys().copied().collect::<Vec<_>>().join(", ")
+                },
+            })
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Arc<dyn Hypervisor>> {
@@ -98,7 +103,11 @@ async fn open_backend(
     qemu_settings: &Value,
 ) -> Result<Arc<dyn Hypervisor>, HypervisorError> {
     let root = backend_dir(&host.data_dir, name);
-    let accelerator = probe::decide(host.accelerator, host.probe_image.as_deref(), &host.probe_cache_dir);
+    let accelerator = probe::decide(
+        host.accelerator,
+        host.probe_image.as_deref(),
+        &host.probe_cache_dir,
+    );
     match name {
         "kvm" => {
             let settings = parse_settings(name, settings)?;
@@ -107,10 +116,17 @@ async fn open_backend(
         }
         "microvm" => {
             let boot = parse_settings(name, settings)?;
-            let backend = KvmBackend::with_settings(&root, accelerator.await?, parse_settings(DEFAULT_BACKEND, qemu_settings)?)?;
+            let backend = KvmBackend::with_settings(
+                &root,
+                accelerator.await?,
+                parse_settings(DEFAULT_BACKEND, qemu_settings)?,
+            )?;
             Ok(Arc::new(backend.into_microvm(boot)?.with_host_probed(host).await))
         }
-        "firecracker" => Ok(Arc::new(FirecrackerBackend::new(&root, parse_settings(name, settings)?)?)),
+        "firecracker" => Ok(Arc::new(FirecrackerBackend::new(
+            &root,
+            parse_settings(name, settings)?,
+        )?)),
         #[cfg(feature = "fake")]
         "imitation" => {
             let NoSettings {} = parse_settings(name, settings)?;

@@ -38,7 +38,8 @@ impl HotplugLimits {
             memory_mib.saturating_mul(DEFAULT_GROWTH_FACTOR.into())
         };
         Self {
-            max_vcpus: max_vcpus.unwrap_or(vcpus.saturating_mul(DEFAULT_GROWTH_FACTOR).min(DEFAULT_MAX_VCPUS)),
+            max_vcpus: max_vcpus
+                .unwrap_or(vcpus.saturating_mul(DEFAULT_GROWTH_FACTOR).min(DEFAULT_MAX_VCPUS)),
             max_memory_mib: max_memory_mib.unwrap_or(default_memory.min(DEFAULT_MAX_MEMORY_MIB)),
         }
     }

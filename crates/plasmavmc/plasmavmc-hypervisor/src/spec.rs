@@ -356,8 +356,9 @@ impl MachineSpec {
         if !self.hardware.is_default() {
             return Err(HypervisorError::Unsupported {
                 hypervisor,
-                operation: "emulate firmware, CD-ROM drives, several NICs or devices other than virtio; use `kvm`"
-                    .to_owned(),
+                operation:
+                    "emulate firmware, CD-ROM drives, several NICs or devices other than virtio; use `kvm`"
+                        .to_owned(),
             });
         }
         if self.volumes.is_empty() && self.boot_volume.is_none() && self.rescue.is_none() {

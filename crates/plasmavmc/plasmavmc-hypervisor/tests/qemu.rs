@@ -8,9 +8,9 @@ use crate::sweep;
 use crate::tiny;
 use plasmavmc_hypervisor::kvm::probe::decide;
 use plasmavmc_hypervisor::{
-    Accelerator, AcceleratorKind, AdoptOutcome, ConsoleStream, DiskSpec, ExitReason, Forward, Hypervisor,
-    HypervisorError, ImageFormat, KvmBackend, Machine, MachineId, MachineSpec, NetBackend, NicSpec,
-    AcceleratorPreference, RunState,
+    Accelerator, AcceleratorKind, AcceleratorPreference, AdoptOutcome, ConsoleStream, DiskSpec, ExitReason,
+    Forward, Hypervisor, HypervisorError, ImageFormat, KvmBackend, Machine, MachineId, MachineSpec,
+    NetBackend, NicSpec, RunState,
 };
 use test_env::wait;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -174,7 +174,10 @@ async fn a_guest_is_started_adopted_stopped_and_deleted() {
                 && *f != image.to_string_lossy()
         })
         .collect();
-    assert!(unexpected_files.is_empty(), "inherited files: {unexpected_files:?}");
+    assert!(
+        unexpected_files.is_empty(),
+        "inherited files: {unexpected_files:?}"
+    );
 
     // Simulate an agent restart: a new backend adopts the same process, with its whole console history.
     drop((console, machine, first));
@@ -242,7 +245,10 @@ async fn a_guest_is_started_adopted_stopped_and_deleted() {
     second.delete(&spec.id).await.unwrap();
     assert!(!Path::new(&format!("/proc/{pid}/fd/0")).exists());
     assert_eq!(std::fs::read_dir(&root).unwrap().count(), 0);
-    assert!(matches!(second.adopt(&spec.id).await.unwrap(), AdoptOutcome::Absent));
+    assert!(matches!(
+        second.adopt(&spec.id).await.unwrap(),
+        AdoptOutcome::Absent
+    ));
     second.delete(&spec.id).await.unwrap();
     assert_eq!(image_hash, sha256_of(&image), "the base image was written to");
 }
@@ -312,10 +318,14 @@ async fn kvm_probe_boots_a_real_kernel_and_is_cached() {
     }
     let dir = tempfile::tempdir().unwrap();
     let image_hash = sha256_of(&image);
-    let first = decide(AcceleratorPreference::Auto, Some(&image), dir.path()).await.unwrap();
+    let first = decide(AcceleratorPreference::Auto, Some(&image), dir.path())
+        .await
+        .unwrap();
     println!("{first:?}");
     let second_probe_started = Instant::now();
-    let second = decide(AcceleratorPreference::Auto, Some(&image), dir.path()).await.unwrap();
+    let second = decide(AcceleratorPreference::Auto, Some(&image), dir.path())
+        .await
+        .unwrap();
     assert_eq!(first, second);
     assert!(
         second_probe_started.elapsed() < Duration::from_secs(1),
@@ -328,7 +338,9 @@ async fn kvm_probe_boots_a_real_kernel_and_is_cached() {
         .map(|e| e.file_name())
         .collect();
     assert!(
-        !leftovers.iter().any(|n| n.to_string_lossy().starts_with("kvm-try")),
+        !leftovers
+            .iter()
+            .any(|n| n.to_string_lossy().starts_with("kvm-try")),
         "{leftovers:?}"
     );
 }

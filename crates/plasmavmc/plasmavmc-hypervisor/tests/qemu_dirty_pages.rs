@@ -82,7 +82,11 @@ async fn no_write_is_lost_while_memory_is_copied() {
     assert_eq!(next_check_result(&*source).await, '+');
 
     let migration_spec = source.migration_spec().await.unwrap();
-    let (mut target, mut incoming) = second.backend.receive_migration(&spec, &migration_spec).await.unwrap();
+    let (mut target, mut incoming) = second
+        .backend
+        .receive_migration(&spec, &migration_spec)
+        .await
+        .unwrap();
     let mut stream = source.start_migration().await.unwrap();
     let mut chunk = vec![0; 8 << 10];
     let mut copied = 0;
@@ -95,14 +99,21 @@ async fn no_write_is_lost_while_memory_is_copied() {
     }
     drop(incoming);
     wait::until_async("the migration completes", GUEST_TIMEOUT, async || {
-        matches!(target.migration_progress().await.unwrap(), MigrationProgress::Complete { .. })
+        matches!(
+            target.migration_progress().await.unwrap(),
+            MigrationProgress::Complete { .. }
+        )
     })
     .await;
     source.end().await.unwrap();
     target.resume().await.unwrap();
     // The first result may come from a round that began before the guest was paused.
     for _ in 0..2 {
-        assert_eq!(next_check_result(&*target).await, '+', "the guest has stale pages");
+        assert_eq!(
+            next_check_result(&*target).await,
+            '+',
+            "the guest has stale pages"
+        );
     }
     target.end().await.unwrap();
 }

@@ -82,13 +82,23 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
     spec.boot_volume = None;
     spec.disk = DiskSpec::empty(WRITES * STRIDE);
     let [source_host, target_host] = ["a", "b"].map(|name| Host::new(dir.path(), name).backend);
-    let [source_disk, target_disk] = [&source_host, &target_host].map(|host| host.root_disk(&spec.id).unwrap());
+    let [source_disk, target_disk] =
+        [&source_host, &target_host].map(|host| host.root_disk(&spec.id).unwrap());
 
     let mut source = source_host.start(&spec).await.unwrap();
     let migration_spec = source.migration_spec().await.unwrap();
-    let (mut target, mut memory_in) = target_host.receive_migration(&spec, &migration_spec).await.unwrap();
+    let (mut target, mut memory_in) = target_host
+        .receive_migration(&spec, &migration_spec)
+        .await
+        .unwrap();
     let disk_out = source.mirrors().unwrap().listen_for_outgoing().unwrap();
-    let mut disk_in = target.mirrors().unwrap().open_incoming(&[None]).await.unwrap().remove(0);
+    let mut disk_in = target
+        .mirrors()
+        .unwrap()
+        .open_incoming(&[None])
+        .await
+        .unwrap()
+        .remove(0);
     let (memory_out_tx, memory_out) = tokio::sync::oneshot::channel();
     let send = async {
         let mirrors = source.mirrors().unwrap();
@@ -96,7 +106,11 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
         while !mirrors.progress().await.unwrap().is_ready {
             tokio::task::yield_now().await;
         }
-        assert!(memory_out_tx.send(source.start_migration().await.unwrap()).is_ok());
+        assert!(
+            memory_out_tx
+                .send(source.start_migration().await.unwrap())
+                .is_ok()
+        );
         drop(source);
         wait_for_switch_over(source_disk.dir()).await;
     };

@@ -22,14 +22,18 @@ const UNSIGNED_LOADER: &str = "/boot/ipxe.efi";
 const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 async fn wait_for_console(machine: &dyn Machine, marker: &str) -> String {
-    wait::until_async(&format!("the console shows `{marker}`"), BOOT_TIMEOUT, async || {
-        let output = String::from_utf8_lossy(&machine.console_history(64 << 10).unwrap()).into_owned();
-        if output.contains(marker) {
-            Ok(output)
-        } else {
-            Err(output)
-        }
-    })
+    wait::until_async(
+        &format!("the console shows `{marker}`"),
+        BOOT_TIMEOUT,
+        async || {
+            let output = String::from_utf8_lossy(&machine.console_history(64 << 10).unwrap()).into_owned();
+            if output.contains(marker) {
+                Ok(output)
+            } else {
+                Err(output)
+            }
+        },
+    )
     .await
 }
 

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use plasmavmc_hypervisor::kvm::{Confinement, Settings, volume_file};
 use plasmavmc_hypervisor::{
-    Accelerator, AcceleratorKind, AdoptOutcome, DiskId, ExitReason, Hypervisor, KvmBackend, Machine, MachineSpec,
-    MigrationProgress, VolumeDisk, tap,
+    Accelerator, AcceleratorKind, AdoptOutcome, DiskId, ExitReason, Hypervisor, KvmBackend, Machine,
+    MachineSpec, MigrationProgress, VolumeDisk, tap,
 };
 use serde_json::json;
 use test_env::wait;
@@ -246,13 +246,19 @@ async fn wait_for_crash(machine: &mut dyn Machine) -> &'static str {
 /// Live-migrates a guest that boots from a volume.
 async fn migrate(shell: Shell, to: &KvmBackend, spec: &MachineSpec) -> Shell {
     let mut source = shell.machine;
-    let (mut target, mut incoming) = to.receive_migration(spec, &source.migration_spec().await.unwrap()).await.unwrap();
+    let (mut target, mut incoming) = to
+        .receive_migration(spec, &source.migration_spec().await.unwrap())
+        .await
+        .unwrap();
     tokio::io::copy(&mut source.start_migration().await.unwrap(), &mut incoming)
         .await
         .unwrap();
     drop(incoming);
     wait::until_async("the migration completes", GUEST_TIMEOUT, async || {
-        matches!(target.migration_progress().await.unwrap(), MigrationProgress::Complete { .. })
+        matches!(
+            target.migration_progress().await.unwrap(),
+            MigrationProgress::Complete { .. }
+        )
     })
     .await;
     target.resume().await.unwrap();
@@ -434,7 +440,10 @@ async fn a_guest_without_the_optional_devices_migrates_without_them() {
         cmdline.contains("iothread"),
         target.host_info().unwrap().has_feature("iothread")
     );
-    assert!(!cmdline.contains("balloon") && !cmdline.contains("i6300esb"), "{cmdline}");
+    assert!(
+        !cmdline.contains("balloon") && !cmdline.contains("i6300esb"),
+        "{cmdline}"
+    );
     assert!(shell.machine.platform().unwrap().confined);
     assert_eq!(
         shell.run("echo kept >/data/f && sync && cat /data/f").await,

@@ -36,7 +36,9 @@ async fn limited_host(dir: &Path) -> (KvmBackend, MachineSpec) {
         reason: "test".to_owned(),
     };
     let spec = spec(dir, 1, &[]);
-    volume_file::create(&spec.disk.image, 1 << 20, None).await.unwrap();
+    volume_file::create(&spec.disk.image, 1 << 20, None)
+        .await
+        .unwrap();
     (
         KvmBackend::with_settings(&dir.join("vms"), accelerator, settings).unwrap(),
         spec,
@@ -95,7 +97,10 @@ async fn windows_starts_without_hyper_v_and_only_an_inconclusive_probe_is_repeat
         fs::write(&refusal, message).unwrap();
         assert!(!starts_with_hyper_v().await);
         let info = backend.host_info().unwrap();
-        assert!(info.missing_reason("hyper-v").unwrap().ends_with(message), "{info:?}");
+        assert!(
+            info.missing_reason("hyper-v").unwrap().ends_with(message),
+            "{info:?}"
+        );
         fs::remove_file(refusal).unwrap();
         assert_eq!(starts_with_hyper_v().await, is_repeated, "{message}");
     }

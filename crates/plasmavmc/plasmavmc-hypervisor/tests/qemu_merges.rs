@@ -14,8 +14,8 @@ use nix::unistd::Pid;
 use plasmavmc_hypervisor::kvm::layers::{Chain, LayerName, LayeredDisk, Pin, Step};
 use plasmavmc_hypervisor::kvm::volume_file;
 use plasmavmc_hypervisor::{
-    Accelerator, AcceleratorKind, AdoptOutcome, DiskId, DiskSpec, Hypervisor, ImageFormat, KvmBackend, Machine,
-    MachineSpec,
+    Accelerator, AcceleratorKind, AdoptOutcome, DiskId, DiskSpec, Hypervisor, ImageFormat, KvmBackend,
+    Machine, MachineSpec,
 };
 use serde_json::{Value, json};
 use test_env::wait;
@@ -284,7 +284,13 @@ async fn a_crash_at_any_stage_of_an_active_commit_loses_no_write() {
                 vm.boot().await;
                 assert!(vm.disk.dir().join("qemu-crash.log").exists());
             }
-            vm.adopt().await.layers().unwrap().reconcile_layers().await.unwrap();
+            vm.adopt()
+                .await
+                .layers()
+                .unwrap()
+                .reconcile_layers()
+                .await
+                .unwrap();
             vm.write(2, 1, byte);
             vm.check();
             vm.merge().await;

@@ -94,7 +94,11 @@ fn writer_count(file: &Path) -> usize {
 
 /// Migrates the guest to `to` and returns when it is paused on both sides. Returns the target machine and the
 /// source's final progress.
-async fn migrate_until_paused(from: &mut dyn Machine, to: &Host, spec: &MachineSpec) -> (Box<dyn Machine>, MigrationProgress) {
+async fn migrate_until_paused(
+    from: &mut dyn Machine,
+    to: &Host,
+    spec: &MachineSpec,
+) -> (Box<dyn Machine>, MigrationProgress) {
     let migration_spec = from.migration_spec().await.unwrap();
     let (mut machine, mut incoming) = to.backend.receive_migration(spec, &migration_spec).await.unwrap();
     assert_eq!(writer_count(&spec.disk.image), 1);
@@ -102,11 +106,17 @@ async fn migrate_until_paused(from: &mut dyn Machine, to: &Host, spec: &MachineS
     tokio::io::copy(&mut outgoing, &mut incoming).await.unwrap();
     drop(incoming);
     wait::until_async("the migration completes", GUEST_TIMEOUT, async || {
-        matches!(machine.migration_progress().await.unwrap(), MigrationProgress::Complete { .. })
+        matches!(
+            machine.migration_progress().await.unwrap(),
+            MigrationProgress::Complete { .. }
+        )
     })
     .await;
     let progress = from.migration_progress().await.unwrap();
-    assert!(matches!(progress, MigrationProgress::Complete { .. }), "{progress:?}");
+    assert!(
+        matches!(progress, MigrationProgress::Complete { .. }),
+        "{progress:?}"
+    );
     for machine in [from, &mut *machine] {
         assert!(matches!(machine.status().await.unwrap(), RunState::Paused(_)));
     }
@@ -146,7 +156,9 @@ async fn a_writing_guest_survives_completed_cancelled_and_failed_migrations() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let Some(image) = tiny_image_or_skip(dir.path()) else { return };
+    let Some(image) = tiny_image_or_skip(dir.path()) else {
+        return;
+    };
     let _sweep = sweep::ProcessCleanup(dir.path().to_owned());
     let extra = VolumeDisk {
         id: DiskId::try_from("0199c2f2-7d3c-7a53-9b7e-000000000002".to_owned()).unwrap(),
@@ -225,11 +237,18 @@ async fn a_writing_guest_survives_completed_cancelled_and_failed_migrations() {
 
     // The connection to the target breaks during the migration. The guest keeps running on the source.
     let migration_spec = shell.machine.migration_spec().await.unwrap();
-    let (machine, incoming) = a.backend.receive_migration(&third, &migration_spec).await.unwrap();
+    let (machine, incoming) = a
+        .backend
+        .receive_migration(&third, &migration_spec)
+        .await
+        .unwrap();
     let outgoing = shell.machine.start_migration().await.unwrap();
     drop((incoming, outgoing, machine));
     wait::until_async("the migration fails", GUEST_TIMEOUT, async || {
-        matches!(shell.machine.migration_progress().await.unwrap(), MigrationProgress::Failed(_))
+        matches!(
+            shell.machine.migration_progress().await.unwrap(),
+            MigrationProgress::Failed(_)
+        )
     })
     .await;
     shell.machine.cancel_migration().await.unwrap();

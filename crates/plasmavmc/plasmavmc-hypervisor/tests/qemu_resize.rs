@@ -2,7 +2,9 @@
 //! result from inside a guest.
 
 use plasmavmc_hypervisor::kvm::volume_file;
-use plasmavmc_hypervisor::{AdoptOutcome, HotplugLimits, Hypervisor, MachineSize, MachineSpec, MigrationProgress};
+use plasmavmc_hypervisor::{
+    AdoptOutcome, HotplugLimits, Hypervisor, MachineSize, MachineSpec, MigrationProgress,
+};
 use test_env::wait;
 
 use crate::qemu_migration::{Host, spec};
@@ -29,7 +31,9 @@ async fn hot_plugged_cpus_and_memory_survive_adoption_and_migration() {
         hotplug: HotplugLimits::new(1, 128, None, Some(1024)),
         ..spec(dir.path(), 1, &[])
     };
-    volume_file::create(&first.disk.image, 1 << 20, None).await.unwrap();
+    volume_file::create(&first.disk.image, 1 << 20, None)
+        .await
+        .unwrap();
     let [source, target] = ["a", "b"].map(|name| Host::new(dir.path(), name).backend);
     let mut machine = source.start(&first).await.unwrap();
     // QEMU lists the disk behind a root port only once the firmware has configured the port.
@@ -68,7 +72,10 @@ async fn hot_plugged_cpus_and_memory_survive_adoption_and_migration() {
         .unwrap();
     drop(incoming);
     wait::until_async("the migration completes", GUEST_TIMEOUT, async || {
-        matches!(migrated.migration_progress().await.unwrap(), MigrationProgress::Complete { .. })
+        matches!(
+            migrated.migration_progress().await.unwrap(),
+            MigrationProgress::Complete { .. }
+        )
     })
     .await;
     machine.end().await.unwrap();

@@ -30,7 +30,14 @@ fn id(number: usize) -> DiskId {
 /// Reads the marker with `qemu-io`, which follows the backing files named in the headers.
 fn read_marker(layer: &Path) -> u8 {
     let output = Command::new("qemu-io")
-        .args(["-r", "-U", "-f", "qcow2", "-c", &format!("read -v {MARKER_OFFSET_MIB}M 1")])
+        .args([
+            "-r",
+            "-U",
+            "-f",
+            "qcow2",
+            "-c",
+            &format!("read -v {MARKER_OFFSET_MIB}M 1"),
+        ])
         .arg(layer)
         .output()
         .unwrap();
@@ -52,18 +59,26 @@ fn snapshot_marker(disk: &LayeredDisk, snapshot: usize) -> u8 {
 
 fn allocated_bytes(disk: &LayeredDisk) -> u64 {
     let files = fs::read_dir(disk.dir()).unwrap().map(|entry| entry.unwrap());
-    let layers = files.filter(|entry| entry.path().extension().is_some_and(|extension| extension == "qcow2"));
+    let layers = files.filter(|entry| {
+        entry
+            .path()
+            .extension()
+            .is_some_and(|extension| extension == "qcow2")
+    });
     layers.map(|entry| entry.metadata().unwrap().blocks() * 512).sum()
 }
 
 impl Shell {
     async fn write_markers(&mut self, marker: char) {
-        let write = format!("echo {marker} | dd of=/dev/$d bs=1M seek={MARKER_OFFSET_MIB} conv=fsync 2>/dev/null");
+        let write =
+            format!("echo {marker} | dd of=/dev/$d bs=1M seek={MARKER_OFFSET_MIB} conv=fsync 2>/dev/null");
         self.run(&format!("for d in vda vdb; do {write}; done")).await;
     }
 
     async fn read_markers(&mut self) -> String {
-        let read = format!("dd if=/dev/$d bs=1M skip={MARKER_OFFSET_MIB} count=1 iflag=direct 2>/dev/null | head -c 1");
+        let read = format!(
+            "dd if=/dev/$d bs=1M skip={MARKER_OFFSET_MIB} count=1 iflag=direct 2>/dev/null | head -c 1"
+        );
         self.run(&format!("for d in vda vdb; do {read}; done; echo"))
             .await
     }
@@ -122,7 +137,9 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
         active: dir.path().join("volume/disk.qcow2"),
     };
     volume.create_dir().unwrap();
-    volume_file::create(&volume.active, 576 * MIB, None).await.unwrap();
+    volume_file::create(&volume.active, 576 * MIB, None)
+        .await
+        .unwrap();
     let attached: VolumeDisk =
         serde_json::from_value(serde_json::json!({ "id": id(0), "path": volume.active })).unwrap();
     let mut spec = spec("snapshots", &image, vec![attached]);
@@ -163,7 +180,10 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
         for disk in &disks {
             assert_eq!(Chain::read(&disk.active).unwrap().frozen.len(), remaining.len());
             for snapshot in remaining {
-                assert_eq!(usize::from(snapshot_marker(disk, *snapshot) - b'a') + 1, *snapshot);
+                assert_eq!(
+                    usize::from(snapshot_marker(disk, *snapshot) - b'a') + 1,
+                    *snapshot
+                );
             }
         }
         assert_eq!(guest.read_markers().await, "ee");
@@ -237,11 +257,17 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
             .success()
     );
     guest.machine.end().await.unwrap();
-    assert_eq!((read_marker(&root.active), read_marker(&disks[1].active)), (b'f', b'f'));
+    assert_eq!(
+        (read_marker(&root.active), read_marker(&disks[1].active)),
+        (b'f', b'f')
+    );
 
     // A rollback keeps later snapshots, and a clone outlives its source.
     root.roll_back(&pinned_layer(root, 3)).await.unwrap();
-    assert_eq!((read_marker(&root.active), snapshot_marker(root, 7)), (b'c', b'e'));
+    assert_eq!(
+        (read_marker(&root.active), snapshot_marker(root, 7)),
+        (b'c', b'e')
+    );
     let clone_id = MachineId::try_from(format!("{}-clone", spec.id)).unwrap();
     let clone = backend.root_disk(&clone_id).unwrap();
     clone.clone_from(root, &pinned_layer(root, 7)).await.unwrap();

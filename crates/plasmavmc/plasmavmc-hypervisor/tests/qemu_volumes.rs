@@ -73,7 +73,10 @@ impl Shell {
                 self.machine.unplug(id).await.unwrap();
                 last_request = Instant::now();
             }
-            assert!(started.elapsed() < GUEST_TIMEOUT, "the guest does not release the disk");
+            assert!(
+                started.elapsed() < GUEST_TIMEOUT,
+                "the guest does not release the disk"
+            );
             sleep(Duration::from_millis(100)).await;
         }
         println!("released after {:.2} s", started.elapsed().as_secs_f64());

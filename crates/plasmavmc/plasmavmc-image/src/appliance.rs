@@ -60,9 +60,9 @@ pub(crate) fn assemble(
     files: &mut Vec<(String, UnpackedFile)>,
 ) -> Result<UnpackedFile, String> {
     let position = |files: &[(String, UnpackedFile)], reference: &str| {
-        files
-            .iter()
-            .position(|(name, file)| matches_reference(name, reference) && !matches!(file.content, Content::Other(_)))
+        files.iter().position(|(name, file)| {
+            matches_reference(name, reference) && !matches!(file.content, Content::Other(_))
+        })
     };
     let vm = &definition.vm;
     let mut used_indices = Vec::new();
@@ -74,9 +74,11 @@ pub(crate) fn assemble(
         .iter()
         .filter_map(|disk| definition.files.get(&disk.name))
     {
-        let member_index = position(files, &file.location).filter(|member_index| !used_indices.contains(member_index));
+        let member_index =
+            position(files, &file.location).filter(|member_index| !used_indices.contains(member_index));
         used_indices.push(
-            member_index.ok_or_else(|| format!("its disk `{}` is not in the archive", printable(&file.location)))?,
+            member_index
+                .ok_or_else(|| format!("its disk `{}` is not in the archive", printable(&file.location)))?,
         );
     }
     let mut root = None;

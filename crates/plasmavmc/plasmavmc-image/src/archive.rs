@@ -30,7 +30,8 @@ impl Read for LimitedReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.source.read(buffer)?;
         let remaining = self.allowance.get().checked_sub(count as u64);
-        let remaining = remaining.ok_or_else(|| io::Error::other("its index is missing or larger than 16 MiB"))?;
+        let remaining =
+            remaining.ok_or_else(|| io::Error::other("its index is missing or larger than 16 MiB"))?;
         self.allowance.set(remaining);
         Ok(count)
     }

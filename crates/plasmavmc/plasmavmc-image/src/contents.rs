@@ -62,7 +62,9 @@ pub(crate) fn file_system(head: &[u8]) -> Option<(&'static str, Option<u64>)> {
         (0, b"LUKS\xba\xbe", "LUKS volume"),
         (512, b"LABELONE", "LVM physical volume"),
     ];
-    let matched = others.into_iter().find(|(offset, magic, _)| has_magic(head, *offset, magic));
+    let matched = others
+        .into_iter()
+        .find(|(offset, magic, _)| has_magic(head, *offset, magic));
     matched.map(|(.., name)| (name, None))
 }
 
@@ -102,7 +104,9 @@ fn gpt_partitions(head: &[u8]) -> Option<Vec<Partition>> {
     let table_offset = le64(header, 72)?.checked_mul(SECTOR)?;
     let count = le32(header, 80)?;
     let entry_bytes = le32(header, 84).filter(|size| *size >= 128)?;
-    let table = head.get(usize::try_from(table_offset).ok()?..).unwrap_or_default();
+    let table = head
+        .get(usize::try_from(table_offset).ok()?..)
+        .unwrap_or_default();
     let entries = table.chunks_exact(usize::try_from(entry_bytes).ok()?);
     let used = entries
         .take(usize::try_from(count).ok()?)

@@ -119,7 +119,8 @@ impl Content {
     }
 }
 
-const WRONG_FILE_HINT: &str = "import a qcow2, raw, vmdk, vhd, vhdx, vdi, qed, ova or iso file, packed or not";
+const WRONG_FILE_HINT: &str =
+    "import a qcow2, raw, vmdk, vhd, vhdx, vdi, qed, ova or iso file, packed or not";
 const DOWNLOAD_HINT: &str =
     "a download probably failed, or saved a web page in place of the image; check the address";
 const UNPACK_HINT: &str = "unpack it yourself and import the disk in it";
@@ -134,7 +135,8 @@ const fn data(text: &'static str, hint: &'static str) -> Content {
     Content::Data(Description { text, hint })
 }
 
-pub(crate) const VMDK_DESCRIPTOR: Content = other("a vmdk descriptor, whose data is in other files", CONVERT_HINT);
+pub(crate) const VMDK_DESCRIPTOR: Content =
+    other("a vmdk descriptor, whose data is in other files", CONVERT_HINT);
 pub(crate) const VHD_COOKIE: &[u8] = b"conectix";
 
 /// Known signatures as (offset, magic number, file type). The first match wins.
@@ -160,7 +162,11 @@ const MAGICS: &[(usize, &[u8], Content)] = &[
     (0, b"BZh", Content::Packed(Packing::Bzip2)),
     (0, b"PK\x03\x04", Content::Packed(Packing::Zip)),
     (0, b"PK\x05\x06", Content::Packed(Packing::Zip)),
-    (0, b"PK\x07\x08", other("a part of a split zip archive", UNPACK_HINT)),
+    (
+        0,
+        b"PK\x07\x08",
+        other("a part of a split zip archive", UNPACK_HINT),
+    ),
     (0, b"7z\xbc\xaf\x27\x1c", other("a 7z archive", UNPACK_HINT)),
     (0, b"Rar!\x1a\x07", other("a RAR archive", UNPACK_HINT)),
     (0, b"\x04\x22\x4d\x18", other("LZ4-compressed data", UNPACK_HINT)),
@@ -206,7 +212,9 @@ const MAGICS: &[(usize, &[u8], Content)] = &[
 /// instead of 512.
 pub(crate) fn vhd_footer(file: &File) -> io::Result<Option<Vec<u8>>> {
     let tail = read_at(file, file.metadata()?.len().saturating_sub(SECTOR), SECTOR)?;
-    let start = [0, 1].into_iter().find(|offset| has_magic(&tail, *offset, VHD_COOKIE));
+    let start = [0, 1]
+        .into_iter()
+        .find(|offset| has_magic(&tail, *offset, VHD_COOKIE));
     Ok(start.and_then(|offset| tail.get(offset..)).map(<[u8]>::to_vec))
 }
 
@@ -218,7 +226,10 @@ pub(crate) fn detect(file: &File) -> io::Result<Content> {
             "a download or copy probably failed; fetch the file again",
         ));
     }
-    if let Some((.., content)) = MAGICS.iter().find(|(offset, magic, _)| has_magic(&head, *offset, magic)) {
+    if let Some((.., content)) = MAGICS
+        .iter()
+        .find(|(offset, magic, _)| has_magic(&head, *offset, magic))
+    {
         return Ok(*content);
     }
     // A fixed VHD is a raw disk followed by a footer.

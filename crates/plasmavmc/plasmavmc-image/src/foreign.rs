@@ -73,7 +73,11 @@ fn vmdk_reference(file: &File, head: &[u8]) -> Result<Option<&'static str>, Impo
         return Err(ImportError::damaged("vmdk", "it ends inside its descriptor"));
     }
     let descriptor = String::from_utf8_lossy(&descriptor);
-    let default_descriptor = read_at(file, VMDK_DEFAULT_DESCRIPTOR_RANGE.0, VMDK_DEFAULT_DESCRIPTOR_RANGE.1)?;
+    let default_descriptor = read_at(
+        file,
+        VMDK_DEFAULT_DESCRIPTOR_RANGE.0,
+        VMDK_DEFAULT_DESCRIPTOR_RANGE.1,
+    )?;
     let names_parent = |text: &str| text.contains("parentFileNameHint");
     if names_parent(&descriptor) || names_parent(&String::from_utf8_lossy(&default_descriptor)) {
         return Ok(Some(HAS_PARENT));

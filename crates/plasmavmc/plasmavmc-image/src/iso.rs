@@ -39,7 +39,8 @@ pub(crate) fn needs_uefi(file: &File) -> io::Result<bool> {
             [header, id, ..] if HEADER_IDS.contains(&header) => platform = id,
             [0x88, emulation, ..] => {
                 let image = read_at(file, le32(entry, 8).unwrap_or(0) * SECTOR, 512)?;
-                let is_fat = emulation == 0 && (has_magic(&image, 54, b"FAT") || has_magic(&image, 82, b"FAT32"));
+                let is_fat =
+                    emulation == 0 && (has_magic(&image, 54, b"FAT") || has_magic(&image, 82, b"FAT32"));
                 if platform != PLATFORM_EFI && !is_fat {
                     return Ok(false);
                 }

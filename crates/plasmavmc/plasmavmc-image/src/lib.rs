@@ -160,7 +160,9 @@ pub fn prepare(upload: &Path, options: &Options<'_>) -> Result<PreparedImage, Im
     for disk in appliance.data_disks {
         prepared.data_disks.push(match disk {
             appliance::ApplianceDisk::File(file) => DataDisk::Image(prepare_disk(&job, file, None)?),
-            appliance::ApplianceDisk::Empty(size) => job.check_disk_size(size).map(|()| DataDisk::Empty(size))?,
+            appliance::ApplianceDisk::Empty(size) => {
+                job.check_disk_size(size).map(|()| DataDisk::Empty(size))?
+            }
         });
     }
     Ok(prepared)
@@ -252,7 +254,10 @@ fn disk_format(
         || "the file".to_owned(),
         |layer| format!("the content of the {layer} file"),
     );
-    let mismatch = |declared, actual| ImportError::FormatMismatch { declared, detected: actual };
+    let mismatch = |declared, actual| ImportError::FormatMismatch {
+        declared,
+        detected: actual,
+    };
     match (content, declared) {
         (Content::Disk(DiskFormat::Qcow2), Some(StoredFormat::Raw)) if layers.is_empty() => {
             Err(mismatch("raw", "qcow2"))

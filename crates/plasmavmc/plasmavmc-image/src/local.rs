@@ -345,7 +345,10 @@ fn is_being_written(file: &File) -> bool {
 
 /// Parses a vmdk descriptor. Returns the size of the disk, and its extents if all of them are flat. Extent
 /// lines have the form `ACCESS SECTORS TYPE "FILE" OFFSET` (see "Virtual Disk Format 5.0").
-fn vmdk_extents(descriptor: &Path, allowed_dirs: AllowedDirs<'_>) -> Result<(u64, Option<Vec<Extent>>), ImportError> {
+fn vmdk_extents(
+    descriptor: &Path,
+    allowed_dirs: AllowedDirs<'_>,
+) -> Result<(u64, Option<Vec<Extent>>), ImportError> {
     let mut text = text::read(descriptor)?.unwrap_or_default();
     // QEMU rewrites the text in place. If its random CID gets shorter, a few old bytes remain after the terminating NUL.
     if let Some(end) = text
@@ -413,7 +416,11 @@ fn check_vmdk_extent(extent: &Value, allowed_dirs: AllowedDirs<'_>) -> Result<()
     let path = Path::new(extent["filename"].as_str().unwrap_or_default());
     let (file, length) = open_file(path, allowed_dirs)?;
     let head = read_at(&file, 0, SECTOR)?;
-    let field = |offset| crate::bytes::le64(&head, offset).unwrap_or(0).saturating_mul(SECTOR);
+    let field = |offset| {
+        crate::bytes::le64(&head, offset)
+            .unwrap_or(0)
+            .saturating_mul(SECTOR)
+    };
     let capacity = field(12);
     let grain = field(20);
     let overhead = field(64);
@@ -436,7 +443,11 @@ fn check_vmdk_tables(path: &Path) -> Result<(), ImportError> {
     qemu_img(&["check", &format!("json:{image}")], DiskFormat::Vmdk, &[]).map(drop)
 }
 
-fn qemu_img_json<T: DeserializeOwned>(command: &[&str], format: DiskFormat, path: &Path) -> Result<T, ImportError> {
+fn qemu_img_json<T: DeserializeOwned>(
+    command: &[&str],
+    format: DiskFormat,
+    path: &Path,
+) -> Result<T, ImportError> {
     let output = qemu_img(
         &[command, &["--output=json", "-f", format.driver()]].concat(),
         format,

@@ -81,7 +81,10 @@ fn read_block(source: &mut dyn BufRead, flags: usize) -> io::Result<Option<Vec<u
         return Err(io::Error::other("a block has an impossible size"));
     }
     let mut checksums = Vec::new();
-    for kind in [FLAG_ADLER32, FLAG_CRC32].into_iter().filter(|kind| flags & kind != 0) {
+    for kind in [FLAG_ADLER32, FLAG_CRC32]
+        .into_iter()
+        .filter(|kind| flags & kind != 0)
+    {
         checksums.push((kind == FLAG_CRC32, read_be32(source)?));
     }
     let data = if stored_size < size {
@@ -94,7 +97,11 @@ fn read_block(source: &mut dyn BufRead, flags: usize) -> io::Result<Option<Vec<u
     } else {
         Some(read_bytes(source, size)?)
     };
-    let data = data.filter(|data| checksums.iter().all(|(is_crc, sum)| checksum(*is_crc, data) == *sum));
+    let data = data.filter(|data| {
+        checksums
+            .iter()
+            .all(|(is_crc, sum)| checksum(*is_crc, data) == *sum)
+    });
     data.map(Some)
         .ok_or_else(|| io::Error::other("the checksum of a block does not match"))
 }
@@ -150,7 +157,11 @@ fn decompress_lzo1x(mut input: &[u8], size: usize) -> Option<Vec<u8>> {
                 }
                 (count, base + (word >> 2), word)
             }
-            _ => ((code >> 5) + 1, (next_byte(input)? << 3) + (code >> 2 & 7) + 1, code),
+            _ => (
+                (code >> 5) + 1,
+                (next_byte(input)? << 3) + (code >> 2 & 7) + 1,
+                code,
+            ),
         };
         let start = output
             .len()

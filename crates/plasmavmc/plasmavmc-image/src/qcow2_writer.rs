@@ -107,7 +107,8 @@ impl Qcow2Writer {
     /// Fails in the same cases as [`Self::write`].
     pub fn write_zeros(&mut self, offset: u64, length: u64) -> io::Result<()> {
         self.advance(offset, length)?;
-        (offset / CLUSTER_BYTES..self.next_offset.div_ceil(CLUSTER_BYTES)).try_for_each(|index| self.write_cluster(index, None))
+        (offset / CLUSTER_BYTES..self.next_offset.div_ceil(CLUSTER_BYTES))
+            .try_for_each(|index| self.write_cluster(index, None))
     }
 
     fn advance(&mut self, offset: u64, length: u64) -> io::Result<()> {
@@ -156,7 +157,8 @@ impl Qcow2Writer {
         if backing_len > 0 {
             // The header extension with the backing file's format.
             self.file.write_all_at(b"\xe2\x79\x2a\xca\0\0\0\x05qcow2", 104)?;
-            self.file.write_all_at(self.backing.as_bytes(), BACKING_NAME_OFFSET)?;
+            self.file
+                .write_all_at(self.backing.as_bytes(), BACKING_NAME_OFFSET)?;
         }
         // The header is written as 64-bit words, so adjacent 32-bit fields share a word.
         let header = [
@@ -241,7 +243,10 @@ mod tests {
         assert_eq!(refcount_clusters(2), (1, 1));
         assert_eq!(refcount_clusters(REFCOUNTS_PER_CLUSTER - 2), (1, 1));
         assert_eq!(refcount_clusters(REFCOUNTS_PER_CLUSTER - 1), (2, 1));
-        assert_eq!(refcount_clusters(REFCOUNTS_PER_CLUSTER * ENTRIES_PER_CLUSTER), (ENTRIES_PER_CLUSTER + 1, 2));
+        assert_eq!(
+            refcount_clusters(REFCOUNTS_PER_CLUSTER * ENTRIES_PER_CLUSTER),
+            (ENTRIES_PER_CLUSTER + 1, 2)
+        );
     }
 
     #[test]

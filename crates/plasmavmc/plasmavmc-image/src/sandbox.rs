@@ -225,7 +225,10 @@ mod tests {
     #[test]
     fn the_child_has_limits_and_is_not_root() {
         let text = "echo $(ulimit -v) $(ulimit -f) $(ulimit -n) $(ulimit -c) ${HOME-none} $((UID != 0))";
-        assert_eq!(run_script(text, Duration::MAX).unwrap(), "2097152 1024 64 0 none 1\n");
+        assert_eq!(
+            run_script(text, Duration::MAX).unwrap(),
+            "2097152 1024 64 0 none 1\n"
+        );
     }
 
     #[test]

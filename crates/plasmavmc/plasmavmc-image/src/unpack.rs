@@ -217,7 +217,10 @@ fn root_disk(job: &Job<'_>, mut files: Vec<(String, UnpackedFile)>) -> Result<Un
 }
 
 /// Removes the only disk from `files` and returns it. Other files, such as manifests, stay in `files`.
-fn take_only_disk(job: &Job<'_>, files: &mut Vec<(String, UnpackedFile)>) -> Result<UnpackedFile, ImportError> {
+fn take_only_disk(
+    job: &Job<'_>,
+    files: &mut Vec<(String, UnpackedFile)>,
+) -> Result<UnpackedFile, ImportError> {
     let is_disk = |file: &UnpackedFile| matches!(file.content, Content::Disk(_));
     let has_disk = files.iter().any(|(_, file)| is_disk(file));
     let is_single_file = files.len() == 1;
@@ -244,7 +247,8 @@ fn take_only_disk(job: &Job<'_>, files: &mut Vec<(String, UnpackedFile)>) -> Res
 }
 
 fn describe(files: &[(String, UnpackedFile)]) -> String {
-    let describe_file = |(name, file): &(String, UnpackedFile)| format!("`{name}` ({})", file.content.description());
+    let describe_file =
+        |(name, file): &(String, UnpackedFile)| format!("`{name}` ({})", file.content.description());
     let mut names: Vec<_> = files.iter().take(MAX_LISTED_MEMBERS).map(describe_file).collect();
     if files.len() > MAX_LISTED_MEMBERS {
         names.push(format!("and {} more", files.len() - MAX_LISTED_MEMBERS));

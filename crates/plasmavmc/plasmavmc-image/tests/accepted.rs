@@ -151,7 +151,10 @@ fn unbootable_disks_import_with_a_warning() {
     fixture.assert_rejected("head -c 3000000 uefi > out", "its partition table needs 4096512");
     fixture.patch("uefi", 0, b"\xeb\x63\x90");
     let bios_and_uefi = fixture.import("cp uefi out").unwrap();
-    assert!(!bios_and_uefi.requirements.uefi && bios_and_uefi.warnings.is_empty(), "{bios_and_uefi:?}");
+    assert!(
+        !bios_and_uefi.requirements.uefi && bios_and_uefi.warnings.is_empty(),
+        "{bios_and_uefi:?}"
+    );
 
     fixture.sh("truncate -s 4M ext4; PATH=$PATH:/usr/sbin mkfs.ext4 -q ext4");
     assert_warns("cp ext4 out", "no BIOS boot code");

@@ -120,7 +120,10 @@ fn an_unusable_descriptor_is_a_warning_with_one_disk_and_an_error_with_more() {
         fs::write(fixture.path("vm.ovf"), text).unwrap();
         let prepared = fixture.import(PACK_ONE_DISK).unwrap();
         assert_eq!(prepared.virtual_size_bytes, DISK_BYTES);
-        assert!(prepared.warnings.concat().contains(expected_message), "{prepared:?}");
+        assert!(
+            prepared.warnings.concat().contains(expected_message),
+            "{prepared:?}"
+        );
         fixture.assert_rejected(PACK_TWO_DISKS, expected_message);
     }
 }

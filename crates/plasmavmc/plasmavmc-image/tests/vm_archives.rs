@@ -130,7 +130,11 @@ fn an_exported_ova_is_read_by_other_tools_and_imports_as_the_same_vm() {
     writer.finish().unwrap();
     fixture.sh("[ $(tar -tf web.ova | head -n 1) = web.ovf ]; tar -xf web.ova; sha256sum --strict -c web.mf; qemu-img compare disk.raw web-disk1.vmdk");
     let cli_lookup = Some(&Lookup::default());
-    for (file, lookup) in [("web.ova", None), ("web.ova", cli_lookup), ("web.ovf", cli_lookup)] {
+    for (file, lookup) in [
+        ("web.ova", None),
+        ("web.ova", cli_lookup),
+        ("web.ovf", cli_lookup),
+    ] {
         let (imported, parts) = fixture.read_vm(file, lookup).unwrap();
         assert_eq!(imported, vm);
         assert!(parts == contents, "{file}");

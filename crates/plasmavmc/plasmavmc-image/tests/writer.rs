@@ -9,7 +9,8 @@ use plasmavmc_image::Qcow2Writer;
 fn an_overlay_hides_its_backing_file_with_data_and_with_zeros() {
     const CLUSTER_BYTES: u64 = 64 << 10;
     let dir = tempfile::tempdir().unwrap();
-    let create = |name| Qcow2Writer::new(File::create(dir.path().join(name)).unwrap(), 5 * CLUSTER_BYTES).unwrap();
+    let create =
+        |name| Qcow2Writer::new(File::create(dir.path().join(name)).unwrap(), 5 * CLUSTER_BYTES).unwrap();
     let clusters = |fills: &[u8]| {
         fills
             .iter()

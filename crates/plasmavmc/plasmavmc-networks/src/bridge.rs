@@ -43,10 +43,17 @@ fn parse_name(text: &str) -> Result<Name, ApiError> {
 }
 
 /// Resolves the projects that the network is offered to. `None` means all projects.
-fn offered_projects(app: &App, config: &BridgedNetworkConfig) -> Result<Option<BTreeSet<ProjectId>>, ApiError> {
+fn offered_projects(
+    app: &App,
+    config: &BridgedNetworkConfig,
+) -> Result<Option<BTreeSet<ProjectId>>, ApiError> {
     if config.all_projects {
         let conflict_error = || invalid("give either `all_projects` or `projects`");
-        return config.projects.is_empty().then_some(None).ok_or_else(conflict_error);
+        return config
+            .projects
+            .is_empty()
+            .then_some(None)
+            .ok_or_else(conflict_error);
     }
     project_ids(app, &config.projects).map(Some)
 }
@@ -105,7 +112,10 @@ fn parse_settings(app: &App, config: &BridgedNetworkConfig) -> Result<BridgeSett
     }
     let mut node_interfaces = BTreeMap::new();
     for (node, interface) in &config.node_interfaces {
-        node_interfaces.insert(parse_name(node)?, interface.parse().map_err(|error| validation_error(&error))?);
+        node_interfaces.insert(
+            parse_name(node)?,
+            interface.parse().map_err(|error| validation_error(&error))?,
+        );
     }
     Ok(BridgeSettings {
         interface: interface.parse().map_err(|error| validation_error(&error))?,
@@ -222,7 +232,10 @@ fn admin_view(app: &App, name: &Name, bridge: &BridgeRecord, nodes: &[NodeSnapsh
 }
 
 fn find(bridges: &BridgesRecord, name: &str) -> Result<(Name, BridgeRecord), ApiError> {
-    let entry = bridges.networks.iter().find(|(candidate, _)| candidate.as_str() == name);
+    let entry = bridges
+        .networks
+        .iter()
+        .find(|(candidate, _)| candidate.as_str() == name);
     let (name, bridge) = entry.ok_or_else(|| bridge_not_found(name))?;
     Ok((name.clone(), bridge.clone()))
 }
@@ -354,8 +367,7 @@ pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<BridgedNetwor
     let mut view = admin_view(app, &name, &bridge, &store.nodes().await?);
     for port in store.bridged_ports(bridge.number).await? {
         let vm = store.get::<VmRecord>(&keys::vm(port.project_id, port.vm)).await?;
-        view
-            .vms
+        view.vms
             .extend(vm.map(|vm| format!("{}/{}", vm.value.project, vm.value.name)));
     }
     view.vms.sort();
@@ -384,49 +396,52 @@ pub async fn update(
     let store = app.in_cluster(ctx, "vmc.bridge.set")?;
     // Reject an invalid request before reading the stored networks.
     parse_settings(app, config)?;
-    let idempotent_request = IdempotentRequest::new(store, None, key, "update_bridged_network", &(name, config))?;
-    idempotent_request.run(|| async {
-        let mut bridges = store.bridges().await?;
-        let (name, mut bridge) = find(&bridges.value, name)?;
-        // A request without `grants` keeps the current grants.
-        let mut config = config.clone();
-        config
-            .grants
-            .get_or_insert_with(|| admin_view(app, &name, &bridge, &[]).grants);
-        let settings = parse_settings(app, &config)?;
-        check_unique(&bridges.value, &name, &settings)?;
-        let mut usage_guards = bridge_grants::check_withdrawn(store, &bridge, &settings.grants).await?;
-        if invalidates_ports(&bridge.settings, &settings) {
-            let consequence = "its interface, VLAN and subnet cannot change, and its range can only grow";
-            usage_guards.push(check_unused(store, &name, &bridge, consequence).await?);
-        }
-        bridge.settings = settings;
-        bridge.generation += 1;
-        let response = admin_view(app, &name, &bridge, &store.nodes().await?);
-        bridges.value.networks.insert(name, bridge);
-        let mut change = idempotent_request.write_set(&response)?;
-        change.guards.extend(usage_guards);
-        Ok(commit_bridges(store, &bridges, change).await?.then_some(response))
-    })
-    .await
+    let idempotent_request =
+        IdempotentRequest::new(store, None, key, "update_bridged_network", &(name, config))?;
+    idempotent_request
+        .run(|| async {
+            let mut bridges = store.bridges().await?;
+            let (name, mut bridge) = find(&bridges.value, name)?;
+            // A request without `grants` keeps the current grants.
+            let mut config = config.clone();
+            config
+                .grants
+                .get_or_insert_with(|| admin_view(app, &name, &bridge, &[]).grants);
+            let settings = parse_settings(app, &config)?;
+            check_unique(&bridges.value, &name, &settings)?;
+            let mut usage_guards = bridge_grants::check_withdrawn(store, &bridge, &settings.grants).await?;
+            if invalidates_ports(&bridge.settings, &settings) {
+                let consequence = "its interface, VLAN and subnet cannot change, and its range can only grow";
+                usage_guards.push(check_unused(store, &name, &bridge, consequence).await?);
+            }
+            bridge.settings = settings;
+            bridge.generation += 1;
+            let response = admin_view(app, &name, &bridge, &store.nodes().await?);
+            bridges.value.networks.insert(name, bridge);
+            let mut change = idempotent_request.write_set(&response)?;
+            change.guards.extend(usage_guards);
+            Ok(commit_bridges(store, &bridges, change).await?.then_some(response))
+        })
+        .await
 }
 
 #[hearth_service::boxed]
 pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, "vmc.bridge.delete")?;
     let idempotent_request = IdempotentRequest::new(store, None, key, "delete_bridged_network", &name)?;
-    idempotent_request.run(|| async {
-        let mut bridges = store.bridges().await?;
-        let (name, bridge) = find(&bridges.value, name)?;
-        let mut change = idempotent_request.write_set(&())?;
-        change
-            .guards
-            .push(check_unused(store, &name, &bridge, "it cannot be deleted").await?);
-        change
-            .writes
-            .push(Op::delete(keys::network_number(bridge.number)));
-        bridges.value.networks.remove(&name);
-        Ok(commit_bridges(store, &bridges, change).await?.then_some(()))
-    })
-    .await
+    idempotent_request
+        .run(|| async {
+            let mut bridges = store.bridges().await?;
+            let (name, bridge) = find(&bridges.value, name)?;
+            let mut change = idempotent_request.write_set(&())?;
+            change
+                .guards
+                .push(check_unused(store, &name, &bridge, "it cannot be deleted").await?);
+            change
+                .writes
+                .push(Op::delete(keys::network_number(bridge.number)));
+            bridges.value.networks.remove(&name);
+            Ok(commit_bridges(store, &bridges, change).await?.then_some(()))
+        })
+        .await
 }

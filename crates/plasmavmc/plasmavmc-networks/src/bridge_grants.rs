@@ -23,7 +23,11 @@ pub(crate) fn parse(app: &App, config: &BridgedNetworkConfig) -> Result<Grants, 
         );
         return Err(invalid(format!("a bridged network has at most {limits}")).hint("merge or remove some"));
     }
-    if let Some(vlan) = requested.trunk_vlans.iter().find(|vlan| !VLAN_RANGE.contains(vlan)) {
+    if let Some(vlan) = requested
+        .trunk_vlans
+        .iter()
+        .find(|vlan| !VLAN_RANGE.contains(vlan))
+    {
         return Err(invalid(format!("invalid VLAN ID {vlan}")).hint("use 1 to 4094"));
     }
     if config.vlan.is_some() && !requested.trunk_vlans.is_empty() {
@@ -101,5 +105,7 @@ pub(crate) async fn check_withdrawn(
             .of_prefix()
             .less(revision + 1)
     };
-    Ok([keys::NETWORK_ADDRESSES, keys::STATIC_IPV6].map(unchanged_guard).into())
+    Ok([keys::NETWORK_ADDRESSES, keys::STATIC_IPV6]
+        .map(unchanged_guard)
+        .into())
 }

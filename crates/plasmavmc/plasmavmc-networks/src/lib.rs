@@ -6,11 +6,7 @@
 //!
 //! Invariants: a network or security group that a VM uses cannot be deleted.
 
-#![allow(
-    missing_docs,
-    missing_debug_implementations,
-    reason = "internal to plasmavmc-server"
-)]
+#![allow(missing_debug_implementations, reason = "internal to plasmavmc-server")]
 
 pub mod bridge;
 mod bridge_grants;

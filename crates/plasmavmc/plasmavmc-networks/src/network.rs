@@ -42,8 +42,10 @@ pub(super) fn check_unreserved(app: &App, subnet: Network) -> Result<(), ApiErro
         .chain([config.routed_network, config.user_network])
         .collect();
     match reserved.iter().find(|reserved| reserved.overlaps(subnet)) {
-        Some(reserved) => Err(invalid(format!("{subnet} overlaps the reserved range {reserved}"))
-            .hint("choose another subnet; it may overlap the networks of other projects")),
+        Some(reserved) => Err(
+            invalid(format!("{subnet} overlaps the reserved range {reserved}"))
+                .hint("choose another subnet; it may overlap the networks of other projects"),
+        ),
         None => Ok(()),
     }
 }
@@ -70,70 +72,80 @@ pub async fn create(
         secondary_ranges: network_update::parse_secondary_ranges(app, subnet, &request.secondary_ranges)?,
     };
     let idempotent_request = scope.idempotent_request(key, "create_network", request)?;
-    idempotent_request.run(|| async {
-        let mut networks = scope.store.networks(scope.project.id).await?;
-        let existing = &networks.value.networks;
-        let mut options = options.clone();
-        options.ipv6 = network_ipv6::reuse_existing_if_auto(options.ipv6, requested_ipv6, existing.get(&name));
-        if let Some(existing) = existing.get(&name) {
-            // Creating a network that already exists with the same settings succeeds.
-            if existing.subnet == subnet && existing.options == options {
-                let response = wire::network(&name, existing, Vec::new());
-                let guard = unchanged(&keys::networks(scope.project.id), networks.revision);
-                if idempotent_request.store_response(&response, vec![guard]).await? {
-                    return Ok(Some(response));
+    idempotent_request
+        .run(|| async {
+            let mut networks = scope.store.networks(scope.project.id).await?;
+            let existing = &networks.value.networks;
+            let mut options = options.clone();
+            options.ipv6 =
+                network_ipv6::reuse_existing_if_auto(options.ipv6, requested_ipv6, existing.get(&name));
+            if let Some(existing) = existing.get(&name) {
+                // Creating a network that already exists with the same settings succeeds.
+                if existing.subnet == subnet && existing.options == options {
+                    let response = wire::network(&name, existing, Vec::new());
+                    let guard = unchanged(&keys::networks(scope.project.id), networks.revision);
+                    if idempotent_request.store_response(&response, vec![guard]).await? {
+                        return Ok(Some(response));
+                    }
+                    return Ok(None);
                 }
-                return Ok(None);
+                let other = if existing.subnet == subnet {
+                    " and other options"
+                } else {
+                    ""
+                };
+                let message = format!(
+                    "network `{name}` already exists with subnet {}{other}",
+                    existing.subnet
+                );
+                return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another name"));
             }
-            let other = if existing.subnet == subnet {
-                " and other options"
-            } else {
-                ""
+            if let Some((other, existing)) = existing
+                .iter()
+                .find(|(_, existing)| existing.subnet.overlaps(subnet))
+            {
+                let message = format!("{subnet} overlaps network `{other}` ({})", existing.subnet);
+                return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another subnet"));
+            }
+            network_ipv6::check_free(options.ipv6, existing)?;
+            scope
+                .store
+                .limits(scope.project.id)
+                .await?
+                .admit_one(ResourceKind::Networks, existing.len())?;
+            scope.store.check_all_reported().await?;
+            let number = scope.store.free_network_number().await?.ok_or_else(|| {
+                ApiError::new(
+                    ErrorKind::ResourceExhausted,
+                    "the cluster has reached its limit of 65535 networks",
+                )
+                .hint("delete unused networks")
+            })?;
+            let record = NetworkRecord {
+                number,
+                subnet,
+                created_at_ms: now_ms(),
+                options: options.clone(),
             };
-            let message = format!(
-                "network `{name}` already exists with subnet {}{other}",
-                existing.subnet
-            );
-            return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another name"));
-        }
-        if let Some((other, existing)) = existing.iter().find(|(_, existing)| existing.subnet.overlaps(subnet)) {
-            let message = format!("{subnet} overlaps network `{other}` ({})", existing.subnet);
-            return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another subnet"));
-        }
-        network_ipv6::check_free(options.ipv6, existing)?;
-        scope
-            .store
-            .limits(scope.project.id)
-            .await?
-            .admit_one(ResourceKind::Networks, existing.len())?;
-        scope.store.check_all_reported().await?;
-        let number = scope.store.free_network_number().await?.ok_or_else(|| {
-            ApiError::new(
-                ErrorKind::ResourceExhausted,
-                "the cluster has reached its limit of 65535 networks",
-            )
-            .hint("delete unused networks")
-        })?;
-        let record = NetworkRecord {
-            number,
-            subnet,
-            created_at_ms: now_ms(),
-            options: options.clone(),
-        };
-        let response = wire::network(&name, &record, Vec::new());
-        let mut write_set = idempotent_request.write_set(&response)?;
-        write_set
-            .guards
-            .push(overlap::check_network(scope.store, &record).await?);
-        write_set.guards.push(is_open(scope.project.id));
-        networks.value.networks.insert(name.clone(), record);
-        Ok(scope
-            .store
-            .write_networks(scope.project.id, &networks, NetworkNumberChange::Claim(number), write_set)
-            .await?
-            .then_some(response))
-    })
-    .await
+            let response = wire::network(&name, &record, Vec::new());
+            let mut write_set = idempotent_request.write_set(&response)?;
+            write_set
+                .guards
+                .push(overlap::check_network(scope.store, &record).await?);
+            write_set.guards.push(is_open(scope.project.id));
+            networks.value.networks.insert(name.clone(), record);
+            Ok(scope
+                .store
+                .write_networks(
+                    scope.project.id,
+                    &networks,
+                    NetworkNumberChange::Claim(number),
+                    write_set,
+                )
+                .await?
+                .then_some(response))
+        })
+        .await
 }
 
 #[hearth_service::boxed]
@@ -177,37 +189,38 @@ pub async fn delete(
 ) -> Result<(), ApiError> {
     let scope = app.in_project(ctx, "vmc.network.delete", project)?;
     let idempotent_request = scope.idempotent_request(key, "delete_network", &network)?;
-    idempotent_request.run(|| async {
-        let mut networks = scope.store.networks(scope.project.id).await?;
-        let missing = || network_not_found(network, &scope.project.name);
-        let name: Name = network.parse().map_err(|_| missing())?;
-        let record = networks.value.networks.remove(&name).ok_or_else(missing)?;
-        let (quota_revision, vms) = scope.store.vms_of(scope.project.id).await?;
-        let vm_count = vms.iter().filter(|vm| vm.is_in_network(record.number)).count();
-        if vm_count > 0 {
-            let message = format!("network `{network}` still has {vm_count} VMs");
-            return Err(
-                ApiError::new(ErrorKind::FailedPrecondition, message).hint(format!(
-                    "delete them or their NICs first; `hearth network show {network}` lists them"
-                )),
-            );
-        }
-        let mut write_set = idempotent_request.write_set(&())?;
-        // Every VM creation writes the project's quota record, so this guard fails if a VM was created after
-        // the check above.
-        write_set
-            .guards
-            .push(unchanged(&keys::quota(scope.project.id), quota_revision));
-        Ok(scope
-            .store
-            .write_networks(
-                scope.project.id,
-                &networks,
-                NetworkNumberChange::Release(record.number),
-                write_set,
-            )
-            .await?
-            .then_some(()))
-    })
-    .await
+    idempotent_request
+        .run(|| async {
+            let mut networks = scope.store.networks(scope.project.id).await?;
+            let missing = || network_not_found(network, &scope.project.name);
+            let name: Name = network.parse().map_err(|_| missing())?;
+            let record = networks.value.networks.remove(&name).ok_or_else(missing)?;
+            let (quota_revision, vms) = scope.store.vms_of(scope.project.id).await?;
+            let vm_count = vms.iter().filter(|vm| vm.is_in_network(record.number)).count();
+            if vm_count > 0 {
+                let message = format!("network `{network}` still has {vm_count} VMs");
+                return Err(
+                    ApiError::new(ErrorKind::FailedPrecondition, message).hint(format!(
+                        "delete them or their NICs first; `hearth network show {network}` lists them"
+                    )),
+                );
+            }
+            let mut write_set = idempotent_request.write_set(&())?;
+            // Every VM creation writes the project's quota record, so this guard fails if a VM was created after
+            // the check above.
+            write_set
+                .guards
+                .push(unchanged(&keys::quota(scope.project.id), quota_revision));
+            Ok(scope
+                .store
+                .write_networks(
+                    scope.project.id,
+                    &networks,
+                    NetworkNumberChange::Release(record.number),
+                    write_set,
+                )
+                .await?
+                .then_some(()))
+        })
+        .await
 }

@@ -63,37 +63,41 @@ pub async fn update(
     let idempotent_request = scope.idempotent_request(key, "update_network", &(network, request))?;
     let not_found = || network_not_found(network, &scope.project.name);
     let name: Name = network.parse().map_err(|_| not_found())?;
-    idempotent_request.run(|| async {
-        let mut networks = scope.store.networks(scope.project.id).await?;
-        let record = networks.value.networks.get_mut(&name).ok_or_else(not_found)?;
-        if let Some(mtu) = request.mtu {
-            record.options.mtu = nic::draft::validate_mtu(mtu)?;
-        }
-        if let Some(ranges) = &request.secondary_ranges {
-            record.options.secondary_ranges = parse_secondary_ranges(app, record.subnet, ranges)?;
-        }
-        let record = record.clone();
-        let (quota_revision, mut vms) = scope.store.vms_of(scope.project.id).await?;
-        vms.retain(|vm| vm.desired != Desired::Deleted && updated_port(vm, &name, &record).is_some());
-        for vm in &vms {
-            check_vm(app, &scope, vm, updated_port(vm, &name, &record)).await?;
-        }
-        // Every VM creation writes the quota record, so this guard fails if `vms` misses a new VM.
-        let guard = unchanged(&keys::quota(scope.project.id), quota_revision);
-        if !scope
-            .store
-            .update_networks(scope.project.id, &networks, guard)
-            .await?
-        {
-            return Ok(None);
-        }
-        for vm in &vms {
-            refresh_vm_options(&scope, vm.id, &name).await?;
-        }
-        let response = wire::network(&name, &record, vms.iter().map(|vm| vm.name.to_string()).collect());
-        Ok(idempotent_request.store_response(&response, Vec::new()).await?.then_some(response))
-    })
-    .await
+    idempotent_request
+        .run(|| async {
+            let mut networks = scope.store.networks(scope.project.id).await?;
+            let record = networks.value.networks.get_mut(&name).ok_or_else(not_found)?;
+            if let Some(mtu) = request.mtu {
+                record.options.mtu = nic::draft::validate_mtu(mtu)?;
+            }
+            if let Some(ranges) = &request.secondary_ranges {
+                record.options.secondary_ranges = parse_secondary_ranges(app, record.subnet, ranges)?;
+            }
+            let record = record.clone();
+            let (quota_revision, mut vms) = scope.store.vms_of(scope.project.id).await?;
+            vms.retain(|vm| vm.desired != Desired::Deleted && updated_port(vm, &name, &record).is_some());
+            for vm in &vms {
+                check_vm(app, &scope, vm, updated_port(vm, &name, &record)).await?;
+            }
+            // Every VM creation writes the quota record, so this guard fails if `vms` misses a new VM.
+            let guard = unchanged(&keys::quota(scope.project.id), quota_revision);
+            if !scope
+                .store
+                .update_networks(scope.project.id, &networks, guard)
+                .await?
+            {
+                return Ok(None);
+            }
+            for vm in &vms {
+                refresh_vm_options(&scope, vm.id, &name).await?;
+            }
+            let response = wire::network(&name, &record, vms.iter().map(|vm| vm.name.to_string()).collect());
+            Ok(idempotent_request
+                .store_response(&response, Vec::new())
+                .await?
+                .then_some(response))
+        })
+        .await
 }
 
 /// Returns the VM's port in `network`, updated with the network's current options.

@@ -58,30 +58,33 @@ pub async fn update(
 ) -> Result<Overlay, ApiError> {
     let store = app.in_cluster(ctx, "vmc.overlay.set")?;
     let idempotent_request = IdempotentRequest::new(store, None, key, "update_overlay", update)?;
-    idempotent_request.run(|| async {
-        let before = store.overlay().await?;
-        let after = OverlayRecord {
-            encrypted: update.encrypted.unwrap_or(before.value.encrypted),
-            always_tunnel: update.always_tunnel.unwrap_or(before.value.always_tunnel),
-            ..before.value
-        };
-        let response = overlay_view(after, &store.nodes().await?);
-        let incapable_node = response
-            .nodes
-            .iter()
-            .find_map(|node| Some((&node.node, node.cannot_encrypt.as_ref()?)));
-        if let Some((node, reason)) = incapable_node.filter(|_| after.encrypted && !before.value.encrypted) {
-            let message = format!("node {node} cannot encrypt: {reason}");
-            return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
-                .hint("nothing was changed; `hearth overlay show` lists what each node lacks"));
-        }
-        let mut change = idempotent_request.write_set(&response)?;
-        change.guards.push(unchanged(OVERLAY, before.revision));
-        change.writes.push(encode(OVERLAY, &after)?);
-        Ok(store
-            .commit("updating the overlay", change)
-            .await?
-            .then_some(response))
-    })
-    .await
+    idempotent_request
+        .run(|| async {
+            let before = store.overlay().await?;
+            let after = OverlayRecord {
+                encrypted: update.encrypted.unwrap_or(before.value.encrypted),
+                always_tunnel: update.always_tunnel.unwrap_or(before.value.always_tunnel),
+                ..before.value
+            };
+            let response = overlay_view(after, &store.nodes().await?);
+            let incapable_node = response
+                .nodes
+                .iter()
+                .find_map(|node| Some((&node.node, node.cannot_encrypt.as_ref()?)));
+            if let Some((node, reason)) =
+                incapable_node.filter(|_| after.encrypted && !before.value.encrypted)
+            {
+                let message = format!("node {node} cannot encrypt: {reason}");
+                return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+                    .hint("nothing was changed; `hearth overlay show` lists what each node lacks"));
+            }
+            let mut change = idempotent_request.write_set(&response)?;
+            change.guards.push(unchanged(OVERLAY, before.revision));
+            change.writes.push(encode(OVERLAY, &after)?);
+            Ok(store
+                .commit("updating the overlay", change)
+                .await?
+                .then_some(response))
+        })
+        .await
 }

@@ -40,7 +40,10 @@ pub struct SecurityGroupDetails {
 async fn is_deletion_deferred(scope: &Scope<'_>, group: &SecurityGroupRecord) -> Result<bool, ApiError> {
     Ok(scope
         .store
-        .is_deferred(deferred::SECURITY_GROUPS, &deletion_marker(scope.project.id, group))
+        .is_deferred(
+            deferred::SECURITY_GROUPS,
+            &deletion_marker(scope.project.id, group),
+        )
         .await?)
 }
 
@@ -305,31 +308,33 @@ pub async fn delete(
     let store = scope.store;
     let project = scope.project.id;
     let idempotent_request = scope.idempotent_request(key, "delete_security_group", &group)?;
-    idempotent_request.run(|| async {
-        let stored = find(&scope, group).await?;
-        if group == DEFAULT_GROUP {
-            return Err(precondition("the default security group cannot be deleted")
-                .hint("remove its rules with `hearth security-group revoke default`"));
-        }
-        let (quota_revision, vms) = store.vms_of(project).await?;
-        let mut change = idempotent_request.write_set(&())?;
-        let committed = match in_use_error(&stored.value.name, &vms, &store.security_groups(project).await?) {
-            None => {
-                store
-                    .delete_security_group(project, &stored, quota_revision, change)
-                    .await?
+    idempotent_request
+        .run(|| async {
+            let stored = find(&scope, group).await?;
+            if group == DEFAULT_GROUP {
+                return Err(precondition("the default security group cannot be deleted")
+                    .hint("remove its rules with `hearth security-group revoke default`"));
             }
-            Some(_) if when_unused => {
-                change
-                    .writes
-                    .push(deletion_marker(project, &stored.value).write(deferred::SECURITY_GROUPS)?);
-                store.write_security_group(project, &stored, change).await?
-            }
-            Some(error) => return Err(error),
-        };
-        Ok(committed.then_some(()))
-    })
-    .await?;
+            let (quota_revision, vms) = store.vms_of(project).await?;
+            let mut change = idempotent_request.write_set(&())?;
+            let committed =
+                match in_use_error(&stored.value.name, &vms, &store.security_groups(project).await?) {
+                    None => {
+                        store
+                            .delete_security_group(project, &stored, quota_revision, change)
+                            .await?
+                    }
+                    Some(_) if when_unused => {
+                        change
+                            .writes
+                            .push(deletion_marker(project, &stored.value).write(deferred::SECURITY_GROUPS)?);
+                        store.write_security_group(project, &stored, change).await?
+                    }
+                    Some(error) => return Err(error),
+                };
+            Ok(committed.then_some(()))
+        })
+        .await?;
     finish_deferred_deletions(&scope).await;
     Ok(())
 }
@@ -341,7 +346,9 @@ fn in_use_error(group: &Name, vms: &[VmRecord], groups: &[SecurityGroupRecord]) 
         let hint = format!(
             "list them with `hearth security-group show {group}` and move them to other groups with `hearth vm secure`"
         );
-        return Some(precondition(format!("security group `{group}` still has {member_count} VMs")).hint(hint));
+        return Some(
+            precondition(format!("security group `{group}` still has {member_count} VMs")).hint(hint),
+        );
     }
     let peer = Peer::Group(group.clone());
     let other = &groups
@@ -378,7 +385,8 @@ pub async fn set_groups(
             }
             check_groups(&scope, &groups).await?;
             let node = scope.store.node(&record.placement.node).await?;
-            let node_supports_groups = node.is_some_and(|node| node.info.value.features.contains(SECURITY_GROUPS));
+            let node_supports_groups =
+                node.is_some_and(|node| node.info.value.features.contains(SECURITY_GROUPS));
             if !groups.is_empty() && !node_supports_groups {
                 let message = format!(
                     "node {} of VM `{vm}` does not support security groups",

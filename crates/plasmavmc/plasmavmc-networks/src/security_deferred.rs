@@ -37,7 +37,11 @@ pub async fn delete_unused(store: &Store, project: Option<ProjectId>) -> Result<
     outcome
 }
 
-async fn delete_unused_in_project(store: &Store, project: ProjectId, markers: &[Stored<DeferredDeletion>]) -> Result<(), ApiError> {
+async fn delete_unused_in_project(
+    store: &Store,
+    project: ProjectId,
+    markers: &[Stored<DeferredDeletion>],
+) -> Result<(), ApiError> {
     let (quota_revision, vms) = store.vms_of(project).await?;
     let mut unused = BTreeMap::new();
     for stored in markers {

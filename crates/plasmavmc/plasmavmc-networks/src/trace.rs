@@ -282,17 +282,23 @@ pub async fn trace(
             "`from`, `to` and `traffic` can be at most {MAX_FIELD_BYTES} bytes long"
         )));
     }
-    let traffic: Traffic = request.traffic.parse().map_err(|error| validation_error(&error))?;
+    let traffic: Traffic = request
+        .traffic
+        .parse()
+        .map_err(|error| validation_error(&error))?;
     let (_, vms) = scope.store.vms_of(scope.project.id).await?;
     let vms = vms.into_iter().map(|value| Stored { value, revision: 0 });
     let views = scope.store.with_observations(vms.collect()).await?;
     let topology = build_topology(&scope, &views, app.config(), &request.from).await?;
     let is_ipv6_address = |text: &str| text.parse::<IpAddr>().is_ok_and(|address| address.is_ipv6());
-    let ipv6 =
-        request.ipv6 || traffic == Traffic::ICMPV6 || is_ipv6_address(&request.from) || is_ipv6_address(&request.to);
+    let ipv6 = request.ipv6
+        || traffic == Traffic::ICMPV6
+        || is_ipv6_address(&request.from)
+        || is_ipv6_address(&request.to);
     let senders = endpoint_candidates(&request.from, &topology, &views, ipv6)?;
     let receivers = endpoint_candidates(&request.to, &topology, &views, ipv6)?;
-    let (from, to) = trace::choose_endpoints(&senders, &receivers).ok_or_else(|| invalid("the trace has no ends"))?;
+    let (from, to) =
+        trace::choose_endpoints(&senders, &receivers).ok_or_else(|| invalid("the trace has no ends"))?;
     let outcome = trace::trace(
         &topology,
         &Packet {
@@ -318,6 +324,11 @@ pub async fn trace(
         verdict: verdict.as_str().to_owned(),
         source: outcome.source.map(|address| address.to_string()),
         destination: outcome.destination.map(|address| address.to_string()),
-        steps: outcome.steps.into_iter().map(wire_step).chain(uncertain_steps).collect(),
+        steps: outcome
+            .steps
+            .into_iter()
+            .map(wire_step)
+            .chain(uncertain_steps)
+            .collect(),
     })
 }

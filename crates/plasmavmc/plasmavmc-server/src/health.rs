@@ -166,11 +166,20 @@ async fn failed_vms(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError>
     for view in store.with_observations(store.list_all(keys::VMS).await?).await? {
         let vm = &view.record.value;
         if vm.desired != Desired::Deleted {
-            missing.extend(view.missing_disk_messages().iter().map(|reason| vm_entry(vm, reason)));
+            missing.extend(
+                view.missing_disk_messages()
+                    .iter()
+                    .map(|reason| vm_entry(vm, reason)),
+            );
         }
-        if view.phase() == Phase::Failed && vm.desired == Desired::Running && view.missing_disk_messages().is_empty()
+        if view.phase() == Phase::Failed
+            && vm.desired == Desired::Running
+            && view.missing_disk_messages().is_empty()
         {
-            failed.push(vm_entry(vm, view.current_observation().map_or("", |observed| &observed.reason)));
+            failed.push(vm_entry(
+                vm,
+                view.current_observation().map_or("", |observed| &observed.reason),
+            ));
         }
     }
     Ok((failed, missing))

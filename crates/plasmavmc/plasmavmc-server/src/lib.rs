@@ -29,4 +29,4 @@ mod run;
 
 pub use http::openapi_json;
 pub use plasmavmc_hub::config::{Config, PlasmaConfig};
-pub use run::{ServerParts, RunError, run, serve};
+pub use run::{RunError, ServerParts, run, serve};

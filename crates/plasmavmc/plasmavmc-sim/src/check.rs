@@ -3,7 +3,7 @@
 //! Checks that depend on timing skip guests whose agent was stopped in the middle of starting them, because
 //! the guard cannot bound that delay.
 
-use crate::nemesis::{ScenarioKind, Scenario};
+use crate::nemesis::{Scenario, ScenarioKind};
 use crate::node::PendingStart;
 use crate::store::MEMBERS;
 use crate::world::{Guest, NODES, VMS, World};
@@ -58,20 +58,27 @@ pub(crate) fn check_step(world: &mut World) -> Result<(), String> {
     track_since(&mut world.judge.serving_since, is_serving, now);
     let leaderless: Vec<bool> = (0..MEMBERS).map(|m| !world.store.has_leader(m, now)).collect();
     let members_running = std::array::from_fn(|m| world.store.members[m].is_running(now));
-    let members_unchanged = std::mem::replace(&mut world.judge.members_running, members_running) == members_running;
+    let members_unchanged =
+        std::mem::replace(&mut world.judge.members_running, members_running) == members_running;
     for node in 0..NODES {
         let links = world.nodes[node].links;
         let linked = links.iter().all(|link| *link) && !slow;
         let running_members = (0..MEMBERS).filter(|m| world.store.members[*m].is_running(now));
-        let all_healthy = running_members.clone().count() == MEMBERS && leaderless.iter().all(|is_leaderless| !is_leaderless);
+        let all_healthy = running_members.clone().count() == MEMBERS
+            && leaderless.iter().all(|is_leaderless| !is_leaderless);
         // A running member reports that it has no leader, and a member that is down refuses connections. A
         // stopped member stays silent, so it does not count.
-        let reporting_members = (0..MEMBERS)
-            .filter(|m| leaderless[*m] && (world.store.members[*m].is_running(now) || !world.store.members[*m].up));
+        let reporting_members = (0..MEMBERS).filter(|m| {
+            leaderless[*m] && (world.store.members[*m].is_running(now) || !world.store.members[*m].up)
+        });
         let majority_reports = running_members.count() > 0 && reporting_members.count() * 2 > MEMBERS;
         let checker = &mut world.judge;
         track_since(&mut checker.connected_since[node], linked, now);
-        track_since(&mut checker.healthy_since[node], linked && is_serving && all_healthy, now);
+        track_since(
+            &mut checker.healthy_since[node],
+            linked && is_serving && all_healthy,
+            now,
+        );
         track_since(
             &mut checker.quorum_lost_since[node],
             linked && members_unchanged && !is_serving && majority_reports,
@@ -93,7 +100,10 @@ fn check_kill_deadline(world: &World, node: usize) -> Result<(), String> {
     let has_lasted = |since: Option<u64>, ms| since.is_some_and(|since| now - since >= ms);
     let dead_by_ms = KILL_DEADLINE_MS + on_slowest_clock(world.nodes[node].timings.grace_ms);
     let is_overdue = now.saturating_sub(world.store.renewed_ms[node]) >= dead_by_ms;
-    if is_overdue && has_lasted(world.judge.serving_since, KILL_DEADLINE_MS) && has_lasted(world.nodes[node].guard_running_since, ENFORCEMENT_DELAY_MS) {
+    if is_overdue
+        && has_lasted(world.judge.serving_since, KILL_DEADLINE_MS)
+        && has_lasted(world.nodes[node].guard_running_since, ENFORCEMENT_DELAY_MS)
+    {
         let survivor = movable_guests(world, node).find(|guest| !guest.start_interrupted);
         if let Some(guest) = survivor {
             return Err(format!(
@@ -122,7 +132,10 @@ pub(crate) fn check_pause_or_kill(world: &World, guest_index: usize, action: &st
     let guard_has_settled = world.nodes[node]
         .guard_running_since
         .is_some_and(|since| now - since >= GUARD_SETTLE_MS);
-    if !guard_has_settled || !world.store.has_lease(node) || world.store.record(node).is_some_and(|r| r.fenced) {
+    if !guard_has_settled
+        || !world.store.has_lease(node)
+        || world.store.record(node).is_some_and(|r| r.fenced)
+    {
         return Ok(());
     }
     let renewed = world.store.renewed_ms[node];
@@ -154,7 +167,9 @@ pub(crate) fn check_fence(world: &World, node: usize) -> Result<(), String> {
         .guard_running_since
         .is_some_and(|since| now - since >= 14_000);
     match movable_guests(world, node).find(|guest| !guest.start_interrupted) {
-        Some(guest) if has_no_locks || guard_was_running => Err(format!("node {node} was fenced while {guest:?} lived")),
+        Some(guest) if has_no_locks || guard_was_running => {
+            Err(format!("node {node} was fenced while {guest:?} lived"))
+        }
         _ => Ok(()),
     }
 }
@@ -185,7 +200,12 @@ pub(crate) fn check_move(world: &World, vm: usize, from: usize, epoch_before: u6
 }
 
 /// Checks that starting a guest is safe, and adds the guest to the simulation.
-pub(crate) fn check_and_record_start(world: &mut World, node: usize, vm: usize, start: PendingStart) -> Result<(), String> {
+pub(crate) fn check_and_record_start(
+    world: &mut World,
+    node: usize,
+    vm: usize,
+    start: PendingStart,
+) -> Result<(), String> {
     let guest = Guest {
         vm,
         node,

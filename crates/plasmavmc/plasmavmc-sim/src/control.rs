@@ -3,7 +3,8 @@
 
 use plasmavmc_core::Desired;
 use plasmavmc_core::fence::{
-    Candidate, ObservedGuardRecord, LeaseObservation, Restart, FencingState, Storage, DEFAULT_TIMINGS, FencingTracker, FenceTimings, may_restart_elsewhere,
+    Candidate, DEFAULT_TIMINGS, FenceTimings, FencingState, FencingTracker, LeaseObservation,
+    ObservedGuardRecord, Restart, Storage, may_restart_elsewhere,
 };
 use testkit::sim::SimRng;
 
@@ -113,7 +114,13 @@ pub(crate) fn step(world: &mut World, index: usize) {
 }
 
 /// Handles a response from Chainfire.
-pub(crate) fn handle_response(world: &mut World, index: usize, incarnation: u64, sent_ms: u64, body: MessageBody) {
+pub(crate) fn handle_response(
+    world: &mut World,
+    index: usize,
+    incarnation: u64,
+    sent_ms: u64,
+    body: MessageBody,
+) {
     let timings = fence_timings(world);
     let control = &mut world.controls[index];
     if !control.up || control.incarnation != incarnation {

@@ -183,7 +183,10 @@ fn inject_random_fault(world: &mut World) {
             for link in 0..MEMBERS {
                 world.nodes[node].links[link] = world.rng.chance(400);
             }
-            world.scenario.repairs.push((now + duration_ms, Repair::Links(node)));
+            world
+                .scenario
+                .repairs
+                .push((now + duration_ms, Repair::Links(node)));
         }
         3 => {
             world.record_event("MemberKilled");
@@ -301,7 +304,11 @@ pub(crate) fn stop_agent_during_start(world: &mut World, node: usize) {
 }
 
 fn begin_flap(world: &mut World, node: usize, duration_ms: u64) {
-    let partition_range_ms = if world.rng.chance(500) { SHORT_FLAP_MS } else { LONG_FLAP_MS };
+    let partition_range_ms = if world.rng.chance(500) {
+        SHORT_FLAP_MS
+    } else {
+        LONG_FLAP_MS
+    };
     if world.scenario.flap.is_none() {
         world.record_event("QuorumLost");
         world.scenario.flap = Some(Flap {
@@ -328,7 +335,11 @@ fn advance_flap(world: &mut World) {
     }
     if now >= flap.next_toggle_ms {
         flap.is_partitioned = !flap.is_partitioned;
-        let (from, to) = if flap.is_partitioned { flap.partition_range_ms } else { (2_000, 4_000) };
+        let (from, to) = if flap.is_partitioned {
+            flap.partition_range_ms
+        } else {
+            (2_000, 4_000)
+        };
         flap.next_toggle_ms = now + world.rng.between(from, to);
         world.store.links = [[!flap.is_partitioned; MEMBERS]; MEMBERS];
         world.scenario.flap = Some(flap);
@@ -354,7 +365,10 @@ fn apply_due_repairs(world: &mut World) {
                 } else {
                     0
                 };
-                world.scenario.repairs.push((now + later, Repair::NodeControls(node)));
+                world
+                    .scenario
+                    .repairs
+                    .push((now + later, Repair::NodeControls(node)));
             }
             Repair::NodeControls(node) => world.nodes[node].control_links = [true; CONTROLS],
             Repair::MemberLinks => world.store.links = [[true; MEMBERS]; MEMBERS],

@@ -2,14 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_core::fence::{Guard, GuardInput, Level, Owner, MemberResponse, DEFAULT_TIMINGS, FenceTimings, may_open};
+use plasmavmc_core::fence::{
+    DEFAULT_TIMINGS, FenceTimings, Guard, GuardInput, Level, MemberResponse, Owner, may_open,
+};
 use testkit::sim::SimRng;
 
 use crate::bug::Bug;
 use crate::check;
 use crate::nemesis::{self, ScenarioKind};
 use crate::store::MEMBERS;
-use crate::world::{MessageBody, CONTROLS, Requester, STEP_MS, World};
+use crate::world::{CONTROLS, MessageBody, Requester, STEP_MS, World};
 
 /// How long the guard waits for a response before it tries another member.
 const REQUEST_TIMEOUT_MS: u64 = 2_000;
@@ -233,7 +235,9 @@ pub(crate) fn step(world: &mut World, index: usize) -> Result<(), String> {
         };
         if world.scenario.varies_timeouts {
             let timeout_s = world.rng.pick(&[20, 25, 35, 50]).copied();
-            node.timings = timeout_s.and_then(FenceTimings::with_timeout).unwrap_or(DEFAULT_TIMINGS);
+            node.timings = timeout_s
+                .and_then(FenceTimings::with_timeout)
+                .unwrap_or(DEFAULT_TIMINGS);
         }
         node.guard = Some(Guard::new(node.timings, last_proof, node.state_file.held_since));
         node.next_request = 0;
@@ -345,8 +349,12 @@ fn poll_members(world: &mut World, index: usize) {
     }
     for response in &mut round.responses {
         *response = match *response {
-            _ if world.has_bug(Bug::OneMemberIsEnough) && leaderless_count > 0 => MemberResponse::NoLeader { for_ms: 60_000 },
-            MemberResponse::NoLeader { .. } if world.has_bug(Bug::AnyAbsenceIsEnough) => MemberResponse::NoLeader { for_ms: 60_000 },
+            _ if world.has_bug(Bug::OneMemberIsEnough) && leaderless_count > 0 => {
+                MemberResponse::NoLeader { for_ms: 60_000 }
+            }
+            MemberResponse::NoLeader { .. } if world.has_bug(Bug::AnyAbsenceIsEnough) => {
+                MemberResponse::NoLeader { for_ms: 60_000 }
+            }
             MemberResponse::Nothing if world.has_bug(Bug::SilenceIsRefusal) => MemberResponse::Refused,
             response => response,
         };
@@ -411,7 +419,10 @@ fn send_lease_request(world: &mut World, index: usize) {
     let clock = guard_clock(world, index);
     let alive = count_live_movable_guests(world, index);
     let node = &mut world.nodes[index];
-    if node.pending.is_some_and(|sent| clock >= sent + REQUEST_TIMEOUT_MS) {
+    if node
+        .pending
+        .is_some_and(|sent| clock >= sent + REQUEST_TIMEOUT_MS)
+    {
         node.pending = None;
         node.next_request = clock;
     }
@@ -449,11 +460,19 @@ fn send_lease_request(world: &mut World, index: usize) {
 
 fn count_live_movable_guests(world: &World, index: usize) -> usize {
     let guests_on_node = world.guests.iter().filter(|guest| guest.node == index);
-    guests_on_node.filter(|guest| world.store.vms[guest.vm].shared).count()
+    guests_on_node
+        .filter(|guest| world.store.vms[guest.vm].shared)
+        .count()
 }
 
 /// Handles a response from Chainfire to the guard.
-pub(crate) fn handle_response(world: &mut World, index: usize, incarnation: u64, sent: u64, body: &MessageBody) {
+pub(crate) fn handle_response(
+    world: &mut World,
+    index: usize,
+    incarnation: u64,
+    sent: u64,
+    body: &MessageBody,
+) {
     let clock = guard_clock(world, index);
     let counted_from = if world.has_bug(Bug::CountsFromAnswer) {
         clock
@@ -538,8 +557,11 @@ fn sync_assignments(world: &mut World, index: usize) {
     let now = world.now;
     let is_reachable = (0..CONTROLS).any(|control| {
         let control_plane = &world.controls[control];
-        let reaches_store = (0..MEMBERS)
-            .any(|m| control_plane.links[m] && world.store.members[m].is_running(now) && world.store.can_serve_through(m, now));
+        let reaches_store = (0..MEMBERS).any(|m| {
+            control_plane.links[m]
+                && world.store.members[m].is_running(now)
+                && world.store.can_serve_through(m, now)
+        });
         world.nodes[index].control_links[control] && control_plane.is_running(now) && reaches_store
     });
     if !is_reachable {
@@ -608,7 +630,8 @@ fn may_start(world: &World, index: usize, vm: usize) -> bool {
     let lease_is_fresh = node.state_file.start_until.is_some_and(|until| clock < until);
     let assignment_times = node.assigned.get(&vm).copied().zip(node.state_file.held_since);
     let assignment_is_current = assignment_times.is_some_and(|(assigned, since)| assigned >= since);
-    (lease_is_fresh || world.has_bug(Bug::StartsWithoutLease)) && (assignment_is_current || world.has_bug(Bug::StartsUntold))
+    (lease_is_fresh || world.has_bug(Bug::StartsWithoutLease))
+        && (assignment_is_current || world.has_bug(Bug::StartsUntold))
 }
 
 /// Finishes a start: checks the disk's lock and owner record, and then starts the guest.

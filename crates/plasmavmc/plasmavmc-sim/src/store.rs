@@ -149,7 +149,10 @@ impl Store {
         let Some(state) = self.members.get(member) else {
             return false;
         };
-        let is_leader = self.leadership.is_some_and(|leadership| leadership.member == member) && state.is_running(now);
+        let is_leader = self
+            .leadership
+            .is_some_and(|leadership| leadership.member == member)
+            && state.is_running(now);
         is_leader
             || state
                 .last_heartbeat_ms
@@ -181,7 +184,10 @@ impl Store {
             state.up = false;
             state.last_heartbeat_ms = None;
         }
-        if self.leadership.is_some_and(|leadership| leadership.member == member) {
+        if self
+            .leadership
+            .is_some_and(|leadership| leadership.member == member)
+        {
             self.leadership = None;
         }
     }
@@ -206,8 +212,13 @@ impl Store {
 
     /// Sends the leader's heartbeats, and makes it step down once it has lacked a quorum for `STEP_DOWN_AFTER_MS`.
     fn send_heartbeats(&mut self, now: u64) {
-        let Some(mut leadership) = self.leadership else { return };
-        let leader_is_running = self.members.get(leadership.member).is_some_and(|m| m.is_running(now));
+        let Some(mut leadership) = self.leadership else {
+            return;
+        };
+        let leader_is_running = self
+            .members
+            .get(leadership.member)
+            .is_some_and(|m| m.is_running(now));
         let mut followers = 0;
         for member in 0..MEMBERS {
             let is_reachable = member != leadership.member && self.linked(member, leadership.member);
@@ -246,7 +257,9 @@ impl Store {
             self.election_at = None;
             return;
         };
-        let at = *self.election_at.get_or_insert(now + rng.below(ELECTION_TIMEOUT_MS));
+        let at = *self
+            .election_at
+            .get_or_insert(now + rng.below(ELECTION_TIMEOUT_MS));
         if now < at {
             return;
         }
@@ -264,7 +277,10 @@ impl Store {
             self.lease_ages_ms = self.lease_ages_ms.map(|lease| lease.map(|_| 0));
         }
         self.send_heartbeats(now);
-        assert!(self.leadership.is_none_or(|leadership| leadership.term == self.term));
+        assert!(
+            self.leadership
+                .is_none_or(|leadership| leadership.term == self.term)
+        );
     }
 
     /// Advances all leases by `elapsed` and expires those that reach their time to live.
@@ -376,7 +392,8 @@ impl Store {
         let Some(record) = self.record(node) else {
             return false;
         };
-        let revision_matches = expected_revision.is_none_or(|expected_revision| expected_revision == record.revision);
+        let revision_matches =
+            expected_revision.is_none_or(|expected_revision| expected_revision == record.revision);
         if self.has_lease(node) || !revision_matches || !self.is_elected(token) || record.fenced {
             return false;
         }

@@ -7,9 +7,9 @@ use testkit::sim::{Faults, SimRng};
 use crate::bug::Bug;
 use crate::check::CheckerState;
 use crate::control::Control;
-use crate::nemesis::{ScenarioKind, Scenario};
+use crate::nemesis::{Scenario, ScenarioKind};
 use crate::node::Node;
-use crate::store::{MEMBERS, FencingRecord, Store};
+use crate::store::{FencingRecord, MEMBERS, Store};
 use crate::{check, control, nemesis, node};
 
 pub(crate) const NODES: usize = 3;
@@ -252,7 +252,11 @@ impl World {
                 continue;
             }
             match message.body {
-                MessageBody::Renewed(_) | MessageBody::Acquired(_) | MessageBody::Observed(_) | MessageBody::Elected(_) | MessageBody::Attempted => {
+                MessageBody::Renewed(_)
+                | MessageBody::Acquired(_)
+                | MessageBody::Observed(_)
+                | MessageBody::Elected(_)
+                | MessageBody::Attempted => {
                     self.deliver_response(message)?;
                 }
                 _ => {
@@ -290,7 +294,9 @@ impl World {
             return Ok(());
         }
         match message.requester {
-            Requester::Guard { node, life } => node::handle_response(self, node, life, message.sent_at, &message.body),
+            Requester::Guard { node, life } => {
+                node::handle_response(self, node, life, message.sent_at, &message.body)
+            }
             Requester::Control { control, life } => {
                 control::handle_response(self, control, life, message.sent_at, message.body);
             }
@@ -313,7 +319,10 @@ impl World {
                 }
                 MessageBody::Renewed(renewed)
             }
-            MessageBody::Acquire { expected_revision, lease_ms } => {
+            MessageBody::Acquire {
+                expected_revision,
+                lease_ms,
+            } => {
                 let before = self.store.record(index);
                 let outcome = self.store.acquire(index, expected_revision, lease_ms, now);
                 self.record_event(match (&outcome, before) {
@@ -332,7 +341,11 @@ impl World {
                 vms: self.store.vms.clone(),
             })),
             MessageBody::Campaign => MessageBody::Elected(self.store.campaign(index)),
-            MessageBody::Fence { node, expected_revision, token } => {
+            MessageBody::Fence {
+                node,
+                expected_revision,
+                token,
+            } => {
                 let fenced = self.store.fence(node, expected_revision, token);
                 self.record_event(if fenced { "Fenced" } else { "FenceRefused" });
                 if fenced {

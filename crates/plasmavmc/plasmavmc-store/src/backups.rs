@@ -231,14 +231,14 @@ pub struct RestoredVolume {
     pub size_bytes: u64,
     /// Whether the job creates the volume. If so, it deletes the volume again when the restore fails.
     #[serde(rename = "new")]
-pub created_by_job: bool,
+    pub created_by_job: bool,
     /// The named storage pool of a local volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
     /// Whether the volume is deleted together with its VM.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "own")]
-pub delete_with_vm: bool,
+    pub delete_with_vm: bool,
 }
 
 impl Record for TargetRecord {}
@@ -257,7 +257,8 @@ impl Store {
         &self,
         project: Option<ProjectId>,
     ) -> Result<Vec<Stored<ScheduleRecord>>, StoreError> {
-        let mut schedules: Vec<Stored<ScheduleRecord>> = self.list_all(&project_prefix(SCHEDULES, project)).await?;
+        let mut schedules: Vec<Stored<ScheduleRecord>> =
+            self.list_all(&project_prefix(SCHEDULES, project)).await?;
         schedules.extend(self.list_all(&project_prefix(OTHER_SCHEDULES, project)).await?);
         schedules.sort_by_cached_key(|stored| (stored.value.project_id, stored.value.name.clone()));
         Ok(schedules)

@@ -105,7 +105,9 @@ fn mac_claims_prefix(number: u16) -> String {
 
 /// Returns a guard that the network has no ports.
 pub fn has_no_ports(number: u16) -> Compare {
-    Compare::create_revision(mac_claims_prefix(number)).of_prefix().equal(0)
+    Compare::create_revision(mac_claims_prefix(number))
+        .of_prefix()
+        .equal(0)
 }
 
 impl Store {

@@ -60,7 +60,11 @@ impl Store {
 
     /// Removes a marker after its resource has been deleted. Does nothing if the marker has been rewritten
     /// since it was read.
-    pub async fn remove_deferred(&self, kind: &str, marker: &Stored<DeferredDeletion>) -> Result<(), StoreError> {
+    pub async fn remove_deferred(
+        &self,
+        kind: &str,
+        marker: &Stored<DeferredDeletion>,
+    ) -> Result<(), StoreError> {
         let key = marker.value.key(kind);
         let change = WriteSet {
             guards: vec![unchanged(&key, marker.revision)],

@@ -56,7 +56,8 @@ impl Device {
     /// claimed separately.
     pub fn overlaps(&self, other: &Self) -> bool {
         let needs = |device: &Self, other: &Self| {
-            device.functions
+            device
+                .functions
                 .keys()
                 .chain(&device.controller)
                 .any(|address| other.functions.contains_key(address))
@@ -171,7 +172,8 @@ impl Store {
         };
         let count = |names: &[String]| names.iter().filter(|name| **name == claim.mapping).count();
         Ok(self.vm(vm.project_id, vm.id).await?.is_some_and(|view| {
-            view.current_observation().is_none_or(|observed| observed.generation <= generation)
+            view.current_observation()
+                .is_none_or(|observed| observed.generation <= generation)
                 || count(&view.effective_settings().devices) > count(&vm.settings.devices)
         }))
     }
@@ -194,7 +196,12 @@ impl Inventory {
     }
 
     /// Chooses one device on `node` for each mapping name, preferring those that the VM has already claimed.
-    fn choose(&self, names: &[String], node: &Name, existing_claims: &[DeviceClaim]) -> Result<Vec<DeviceClaim>, String> {
+    fn choose(
+        &self,
+        names: &[String],
+        node: &Name,
+        existing_claims: &[DeviceClaim],
+    ) -> Result<Vec<DeviceClaim>, String> {
         let mut chosen: Vec<DeviceClaim> = Vec::new();
         for name in names {
             let claimed = existing_claims
@@ -236,7 +243,9 @@ impl Inventory {
     /// be committed together with the VM's record, or a message that says what the node lacks.
     pub fn claim(&self, vm: &mut VmRecord, node: &Name) -> Result<WriteSet, String> {
         let stored_vm = self.vms.iter().find(|stored_vm| stored_vm.id == vm.id);
-        let existing_claims = stored_vm.map(|stored_vm| stored_vm.device_claims.clone()).unwrap_or_default();
+        let existing_claims = stored_vm
+            .map(|stored_vm| stored_vm.device_claims.clone())
+            .unwrap_or_default();
         vm.device_claims = self.choose(&vm.settings.devices, node, &existing_claims)?;
         // Keep the claims that were not chosen again, because the guest may still be using those devices.
         // Those on `node` are marked as released.

@@ -41,16 +41,16 @@ pub struct DiskState {
     /// The disk move that is in progress.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "moving")]
-pub current_move: Option<Box<DiskMove>>,
+    pub current_move: Option<Box<DiskMove>>,
     /// The ID of the last committed disk move.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "moved")]
-pub last_move_id: Option<String>,
+    pub last_move_id: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replication: Option<Box<Replication>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "promoted")]
-pub promotion: Option<Box<Promotion>>,
+    pub promotion: Option<Box<Promotion>>,
 }
 
 impl DiskState {
@@ -88,7 +88,7 @@ pub struct ObservedDisks {
 pub enum Disk {
     /// The root disk or a firmware state file.
     #[serde(rename = "own_file")]
-VmFile,
+    VmFile,
     Volume(VolumeId),
 }
 
@@ -122,7 +122,11 @@ impl From<&DiskReport> for ObservedDisks {
         Self {
             files: report.files.iter().take(MAX_REPORTED_ITEMS).cloned().collect(),
             missing: report.missing.iter().take(MAX_REPORTED_ITEMS).cloned().collect(),
-            missing_disks: report.missing_disks.as_ref().map(parse_missing_disks).unwrap_or_default(),
+            missing_disks: report
+                .missing_disks
+                .as_ref()
+                .map(parse_missing_disks)
+                .unwrap_or_default(),
         }
     }
 }
@@ -131,8 +135,12 @@ impl VmView {
     /// Returns the disks that the VM's node last reported as missing.
     pub fn lost_disks(&self) -> Vec<Disk> {
         let volumes = Vec::from_iter(self.record.value.volumes.iter().map(|volume| volume.id));
-        let observed = self.current_observation().and_then(|observed| observed.disks.as_ref());
-        observed.map(|disks| disks.resolve_missing(&volumes)).unwrap_or_default()
+        let observed = self
+            .current_observation()
+            .and_then(|observed| observed.disks.as_ref());
+        observed
+            .map(|disks| disks.resolve_missing(&volumes))
+            .unwrap_or_default()
     }
 
     /// The node's messages about [`Self::lost_disks`].
@@ -160,7 +168,10 @@ pub fn vm_rewrite(before: &Stored<VmRecord>, after: &VmRecord) -> Result<WriteSe
         guards: vec![unchanged(&key, before.revision)],
         writes: vec![
             encode(&key, after)?,
-            encode(&keys::assign(&after.placement.node, after.id), &assignment_of(after))?,
+            encode(
+                &keys::assign(&after.placement.node, after.id),
+                &assignment_of(after),
+            )?,
         ],
     })
 }
@@ -256,7 +267,10 @@ impl Store {
         // Snapshots, clones and restores create a disk without starting the VM. Snapshots and clones leave a
         // required node feature as evidence. A restore leaves only a higher generation, which counts as
         // evidence if the node has no entry for the VM or the VM has nothing else to boot from.
-        let is_layered = vm.node_requirements.features.contains(crate::snapshot::SNAPSHOTS_FEATURE);
+        let is_layered = vm
+            .node_requirements
+            .features
+            .contains(crate::snapshot::SNAPSHOTS_FEATURE);
         let was_filled = !vm.snapshots.entries.is_empty()
             || ((is_layered || !is_journaled || (vm.image.is_none() && vm.cdroms.is_empty()))
                 && vm.hold.is_none()
@@ -293,7 +307,10 @@ mod tests {
             missing(format!("a layer from {volume} is gone"), Some(root_missing)),
             [Disk::VmFile]
         );
-        assert_eq!(missing("gone".to_owned(), Some(volume_missing)), [Disk::Volume(volume)]);
+        assert_eq!(
+            missing("gone".to_owned(), Some(volume_missing)),
+            [Disk::Volume(volume)]
+        );
         assert_eq!(
             missing(format!("volume {volume}: gone"), None),
             [Disk::Volume(volume)]

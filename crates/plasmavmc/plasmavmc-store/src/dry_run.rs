@@ -3,7 +3,7 @@
 use hearth_service::fail_points::FailPoints;
 use hearth_service::tasks::Tasks;
 use plasmavmc_client::agent::SnapshotReport;
-use plasmavmc_core::{Desired, ReconcilerOutcome, ReconcilerReport, ReportedAttachment, Phase};
+use plasmavmc_core::{Desired, Phase, ReconcilerOutcome, ReconcilerReport, ReportedAttachment};
 
 use crate::records::{ObservedRecord, VERSION, VmRecord, VolumeRecord};
 use crate::time::now_ms;
@@ -95,18 +95,22 @@ impl Store {
             accepted_at_ms: now_ms(),
             platform: None,
         };
-        let attached = vm.volumes.iter().filter(|volume| !volume.detaching).map(|volume| {
-            (
-                volume.id,
-                ReportedAttachment {
-                    epoch: volume.epoch,
-                    plugged: true,
-                    detach_refused: false,
-                    size_bytes: volume.size_bytes,
-                    error: None,
-                },
-            )
-        });
+        let attached = vm
+            .volumes
+            .iter()
+            .filter(|volume| !volume.detaching)
+            .map(|volume| {
+                (
+                    volume.id,
+                    ReportedAttachment {
+                        epoch: volume.epoch,
+                        plugged: true,
+                        detach_refused: false,
+                        size_bytes: volume.size_bytes,
+                        error: None,
+                    },
+                )
+            });
         let volumes = ReportedVolumes {
             is_complete: true,
             listed: attached.collect(),

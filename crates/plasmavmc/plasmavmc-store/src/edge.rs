@@ -111,7 +111,7 @@ pub struct Allocation {
     /// Whether the address is a node's own address.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "is_nodes")]
-pub is_node_address: bool,
+    pub is_node_address: bool,
 }
 
 /// The VM NIC that receives an address's traffic. If the NIC has since been deleted, the target is treated as
@@ -328,7 +328,9 @@ impl Store {
             .filter_map(|kv| keys::parse_last_segment(&kv.key))
             .collect();
         for kv in response_kvs(&outcome, 2) {
-            if let Some(node) = keys::parse_last_segment::<Name>(&kv.key).filter(|node| live_nodes.contains(node)) {
+            if let Some(node) =
+                keys::parse_last_segment::<Name>(&kv.key).filter(|node| live_nodes.contains(node))
+            {
                 snapshot.statuses.insert(node, decode(kv)?.value);
             }
         }

@@ -27,7 +27,7 @@ use crate::requests::WriteSet;
 use crate::time::now_ms;
 use crate::trash::TrashRecord;
 use crate::vm::{VmView, alloc_op};
-use crate::{Store, StoreError, Stored, decode, encode, keys, response_kvs, power, unchanged};
+use crate::{Store, StoreError, Stored, decode, encode, keys, power, response_kvs, unchanged};
 
 const GUARD_FORMAT: Format = Format::new("the guard record", guard::FORMAT);
 
@@ -88,7 +88,10 @@ impl VmRecord {
                 has_local_root && self.settings.deletion_protection,
                 "its local root disk has deletion protection",
             ),
-            (has_local_root && has_snapshots, "its local root disk has snapshots"),
+            (
+                has_local_root && has_snapshots,
+                "its local root disk has snapshots",
+            ),
             (
                 has_local_root && self.image.is_none(),
                 "its local root disk has no image to be recreated from",
@@ -158,20 +161,27 @@ impl Store {
         let outcome = self.txn("reading guards", Txn::new().then(reads)).await?;
         let mut guards: BTreeMap<Name, GuardView> = BTreeMap::new();
         for kv in response_kvs(&outcome, 0) {
-            let Some(node) = keys::parse_last_segment(&kv.key) else { continue };
+            let Some(node) = keys::parse_last_segment(&kv.key) else {
+                continue;
+            };
             // An unreadable record may contain a fence. It is reported as absent, so it is neither
             // overwritten nor used to justify a move.
             let fenced =
                 serde_json::from_slice(&kv.value).map(|record: GuardRecord| record.fenced_at_ms.is_some());
             let is_known_version = GUARD_FORMAT.check_json("", "version", &kv.value).is_ok();
             guards.entry(node).or_default().record =
-                fenced.ok().filter(|_| is_known_version).map(|fenced| ObservedGuardRecord {
-                    revision: kv.mod_revision,
-                    fenced,
-                });
+                fenced
+                    .ok()
+                    .filter(|_| is_known_version)
+                    .map(|fenced| ObservedGuardRecord {
+                        revision: kv.mod_revision,
+                        fenced,
+                    });
         }
         for kv in response_kvs(&outcome, 1) {
-            let Some(node) = keys::parse_last_segment(&kv.key) else { continue };
+            let Some(node) = keys::parse_last_segment(&kv.key) else {
+                continue;
+            };
             guards.entry(node).or_default().has_lease = true;
         }
         for kv in response_kvs(&outcome, 2) {
@@ -233,7 +243,9 @@ impl Store {
         let mut vms = Vec::new();
         for kv in &listing.kvs {
             let assign: Stored<AssignRecord> = decode(kv)?;
-            let Some(vm) = keys::parse_last_segment(&kv.key) else { continue };
+            let Some(vm) = keys::parse_last_segment(&kv.key) else {
+                continue;
+            };
             let view = self.vm(assign.value.project_id, vm).await?;
             vms.extend(view.filter(|view| view.record.value.placement.node == *node));
         }
@@ -243,7 +255,10 @@ impl Store {
     /// Moves a VM that is not migrating from its fenced node to another node, in a higher epoch. Returns
     /// false if the move is not possible yet or any of its inputs has changed.
     pub async fn move_vm(&self, failover: &FailoverMove<'_>) -> Result<bool, StoreError> {
-        let Some((_, mut change)) = self.prepare_failover(failover.vm, failover.to, failover.alloc, None).await? else {
+        let Some((_, mut change)) = self
+            .prepare_failover(failover.vm, failover.to, failover.alloc, None)
+            .await?
+        else {
             return Ok(false);
         };
         change.guards.extend([
@@ -319,7 +334,10 @@ impl Store {
         guards.extend(before.ha.then(|| Compare::exists(guard::lease_key(to.as_str()))));
         guards.extend([
             unchanged(&vm_key, vm.revision),
-            unchanged(&source_alloc_key, alloc.as_ref().map_or(0, |alloc| alloc.revision)),
+            unchanged(
+                &source_alloc_key,
+                alloc.as_ref().map_or(0, |alloc| alloc.revision),
+            ),
             Compare::exists(keys::session(to)),
             unchanged(&keys::node_info(to), target.info.revision),
             unchanged(&target_alloc_key, target.alloc.revision),

@@ -30,7 +30,11 @@ impl Store {
     pub async fn servers(&self) -> Result<Vec<SocketAddr>, StoreError> {
         let listing = self.client().list(keys::SERVERS).await;
         let listing = listing.map_err(while_doing("listing servers"))?;
-        Ok(listing.kvs.iter().filter_map(|kv| keys::parse_last_segment(&kv.key)).collect())
+        Ok(listing
+            .kvs
+            .iter()
+            .filter_map(|kv| keys::parse_last_segment(&kv.key))
+            .collect())
     }
 
     /// Records that the agent of `node` is connected to the server at `address`.

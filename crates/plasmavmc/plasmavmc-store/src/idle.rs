@@ -26,7 +26,9 @@ impl Store {
             return Some(false);
         }
         let is_stopped = observed.is_some_and(|observed| {
-            observed.phase == Phase::Stopped && observed.epoch == vm.placement.epoch && observed.generation >= vm.generation
+            observed.phase == Phase::Stopped
+                && observed.epoch == vm.placement.epoch
+                && observed.generation >= vm.generation
         });
         (is_stopped && vm.hold.is_none()).then_some(true)
     }

@@ -190,7 +190,10 @@ impl Store {
     }
 
     /// Returns a volume that is still to be created from the image, if there is one.
-    pub async fn find_volume_awaiting_image(&self, image: ImageId) -> Result<Option<VolumeRecord>, StoreError> {
+    pub async fn find_volume_awaiting_image(
+        &self,
+        image: ImageId,
+    ) -> Result<Option<VolumeRecord>, StoreError> {
         let listing = self.client().list(keys::VOLUMES).await;
         for kv in &listing.map_err(while_doing("listing volumes"))?.kvs {
             let record: Stored<VolumeRecord> = decode(kv)?;

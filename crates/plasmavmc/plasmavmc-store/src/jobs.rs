@@ -43,7 +43,7 @@ pub struct JobRecord {
     /// The requester. Empty if an older server wrote the record; the job's operation always has it.
     #[serde(default)]
     #[serde(rename = "who")]
-pub requested_by: String,
+    pub requested_by: String,
     pub vm: Option<VmId>,
     #[serde(default)]
     pub volumes: Vec<VolumeId>,
@@ -223,7 +223,11 @@ impl JobRecord {
             }
             _ => return None,
         };
-        Some(if self.committing { during_commit } else { before_commit })
+        Some(if self.committing {
+            during_commit
+        } else {
+            before_commit
+        })
     }
 
     /// Returns the job's operation in its initial, queued state. `subject` names the VM, volume, image, node
@@ -234,7 +238,9 @@ impl JobRecord {
             version: NEWEST_VERSION,
             id: self.id,
             kind: backup_kind.unwrap_or(OperationKind::Create),
-            display_kind: backup_kind.is_none().then(|| self.kind_and_permission().0.to_owned()),
+            display_kind: backup_kind
+                .is_none()
+                .then(|| self.kind_and_permission().0.to_owned()),
             project_id: self.project_id,
             vm: self.vm.unwrap_or_else(|| VmId::from_uuid(Uuid::nil())),
             vm_name: subject.clone(),
@@ -306,7 +312,9 @@ impl Jobs {
 
     /// Whether `job` already existed at `revision`.
     pub fn existed_at(&self, job: &JobRecord, revision: i64) -> bool {
-        let count = self.accepted_revisions.partition_point(|accepted| *accepted <= revision);
+        let count = self
+            .accepted_revisions
+            .partition_point(|accepted| *accepted <= revision);
         self.records().take(count).any(|other| other.id == job.id)
     }
 
@@ -326,7 +334,10 @@ impl Store {
         let prefixes = [BACKUP_JOBS, JOBS, OWNERS].map(|prefix| format!("{prefix}{project_suffix}"));
         let txn = Txn::new().then(prefixes.iter().map(Op::list));
         let outcome = self.txn("listing jobs", txn).await?;
-        let mut records: Vec<_> = response_kvs(&outcome, 0).iter().chain(response_kvs(&outcome, 1)).collect();
+        let mut records: Vec<_> = response_kvs(&outcome, 0)
+            .iter()
+            .chain(response_kvs(&outcome, 1))
+            .collect();
         records.sort_by_key(|kv| kv.create_revision);
         let none_added = |prefix| {
             Compare::create_revision(prefix)

@@ -7,11 +7,7 @@
 //! Invariants: each change is one transaction, guarded by the revisions of the records that were read to
 //! decide on it. When a transaction's outcome is unknown, the caller reads the records again.
 
-#![allow(
-    missing_docs,
-    missing_debug_implementations,
-    reason = "internal to plasmavmc-server"
-)]
+#![allow(missing_debug_implementations, reason = "internal to plasmavmc-server")]
 
 pub mod activity;
 pub mod background;

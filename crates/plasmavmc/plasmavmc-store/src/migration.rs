@@ -87,7 +87,11 @@ pub fn migration_eviction_record(vm: &VmRecord, epoch: u64) -> EvictedRecord {
 }
 
 /// Returns the writes that record `node` as the VM's location in each of its placement groups.
-pub fn group_membership_writes(vm: &VmRecord, basis: &PlacementInputs, node: &Name) -> Result<WriteSet, StoreError> {
+pub fn group_membership_writes(
+    vm: &VmRecord,
+    basis: &PlacementInputs,
+    node: &Name,
+) -> Result<WriteSet, StoreError> {
     let mut write_set = WriteSet::default();
     for (name, group) in &basis.groups {
         let key = keys::group(vm.project_id, name);
@@ -126,12 +130,16 @@ impl Store {
                 return Ok(Some(true));
             };
             let committed = match evaluate_migration_report(&migration.state, side, report) {
-                PassageVerdict::Unchanged if side == Side::Source && report.epoch == migration.state.epoch => {
-                    self.record_migration_progress(&view.record, &migration, report, now_ms).await?
+                PassageVerdict::Unchanged
+                    if side == Side::Source && report.epoch == migration.state.epoch =>
+                {
+                    self.record_migration_progress(&view.record, &migration, report, now_ms)
+                        .await?
                 }
                 PassageVerdict::Unchanged => true,
                 PassageVerdict::Reachable(address) => {
-                    self.record_migration_address(&view.record, address, now_ms).await?
+                    self.record_migration_address(&view.record, address, now_ms)
+                        .await?
                 }
                 PassageVerdict::Moved => self.complete_migration(&view.record, report, now_ms).await?,
                 PassageVerdict::Aborted(reason) => {
@@ -243,7 +251,11 @@ impl Store {
         let from = &before.placement.node;
         let to = &migration.to;
         let readiness_check = Txn::new().when(node_ready_conditions(to, before));
-        if !self.txn("looking whether a node is there", readiness_check).await?.succeeded {
+        if !self
+            .txn("looking whether a node is there", readiness_check)
+            .await?
+            .succeeded
+        {
             let reason = format!("node {to} became unreachable");
             return self.abort_migration(vm, &reason, None, now_ms).await;
         }
@@ -265,7 +277,9 @@ impl Store {
             return self.abort_migration(vm, reason, None, now_ms).await;
         };
         let open_operations = self.open_operations(before.project_id, before.operation).await?;
-        let is_tracked = open_operations.iter().any(|stored| stored.value.id == migration.operation);
+        let is_tracked = open_operations
+            .iter()
+            .any(|stored| stored.value.id == migration.operation);
         let operation = self.migration_operation_writes(before, &migration, |operation| {
             if let Some(goal) = &mut operation.migration {
                 goal.source_downtime_ms = report.downtime_ms;
@@ -353,7 +367,10 @@ impl Store {
             encode(&vm_key, &after)?,
             encode(&keys::assign(from, before.id), &power::assignment_of(&after))?,
             Op::delete(keys::assign(to, before.id)),
-            encode(&keys::evicted(to, before.id), &migration_eviction_record(before, migration.state.epoch))?,
+            encode(
+                &keys::evicted(to, before.id),
+                &migration_eviction_record(before, migration.state.epoch),
+            )?,
         ];
         for copy in &migration.volumes {
             writes.push(copy.clone().discard(to.as_str(), None)?);

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use chainfire_client::{Compare, Op, Txn};
 use hearth_types::ProjectId;
 
-use crate::records::{NetworksRecord, NetworkNumberRecord, VERSION};
+use crate::records::{NetworkNumberRecord, NetworksRecord, VERSION};
 use crate::requests::WriteSet;
 use crate::{Store, StoreError, Stored, decode, encode, keys, unchanged, while_doing};
 
@@ -54,7 +54,11 @@ impl Store {
     pub async fn network_numbers(&self) -> Result<BTreeSet<u16>, StoreError> {
         let listing = self.client().list(keys::NETWORK_NUMBERS).await;
         let listing = listing.map_err(while_doing("reading the networks' numbers"))?;
-        Ok(listing.kvs.iter().filter_map(|kv| keys::parse_last_segment(&kv.key)).collect())
+        Ok(listing
+            .kvs
+            .iter()
+            .filter_map(|kv| keys::parse_last_segment(&kv.key))
+            .collect())
     }
 
     /// Writes a project's networks. Returns false if the record changed since it was read or `guard` fails.

@@ -121,7 +121,11 @@ impl Store {
             let alloc_key = keys::node_alloc(&name);
             // Chainfire returns the pairs sorted by key.
             let index = node_kvs.binary_search_by(|kv| kv.key.as_ref().cmp(alloc_key.as_bytes()));
-            let alloc = index.ok().and_then(|index| node_kvs.get(index)).map(decode).transpose()?;
+            let alloc = index
+                .ok()
+                .and_then(|index| node_kvs.get(index))
+                .map(decode)
+                .transpose()?;
             nodes.push(NodeSnapshot {
                 alive: alive.contains(&name),
                 info: decode(kv)?,

@@ -2,7 +2,7 @@
 
 use chainfire_client::{Op, Txn};
 use hearth_types::{Name, ProjectId, VmId};
-use plasmavmc_core::{Publication, ReportError, Report, TrackedVm, accept};
+use plasmavmc_core::{Publication, Report, ReportError, TrackedVm, accept};
 
 use crate::records::{AssignRecord, ObservedRecord, VmRecord};
 use crate::vm::READ_BATCH;
@@ -49,7 +49,10 @@ impl Store {
             let Some((record, previous)) = self.vm_and_observed(assign.value.project_id, vm).await? else {
                 return Ok(Some(ObservationOutcome::NotAssigned));
             };
-            let verdict = accept(&tracked_state(&record.value, previous.as_ref()), &to_report(observation));
+            let verdict = accept(
+                &tracked_state(&record.value, previous.as_ref()),
+                &to_report(observation),
+            );
             let effects = match verdict {
                 Ok(effects) => effects,
                 Err(refused) => return Ok(Some(ObservationOutcome::Refused(refused))),
@@ -74,9 +77,14 @@ impl Store {
                     .await?
                     .then_some(ObservationOutcome::Released)
             } else {
-                self.store_observation(&record, previous.as_ref(), (observation, volumes), effects.publication)
-                    .await?
-                    .then_some(ObservationOutcome::Accepted)
+                self.store_observation(
+                    &record,
+                    previous.as_ref(),
+                    (observation, volumes),
+                    effects.publication,
+                )
+                .await?
+                .then_some(ObservationOutcome::Accepted)
             };
             Ok(outcome)
         })
@@ -90,7 +98,10 @@ impl Store {
         vm: &Stored<VmRecord>,
         observation: &ObservedRecord,
     ) -> Result<bool, StoreError> {
-        let running = observation.platform.as_ref().map(|platform| &platform.machine_type);
+        let running = observation
+            .platform
+            .as_ref()
+            .map(|platform| &platform.machine_type);
         if running.is_none() || running == vm.value.pinned_machine_type.as_ref() {
             return Ok(false);
         }
@@ -127,7 +138,9 @@ impl Store {
             Publication::Put => crate::update::publish(record)?,
             Publication::Delete => Op::delete(record.published_name().key()),
         };
-        let operation = self.advance_operations_writes(record, observation, observation.accepted_at_ms).await?;
+        let operation = self
+            .advance_operations_writes(record, observation, observation.accepted_at_ms)
+            .await?;
         let usage = self
             .meter_observation(record, previous.map(|previous| &previous.value), observation)
             .await?;
@@ -147,7 +160,9 @@ impl Store {
             .then(usage.writes);
         self.fail_points().reach("observe.heard").await;
         let changed_vm = Some((record.project_id, record.id));
-        let outcome = self.txn_with_vm_change("accepting an observation", txn, changed_vm).await?;
+        let outcome = self
+            .txn_with_vm_change("accepting an observation", txn, changed_vm)
+            .await?;
         self.fail_points().reach("observe.written").await;
         Ok(outcome.succeeded)
     }
@@ -236,7 +251,9 @@ fn tracked_state(vm: &VmRecord, observed: Option<&Stored<ObservedRecord>>) -> Tr
         epoch: vm.placement.epoch,
         generation: vm.generation,
         phase: observed.map(|observation| observation.phase).unwrap_or_default(),
-        reporter: observed.map(|observation| observation.reporter.clone()).unwrap_or_default(),
+        reporter: observed
+            .map(|observation| observation.reporter.clone())
+            .unwrap_or_default(),
         seq: observed.map_or(0, |observation| observation.seq),
     }
 }

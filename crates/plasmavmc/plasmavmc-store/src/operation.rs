@@ -7,8 +7,8 @@
 use chainfire_client::{Compare, Txn};
 use hearth_types::{Name, ProjectId, VmId, VolumeId};
 use plasmavmc_core::{
-    Desired, Goal, OperationKind, OperationState, Phase, Progress, VmObservation, Volume, VolumeGoal, progress,
-    volume_progress,
+    Desired, Goal, OperationKind, OperationState, Phase, Progress, VmObservation, Volume, VolumeGoal,
+    progress, volume_progress,
 };
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -40,13 +40,13 @@ pub struct OperationRecord {
     /// What users see instead of `kind`, for kinds that older servers could not read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "shown_as")]
-pub display_kind: Option<String>,
+    pub display_kind: Option<String>,
     pub project_id: ProjectId,
     pub vm: VmId,
     pub vm_name: Name,
     /// The principal that requested the operation.
     #[serde(rename = "who")]
-pub requested_by: String,
+    pub requested_by: String,
     pub goal: Goal,
     /// Set for an operation on a volume. `vm` is then the VM that the volume is attached to or detached from,
     /// if there is one.
@@ -55,7 +55,7 @@ pub requested_by: String,
     /// Set if the operation moves the VM to another node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "passage")]
-pub migration: Option<MigrationGoal>,
+    pub migration: Option<MigrationGoal>,
     /// Human-readable description of the progress or result.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
@@ -90,7 +90,7 @@ pub struct MigrationGoal {
     /// How long the guest had been paused on the source node at the handover.
     #[serde(default)]
     #[serde(rename = "stood_ms")]
-pub source_downtime_ms: u64,
+    pub source_downtime_ms: u64,
 }
 
 /// A step that an operation has reached, with its time.
@@ -161,7 +161,11 @@ impl OperationRecord {
 
     /// Returns the operation as updated by an observation from the VM's current epoch.
     pub fn after_observation(&self, vm: &VmRecord, observation: &ObservedRecord, now_ms: i64) -> Self {
-        if self.migration.as_ref().is_some_and(|target| observation.epoch < target.epoch) {
+        if self
+            .migration
+            .as_ref()
+            .is_some_and(|target| observation.epoch < target.epoch)
+        {
             // The observation comes from the source node, so it says nothing about the migration's goal.
             return self.clone();
         }
@@ -266,12 +270,18 @@ impl Store {
         observation: &ObservedRecord,
         now_ms: i64,
     ) -> Result<WriteSet, StoreError> {
-        self.open_operation_updates(vm.project_id, vm.operation, |open| open.after_observation(vm, observation, now_ms))
-            .await
+        self.open_operation_updates(vm.project_id, vm.operation, |open| {
+            open.after_observation(vm, observation, now_ms)
+        })
+        .await
     }
 
     /// Returns the writes that complete the VM's open operations, for the transaction that releases the VM.
-    pub(crate) async fn complete_operations_writes(&self, vm: &VmRecord, now_ms: i64) -> Result<WriteSet, StoreError> {
+    pub(crate) async fn complete_operations_writes(
+        &self,
+        vm: &VmRecord,
+        now_ms: i64,
+    ) -> Result<WriteSet, StoreError> {
         self.open_operation_updates(vm.project_id, vm.operation, |open| open.clone().end(None, now_ms))
             .await
     }
@@ -346,7 +356,10 @@ impl Store {
                 && operation.value.is_open()
                 && now_ms - operation.value.created_at_ms >= SETTLE_AFTER_MS
             {
-                settled += u64::from(self.settle_operation(&operation, leader, now_ms, limit_ms).await?);
+                settled += u64::from(
+                    self.settle_operation(&operation, leader, now_ms, limit_ms)
+                        .await?,
+                );
             }
         }
         Ok(settled)
@@ -389,7 +402,10 @@ impl Store {
                 }
                 let observation = view.observed.as_ref().map(|observation| &observation.value);
                 let observation = observation.filter(|observation| observation.epoch == vm.placement.epoch);
-                let next = observation.map_or_else(|| operation.clone(), |observation| operation.after_observation(vm, observation, now_ms));
+                let next = observation.map_or_else(
+                    || operation.clone(),
+                    |observation| operation.after_observation(vm, observation, now_ms),
+                );
                 let has_newer_operation = vm.operation.is_none_or(|last| last.id != operation.id);
                 if next.is_open()
                     && has_newer_operation
@@ -435,7 +451,10 @@ pub fn create_operation_writes(operation: &OperationRecord) -> Result<WriteSet, 
 }
 
 /// Returns the guarded write that replaces `before` with `after_observation`. It is empty if they are equal.
-pub fn replace_operation_writes(before: &Stored<OperationRecord>, after: &OperationRecord) -> Result<WriteSet, StoreError> {
+pub fn replace_operation_writes(
+    before: &Stored<OperationRecord>,
+    after: &OperationRecord,
+) -> Result<WriteSet, StoreError> {
     if before.value == *after {
         return Ok(WriteSet::default());
     }

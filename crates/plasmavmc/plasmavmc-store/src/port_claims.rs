@@ -149,7 +149,9 @@ impl Store {
             if let Some(requested) = after.get(key) {
                 claim = merge_claim(claim, requested);
                 if claim.is_none() {
-                    return Ok(Err(AddressInUse(keys::parse_last_segment(key.as_bytes()).unwrap_or_default())));
+                    return Ok(Err(AddressInUse(
+                        keys::parse_last_segment(key.as_bytes()).unwrap_or_default(),
+                    )));
                 }
             }
             write_set.writes.push(match &claim {
@@ -234,7 +236,11 @@ mod tests {
             (&virtual_ip, claim(1, 2, None)),
             (&virtual_ip, claim(2, 2, Some("web"))),
         ] {
-            assert_eq!(merge_claim(Some(held.clone()), &requested), None, "{held:?} {requested:?}");
+            assert_eq!(
+                merge_claim(Some(held.clone()), &requested),
+                None,
+                "{held:?} {requested:?}"
+            );
         }
         let peer = claim(1, 2, Some("db"));
         let shared = merge_claim(Some(virtual_ip.clone()), &peer).unwrap();

@@ -11,7 +11,9 @@ use plasmavmc_core::DEFAULT_GROUP;
 use crate::records::ImageRecord;
 use crate::requests::WriteSet;
 use crate::trash::TrashItemState;
-use crate::{Store, StoreError, backups, bridge, edge, encode, keys, response_kvs, retry, snapshot, unchanged};
+use crate::{
+    Store, StoreError, backups, bridge, edge, encode, keys, response_kvs, retry, snapshot, unchanged,
+};
 
 /// Key prefixes of the resources that block a project's deletion. The project's ID follows each prefix.
 const RESOURCE_PREFIXES: [&str; 7] = [
@@ -63,10 +65,15 @@ impl Store {
     #[hearth_service::boxed]
     pub async fn owners(&self) -> Result<BTreeSet<ProjectId>, StoreError> {
         let outcome = self
-            .txn("listing projects", Txn::new().then(RESOURCE_PREFIXES.map(Op::list_keys)))
+            .txn(
+                "listing projects",
+                Txn::new().then(RESOURCE_PREFIXES.map(Op::list_keys)),
+            )
             .await?;
         let kvs = (0..RESOURCE_PREFIXES.len()).flat_map(|index| response_kvs(&outcome, index));
-        Ok(kvs.filter_map(|kv| owning_project(&kv.key, &RESOURCE_PREFIXES)).collect())
+        Ok(kvs
+            .filter_map(|kv| owning_project(&kv.key, &RESOURCE_PREFIXES))
+            .collect())
     }
 
     pub async fn images_of(&self, project: ProjectId) -> Result<Vec<ImageRecord>, StoreError> {
@@ -106,10 +113,18 @@ impl Store {
         let mut usage = BTreeMap::new();
         for (kind, used, limit) in [
             (Kind::Vms, u64::from(used.vms), project_limits.vms.map(u64::from)),
-            (Kind::Vcpus, used.vcpus.into(), project_limits.vcpus.map(u64::from)),
+            (
+                Kind::Vcpus,
+                used.vcpus.into(),
+                project_limits.vcpus.map(u64::from),
+            ),
             (Kind::MemoryBytes, used.memory_bytes, project_limits.memory_bytes),
             (Kind::DiskBytes, used.disk_bytes, project_limits.disk_bytes),
-            (Kind::Volumes, used.volumes.into(), project_limits.volumes.map(u64::from)),
+            (
+                Kind::Volumes,
+                used.volumes.into(),
+                project_limits.volumes.map(u64::from),
+            ),
             (Kind::VolumeBytes, used.volume_bytes, project_limits.volume_bytes),
             (
                 Kind::FloatingIps,
@@ -179,7 +194,11 @@ impl Store {
             for item in self.trash(Some(project)).await? {
                 if item.value.state == TrashItemState::Retained
                     && !self
-                        .commit(DOING, self.set_trash_state_writes(&item, TrashItemState::Purging).await?)
+                        .commit(
+                            DOING,
+                            self.set_trash_state_writes(&item, TrashItemState::Purging)
+                                .await?,
+                        )
                         .await?
                 {
                     return Ok(None);

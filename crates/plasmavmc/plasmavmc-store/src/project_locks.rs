@@ -81,14 +81,21 @@ mod tests {
     async fn locks_are_exclusive_per_project_and_limited_globally() {
         let project_locks = ProjectLocks::default();
         let project = |n| ProjectId::from_uuid(uuid::Uuid::from_u128(n));
-        let acquire_with_timeout = |n| tokio::time::timeout(Duration::from_millis(50), project_locks.acquire(project(n)));
+        let acquire_with_timeout =
+            |n| tokio::time::timeout(Duration::from_millis(50), project_locks.acquire(project(n)));
         let first = project_locks.acquire(project(0)).await.unwrap();
-        assert!(acquire_with_timeout(0).await.is_err(), "one project was locked twice");
+        assert!(
+            acquire_with_timeout(0).await.is_err(),
+            "one project was locked twice"
+        );
         let mut others = Vec::new();
         for n in 1..MAX_CONCURRENT_LOCKS as u128 {
             others.push(project_locks.acquire(project(n)).await.unwrap());
         }
-        assert!(acquire_with_timeout(99).await.is_err(), "the global limit was exceeded");
+        assert!(
+            acquire_with_timeout(99).await.is_err(),
+            "the global limit was exceeded"
+        );
         drop(first);
         assert!(acquire_with_timeout(0).await.is_ok());
         for n in 0..3 * MAX_CACHED_PROJECTS as u128 {

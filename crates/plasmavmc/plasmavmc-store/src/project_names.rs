@@ -142,12 +142,9 @@ impl Store {
                 );
             }
             if is_stale {
-                writes.extend(
-                    old.value
-                        .allocations()
-                        .iter()
-                        .map(|(name, allocation)| delete_if_equal(&name.key(), published_value(allocation.address))),
-                );
+                writes.extend(old.value.allocations().iter().map(|(name, allocation)| {
+                    delete_if_equal(&name.key(), published_value(allocation.address))
+                }));
                 // The record is written last, because its new name marks the project as synchronized.
                 writes.push(encode(&key, &new)?);
             }

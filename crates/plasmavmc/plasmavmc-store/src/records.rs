@@ -10,8 +10,8 @@ use plasmavmc_client::images::ImageName;
 use plasmavmc_client::settings::VmSettings;
 use plasmavmc_client::types::{ImageFormat, RestartPolicy};
 use plasmavmc_core::{
-    Cell, Desired, Group, GroupRule, Hypervisor, Migration, Network, NetworkMode, Phase, Quota, CounterReading,
-    Resources, SecurityRule, Side, StorageClass, Usage, Volume, next_epoch,
+    Cell, CounterReading, Desired, Group, GroupRule, Hypervisor, Migration, Network, NetworkMode, Phase,
+    Quota, Resources, SecurityRule, Side, StorageClass, Usage, Volume, next_epoch,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -123,7 +123,7 @@ pub struct VmRecord {
     #[serde(default)]
     pub power_generation: u64,
     #[serde(rename = "placed")]
-pub placement: VmPlacement,
+    pub placement: VmPlacement,
     pub created_at_ms: i64,
     /// The idempotency key with which an older server created the VM. It is released together with the VM.
     pub idempotency_key: Option<String>,
@@ -132,7 +132,7 @@ pub placement: VmPlacement,
     pub operation: Option<OperationRef>,
     #[serde(default)]
     #[serde(rename = "wishes")]
-pub node_requirements: VmNodeRequirements,
+    pub node_requirements: VmNodeRequirements,
     /// The placement groups that the VM belongs to.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub groups: BTreeSet<Name>,
@@ -171,7 +171,7 @@ pub node_requirements: VmNodeRequirements,
     /// Epoch of the last aborted migration, or 0 if there was none.
     #[serde(default)]
     #[serde(rename = "spent_epoch")]
-pub aborted_epoch: u64,
+    pub aborted_epoch: u64,
     #[serde(default, skip_serializing_if = "Snapshots::is_empty")]
     pub snapshots: Snapshots,
     #[serde(default, skip_serializing_if = "DiskState::is_default")]
@@ -200,7 +200,7 @@ pub struct MigrationRecord {
     /// The ID of the migration's operation.
     pub operation: Uuid,
     #[serde(rename = "way")]
-pub state: Migration,
+    pub state: Migration,
     /// The VM is stopped, and its files are copied.
     #[serde(default, skip_serializing_if = "is_false")]
     pub offline: bool,
@@ -224,7 +224,10 @@ impl VmRecord {
         if self.placement.node == *node {
             return Some(Side::Source);
         }
-        let is_target = self.migration.as_ref().is_some_and(|migration| migration.to == *node);
+        let is_target = self
+            .migration
+            .as_ref()
+            .is_some_and(|migration| migration.to == *node);
         is_target.then_some(Side::Target)
     }
 
@@ -250,7 +253,7 @@ pub struct VmVolume {
     pub epoch: u64,
     /// The VM's generation in which the volume's attachment or detachment was last requested.
     #[serde(rename = "since")]
-pub since_generation: u64,
+    pub since_generation: u64,
     pub class: StorageClass,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
@@ -269,14 +272,14 @@ pub since_generation: u64,
     /// The volume is being detached.
     #[serde(default, skip_serializing_if = "is_false")]
     #[serde(rename = "leaving")]
-pub detaching: bool,
+    pub detaching: bool,
     /// The VM boots from this volume.
     #[serde(default, skip_serializing_if = "is_false")]
     pub boot: bool,
     /// The volume is the VM's root disk and is deleted with the VM.
     #[serde(default, skip_serializing_if = "is_false")]
     #[serde(rename = "own")]
-pub is_root_disk: bool,
+    pub is_root_disk: bool,
 }
 
 /// The stored record of a volume.
@@ -400,7 +403,7 @@ pub struct ObservedRecord {
     /// How long the guest was paused on this node after migrating here.
     #[serde(default)]
     #[serde(rename = "stood_ms")]
-pub downtime_ms: u64,
+    pub downtime_ms: u64,
     /// The usage counters of the VM's latest hypervisor process.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub meter: Option<CounterReading>,
@@ -500,7 +503,7 @@ pub struct NodeRecord {
     /// Labels set by administrators. They override those reported by the agent.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     #[serde(rename = "own_labels")]
-pub admin_labels: Labels,
+    pub admin_labels: Labels,
     #[serde(default)]
     pub architecture: String,
     /// Empty for an agent that predates support for several hypervisors. Such an agent runs QEMU.

@@ -28,7 +28,7 @@ pub struct RequestRecord {
     pub sha256: String,
     /// The response body.
     #[serde(rename = "answer")]
-pub response: serde_json::Value,
+    pub response: serde_json::Value,
     /// When the request was executed, by the clock of the server that executed it.
     pub at_ms: i64,
 }
@@ -153,7 +153,8 @@ impl Store {
 /// records.
 fn keys_to_delete(mut ended: Vec<(i64, Vec<u8>)>, retention: Retention, now_ms: i64) -> Vec<Vec<u8>> {
     ended.sort_unstable();
-    let (old, unexpired) = ended.split_at(ended.partition_point(|(ended_at_ms, _)| now_ms - ended_at_ms >= retention.max_age_ms));
+    let (old, unexpired) = ended
+        .split_at(ended.partition_point(|(ended_at_ms, _)| now_ms - ended_at_ms >= retention.max_age_ms));
     let mut counts: BTreeMap<&[u8], usize> = BTreeMap::new();
     let mut ranked = Vec::new();
     for (ended_at_ms, key) in unexpired.iter().rev() {

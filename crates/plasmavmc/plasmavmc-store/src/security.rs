@@ -14,7 +14,7 @@ use plasmavmc_core::{DEFAULT_GROUP, default_rules};
 use crate::quota::{no_quota, quota_op};
 use crate::records::{ClaimRecord, QuotaRecord, SecurityGroupRecord, VERSION, VmRecord};
 use crate::requests::WriteSet;
-use crate::{Store, StoreError, Stored, decode, encode, keys, response_kvs, power, unchanged, while_doing};
+use crate::{Store, StoreError, Stored, decode, encode, keys, power, response_kvs, unchanged, while_doing};
 
 /// Feature reported by an agent that enforces security groups.
 pub const SECURITY_GROUPS: &str = "security_groups";

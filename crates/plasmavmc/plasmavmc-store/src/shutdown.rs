@@ -76,7 +76,12 @@ impl Store {
     }
 
     /// Removes the mark of a node whose agent is connected, unless its shutdown may still follow.
-    pub async fn clear_shutdown_mark(&self, node: &Name, agent_incarnation: &str, now_ms: i64) -> Result<(), StoreError> {
+    pub async fn clear_shutdown_mark(
+        &self,
+        node: &Name,
+        agent_incarnation: &str,
+        now_ms: i64,
+    ) -> Result<(), StoreError> {
         self.change_marks(&|marks| {
             let is_obsolete = marks.get(node).is_some_and(|mark| match mark {
                 Mark::Announced { incarnation } => incarnation != agent_incarnation,

@@ -116,7 +116,8 @@ impl Snapshots {
     /// failed.
     fn apply_report(&mut self, report: &SnapshotReport) -> Vec<(Uuid, Option<String>)> {
         let mut ended = Vec::new();
-        let truncate_error = |error: &str| (!error.is_empty()).then(|| error.chars().take(MAX_REASON_CHARS).collect());
+        let truncate_error =
+            |error: &str| (!error.is_empty()).then(|| error.chars().take(MAX_REASON_CHARS).collect());
         self.entries.retain_mut(|entry| {
             let id = entry.id.to_string();
             let Some(reported) = report.snapshots.iter().find(|reported| reported.id == id) else {
@@ -157,7 +158,9 @@ impl Snapshots {
         {
             // Only a failed rollback ends the operation here. After a successful one, it ends when the VM
             // runs again.
-            ended.extend(truncate_error(&report.rollback_error).map(|error| (rollback.operation, Some(error))));
+            ended.extend(
+                truncate_error(&report.rollback_error).map(|error| (rollback.operation, Some(error))),
+            );
         }
         ended
     }
@@ -218,7 +221,10 @@ impl Store {
                     .await?
                     .filter(|open| open.value.is_open())
                 {
-                    write_set = write_set.and(replace_operation_writes(&open, &open.value.clone().end(error, now_ms))?);
+                    write_set = write_set.and(replace_operation_writes(
+                        &open,
+                        &open.value.clone().end(error, now_ms),
+                    )?);
                 }
             }
             if let Some(rollback) = old.snapshots.rollback
@@ -274,7 +280,11 @@ impl Store {
 
     /// Returns the writes that delete the records of the snapshots that `after` no longer has, and release
     /// their quota.
-    async fn release_snapshots_writes(&self, before: &VmRecord, after: &VmRecord) -> Result<WriteSet, StoreError> {
+    async fn release_snapshots_writes(
+        &self,
+        before: &VmRecord,
+        after: &VmRecord,
+    ) -> Result<WriteSet, StoreError> {
         let remains = |id| after.snapshots.entries.iter().any(|entry| entry.id == id);
         let removed: Vec<_> = before
             .snapshots

@@ -41,6 +41,7 @@ impl StateCause {
 
 impl ObservedRecord {
     pub fn state_cause(&self) -> StateCause {
-        self.cause.unwrap_or_else(|| StateCause::from_reason(&self.reason))
+        self.cause
+            .unwrap_or_else(|| StateCause::from_reason(&self.reason))
     }
 }

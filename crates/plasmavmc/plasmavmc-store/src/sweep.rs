@@ -73,8 +73,13 @@ impl Store {
             let Some((_, alloc)) = snapshot.allocs.iter().find(|(other, _)| *other == key) else {
                 return Ok(Some(()));
             };
-            let trimmed =
-                self.trim_volume_claims(&key, alloc, &snapshot.volumes, snapshot.incoming_claims(&key), None);
+            let trimmed = self.trim_volume_claims(
+                &key,
+                alloc,
+                &snapshot.volumes,
+                snapshot.incoming_claims(&key),
+                None,
+            );
             Ok(trimmed.await?.map(drop))
         })
         .await
@@ -112,13 +117,17 @@ impl Store {
         }
         let mut assigned = BTreeMap::new();
         for kv in list(keys::ASSIGN).await? {
-            let Some(vm) = keys::parse_last_segment(&kv.key) else { continue };
+            let Some(vm) = keys::parse_last_segment(&kv.key) else {
+                continue;
+            };
             assigned.insert(kv.key_text().into_owned(), decode(&kv)?);
             vm_keys.push((kv, vm));
         }
         let mut observed = BTreeMap::new();
         for kv in list(keys::OBSERVED).await? {
-            let Some(vm) = keys::parse_last_segment(&kv.key) else { continue };
+            let Some(vm) = keys::parse_last_segment(&kv.key) else {
+                continue;
+            };
             observed.insert(vm, decode(&kv)?);
             vm_keys.push((kv, vm));
         }
@@ -126,7 +135,8 @@ impl Store {
         for kv in list(keys::NODES).await? {
             if node::node_name_from_key(&kv.key, "/alloc").is_some() {
                 allocs.push((kv.key_text().into_owned(), decode(&kv)?));
-            } else if let Some(key) = node::node_name_from_key(&kv.key, "/info").map(|name| keys::node_alloc(&name))
+            } else if let Some(key) =
+                node::node_name_from_key(&kv.key, "/info").map(|name| keys::node_alloc(&name))
                 && allocs.last().is_none_or(|(last, _)| *last != key)
             {
                 // Include nodes without an alloc record, because they may be missing replica claims.
@@ -177,7 +187,12 @@ impl Store {
     }
 
     /// Runs one sweep. This is idempotent and safe to interrupt at any point.
-    pub async fn sweep(&self, leader: &Compare, now_ms: i64, stuck_ms: i64) -> Result<SweepStats, StoreError> {
+    pub async fn sweep(
+        &self,
+        leader: &Compare,
+        now_ms: i64,
+        stuck_ms: i64,
+    ) -> Result<SweepStats, StoreError> {
         // Check for a restore of Chainfire first, while the sessions from the backup still exist.
         self.cluster(None).await?;
         let snapshot = self.sweep_snapshot().await?;
@@ -198,7 +213,8 @@ impl Store {
                 step @ (Step::AwaitNode | Step::Settled | Step::Lost) => {
                     let needs_node_action =
                         step == Step::AwaitNode || (step == Step::Settled && snapshot.is_behind(&vm.value));
-                    let is_overdue = needs_node_action && snapshot.is_report_overdue(&vm.value, now_ms, stuck_ms);
+                    let is_overdue =
+                        needs_node_action && snapshot.is_report_overdue(&vm.value, now_ms, stuck_ms);
                     let committed = self
                         .repair_assignment(&snapshot, vm, leader, is_overdue.then_some(now_ms))
                         .await?;
@@ -293,13 +309,19 @@ impl Store {
     async fn sweep_idle(&self, snapshot: &SweepSnapshot) -> Result<(), StoreError> {
         let mut allocs = BTreeMap::from_iter(snapshot.allocs.iter().cloned());
         for vm in &snapshot.vms {
-            let observed = snapshot.observed.get(&vm.value.id).map(|observed| &observed.value);
+            let observed = snapshot
+                .observed
+                .get(&vm.value.id)
+                .map(|observed| &observed.value);
             if let Some(idle) = self.should_idle(&vm.value, observed)
                 && let Some(claims) = allocs.get_mut(&keys::node_alloc(&vm.value.placement.node))
                 && claims.value.alloc.set_idle(vm.value.id, idle)
             {
-                self.commit("updating a VM's claim", self.idle_claim_writes(vm, observed).await?)
-                    .await?;
+                self.commit(
+                    "updating a VM's claim",
+                    self.idle_claim_writes(vm, observed).await?,
+                )
+                .await?;
             }
         }
         Ok(())
@@ -460,7 +482,8 @@ impl SweepSnapshot {
         self.observed.get(&vm.id).is_none_or(|observed| {
             let observed = &observed.value;
             let should_run = vm.desired == Desired::Running;
-            observed.generation < vm.generation || (should_run && (observed.paused != vm.paused || observed.resets < vm.resets))
+            observed.generation < vm.generation
+                || (should_run && (observed.paused != vm.paused || observed.resets < vm.resets))
         })
     }
 

@@ -23,7 +23,7 @@ use crate::{Store, StoreError, Stored, encode, keys, unchanged};
 pub struct UpdateState {
     /// The resources that the VM is charged for, while they exceed its `resources`.
     #[serde(rename = "held")]
-pub charged: Option<Resources>,
+    pub charged: Option<Resources>,
     /// `ha` was turned on, and the node has not confirmed it yet.
     pub ha_unconfirmed: bool,
     /// How often the SSH keys or the user data have changed. This is part of cloud-init's instance ID.
@@ -166,8 +166,9 @@ impl VmView {
         } else {
             vm.power_generation
         };
-        self.current_observation()
-            .is_some_and(|observation| observation.phase == Phase::Stopped && observation.generation >= generation)
+        self.current_observation().is_some_and(|observation| {
+            observation.phase == Phase::Stopped && observation.generation >= generation
+        })
     }
 
     /// Whether no guest runs and none will start without a further request.
@@ -226,7 +227,9 @@ impl Store {
         for node in &mut charges.nodes {
             node.alloc.value.alloc.resize(before.id, after.claim());
         }
-        let usage = self.meter_change(before, &after, observation.accepted_at_ms).await?;
+        let usage = self
+            .meter_change(before, &after, observation.accepted_at_ms)
+            .await?;
         let write_set = charges.write_set(before)?.and(usage);
         let key = keys::vm(before.project_id, before.id);
         let txn = Txn::new()
@@ -261,7 +264,10 @@ pub fn rename_vm_writes(before: &VmView, after: &VmRecord) -> Result<WriteSet, S
     if before.phase() == Phase::Running {
         writes.push(publish(after)?);
     }
-    let observed_revision = before.observed.as_ref().map_or(0, |observation| observation.revision);
+    let observed_revision = before
+        .observed
+        .as_ref()
+        .map_or(0, |observation| observation.revision);
     Ok(WriteSet {
         guards: vec![
             Compare::absent(&key),

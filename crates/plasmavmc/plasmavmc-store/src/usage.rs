@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use hearth_types::{Name, ProjectId, VmId};
-use plasmavmc_core::{Account, Phase, CounterReading, Resources, MonthlyUsage};
+use plasmavmc_core::{Account, CounterReading, MonthlyUsage, Phase, Resources};
 use serde::{Deserialize, Serialize};
 
 use crate::records::{ObservedRecord, Record, VERSION, VmRecord, base_version, newest_version};
@@ -29,11 +29,11 @@ pub struct UsageRecord {
     /// The monthly usage accumulated at each of the VM's earlier sizes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "earlier")]
-pub earlier_sizes: Vec<(Resources, BTreeMap<String, MonthlyUsage>)>,
+    pub earlier_sizes: Vec<(Resources, BTreeMap<String, MonthlyUsage>)>,
     /// When the VM was deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "gone_at_ms")]
-pub deleted_at_ms: Option<i64>,
+    pub deleted_at_ms: Option<i64>,
     /// For a deleted VM: the first epoch that no node has seen. A restore from the trash uses it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     next_epoch: Option<u64>,
@@ -76,7 +76,8 @@ impl Store {
         let same_meter = before.and_then(|before| before.meter) == observation.meter;
         // A stopped VM also reports `Stopping` while it is deleted.
         let was_on = before.is_some_and(is_powered_on);
-        let is_on_now = is_powered_on(observation) && (was_on || vm.desired != plasmavmc_core::Desired::Deleted);
+        let is_on_now =
+            is_powered_on(observation) && (was_on || vm.desired != plasmavmc_core::Desired::Deleted);
         if was_on == is_on_now && same_meter {
             return Ok(WriteSet::default());
         }

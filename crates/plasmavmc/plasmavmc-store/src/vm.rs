@@ -6,14 +6,14 @@ use std::net::Ipv4Addr;
 use chainfire_client::wire::etcdserverpb::RangeRequest;
 use chainfire_client::{Compare, KeyValue, Op, Txn, TxnOutcome, prefix_end};
 use hearth_types::{Name, ProjectId, VmId};
-use plasmavmc_core::{Phase, CounterReading, Usage};
+use plasmavmc_core::{CounterReading, Phase, Usage};
 
 use crate::node::NodeSnapshot;
 use crate::quota::{PlacementInputs, quota_op};
 use crate::records::{AllocRecord, ClaimRecord, ObservedRecord, QuotaRecord, VERSION, VmRecord};
 use crate::requests::WriteSet;
 use crate::security::{claim_address, groups_exist_guards};
-use crate::{Store, StoreError, Stored, decode, encode, keys, response_kvs, power, unchanged, while_doing};
+use crate::{Store, StoreError, Stored, decode, encode, keys, power, response_kvs, unchanged, while_doing};
 
 /// Maximum number of records read in one transaction (etcd allows 128 operations).
 pub(crate) const READ_BATCH: usize = 100;
@@ -215,7 +215,11 @@ impl Store {
             .range(range)
             .await
             .map_err(while_doing("listing addresses"))?;
-        Ok(listing.kvs.iter().filter_map(|kv| keys::parse_last_segment(&kv.key)).collect())
+        Ok(listing
+            .kvs
+            .iter()
+            .filter_map(|kv| keys::parse_last_segment(&kv.key))
+            .collect())
     }
 
     /// Deletes a VM and releases its claims in one transaction. `meter` is the last reading of the guest's
@@ -266,7 +270,11 @@ impl Store {
         used.volume_bytes = used.volume_bytes.saturating_sub(record.snapshots.size_bytes());
         if let Some(item) = self.trash_vm_op(record).await? {
             writes.extend([item, Op::put(crate::trash::SYNC_SIGNAL, "")]);
-        } else if record.node_requirements.features.contains(crate::snapshot::SNAPSHOTS_FEATURE) {
+        } else if record
+            .node_requirements
+            .features
+            .contains(crate::snapshot::SNAPSHOTS_FEATURE)
+        {
             writes.push(Op::delete_prefix(crate::snapshot::keys_of(
                 record.project_id,
                 record.id,

@@ -10,7 +10,7 @@ use crate::node::NodeSnapshot;
 use crate::quota::PlacementInputs;
 use crate::records::VmRecord;
 use crate::requests::WriteSet;
-use crate::vm::{placement_guards, placement_writes, node_claim, node_keys, new_vm_writes};
+use crate::vm::{new_vm_writes, node_claim, node_keys, placement_guards, placement_writes};
 use crate::{Store, StoreError, keys};
 
 /// Maximum number of comparisons, writes or reads that one VM adds to a transaction, not counting its

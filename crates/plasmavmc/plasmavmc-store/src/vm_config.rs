@@ -43,7 +43,10 @@ impl VmRecord {
             user_data: self.user_data.clone(),
             labels: self.labels.clone(),
             node_selector: self.node_requirements.node_selector.clone(),
-            network_mode: self.node_requirements.network_mode.map(|mode| mode.as_str().to_owned()),
+            network_mode: self
+                .node_requirements
+                .network_mode
+                .map(|mode| mode.as_str().to_owned()),
             hypervisor: self.hypervisor.as_str().to_owned(),
             architecture: self.node_requirements.architecture.clone(),
             features: self.node_requirements.features.iter().cloned().collect(),

@@ -9,7 +9,10 @@ use std::collections::BTreeMap;
 use chainfire_client::{Compare, KeyValue, Op, Txn};
 use hearth_types::{Name, ProjectId, VmId, VolumeId};
 use plasmavmc_core::storage::Location;
-use plasmavmc_core::{Holder, ReconcilerReport, ReportedAttachment, VolumeTransition, Phase, Usage, AttachmentObservation, VolumeGoal};
+use plasmavmc_core::{
+    AttachmentObservation, Holder, Phase, ReconcilerReport, ReportedAttachment, Usage, VolumeGoal,
+    VolumeTransition,
+};
 
 use crate::operation::{OperationRecord, replace_operation_writes};
 use crate::quota::{no_quota, quota_op};
@@ -66,7 +69,9 @@ impl VolumeWrite<'_> {
         if self.before.is_none() {
             let name = keys::volume_name(project, &self.after.name);
             write_set.guards.push(Compare::absent(&name));
-            write_set.writes.push(encode(&name, &volume_name_claim(self.after))?);
+            write_set
+                .writes
+                .push(encode(&name, &volume_name_claim(self.after))?);
         }
         write_set.writes.extend(work_writes(
             self.before.map(|before| &before.value),
@@ -154,7 +159,8 @@ fn work_writes(before: Option<&VolumeRecord>, after: Option<&VolumeRecord>) -> R
     }
     let has_changed = |current: &VolumeRecord| {
         before.is_none_or(|before| {
-            (before.volume.epoch, before.volume.generation) != (current.volume.epoch, current.volume.generation)
+            (before.volume.epoch, before.volume.generation)
+                != (current.volume.epoch, current.volume.generation)
         })
     };
     if let (Some((node, id)), Some(after)) = (new, after.filter(|after| has_changed(after))) {
@@ -286,7 +292,11 @@ impl Store {
                         // The guest did not release the volume, so it stays attached.
                         needs_new_generation = true;
                     }
-                    for attachment in after.volumes.iter_mut().filter(|attachment| attachment.id == next.id) {
+                    for attachment in after
+                        .volumes
+                        .iter_mut()
+                        .filter(|attachment| attachment.id == next.id)
+                    {
                         let boot = attachment.boot;
                         let is_root_disk = attachment.is_root_disk;
                         *attachment = next.to_vm_volume(attachment.since_generation, *leaving);
@@ -300,11 +310,15 @@ impl Store {
                         .iter()
                         .filter(|attachment| !attachment.boot)
                         .position(|attachment| attachment.id == next.id);
-                    needs_new_generation |= index.is_some_and(|index| after.settings.remove_volume_bus(index));
+                    needs_new_generation |=
+                        index.is_some_and(|index| after.settings.remove_volume_bus(index));
                     after.volumes.retain(|attachment| attachment.id != next.id);
                 }
             }
-            write_set = write_set.and(self.replace_volume_writes(&stored, &next, observation.accepted_at_ms).await?);
+            write_set = write_set.and(
+                self.replace_volume_writes(&stored, &next, observation.accepted_at_ms)
+                    .await?,
+            );
         }
         if after != *vm {
             after.generation += u64::from(needs_new_generation);
@@ -324,7 +338,11 @@ impl Store {
 
     /// Returns the volume writes for the transaction that releases a VM. Its volumes are detached, and its
     /// root volume is deleted unless it is protected.
-    pub(crate) async fn release_volumes_writes(&self, vm: &VmRecord, now_ms: i64) -> Result<WriteSet, StoreError> {
+    pub(crate) async fn release_volumes_writes(
+        &self,
+        vm: &VmRecord,
+        now_ms: i64,
+    ) -> Result<WriteSet, StoreError> {
         let mut write_set = WriteSet::default();
         for stored in self.volumes_of_vm(vm).await? {
             if stored.value.volume.vm() == Some(vm.id) {
@@ -418,7 +436,11 @@ impl Store {
         Ok(write_set.and(self.advance_volume_operations(after, now_ms).await?))
     }
 
-    async fn advance_volume_operations(&self, after: &VolumeRecord, now_ms: i64) -> Result<WriteSet, StoreError> {
+    async fn advance_volume_operations(
+        &self,
+        after: &VolumeRecord,
+        now_ms: i64,
+    ) -> Result<WriteSet, StoreError> {
         self.open_operation_updates(after.project_id, after.operation, |open| {
             open.after_volume(&after.volume, now_ms)
         })

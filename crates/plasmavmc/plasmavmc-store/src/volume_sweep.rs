@@ -127,7 +127,8 @@ impl Store {
         let record = &stored.value;
         let is_keeper_lost = record.volume.reconciler().is_some_and(|keeper| {
             let keeper = nodes.iter().find(|node| node.name.as_str() == keeper);
-            record.volume.class.is_shared() && keeper.is_none_or(|node| !can_work_on_class(node, record.volume.class))
+            record.volume.class.is_shared()
+                && keeper.is_none_or(|node| !can_work_on_class(node, record.volume.class))
         });
         // A copy that has not been created yet must be handled by the node that holds its source.
         let source_node = match record
@@ -142,7 +143,10 @@ impl Store {
             None => None,
         };
         let is_on_wrong_node = source_node.is_some_and(|node| record.volume.reconciler() != Some(node));
-        if record.volume.needs_reconciler() || is_keeper_lost || (is_on_wrong_node && record.volume.node.is_none()) {
+        if record.volume.needs_reconciler()
+            || is_keeper_lost
+            || (is_on_wrong_node && record.volume.node.is_none())
+        {
             let source_node = source_node
                 .filter(|_| record.volume.node.is_none())
                 .map(str::to_owned);
@@ -181,7 +185,9 @@ impl Store {
             Compare::absent(&key),
             leader.clone(),
         ];
-        let txn = Txn::new().when(guards).then([encode(&key, &volume_work_record(record))?]);
+        let txn = Txn::new()
+            .when(guards)
+            .then([encode(&key, &volume_work_record(record))?]);
         Ok(self.txn("giving out work on a volume", txn).await?.succeeded)
     }
 

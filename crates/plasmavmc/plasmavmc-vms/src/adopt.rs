@@ -19,10 +19,12 @@ use plasmavmc_store::bridge::BRIDGES;
 use plasmavmc_store::power::assignment_of;
 use plasmavmc_store::quota::{PlacementInputs, quota_op};
 use plasmavmc_store::records::{
-    ClaimRecord, ImageRecord, ImageReference, NetworkRecord, NetworkNumberRecord, QuotaRecord, SecurityGroupRecord,
-    VERSION, VmNetwork, VmRecord, VmVolume, VolumeRecord,
+    ClaimRecord, ImageRecord, ImageReference, NetworkNumberRecord, NetworkRecord, QuotaRecord,
+    SecurityGroupRecord, VERSION, VmNetwork, VmRecord, VmVolume, VolumeRecord,
 };
-use plasmavmc_store::recovery::orphan::{OrphanVm, OrphanVolume, create_record_writes, delete_orphan_writes, vm_key, volume_key};
+use plasmavmc_store::recovery::orphan::{
+    OrphanVm, OrphanVolume, create_record_writes, delete_orphan_writes, vm_key, volume_key,
+};
 use plasmavmc_store::recovery::spec::{NO_PROJECT, created_at_ms, default_name};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::security::{address_claim, claim_address};
@@ -72,7 +74,10 @@ impl<'a> AdoptionPlan<'a> {
 
     /// Returns the transaction's guards and writes, and the notes to show to the user.
     pub fn finish(mut self) -> Result<(WriteSet, Vec<String>), ApiError> {
-        let guard = unchanged(&keys::quota(self.project_id), self.placement_inputs.quota.revision);
+        let guard = unchanged(
+            &keys::quota(self.project_id),
+            self.placement_inputs.quota.revision,
+        );
         self.change.guards.push(guard);
         self.change.writes.push(quota_op(self.project_id, &self.quota)?);
         Ok((self.change, self.notes))
@@ -205,7 +210,10 @@ impl<'a> AdoptionPlan<'a> {
             ipv6: None,
             ..address_claim(vm)
         };
-        self.add(create_record_writes(&keys::vm_name(self.project_id, &vm.name), &claim)?);
+        self.add(create_record_writes(
+            &keys::vm_name(self.project_id, &vm.name),
+            &claim,
+        )?);
         Ok(())
     }
 
@@ -324,13 +332,16 @@ impl<'a> AdoptionPlan<'a> {
             vm.network = Some(network.to_vm_network(name));
         } else {
             let is_number_in_use = self.store.network_numbers().await?.contains(&reported.number);
-            let number = if is_number_in_use || conflict || self.shares_network_with_other_projects(vm).await? {
-                self.store.check_all_reported().await?;
-                let free_number = self.store.free_network_number().await?;
-                free_number.ok_or_else(|| precondition_error("no network number is free".to_owned(), "delete a network"))?
-            } else {
-                reported.number
-            };
+            let number =
+                if is_number_in_use || conflict || self.shares_network_with_other_projects(vm).await? {
+                    self.store.check_all_reported().await?;
+                    let free_number = self.store.free_network_number().await?;
+                    free_number.ok_or_else(|| {
+                        precondition_error("no network number is free".to_owned(), "delete a network")
+                    })?
+                } else {
+                    reported.number
+                };
             let record = NetworkRecord {
                 number,
                 subnet: reported.subnet,
@@ -353,8 +364,10 @@ impl<'a> AdoptionPlan<'a> {
             };
             self.add(create_record_writes(&keys::network_number(number), &claim)?);
             self.change.writes.push(encode(&key, &networks.value)?);
-            self.notes
-                .push(format!("created the network `{}` ({})", reported.name, reported.subnet));
+            self.notes.push(format!(
+                "created the network `{}` ({})",
+                reported.name, reported.subnet
+            ));
             vm.network = Some(VmNetwork {
                 number,
                 ..reported.clone()
@@ -362,9 +375,10 @@ impl<'a> AdoptionPlan<'a> {
         }
         if vm.network_number() != Some(reported.number) {
             if !conflict {
-                self.change
-                    .writes
-                    .push(Op::delete(keys::address(Some(reported.number), vm.placement.address)));
+                self.change.writes.push(Op::delete(keys::address(
+                    Some(reported.number),
+                    vm.placement.address,
+                )));
             }
             self.restart(vm, "it has joined another network");
         }
@@ -504,12 +518,14 @@ impl<'a> AdoptionPlan<'a> {
                 leaving: false,
                 plugged: false,
             };
-            record.image = record.image.or_else(|| vm.image.clone().filter(|_| reported.boot));
+            record.image = record
+                .image
+                .or_else(|| vm.image.clone().filter(|_| reported.boot));
             record
         };
         let stored = self.store.volume(self.project_id, reported.id).await?;
-        let detached =
-            stored.filter(|stored| stored.value.volume.holder == Holder::Nobody && !stored.value.volume.deleting);
+        let detached = stored
+            .filter(|stored| stored.value.volume.holder == Holder::Nobody && !stored.value.volume.deleting);
         let record = if let Some(orphan) = self.store.get::<OrphanVolume>(&volume_key(reported.id)).await? {
             let record = attached(self.volume_record(&orphan.value));
             self.create_volume(&orphan, &record).await?;

@@ -8,7 +8,7 @@ use hearth_types::{Name, VmId};
 use plasmavmc_client::snapshots::VmClone;
 use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{OperationKind, Pick, StorageClass, Volume};
-use plasmavmc_store::records::{VmPlacement, VERSION, VmRecord, VmVolume, VolumeRecord};
+use plasmavmc_store::records::{VERSION, VmPlacement, VmRecord, VmVolume, VolumeRecord};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::snapshot::{CloneSource, SNAPSHOTS_FEATURE};
 use plasmavmc_store::time::now_ms;
@@ -27,7 +27,8 @@ use crate::{Scope, nic, snapshot, wire};
 pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmClone) -> Result<PlannedChange, ApiError> {
     let (clone, volumes) = build_clone_records(cx, before, request).await?;
     // A volume that is being detached may still be attached when a queued clone runs.
-    let has_volumes = !volumes.is_empty() || before.record.value.volumes.iter().any(|volume| volume.detaching);
+    let has_volumes =
+        !volumes.is_empty() || before.record.value.volumes.iter().any(|volume| volume.detaching);
     if let Some(caller) = cx.caller.filter(|_| has_volumes) {
         cx.app
             .in_project(caller, "vmc.volume.create", cx.scope.project.name.as_str())?;
@@ -69,7 +70,8 @@ async fn build_clone_records(
     let mut raw = raw_request(&config, 0);
     raw.ssh_keys = Default::default();
     raw.user_data = Default::default();
-    let valid = plasmavmc_core::validate(&raw, &app.config().limits()).map_err(|error| validation_error(&error))?;
+    let valid =
+        plasmavmc_core::validate(&raw, &app.config().limits()).map_err(|error| validation_error(&error))?;
     let placement = VmPlacement {
         epoch: 1,
         ..source.placement.clone()
@@ -80,7 +82,10 @@ async fn build_clone_records(
     clone.user_data.clone_from(&config.user_data);
     clone.resources.disk_bytes = source.resources.disk_bytes;
     clone.node_requirements.clone_from(&source.node_requirements);
-    clone.node_requirements.features.insert(SNAPSHOTS_FEATURE.to_owned());
+    clone
+        .node_requirements
+        .features
+        .insert(SNAPSHOTS_FEATURE.to_owned());
     if let Some(holder) = scope.store.vm_by_name(source.project_id, &clone.name).await? {
         return Err(name_taken(&clone.name, &source.project, holder.record.value.id));
     }
@@ -170,11 +175,10 @@ async fn place(
     let nics = nic::copy::for_clone(app, scope, &source.value).await?;
     let inputs = store.placement_inputs(clone.project_id, []).await?;
     let quota = &inputs.quota.value;
-    let used = volumes
-        .iter()
-        .fold(inputs.limits.admit(quota.used, clone.resources), |used, record| {
-            used.and_then(|used| inputs.limits.admit_volume(used, 1, record.volume.size_bytes))
-        });
+    let used = volumes.iter().fold(
+        inputs.limits.admit(quota.used, clone.resources),
+        |used, record| used.and_then(|used| inputs.limits.admit_volume(used, 1, record.volume.size_bytes)),
+    );
     let exhausted = |reason: String| ApiError::new(ErrorKind::ResourceExhausted, reason);
     let used = used.map_err(|excess| {
         exhausted(excess.to_string())
@@ -226,7 +230,9 @@ async fn place(
     for after in &volumes {
         write_set = write_set.and(VolumeWrite { before: None, after }.write_set()?);
     }
-    let operation = cx.begin_operation(OperationKind::Create, &mut clone).with_display_kind("clone");
+    let operation = cx
+        .begin_operation(OperationKind::Create, &mut clone)
+        .with_display_kind("clone");
     let view = VmView::unobserved(Stored {
         value: clone,
         revision: 0,

@@ -11,15 +11,17 @@ use iam_client::OpContext;
 use plasmavmc_client::settings::{VmConfig, VmDetails};
 use plasmavmc_client::types::RestartPolicy;
 use plasmavmc_core::{
-    Decision, Desired, Explain, Network, NetworkMode, OperationKind, Pick, Placement, RawRequest, VmRequest,
-    RejectionReason, validate,
+    Decision, Desired, Explain, Network, NetworkMode, OperationKind, Pick, Placement, RawRequest,
+    RejectionReason, VmRequest, validate,
 };
 use plasmavmc_store::Stored;
 use plasmavmc_store::identity::Identity;
 use plasmavmc_store::node::NodeSnapshot;
 use plasmavmc_store::operation::create_operation_writes;
 use plasmavmc_store::quota::PlacementInputs;
-use plasmavmc_store::records::{ImageRecord, ImageReference, VmPlacement, VERSION, VmRecord, VmNodeRequirements};
+use plasmavmc_store::records::{
+    ImageRecord, ImageReference, VERSION, VmNodeRequirements, VmPlacement, VmRecord,
+};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::{CreateVmOutcome, VmCreation, VmView};
@@ -65,7 +67,15 @@ pub async fn create(
     if let Some(replayed) = created_by_an_older_server(app, &scope, key, request).await? {
         return Ok(replayed);
     }
-    place(app, ctx, &scope, request, &idempotent, &CreationExtension::default()).await
+    place(
+        app,
+        ctx,
+        &scope,
+        request,
+        &idempotent,
+        &CreationExtension::default(),
+    )
+    .await
 }
 
 /// Returns the request's audit record. Writing it in the creation's transaction saves a separate write.
@@ -181,15 +191,20 @@ impl PendingCreation<'_> {
             return None;
         }
         let nics = PortsDraft::from_config(app, scope, request).await.ok()?;
-        let mut placement = root.extend_placement(placement_without_groups(request, self.valid, root.image.as_ref()));
+        let mut placement =
+            root.extend_placement(placement_without_groups(request, self.valid, root.image.as_ref()));
         placement.features.extend(nics.features());
         // The address depends on the node's network mode, so the batch must choose a node with the same mode.
-        let (decision, node) = app.nodes().decide(&placement, Pick::NearBest, rand::random()).ok()?;
+        let (decision, node) = app
+            .nodes()
+            .decide(&placement, Pick::NearBest, rand::random())
+            .ok()?;
         placement.network_mode = Some(decision.network_mode);
         let mut vm = self.record(root.image.as_ref(), &node.name, decision.network_mode);
         let nics = nics.attach_to(app, scope, &mut vm).await.ok()?;
         let image = root.attach_to(&mut vm, self.valid.resources.disk_bytes).ok()?;
-        let new_operation = operation::begin(self.ctx.actor().name(), OperationKind::Create, &mut vm, now_ms());
+        let new_operation =
+            operation::begin(self.ctx.actor().name(), OperationKind::Create, &mut vm, now_ms());
         Some(PreparedVm {
             write_set: create_operation_writes(&new_operation).ok()?.and(image).and(nics),
             audit: audit_record(),
@@ -208,7 +223,10 @@ impl PendingCreation<'_> {
             if retry.attempt().await.is_err() {
                 break;
             }
-            let inputs = scope.store.placement_inputs(scope.project.id, &self.valid.groups).await?;
+            let inputs = scope
+                .store
+                .placement_inputs(scope.project.id, &self.valid.groups)
+                .await?;
             let quota = &inputs.quota.value;
             let disk_bytes = self.valid.resources.disk_bytes;
             let resources = root.resources(self.valid.resources);
@@ -253,7 +271,11 @@ impl PendingCreation<'_> {
             placement.excluded = inventory.excluded_nodes(&self.request.settings.devices);
             // After a conflict, choose among more nodes, so that competing requests are less likely to
             // collide again.
-            let pick = if attempt == 0 { Pick::NearBest } else { Pick::AnyCandidate };
+            let pick = if attempt == 0 {
+                Pick::NearBest
+            } else {
+                Pick::AnyCandidate
+            };
             let (decision, node) = self.decide(&placement, pick).await?;
             let mut vm = self.record(root.image.as_ref(), &node.name, decision.network_mode);
             vm.resources = resources;
@@ -264,7 +286,8 @@ impl PendingCreation<'_> {
                 .hook
                 .map(|complete| complete(&mut vm))
                 .transpose()?;
-            let new_operation = operation::begin(self.ctx.actor().name(), OperationKind::Create, &mut vm, now_ms());
+            let new_operation =
+                operation::begin(self.ctx.actor().name(), OperationKind::Create, &mut vm, now_ms());
             let mut alloc = node.alloc.value.clone();
             if alloc.alloc.claim(self.id, resources, decision.limits).is_err() {
                 continue;
@@ -280,7 +303,11 @@ impl PendingCreation<'_> {
             });
             let response = wire::vm(&view, &app.config().domain);
             let vm = &view.record.value;
-            let write_set = self.idempotent.write_set(&response)?.and(create_operation_writes(&new_operation)?).and(volume);
+            let write_set = self
+                .idempotent
+                .write_set(&response)?
+                .and(create_operation_writes(&new_operation)?)
+                .and(volume);
             let mut write_set = write_set.and(media).and(nics).and(passthrough);
             write_set.writes.extend(PendingRecord::writes(&audit_record()));
             let write_set = write_set.and(hook_writes.unwrap_or_default());
@@ -376,7 +403,11 @@ pub(crate) fn record_vm_created(app: &App, vm: &VmRecord) {
 }
 
 /// Validates a creation request.
-pub(crate) fn validate_request(app: &App, request: &VmConfig, root: &RootDisk) -> Result<VmRequest, ApiError> {
+pub(crate) fn validate_request(
+    app: &App,
+    request: &VmConfig,
+    root: &RootDisk,
+) -> Result<VmRequest, ApiError> {
     let restart = request.restart.unwrap_or_default();
     check_restart_policy(request.ha, restart)?;
     let valid = validate(&raw_request(request, root.min_size_bytes), &app.config().limits())
@@ -406,9 +437,12 @@ pub(crate) fn placement_request(
     let mut groups = Vec::with_capacity(inputs.groups.len());
     for (name, group) in &inputs.groups {
         match group {
-            Some(group) if group.value.members.len() < MAX_GROUP_MEMBERS => groups.push(group.value.scheduler_view()),
+            Some(group) if group.value.members.len() < MAX_GROUP_MEMBERS => {
+                groups.push(group.value.scheduler_view())
+            }
             Some(_) => {
-                let message = format!("placement group `{name}` has reached its limit of {MAX_GROUP_MEMBERS} VMs");
+                let message =
+                    format!("placement group `{name}` has reached its limit of {MAX_GROUP_MEMBERS} VMs");
                 return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
                     .hint("create another placement group"));
             }
@@ -421,7 +455,11 @@ pub(crate) fn placement_request(
     })
 }
 
-fn placement_without_groups(request: &VmConfig, valid: &VmRequest, image: Option<&ImageReference>) -> Placement {
+fn placement_without_groups(
+    request: &VmConfig,
+    valid: &VmRequest,
+    image: Option<&ImageReference>,
+) -> Placement {
     let mut placement = Placement {
         image: image.map(|image| image.sha256.clone()),
         platform: crate::platform::creation_requirement(&request.settings),
@@ -468,7 +506,11 @@ async fn created_by_an_older_server(
     let Some(key) = key.0.as_deref() else {
         return Ok(None);
     };
-    let Some(claim) = scope.store.legacy_idempotency_claim(scope.project.id, key).await? else {
+    let Some(claim) = scope
+        .store
+        .legacy_idempotency_claim(scope.project.id, key)
+        .await?
+    else {
         return Ok(None);
     };
     if claim.request_sha256.as_deref() != Some(sha256_of(request)?.as_str()) {
@@ -579,7 +621,10 @@ pub(crate) fn new_record(
 
 /// Cancels `work` at the request's deadline. This leaves no partial state, because every change is one
 /// transaction.
-async fn with_deadline<T>(ctx: &OpContext, work: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
+async fn with_deadline<T>(
+    ctx: &OpContext,
+    work: impl Future<Output = Result<T, ApiError>>,
+) -> Result<T, ApiError> {
     tokio::time::timeout_at(ctx.deadline().into(), work)
         .await
         .unwrap_or_else(|_| {
@@ -592,8 +637,21 @@ async fn with_deadline<T>(ctx: &OpContext, work: impl Future<Output = Result<T, 
 /// Whether a node would be rejected for this reason even if it had no other VMs or volumes.
 fn applies_to_empty_node(reason: &RejectionReason) -> bool {
     match reason {
-        RejectionReason::Vcpus { need, allocatable: room, .. } => need > room,
-        RejectionReason::Memory { need, allocatable: room, .. } | RejectionReason::Disk { need, allocatable: room, .. } => need > room,
+        RejectionReason::Vcpus {
+            need,
+            allocatable: room,
+            ..
+        } => need > room,
+        RejectionReason::Memory {
+            need,
+            allocatable: room,
+            ..
+        }
+        | RejectionReason::Disk {
+            need,
+            allocatable: room,
+            ..
+        } => need > room,
         RejectionReason::Device(_)
         | RejectionReason::Volume(_)
         | RejectionReason::Pool(..)

@@ -133,7 +133,8 @@ pub async fn create(app: &App, store: &Store, prepared: PreparedVm) -> Outcome {
                 let Some(batch) = task_app.0.creation_queues.take(project) else {
                     return Ok(());
                 };
-                chainfire_client::with_reserve(false, Box::pin(commit(&task_app, &store, project, batch))).await;
+                chainfire_client::with_reserve(false, Box::pin(commit(&task_app, &store, project, batch)))
+                    .await;
             }
         });
     }

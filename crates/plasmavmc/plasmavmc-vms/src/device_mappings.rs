@@ -135,48 +135,50 @@ pub async fn set(
         "update_device_mapping"
     };
     let idempotent = IdempotentRequest::new(store, None, key, call, &(name, config))?;
-    idempotent.run(|| async {
-        let mut inventory = store.device_inventory().await?;
-        let before = match inventory.mappings.remove(name) {
-            Some(_) if is_new => {
-                return Err(ApiError::new(
-                    ErrorKind::AlreadyExists,
-                    format!("device mapping `{name}` already exists"),
-                )
-                .hint("change it with `hearth device update`"));
-            }
-            None if !is_new => return Err(not_found(name)),
-            before => before.map(|mapping| mapping.devices).unwrap_or_default(),
-        };
-        parse_name(name)?;
-        let mapping = validate_mapping(app, &inventory, config, &before)?;
-        check_claims_remain_valid(&inventory, name, Some(&mapping))?;
-        let response = mapping_response(app, &inventory, name, &mapping);
-        inventory.mappings.insert(name.to_owned(), mapping);
-        let change = inventory.write_set()?.and(idempotent.write_set(&response)?);
-        Ok(store
-            .commit("writing a device mapping", change)
-            .await?
-            .then_some(response))
-    })
-    .await
+    idempotent
+        .run(|| async {
+            let mut inventory = store.device_inventory().await?;
+            let before = match inventory.mappings.remove(name) {
+                Some(_) if is_new => {
+                    return Err(ApiError::new(
+                        ErrorKind::AlreadyExists,
+                        format!("device mapping `{name}` already exists"),
+                    )
+                    .hint("change it with `hearth device update`"));
+                }
+                None if !is_new => return Err(not_found(name)),
+                before => before.map(|mapping| mapping.devices).unwrap_or_default(),
+            };
+            parse_name(name)?;
+            let mapping = validate_mapping(app, &inventory, config, &before)?;
+            check_claims_remain_valid(&inventory, name, Some(&mapping))?;
+            let response = mapping_response(app, &inventory, name, &mapping);
+            inventory.mappings.insert(name.to_owned(), mapping);
+            let change = inventory.write_set()?.and(idempotent.write_set(&response)?);
+            Ok(store
+                .commit("writing a device mapping", change)
+                .await?
+                .then_some(response))
+        })
+        .await
 }
 
 #[hearth_service::boxed]
 pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, "vmc.node.update")?;
     let idempotent = IdempotentRequest::new(store, None, key, "delete_device_mapping", &name)?;
-    idempotent.run(|| async {
-        let mut inventory = store.device_inventory().await?;
-        inventory.mappings.remove(name).ok_or_else(|| not_found(name))?;
-        check_claims_remain_valid(&inventory, name, None)?;
-        let change = inventory.write_set()?.and(idempotent.write_set(&())?);
-        Ok(store
-            .commit("deleting a device mapping", change)
-            .await?
-            .then_some(()))
-    })
-    .await
+    idempotent
+        .run(|| async {
+            let mut inventory = store.device_inventory().await?;
+            inventory.mappings.remove(name).ok_or_else(|| not_found(name))?;
+            check_claims_remain_valid(&inventory, name, None)?;
+            let change = inventory.write_set()?.and(idempotent.write_set(&())?);
+            Ok(store
+                .commit("deleting a device mapping", change)
+                .await?
+                .then_some(()))
+        })
+        .await
 }
 
 /// Validates `config` and builds the mapping. `inventory` must contain only the other mappings; `before`
@@ -266,7 +268,11 @@ fn validate_mapping(
 }
 
 /// Rejects a change that would leave a VM with a device that the mapping no longer offers to it.
-fn check_claims_remain_valid(inventory: &Inventory, name: &str, after: Option<&Mapping>) -> Result<(), ApiError> {
+fn check_claims_remain_valid(
+    inventory: &Inventory,
+    name: &str,
+    after: Option<&Mapping>,
+) -> Result<(), ApiError> {
     let is_affected = |vm: &&VmRecord| {
         let is_still_offered = |device: &Device| {
             after.is_some_and(|after| {

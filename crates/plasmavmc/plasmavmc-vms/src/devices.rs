@@ -19,7 +19,10 @@ pub(crate) async fn admit(
     after: &[String],
 ) -> Result<Inventory, ApiError> {
     let project = &scope.project;
-    let inventory = scope.store.device_inventory_for(&[before, after].concat()).await?;
+    let inventory = scope
+        .store
+        .device_inventory_for(&[before, after].concat())
+        .await?;
     let is_offered = |name: &String| {
         inventory
             .mappings

@@ -9,8 +9,8 @@ use plasmavmc_client::storage::{DEFAULT_POOL, DiskMove};
 use plasmavmc_core::admission::{Activity, Verdict};
 use plasmavmc_core::storage::{Location, Move};
 use plasmavmc_core::{
-    Holder, Hypervisor, MAX_VOLUMES_OF_VM, OperationKind, StorageClass, Volume, VolumeGoal, VolumeRequestError,
-    check_volume_size,
+    Holder, Hypervisor, MAX_VOLUMES_OF_VM, OperationKind, StorageClass, Volume, VolumeGoal,
+    VolumeRequestError, check_volume_size,
 };
 use plasmavmc_store::Stored;
 use plasmavmc_store::node::NodeSnapshot;
@@ -28,7 +28,7 @@ use crate::change::admission::Admission;
 use crate::change::{Context, PlannedChange, Subject, SubjectIds};
 use crate::jobs::{Job, precondition};
 use crate::vm::invalid;
-use crate::volume::{candidate_nodes, charge_quota, volume_error, volume_response, next_vm_generation};
+use crate::volume::{candidate_nodes, charge_quota, next_vm_generation, volume_error, volume_response};
 use crate::{operation, pools};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -70,7 +70,11 @@ pub async fn plan_volume(
     })
 }
 
-pub async fn plan_root(cx: &Context<'_>, view: &VmView, request: &DiskMove) -> Result<PlannedChange, ApiError> {
+pub async fn plan_root(
+    cx: &Context<'_>,
+    view: &VmView,
+    request: &DiskMove,
+) -> Result<PlannedChange, ApiError> {
     let vm = &view.record.value;
     let conversion_volume = vm
         .disks
@@ -318,9 +322,11 @@ impl Disk<'_> {
             id: disk_move.id.clone(),
             to: after.copy_at(disk_move.to.clone(), disk_move.epoch),
         };
-        let vm = self
-            .vm
-            .map(|view| next_vm_generation(&view.record.value, |vm| vm.disks.current_move = Some(Box::new(vm_move))));
+        let vm = self.vm.map(|view| {
+            next_vm_generation(&view.record.value, |vm| {
+                vm.disks.current_move = Some(Box::new(vm_move))
+            })
+        });
         let mut write_set = WriteSet::default();
         if vm.is_none() {
             write_set

@@ -12,7 +12,7 @@ use hearth_service::tasks::Kind;
 use hearth_types::{Name, ProjectId};
 use iam_client::OpContext;
 use plasmavmc_client::events::Event;
-use plasmavmc_store::changes::{ChangeRecord, ChangeFeedItem, ChangeWatcher};
+use plasmavmc_store::changes::{ChangeFeedItem, ChangeRecord, ChangeWatcher};
 use plasmavmc_store::{Store, StoreError};
 use tokio::sync::mpsc;
 
@@ -56,10 +56,14 @@ pub async fn follow(
     let after: Option<i64> = after.map(str::parse).transpose().map_err(|_| {
         invalid("the event id is not a number").hint("pass the id of the last event, or omit it")
     })?;
-    let permit = app.event_stream_permits().clone().try_acquire_owned().map_err(|_| {
-        let message = format!("this server has reached its limit of {MAX_EVENT_STREAMS} event streams");
-        ApiError::new(ErrorKind::ResourceExhausted, message).hint("use another server or try again later")
-    })?;
+    let permit = app
+        .event_stream_permits()
+        .clone()
+        .try_acquire_owned()
+        .map_err(|_| {
+            let message = format!("this server has reached its limit of {MAX_EVENT_STREAMS} event streams");
+            ApiError::new(ErrorKind::ResourceExhausted, message).hint("use another server or try again later")
+        })?;
     let (current_revision, last_change) = scope.store.revision(scope.project.id).await?;
     // A position in the future must come from another Chainfire cluster, so the client has to reset.
     let resume_from = after.filter(|after| (0..=current_revision).contains(after));
@@ -75,7 +79,9 @@ pub async fn follow(
         store: scope.store.clone(),
         project: (scope.project.id, scope.project.name.clone()),
         domain: app.config().domain.clone(),
-        changes: scope.store.watch_project_changes(scope.project.id, resume_from.unwrap_or(current_revision)),
+        changes: scope
+            .store
+            .watch_project_changes(scope.project.id, resume_from.unwrap_or(current_revision)),
     };
     // Read changes from Chainfire immediately, however slow the client is. Unread changes would fill the
     // server's single connection to Chainfire and block all other responses.

@@ -11,7 +11,7 @@ use plasmavmc_store::port::Port;
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::vm_config::required_features;
 
-use crate::create::{validate_request, placement_request};
+use crate::create::{placement_request, validate_request};
 use crate::media::Media;
 use crate::nic::draft::PortsDraft;
 use crate::root::RootDisk;
@@ -29,13 +29,26 @@ pub async fn creation(
     let request = &crate::platform::resolve_request(app, scope.store, request).await?;
     let root = RootDisk::from_request(&scope, request).await?;
     let valid = validate_request(app, request, &root)?;
-    let inputs = scope.store.placement_inputs(scope.project.id, &valid.groups).await?;
+    let inputs = scope
+        .store
+        .placement_inputs(scope.project.id, &valid.groups)
+        .await?;
     let nics = PortsDraft::from_config(app, &scope, request).await?;
-    let placement = root.extend_placement(placement_request(&scope, request, &valid, root.image.as_ref(), &inputs)?);
-    let mut placement = Media::from_request(app, &scope, request, &valid).await?.extend_placement(placement);
+    let placement = root.extend_placement(placement_request(
+        &scope,
+        request,
+        &valid,
+        root.image.as_ref(),
+        &inputs,
+    )?);
+    let mut placement = Media::from_request(app, &scope, request, &valid)
+        .await?
+        .extend_placement(placement);
     placement.features.extend(nics.features());
     let names = &request.settings.devices;
-    placement.excluded = crate::devices::admit(&scope, &[], names).await?.excluded_nodes(names);
+    placement.excluded = crate::devices::admit(&scope, &[], names)
+        .await?
+        .excluded_nodes(names);
     let quota = inputs.quota.value;
     let quota_excess = inputs.limits.admit(quota.used, valid.resources).err();
     explain(app, &scope, &placement, quota_excess.as_ref(), None).await
@@ -45,7 +58,10 @@ pub async fn creation(
 pub async fn vm(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<Explanation, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.create", project)?;
     let record = find(&scope, vm).await?.record.value;
-    let mut inputs = scope.store.placement_inputs(scope.project.id, &record.groups).await?;
+    let mut inputs = scope
+        .store
+        .placement_inputs(scope.project.id, &record.groups)
+        .await?;
     for (_, group) in &mut inputs.groups {
         if let Some(group) = group {
             group.value.members.remove(&record.id);

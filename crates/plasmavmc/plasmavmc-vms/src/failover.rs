@@ -11,12 +11,14 @@ use std::time::{Duration, Instant};
 
 use chainfire_client::Compare;
 use hearth_types::Name;
-use plasmavmc_core::fence::{LeaseObservation, FencingState, DEFAULT_TIMINGS, FencingTracker, may_restart_elsewhere};
+use plasmavmc_core::fence::{
+    DEFAULT_TIMINGS, FencingState, FencingTracker, LeaseObservation, may_restart_elsewhere,
+};
 use plasmavmc_core::{Pick, Placement};
 use plasmavmc_hub::node_cache::NodeCache;
 use plasmavmc_store::background::{BackgroundTask, Next, PassResult, RESYNC_INTERVAL, Term};
 use plasmavmc_store::disks::vm_rewrite;
-use plasmavmc_store::failover::{GuardView, FailoverMove, failover_candidate};
+use plasmavmc_store::failover::{FailoverMove, GuardView, failover_candidate};
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
@@ -85,7 +87,9 @@ impl FailoverMonitor {
         let guards = match self.store.guards().await {
             Ok(guards) => guards,
             Err(error) => {
-                self.fencing_trackers.values_mut().for_each(FencingTracker::record_failed_read);
+                self.fencing_trackers
+                    .values_mut()
+                    .for_each(FencingTracker::record_failed_read);
                 return Err(error);
             }
         };
@@ -123,15 +127,16 @@ impl FailoverMonitor {
             }
         }
         self.reassign_to_recovered_nodes(&guards).await?;
-        Ok(
-            guards.values().all(|guard| guard.has_lease)
-                && self.leases.values().all(|(_, since)| since.is_none()),
-        )
+        Ok(guards.values().all(|guard| guard.has_lease)
+            && self.leases.values().all(|(_, since)| since.is_none()))
     }
 
     /// Reassigns the HA guests of nodes that have regained their lease. A node that lost its lease starts
     /// such a guest only when it is assigned again.
-    async fn reassign_to_recovered_nodes(&mut self, guards: &BTreeMap<Name, GuardView>) -> Result<(), StoreError> {
+    async fn reassign_to_recovered_nodes(
+        &mut self,
+        guards: &BTreeMap<Name, GuardView>,
+    ) -> Result<(), StoreError> {
         for (node, guard) in guards {
             let Some(record) = guard.record else { continue };
             let (revision, since) = self.leases.entry(node.clone()).or_insert((record.revision, None));
@@ -139,7 +144,10 @@ impl FailoverMonitor {
                 *revision = record.revision;
                 *since = Some(Instant::now());
             }
-            if guard.has_lease && !record.fenced && since.is_some_and(|since| since.elapsed() >= LEASE_SETTLE_TIME) {
+            if guard.has_lease
+                && !record.fenced
+                && since.is_some_and(|since| since.elapsed() >= LEASE_SETTLE_TIME)
+            {
                 for VmView { record: vm, .. } in self.store.movable_on(node).await? {
                     self.store
                         .commit("assigning a VM again", vm_rewrite(&vm, &vm.value)?)
@@ -173,7 +181,9 @@ impl FailoverMonitor {
             let vm = &guest.record;
             match may_restart_elsewhere(&failover_candidate(&vm.value), state) {
                 Ok(fence) => self.restart(vm, fence).await?,
-                Err(reason) => tracing::debug!(vm = %vm.value.id, %node, why = %reason, "not restarted elsewhere"),
+                Err(reason) => {
+                    tracing::debug!(vm = %vm.value.id, %node, why = %reason, "not restarted elsewhere")
+                }
             }
         }
         Ok(())
@@ -281,7 +291,11 @@ fn failover_placement(record: &VmRecord) -> Placement {
 }
 
 /// Describes for the user what currently prevents the VM from being restarted on another node.
-pub(crate) fn describe_failover_status(record: &VmRecord, guard: Option<&GuardView>, planned_shutdown: bool) -> String {
+pub(crate) fn describe_failover_status(
+    record: &VmRecord,
+    guard: Option<&GuardView>,
+    planned_shutdown: bool,
+) -> String {
     if let Some(reason) = record.failover_blocker(planned_shutdown).filter(|_| record.ha) {
         return format!("it waits for its node: {reason}");
     }
@@ -290,7 +304,8 @@ pub(crate) fn describe_failover_status(record: &VmRecord, guard: Option<&GuardVi
         Some(guard) if guard.has_lease || guard.has_session => FencingState::Held,
         Some(GuardView { record: None, .. }) => FencingState::Unguarded,
         Some(GuardView {
-            record: Some(guard_record), ..
+            record: Some(guard_record),
+            ..
         }) if guard_record.fenced => FencingState::Fenced {
             revision: guard_record.revision,
         },

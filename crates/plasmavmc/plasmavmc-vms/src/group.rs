@@ -107,31 +107,34 @@ pub async fn delete(
 ) -> Result<(), ApiError> {
     let scope = app.in_project(ctx, "vmc.group.delete", project)?;
     let idempotent = scope.idempotent_request(key, "delete_group", &group)?;
-    idempotent.run(|| async {
-        let stored = find(&scope, group).await?;
-        if !stored.value.members.is_empty() {
-            let message = format!(
-                "placement group `{group}` still has {} VMs",
-                stored.value.members.len()
-            );
-            return Err(
-                ApiError::new(ErrorKind::FailedPrecondition, message).hint(format!(
-                    "delete them first; `hearth group show {group}` lists them"
-                )),
-            );
-        }
-        let write_set = idempotent.write_set(&())?;
-        Ok(scope
-            .store
-            .delete_group(scope.project.id, &stored, write_set)
-            .await?
-            .then_some(()))
-    })
-    .await
+    idempotent
+        .run(|| async {
+            let stored = find(&scope, group).await?;
+            if !stored.value.members.is_empty() {
+                let message = format!(
+                    "placement group `{group}` still has {} VMs",
+                    stored.value.members.len()
+                );
+                return Err(
+                    ApiError::new(ErrorKind::FailedPrecondition, message).hint(format!(
+                        "delete them first; `hearth group show {group}` lists them"
+                    )),
+                );
+            }
+            let write_set = idempotent.write_set(&())?;
+            Ok(scope
+                .store
+                .delete_group(scope.project.id, &stored, write_set)
+                .await?
+                .then_some(()))
+        })
+        .await
 }
 
 async fn find(scope: &Scope<'_>, group: &str) -> Result<Stored<GroupRecord>, ApiError> {
-    let name: Name = group.parse().map_err(|_| group_not_found(group, &scope.project.name))?;
+    let name: Name = group
+        .parse()
+        .map_err(|_| group_not_found(group, &scope.project.name))?;
     let stored = scope.store.group(scope.project.id, &name).await?;
     stored.ok_or_else(|| group_not_found(group, &scope.project.name))
 }

@@ -18,7 +18,7 @@ use plasmavmc_hub::NodeCalls;
 use plasmavmc_store::records::VmRecord;
 
 use crate::App;
-use crate::vm::{invalid, find_running};
+use crate::vm::{find_running, invalid};
 
 const MAX_ARGUMENTS: usize = 1024;
 const MAX_PATH_BYTES: usize = 4096;

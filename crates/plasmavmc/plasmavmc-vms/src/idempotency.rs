@@ -141,7 +141,11 @@ impl<'a> IdempotentRequest<'a> {
 
     /// Stores the response of a request that needs no change, provided that `guards` hold. Returns `false` if
     /// a guard failed or a concurrent duplicate stored its response first.
-    pub async fn store_response<T: Serialize>(&self, response: &T, guards: Vec<Compare>) -> Result<bool, ApiError> {
+    pub async fn store_response<T: Serialize>(
+        &self,
+        response: &T,
+        guards: Vec<Compare>,
+    ) -> Result<bool, ApiError> {
         if self.keyed.is_none() {
             return Ok(true);
         }
@@ -163,7 +167,8 @@ pub(crate) fn key_reused_error(call: &str) -> ApiError {
 }
 
 pub(crate) fn sha256_of(arguments: &impl Serialize) -> Result<String, ApiError> {
-    let bytes = serde_json::to_vec(arguments).map_err(|error| ApiError::internal("reading the request", error))?;
+    let bytes =
+        serde_json::to_vec(arguments).map_err(|error| ApiError::internal("reading the request", error))?;
     Ok(hex::encode(Sha256::digest(bytes)))
 }
 

@@ -115,7 +115,9 @@ pub async fn list_in_project(
 
 pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<Image, ApiError> {
     let store = app.in_cluster(ctx, "vmc.image.list")?;
-    let image = find(store, None, name).await?.ok_or_else(|| image_not_found(name))?;
+    let image = find(store, None, name)
+        .await?
+        .ok_or_else(|| image_not_found(name))?;
     Ok(wire::image(&image.value))
 }
 
@@ -126,7 +128,9 @@ pub async fn get_in_project(
     name: &str,
 ) -> Result<ProjectImage, ApiError> {
     let scope = project_scope(app, ctx, project, "vmc.projectimage.list", "vmc.image.import")?;
-    let image = resolve(&scope, name).await?.ok_or_else(|| image_not_found(name))?;
+    let image = resolve(&scope, name)
+        .await?
+        .ok_or_else(|| image_not_found(name))?;
     Ok(project_image(&image.value))
 }
 
@@ -148,50 +152,59 @@ pub async fn set_public(
         (None, project_id, "unpublish_image")
     };
     let idempotent = IdempotentRequest::new(store, project_id, key, call, &name)?;
-    idempotent.run(|| async {
-        let source = find(store, from, name)
-            .await?
-            .filter(|image| !image.value.deleting);
-        match (source, find(store, to, name).await?) {
-            (None, None) => return Err(image_not_found(name)),
-            (None, Some(existing)) => {
-                let response = project_image(&existing.value);
-                if idempotent
-                    .store_response(&response, vec![unchanged(&existing.value.key(), existing.revision)])
-                    .await?
-                {
-                    return Ok(Some(response));
+    idempotent
+        .run(|| async {
+            let source = find(store, from, name)
+                .await?
+                .filter(|image| !image.value.deleting);
+            match (source, find(store, to, name).await?) {
+                (None, None) => return Err(image_not_found(name)),
+                (None, Some(existing)) => {
+                    let response = project_image(&existing.value);
+                    if idempotent
+                        .store_response(
+                            &response,
+                            vec![unchanged(&existing.value.key(), existing.revision)],
+                        )
+                        .await?
+                    {
+                        return Ok(Some(response));
+                    }
+                }
+                // The image moved between the two reads, so retry.
+                (Some(image), Some(other)) if image.value.id == other.value.id => {}
+                (Some(_), Some(_)) => {
+                    let message =
+                        format!("image `{name}` exists both as a public image and in project `{project}`");
+                    return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+                        .hint("delete one of them, or import the file under another name"));
+                }
+                (Some(image), None) => {
+                    // Servers of releases without private images delete their copy of the file when the public
+                    // record is removed, so this server must have its own copy first.
+                    if !public && !app.images().path(&image.value.sha256).exists() {
+                        let message = format!("this server has no copy of image `{name}` yet");
+                        return Err(
+                            ApiError::new(ErrorKind::Unavailable, message).hint("try again in a moment")
+                        );
+                    }
+                    let moved = ImageRecord {
+                        project: to,
+                        ..image.value.clone()
+                    };
+                    let response = project_image(&moved);
+                    if store
+                        .move_image(&image, &moved, idempotent.write_set(&response)?)
+                        .await?
+                    {
+                        tracing::info!(image = name, project, public, "image visibility changed");
+                        return Ok(Some(response));
+                    }
                 }
             }
-            // The image moved between the two reads, so retry.
-            (Some(image), Some(other)) if image.value.id == other.value.id => {}
-            (Some(_), Some(_)) => {
-                let message =
-                    format!("image `{name}` exists both as a public image and in project `{project}`");
-                return Err(ApiError::new(ErrorKind::AlreadyExists, message)
-                    .hint("delete one of them, or import the file under another name"));
-            }
-            (Some(image), None) => {
-                // Servers of releases without private images delete their copy of the file when the public
-                // record is removed, so this server must have its own copy first.
-                if !public && !app.images().path(&image.value.sha256).exists() {
-                    let message = format!("this server has no copy of image `{name}` yet");
-                    return Err(ApiError::new(ErrorKind::Unavailable, message).hint("try again in a moment"));
-                }
-                let moved = ImageRecord {
-                    project: to,
-                    ..image.value.clone()
-                };
-                let response = project_image(&moved);
-                if store.move_image(&image, &moved, idempotent.write_set(&response)?).await? {
-                    tracing::info!(image = name, project, public, "image visibility changed");
-                    return Ok(Some(response));
-                }
-            }
-        }
-        Ok(None)
-    })
-    .await
+            Ok(None)
+        })
+        .await
 }
 
 pub async fn delete(
@@ -236,38 +249,45 @@ async fn delete_from(
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let idempotent = IdempotentRequest::new(store, project, key, "delete_image", &name)?;
-    idempotent.run(|| async {
-        let image = find(store, project, name).await?.ok_or_else(|| image_not_found(name))?;
-        let Some(marked) = store.set_image_deleting(&image, true).await? else {
-            return Ok(None);
-        };
-        if let Some(in_use_error) = find_usage_conflict(store, &marked.value, name).await? {
-            // A data disk of an appliance cannot be retired, because the appliance refers to it by name.
-            if when_unused
-                && crate::image_contents::appliance_conflict(store, &marked.value)
-                    .await?
-                    .is_none()
-            {
-                return Ok(retire(store, &marked, &idempotent).await?.then_some(()));
+    idempotent
+        .run(|| async {
+            let image = find(store, project, name)
+                .await?
+                .ok_or_else(|| image_not_found(name))?;
+            let Some(marked) = store.set_image_deleting(&image, true).await? else {
+                return Ok(None);
+            };
+            if let Some(in_use_error) = find_usage_conflict(store, &marked.value, name).await? {
+                // A data disk of an appliance cannot be retired, because the appliance refers to it by name.
+                if when_unused
+                    && crate::image_contents::appliance_conflict(store, &marked.value)
+                        .await?
+                        .is_none()
+                {
+                    return Ok(retire(store, &marked, &idempotent).await?.then_some(()));
+                }
+                store.set_image_deleting(&marked, false).await?;
+                return Err(in_use_error);
             }
-            store.set_image_deleting(&marked, false).await?;
-            return Err(in_use_error);
-        }
-        // Hold the lock until the file is removed, so that a concurrent import of the same file cannot lose
-        // it.
-        let _files_lock = app.images().change_lock.lock().await;
-        if store.remove_image(&marked, idempotent.write_set(&())?).await? {
-            return delete_unreferenced_image_file(app.images(), store, &marked.value.sha256)
-                .await
-                .map(Some);
-        }
-        Ok(None)
-    })
-    .await
+            // Hold the lock until the file is removed, so that a concurrent import of the same file cannot lose
+            // it.
+            let _files_lock = app.images().change_lock.lock().await;
+            if store.remove_image(&marked, idempotent.write_set(&())?).await? {
+                return delete_unreferenced_image_file(app.images(), store, &marked.value.sha256)
+                    .await
+                    .map(Some);
+            }
+            Ok(None)
+        })
+        .await
 }
 
 /// Renames an image that is in use, which frees its name, and marks it for deletion by [`delete_retired`].
-async fn retire(store: &Store, image: &Stored<ImageRecord>, idempotent: &IdempotentRequest<'_>) -> Result<bool, ApiError> {
+async fn retire(
+    store: &Store,
+    image: &Stored<ImageRecord>,
+    idempotent: &IdempotentRequest<'_>,
+) -> Result<bool, ApiError> {
     let name = format!(
         "{:.46}-retired-{:08x}",
         image.value.name.as_str(),
@@ -282,9 +302,10 @@ async fn retire(store: &Store, image: &Stored<ImageRecord>, idempotent: &Idempot
         ..image.value.clone()
     };
     let mut change = idempotent.write_set(&())?;
-    change
-        .writes
-        .push(DeferredDeletion::new(retired.project, &retired.name, retired.created_at_ms).write(deferred::IMAGES)?);
+    change.writes.push(
+        DeferredDeletion::new(retired.project, &retired.name, retired.created_at_ms)
+            .write(deferred::IMAGES)?,
+    );
     Ok(store.rename_image(image, &retired, change).await?)
 }
 
@@ -325,7 +346,11 @@ pub async fn delete_retired(app: &App, prefix: &str) -> Result<(), ApiError> {
 }
 
 /// Returns the error that prevents deletion if a VM, a volume or an appliance uses the image.
-async fn find_usage_conflict(store: &Store, image: &ImageRecord, name: &str) -> Result<Option<ApiError>, ApiError> {
+async fn find_usage_conflict(
+    store: &Store,
+    image: &ImageRecord,
+    name: &str,
+) -> Result<Option<ApiError>, ApiError> {
     // A formerly public image may be in use in other projects. Its owner must not learn the names of those
     // projects or their resources.
     let describe = |kind: &str, user: &Name, project: &Name, id: ProjectId| match image.project {

@@ -6,7 +6,7 @@ use hearth_types::ImageId;
 use plasmavmc_client::hardware::{DataDisk, Firmware, GuestOs, ImageDefaults, ImageKind};
 use plasmavmc_client::images::ImageName;
 use plasmavmc_client::settings::VmSettings;
-use plasmavmc_hub::images::{InspectedImage, InspectedDisk};
+use plasmavmc_hub::images::{InspectedDisk, InspectedImage};
 use plasmavmc_image::{Kind, Requirements};
 use plasmavmc_store::Store;
 use plasmavmc_store::records::ImageRecord;
@@ -17,12 +17,15 @@ use crate::vm::invalid;
 fn defaults_from_requirements(requirements: &Requirements) -> ImageDefaults {
     let mut defaults = ImageDefaults::default();
     defaults.vcpus = requirements.vcpus;
-    defaults.memory_bytes = requirements.memory_bytes.map(|bytes| bytes.next_multiple_of(1 << 20));
+    defaults.memory_bytes = requirements
+        .memory_bytes
+        .map(|bytes| bytes.next_multiple_of(1 << 20));
     let settings = &mut defaults.settings;
     // For Windows, record disabled features explicitly. An installed system must keep the hardware it was
     // installed on, and must not inherit the preset for new Windows VMs.
     let explicit_setting = |enabled: bool| (enabled || requirements.windows).then_some(enabled);
-    settings.firmware = explicit_setting(requirements.uefi).map(|uefi| if uefi { Firmware::Uefi } else { Firmware::Bios });
+    settings.firmware =
+        explicit_setting(requirements.uefi).map(|uefi| if uefi { Firmware::Uefi } else { Firmware::Bios });
     settings.secure_boot = explicit_setting(requirements.secure_boot);
     settings.tpm = explicit_setting(requirements.tpm);
     settings.os = requirements.windows.then_some(GuestOs::Windows);
@@ -44,7 +47,10 @@ pub(crate) fn defaults_of_vm(settings: &VmSettings) -> ImageDefaults {
 }
 
 /// Completes the record of a new image. Returns the records of its data disks, which are separate images.
-pub fn complete_record(record: &mut ImageRecord, inspected: &InspectedImage) -> Result<Vec<ImageRecord>, ApiError> {
+pub fn complete_record(
+    record: &mut ImageRecord,
+    inspected: &InspectedImage,
+) -> Result<Vec<ImageRecord>, ApiError> {
     record.kind = match inspected.kind {
         Kind::Disk => ImageKind::Disk,
         Kind::Iso => ImageKind::Iso,

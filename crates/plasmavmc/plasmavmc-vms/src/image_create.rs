@@ -12,7 +12,7 @@ use plasmavmc_store::jobs::Task;
 
 use crate::idempotency::{IdempotencyKey, IdempotentRequest};
 use crate::image::project_image;
-use crate::image_import::{new_record, import_error, register};
+use crate::image_import::{import_error, new_record, register};
 use crate::image_job::{self, parse_name};
 use crate::jobs::{Job, new_job};
 use crate::vm::find;
@@ -56,7 +56,11 @@ pub async fn create(
     image_job::submit(store, &idempotent, &job, &name).await
 }
 
-fn idempotent_request<'a>(scope: &Scope<'a>, request: &ImageCreate, key: &str) -> Result<IdempotentRequest<'a>, ApiError> {
+fn idempotent_request<'a>(
+    scope: &Scope<'a>,
+    request: &ImageCreate,
+    key: &str,
+) -> Result<IdempotentRequest<'a>, ApiError> {
     scope.idempotent_request(&IdempotencyKey(Some(key.to_owned())), "create_image", request)
 }
 

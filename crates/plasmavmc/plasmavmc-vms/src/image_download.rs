@@ -18,7 +18,7 @@ use sha2::{Digest, Sha512};
 
 use crate::idempotency::{IdempotencyKey, IdempotentRequest};
 use crate::image::{project_image, project_scope};
-use crate::image_import::{new_record, import_error, register, with_progress};
+use crate::image_import::{import_error, new_record, register, with_progress};
 use crate::image_job::{self, parse_name};
 use crate::jobs::{Job, new_job};
 use crate::vm::invalid;
@@ -73,7 +73,11 @@ pub fn redact_urls(request: &ImageDownload, error: &mut String) {
     }
 }
 
-fn idempotent_request<'a>(scope: &Scope<'a>, request: &ImageDownload, key: &str) -> Result<IdempotentRequest<'a>, ApiError> {
+fn idempotent_request<'a>(
+    scope: &Scope<'a>,
+    request: &ImageDownload,
+    key: &str,
+) -> Result<IdempotentRequest<'a>, ApiError> {
     scope.idempotent_request(&IdempotencyKey(Some(key.to_owned())), "download_image", request)
 }
 
@@ -144,7 +148,11 @@ async fn resolve_checksum(value: &str, file_name: &str) -> Result<Checksum, ApiE
     }
     let mut response = get(value, value.starts_with("https://")).await?;
     let mut bytes = Vec::new();
-    while let Some(chunk) = response.chunk().await.map_err(|error| download_error(value, &error))? {
+    while let Some(chunk) = response
+        .chunk()
+        .await
+        .map_err(|error| download_error(value, &error))?
+    {
         bytes.extend_from_slice(&chunk);
         if bytes.len() > checksum::MAX_FILE_BYTES {
             return Err(invalid_checksum("is larger than 1 MiB".to_owned()));
@@ -153,7 +161,11 @@ async fn resolve_checksum(value: &str, file_name: &str) -> Result<Checksum, ApiE
     checksum::select(&checksum::decode(&bytes), None, file_name).map_err(invalid_checksum)
 }
 
-async fn download_and_verify(job: &Job, url: &str, checksum: Option<Checksum>) -> Result<StagedUpload, ApiError> {
+async fn download_and_verify(
+    job: &Job,
+    url: &str,
+    checksum: Option<Checksum>,
+) -> Result<StagedUpload, ApiError> {
     let response = get(url, checksum.is_none()).await?;
     let algorithm = checksum.as_ref().map(|checksum| checksum.algorithm);
     let mut sha512 = (algorithm == Some(Algorithm::Sha512)).then(Sha512::new);

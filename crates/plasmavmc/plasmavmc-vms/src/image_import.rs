@@ -275,7 +275,11 @@ pub async fn register<T: Serialize + DeserializeOwned>(
         let response = view(&existing.value);
         // A failed guard is ignored: if the image has just changed, the response was still correct when it
         // was read.
-        idempotent.store_response(&response, vec![unchanged(&existing.value.key(), existing.revision)])
+        idempotent
+            .store_response(
+                &response,
+                vec![unchanged(&existing.value.key(), existing.revision)],
+            )
             .await?;
         return Ok(response);
     }

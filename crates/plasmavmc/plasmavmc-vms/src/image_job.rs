@@ -55,7 +55,11 @@ pub(crate) async fn submit(
             }
         }
         wait(store, existing.unwrap_or(job), jobs.revision, |_| false).await?;
-        idempotent.stored_response().await?.ok_or_else(contended).map(Some)
+        idempotent
+            .stored_response()
+            .await?
+            .ok_or_else(contended)
+            .map(Some)
     })
     .await
 }

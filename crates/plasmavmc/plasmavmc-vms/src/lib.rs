@@ -7,11 +7,7 @@
 //! Invariants: a request reaches the store only through a permission check ([`App::in_project`],
 //! [`App::in_cluster`]).
 
-#![allow(
-    missing_docs,
-    missing_debug_implementations,
-    reason = "internal to plasmavmc-server"
-)]
+#![allow(missing_debug_implementations, reason = "internal to plasmavmc-server")]
 
 pub mod adopt;
 pub mod cdrom;

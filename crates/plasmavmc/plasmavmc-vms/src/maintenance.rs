@@ -40,47 +40,51 @@ pub async fn set(
 ) -> Result<Maintenance, ApiError> {
     let store = app.in_cluster(ctx, "vmc.node.update")?;
     let idempotent = IdempotentRequest::new(store, None, key, "set_node_maintenance", &(node, enabled))?;
-    idempotent.run(|| async {
-        let snapshot = find(store, node).await?;
-        let before = store
-            .get::<MaintenanceRecord>(&keys::maintenance(&snapshot.name))
-            .await?;
-        let revision = before.as_ref().map_or(0, |before| before.revision);
-        let mut info = snapshot.info.value.clone();
-        // If maintenance mode is already off, disabling it must not uncordon a node that was cordoned for
-        // another reason.
-        let record = if enabled || before.is_some() {
-            let mut vms = before.map(|before| before.value.vms).unwrap_or_default();
+    idempotent
+        .run(|| async {
+            let snapshot = find(store, node).await?;
+            let before = store
+                .get::<MaintenanceRecord>(&keys::maintenance(&snapshot.name))
+                .await?;
+            let revision = before.as_ref().map_or(0, |before| before.revision);
+            let mut info = snapshot.info.value.clone();
+            // If maintenance mode is already off, disabling it must not uncordon a node that was cordoned for
+            // another reason.
+            let record = if enabled || before.is_some() {
+                let mut vms = before.map(|before| before.value.vms).unwrap_or_default();
+                if enabled {
+                    let node_vms = store.vms_on(&snapshot.name).await?;
+                    vms.extend(
+                        node_vms
+                            .iter()
+                            .map(|view| (view.record.value.id, view.record.value.project_id)),
+                    );
+                }
+                info.draining = enabled;
+                info.schedulable = !enabled;
+                Some(MaintenanceRecord {
+                    version: VERSION,
+                    returning: !enabled,
+                    vms,
+                })
+            } else {
+                None
+            };
+            let response = maintenance_response(record.as_ref());
+            let mut write_set = idempotent.write_set(&response)?.and(maintenance_write(
+                &snapshot.name,
+                revision,
+                record.as_ref(),
+            )?);
             if enabled {
-                let node_vms = store.vms_on(&snapshot.name).await?;
-                vms.extend(
-                    node_vms
-                        .iter()
-                        .map(|view| (view.record.value.id, view.record.value.project_id)),
-                );
+                write_set =
+                    write_set.and(crate::drain::begin(store, &snapshot.name, ctx.actor().name()).await?);
             }
-            info.draining = enabled;
-            info.schedulable = !enabled;
-            Some(MaintenanceRecord {
-                version: VERSION,
-                returning: !enabled,
-                vms,
-            })
-        } else {
-            None
-        };
-        let response = maintenance_response(record.as_ref());
-        let mut write_set = idempotent
-            .write_set(&response)?
-            .and(maintenance_write(&snapshot.name, revision, record.as_ref())?);
-        if enabled {
-            write_set = write_set.and(crate::drain::begin(store, &snapshot.name, ctx.actor().name()).await?);
-        }
-        if store.change_node(&snapshot, &info, write_set).await? {
-            tracing::info!(%node, enabled, "maintenance mode changed");
-            return Ok(Some(response));
-        }
-        Ok(None)
-    })
-    .await
+            if store.change_node(&snapshot, &info, write_set).await? {
+                tracing::info!(%node, enabled, "maintenance mode changed");
+                return Ok(Some(response));
+            }
+            Ok(None)
+        })
+        .await
 }

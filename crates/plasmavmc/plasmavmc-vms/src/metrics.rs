@@ -71,7 +71,10 @@ pub async fn scrape_project(app: &App, ctx: &OpContext, project: &str) -> Result
             .vms_page(scope.project.id, after.as_deref(), VM_PAGE_SIZE)
             .await?;
         for vm in vms.into_iter().map(|view| view.record.value) {
-            by_node.entry(vm.placement.node).or_default().push(vm.id.to_string());
+            by_node
+                .entry(vm.placement.node)
+                .or_default()
+                .push(vm.id.to_string());
         }
         after = next.map(|last| last.to_string());
         if after.is_none() {
@@ -112,7 +115,8 @@ async fn scrape(app: &App, vm_ids_by_node: BTreeMap<Name, Vec<String>>) -> Resul
             (node, reply)
         }
     });
-    let mut replies = futures::stream::iter(Vec::from_iter(requests)).buffer_unordered(MAX_CONCURRENT_SCRAPES);
+    let mut replies =
+        futures::stream::iter(Vec::from_iter(requests)).buffer_unordered(MAX_CONCURRENT_SCRAPES);
     let mut exposition = Exposition::default();
     let up = Family::<Vec<(String, String)>, Gauge>::default();
     while let Some((node, reply)) = replies.next().await {

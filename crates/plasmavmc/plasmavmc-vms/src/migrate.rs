@@ -16,7 +16,7 @@ use plasmavmc_core::{
 use plasmavmc_hub::node_cache::NodeCache;
 use plasmavmc_store::Store;
 use plasmavmc_store::activity::OngoingActivity;
-use plasmavmc_store::migration::{MigrationStart, FAIL_POINTS};
+use plasmavmc_store::migration::{FAIL_POINTS, MigrationStart};
 use plasmavmc_store::node::NodeSnapshot;
 use plasmavmc_store::operation::{MigrationGoal, OperationRef};
 use plasmavmc_store::quota::PlacementInputs;
@@ -33,7 +33,7 @@ use uuid::Uuid;
 use crate::change::admission::Admission;
 use crate::change::{Context, PlannedChange, Subject};
 use crate::explain::placement_of;
-use crate::vm::{invalid, check_running};
+use crate::vm::{check_running, invalid};
 use crate::{Scope, operation};
 
 /// Plans a VM's migration to another node. The migration is live if the VM is running. If a matching
@@ -41,11 +41,11 @@ use crate::{Scope, operation};
 pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmMigrate) -> Result<PlannedChange, ApiError> {
     let vm = &before.record.value;
     let requested_node = request.to.as_deref().map(node_name).transpose()?;
-    if let Some(migration) = vm
-        .migration
-        .as_ref()
-        .filter(|migration| requested_node.as_ref().is_none_or(|requested_node| *requested_node == migration.to))
-    {
+    if let Some(migration) = vm.migration.as_ref().filter(|migration| {
+        requested_node
+            .as_ref()
+            .is_none_or(|requested_node| *requested_node == migration.to)
+    }) {
         let operation = Some(OperationRef {
             id: migration.operation,
             kind: OperationKind::Migrate,
@@ -64,7 +64,9 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmMigrate) -> Res
         nodes: cx.app.nodes(),
         actor: cx.actor,
     };
-    let planned = migrator.plan(cx.id, before, &source, requested_node.as_ref()).await?;
+    let planned = migrator
+        .plan(cx.id, before, &source, requested_node.as_ref())
+        .await?;
     Ok(PlannedChange {
         response: cx.vm_response(before, planned.vm.as_ref().unwrap_or(vm)),
         ..planned
@@ -113,7 +115,8 @@ async fn check_migratable(scope: &Scope<'_>, view: &VmView, vm: &str) -> Result<
     if !(offline && view.node_alive) {
         check_running(view, vm)?;
     }
-    source.ok_or_else(|| precondition_error(format!("node {} is unknown", record.placement.node), "try again"))
+    source
+        .ok_or_else(|| precondition_error(format!("node {} is unknown", record.placement.node), "try again"))
 }
 
 /// Returns the activity in progress, if any, that rules out a migration regardless of the other nodes'
@@ -370,7 +373,9 @@ impl Migrator<'_> {
             placement.features.extend(live_features(view, source));
             placement.platform = crate::platform::migration_requirement(view, source);
         }
-        let result = self.nodes.decide_other_node(&placement, from, requested_node, rand::random());
+        let result = self
+            .nodes
+            .decide_other_node(&placement, from, requested_node, rand::random());
         result.map_err(|error| no_target_error(&error, requested_node))
     }
 
@@ -400,7 +405,10 @@ impl Migrator<'_> {
         if !view.node_alive {
             return Ok(Some("its node is unreachable".to_owned()));
         }
-        let inputs = self.store.placement_inputs(record.project_id, &record.groups).await?;
+        let inputs = self
+            .store
+            .placement_inputs(record.project_id, &record.groups)
+            .await?;
         let inventory = self.store.device_inventory_for(&record.settings.devices).await?;
         let result = self.choose_target(view, source, &inputs, &inventory, None);
         Ok(result.err().map(|error| error.message))

@@ -57,52 +57,56 @@ pub async fn update(
 ) -> Result<Node, ApiError> {
     let store = app.in_cluster(ctx, "vmc.node.update")?;
     let idempotent = IdempotentRequest::new(store, None, key, "update_node", &(node, change))?;
-    idempotent.run(|| async {
-        // `hearth node remove` cordons the node and then fails if the response shows claims, so correct stale
-        // claims first.
-        let mut snapshot = match change.schedulable {
-            Some(false) => find_reconciled(store, node).await?,
-            _ => find(store, node).await?,
-        };
-        let mut desired = snapshot.info.value.clone();
-        desired.schedulable = change.schedulable.unwrap_or(desired.schedulable);
-        desired.draining = change.draining.unwrap_or(desired.draining);
-        if desired.draining && change.draining.is_some() {
-            desired.schedulable = false;
-        } else if desired.schedulable {
-            // A schedulable node must not drain, or newly placed VMs would be migrated away again.
-            desired.draining = false;
-        }
-        let mut labels: BTreeMap<String, String> = desired.admin_labels.clone().into();
-        for (key, value) in &change.labels {
-            let key = key.to_ascii_lowercase();
-            match value {
-                Some(value) => drop(labels.insert(key, value.clone())),
-                None => drop(labels.remove(&key)),
+    idempotent
+        .run(|| async {
+            // `hearth node remove` cordons the node and then fails if the response shows claims, so correct stale
+            // claims first.
+            let mut snapshot = match change.schedulable {
+                Some(false) => find_reconciled(store, node).await?,
+                _ => find(store, node).await?,
+            };
+            let mut desired = snapshot.info.value.clone();
+            desired.schedulable = change.schedulable.unwrap_or(desired.schedulable);
+            desired.draining = change.draining.unwrap_or(desired.draining);
+            if desired.draining && change.draining.is_some() {
+                desired.schedulable = false;
+            } else if desired.schedulable {
+                // A schedulable node must not drain, or newly placed VMs would be migrated away again.
+                desired.draining = false;
             }
-        }
-        desired.admin_labels = Labels::try_from(labels).map_err(|error| invalid(error.to_string()))?;
-        let before = snapshot.clone();
-        snapshot.info.value = desired;
-        let response = wire::node(&snapshot);
-        let committed = if snapshot.info.value == before.info.value {
-            let guard = unchanged(&keys::node_info(&snapshot.name), before.info.revision);
-            idempotent.store_response(&response, vec![guard]).await?
-        } else {
-            let mut write_set = idempotent.write_set(&response)?;
-            if snapshot.info.value.draining && !before.info.value.draining {
-                write_set = write_set.and(crate::drain::begin(store, &snapshot.name, ctx.actor().name()).await?);
+            let mut labels: BTreeMap<String, String> = desired.admin_labels.clone().into();
+            for (key, value) in &change.labels {
+                let key = key.to_ascii_lowercase();
+                match value {
+                    Some(value) => drop(labels.insert(key, value.clone())),
+                    None => drop(labels.remove(&key)),
+                }
             }
-            store.change_node(&before, &snapshot.info.value, write_set).await?
-        };
-        if committed {
-            let now = &snapshot.info.value;
-            tracing::info!(%node, now.schedulable, now.draining, "node updated");
-            return Ok(Some(response));
-        }
-        Ok(None)
-    })
-    .await
+            desired.admin_labels = Labels::try_from(labels).map_err(|error| invalid(error.to_string()))?;
+            let before = snapshot.clone();
+            snapshot.info.value = desired;
+            let response = wire::node(&snapshot);
+            let committed = if snapshot.info.value == before.info.value {
+                let guard = unchanged(&keys::node_info(&snapshot.name), before.info.revision);
+                idempotent.store_response(&response, vec![guard]).await?
+            } else {
+                let mut write_set = idempotent.write_set(&response)?;
+                if snapshot.info.value.draining && !before.info.value.draining {
+                    write_set =
+                        write_set.and(crate::drain::begin(store, &snapshot.name, ctx.actor().name()).await?);
+                }
+                store
+                    .change_node(&before, &snapshot.info.value, write_set)
+                    .await?
+            };
+            if committed {
+                let now = &snapshot.info.value;
+                tracing::info!(%node, now.schedulable, now.draining, "node updated");
+                return Ok(Some(response));
+            }
+            Ok(None)
+        })
+        .await
 }
 
 /// Deletes a node that is down and empty, including its cordon and labels. An agent that later joins under
@@ -110,24 +114,26 @@ pub async fn update(
 pub async fn delete(app: &App, ctx: &OpContext, node: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, "vmc.node.update")?;
     let idempotent = IdempotentRequest::new(store, None, key, "delete_node", &node)?;
-    let precondition_error = |reason: &str| ApiError::new(ErrorKind::FailedPrecondition, format!("node `{node}` {reason}"));
-    idempotent.run(|| async {
-        let snapshot = find_reconciled(store, node).await?;
-        let claims = &snapshot.alloc.value.alloc;
-        if claims.vms().next().is_some() || claims.volumes().next().is_some() {
-            return Err(precondition_error("still has VMs or volumes")
-                .hint("delete them, or join a node under the same name to take them over"));
-        }
-        if snapshot.alive {
-            return Err(precondition_error("is up").hint("stop its agent first"));
-        }
-        if store.delete_node(&snapshot, idempotent.write_set(&())?).await? {
-            tracing::info!(%node, "node deleted");
-            return Ok(Some(()));
-        }
-        Ok(None)
-    })
-    .await
+    let precondition_error =
+        |reason: &str| ApiError::new(ErrorKind::FailedPrecondition, format!("node `{node}` {reason}"));
+    idempotent
+        .run(|| async {
+            let snapshot = find_reconciled(store, node).await?;
+            let claims = &snapshot.alloc.value.alloc;
+            if claims.vms().next().is_some() || claims.volumes().next().is_some() {
+                return Err(precondition_error("still has VMs or volumes")
+                    .hint("delete them, or join a node under the same name to take them over"));
+            }
+            if snapshot.alive {
+                return Err(precondition_error("is up").hint("stop its agent first"));
+            }
+            if store.delete_node(&snapshot, idempotent.write_set(&())?).await? {
+                tracing::info!(%node, "node deleted");
+                return Ok(Some(()));
+            }
+            Ok(None)
+        })
+        .await
 }
 
 /// Lists the VMs on a node. For each VM that cannot be migrated away, the response gives the reason.

@@ -103,24 +103,29 @@ pub async fn adopt(
 pub async fn delete(app: &App, ctx: &OpContext, id: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, REQUIRED_PERMISSION)?;
     let idempotent = IdempotentRequest::new(store, None, key, "delete_orphan", &id)?;
-    idempotent.run(|| async {
-        let mut plan = AdoptionPlan::for_deletion(store).await?;
-        match find(app, store, id).await? {
-            OrphanEntry::Superseded(item) => plan.add(store.set_trash_state_writes(&item, TrashItemState::Purging).await?),
-            OrphanEntry::Vm(vm) => plan.delete_vm(&vm).await?,
-            OrphanEntry::Volume(volume) => plan.delete_volume(&volume).await?,
-        }
-        let (change, _) = plan.finish()?;
-        if store
-            .commit("deleting an orphan", change.and(idempotent.write_set(&())?))
-            .await?
-        {
-            tracing::info!(orphan = id, by = ctx.actor().name(), "orphan deleted");
-            return Ok(Some(()));
-        }
-        Ok(None)
-    })
-    .await
+    idempotent
+        .run(|| async {
+            let mut plan = AdoptionPlan::for_deletion(store).await?;
+            match find(app, store, id).await? {
+                OrphanEntry::Superseded(item) => plan.add(
+                    store
+                        .set_trash_state_writes(&item, TrashItemState::Purging)
+                        .await?,
+                ),
+                OrphanEntry::Vm(vm) => plan.delete_vm(&vm).await?,
+                OrphanEntry::Volume(volume) => plan.delete_volume(&volume).await?,
+            }
+            let (change, _) = plan.finish()?;
+            if store
+                .commit("deleting an orphan", change.and(idempotent.write_set(&())?))
+                .await?
+            {
+                tracing::info!(orphan = id, by = ctx.actor().name(), "orphan deleted");
+                return Ok(Some(()));
+            }
+            Ok(None)
+        })
+        .await
 }
 
 /// Looks up an orphan. Fails for a volume that is attached to an orphaned VM, because it cannot be adopted or

@@ -5,7 +5,7 @@ use iam_client::OpContext;
 use plasmavmc_client::host::{HostFeature, NodeHost, VmPlatform};
 use plasmavmc_client::settings::{VmConfig, VmSettings};
 use plasmavmc_core::Hypervisor;
-use plasmavmc_core::platform::{self, Host, Requirement, GuestPlatform};
+use plasmavmc_core::platform::{self, GuestPlatform, Host, Requirement};
 use plasmavmc_store::Store;
 use plasmavmc_store::node::NodeSnapshot;
 use plasmavmc_store::records::VmRecord;
@@ -44,8 +44,9 @@ pub(crate) fn validate(settings: &VmSettings, hypervisor: &Hypervisor) -> Result
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
         if !has_valid_chars || !(1..=MAX_NAME_BYTES).contains(&name.len()) {
-            let message =
-                format!("invalid {label}: a name has 1 to {MAX_NAME_BYTES} letters, digits, `-`, `_` and `.`");
+            let message = format!(
+                "invalid {label}: a name has 1 to {MAX_NAME_BYTES} letters, digits, `-`, `_` and `.`"
+            );
             return Err(invalid(message).hint("`hearth node show` lists the names that a node has"));
         }
         if !supported {
@@ -129,7 +130,10 @@ pub(crate) fn migration_requirement(view: &VmView, source: &NodeSnapshot) -> Req
 pub(crate) fn check_change(before: &VmRecord, after: &VmRecord, node: &NodeSnapshot) -> Result<(), ApiError> {
     let requirement = boot_requirement(after);
     let mismatches = requirement.mismatches(node.info.value.host.as_ref());
-    match mismatches.first().filter(|_| requirement != boot_requirement(before)) {
+    match mismatches
+        .first()
+        .filter(|_| requirement != boot_requirement(before))
+    {
         None => Ok(()),
         Some(reason) => {
             let message = format!("node {} cannot run the changed VM: {reason}", node.name);

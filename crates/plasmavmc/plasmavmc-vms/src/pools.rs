@@ -100,8 +100,12 @@ pub async fn list(app: &App, ctx: &OpContext, name: &str) -> Result<StoragePoolL
         pool.allocated_bytes = alloc.pool_bytes(name);
         let reported = usage.iter().find(|reported| reported.name == pool.name);
         pool.path = reported.map(|reported| reported.path.clone());
-        pool.error =
-            Some(reported.map_or(&missing_reason, |reported| &reported.error).clone()).filter(|error| !error.is_empty());
+        pool.error = Some(
+            reported
+                .map_or(&missing_reason, |reported| &reported.error)
+                .clone(),
+        )
+        .filter(|error| !error.is_empty());
         pool.used_bytes = reported
             .filter(|_| pool.error.is_none())
             .map(|reported| total_bytes.saturating_sub(reported.free_bytes));

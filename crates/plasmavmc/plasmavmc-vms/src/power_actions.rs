@@ -21,7 +21,7 @@ use crate::cdrom::usable_disk;
 use crate::change::{Change, Context, PlannedChange};
 use crate::idempotency::IdempotencyKey;
 use crate::jobs::precondition;
-use crate::vm::{MAX_STOP_TIMEOUT_S, invalid, check_running};
+use crate::vm::{MAX_STOP_TIMEOUT_S, check_running, invalid};
 use crate::{App, settings};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -41,7 +41,11 @@ pub enum PowerAction {
     },
 }
 
-pub async fn plan(cx: &Context<'_>, before: &VmView, action: &PowerAction) -> Result<PlannedChange, ApiError> {
+pub async fn plan(
+    cx: &Context<'_>,
+    before: &VmView,
+    action: &PowerAction,
+) -> Result<PlannedChange, ApiError> {
     let image = match action {
         PowerAction::Rescue(Some(options)) => Some(usable_disk(cx.scope, &options.image).await?),
         _ => None,
@@ -174,7 +178,8 @@ async fn desired_state<'i>(
             })
         }
         PowerAction::Rescue(_) => {
-            let is_same_image = record.rescue.as_ref().map(|image| image.id) == image.map(|image| image.value.id);
+            let is_same_image =
+                record.rescue.as_ref().map(|image| image.id) == image.map(|image| image.value.id);
             if is_same_image && (image.is_none() || check_powered_on(view, vm).is_ok()) {
                 return Ok(None);
             }
@@ -253,7 +258,10 @@ async fn plan_unchanged(
     // ensures that this report is still the latest.
     let observed_guard = unchanged(
         &keys::observed(old.id),
-        before.observed.as_ref().map_or(0, |observation| observation.revision),
+        before
+            .observed
+            .as_ref()
+            .map_or(0, |observation| observation.revision),
     );
     let write_set = WriteSet {
         guards: vec![observed_guard],
@@ -261,9 +269,14 @@ async fn plan_unchanged(
     };
     let response = cx.vm_response(before, &after);
     // A request that changes nothing must not abort a migration or disk move.
-    let is_metadata_only = old.migration.is_some() || old.disks.current_move.is_some() || kind == OperationKind::Unrescue;
+    let is_metadata_only =
+        old.migration.is_some() || old.disks.current_move.is_some() || kind == OperationKind::Unrescue;
     Ok(PlannedChange {
-        activity: if is_metadata_only { Activity::Metadata } else { activity },
+        activity: if is_metadata_only {
+            Activity::Metadata
+        } else {
+            activity
+        },
         operation: Some(operation),
         vm: Some(after),
         write_set,
@@ -294,7 +307,8 @@ fn stop_timeout(timeout_s: Option<u32>, vm_settings: &VmSettings) -> Result<u32,
 /// Fails if the VM is stopped or its guest has powered off.
 fn check_powered_on(view: &VmView, vm: &str) -> Result<(), ApiError> {
     let is_off = matches!(view.phase(), Phase::Stopped | Phase::Gone);
-    if view.record.value.desired == Desired::Stopped || (view.record.value.desired == Desired::Running && is_off)
+    if view.record.value.desired == Desired::Stopped
+        || (view.record.value.desired == Desired::Running && is_off)
     {
         let message = format!("VM `{vm}` is not running");
         return Err(ApiError::new(ErrorKind::FailedPrecondition, message)

@@ -24,27 +24,28 @@ pub async fn update(
 ) -> Result<VolumeDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.volume.delete", project)?;
     let idempotent = scope.idempotent_request(key, "update_volume", &(name, request))?;
-    idempotent.run(|| async {
-        let before = volume::find(&scope, name).await?;
-        let mut after = before.value.clone();
-        if after.volume.deleting {
-            return Err(volume::volume_error(&VolumeRequestError::Deleting));
-        }
-        after.volume.protected = request.deletion_protection.unwrap_or(after.volume.protected);
-        let response = volume::volume_response(&scope, &after).await?;
-        let change = VolumeWrite {
-            before: Some(&before),
-            after: &after,
-        }
-        .write_set()?
-        .and(idempotent.write_set(&response)?);
-        Ok(scope
-            .store
-            .commit("changing a volume", change)
-            .await?
-            .then_some(response))
-    })
-    .await
+    idempotent
+        .run(|| async {
+            let before = volume::find(&scope, name).await?;
+            let mut after = before.value.clone();
+            if after.volume.deleting {
+                return Err(volume::volume_error(&VolumeRequestError::Deleting));
+            }
+            after.volume.protected = request.deletion_protection.unwrap_or(after.volume.protected);
+            let response = volume::volume_response(&scope, &after).await?;
+            let change = VolumeWrite {
+                before: Some(&before),
+                after: &after,
+            }
+            .write_set()?
+            .and(idempotent.write_set(&response)?);
+            Ok(scope
+                .store
+                .commit("changing a volume", change)
+                .await?
+                .then_some(response))
+        })
+        .await
 }
 
 /// Fails if the volume is protected from being deleted or overwritten.

@@ -41,19 +41,20 @@ pub async fn set(
         volumes: limits.volumes,
         volume_bytes: limits.volume_bytes,
     };
-    idempotent.run(|| async {
-        let updated = store.quota_with_limits(project.id, limits).await?;
-        let response = quota_response(&project.name, &updated.value);
-        let write_set = idempotent.write_set(&response)?;
-        if store.write_quota(project.id, &updated, write_set).await? {
-            if !store.is_dry_run() {
-                tracing::info!(project = %project.name, ?limits, "quota set");
+    idempotent
+        .run(|| async {
+            let updated = store.quota_with_limits(project.id, limits).await?;
+            let response = quota_response(&project.name, &updated.value);
+            let write_set = idempotent.write_set(&response)?;
+            if store.write_quota(project.id, &updated, write_set).await? {
+                if !store.is_dry_run() {
+                    tracing::info!(project = %project.name, ?limits, "quota set");
+                }
+                return Ok(Some(response));
             }
-            return Ok(Some(response));
-        }
-        Ok(None)
-    })
-    .await
+            Ok(None)
+        })
+        .await
 }
 
 fn quota_response(project: &Name, quota: &QuotaRecord) -> QuotaResponse {

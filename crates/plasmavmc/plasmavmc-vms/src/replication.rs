@@ -117,7 +117,8 @@ pub async fn plan(
         .begin_operation(OperationKind::Start, &mut after)
         .with_display_kind(kind)
         .end(None, now_ms());
-    operation.detail = (old.ha && !after.ha).then(|| "HA is now off, because the VM has local disks".to_owned());
+    operation.detail =
+        (old.ha && !after.ha).then(|| "HA is now off, because the VM has local disks".to_owned());
     if before.is_off() {
         operation.goal.desired = Desired::Stopped;
     }
@@ -133,7 +134,10 @@ pub fn check_replica_not_last_copy(view: &VmView) -> Result<(), ApiError> {
         return Ok(());
     };
     let is_unreplicated = |disk: &Disk| {
-        let mut unreplicated = vm.volumes.iter().filter(|volume| !replica.contains_volume(volume));
+        let mut unreplicated = vm
+            .volumes
+            .iter()
+            .filter(|volume| !replica.contains_volume(volume));
         unreplicated.any(|volume| *disk == Disk::Volume(volume.id))
     };
     if view.node_alive && view.lost_disks().iter().all(is_unreplicated) {
@@ -340,7 +344,9 @@ async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<PlannedChange, A
     cx.app.nodes().refresh(store).await?;
     let (node, claims) = failover_target(cx.app.nodes(), vm, replica)?;
     let mut with_operation = vm.clone();
-    let mut operation = cx.begin_operation(OperationKind::Start, &mut with_operation).with_display_kind("failover");
+    let mut operation = cx
+        .begin_operation(OperationKind::Start, &mut with_operation)
+        .with_display_kind("failover");
     let missing_volumes: Vec<_> = vm
         .local_volumes()
         .filter(|volume| !replica.contains_volume(volume))

@@ -25,9 +25,8 @@ pub(crate) fn validate_limits(settings: &VmSettings, vm: &VmRequest) -> Result<(
     }
     let upper_bound = Limits::default().max_vcpus;
     if let Some(vcpus) = vcpus.filter(|vcpus| !(1..=upper_bound).contains(vcpus)) {
-        return Err(
-            invalid(format!("invalid hot-plug limit of {vcpus} CPUs")).hint(format!("use 1 to {upper_bound}"))
-        );
+        return Err(invalid(format!("invalid hot-plug limit of {vcpus} CPUs"))
+            .hint(format!("use 1 to {upper_bound}")));
     }
     if let Some(bytes) =
         memory.filter(|bytes| *bytes > MAX_HOTPLUG_MEMORY_BYTES || !bytes.is_multiple_of(1 << 20))

@@ -225,11 +225,15 @@ impl RootDisk {
     pub async fn validate(&self, scope: &Scope<'_>, validated: &VmRequest) -> Result<(), ApiError> {
         let vm = &validated.name;
         if self.class().is_some() && validated.hypervisor != Hypervisor::KVM {
-            let text = format!("a VM on {} cannot boot from a volume", validated.hypervisor.as_str());
+            let text = format!(
+                "a VM on {} cannot boot from a volume",
+                validated.hypervisor.as_str()
+            );
             return Err(invalid(text).hint("use the hypervisor `kvm`, or omit the boot volume"));
         }
         if matches!(self.kind, Kind::NewVolume(..)) {
-            check_volume_size(round_up_to_mib(validated.resources.disk_bytes)).map_err(|error| volume_error(&error))?;
+            check_volume_size(round_up_to_mib(validated.resources.disk_bytes))
+                .map_err(|error| volume_error(&error))?;
         }
         if matches!(self.kind, Kind::NewVolume(..))
             && let Some(existing) = scope.store.volume_by_name(scope.project.id, vm).await?

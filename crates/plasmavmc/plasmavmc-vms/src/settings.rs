@@ -27,9 +27,7 @@ pub(crate) fn validate(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiE
         ),
     ] {
         if let Some(value) = value.filter(|value| !(min..=max).contains(value)) {
-            return Err(
-                invalid(format!("invalid `{name}` of {value}")).hint(format!("use {min} to {max}"))
-            );
+            return Err(invalid(format!("invalid `{name}` of {value}")).hint(format!("use {min} to {max}")));
         }
     }
     Ok(())

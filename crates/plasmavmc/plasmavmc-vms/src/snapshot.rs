@@ -109,7 +109,9 @@ fn snapshot_response(vm: &VmRecord, entry: &SnapshotEntry, record: Option<&Snaps
 /// Creates an operation that runs alongside the VM's latest one, without superseding it or being superseded.
 /// The node's report on the snapshot ends it, so it gets a goal that no observation of the VM can reach.
 fn side_operation(cx: &Context<'_>, vm: &VmRecord, kind: &'static str) -> OperationRecord {
-    let mut operation = cx.begin_operation(OperationKind::Create, &mut vm.clone()).with_display_kind(kind);
+    let mut operation = cx
+        .begin_operation(OperationKind::Create, &mut vm.clone())
+        .with_display_kind(kind);
     operation.goal.generation = u64::MAX;
     operation
 }
@@ -223,14 +225,21 @@ pub(crate) async fn plan_create(
     let response = snapshot_response(old, &entry, Some(&record));
     let mut after = DesiredState::current(old).apply_to(old);
     after.snapshots.entries.push(entry);
-    after.node_requirements.features.insert(SNAPSHOTS_FEATURE.to_owned());
+    after
+        .node_requirements
+        .features
+        .insert(SNAPSHOTS_FEATURE.to_owned());
     Ok(PlannedChange {
         response: json!(response),
         ..cx.plan_vm_update(Activity::Snapshot, operation, before, after, write_set)?
     })
 }
 
-pub(crate) async fn plan_delete(cx: &Context<'_>, before: &VmView, name: &str) -> Result<PlannedChange, ApiError> {
+pub(crate) async fn plan_delete(
+    cx: &Context<'_>,
+    before: &VmView,
+    name: &str,
+) -> Result<PlannedChange, ApiError> {
     let scope = cx.scope;
     let old = &before.record.value;
     let mut entry = find_entry(old, name)?.clone();
@@ -255,12 +264,19 @@ pub(crate) async fn plan_delete(cx: &Context<'_>, before: &VmView, name: &str) -
         None => None,
     };
     if entry.state == State::Deleting && open.is_some() {
-        return Ok(PlannedChange::no_op(json!(snapshot_response(old, &entry, record.as_ref()))));
+        return Ok(PlannedChange::no_op(json!(snapshot_response(
+            old,
+            &entry,
+            record.as_ref()
+        ))));
     }
     let operation = side_operation(cx, old, "delete_snapshot");
     let mut write_set = WriteSet::default();
     if let Some(open) = open {
-        let ended = open.value.clone().end(Some(operation.superseded_message()), now_ms());
+        let ended = open
+            .value
+            .clone()
+            .end(Some(operation.superseded_message()), now_ms());
         write_set = write_set.and(replace_operation_writes(&open, &ended)?);
     }
     entry.state = State::Deleting;
@@ -305,10 +321,13 @@ pub(crate) async fn plan_rollback(
     // Disks never shrink.
     config.disk_bytes = old.resources.disk_bytes;
     let (mut vm, write_set) = update::reconfigure(app, scope, before, &config).await?;
-    let write_set = write_set.and(Box::pin(identity::restore(app, scope, before, &mut vm, &saved_identity)).await?);
+    let write_set =
+        write_set.and(Box::pin(identity::restore(app, scope, before, &mut vm, &saved_identity)).await?);
     vm.boot_generation = vm.generation;
     vm.paused = false;
-    let mut operation = cx.begin_operation(OperationKind::Start, &mut vm).with_display_kind("rollback");
+    let mut operation = cx
+        .begin_operation(OperationKind::Start, &mut vm)
+        .with_display_kind("rollback");
     if before.is_off() {
         operation.goal.desired = Desired::Stopped;
     }
@@ -316,5 +335,11 @@ pub(crate) async fn plan_rollback(
         operation: operation.id,
         snapshot,
     });
-    cx.plan_vm_update(Activity::Rollback, operation, before, vm, write_set.and(protection_guards))
+    cx.plan_vm_update(
+        Activity::Rollback,
+        operation,
+        before,
+        vm,
+        write_set.and(protection_guards),
+    )
 }

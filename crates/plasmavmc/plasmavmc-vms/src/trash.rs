@@ -72,7 +72,10 @@ impl<'a> TrashAccess<'a> {
                 .any(|attachment| attachment.id == id && attachment.is_root_disk)
         };
         self.require_if(item.vm.is_some(), vm_action)?;
-        self.require_if(!item.volumes.iter().all(|volume| is_owned_by_vm(volume.id)), volume_action)
+        self.require_if(
+            !item.volumes.iter().all(|volume| is_owned_by_vm(volume.id)),
+            volume_action,
+        )
     }
 
     async fn find(&self, id: &str, actions: Actions) -> Result<Stored<TrashRecord>, ApiError> {
@@ -86,7 +89,10 @@ impl<'a> TrashAccess<'a> {
         let Some(vm) = &item.vm else { return Ok(()) };
         let store = self.scope.store;
         let project = self.scope.project.id;
-        self.require_if(vm.volumes.iter().any(|volume| !volume.is_root_disk), "vmc.volume.attach")?;
+        self.require_if(
+            vm.volumes.iter().any(|volume| !volume.is_root_disk),
+            "vmc.volume.attach",
+        )?;
         if let Some(vm_network) = vm
             .network
             .as_ref()
@@ -94,7 +100,9 @@ impl<'a> TrashAccess<'a> {
         {
             let networks = store.networks(project).await?.value.networks;
             self.require_if(
-                networks.values().all(|network| network.subnet != vm_network.subnet),
+                networks
+                    .values()
+                    .all(|network| network.subnet != vm_network.subnet),
                 "vmc.network.create",
             )?;
         }
@@ -150,18 +158,23 @@ pub async fn purge(
     const DESCRIPTION: &str = "purging a trash item";
     let access = TrashAccess::new(app, ctx, project, DELETE)?;
     let store = access.scope.store;
-    let idempotent = IdempotentRequest::new(store, Some(access.scope.project.id), key, "purge_trash_item", &id)?;
-    idempotent.run(|| async {
-        let change = store
-            .set_trash_state_writes(&access.find(id, DELETE).await?, TrashItemState::Purging)
-            .await?;
-        if store.commit(DESCRIPTION, change.and(idempotent.write_set(&())?)).await? {
-            tracing::info!(item = id, by = ctx.actor().name(), "trash item purged");
-            return Ok(Some(()));
-        }
-        Ok(None)
-    })
-    .await
+    let idempotent =
+        IdempotentRequest::new(store, Some(access.scope.project.id), key, "purge_trash_item", &id)?;
+    idempotent
+        .run(|| async {
+            let change = store
+                .set_trash_state_writes(&access.find(id, DELETE).await?, TrashItemState::Purging)
+                .await?;
+            if store
+                .commit(DESCRIPTION, change.and(idempotent.write_set(&())?))
+                .await?
+            {
+                tracing::info!(item = id, by = ctx.actor().name(), "trash item purged");
+                return Ok(Some(()));
+            }
+            Ok(None)
+        })
+        .await
 }
 
 pub async fn restore(
@@ -183,56 +196,61 @@ pub async fn restore(
     if request.overwrite && name.is_some() {
         return Err(invalid("what is overwritten keeps its name").hint("omit `name` or `overwrite`"));
     }
-    let idempotent = IdempotentRequest::new(store, Some(project.id), key, "restore_trash_item", &(id, request))?;
-    idempotent.run(|| async {
-        let stored = access.find(id, CREATE).await?;
-        let item = restorable_part(store, &stored.value).await?;
-        access.check(&item, CREATE)?;
-        if request.overwrite {
-            access.check(&item, OVERWRITE)?;
-            access.require_if(item.vm.is_some(), "vmc.vm.delete")?;
-            let ids = SubjectIds {
-                vm: item.vm.as_ref().map(|vm| vm.id),
-                volume: item.volumes.first().map(|volume| volume.id),
+    let idempotent =
+        IdempotentRequest::new(store, Some(project.id), key, "restore_trash_item", &(id, request))?;
+    idempotent
+        .run(|| async {
+            let stored = access.find(id, CREATE).await?;
+            let item = restorable_part(store, &stored.value).await?;
+            access.check(&item, CREATE)?;
+            if request.overwrite {
+                access.check(&item, OVERWRITE)?;
+                access.require_if(item.vm.is_some(), "vmc.vm.delete")?;
+                let ids = SubjectIds {
+                    vm: item.vm.as_ref().map(|vm| vm.id),
+                    volume: item.volumes.first().map(|volume| volume.id),
+                };
+                let change = Change::Overwrite {
+                    item: id.to_owned(),
+                    request: request.clone(),
+                    ids,
+                };
+                return crate::change::request(app, ctx, (project.name.as_str(), id), change, key)
+                    .await
+                    .map(Some);
+            }
+            access.check_side_effects(&item).await?;
+            let mut plan = AdoptionPlan::new(store, project.id, project.name.clone()).await?;
+            let (restored, name) = Box::pin(plan.restore(&item, name.clone(), app.config())).await?;
+            let (change, notes) = plan.finish()?;
+            let kind = if item.vm.is_some() {
+                OrphanKind::Vm
+            } else {
+                OrphanKind::Volume
             };
-            let change = Change::Overwrite {
-                item: id.to_owned(),
-                request: request.clone(),
-                ids,
+            let response = Adoption {
+                id: restored.to_string(),
+                kind,
+                project: project.name.clone(),
+                name,
+                notes,
             };
-            return crate::change::request(app, ctx, (project.name.as_str(), id), change, key)
-                .await
-                .map(Some);
-        }
-        access.check_side_effects(&item).await?;
-        let mut plan = AdoptionPlan::new(store, project.id, project.name.clone()).await?;
-        let (restored, name) = Box::pin(plan.restore(&item, name.clone(), app.config())).await?;
-        let (change, notes) = plan.finish()?;
-        let kind = if item.vm.is_some() {
-            OrphanKind::Vm
-        } else {
-            OrphanKind::Volume
-        };
-        let response = Adoption {
-            id: restored.to_string(),
-            kind,
-            project: project.name.clone(),
-            name,
-            notes,
-        };
-        let state_change = store
-            .set_trash_state_writes(&stored, TrashItemState::Restoring { at_ms: now_ms() })
-            .await?;
-        if store
-            .commit(DESCRIPTION, change.and(state_change).and(idempotent.write_set(&response)?))
-            .await?
-        {
-            tracing::info!(item = id, by = ctx.actor().name(), "trash item restored");
-            return Ok(Some(response));
-        }
-        Ok(None)
-    })
-    .await
+            let state_change = store
+                .set_trash_state_writes(&stored, TrashItemState::Restoring { at_ms: now_ms() })
+                .await?;
+            if store
+                .commit(
+                    DESCRIPTION,
+                    change.and(state_change).and(idempotent.write_set(&response)?),
+                )
+                .await?
+            {
+                tracing::info!(item = id, by = ctx.actor().name(), "trash item restored");
+                return Ok(Some(response));
+            }
+            Ok(None)
+        })
+        .await
 }
 
 /// Returns the part of an item that can be restored now, after waiting for its disks to reach the trash. If
@@ -289,7 +307,9 @@ pub(crate) async fn restorable_part(store: &Store, item: &TrashRecord) -> Result
 /// Returns the trash items of all projects that hold disks superseded by a failover.
 pub async fn superseded(store: &Store) -> Result<Vec<Stored<TrashRecord>>, ApiError> {
     let mut items = store.trash(None).await?;
-    items.retain(|item| item.value.reason == TrashReason::Superseded && item.value.state == TrashItemState::Retained);
+    items.retain(|item| {
+        item.value.reason == TrashReason::Superseded && item.value.state == TrashItemState::Retained
+    });
     Ok(items)
 }
 
@@ -312,12 +332,18 @@ async fn find_retained(scope: &Scope<'_>, id: &str) -> Result<Stored<TrashRecord
 }
 
 #[hearth_service::boxed]
-pub(crate) async fn plan_overwrite(cx: &Context<'_>, id: &str, ids: SubjectIds) -> Result<PlannedChange, ApiError> {
+pub(crate) async fn plan_overwrite(
+    cx: &Context<'_>,
+    id: &str,
+    ids: SubjectIds,
+) -> Result<PlannedChange, ApiError> {
     let Scope { store, project } = cx.scope;
     let now = now_ms();
     let stored = find_retained(cx.scope, id).await?;
     let mut plan = AdoptionPlan::new(store, project.id, project.name.clone()).await?;
-    let (restored, name) = plan.overwrite(&restorable_part(store, &stored.value).await?).await?;
+    let (restored, name) = plan
+        .overwrite(&restorable_part(store, &stored.value).await?)
+        .await?;
     plan.add(
         store
             .set_trash_state_writes(&stored, TrashItemState::Restoring { at_ms: now })

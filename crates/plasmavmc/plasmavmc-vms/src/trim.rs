@@ -75,7 +75,12 @@ impl Trimmer {
     /// Ends finished operations and expires trash items. Also deletes old records, at most once per `period`.
     pub async fn run(&mut self, store: &Store, leader: &Compare, metrics: &Metrics) {
         match store
-            .settle_operations(&mut self.operation_times, leader, now_ms(), self.operation_timeout_ms)
+            .settle_operations(
+                &mut self.operation_times,
+                leader,
+                now_ms(),
+                self.operation_timeout_ms,
+            )
             .await
         {
             Ok(settled) => drop(metrics.operations_settled.inc_by(settled)),
@@ -116,7 +121,12 @@ impl Trimmer {
             .read_end_times(keys::USAGE, |usage: &UsageRecord| usage.deleted_at_ms, &mut times)
             .await?;
         let usage = store
-            .trim(&mut times, retention(USAGE_RETENTION_S, MAX_USAGE_RECORDS), now_ms(), leader)
+            .trim(
+                &mut times,
+                retention(USAGE_RETENTION_S, MAX_USAGE_RECORDS),
+                now_ms(),
+                leader,
+            )
             .await?;
         let mut times = EndTimes::default();
         store

@@ -109,13 +109,17 @@ pub(crate) fn validate(app: &App, vm: &VmRecord, request: &VmUpdate) -> Result<V
     raw.ssh_keys = request.ssh_keys.clone().unwrap_or_default();
     raw.user_data = request.user_data.clone().unwrap_or_default();
     raw.features.clear();
-    let vm_request = plasmavmc_core::validate(&raw, &app.config().limits()).map_err(|error| validation_error(&error))?;
+    let vm_request =
+        plasmavmc_core::validate(&raw, &app.config().limits()).map_err(|error| validation_error(&error))?;
     check_restart_policy(vm.ha, vm.restart)?;
     settings::validate(&vm.settings, &vm_request)?;
     Ok(vm_request)
 }
 
-fn apply_label_changes(labels: &Labels, changes: &BTreeMap<String, Option<String>>) -> Result<Labels, ApiError> {
+fn apply_label_changes(
+    labels: &Labels,
+    changes: &BTreeMap<String, Option<String>>,
+) -> Result<Labels, ApiError> {
     let mut merged = BTreeMap::from(labels.clone());
     for (key, value) in changes {
         match value {
@@ -214,7 +218,9 @@ fn affects_node(before: &VmRecord, after: &VmRecord) -> bool {
             vm.restart,
         )
     };
-    node_visible_fields(before) != node_visible_fields(after) || before.cdroms != after.cdroms || before.ports() != after.ports()
+    node_visible_fields(before) != node_visible_fields(after)
+        || before.cdroms != after.cdroms
+        || before.ports() != after.ports()
 }
 
 /// Rejects changes that the VM's node would ignore or could not apply.
@@ -268,7 +274,9 @@ pub fn plan_record_change(
     extra: WriteSet,
 ) -> Result<PlannedChange, ApiError> {
     let old = &before.record.value;
-    let mut operation = cx.begin_operation(OperationKind::Start, &mut after).with_display_kind("update");
+    let mut operation = cx
+        .begin_operation(OperationKind::Start, &mut after)
+        .with_display_kind("update");
     if before.is_off() {
         // A guest that has shut itself down stays off.
         operation.goal.desired = Desired::Stopped;

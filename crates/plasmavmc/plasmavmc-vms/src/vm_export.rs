@@ -57,7 +57,9 @@ pub async fn export(
         let size_bytes = vm_export.vm.disks.iter().map(|disk| disk.size_bytes).sum();
         return Ok((
             None,
-            stream_response(app, transfer, size_bytes, |out| Box::pin(vm_export.send_stream(out))),
+            stream_response(app, transfer, size_bytes, |out| {
+                Box::pin(vm_export.send_stream(out))
+            }),
         ));
     }
     let (directory, file, length) = transfer.run(Box::pin(vm_export.write_ova())).await?;
@@ -88,7 +90,11 @@ impl VmExport {
         let record = &view.record.value;
         check_transferable(job.store(), record).await?;
         view.check_disks_present()?;
-        if record.volumes.iter().any(|volume| !(volume.boot && volume.is_root_disk)) {
+        if record
+            .volumes
+            .iter()
+            .any(|volume| !(volume.boot && volume.is_root_disk))
+        {
             job.app
                 .in_project(ctx, "vmc.volume.download", record.project.as_str())?;
         }

@@ -86,10 +86,16 @@ pub async fn list(
     let after = page.after();
     let size = page.limit.unwrap_or(DEFAULT_PAGE_SIZE);
     let (records, next) = scope.store.volumes_page(scope.project.id, after, size).await?;
-    let vms: Vec<VmId> = records.iter().filter_map(|record| record.value.volume.vm()).collect();
+    let vms: Vec<VmId> = records
+        .iter()
+        .filter_map(|record| record.value.volume.vm())
+        .collect();
     let names: BTreeMap<VmId, Name> = scope.store.vm_names(scope.project.id, &vms).await?;
     Ok(VolumePage {
-        items: records.iter().map(|record| wire::volume(&record.value, &names)).collect(),
+        items: records
+            .iter()
+            .map(|record| wire::volume(&record.value, &names))
+            .collect(),
         next_page_token: next.and_then(|last| PageToken::after(&last.to_string()).ok()),
     })
 }
@@ -106,7 +112,11 @@ pub enum VolumeAction {
     },
 }
 
-pub async fn plan(cx: &Context<'_>, subject: &Subject, action: &VolumeAction) -> Result<PlannedChange, ApiError> {
+pub async fn plan(
+    cx: &Context<'_>,
+    subject: &Subject,
+    action: &VolumeAction,
+) -> Result<PlannedChange, ApiError> {
     let scope = cx.scope;
     let before = subject.volume()?;
     let holder = subject.vm.as_ref().map(|view| &view.record);
@@ -143,7 +153,10 @@ pub async fn plan(cx: &Context<'_>, subject: &Subject, action: &VolumeAction) ->
             None => return Err(volume_error(&VolumeRequestError::NotAttached)),
         },
         VolumeAction::Resize(bytes) => {
-            after.volume = after.volume.resize(*bytes).map_err(|error| volume_error(&error))?;
+            after.volume = after
+                .volume
+                .resize(*bytes)
+                .map_err(|error| volume_error(&error))?;
             for attachment in vm
                 .iter_mut()
                 .flat_map(|vm| &mut vm.volumes)
@@ -180,7 +193,9 @@ pub async fn plan(cx: &Context<'_>, subject: &Subject, action: &VolumeAction) ->
         return Ok(PlannedChange::no_op(json!(volume_response(scope, &after).await?)));
     }
     if after.volume.deleting || after.volume.needs_reconciler() {
-        after.volume = after.volume.assign_reconciler(&choose_owning_node(scope, &after).await?);
+        after.volume = after
+            .volume
+            .assign_reconciler(&choose_owning_node(scope, &after).await?);
     }
     let volume_operation = operation::begin_on_volume(cx, kind, &mut after, goal, vm.as_ref());
     let mut quota = None;
@@ -230,7 +245,11 @@ async fn attach(scope: &Scope<'_>, record: &mut VolumeRecord, vm: &mut VmRecord)
 
 fn detach(record: &mut VolumeRecord, vm: &mut VmRecord) -> Result<(), ApiError> {
     record.volume = record.volume.detach().map_err(|error| volume_error(&error))?;
-    for attachment in vm.volumes.iter_mut().filter(|attachment| attachment.id == record.id) {
+    for attachment in vm
+        .volumes
+        .iter_mut()
+        .filter(|attachment| attachment.id == record.id)
+    {
         if attachment.boot {
             return Err(volume_error(&VolumeRequestError::Boot));
         }
@@ -302,7 +321,11 @@ pub fn next_vm_generation(vm: &VmRecord, change: impl FnOnce(&mut VmRecord)) -> 
 }
 
 /// Fails if the volume cannot be attached to this VM.
-pub async fn check_attachable(scope: &Scope<'_>, vm: &VmRecord, record: &VolumeRecord) -> Result<(), ApiError> {
+pub async fn check_attachable(
+    scope: &Scope<'_>,
+    vm: &VmRecord,
+    record: &VolumeRecord,
+) -> Result<(), ApiError> {
     let precondition = |text: String| ApiError::new(ErrorKind::FailedPrecondition, text);
     if vm.volumes.len() >= plasmavmc_core::MAX_VOLUMES_OF_VM {
         return Err(volume_error(&VolumeRequestError::TooMany));

@@ -7,7 +7,7 @@ use plasmavmc_client::storage::VolumeConfig;
 use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{OperationKind, StorageClass, Volume, VolumeGoal, check_volume_size};
 use plasmavmc_store::node::NodeSnapshot;
-use plasmavmc_store::records::{ImageRecord, ImageReference, VERSION, VolumeRecord, SourceVolumeRef};
+use plasmavmc_store::records::{ImageRecord, ImageReference, SourceVolumeRef, VERSION, VolumeRecord};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::volume::{FAIL_POINTS, VolumeChange};
@@ -19,7 +19,9 @@ use crate::change::{Context, PlannedChange, Subject};
 use crate::create::usable_image;
 use crate::pools;
 use crate::vm::invalid;
-use crate::volume::{candidate_nodes, charge_quota, claim_on, free_bytes, no_storage_node_error, volume_error};
+use crate::volume::{
+    candidate_nodes, charge_quota, claim_on, free_bytes, no_storage_node_error, volume_error,
+};
 use crate::{App, Scope, operation, wire};
 
 /// Volume sizes are multiples of 1 MiB.
@@ -39,7 +41,10 @@ struct ValidatedRequest {
 impl ValidatedRequest {
     /// Returns the image that the volume originates from. A copy inherits the image of its source.
     fn image(&self) -> Option<ImageReference> {
-        let requested = self.image.as_ref().map(|image| ImageReference::from(&image.value));
+        let requested = self
+            .image
+            .as_ref()
+            .map(|image| ImageReference::from(&image.value));
         requested.or_else(|| self.source.as_ref()?.value.image.clone())
     }
 
@@ -53,7 +58,11 @@ impl ValidatedRequest {
     }
 }
 
-pub async fn plan(cx: &Context<'_>, subject: &Subject, request: &VolumeConfig) -> Result<PlannedChange, ApiError> {
+pub async fn plan(
+    cx: &Context<'_>,
+    subject: &Subject,
+    request: &VolumeConfig,
+) -> Result<PlannedChange, ApiError> {
     let app = cx.app;
     let scope = cx.scope;
     let validated = validate(scope, subject, request).await?;
@@ -96,9 +105,7 @@ pub async fn plan(cx: &Context<'_>, subject: &Subject, request: &VolumeConfig) -
         StorageClass::Local => Some(claim_on(app, &node, &record)?),
     };
     let mut write_set = WriteSet::default();
-    write_set
-        .guards
-        .push(Compare::exists(keys::session(&node.name)));
+    write_set.guards.push(Compare::exists(keys::session(&node.name)));
     if let Some(image) = &validated.image {
         write_set
             .guards
@@ -128,7 +135,11 @@ pub async fn plan(cx: &Context<'_>, subject: &Subject, request: &VolumeConfig) -
     })
 }
 
-async fn validate(scope: &Scope<'_>, subject: &Subject, request: &VolumeConfig) -> Result<ValidatedRequest, ApiError> {
+async fn validate(
+    scope: &Scope<'_>,
+    subject: &Subject,
+    request: &VolumeConfig,
+) -> Result<ValidatedRequest, ApiError> {
     let name: Name = request
         .name
         .parse()
@@ -160,7 +171,9 @@ async fn validate(scope: &Scope<'_>, subject: &Subject, request: &VolumeConfig) 
     let pool = pools::parse(request.pool.as_deref().or(inherited), class)?;
     let min_bytes = match (&image, &source) {
         (_, Some(source)) => source.value.volume.size_bytes,
-        (Some(image), None) => image.value.virtual_size_bytes.div_ceil(SIZE_GRANULARITY_BYTES) * SIZE_GRANULARITY_BYTES,
+        (Some(image), None) => {
+            image.value.virtual_size_bytes.div_ceil(SIZE_GRANULARITY_BYTES) * SIZE_GRANULARITY_BYTES
+        }
         (None, None) => 0,
     };
     let size_bytes = match request.size_bytes {
@@ -186,7 +199,10 @@ async fn validate(scope: &Scope<'_>, subject: &Subject, request: &VolumeConfig) 
 }
 
 /// Returns the volume to copy, if the request has one, after checking that it can be copied.
-fn source_volume(subject: &Subject, request: &VolumeConfig) -> Result<Option<Stored<VolumeRecord>>, ApiError> {
+fn source_volume(
+    subject: &Subject,
+    request: &VolumeConfig,
+) -> Result<Option<Stored<VolumeRecord>>, ApiError> {
     let Some(name) = &request.source else {
         if request.snapshot {
             return Err(
@@ -215,7 +231,11 @@ fn source_volume(subject: &Subject, request: &VolumeConfig) -> Result<Option<Sto
 }
 
 /// Chooses the node that creates the volume. A local volume then stays on that node.
-async fn choose_node(app: &App, scope: &Scope<'_>, request: &ValidatedRequest) -> Result<NodeSnapshot, ApiError> {
+async fn choose_node(
+    app: &App,
+    scope: &Scope<'_>,
+    request: &ValidatedRequest,
+) -> Result<NodeSnapshot, ApiError> {
     let nodes = scope.store.nodes().await?;
     let pool = request.pool.as_deref();
     let mut nodes = candidate_nodes(app, nodes, request.class, pool);
@@ -235,7 +255,10 @@ async fn choose_node(app: &App, scope: &Scope<'_>, request: &ValidatedRequest) -
     let has_space =
         |node: &NodeSnapshot| free_bytes(app, node, pool).is_none_or(|free| free >= request.size_bytes);
     let Some(requested_node) = &request.node else {
-        let first = nodes.first().cloned().ok_or_else(|| no_storage_node_error(request.class))?;
+        let first = nodes
+            .first()
+            .cloned()
+            .ok_or_else(|| no_storage_node_error(request.class))?;
         if request.class == StorageClass::Local && !has_space(&first) {
             return Err(
                 ApiError::new(ErrorKind::ResourceExhausted, "no node has enough free disk space")

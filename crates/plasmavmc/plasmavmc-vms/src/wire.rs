@@ -14,7 +14,8 @@ use plasmavmc_client::types::{
     VmUsage, Volume, VolumeState,
 };
 use plasmavmc_core::{
-    DEFAULT_GROUP, Desired, Holder, NetworkMode, OperationState, Phase, Resources, DisplayState, MonthlyUsage, display_state,
+    DEFAULT_GROUP, Desired, DisplayState, Holder, MonthlyUsage, NetworkMode, OperationState, Phase,
+    Resources, display_state,
 };
 use plasmavmc_store::node::NodeSnapshot;
 use plasmavmc_store::operation::OperationRecord;
@@ -133,9 +134,15 @@ fn basic_vm(view: &VmView, domain: &str) -> Vm {
             Power::Off
         },
         desired_paused: record.paused && record.desired == Desired::Running,
-        paused: shown == DisplayState::Phase(Phase::Running) && observation.is_some_and(|observation| observation.paused),
+        paused: shown == DisplayState::Phase(Phase::Running)
+            && observation.is_some_and(|observation| observation.paused),
         state: vm_state(shown),
-        state_reason: state_reason(shown, observation, record.placement.node.as_str(), view.node_alive),
+        state_reason: state_reason(
+            shown,
+            observation,
+            record.placement.node.as_str(),
+            view.node_alive,
+        ),
         node: Some(record.placement.node.to_string()),
         moving_to: record.migration.as_ref().map(|moving| moving.to.to_string()),
         address: (!record.placement.address.is_unspecified()).then(|| record.placement.address.into()),
@@ -183,7 +190,12 @@ const fn vm_state(display_state: DisplayState) -> VmState {
     }
 }
 
-fn state_reason(display_state: DisplayState, observation: Option<&ObservedRecord>, node: &str, alive: bool) -> Option<String> {
+fn state_reason(
+    display_state: DisplayState,
+    observation: Option<&ObservedRecord>,
+    node: &str,
+    alive: bool,
+) -> Option<String> {
     match display_state {
         DisplayState::Unknown => Some(format!(
             "node {node} is unreachable; the guest may still be running"
@@ -253,7 +265,10 @@ pub fn usage(record: &UsageRecord, now_ms: i64) -> Vec<VmUsage> {
         months: months.into_iter().map(month_usage).collect(),
     };
     let previous_sizes = record.earlier_sizes.iter().cloned();
-    previous_sizes.chain([(record.resources, months)]).map(entry).collect()
+    previous_sizes
+        .chain([(record.resources, months)])
+        .map(entry)
+        .collect()
 }
 
 pub fn volume(record: &VolumeRecord, vms: &BTreeMap<VmId, Name>) -> VolumeDetails {

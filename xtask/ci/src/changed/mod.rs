@@ -240,7 +240,9 @@ impl Workspace {
         }
         // The tests of all crates with a dev-dependency on `changed` must still compile.
         let importers = self.packages.dev_dependents(changed);
-        selection.compile_only.extend(importers.map(|user| user.name.clone()));
+        selection
+            .compile_only
+            .extend(importers.map(|user| user.name.clone()));
     }
 
     /// Selects the scenarios that cover the file's crate or module. If no scenario names its module, any part

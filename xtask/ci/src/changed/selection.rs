@@ -34,7 +34,11 @@ impl Selection {
     /// Returns the crates whose binaries and tests must be built.
     pub(crate) fn built_packages(&self) -> BTreeSet<&str> {
         let module_packages = self.modules.iter().map(|test| &test.package);
-        let names = self.packages.iter().chain(&self.compile_only).chain(module_packages);
+        let names = self
+            .packages
+            .iter()
+            .chain(&self.compile_only)
+            .chain(module_packages);
         names.map(String::as_str).collect()
     }
 }

@@ -77,7 +77,13 @@ pub(super) fn measure(
     Ok((rate, latency))
 }
 
-fn dnsperf(server: &Server, query_file: &Path, load: Load, duration: Duration, extra_args: &[&str]) -> Result<String> {
+fn dnsperf(
+    server: &Server,
+    query_file: &Path,
+    load: Load,
+    duration: Duration,
+    extra_args: &[&str],
+) -> Result<String> {
     let mut command = Command::new("dnsperf");
     command
         .args([
@@ -111,7 +117,12 @@ fn dnsperf(server: &Server, query_file: &Path, load: Load, duration: Duration, e
     Ok(report)
 }
 
-pub(super) fn measure_throughput(server: &Server, query_file: &Path, load: Load, duration: Duration) -> Result<Rate> {
+pub(super) fn measure_throughput(
+    server: &Server,
+    query_file: &Path,
+    load: Load,
+    duration: Duration,
+) -> Result<Rate> {
     let before = server.cpu_time()?;
     // Without a rate limit, dnsperf 2.10 pauses between queries over TCP.
     let report = dnsperf(server, query_file, load, duration, &["-Q", "10000000"])?;
@@ -145,7 +156,13 @@ pub(super) fn completed_queries(report: &str, code: &str) -> Result<f64> {
 }
 
 fn measure_latency(server: &Server, query_file: &Path, load: Load, duration: Duration) -> Result<Latency> {
-    let report = dnsperf(server, query_file, load, duration, &["-v", "-Q", &LATENCY_QUERIES_PER_SECOND.to_string()])?;
+    let report = dnsperf(
+        server,
+        query_file,
+        load,
+        duration,
+        &["-v", "-Q", &LATENCY_QUERIES_PER_SECOND.to_string()],
+    )?;
     // A response line looks like `> NOERROR h1.z1000.example. A 0.000147`.
     let answers = report.lines().filter(|line| line.starts_with("> "));
     let seconds = answers.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());

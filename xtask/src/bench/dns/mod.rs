@@ -100,7 +100,10 @@ pub(super) fn summarize(
     prepare()?;
     let runtime = tokio::runtime::Runtime::new()?;
     let _entered = runtime.enter();
-    for (records, rounds) in [(MAX_EDITED_ZONE_RECORDS, rounds), (MAX_EDITED_ZONE_RECORDS * SCALE_FACTOR, 1)] {
+    for (records, rounds) in [
+        (MAX_EDITED_ZONE_RECORDS, rounds),
+        (MAX_EDITED_ZONE_RECORDS * SCALE_FACTOR, 1),
+    ] {
         let store = Cluster::start(super::Product::Chainfire, 1, programs)?;
         runtime.block_on(store.connect())?;
         let env = DnsEnv::new(&store, programs, &[records])?;
@@ -146,7 +149,11 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
     let env = DnsEnv::new(&store, &programs, &sizes)?;
     servers::copy_zones(&env, &runtime)?;
 
-    let edited_size = sizes.iter().copied().filter(|size| *size <= MAX_EDITED_ZONE_RECORDS).max();
+    let edited_size = sizes
+        .iter()
+        .copied()
+        .filter(|size| *size <= MAX_EDITED_ZONE_RECORDS)
+        .max();
     let duration = Duration::from_secs(args.seconds());
     let mut measurements = Measurements::default();
     for round in 1..=args.rounds() {
@@ -158,7 +165,11 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
             server.wait_until_serving(&env)?;
             std::thread::sleep(SETTLE_TIME);
             let startup_cost = (server.cpu_time()?.as_secs_f64(), server.memory_mib()?);
-            measurements.startup_costs.entry(product).or_default().push(startup_cost);
+            measurements
+                .startup_costs
+                .entry(product)
+                .or_default()
+                .push(startup_cost);
             for size in &sizes {
                 for load in Load::ALL {
                     let mut measure = |is_edited: bool| -> Result<()> {

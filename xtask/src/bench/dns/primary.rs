@@ -59,7 +59,11 @@ const ROWS: [(&str, &str, Load); 7] = [
         Load::CompactDenials,
     ),
     ("updates a second, 32 clients", UNSIGNED_ZONE, Load::Updates),
-    ("updates a second, 32 clients, signed zone", SIGNED_ZONE, Load::Updates),
+    (
+        "updates a second, 32 clients, signed zone",
+        SIGNED_ZONE,
+        Load::Updates,
+    ),
 ];
 
 struct Knot(Child);
@@ -172,7 +176,10 @@ fn measure((port, pid): (u16, u32), (zone, load): (&str, Load), input: &Path, se
     };
     wait_until_idle(pid)?;
     let expects_nxdomain = load == Load::Denials || (load == Load::CompactDenials && port == KNOT_PORT);
-    Ok(completed_queries(&report, if expects_nxdomain { "NXDOMAIN" } else { "NOERROR" })? / time.as_secs_f64())
+    Ok(
+        completed_queries(&report, if expects_nxdomain { "NXDOMAIN" } else { "NOERROR" })?
+            / time.as_secs_f64(),
+    )
 }
 
 /// Adds one name to the signed zone, and returns the size of the resulting IXFR.
@@ -180,8 +187,9 @@ fn ixfr_bytes(port: u16) -> Result<f64> {
     let soa = dig(port, &format!("+short {SIGNED_ZONE} SOA")).ok()?.stdout;
     let serial = soa.split(' ').nth(2).context("no SOA")?;
     let key = format!("-y hmac-sha256:bench:{TSIG_SECRET}");
-    let script =
-        format!("server 127.0.0.1 {port}\nzone {SIGNED_ZONE}\nupdate add new.{SIGNED_ZONE} 300 A 192.0.2.1\nsend\n");
+    let script = format!(
+        "server 127.0.0.1 {port}\nzone {SIGNED_ZONE}\nupdate add new.{SIGNED_ZONE} 300 A 192.0.2.1\nsend\n"
+    );
     Cmd::new("nsupdate").words(&key).stdin(script).ok()?;
     let report = dig(port, &format!("{key} +noall +stats {SIGNED_ZONE} IXFR={serial}"))
         .ok()?
@@ -213,7 +221,10 @@ pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
         }
         println!("| primary zones of {NAME_COUNT} names | FlashDNS | Knot | ratio |\n|---|---|---|---|");
         let print = |name: &str, flashdns_value: f64, knot_value: f64| {
-            println!("| {name} | {flashdns_value:.0} | {knot_value:.0} | {:.2} |", flashdns_value / knot_value)
+            println!(
+                "| {name} | {flashdns_value:.0} | {knot_value:.0} | {:.2} |",
+                flashdns_value / knot_value
+            )
         };
         let [flashdns_value, knot_value] = servers.map(|(_, pid)| process_cpu_time(pid));
         print(
@@ -228,7 +239,9 @@ pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
         );
         for (name, zone, load) in ROWS {
             if load == Load::CompactDenials {
-                platform.hearth(&format!("dns denial {SIGNED_ZONE} compact")).ok()?;
+                platform
+                    .hearth(&format!("dns denial {SIGNED_ZONE} compact"))
+                    .ok()?;
             }
             let file = dir.join("input");
             let mut rates = Vec::new();

@@ -20,7 +20,7 @@ use nix::{
 use tokio::runtime::Runtime;
 
 use super::load::Load;
-use crate::bench::cluster::{Cluster, Programs, process_cpu_time, proc_field_mib};
+use crate::bench::cluster::{Cluster, Programs, proc_field_mib, process_cpu_time};
 
 /// The core reserved for the server under test.
 const SERVER_CORE: &str = "0";
@@ -339,7 +339,10 @@ pub(super) fn copy_zones(env: &DnsEnv, runtime: &Runtime) -> Result<()> {
     }
     let mut secondary = Server::start(Product::FlashDns, env)?;
     secondary.wait_until_serving(env)?;
-    eprintln!("FlashDNS, first transfer of all zones: {}", secondary.usage_summary()?);
+    eprintln!(
+        "FlashDNS, first transfer of all zones: {}",
+        secondary.usage_summary()?
+    );
     // FlashDNS saves its zones to disk on a graceful shutdown.
     secondary.terminate(SERVER_TIMEOUT)
 }

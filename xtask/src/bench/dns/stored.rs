@@ -45,7 +45,10 @@ pub(super) fn run(programs: &Programs, runtime: &Runtime, names: usize) -> Resul
     runtime.block_on(store.compact(revision))?;
     let report = |server: &Server, n, phase: &str| -> Result<()> {
         server.wait_for_records(&env, &[name(n)], TYPE_A)?;
-        println!("FlashDNS, {names} stored names, {phase}: {}", server.usage_summary()?);
+        println!(
+            "FlashDNS, {names} stored names, {phase}: {}",
+            server.usage_summary()?
+        );
         Ok(())
     };
     let first = Server::start(Product::FlashDns, &env)?;

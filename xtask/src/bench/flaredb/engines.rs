@@ -32,13 +32,21 @@ pub(super) fn run(dir: &Path, rounds: usize) -> Result<()> {
         return Ok(());
     }
     let temp_dir = || tempfile::Builder::new().prefix("bench-").tempdir_in(dir);
-    let round = |_| Ok((measure_rocksdb(temp_dir()?.path())?, measure_engine(temp_dir()?.path())?));
+    let round = |_| {
+        Ok((
+            measure_rocksdb(temp_dir()?.path())?,
+            measure_engine(temp_dir()?.path())?,
+        ))
+    };
     let rounds: Vec<(Rates, Rates)> = (0..rounds).map(round).collect::<Result<_>>()?;
     println!("\n| load | RocksDB op/s | the engine op/s | ratio |\n|---|---|---|---|");
     for (index, load) in LOADS.iter().enumerate() {
         let rocksdb_rate = median(&rounds, |round| round.0[index]);
         let engine_rate = median(&rounds, |round| round.1[index]);
-        println!("| {load} | {rocksdb_rate:.0} | {engine_rate:.0} | {:.2} |", engine_rate / rocksdb_rate);
+        println!(
+            "| {load} | {rocksdb_rate:.0} | {engine_rate:.0} | {:.2} |",
+            engine_rate / rocksdb_rate
+        );
     }
     Ok(())
 }
@@ -67,7 +75,8 @@ fn measure_rocksdb(dir: &Path) -> Result<Rates> {
     let report = String::from_utf8_lossy(&out.stdout);
     // A result line looks like `fillrandom   :       5.123 micros/op 195198 ops/sec ...`.
     let rate = |load: &&str| {
-        report.lines()
+        report
+            .lines()
             .find(|line| line.starts_with(load))?
             .split_whitespace()
             .nth(4)?

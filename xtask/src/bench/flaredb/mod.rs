@@ -61,7 +61,10 @@ pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
         for (system, name) in SYSTEMS {
             eprintln!("round {round}: {name}, load average {:.2}", load_average());
             let mut record = |workload, clients, measurement| {
-                measurements.entry((workload, clients, system)).or_default().push(measurement);
+                measurements
+                    .entry((workload, clients, system))
+                    .or_default()
+                    .push(measurement);
             };
             if system == System::Postgres {
                 let Some(server) = Postgres::start(&args.postgres, programs)? else {
@@ -83,11 +86,14 @@ pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
                 ycsb::fill(&database).await.context("filling")?;
                 for workload in Workload::ALL {
                     for clients in &clients {
-                        let measurement = ycsb::measure(&database, servers.as_ref(), workload, *clients, duration);
+                        let measurement =
+                            ycsb::measure(&database, servers.as_ref(), workload, *clients, duration);
                         record(
                             workload,
                             *clients,
-                            measurement.await.with_context(|| format!("{name}, {workload:?}"))?,
+                            measurement
+                                .await
+                                .with_context(|| format!("{name}, {workload:?}"))?,
                         );
                     }
                 }
@@ -115,10 +121,15 @@ pub(super) fn summarize(
         }
         for workload in std::iter::repeat_n([Workload::A, Workload::F], rounds).flatten() {
             for (is_flaredb, database, servers) in &systems {
-                let measurement = ycsb::measure(database, servers.as_ref(), workload, DEFAULT_CLIENTS, duration).await?;
+                let measurement =
+                    ycsb::measure(database, servers.as_ref(), workload, DEFAULT_CLIENTS, duration).await?;
                 let title = format!("FlareDB, 3 stores: YCSB {workload:?}");
                 let p99_ms = f64::from(measurement.p99_us) / 1000.0;
-                table.add(&title, *is_flaredb, Sample::rate(1e6 / measurement.cpu_us, Some(p99_ms)));
+                table.add(
+                    &title,
+                    *is_flaredb,
+                    Sample::rate(1e6 / measurement.cpu_us, Some(p99_ms)),
+                );
                 table.add(
                     &format!("{title}, a second"),
                     *is_flaredb,

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use super::super::cluster::{Programs, Usage, free_ports, usage};
 use super::super::loads::{SETTLE_TIME, summarize_latencies};
-use super::ycsb::{OperationKind, MAX_SCAN, RECORDS, VALUE_BYTES, Workload};
+use super::ycsb::{MAX_SCAN, OperationKind, RECORDS, VALUE_BYTES, Workload};
 use super::{Measurement, load_average};
 
 /// The user that runs the server, because PostgreSQL refuses to run as root.
@@ -170,12 +170,18 @@ impl Postgres {
         Ok(path)
     }
 
-    pub(super) fn measure(&self, workload: Workload, clients: usize, duration: Duration) -> Result<Measurement> {
+    pub(super) fn measure(
+        &self,
+        workload: Workload,
+        clients: usize,
+        duration: Duration,
+    ) -> Result<Measurement> {
         std::thread::sleep(SETTLE_TIME);
         let load_average = load_average();
         let logs = tempfile::tempdir_in(self.dir.path())?;
         let mut pgbench = self.client("pgbench");
-        pgbench.args(["--no-vacuum", "--protocol=prepared", "--jobs=2", "--log"])
+        pgbench
+            .args(["--no-vacuum", "--protocol=prepared", "--jobs=2", "--log"])
             .args([
                 format!("--client={clients}"),
                 format!("--time={}", duration.as_secs()),

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use tonic::transport::Channel;
 
 use super::super::cluster::{Usage, usage};
-use super::super::loads::{SETTLE_TIME, summarize_latencies, micros_since};
+use super::super::loads::{SETTLE_TIME, micros_since, summarize_latencies};
 use super::{Measurement, Servers, load_average};
 
 /// Number of records that are loaded before a workload starts.
@@ -133,9 +133,7 @@ fn key(record: u64) -> Vec<u8> {
 
 fn value() -> Vec<u8> {
     let mut rng = SmallRng::seed_from_u64(1);
-    (0..VALUE_BYTES)
-        .map(|_| rng.random_range(b'a'..=b'z'))
-        .collect()
+    (0..VALUE_BYTES).map(|_| rng.random_range(b'a'..=b'z')).collect()
 }
 
 /// The database that receives the operations.
@@ -175,8 +173,8 @@ impl Database {
         Ok(match self {
             Database::Etcd(channels) => {
                 let channel = channels[number % channels.len()].clone();
-                let stub =
-                    KvClient::new(channel).max_decoding_message_size(super::super::cluster::MAX_RESPONSE_BYTES);
+                let stub = KvClient::new(channel)
+                    .max_decoding_message_size(super::super::cluster::MAX_RESPONSE_BYTES);
                 Client::Etcd(Box::new(stub))
             }
             Database::FlareDb(clients) => Client::FlareDb(clients[number % clients.len()].clone()),

@@ -32,7 +32,12 @@ struct Load {
     operations_per_request: usize,
 }
 
-const fn load(name: &'static str, arguments: &'static str, initial_requests: usize, operations_per_request: usize) -> Load {
+const fn load(
+    name: &'static str,
+    arguments: &'static str,
+    initial_requests: usize,
+    operations_per_request: usize,
+) -> Load {
     Load {
         name,
         arguments,
@@ -98,10 +103,15 @@ pub(super) fn measure(
             let channel = runtime.block_on(cluster.connect())?.swap_remove(0);
             runtime.block_on(fill(channel.clone(), keys))?;
             let mut add = |metric: &str, sample| {
-                table.add(&format!("{title}: {metric}"), product == Product::Chainfire, sample)
+                table.add(
+                    &format!("{title}: {metric}"),
+                    product == Product::Chainfire,
+                    sample,
+                )
             };
             let run = |load: &Load| {
-                run_benchmark(benchmark, &cluster, load, duration).with_context(|| format!("{product:?}, {}", load.name))
+                run_benchmark(benchmark, &cluster, load, duration)
+                    .with_context(|| format!("{product:?}, {}", load.name))
             };
             for load in if keys == KEY_COUNT { &READS[..] } else { &[GET] } {
                 add(load.name, run(load)?);
@@ -196,7 +206,12 @@ fn p99_ms(report: &str) -> Option<f64> {
 
 /// Measures keys listed per CPU-second. It lists as Kubernetes does: in pages, at a revision that is no
 /// longer the latest.
-async fn measure_paged_list(cluster: &Cluster, channel: Channel, keys: usize, duration: Duration) -> Result<Sample> {
+async fn measure_paged_list(
+    cluster: &Cluster,
+    channel: Channel,
+    keys: usize,
+    duration: Duration,
+) -> Result<Sample> {
     let mut kv = KvClient::new(channel);
     let write = kv
         .txn(TxnRequest::from(Txn::new().then([Op::put("other", "")])))

@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 
 use super::agent::{self, Progress};
 use super::table::{Sample, Table};
-use crate::bench::cluster::{Programs, process_cpu_time, proc_field_mib, write_certificate};
+use crate::bench::cluster::{Programs, proc_field_mib, process_cpu_time, write_certificate};
 
 const AGENTS: usize = 1000;
 /// Number of agents that connect concurrently.
@@ -32,7 +32,12 @@ const SETTLE_TIME: Duration = Duration::from_secs(15);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const SERVER: &str = "127.0.0.1:8444";
 
-pub(super) fn measure(table: &mut Table, programs: &Programs, rounds: usize, duration: Duration) -> Result<()> {
+pub(super) fn measure(
+    table: &mut Table,
+    programs: &Programs,
+    rounds: usize,
+    duration: Duration,
+) -> Result<()> {
     let (_, open_files) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, open_files, open_files)?;
     Platform::scenario_with_binary(programs.hearthd.with_file_name("hearth"), |platform| {
@@ -41,7 +46,9 @@ pub(super) fn measure(table: &mut Table, programs: &Programs, rounds: usize, dur
         for _ in 0..rounds {
             let before = total_cpu_time(platform)?;
             std::thread::sleep(duration);
-            let share = total_cpu_time(platform)?.saturating_sub(before).div_duration_f64(duration);
+            let share = total_cpu_time(platform)?
+                .saturating_sub(before)
+                .div_duration_f64(duration);
             table.add(
                 "idle one-node cloud: % of a core",
                 true,
@@ -81,7 +88,12 @@ fn memory_mib(platform: &Platform) -> Result<f64> {
         .sum()
 }
 
-async fn measure_vm_creation(table: &mut Table, platform: &Platform, projects: &[Name], rounds: usize) -> Result<()> {
+async fn measure_vm_creation(
+    table: &mut Table,
+    platform: &Platform,
+    projects: &[Name],
+    rounds: usize,
+) -> Result<()> {
     let read = |name: &str| std::fs::read_to_string(platform.data().join("pki").join(name));
     let authority = Authority::load(&read("ca.crt")?, &read("ca.key")?)?;
     let mut agents = Agents::default();
@@ -127,7 +139,10 @@ async fn create_vms(client: &PlasmaClient, projects: &[Name], first: usize) -> R
             .await?;
         anyhow::Ok(sent_at.elapsed())
     });
-    let mut latencies: Vec<Duration> = requests.buffer_unordered(CONCURRENT_REQUESTS).try_collect().await?;
+    let mut latencies: Vec<Duration> = requests
+        .buffer_unordered(CONCURRENT_REQUESTS)
+        .try_collect()
+        .await?;
     let rate = VMS_PER_ROUND as f64 / started.elapsed().as_secs_f64();
     latencies.sort_unstable();
     Ok(Sample::rate(
@@ -147,7 +162,10 @@ async fn wait_until_published(chainfire: &Client, vms: usize) -> Result<()> {
     };
     let started = Instant::now();
     while chainfire.range(count.clone()).await?.count < i64::try_from(vms)? {
-        ensure!(started.elapsed() < WAIT_TIMEOUT, "not all VMs got their DNS names");
+        ensure!(
+            started.elapsed() < WAIT_TIMEOUT,
+            "not all VMs got their DNS names"
+        );
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     eprintln!(

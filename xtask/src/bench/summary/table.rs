@@ -149,7 +149,10 @@ impl fmt::Display for Table {
                 let values: Vec<f64> = row.hearth.iter().map(|sample| sample.value).collect();
                 ("-".to_owned(), format_spread(&values))
             } else {
-                (format_number(median(&ratios, |ratio| *ratio)), format_spread(&ratios))
+                (
+                    format_number(median(&ratios, |ratio| *ratio)),
+                    format_spread(&ratios),
+                )
             };
             let name = &row.name;
             let hearth = format_cell(&row.hearth);

@@ -206,7 +206,10 @@ fn run_round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Measurements
         measurements.extend([
             (format!("{label}, s"), hearth_seconds),
             (format!("{label} by restic, s"), restic_seconds),
-            (format!("{label}, times restic's speed"), restic_seconds / hearth_seconds),
+            (
+                format!("{label}, times restic's speed"),
+                restic_seconds / hearth_seconds,
+            ),
         ]);
     }
     measurements.extend(

@@ -21,7 +21,8 @@ pub(super) fn run(hearth: Hearth<'_>, bare: &BareQemu, rounds: usize) -> Result<
         hearth_ms.push(step_durations_ms(&hearth.json(&format!("op show {operation}"))?)?);
     }
     let column = |n: usize| {
-        hearth_ms.iter()
+        hearth_ms
+            .iter()
             .filter_map(|steps| steps.get(n).copied())
             .collect::<Vec<_>>()
     };

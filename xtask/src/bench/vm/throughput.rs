@@ -123,7 +123,13 @@ pub(super) fn run(hearth: Hearth<'_>, bare: &BareQemu, rounds: usize, sizes_gib:
     };
     hearth_guest.prepare()?;
     bare_guest.prepare()?;
-    compare("throughput, median MiB/s", &LOADS, &mut hearth_guest, &mut bare_guest, rounds)?;
+    compare(
+        "throughput, median MiB/s",
+        &LOADS,
+        &mut hearth_guest,
+        &mut bare_guest,
+        rounds,
+    )?;
     bare_guest.disk = "/dev/vdc";
     bare_guest.write(0)?;
     compare(
@@ -173,7 +179,12 @@ fn compare(
     Ok(())
 }
 
-fn measure_snapshots(hearth: Hearth<'_>, guest: &mut Guest<'_>, rounds: usize, sizes_gib: &[u32]) -> Result<()> {
+fn measure_snapshots(
+    hearth: Hearth<'_>,
+    guest: &mut Guest<'_>,
+    rounds: usize,
+    sizes_gib: &[u32],
+) -> Result<()> {
     println!("\n`vm snapshot create --wait` of the running VM, in milliseconds   p50 / p99");
     let mut written_gib = 1;
     for &size_gib in sizes_gib {

@@ -293,6 +293,10 @@ mod tests {
             ["page", "docs/home", "draft"]
         );
         assert_eq!(parse_algorithm("es256"), Ok(IdTokenAlgorithm::Es256));
-        assert!(parse_group_mapping("ops").is_err() && parse_resource("page/a,b").is_err() && parse_algorithm("none").is_err());
+        assert!(
+            parse_group_mapping("ops").is_err()
+                && parse_resource("page/a,b").is_err()
+                && parse_algorithm("none").is_err()
+        );
     }
 }

@@ -8,7 +8,7 @@ use plasmavmc_client::backups::cluster::{
     ClusterRestore,
 };
 
-use super::{POLL_INTERVAL, schedule, print_warnings};
+use super::{POLL_INTERVAL, print_warnings, schedule};
 use crate::cli::cluster_backup::{ClusterBackup as Command, ClusterSchedule};
 use crate::commands::Env;
 use crate::failure::{self, fail};

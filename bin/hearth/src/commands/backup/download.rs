@@ -96,7 +96,9 @@ impl<'a> BackupSource<'a> {
                     .trim_end(),
             ),
             Some(path) => {
-                let names = self.guestfish(&mount_and_run_args(filesystem, &["ls0", path, "-"])).await?;
+                let names = self
+                    .guestfish(&mount_and_run_args(filesystem, &["ls0", path, "-"]))
+                    .await?;
                 out.show(
                     &Vec::from_iter(names.split_terminator('\0').map(|name| json!({ "name": name }))),
                     &[],

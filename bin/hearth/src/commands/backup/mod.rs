@@ -44,7 +44,10 @@ impl Row for Backup {
             self.created_at.clone(),
             bytes(self.disks.iter().map(|disk| disk.size_bytes).sum()),
             self.schedule.clone().unwrap_or_else(|| "-".to_owned()),
-            self.verification.as_ref().map_or("-", verification_label).to_owned(),
+            self.verification
+                .as_ref()
+                .map_or("-", verification_label)
+                .to_owned(),
         ]
     }
 }
@@ -112,7 +115,9 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         }
         Command::Show(backup) => show(
             env,
-            &client.get_backup(project, &backup.id, &locator_for(&backup)).await?,
+            &client
+                .get_backup(project, &backup.id, &locator_for(&backup))
+                .await?,
         ),
         Command::Files {
             backup,
@@ -300,7 +305,12 @@ fn show(env: &Env, backup: &Backup) -> Result<()> {
     rows.extend(backup.verification.iter().map(|last| {
         (
             "verified",
-            format!("{} at {}: {}", verification_label(last), last.verified_at, last.detail),
+            format!(
+                "{} at {}: {}",
+                verification_label(last),
+                last.verified_at,
+                last.detail
+            ),
         )
     }));
     env.out.show(backup, &rows)

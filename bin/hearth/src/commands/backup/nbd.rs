@@ -31,7 +31,11 @@ const CACHE_BYTES: usize = 96 << 20;
 const MAX_CONNECTIONS: usize = 4;
 
 /// Serves `disk` to the clients of `listener`. Returns only on failure.
-pub(super) async fn serve(listener: UnixListener, source: &BackupSource<'_>, disk: &BackupDisk) -> Result<()> {
+pub(super) async fn serve(
+    listener: UnixListener,
+    source: &BackupSource<'_>,
+    disk: &BackupDisk,
+) -> Result<()> {
     let connections = stream::poll_fn(|context| listener.poll_accept(context).map(Some));
     connections
         .map(|accepted| Ok(accepted?.0))

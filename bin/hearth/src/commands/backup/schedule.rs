@@ -216,7 +216,10 @@ fn show(env: &Env, schedule: &BackupSchedule) -> Result<()> {
         ("next run", next_run(schedule)),
     ];
     if let Some(run) = &schedule.last_run {
-        rows.extend([("last run", run.started_at.clone()), ("result", format_result(run))]);
+        rows.extend([
+            ("last run", run.started_at.clone()),
+            ("result", format_result(run)),
+        ]);
         rows.extend((run.missed_runs > 0).then(|| ("missed runs", run.missed_runs.to_string())));
         rows.extend(run.errors.iter().map(|error| ("error", error.clone())));
     }

@@ -7,7 +7,7 @@ use plasmavmc_client::backups::BackupSecret;
 use plasmavmc_core::decode_text;
 use plasmavmc_core::{Explain, Explanation};
 
-use crate::commands::guest_data::{read, invalid_file_error};
+use crate::commands::guest_data::{invalid_file_error, read};
 
 pub(super) fn load(file_kind: &str, file: &Path) -> Result<BackupSecret> {
     load_text(file_kind, file).map(Into::into)

@@ -117,14 +117,19 @@ impl ClusterAccess {
 
     /// Returns a client for one member with a long timeout, for requests that read its whole state.
     pub(super) fn single_member_with_long_timeout(&self, endpoint: &str) -> Result<Client> {
-        Ok(self.single_member(endpoint)?.with_deadline(FULL_SCAN_TIMEOUT).with_attempt_timeout(FULL_SCAN_TIMEOUT))
+        Ok(self
+            .single_member(endpoint)?
+            .with_deadline(FULL_SCAN_TIMEOUT)
+            .with_attempt_timeout(FULL_SCAN_TIMEOUT))
     }
 
     fn client(&self, endpoints: Vec<String>) -> Result<Client> {
         let config = ClientConfig::new(endpoints);
         let client = match &self.credentials {
             Credentials::Operator(identity) => Client::connect(&config, Some(identity.clone())),
-            Credentials::Standalone { tls, user } => Client::connect_standalone(&config, tls.as_ref(), user.clone()),
+            Credentials::Standalone { tls, user } => {
+                Client::connect_standalone(&config, tls.as_ref(), user.clone())
+            }
         };
         Ok(client?.with_deadline(REQUEST_TIMEOUT))
     }

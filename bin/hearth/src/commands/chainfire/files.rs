@@ -43,7 +43,7 @@ struct RestoreReport {
     revision: i64,
     members: Vec<String>,
     #[serde(rename = "already")]
-already_restored: Vec<String>,
+    already_restored: Vec<String>,
     missing: Vec<String>,
 }
 
@@ -102,7 +102,7 @@ fn number_or_dash(number: u64) -> String {
 struct RecoveryReport {
     survivor: Option<String>,
     #[serde(rename = "found")]
-inspections: Vec<Inspection>,
+    inspections: Vec<Inspection>,
     members: Vec<String>,
     missing: Vec<String>,
     incarnation: String,
@@ -110,7 +110,7 @@ inspections: Vec<Inspection>,
     revision: i64,
     replayed: u64,
     #[serde(rename = "kept")]
-old_data_dirs: Vec<PathBuf>,
+    old_data_dirs: Vec<PathBuf>,
     resumed: bool,
 }
 
@@ -198,7 +198,12 @@ pub(super) async fn backup_status(file: &Path, out: Output) -> Result<()> {
 
 /// Downloads a backup into `FILE.part`, verifies it, and then durably renames it, so that `file` is never an
 /// incomplete backup.
-pub(super) async fn backup(access: &ClusterAccess, file: &Path, member: Option<&str>, out: Output) -> Result<()> {
+pub(super) async fn backup(
+    access: &ClusterAccess,
+    file: &Path,
+    member: Option<&str>,
+    out: Output,
+) -> Result<()> {
     let endpoint = match member {
         None => None,
         Some(name_or_id) => Some(endpoint_of(access, name_or_id).await?),
@@ -266,7 +271,11 @@ async fn download(client: &chainfire_client::Client, part_path: &Path) -> Result
         file.write_all(&chunk).with_context(write_error)?;
         received_bytes += chunk.len() as u64;
         if received_bytes % (32 << 20) < chunk.len() as u64 {
-            progress.show(format!("{} of {} MiB", received_bytes >> 20, (received_bytes + remaining) >> 20));
+            progress.show(format!(
+                "{} of {} MiB",
+                received_bytes >> 20,
+                (received_bytes + remaining) >> 20
+            ));
         }
     }
     Ok(())
@@ -363,7 +372,10 @@ pub(super) async fn recover(recover: &Recover, configs: &[PathBuf], out: Output)
     }
     // Check this before the confirmation prompt: a member that is still running is the usual mistake, and is
     // easy to fix.
-    if let Some(running) = inspections.iter().find(|inspection| inspection.condition == "running") {
+    if let Some(running) = inspections
+        .iter()
+        .find(|inspection| inspection.condition == "running")
+    {
         let problem = running.problem.clone().unwrap_or_default();
         return Err(fail(ErrorKind::FailedPrecondition, problem, ""));
     }

@@ -210,7 +210,12 @@ pub(super) async fn compact(access: &ClusterAccess, revision: Option<i64>) -> Re
 
 pub(super) async fn defragment(access: &ClusterAccess) -> Result<()> {
     for endpoint in &access.endpoints {
-        with_hint(access.single_member_with_long_timeout(endpoint)?.defragment().await)?;
+        with_hint(
+            access
+                .single_member_with_long_timeout(endpoint)?
+                .defragment()
+                .await,
+        )?;
         note(format!("defragmented {endpoint}"));
     }
     Ok(())
@@ -251,14 +256,24 @@ pub(super) fn revision_or_none(compacted: i64) -> String {
 async fn fetch_hashes(access: &ClusterAccess) -> Result<Vec<(String, StateHash)>> {
     let mut revision = i64::MAX;
     for endpoint in &access.endpoints {
-        let hash = with_hint(access.single_member_with_long_timeout(endpoint)?.state_hash(0).await)?;
+        let hash = with_hint(
+            access
+                .single_member_with_long_timeout(endpoint)?
+                .state_hash(0)
+                .await,
+        )?;
         revision = revision.min(hash.hash_revision);
     }
     let mut member_hashes = Vec::new();
     for endpoint in &access.endpoints {
         member_hashes.push((
             endpoint.clone(),
-            with_hint(access.single_member_with_long_timeout(endpoint)?.state_hash(revision).await)?,
+            with_hint(
+                access
+                    .single_member_with_long_timeout(endpoint)?
+                    .state_hash(revision)
+                    .await,
+            )?,
         ));
     }
     Ok(member_hashes)

@@ -28,7 +28,7 @@ struct MemberRow {
     raft_index: u64,
     /// Number of entries that the member has committed but not yet applied.
     #[serde(rename = "behind")]
-apply_lag: u64,
+    apply_lag: u64,
     db_bytes: i64,
     db_in_use_bytes: i64,
     /// Zero if there is no quota.
@@ -49,7 +49,7 @@ struct FsyncLatency {
     /// Histogram of all syncs since the member started: each bucket's upper bound in milliseconds (`None` for
     /// infinity) and its non-cumulative count.
     #[serde(rename = "classes")]
-buckets: Vec<(Option<f64>, u64)>,
+    buckets: Vec<(Option<f64>, u64)>,
 }
 
 impl Row for MemberRow {
@@ -223,7 +223,10 @@ fn parse_buckets(text: &str) -> Vec<(Option<f64>, u64)> {
         .filter_map(|line| line.strip_prefix(FSYNC_BUCKET_PREFIX)?.split_once("\"}"))
         .map(|(upper_bound, count)| {
             let count = count.trim().parse::<u64>().unwrap_or(previous_count);
-            let upper_bound = upper_bound.parse::<f64>().ok().filter(|upper_bound| upper_bound.is_finite());
+            let upper_bound = upper_bound
+                .parse::<f64>()
+                .ok()
+                .filter(|upper_bound| upper_bound.is_finite());
             let bucket_count = count.saturating_sub(previous_count);
             previous_count = count;
             (upper_bound.map(|seconds| seconds * 1000.0), bucket_count)

@@ -76,7 +76,11 @@ async fn replace_stores(pd: &Pd, expected_stores: usize) -> Result<()> {
         .stores
         .into_iter()
         .partition(|store| store.silent_s.is_some());
-    anyhow::ensure!(live.len() >= expected_stores, "{} of {expected_stores} stores have reported", live.len());
+    anyhow::ensure!(
+        live.len() >= expected_stores,
+        "{} of {expected_stores} stores have reported",
+        live.len()
+    );
     if !lost.is_empty() {
         let stores = lost.iter().map(|store| store.store.to_string()).collect();
         pd.recover_regions(&RecoverRegionsRequest {
@@ -90,7 +94,11 @@ async fn replace_stores(pd: &Pd, expected_stores: usize) -> Result<()> {
 
 /// Restores the keys of one database. A permanent failure is returned as `Ok(Some(reason))`, so that the
 /// restore continues with the other databases.
-async fn restore_database(layout: &Layout, source: &RestoreSource, subject: &Subject) -> Result<Option<String>> {
+async fn restore_database(
+    layout: &Layout,
+    source: &RestoreSource,
+    subject: &Subject,
+) -> Result<Option<String>> {
     let name = database_file(subject.keyspace.0);
     if source.manifest.file(&name).is_none() {
         return Ok(Some("they are not in the backup".to_owned()));

@@ -181,8 +181,8 @@ fn hand_over(
     handover.not_restored = [choices.not_restored.clone(), lost].concat();
     // This marker tells Kindling that the recorded machines are lost. It is named after the incarnation, so
     // that no other cluster acts on it.
-    let lost_machines_marker =
-        pki::incarnation(layout).map_or_else(|| RESTORED_FILE.to_owned(), |incarnation| incarnation.to_string());
+    let lost_machines_marker = pki::incarnation(layout)
+        .map_or_else(|| RESTORED_FILE.to_owned(), |incarnation| incarnation.to_string());
     let mut files = vec![
         ("plasmavmc", HANDOVER_FILE, serde_json::to_vec(&handover)?),
         ("kindling", lost_machines_marker.as_str(), Vec::new()),
@@ -211,7 +211,8 @@ async fn start(layout: &Layout, options: &Options, env: &Env) -> Result<()> {
     supervisor::wait_ready(layout).await?;
     database::wait_ready(layout).await?;
     supervisor::wait_registered(layout).await;
-    env.context.save_cluster(&sign_in::context_settings(layout, None))?;
+    env.context
+        .save_cluster(&sign_in::context_settings(layout, None))?;
     sign_in::run(layout, &env.context).await.map(drop)
 }
 

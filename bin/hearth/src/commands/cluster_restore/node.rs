@@ -17,7 +17,7 @@ use plasmavmc_client::backups::cluster::format::{
 };
 
 use super::source::{RestoreSource, repository_failure};
-use super::{RestoreChoices, Options, overrides};
+use super::{Options, RestoreChoices, overrides};
 use crate::cli::cluster_backup::SharedVolumes;
 use crate::cluster::layout::Layout;
 use crate::cluster::{guest_network, init, supervisor};
@@ -130,7 +130,11 @@ fn keeps_shared_volumes(layout: &Layout, options: &Options, source: &RestoreSour
 
 /// Creates the node's data directory from the backup. All checks run first, so that a failed check leaves the
 /// directory unchanged.
-pub(super) async fn create(data: &Path, options: &Options, source: &RestoreSource) -> Result<(Layout, RestoreChoices)> {
+pub(super) async fn create(
+    data: &Path,
+    options: &Options,
+    source: &RestoreSource,
+) -> Result<(Layout, RestoreChoices)> {
     let specs = parse_specs(source)?;
     let original = Layout::new(data, choose_spec(&specs, options)?)?;
     let mut layout = original.clone();
@@ -205,13 +209,17 @@ async fn write_files(layout: &mut Layout, source: &RestoreSource) -> Result<()> 
             "the backup has an invalid file name"
         );
         let mut contents = Vec::new();
-        source.extract(&file.name, &mut contents).await.map_err(repository_failure)?;
+        source
+            .extract(&file.name, &mut contents)
+            .await
+            .map_err(repository_failure)?;
         write_private(&layout.data.join(path), &contents)?;
     }
     fs::set_permissions(layout.pki("ca.crt"), fs::Permissions::from_mode(0o644))
         .context("the backup has no CA certificate")?;
     let [certificate, key] = PUBLIC_CERTIFICATE_FILES.map(|file| layout.data.join(file));
-    let has_public_certificate = layout.spec.public.certificate.is_some() && certificate.exists() && key.exists();
+    let has_public_certificate =
+        layout.spec.public.certificate.is_some() && certificate.exists() && key.exists();
     layout.spec.public.certificate = has_public_certificate.then_some(certificate);
     layout.spec.public.key = has_public_certificate.then_some(key);
     let directory = layout.data.join(SPECS_DIRECTORY);
@@ -237,7 +245,10 @@ async fn download_chainfire(layout: &Layout, source: &RestoreSource) -> Result<(
         .mode(0o600)
         .open(&path)
         .with_context(write_error)?;
-    source.extract(CHAINFIRE_FILE, &mut file).await.map_err(repository_failure)?;
+    source
+        .extract(CHAINFIRE_FILE, &mut file)
+        .await
+        .map_err(repository_failure)?;
     durable::sync_new_file(&file, &path).with_context(write_error)
 }
 

@@ -8,8 +8,8 @@ use flaredb_client::{Error, Mode};
 use hearth_types::ErrorKind;
 use serde::Serialize;
 
-use super::keys::{decode_argument, check_writable};
 use super::connect_as_operator;
+use super::keys::{check_writable, decode_argument};
 use crate::cli::{DbImport, SourceApi};
 use crate::commands::Env;
 use crate::commands::databases::flaredb_failure;
@@ -131,7 +131,10 @@ pub(super) async fn run(env: &Env, args: DbImport) -> Result<()> {
             bar.show(format!("{keys} keys, {} MiB", summary.bytes >> 20));
         }
     };
-    let summary = import.run(&target, on_conflict, progress).await.map_err(import_failure)?;
+    let summary = import
+        .run(&target, on_conflict, progress)
+        .await
+        .map_err(import_failure)?;
     if summary.written + summary.unchanged == 0 {
         note("the source has no such keys; check --mode, --api and --prefix");
     }

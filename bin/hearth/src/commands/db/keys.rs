@@ -133,14 +133,20 @@ impl KeyClient {
                     if pairs.len() == limit {
                         return Ok((pairs, true));
                     }
-                    let value = if with_values { item.value } else { Default::default() };
+                    let value = if with_values {
+                        item.value
+                    } else {
+                        Default::default()
+                    };
                     pairs.push(Pair { key: item.key, value });
                 }
                 Ok((pairs, false))
             }
             KeyClient::Gateway(gateway) => loop {
                 let after = pairs.last().map(|last| &*last.key).or(after);
-                let (page, has_more) = gateway.list(prefix, after, limit - pairs.len(), with_values).await?;
+                let (page, has_more) = gateway
+                    .list(prefix, after, limit - pairs.len(), with_values)
+                    .await?;
                 pairs.extend(page);
                 if !has_more || pairs.len() >= limit {
                     return Ok((pairs, has_more));
@@ -271,13 +277,20 @@ pub(super) async fn put(env: &Env, target: DbKey, value: Option<OsString>, ttl_s
 }
 
 pub(super) async fn delete(env: &Env, target: DbKey) -> Result<()> {
-    KeyClient::open(env, &target.keys).await?.set(&target, None, 0).await
+    KeyClient::open(env, &target.keys)
+        .await?
+        .set(&target, None, 0)
+        .await
 }
 
 pub(super) async fn scan(env: &Env, scan: DbScan) -> Result<()> {
     let is_hex = scan.keys.hex;
     let with_values = !scan.keys_only;
-    let optional = |text: &Option<OsString>| text.as_deref().map(|text| decode_argument(text, is_hex)).transpose();
+    let optional = |text: &Option<OsString>| {
+        text.as_deref()
+            .map(|text| decode_argument(text, is_hex))
+            .transpose()
+    };
     let prefix = optional(&scan.prefix)?.unwrap_or_default();
     let after = optional(&scan.after)?;
     let keys = KeyClient::open(env, &scan.keys).await?;

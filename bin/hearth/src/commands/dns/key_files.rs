@@ -37,7 +37,10 @@ pub(super) fn read(paths: &[PathBuf], role: Option<KeyRole>) -> Result<Vec<Impor
             }
             // An unreadable private key must be an error. Otherwise the key would silently be imported as
             // publish-only.
-            key.private_key = private.try_exists()?.then(|| read_key_file(&private)).transpose()?;
+            key.private_key = private
+                .try_exists()?
+                .then(|| read_key_file(&private))
+                .transpose()?;
             key.dnskey = public.try_exists()?.then(|| read_key_file(&public)).transpose()?;
         } else {
             key.private_key = Some(content);

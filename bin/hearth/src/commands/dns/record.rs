@@ -206,6 +206,9 @@ mod tests {
         ] {
             assert_eq!(to_presentation_format(rtype, data, "z"), expected);
         }
-        assert_eq!(quote_txt(&"x".repeat(256)), format!("\"{}\" \"x\"", "x".repeat(255)));
+        assert_eq!(
+            quote_txt(&"x".repeat(256)),
+            format!("\"{}\" \"x\"", "x".repeat(255))
+        );
     }
 }

@@ -49,7 +49,8 @@ fn format_target(forward: &PortForward) -> String {
 
 fn format_attachment(ip: &FloatingIp) -> String {
     let vm = ip.vm.as_ref();
-    vm.map(|vm| format_nic(vm, ip.nic.unwrap_or(0))).unwrap_or_default()
+    vm.map(|vm| format_nic(vm, ip.nic.unwrap_or(0)))
+        .unwrap_or_default()
 }
 
 impl Row for FloatingIp {
@@ -197,6 +198,11 @@ fn show(env: &Env, ip: &FloatingIp) -> Result<()> {
     ];
     fields.extend(ip.problem.clone().map(|problem| ("problem", problem)));
     let forwards = ip.forwards.iter();
-    fields.extend(forwards.map(|forward| ("forward", format!("{} to {}", format_ports(forward), format_target(forward)))));
+    fields.extend(forwards.map(|forward| {
+        (
+            "forward",
+            format!("{} to {}", format_ports(forward), format_target(forward)),
+        )
+    }));
     env.out.show(ip, &fields)
 }

@@ -41,7 +41,10 @@ impl Row for LoadBalancer {
 }
 
 /// Returns the health check that results from applying the command-line options to `current`.
-fn merge_health_check(settings: &BalancerSettings, current: &LoadBalancerHealthCheck) -> LoadBalancerHealthCheck {
+fn merge_health_check(
+    settings: &BalancerSettings,
+    current: &LoadBalancerHealthCheck,
+) -> LoadBalancerHealthCheck {
     let mut check = settings.check.as_ref().unwrap_or(current).clone();
     let is_enabled = check.protocol != HealthCheckProtocol::None;
     let choose = |requested: Option<u32>, current: Option<u32>| requested.or(current.filter(|_| is_enabled));

@@ -133,8 +133,14 @@ fn details(client: &OAuthClient) -> Vec<(&'static str, String)> {
             settings.client_credentials.unwrap_or_default().to_string(),
         ),
         ("service groups", list(&settings.service_groups)),
-        ("forward auth", display_or_empty(settings.forward_auth_url.as_ref())),
-        ("id token algorithm", display_or_empty(algorithm.as_str().as_ref())),
+        (
+            "forward auth",
+            display_or_empty(settings.forward_auth_url.as_ref()),
+        ),
+        (
+            "id token algorithm",
+            display_or_empty(algorithm.as_str().as_ref()),
+        ),
         ("require pkce", display_or_empty(settings.require_pkce.as_ref())),
         ("require mfa", display_or_empty(settings.require_mfa.as_ref())),
         ("first party", display_or_empty(settings.first_party.as_ref())),
@@ -183,7 +189,8 @@ pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
             public,
             settings: args,
         } => {
-            let label = parse_client_name(&name).map_err(|reason| fail(ErrorKind::InvalidArgument, reason, ""))?;
+            let label =
+                parse_client_name(&name).map_err(|reason| fail(ErrorKind::InvalidArgument, reason, ""))?;
             let mut request = OAuthClientCreate::new(label, redirect_uri);
             request.client_id = Some(name).filter(|id| id != request.name.as_str());
             request.public = public;
@@ -192,7 +199,11 @@ pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
             let created = aegis.create_oauth_client(&request).await?;
             env.out.show(
                 &created,
-                &credential_fields(client_id(&created.client), created.client_secret.as_ref(), &created.issuer),
+                &credential_fields(
+                    client_id(&created.client),
+                    created.client_secret.as_ref(),
+                    &created.issuer,
+                ),
             )
         }
         Client::Update {
@@ -225,8 +236,10 @@ pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
             let created = aegis
                 .create_program_secret(name.as_ref(), &ClientSecret { keep_old })
                 .await?;
-            env.out
-                .show(&created, &credential_fields(id, created.client_secret.as_ref(), &created.issuer))
+            env.out.show(
+                &created,
+                &credential_fields(id, created.client_secret.as_ref(), &created.issuer),
+            )
         }
         Client::Keys { name, files } => {
             let keys = super::public_keys(&files)?;

@@ -6,7 +6,7 @@ use iam_client::wire::{
     IdentityProvider, IdentityProviderSpec, NewProvider, ProviderClient, ProviderSettings, ProviderView,
 };
 
-use super::clients::{list_change, display_or_empty};
+use super::clients::{display_or_empty, list_change};
 use crate::cli::iam::sso::{Provider, ProviderArgs, ProviderList};
 use crate::commands::session::aegis_for_credentials;
 use crate::commands::{Env, secret_from_stdin};
@@ -55,14 +55,18 @@ fn details(provider: &IdentityProvider) -> Vec<(&'static str, String)> {
             "trust email",
             settings.trust_email.unwrap_or_default().to_string(),
         ),
-        ("external id claim", display_or_empty(settings.external_id_claim.as_ref())),
+        (
+            "external id claim",
+            display_or_empty(settings.external_id_claim.as_ref()),
+        ),
         ("trust mfa", display_or_empty(settings.trust_mfa.as_ref())),
         ("mfa acr values", list(&settings.mfa_acr_values)),
         ("extra scopes", list(&settings.extra_scopes)),
         ("groups claim", display_or_empty(settings.groups_claim.as_ref())),
     ];
     let mappings = settings.group_mappings.iter().flatten();
-    details.extend(mappings.map(|mapping| ("group mapping", format!("{}={}", mapping.external, mapping.group))));
+    details
+        .extend(mappings.map(|mapping| ("group mapping", format!("{}={}", mapping.external, mapping.group))));
     details
 }
 

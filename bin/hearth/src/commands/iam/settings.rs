@@ -10,7 +10,7 @@ use iam_client::wire::settings::{
 use plasmavmc_core::decode_text;
 use serde::Serialize;
 
-use super::{prompt, format_duration, client_for_step};
+use super::{client_for_step, format_duration, prompt};
 use crate::cli::iam::users::{Directory, DirectoryKind, DirectorySet, Settings, Smtp, SmtpSecurity};
 use crate::commands::session::aegis_for_credentials;
 use crate::commands::{Env, guest_data};
@@ -29,7 +29,8 @@ impl From<SmtpSecurity> for wire::SmtpSecurity {
 pub(crate) fn read_ca(file: Option<PathBuf>) -> Result<Option<String>> {
     const FILE_KIND: &str = "CA file";
     let read = |file: PathBuf| {
-        decode_text(&guest_data::read(FILE_KIND, &file)?).map_err(|error| guest_data::invalid_file_error(FILE_KIND, &file, error))
+        decode_text(&guest_data::read(FILE_KIND, &file)?)
+            .map_err(|error| guest_data::invalid_file_error(FILE_KIND, &file, error))
     };
     file.map(read).transpose()
 }

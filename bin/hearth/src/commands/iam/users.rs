@@ -16,7 +16,7 @@ use iam_client::wire::people::{
 use rand::distr::{Alphanumeric, SampleString as _};
 use tempfile::TempPath;
 
-use super::{prompt, format_duration, client_for_step, transfer};
+use super::{client_for_step, format_duration, prompt, transfer};
 use crate::cli::iam::users::{Profile, ProfileFields, SshKey, User};
 use crate::cluster::layout::Layout;
 use crate::commands::session::aegis_for_credentials;
@@ -90,7 +90,10 @@ fn show_link(env: &Env, link: &PasswordLink) -> Result<()> {
     };
     // Add 30 seconds to round up, so that 7 days are not displayed as 6.
     let remaining_ms = (link.expires_s * 1000 + 30_000).saturating_sub(now_ms());
-    env.out.show(link, &[destination, ("expires in", format_duration(remaining_ms))])
+    env.out.show(
+        link,
+        &[destination, ("expires in", format_duration(remaining_ms))],
+    )
 }
 
 async fn update(env: &Env, name: &str, update: &UserUpdate) -> Result<()> {

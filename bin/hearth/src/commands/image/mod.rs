@@ -212,7 +212,10 @@ impl ImageCommands {
         let name = import.name.clone();
         let progress = Mutex::new(Progress::new());
         let report_progress = move |report_progress: u64, total: u64| {
-            let percent = report_progress.saturating_mul(100).checked_div(total).unwrap_or(100);
+            let percent = report_progress
+                .saturating_mul(100)
+                .checked_div(total)
+                .unwrap_or(100);
             if let Ok(mut progress) = progress.lock() {
                 progress.show(format!("importing `{name}`: {} %", percent / 10 * 10));
                 if report_progress == total {

@@ -11,7 +11,7 @@ use kindling_client::release::Release;
 use serde::Serialize;
 
 use super::os_image::{self, Image};
-use super::{Machine, wait_until_healthy, retry_for};
+use super::{Machine, retry_for, wait_until_healthy};
 use crate::cli::Wait;
 use crate::cli::metal_os::{Os, Rollout};
 use crate::commands::{Env, maintenance, node};
@@ -74,7 +74,11 @@ pub(crate) async fn run(env: &Env, data: &Path, command: Os) -> Result<()> {
             env.out.list(&rows)
         }
         Os::Show { node } => {
-            let os = os_status(env, find_machine(&Machine::list_in_upgrade_order(env).await?, &node)?).await?;
+            let os = os_status(
+                env,
+                find_machine(&Machine::list_in_upgrade_order(env).await?, &node)?,
+            )
+            .await?;
             let row = NodeOsRow {
                 node,
                 os: Some(os.clone()),
@@ -216,7 +220,8 @@ async fn select_nodes<'a>(
     machines: &'a [Machine],
     only: &[Name],
 ) -> Result<Vec<(&'a Machine, OsStatus)>> {
-    only.iter().try_for_each(|node| find_machine(machines, node).map(drop))?;
+    only.iter()
+        .try_for_each(|node| find_machine(machines, node).map(drop))?;
     let mut selected = Vec::new();
     for machine in machines
         .iter()
@@ -366,7 +371,12 @@ async fn end_maintenance(env: &Env, name: &Name) -> Result<()> {
     let returning_vms = returning_vms
         .await
         .with_context(|| format!("{name} stays in maintenance"))?;
-    maintenance::wait_for_vms_to_return(&env.context.plasmavmc().await?, name, returning_vms, &MIGRATION_WAIT)
-        .await
-        .map(drop)
+    maintenance::wait_for_vms_to_return(
+        &env.context.plasmavmc().await?,
+        name,
+        returning_vms,
+        &MIGRATION_WAIT,
+    )
+    .await
+    .map(drop)
 }

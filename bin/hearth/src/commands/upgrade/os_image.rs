@@ -37,7 +37,8 @@ impl Image {
             )
         };
         let read = |name| {
-            fs::read_to_string(directory.join(name)).map_err(|error| invalid_image(format!("{name}: {error}")))
+            fs::read_to_string(directory.join(name))
+                .map_err(|error| invalid_image(format!("{name}: {error}")))
         };
         let mut signed = SignedImage::default();
         signed.manifest = read(MANIFEST)?;
@@ -47,7 +48,10 @@ impl Image {
         let files = files.ok_or_else(|| invalid_image("its manifest lists no system".to_owned()))?;
         for file in &files {
             if hash_artifact(&directory, file.name)?.sha256 != file.sha256 {
-                return Err(invalid_image(format!("{} has changed since it was signed", file.name)));
+                return Err(invalid_image(format!(
+                    "{} has changed since it was signed",
+                    file.name
+                )));
             }
         }
         Ok(Self {

@@ -8,8 +8,8 @@ use std::time::SystemTime;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{BindingId, DenyId, Name};
 use iam_authz::{
-    Attributes, AuthenticatedBy, Change, Context, Group, Node, PolicyRef, Project, AuthzRequest, ResourceRef,
-    Subject, access_changes, explain, allowed_scopes, is_scope_visible, allowed_actions, allowed_subjects,
+    Attributes, AuthenticatedBy, AuthzRequest, Change, Context, Group, Node, PolicyRef, Project, ResourceRef,
+    Subject, access_changes, allowed_actions, allowed_scopes, allowed_subjects, explain, is_scope_visible,
 };
 use iam_client::wire::{
     CheckAnswer, CheckRequest, Difference, Found, Given, NewBinding, NewDeny, OnWhich, Simulate, Simulation,
@@ -19,7 +19,8 @@ use iam_client::{OpContext, Snapshot};
 use uuid::Uuid;
 
 use super::paths::{
-    find_folder, find_organisation, no_such, parse_scope, parse_subject, scope_path_of, policy_ref_path, subject_path,
+    find_folder, find_organisation, no_such, parse_scope, parse_subject, policy_ref_path, scope_path_of,
+    subject_path,
 };
 use super::policy::{resolve_binding, scope_denied};
 use super::{Aegis, invalid};
@@ -106,7 +107,13 @@ impl Aegis {
         let node = parse_scope(&snapshot, &request.on)?;
         let assumptions = request.given.clone().unwrap_or_default();
         let scope = (node, request.on.as_str());
-        let (subject, auth_context) = self.resolve_query_subject(context, &snapshot, request.subject.as_deref(), scope, &assumptions)?;
+        let (subject, auth_context) = self.resolve_query_subject(
+            context,
+            &snapshot,
+            request.subject.as_deref(),
+            scope,
+            &assumptions,
+        )?;
         let resource = node.as_resource();
         let question = AuthzRequest {
             attributes: assumed_attributes(&assumptions),
@@ -130,8 +137,17 @@ impl Aegis {
         check_can_list_bindings(context, node, &request.on)?;
         let auth_context = assumed_context(&request.given, AuthenticatedBy::Token);
         let attributes = assumed_attributes(&request.given);
-        let subjects = allowed_subjects(snapshot.world(), action, &node.as_resource(), auth_context, attributes);
-        let mut items: Vec<String> = subjects.iter().map(|subject| subject_path(&snapshot, subject)).collect();
+        let subjects = allowed_subjects(
+            snapshot.world(),
+            action,
+            &node.as_resource(),
+            auth_context,
+            attributes,
+        );
+        let mut items: Vec<String> = subjects
+            .iter()
+            .map(|subject| subject_path(&snapshot, subject))
+            .collect();
         items.sort();
         Ok(Found {
             items,
@@ -152,7 +168,13 @@ impl Aegis {
             &request.given,
         )?;
         let attributes = assumed_attributes(&request.given);
-        let actions = allowed_actions(snapshot.world(), &subject, &node.as_resource(), auth_context, attributes);
+        let actions = allowed_actions(
+            snapshot.world(),
+            &subject,
+            &node.as_resource(),
+            auth_context,
+            attributes,
+        );
         Ok(Found {
             items: actions.into_iter().map(str::to_owned).collect(),
             revision: snapshot.revision(),
@@ -207,7 +229,9 @@ impl Aegis {
     /// 400 for more than twenty changes.
     pub async fn simulate(&self, context: &OpContext, request: &Simulate) -> Result<Simulation, ApiError> {
         if request.changes.is_empty() || request.changes.len() > MAX_SIMULATED_CHANGES {
-            return Err(invalid(format!("a simulation takes 1 to {MAX_SIMULATED_CHANGES} changes")));
+            return Err(invalid(format!(
+                "a simulation takes 1 to {MAX_SIMULATED_CHANGES} changes"
+            )));
         }
         let snapshot = self.authorizer().snapshot();
         let mut after = Snapshot::clone(&snapshot);
@@ -228,12 +252,15 @@ impl Aegis {
             .await
             .map_err(|error| ApiError::internal("simulating the changes", error))?;
         let is_visible = |node: &Node| context.check("iam.binding.list", &node.as_resource()).is_ok();
-        let visible_differences = differences.iter().filter(|entry| is_visible(&entry.node)).map(|entry| Difference {
-            subject: subject_path(&after, &entry.subject),
-            action: entry.action.clone(),
-            on: scope_path_of(&after, &entry.node),
-            allowed: entry.allowed,
-        });
+        let visible_differences = differences
+            .iter()
+            .filter(|entry| is_visible(&entry.node))
+            .map(|entry| Difference {
+                subject: subject_path(&after, &entry.subject),
+                action: entry.action.clone(),
+                on: scope_path_of(&after, &entry.node),
+                allowed: entry.allowed,
+            });
         Ok(Simulation {
             differences: visible_differences.collect(),
             complete,
@@ -281,7 +308,9 @@ fn resolve_proposal(context: &OpContext, snapshot: &Snapshot, proposal: &Trial) 
                 name,
                 members: members.collect::<Result<_, _>>()?,
             };
-            world.check_group(id, &group).map_err(super::changes::graph_error)?;
+            world
+                .check_group(id, &group)
+                .map_err(super::changes::graph_error)?;
             Ok(Change::PutGroup(id, group))
         }
         Trial::PutRole { name, actions } => {

@@ -17,8 +17,8 @@ use super::openid::Browser;
 use super::paths::no_such;
 use super::provision::{UserSpec, clean_email};
 use super::signin::refuse_when_limited;
-use super::users::{set_if_present, refuse_directory_entry, user_by_id, user_view};
-use super::{AuditActor, Aegis, Caller, Passkey, WithRevision, invalid, now_ms};
+use super::users::{refuse_directory_entry, set_if_present, user_by_id, user_view};
+use super::{Aegis, AuditActor, Caller, Passkey, WithRevision, invalid, now_ms};
 use crate::store::Commit;
 
 /// A user without a password confirms a sensitive change by having signed in at most this many seconds ago.
@@ -71,7 +71,10 @@ impl Aegis {
     /// Rate-limits users' changes to their own account. These need no permission and each writes an audit
     /// record, so without a limit any user could fill the store.
     pub(super) fn limit_own_changes(&self, user: PrincipalId, actor: &AuditActor) -> Result<(), ApiError> {
-        if let (true, Ok(address)) = (actor.actor == Subject::User(user).to_string(), actor.address.parse()) {
+        if let (true, Ok(address)) = (
+            actor.actor == Subject::User(user).to_string(),
+            actor.address.parse(),
+        ) {
             let now = Instant::now();
             refuse_when_limited(self.inner.self_service_limiter.address_wait_time(address, now))?;
             self.inner.self_service_limiter.record_request(address, now);
@@ -149,7 +152,8 @@ impl Aegis {
         if update.email.is_some() {
             refuse_ordinary_token(context)?;
         }
-        self.update_profile(id, update, &AuditActor::from_context(context)).await?;
+        self.update_profile(id, update, &AuditActor::from_context(context))
+            .await?;
         self.own_profile(context)
     }
 
@@ -214,8 +218,13 @@ impl Aegis {
         change: &PasswordChange,
         caller: &Caller,
     ) -> Result<WithRevision<()>, ApiError> {
-        self.replace_password(require_own_user(context)?, change, &AuditActor::from_context(context), caller)
-            .await
+        self.replace_password(
+            require_own_user(context)?,
+            change,
+            &AuditActor::from_context(context),
+            caller,
+        )
+        .await
     }
 
     /// Changes the password of the browser's user.

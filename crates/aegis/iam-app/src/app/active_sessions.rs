@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::paths::no_such;
 use super::signin::find_user;
-use super::{AuditActor, Aegis, now_ms};
+use super::{Aegis, AuditActor, now_ms};
 use crate::store::openid_records::{BROWSERS, BrowserRecord, CHAINS, ChainRecord, browser_key, chain_key};
 use crate::store::records::{SESSIONS, SessionRecord, session_key};
 use crate::store::{Commit, StoreError};
@@ -120,7 +120,8 @@ impl Aegis {
         id: &str,
     ) -> Result<(), ApiError> {
         let user_id = self.resolve_session_owner(context, user, "iam.user.update")?;
-        self.end_sign_in_of(user_id, id, &AuditActor::from_context(context)).await
+        self.end_sign_in_of(user_id, id, &AuditActor::from_context(context))
+            .await
     }
 
     pub(super) async fn end_sign_in_of(

@@ -22,7 +22,9 @@ const MAX_ACTION_PART_BYTES: usize = 63;
 const MAX_RESOURCE_ID_BYTES: usize = 255;
 
 pub(super) fn find_application<'a>(snapshot: &'a Snapshot, name: &str) -> Option<&'a ApplicationRecord> {
-    snapshot.applications().find(|application| application.name.as_str() == name)
+    snapshot
+        .applications()
+        .find(|application| application.name.as_str() == name)
 }
 
 /// The verbs that an application defines for a resource type.
@@ -209,7 +211,11 @@ impl Aegis {
     ///
     /// # Errors
     /// 412 while a role contains one of its permissions.
-    pub async fn delete_application(&self, context: &OpContext, name: &str) -> Result<WithRevision<()>, ApiError> {
+    pub async fn delete_application(
+        &self,
+        context: &OpContext,
+        name: &str,
+    ) -> Result<WithRevision<()>, ApiError> {
         self.mutate(context, |snapshot| {
             context.check("iam.application.delete", &ResourceRef::Root)?;
             let old = find_application(snapshot, name).ok_or_else(|| no_such("application", name))?;

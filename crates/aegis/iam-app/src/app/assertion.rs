@@ -170,8 +170,11 @@ impl Aegis {
                 return Ok(false);
             }
         };
-        self.use_once(&format!("{client}\n{}", verified.id), verified.expires_at_s * 1000)
-            .await
+        self.use_once(
+            &format!("{client}\n{}", verified.id),
+            verified.expires_at_s * 1000,
+        )
+        .await
     }
 
     /// Marks a single-use value as used until `end_ms` (Unix time), and returns whether this is its first

@@ -10,9 +10,9 @@ use iam_client::wire::{
 use iam_client::{Denied, OpContext};
 
 use super::{Aegis, invalid, now_ms};
+use crate::audit_log::{AuditLimits, DAY_MS};
 use crate::store::records::AuditRecord;
 use crate::store::{StoreError, StoredEntry};
-use crate::audit_log::{AuditLimits, DAY_MS};
 
 /// Number of records read at a time for a filtered query, where most may not match.
 const SCAN_BATCH_RECORDS: usize = crate::archive::RECORDS_PER_BLOCK;
@@ -180,7 +180,8 @@ impl Aegis {
                     });
                 }
                 before = Some(record.n);
-                if project.is_none_or(|id| record.project_id() == Some(id)) && matches_filter(query, &record) {
+                if project.is_none_or(|id| record.project_id() == Some(id)) && matches_filter(query, &record)
+                {
                     items.push(entry(record));
                 }
                 if items.len() >= limit {
@@ -233,7 +234,10 @@ impl Aegis {
         let keep_ms = u64::from(self.settings().audit_keep_days) * DAY_MS;
         let expired = match keep_ms {
             0 => 0,
-            _ => self.expire_audit_records(now_ms().saturating_sub(keep_ms)).await?,
+            _ => {
+                self.expire_audit_records(now_ms().saturating_sub(keep_ms))
+                    .await?
+            }
         };
         Ok(expired + u64::try_from(imported + archived).unwrap_or_default())
     }
@@ -256,6 +260,9 @@ impl Aegis {
     /// Deletes the oldest records, in whole blocks of 256 that are older than `before_ms` (Unix time).
     /// Returns the number of records deleted.
     pub async fn expire_audit_records(&self, before_ms: u64) -> Result<u64, StoreError> {
-        self.inner.trail.expire_before(&self.inner.archive, before_ms).await
+        self.inner
+            .trail
+            .expire_before(&self.inner.archive, before_ms)
+            .await
     }
 }

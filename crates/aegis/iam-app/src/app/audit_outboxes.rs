@@ -5,9 +5,9 @@ use hearth_api::audit::{Entry, Event, MAX_ENTRY_EVENTS, OUTBOXES};
 use hearth_service::tasks::chain;
 
 use super::{Aegis, now_ms};
+use crate::audit_log::{Audited, MAX_BATCH_OPS};
 use crate::store::records::{AuditRecord, RequestFields, VERSION};
 use crate::store::{Commit, StoreError, StoredEntry};
-use crate::audit_log::{Audited, MAX_BATCH_OPS};
 
 /// Maximum number of attempts after conflicts. A conflict means that another server has made progress.
 const MAX_ATTEMPTS: usize = 8;

@@ -16,7 +16,7 @@ use hearth_service::pki::Authority;
 use iam_client::wire::{Authorities, AuthorityChange, AuthorityStep, Standing, TrustBundle};
 use iam_client::{OpContext, ResourceRef};
 
-use super::{AuditActor, Aegis, WithRevision, SetupError, invalid};
+use super::{Aegis, AuditActor, SetupError, WithRevision, invalid};
 use crate::seal::{SealError, Sealed, Sealer};
 use crate::store::Commit;
 use crate::store::records::VERSION;
@@ -47,8 +47,13 @@ pub(super) fn seal_authority(sealer: &Sealer, authority: &Authority) -> Result<A
     })
 }
 
-pub(super) fn unseal_authority(sealer: &Sealer, cert_pem: &str, key: &Sealed) -> Result<Authority, SetupError> {
-    let key = String::from_utf8(key.open(sealer, CA_KEY_PURPOSE)?).map_err(|_| SealError::Open(CA_KEY_PURPOSE))?;
+pub(super) fn unseal_authority(
+    sealer: &Sealer,
+    cert_pem: &str,
+    key: &Sealed,
+) -> Result<Authority, SetupError> {
+    let key =
+        String::from_utf8(key.open(sealer, CA_KEY_PURPOSE)?).map_err(|_| SealError::Open(CA_KEY_PURPOSE))?;
     Ok(Authority::load(cert_pem, &key)?)
 }
 
@@ -128,7 +133,10 @@ impl Aegis {
         Ok(lagging)
     }
 
-    pub(super) async fn lagging_processes(&self, record: &AuthoritiesRecord) -> Result<Vec<String>, ApiError> {
+    pub(super) async fn lagging_processes(
+        &self,
+        record: &AuthoritiesRecord,
+    ) -> Result<Vec<String>, ApiError> {
         self.processes_where(|holder| record.would_lock_out(holder)).await
     }
 
@@ -185,10 +193,10 @@ impl Aegis {
             }
             (AuthorityStep::Retire, _, Some(previous)) => (previous.name, "retired"),
             _ => {
-                return Err(
-                    precondition_error("the steps are prepare, activate and retire, in this order".to_owned())
-                        .hint("`hearth iam authority show` shows the current step"),
-                );
+                return Err(precondition_error(
+                    "the steps are prepare, activate and retire, in this order".to_owned(),
+                )
+                .hint("`hearth iam authority show` shows the current step"));
             }
         };
         if !lagging.is_empty() && !change.force {
@@ -198,7 +206,9 @@ impl Aegis {
                 ),
             );
         }
-        let mut commit = commit.guard(AUTHORITIES_KEY, record_revision).put(AUTHORITIES_KEY, &record);
+        let mut commit = commit
+            .guard(AUTHORITIES_KEY, record_revision)
+            .put(AUTHORITIES_KEY, &record);
         for holder in lagging.iter().take(MAX_EVICTED_PROCESSES) {
             commit = commit.delete(format!("{CERTIFICATE_HOLDERS}{holder}"));
         }
@@ -236,7 +246,8 @@ impl Aegis {
             issuer,
             trusted,
         } = status;
-        let is_valid_name = |name: &String| (1..=MAX_NAME_BYTES).contains(&name.len()) && !name.contains(char::is_control);
+        let is_valid_name =
+            |name: &String| (1..=MAX_NAME_BYTES).contains(&name.len()) && !name.contains(char::is_control);
         if trusted.len() > MAX_TRUSTED_CAS || !trusted.iter().chain([&process, &issuer]).all(is_valid_name) {
             return Err(invalid(format!(
                 "a process trusts at most {MAX_TRUSTED_CAS} CAs, and names must have 1 to {MAX_NAME_BYTES} bytes"

@@ -17,7 +17,7 @@ use iam_client::{Node, OpContext, ResourceRef};
 use super::changes::{refuse_ordinary_token, require_unconditional_permissions};
 use super::grants::DATABASE_ACTIONS;
 use super::rotation::AEGIS_IDENTITY;
-use super::{AuditActor, Aegis, WithRevision, invalid, now_ms};
+use super::{Aegis, AuditActor, WithRevision, invalid, now_ms};
 use crate::store::Commit;
 
 /// Maximum size of a certificate signing request.
@@ -167,7 +167,8 @@ impl Aegis {
         }
         let project = project.map(|id| id.to_string());
         let path = client_identity(project.as_deref(), request.database.as_str(), request.generation);
-        self.sign(context, ACTION, path, names, lifetime, &request.csr).await
+        self.sign(context, ACTION, path, names, lifetime, &request.csr)
+            .await
     }
 
     async fn sign(

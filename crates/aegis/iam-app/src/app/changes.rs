@@ -5,8 +5,9 @@
 
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_authz::{
-    ChangeRequester, Binding, Change, CustomRole, Deny, Folder, GraphError, Group, Node, Organisation, Principal,
-    Project, ChangeRefusal, Subject, World, require_unconditional_permission, permissions_for_change, check_no_escalation, require_permissions_of,
+    Binding, Change, ChangeRefusal, ChangeRequester, CustomRole, Deny, Folder, GraphError, Group, Node,
+    Organisation, Principal, Project, Subject, World, check_no_escalation, permissions_for_change,
+    require_permissions_of, require_unconditional_permission,
 };
 use iam_client::records::{
     APPLICATION_ACTION_PREFIX, BindingRecord, DenyRecord, FolderRecord, GroupRecord, OrganisationRecord,
@@ -43,8 +44,13 @@ fn requester(context: &OpContext) -> ChangeRequester<'_> {
 }
 
 /// Runs only the escalation check: the caller cannot grant a permission that it does not hold.
-pub(super) fn refuse_escalation(context: &OpContext, snapshot: &Snapshot, change: &Change) -> Result<(), ApiError> {
-    check_no_escalation(snapshot.world(), &requester(context), change).map_err(|refusal| refusal_error(snapshot, &refusal))
+pub(super) fn refuse_escalation(
+    context: &OpContext,
+    snapshot: &Snapshot,
+    change: &Change,
+) -> Result<(), ApiError> {
+    check_no_escalation(snapshot.world(), &requester(context), change)
+        .map_err(|refusal| refusal_error(snapshot, &refusal))
 }
 
 /// Guards operations that let the caller act as `subject`. Refuses if the subject holds any permission,
@@ -75,7 +81,9 @@ pub(super) fn require_unconditional_permissions(
     actions: &[&'static str],
     node: Node,
 ) -> Result<(), ApiError> {
-    let check_held = |action: &&'static str| require_unconditional_permission(snapshot.world(), &requester(context), action, node);
+    let check_held = |action: &&'static str| {
+        require_unconditional_permission(snapshot.world(), &requester(context), action, node)
+    };
     actions
         .iter()
         .try_for_each(check_held)
@@ -232,8 +240,12 @@ impl Commit {
             Change::RemovePrincipal(id) => {
                 self.replace_with(principal_key(*id), principal_record, world.principal(*id), None)
             }
-            Change::PutGroup(id, new) => self.replace_with(group_key(*id), group_record, world.group(*id), Some(new)),
-            Change::RemoveGroup(id) => self.replace_with(group_key(*id), group_record, world.group(*id), None),
+            Change::PutGroup(id, new) => {
+                self.replace_with(group_key(*id), group_record, world.group(*id), Some(new))
+            }
+            Change::RemoveGroup(id) => {
+                self.replace_with(group_key(*id), group_record, world.group(*id), None)
+            }
             Change::PutOrganisation(id, new) => {
                 let old = world.organisation(*id);
                 self.replace_with(organisation_key(*id), organisation_record, old, Some(new))
@@ -245,14 +257,18 @@ impl Commit {
             Change::PutFolder(id, new) => {
                 self.replace_with(folder_key(*id), folder_record, world.folder(*id), Some(new))
             }
-            Change::RemoveFolder(id) => self.replace_with(folder_key(*id), folder_record, world.folder(*id), None),
+            Change::RemoveFolder(id) => {
+                self.replace_with(folder_key(*id), folder_record, world.folder(*id), None)
+            }
             Change::PutProject(id, new) => {
                 self.replace_with(project_key(*id), project_record, world.project(*id), Some(new))
             }
             Change::RemoveProject(id) => {
                 self.replace_with(project_key(*id), project_record, world.project(*id), None)
             }
-            Change::PutRole(id, new) => self.replace_with(role_key(*id), role_record, world.role(*id), Some(new)),
+            Change::PutRole(id, new) => {
+                self.replace_with(role_key(*id), role_record, world.role(*id), Some(new))
+            }
             Change::RemoveRole(id) => self.replace_with(role_key(*id), role_record, world.role(*id), None),
             Change::PutBinding(new) => {
                 let old = world.binding(new.id);
@@ -262,7 +278,9 @@ impl Commit {
                 Some(old) => self.replace_with(binding_store_key(old), binding_record, Some(old), None),
                 None => self,
             },
-            Change::PutDeny(new) => self.replace_with(deny_key(new.id), deny_record, world.deny(new.id), Some(new)),
+            Change::PutDeny(new) => {
+                self.replace_with(deny_key(new.id), deny_record, world.deny(new.id), Some(new))
+            }
             Change::RemoveDeny(id) => self.replace_with(deny_key(*id), deny_record, world.deny(*id), None),
         }
     }

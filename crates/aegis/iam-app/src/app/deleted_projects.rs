@@ -12,10 +12,10 @@ use iam_client::{OpContext, Snapshot};
 use uuid::Uuid;
 
 use super::changes::{authorize_change, refuse_escalation};
-use super::directory::{MAX_BINDINGS_PER_TXN, project_view, already_exists};
+use super::directory::{MAX_BINDINGS_PER_TXN, already_exists, project_view};
 use super::mutate::Plan;
 use super::paths::{find_organisation, no_such};
-use super::{AuditActor, Aegis, WithRevision, invalid};
+use super::{Aegis, AuditActor, WithRevision, invalid};
 use crate::store::records::VERSION;
 use crate::store::user_records::{DELETED_PROJECTS, DeletedProjectRecord};
 use crate::store::{Commit, StoreError};
@@ -172,7 +172,10 @@ impl Aegis {
     }
 
     /// Lists the deleted projects, each with its resources from `stranded`.
-    async fn deleted_projects_with_resources(&self, mut stranded: Inventory) -> Result<Vec<DeletedProject>, ApiError> {
+    async fn deleted_projects_with_resources(
+        &self,
+        mut stranded: Inventory,
+    ) -> Result<Vec<DeletedProject>, ApiError> {
         // A service reports a project as deleted if its snapshot does not contain it yet, so filter against
         // an up-to-date snapshot.
         self.catch_up().await?;
@@ -368,14 +371,20 @@ impl Aegis {
         self.sync_project_names().await?;
         let remaining = self.blocking_resources(id).await?;
         if !remaining.is_empty() {
-            let message = format!("the deleted project still has {}", ResourceQuota::summary(&remaining));
+            let message = format!(
+                "the deleted project still has {}",
+                ResourceQuota::summary(&remaining)
+            );
             return Err(
                 ApiError::new(ErrorKind::FailedPrecondition, message).hint(format!(
                     "restore it with `hearth project undelete {id}`, and delete those first"
                 )),
             );
         }
-        let backups = self.usage(id, &[ResourceKind::Backups]).await?.require_complete()?;
+        let backups = self
+            .usage(id, &[ResourceKind::Backups])
+            .await?
+            .require_complete()?;
         if backups.values().flatten().any(|backups| backups.used.is_none()) {
             return Err(ApiError::new(
                 ErrorKind::FailedPrecondition,

@@ -18,7 +18,7 @@ use uuid::Uuid;
 
 use super::openid::{Browser, Scopes};
 use super::session::TokenHolder;
-use super::{AuditActor, Aegis, Caller, Origin, now_ms, random_bytes};
+use super::{Aegis, AuditActor, Caller, Origin, now_ms, random_bytes};
 use crate::store::openid_records::ClientDeviceRecord;
 use crate::store::records::{DeviceRecord, DeviceState, UserCodeRecord, VERSION, device_key, user_code_key};
 use crate::store::{Commit, StoreError, StoredEntry};
@@ -84,7 +84,11 @@ pub(super) struct NewDevice {
 impl NewDevice {
     pub(super) fn generate() -> Result<Self, ApiError> {
         Ok(Self {
-            secret: Secret::new(SecretKind::DeviceCode, &Uuid::now_v7().to_string(), &random_bytes()?),
+            secret: Secret::new(
+                SecretKind::DeviceCode,
+                &Uuid::now_v7().to_string(),
+                &random_bytes()?,
+            ),
             user_code: user_code(&random_bytes()?),
             end_ms: now_ms() + LIFETIME_S * 1000,
         })
@@ -138,8 +142,14 @@ impl Aegis {
         origin: Origin,
     ) -> Result<DeviceAuthorization, DeviceError> {
         let now = Instant::now();
-        super::signin::refuse_when_limited(self.inner.self_service_limiter.address_wait_time(origin.address, now))?;
-        self.inner.self_service_limiter.record_request(origin.address, now);
+        super::signin::refuse_when_limited(
+            self.inner
+                .self_service_limiter
+                .address_wait_time(origin.address, now),
+        )?;
+        self.inner
+            .self_service_limiter
+            .record_request(origin.address, now);
         let key = user_code_key(&new.user_code);
         let lookup = UserCodeRecord {
             v: VERSION,
@@ -182,7 +192,8 @@ impl Aegis {
         client_id: &str,
         caller: &Caller,
     ) -> Result<TokenResponse, DeviceError> {
-        let presented = Secret::parse(SecretKind::DeviceCode, device_code).map_err(|_| DeviceError::Expired)?;
+        let presented =
+            Secret::parse(SecretKind::DeviceCode, device_code).map_err(|_| DeviceError::Expired)?;
         let stored = self
             .store()
             .get(&device_key(presented.handle()))
@@ -310,14 +321,21 @@ impl Aegis {
     ) -> Result<(StoredEntry, PendingDevice), ApiError> {
         let failures = &self.inner.failure_limiter;
         let address = caller.origin.address;
-        super::signin::refuse_when_limited(failures.wait_time(address, USER_CODE_LIMITER_KEY, Instant::now()))?;
+        super::signin::refuse_when_limited(failures.wait_time(
+            address,
+            USER_CODE_LIMITER_KEY,
+            Instant::now(),
+        ))?;
         self.find_device(typed_code).await?.ok_or_else(|| {
             failures.record_failure(address, USER_CODE_LIMITER_KEY, Instant::now());
             unknown_code()
         })
     }
 
-    async fn find_device(&self, typed_code: &str) -> Result<Option<(StoredEntry, PendingDevice)>, StoreError> {
+    async fn find_device(
+        &self,
+        typed_code: &str,
+    ) -> Result<Option<(StoredEntry, PendingDevice)>, StoreError> {
         let Some(code) = normalise(typed_code) else {
             return Ok(None);
         };

@@ -150,7 +150,8 @@ impl Aegis {
     /// Gets a project by name.
     pub fn project(&self, context: &OpContext, name: &str) -> Result<ProjectView, ApiError> {
         let (project, _) = self.authorize_project(context, "iam.project.get", name)?;
-        Self::project_ref_view(&self.authorizer().snapshot(), &project).ok_or_else(|| no_such("project", name))
+        Self::project_ref_view(&self.authorizer().snapshot(), &project)
+            .ok_or_else(|| no_such("project", name))
     }
 
     /// Resolves a project name and checks that the caller may perform `action` on the project.
@@ -324,7 +325,8 @@ impl Aegis {
         // The secrets are listed outside the transaction. A secret that is created in between is left behind,
         // but it is useless without its account.
         let (project_ref, _) = self.authorize_project(context, "iam.serviceaccount.delete", project)?;
-        let id = find_account(&self.authorizer().snapshot(), project_ref.name.as_str(), name).map(|(id, _)| id);
+        let id =
+            find_account(&self.authorizer().snapshot(), project_ref.name.as_str(), name).map(|(id, _)| id);
         let id = id.ok_or_else(|| no_such("service account", name))?;
         let secrets = self.store().list(&account_secrets_prefix(id)).await?;
         self.mutate(context, |snapshot| {
@@ -365,7 +367,8 @@ impl Aegis {
         let handle = Uuid::now_v7().to_string();
         let secret = Secret::new(SecretKind::ServiceAccount, &handle, &random_bytes()?);
         let (project_ref, _) = self.authorize_project(context, "iam.serviceaccount.update", project)?;
-        let id = find_account(&self.authorizer().snapshot(), project_ref.name.as_str(), account).map(|(id, _)| id);
+        let id =
+            find_account(&self.authorizer().snapshot(), project_ref.name.as_str(), account).map(|(id, _)| id);
         let id = id.ok_or_else(|| no_such("service account", account))?;
         if self.store().list(&account_secrets_prefix(id)).await?.len() >= MAX_SECRETS {
             return Err(ApiError::new(

@@ -37,7 +37,11 @@ impl Aegis {
     /// # Errors
     /// [`SessionError::Subject`] for an invalid subject token; [`SessionError::Target`] or
     /// [`SessionError::Scope`] if the requested audience or scope cannot be granted.
-    pub fn exchange(&self, request: &TokenExchangeRequest<'_>, caller: &Caller) -> Result<TokenResponse, SessionError> {
+    pub fn exchange(
+        &self,
+        request: &TokenExchangeRequest<'_>,
+        caller: &Caller,
+    ) -> Result<TokenResponse, SessionError> {
         if request
             .audience
             .is_some_and(|audience| audience != DEFAULT_AUDIENCE)

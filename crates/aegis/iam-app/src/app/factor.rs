@@ -15,7 +15,7 @@ use super::changes::refuse_acting_as;
 use super::openid::Browser;
 use super::paths::no_such;
 use super::signin::find_user;
-use super::{AuditActor, Aegis, Caller, now_ms, random_bytes};
+use super::{Aegis, AuditActor, Caller, now_ms, random_bytes};
 use crate::store::records::{FactorRecord, VERSION, factor_key};
 use crate::store::{Commit, StoreError, StoredEntry};
 
@@ -108,7 +108,8 @@ impl Aegis {
             } else {
                 record.failures = record.failures.saturating_add(1);
                 if let Some(excess_failures) = record.failures.checked_sub(FAILURES_BEFORE_BACKOFF) {
-                    record.wait_until_ms = now_ms() + (INITIAL_BACKOFF_MS << excess_failures.min(MAX_DOUBLINGS));
+                    record.wait_until_ms =
+                        now_ms() + (INITIAL_BACKOFF_MS << excess_failures.min(MAX_DOUBLINGS));
                 }
             }
             let commit = Commit::default()
@@ -218,7 +219,11 @@ impl Aegis {
         let revision = entry.map_or(0, |(stored, _)| stored.mod_revision);
         let store_key = factor_key(browser.principal);
         self.store()
-            .commit(Commit::default().guard(&store_key, revision).put(&store_key, &record))
+            .commit(
+                Commit::default()
+                    .guard(&store_key, revision)
+                    .put(&store_key, &record),
+            )
             .await?;
         Ok(self.factor_setup_data(browser, &key))
     }
@@ -294,8 +299,13 @@ impl Aegis {
         let (id, _) = find_user(&snapshot, name).ok_or_else(|| no_such("user", name))?;
         refuse_acting_as(context, &snapshot, &Subject::User(id))?;
         let commit = Commit::default().delete(factor_key(id)).delete_passkeys(id);
-        self.commit(commit.audit(&AuditActor::from_context(context), "factor.reset", &user_audit_target(id), name))
-            .await?;
+        self.commit(commit.audit(
+            &AuditActor::from_context(context),
+            "factor.reset",
+            &user_audit_target(id),
+            name,
+        ))
+        .await?;
         Ok(())
     }
 }

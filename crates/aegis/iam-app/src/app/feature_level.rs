@@ -10,7 +10,7 @@ use iam_client::feature_level::{FeatureLevelRecord, FeatureLevelStatus, Finalize
 use iam_client::{OpContext, ResourceRef};
 
 use super::authorities::MAX_EVICTED_PROCESSES;
-use super::{AuditActor, Aegis, check_unless_service};
+use super::{Aegis, AuditActor, check_unless_service};
 use crate::store::trust_records::{CERTIFICATE_HOLDERS, CertificateHolderRecord};
 use crate::store::{Commit, Store, StoreError};
 
@@ -72,8 +72,13 @@ impl Aegis {
             commit = commit.delete(format!("{CERTIFICATE_HOLDERS}{process}"));
         }
         let detail = format!("level {}", FeatureLevel::NEWEST);
-        self.commit(commit.audit(&AuditActor::from_context(context), FINALIZE_ACTION, "feature-level", &detail))
-            .await?;
+        self.commit(commit.audit(
+            &AuditActor::from_context(context),
+            FINALIZE_ACTION,
+            "feature-level",
+            &detail,
+        ))
+        .await?;
         self.feature_level_status().await
     }
 

@@ -7,8 +7,8 @@ use iam_client::wire::{FolderMove, FolderView, NewFolder, ProjectMove, ProjectVi
 use iam_client::{Denied, OpContext, Snapshot};
 use uuid::Uuid;
 
-use super::changes::{graph_error, authorize_change};
-use super::directory::{project_view, already_exists};
+use super::changes::{authorize_change, graph_error};
+use super::directory::{already_exists, project_view};
 use super::mutate::Plan;
 use super::paths::{find_folder, find_organisation, no_such, scope_path_of};
 use super::{Aegis, WithRevision};
@@ -55,8 +55,12 @@ impl Aegis {
             let chain = snapshot.world().chain(Node::Folder(folder));
             chain.is_some_and(|chain| chain.contains(&node))
         };
-        let folders = snapshot.world().folders().filter(|(id, _)| is_in_organisation(*id));
-        let visible_folders = folders.filter(|(id, _)| self.is_visible(context, &snapshot, Node::Folder(*id)));
+        let folders = snapshot
+            .world()
+            .folders()
+            .filter(|(id, _)| is_in_organisation(*id));
+        let visible_folders =
+            folders.filter(|(id, _)| self.is_visible(context, &snapshot, Node::Folder(*id)));
         Ok(visible_folders
             .map(|(id, folder)| folder_view(&snapshot, id, folder))
             .collect())
@@ -153,7 +157,8 @@ impl Aegis {
     ) -> Result<WithRevision<FolderView>, ApiError> {
         self.mutate(context, |snapshot| {
             let (id, old) = self.find_visible_folder(context, snapshot, organisation, name)?;
-            let parent = self.resolve_destination(context, snapshot, organisation, request.parent.as_ref())?;
+            let parent =
+                self.resolve_destination(context, snapshot, organisation, request.parent.as_ref())?;
             let folder = Folder {
                 name: old.name.clone(),
                 parent,
@@ -250,9 +255,14 @@ impl Aegis {
                 return Err(missing());
             }
             let current_organisation = snapshot.world().organisation(old.organisation);
-            let current_organisation = current_organisation.map_or("", |organisation| organisation.name.as_str());
-            let organisation = request.organisation.as_ref().map_or(current_organisation, Name::as_str);
-            let parent = self.resolve_destination(context, snapshot, organisation, request.folder.as_ref())?;
+            let current_organisation =
+                current_organisation.map_or("", |organisation| organisation.name.as_str());
+            let organisation = request
+                .organisation
+                .as_ref()
+                .map_or(current_organisation, Name::as_str);
+            let parent =
+                self.resolve_destination(context, snapshot, organisation, request.folder.as_ref())?;
             let project = Project {
                 name: old.name.clone(),
                 organisation: find_organisation(snapshot, organisation).unwrap_or(old.organisation),

@@ -115,9 +115,9 @@ impl Aegis {
         grant
             .project
             .is_none_or(|id| snapshot.world().project(id).is_some())
-            && DATABASE_ACTIONS
-                .into_iter()
-                .all(|action| require_unconditional_permission(snapshot.world(), &requester, action, node).is_ok())
+            && DATABASE_ACTIONS.into_iter().all(|action| {
+                require_unconditional_permission(snapshot.world(), &requester, action, node).is_ok()
+            })
     }
 
     /// Returns the IDs of the grants whose credential is revoked or whose owner has lost access. Only a
@@ -128,7 +128,11 @@ impl Aegis {
             // A grant may be newer than the snapshot.
             self.catch_up().await?;
         }
-        grants.retain(|stored| !stored.read().is_ok_and(|grant| self.is_certificate_grant_valid(&grant)));
+        grants.retain(|stored| {
+            !stored
+                .read()
+                .is_ok_and(|grant| self.is_certificate_grant_valid(&grant))
+        });
         Ok(grants
             .iter()
             .filter_map(|stored| Some(stored.key.rsplit_once('/')?.1.to_owned()))

@@ -15,7 +15,7 @@ use super::members::{MAX_MEMBERS, group_ids, is_shard};
 use super::mutate::Plan;
 use super::paths::{find_group, no_such, parse_subject, subject_path};
 use super::provision::GroupSpec;
-use super::users::{Edit, Target, PrincipalWriteResult, refuse_directory_entry};
+use super::users::{Edit, PrincipalWriteResult, Target, refuse_directory_entry};
 use super::{Aegis, WithRevision, invalid};
 use crate::store::Commit;
 

@@ -19,7 +19,7 @@ use url::Url;
 use super::changes::refuse_ordinary_token;
 use super::mutate::{CATCH_UP_TIMEOUT, Plan};
 use super::paths::no_such;
-use super::{AuditActor, Aegis, WithRevision, invalid, now_ms};
+use super::{Aegis, AuditActor, WithRevision, invalid, now_ms};
 use crate::store::Commit;
 
 const DAY_S: u64 = 24 * 3600;
@@ -56,7 +56,9 @@ fn validate_issuer_url(text: &str) -> Result<&str, ApiError> {
         rest.bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"-._:[]".contains(&byte))
     };
-    if url.len() > MAX_URL_BYTES || !url.strip_prefix("https://").is_some_and(is_plain) || Url::parse(url).is_err()
+    if url.len() > MAX_URL_BYTES
+        || !url.strip_prefix("https://").is_some_and(is_plain)
+        || Url::parse(url).is_err()
     {
         return Err(
             invalid("invalid issuer URL").hint("use https://HOST or https://HOST:PORT, without a path")
@@ -113,7 +115,9 @@ impl Aegis {
     pub(super) fn expected_issuer(&self, token: &str) -> String {
         let snapshot = self.authorizer().snapshot();
         let own_url = &self.settings().public_url;
-        snapshot.expected_issuer(token, own_url, now_ms() / 1000).to_owned()
+        snapshot
+            .expected_issuer(token, own_url, now_ms() / 1000)
+            .to_owned()
     }
 
     /// Publishes or renews this server's issuer and removes expired ones. Every replica calls this before it
@@ -131,7 +135,8 @@ impl Aegis {
         let mut has_others = false;
         let stored_issuers = self.store().list(ISSUERS).await?;
         // A new cluster is at its first generation, and has never had another issuer.
-        let previous = previous.filter(|url| stored_issuers.is_empty() && generation > 1 && *url != own_record.url);
+        let previous =
+            previous.filter(|url| stored_issuers.is_empty() && generation > 1 && *url != own_record.url);
         for stored in stored_issuers {
             let record: IssuerRecord = stored.read()?;
             if stored.key == key {
@@ -197,7 +202,11 @@ impl Aegis {
     ///
     /// # Errors
     /// 400 for an invalid URL, 401 for an ordinary access token, 409 for the issuer of an identity provider.
-    pub async fn add_issuer(&self, context: &OpContext, url: &str) -> Result<WithRevision<IssuerView>, ApiError> {
+    pub async fn add_issuer(
+        &self,
+        context: &OpContext,
+        url: &str,
+    ) -> Result<WithRevision<IssuerView>, ApiError> {
         context.check(MANAGE_ACTION, &ResourceRef::Root)?;
         refuse_ordinary_token(context)?;
         let now_s = now_ms() / 1000;

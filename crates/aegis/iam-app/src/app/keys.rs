@@ -129,7 +129,9 @@ fn keys_of(snapshot: &Snapshot, holder: PrincipalId) -> impl Iterator<Item = (Uu
 pub(super) fn valid_key_views(snapshot: &Snapshot, holder: &Subject, id: PrincipalId) -> Vec<ApiKeyView> {
     let now_s = now_ms() / 1000;
     let valid_keys = keys_of(snapshot, id).filter(|(_, key)| snapshot.holder(key, now_s).is_some());
-    valid_keys.map(|(id, key)| view(snapshot, id, key, holder)).collect()
+    valid_keys
+        .map(|(id, key)| view(snapshot, id, key, holder))
+        .collect()
 }
 
 impl Commit {

@@ -134,7 +134,10 @@ mod tests {
         }
         assert_eq!(limiter.wait_time(attacker, "ada", now), NAME_REFILL);
         assert_eq!(limiter.wait_time(owner, "ada", now), Duration::ZERO);
-        assert_eq!(limiter.wait_time(attacker, "ada", now + NAME_REFILL), Duration::ZERO);
+        assert_eq!(
+            limiter.wait_time(attacker, "ada", now + NAME_REFILL),
+            Duration::ZERO
+        );
         for n in 0..ADDRESS_BURST {
             limiter.record_failure(attacker, &format!("user{n}"), now);
         }

@@ -36,8 +36,11 @@ impl Mailer {
             body,
         };
         self.server.send(mail).await.map_err(|error| {
-            ApiError::new(ErrorKind::FailedPrecondition, format!("cannot send email: {error}"))
-                .hint("an administrator checks the settings with `hearth iam smtp test`")
+            ApiError::new(
+                ErrorKind::FailedPrecondition,
+                format!("cannot send email: {error}"),
+            )
+            .hint("an administrator checks the settings with `hearth iam smtp test`")
         })
     }
 }

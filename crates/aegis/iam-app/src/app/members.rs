@@ -32,7 +32,8 @@ pub(super) fn is_shard(id: PrincipalId) -> bool {
 /// shard number.
 fn shard_ids(group: PrincipalId) -> impl Iterator<Item = PrincipalId> {
     let base = (SHARD_ID_PREFIX << 96) | (digest(&group) >> 40 << 8);
-    (1..MAX_MEMBERS / MEMBERS_PER_RECORD).map(move |n| PrincipalId::from_uuid(Uuid::from_u128(base | n as u128)))
+    (1..MAX_MEMBERS / MEMBERS_PER_RECORD)
+        .map(move |n| PrincipalId::from_uuid(Uuid::from_u128(base | n as u128)))
 }
 
 fn stored_members(world: &World, id: PrincipalId) -> &[Subject] {
@@ -78,7 +79,8 @@ pub(super) fn all_groups(world: &World, subject: &Subject) -> Vec<PrincipalId> {
 /// Returns whether the subject stays within the limit on group memberships if it joins `group`, even through
 /// a shard.
 pub(super) fn can_join_group(world: &World, subject: &Subject, group: PrincipalId) -> bool {
-    let memberships = [subject, &Subject::Group(group)].map(|member| world.subjects_of(member).unwrap_or_default());
+    let memberships =
+        [subject, &Subject::Group(group)].map(|member| world.subjects_of(member).unwrap_or_default());
     BTreeSet::from_iter(memberships.iter().flatten()).len() <= iam_authz::MAX_GROUPS_PER_PRINCIPAL
 }
 

@@ -1,9 +1,10 @@
 //! Aegis's application logic, independent of HTTP. Each submodule adds the operations of one area to
 //! [`Aegis`].
 
-mod account;
-mod applications;
 mod access_queries;
+mod account;
+mod active_sessions;
+mod applications;
 mod assertion;
 mod attributes;
 mod audit;
@@ -19,6 +20,7 @@ mod exchange;
 mod factor;
 mod feature_level;
 mod federation;
+mod folders;
 mod grants;
 mod groups;
 mod issuers;
@@ -37,7 +39,6 @@ mod passkeys;
 mod password_hash;
 mod password_policy;
 mod paths;
-mod folders;
 mod policy;
 mod project_deletion;
 mod project_services;
@@ -54,7 +55,6 @@ mod session;
 mod setup;
 mod sign_in_failures;
 mod sign_in_settings;
-mod active_sessions;
 mod signin;
 mod signing;
 mod ssh_keys;
@@ -80,7 +80,7 @@ pub use authzen::AccessRequest;
 pub use device::{Decision, DeviceError, DeviceSummary};
 pub use exchange::TokenExchangeRequest;
 pub use factor::NewFactor;
-pub use federation::{FederationRedirect, FederationCallback};
+pub use federation::{FederationCallback, FederationRedirect};
 pub use iam_client::wire::people::MAX_IMPORT_BYTES;
 pub(crate) use issuers::is_same_origin;
 pub use metrics::Metrics;
@@ -94,10 +94,10 @@ pub use sign_in_settings::{Branding, MAX_LOGO_BYTES};
 pub use signin::Origin;
 
 use crate::archive::Archive;
+use crate::audit_log::{AuditLog, Audited};
 use crate::seal::Sealer;
 use crate::store::trust_records::AuthorityRecord;
 use crate::store::{Store, StoreError};
-use crate::audit_log::{Audited, AuditLog};
 
 /// Cluster-wide settings for token issuance and the audit log.
 #[derive(Clone, Debug)]
@@ -228,7 +228,11 @@ impl AuditActor {
     pub(crate) fn from_context(context: &OpContext) -> Self {
         let actor = context.actor();
         let passed_checks = context.passed();
-        let allowed_by: BTreeSet<_> = passed_checks.iter().flat_map(Allowed::by).map(paths::policy_ref_path).collect();
+        let allowed_by: BTreeSet<_> = passed_checks
+            .iter()
+            .flat_map(Allowed::by)
+            .map(paths::policy_ref_path)
+            .collect();
         Self {
             actor: actor.subject().to_string(),
             name: actor.name().to_owned(),

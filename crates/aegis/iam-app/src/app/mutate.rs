@@ -21,7 +21,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::records::{POLICY_KEY, PolicyRecord};
 use iam_client::{OpContext, Snapshot};
 
-use super::{AuditActor, Aegis};
+use super::{Aegis, AuditActor};
 use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError};
 
@@ -58,11 +58,16 @@ impl Aegis {
     {
         // Build the actor after each plan, because the audit record lists the permission checks that the plan
         // made.
-        self.mutate_with_retry(|| AuditActor::from_context(context), plan).await
+        self.mutate_with_retry(|| AuditActor::from_context(context), plan)
+            .await
     }
 
     /// Like [`Self::mutate`], with an explicit actor for the audit record.
-    pub(crate) async fn mutate_as<T, P>(&self, actor: &AuditActor, plan: P) -> Result<WithRevision<T>, ApiError>
+    pub(crate) async fn mutate_as<T, P>(
+        &self,
+        actor: &AuditActor,
+        plan: P,
+    ) -> Result<WithRevision<T>, ApiError>
     where
         P: Fn(&Snapshot) -> Result<Plan<T>, ApiError> + Send + Sync,
         T: Send,
@@ -82,7 +87,10 @@ impl Aegis {
         let mut retry = Retry::with_limit(MAX_COMMIT_ATTEMPTS);
         while retry.attempt().await.is_ok() {
             let (generation, policy_revision) = self.policy_version().await?;
-            self.inner.authorizer.at_least(policy_revision, CATCH_UP_TIMEOUT).await?;
+            self.inner
+                .authorizer
+                .at_least(policy_revision, CATCH_UP_TIMEOUT)
+                .await?;
             let Plan {
                 value,
                 commit,
@@ -92,7 +100,12 @@ impl Aegis {
             } = plan(&self.inner.authorizer.snapshot())?;
             let audit_actor = build_actor();
             match self
-                .commit_stages(commit, (generation, policy_revision), &audit_actor, (action, &target, &detail))
+                .commit_stages(
+                    commit,
+                    (generation, policy_revision),
+                    &audit_actor,
+                    (action, &target, &detail),
+                )
                 .await
             {
                 Ok(revision) => {

@@ -58,7 +58,10 @@ mod tests {
         assert_eq!(node_url(first_node, own_address, "10.0.0.2:8440"), expected);
         assert_eq!(node_url(first_node, own_address, "127.0.0.1:8440"), expected);
         assert_eq!(node_url(first_node, own_address, "10.0.0.9:8440"), None);
-        assert_eq!(node_url("https://10.0.0.2:8443", own_address, "10.0.0.2:8440"), None);
+        assert_eq!(
+            node_url("https://10.0.0.2:8443", own_address, "10.0.0.2:8440"),
+            None
+        );
         assert_eq!(
             node_url("https://cloud.example.com:8440", own_address, "10.0.0.2:8440"),
             None

@@ -13,7 +13,11 @@ const MAX_BINDINGS: usize = 5000;
 const MAX_DENY_POLICIES: usize = 500;
 
 /// Refuses a change that would exceed one of the limits. Callers who may set quotas are exempt.
-pub(super) fn check_limits(context: &OpContext, snapshot: &Snapshot, change: &Change) -> Result<(), ApiError> {
+pub(super) fn check_limits(
+    context: &OpContext,
+    snapshot: &Snapshot,
+    change: &Change,
+) -> Result<(), ApiError> {
     let world = snapshot.world();
     let owner = |scope: Node| organisation_of(snapshot, scope).filter(|_| !matches!(scope, Node::Project(_)));
     let (noun, limit, count) = match change {

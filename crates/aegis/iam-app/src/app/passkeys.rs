@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 use super::openid::Browser;
 use super::signin::refuse_when_limited;
-use super::{Aegis, Caller, invalid, duration_ms, now_ms};
+use super::{Aegis, Caller, duration_ms, invalid, now_ms};
 use crate::store::records::{PasskeyRecord, VERSION, passkey_key, passkeys_prefix};
 use crate::store::{Commit, StoreError};
 
@@ -109,7 +109,11 @@ impl Aegis {
 
     fn challenge(&self, purpose: Purpose<'_>) -> Option<String> {
         self.passkey_host()?;
-        let plaintext = format!("{} {}", now_ms() + duration_ms(CHALLENGE_LIFETIME), purpose.label());
+        let plaintext = format!(
+            "{} {}",
+            now_ms() + duration_ms(CHALLENGE_LIFETIME),
+            purpose.label()
+        );
         let sealed = self.inner.sealer.seal(SEAL_PURPOSE, plaintext.as_bytes())?;
         Some(URL_SAFE_NO_PAD.encode(sealed))
     }
@@ -211,7 +215,11 @@ impl Aegis {
         let challenge = claimed_challenge(&client_data)?;
         let end_ms = self.verify_challenge(&challenge, Purpose::Register(browser))?;
         let rp_id = self.passkey_host().unwrap_or_default();
-        let credential = register(&self.expectation(&rp_id, &challenge), &client_data, &authenticator_data);
+        let credential = register(
+            &self.expectation(&rp_id, &challenge),
+            &client_data,
+            &authenticator_data,
+        );
         let credential = credential.map_err(passkey_error)?;
         // Consume the challenge, or it could register any number of passkeys.
         if !self.use_once(&format!("passkey\n{challenge}"), end_ms).await? {
@@ -287,21 +295,35 @@ impl Aegis {
         caller: &Caller,
     ) -> Result<(PrincipalId, Commit), ApiError> {
         let address = caller.origin.address;
-        refuse_when_limited(self.inner.failure_limiter.wait_time(address, PASSKEY_LIMITER_KEY, Instant::now()))?;
+        refuse_when_limited(self.inner.failure_limiter.wait_time(
+            address,
+            PASSKEY_LIMITER_KEY,
+            Instant::now(),
+        ))?;
         let result = self.verify_passkey_assertion(assertion).await;
         if result
             .as_ref()
             .is_err_and(|error| error.kind == ErrorKind::Unauthenticated)
         {
-            self.inner.failure_limiter.record_failure(address, PASSKEY_LIMITER_KEY, Instant::now());
+            self.inner
+                .failure_limiter
+                .record_failure(address, PASSKEY_LIMITER_KEY, Instant::now());
             self.inner.metrics.record_sign_in(false);
         }
         result
     }
 
-    async fn verify_passkey_assertion(&self, assertion: &PasskeyAssertion<'_>) -> Result<(PrincipalId, Commit), ApiError> {
-        let [client_data, authenticator_data, signature, user] =
-            [assertion.client_data, assertion.authenticator_data, assertion.signature, assertion.user].map(decode);
+    async fn verify_passkey_assertion(
+        &self,
+        assertion: &PasskeyAssertion<'_>,
+    ) -> Result<(PrincipalId, Commit), ApiError> {
+        let [client_data, authenticator_data, signature, user] = [
+            assertion.client_data,
+            assertion.authenticator_data,
+            assertion.signature,
+            assertion.user,
+        ]
+        .map(decode);
         let client_data = client_data?;
         let authenticator_data = authenticator_data?;
         let signature = signature?;

@@ -76,7 +76,9 @@ impl PasswordHash {
                 salt,
                 hash,
             } => (
-                PBKDF2_VARIANTS.iter().any(|(variant_name, ..)| variant_name == name)
+                PBKDF2_VARIANTS
+                    .iter()
+                    .any(|(variant_name, ..)| variant_name == name)
                     && *iterations > 0
                     && salt.len() <= 256
                     && (16..=256).contains(&hash.len()),

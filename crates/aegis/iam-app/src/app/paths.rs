@@ -144,7 +144,9 @@ pub(crate) fn parse_scope(snapshot: &Snapshot, path: &str) -> Result<Node, ApiEr
 
 pub(crate) fn find_organisation(snapshot: &Snapshot, name: &str) -> Option<OrganisationId> {
     let mut organisations = snapshot.world().organisations();
-    organisations.find(|(_, organisation)| organisation.name.as_str() == name).map(|(id, _)| id)
+    organisations
+        .find(|(_, organisation)| organisation.name.as_str() == name)
+        .map(|(id, _)| id)
 }
 
 /// Returns the organisation that contains a scope.
@@ -202,7 +204,12 @@ pub(crate) fn policy_ref_path(policy: &PolicyRef) -> String {
 }
 
 pub(crate) fn deny_view(snapshot: &Snapshot, deny: &iam_authz::Deny) -> DenyView {
-    let paths = |subjects: &[Subject]| subjects.iter().map(|subject| subject_path(snapshot, subject)).collect();
+    let paths = |subjects: &[Subject]| {
+        subjects
+            .iter()
+            .map(|subject| subject_path(snapshot, subject))
+            .collect()
+    };
     DenyView {
         id: deny.id,
         on: scope_path_of(snapshot, &deny.node),

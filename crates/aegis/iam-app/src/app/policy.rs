@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::changes::authorize_change;
 use super::mutate::Plan;
-use super::paths::{binding_view, no_such, parse_scope, parse_role, parse_subject, role_name, subject_path};
+use super::paths::{binding_view, no_such, parse_role, parse_scope, parse_subject, role_name, subject_path};
 use super::{Aegis, WithRevision, invalid, quotas};
 use crate::store::Commit;
 
@@ -37,7 +37,9 @@ impl Aegis {
         WhoAmI {
             subject: subject_path(&snapshot, subject),
             id: subject.id(),
-            bindings: own_bindings.map(|binding| binding_view(&snapshot, binding)).collect(),
+            bindings: own_bindings
+                .map(|binding| binding_view(&snapshot, binding))
+                .collect(),
             projects: projects.into_iter().map(|project| project.name.into()).collect(),
         }
     }
@@ -50,7 +52,9 @@ impl Aegis {
             .check("iam.binding.list", &node.as_resource())
             .map_err(scope_denied(scope))?;
         let scope_bindings = snapshot.world().bindings().filter(|binding| binding.node == node);
-        Ok(scope_bindings.map(|binding| binding_view(&snapshot, binding)).collect())
+        Ok(scope_bindings
+            .map(|binding| binding_view(&snapshot, binding))
+            .collect())
     }
 
     /// Grants a role.

@@ -16,7 +16,7 @@ use iam_client::records::project_key;
 use iam_client::{Denied, OpContext, Snapshot};
 use serde::{Deserialize, Serialize};
 
-use super::changes::{binding_record, authorize_change};
+use super::changes::{authorize_change, binding_record};
 use super::deleted_projects::tombstone_key;
 use super::directory::MAX_BINDINGS_PER_TXN;
 use super::mutate::Plan;
@@ -155,7 +155,12 @@ impl Aegis {
         Ok(())
     }
 
-    fn authorize_project_deletion(&self, context: &OpContext, snapshot: &Snapshot, name: &str) -> Result<ProjectId, ApiError> {
+    fn authorize_project_deletion(
+        &self,
+        context: &OpContext,
+        snapshot: &Snapshot,
+        name: &str,
+    ) -> Result<ProjectId, ApiError> {
         let (project, _) = self.authorize_project(context, "iam.project.delete", name)?;
         // Also require the permission on the parent, so that a project's own administrator cannot hide
         // running VMs from higher-level administrators.
@@ -183,7 +188,10 @@ impl Aegis {
         if remaining.is_empty() {
             return Ok(());
         }
-        let message = format!("project `{name}` still has {}", ResourceQuota::summary(&remaining));
+        let message = format!(
+            "project `{name}` still has {}",
+            ResourceQuota::summary(&remaining)
+        );
         Err(in_use(&message)
             .hint("delete those first, or pass --force, which keeps them until the project is restored"))
     }
@@ -202,7 +210,9 @@ impl Aegis {
                 .project(id)
                 .filter(|_| current_id == id)
                 .ok_or_else(|| no_such("project", name))?;
-            if world.principals().any(|(_, principal)| principal.project == Some(id))
+            if world
+                .principals()
+                .any(|(_, principal)| principal.project == Some(id))
                 || world.denies().any(|deny| deny.node == Node::Project(id))
             {
                 return Err(in_use("the project has service accounts or deny policies"));

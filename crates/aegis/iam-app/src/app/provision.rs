@@ -87,7 +87,12 @@ impl UserSpec {
 
     /// Copies a provider's profile. Invalid values are dropped, because they must not prevent the user from
     /// signing in.
-    pub(crate) fn apply_external_profile(&mut self, snapshot: &Snapshot, id: PrincipalId, user: &ExternalUser) {
+    pub(crate) fn apply_external_profile(
+        &mut self,
+        snapshot: &Snapshot,
+        id: PrincipalId,
+        user: &ExternalUser,
+    ) {
         let valid_or_none = |text: &Option<String>| clean_text("name", text.as_deref()).unwrap_or_default();
         self.profile.display_name = valid_or_none(&user.display_name);
         self.profile.given_name = valid_or_none(&user.given_name);

@@ -15,7 +15,7 @@ use iam_client::projects::{DEFAULT_QUOTA_KEY, Limits, QuotaRecord, ResourceKind,
 
 use super::paths::{no_such, parse_scope};
 use super::project_services::Responses;
-use super::{AuditActor, Aegis, invalid};
+use super::{Aegis, AuditActor, invalid};
 use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError};
 
@@ -41,7 +41,12 @@ fn count_resources(world: &World, project: ProjectId, kind: ResourceKind) -> Opt
 }
 
 /// Checks that the project's quota allows one more resource of this kind. Other scopes have no quota.
-pub(super) fn check_quota(limits: &Limits, world: &World, scope: Node, kind: ResourceKind) -> Result<(), ApiError> {
+pub(super) fn check_quota(
+    limits: &Limits,
+    world: &World,
+    scope: Node,
+    kind: ResourceKind,
+) -> Result<(), ApiError> {
     match scope {
         Node::Project(project) => limits.admit_one(kind, count_resources(world, project, kind).unwrap_or(0)),
         _ => Ok(()),
@@ -208,7 +213,8 @@ impl Aegis {
             kinds.retain(|kind| new.get(*kind).unwrap_or(u64::MAX) < old.get(*kind).unwrap_or(u64::MAX));
             self.set_floors(&actor, Some(&new), &kinds, 1).await?;
         }
-        self.edit_quota(&actor, id, &|record| apply(update, record)).await?;
+        self.edit_quota(&actor, id, &|record| apply(update, record))
+            .await?;
         self.quotas_view(id).await
     }
 
@@ -230,7 +236,12 @@ impl Aegis {
                 .guard(&key, revision)
                 .replace(key.clone(), Some(&old), non_empty);
             match self
-                .commit(commit.audit(actor, SET_ACTION, &target, &serde_json::json!(new.limits).to_string()))
+                .commit(commit.audit(
+                    actor,
+                    SET_ACTION,
+                    &target,
+                    &serde_json::json!(new.limits).to_string(),
+                ))
                 .await
             {
                 Err(StoreError::Conflict) => {}

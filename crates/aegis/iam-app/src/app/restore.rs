@@ -24,14 +24,14 @@ use super::authorities::seal_authority;
 use super::grants::GRANTS;
 use super::mutate::CATCH_UP_TIMEOUT;
 use super::signing::new_key;
-use super::{AuditActor, Aegis, SetupError};
+use super::{Aegis, AuditActor, SetupError};
 use crate::seal::SealError;
 use crate::store::openid_records::{
     BROWSERS, CHAINS, CLIENT_DEVICES, CLIENT_OPTIONS, CLIENTS, CODES, ClientRecord, PENDING_MFA_BROWSERS,
 };
 use crate::store::records::{
-    ACCOUNT_KEYS, ACCOUNT_SECRETS, BOOTSTRAP_KEY, BootstrapRecord, DEVICES, FACTORS, PASSKEYS, PASSWORDS,
-    ROOT_KEY, RootRecord, SESSIONS, AUDIT_HEAD_KEY, USER_CODES, VERSION,
+    ACCOUNT_KEYS, ACCOUNT_SECRETS, AUDIT_HEAD_KEY, BOOTSTRAP_KEY, BootstrapRecord, DEVICES, FACTORS,
+    PASSKEYS, PASSWORDS, ROOT_KEY, RootRecord, SESSIONS, USER_CODES, VERSION,
 };
 use crate::store::trust_records::{
     AUTHORITIES_KEY, AuthoritiesRecord, CLUSTER_ID_KEY, ClusterIdRecord, LINKS, PROVIDERS,
@@ -141,7 +141,10 @@ impl Aegis {
     ///
     /// # Errors
     /// Fails if the store is unavailable or the file cannot be used; 409 while another replica is repairing.
-    pub async fn sync_revocation_snapshot(&self, snapshot_file: &mut RevocationSnapshotFile) -> Result<(), ApiError> {
+    pub async fn sync_revocation_snapshot(
+        &self,
+        snapshot_file: &mut RevocationSnapshotFile,
+    ) -> Result<(), ApiError> {
         let cluster_id = self.store().cluster_id().await?;
         let stored = self.store().get(CLUSTER_ID_KEY).await?;
         let recorded_id = stored
@@ -177,8 +180,13 @@ impl Aegis {
                 );
             let claim_guard = Commit::default().guard(CLUSTER_ID_KEY, self.store().commit(claim).await?);
             if previous_id != cluster_id {
-                self.repair_after_restore(claim_guard, cluster_id, saved_snapshot, snapshot_file.authority.as_ref())
-                    .await?;
+                self.repair_after_restore(
+                    claim_guard,
+                    cluster_id,
+                    saved_snapshot,
+                    snapshot_file.authority.as_ref(),
+                )
+                .await?;
             }
         }
         self.write_revocation_snapshot(snapshot_file, cluster_id).await
@@ -203,13 +211,19 @@ impl Aegis {
     }
 
     /// Rewrites the file if the audit log has advanced and the write rate allows it.
-    async fn write_revocation_snapshot(&self, snapshot_file: &mut RevocationSnapshotFile, cluster_id: u64) -> Result<(), ApiError> {
+    async fn write_revocation_snapshot(
+        &self,
+        snapshot_file: &mut RevocationSnapshotFile,
+        cluster_id: u64,
+    ) -> Result<(), ApiError> {
         let head_revision = self
             .store()
             .get(AUDIT_HEAD_KEY)
             .await?
             .map_or(0, |head| head.mod_revision);
-        if head_revision == snapshot_file.written_revision || snapshot_file.paused_until.is_some_and(|end| Instant::now() < end) {
+        if head_revision == snapshot_file.written_revision
+            || snapshot_file.paused_until.is_some_and(|end| Instant::now() < end)
+        {
             return Ok(());
         }
         let (generation, _) = self.policy_version().await?;
@@ -233,7 +247,10 @@ impl Aegis {
         text.extend(b"}}");
         let bytes = self.inner.sealer.seal(SEAL_PURPOSE.as_bytes(), &text);
         let bytes = bytes.ok_or_else(|| {
-            ApiError::internal("encrypting the revocation snapshot", SealError::Seal(SEAL_PURPOSE))
+            ApiError::internal(
+                "encrypting the revocation snapshot",
+                SealError::Seal(SEAL_PURPOSE),
+            )
         })?;
         write_private(&snapshot_file.file, &bytes)
             .map_err(|error| ApiError::internal("writing the revocation snapshot", error))?;
@@ -268,24 +285,28 @@ impl Aegis {
     ) -> Result<(), ApiError> {
         let (restored_generation, _) = self.policy_version().await?;
         let present = self.read_snapshot_records().await?;
-        let (generation, desired, summary) = match saved_snapshot.filter(|saved| saved.generation >= restored_generation) {
-            Some(saved) => (
-                saved.generation,
-                saved.records,
-                "rights and credentials are as last seen",
-            ),
-            None => {
-                let remaining = self.revoke_all_credentials(present.clone(), authority).await;
-                let remaining = remaining.map_err(|error| ApiError::internal("revoking credentials", error))?;
-                (
-                    restored_generation,
-                    remaining,
-                    "no witness: keys and secrets are void; users and rights are the backup's",
-                )
-            }
-        };
+        let (generation, desired, summary) =
+            match saved_snapshot.filter(|saved| saved.generation >= restored_generation) {
+                Some(saved) => (
+                    saved.generation,
+                    saved.records,
+                    "rights and credentials are as last seen",
+                ),
+                None => {
+                    let remaining = self.revoke_all_credentials(present.clone(), authority).await;
+                    let remaining =
+                        remaining.map_err(|error| ApiError::internal("revoking credentials", error))?;
+                    (
+                        restored_generation,
+                        remaining,
+                        "no witness: keys and secrets are void; users and rights are the backup's",
+                    )
+                }
+            };
         let removed = present.keys().filter(|key| !desired.contains_key(*key));
-        let modified = desired.keys().filter(|key| present.get(*key) != desired.get(*key));
+        let modified = desired
+            .keys()
+            .filter(|key| present.get(*key) != desired.get(*key));
         let changed: Vec<&String> = removed.chain(modified).collect();
         for batch in changed.chunks(RECORDS_PER_TXN) {
             let change =

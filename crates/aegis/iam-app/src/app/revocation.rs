@@ -8,7 +8,7 @@ use iam_client::{REVOCATIONS, Snapshot};
 use uuid::Uuid;
 
 use super::mutate::Plan;
-use super::{AuditActor, Aegis};
+use super::{Aegis, AuditActor};
 use crate::store::Commit;
 
 /// Returns the ID by which tokens refer to their source: a session's handle, or the digest of a public key or
@@ -58,7 +58,9 @@ impl Aegis {
         let mutation = self.mutate_as(actor, |snapshot| {
             Ok(Plan {
                 value: (),
-                commit: deletion.clone().update_revocations(snapshot, owner, &[handle], &[]),
+                commit: deletion
+                    .clone()
+                    .update_revocations(snapshot, owner, &[handle], &[]),
                 action,
                 target: target.to_owned(),
                 detail: detail.to_owned(),

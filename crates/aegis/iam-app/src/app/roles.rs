@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{DenyId, Name, PrincipalId, RoleId};
-use iam_authz::{Cap, Change, CustomRole, Deny, Node, ResourceRef, Role, Subject, World, action, is_scope_visible};
+use iam_authz::{
+    Cap, Change, CustomRole, Deny, Node, ResourceRef, Role, Subject, World, action, is_scope_visible,
+};
 use iam_client::projects::ResourceKind;
 use iam_client::wire::{Boundary, DenyView, Limit, NewDeny, NewRole, RoleChange, RoleView};
 use iam_client::{Denied, OpContext, Snapshot};
@@ -14,7 +16,7 @@ use super::changes::authorize_change;
 use super::directory::{READ_PRINCIPAL_ACTIONS, already_exists};
 use super::mutate::Plan;
 use super::paths::{
-    deny_view, no_such, parse_scope, parse_role, parse_subject, scope_path_of, role_name, subject_path,
+    deny_view, no_such, parse_role, parse_scope, parse_subject, role_name, scope_path_of, subject_path,
 };
 use super::policy::scope_denied;
 use super::{Aegis, WithRevision, invalid, quotas};
@@ -124,7 +126,11 @@ pub(super) fn resolve_deny(snapshot: &Snapshot, id: DenyId, new: &NewDeny) -> Re
             actions: vec![pattern.clone()],
             ..deny.clone()
         };
-        if !snapshot.world().action_names().any(|action| single_pattern.covers(action)) {
+        if !snapshot
+            .world()
+            .action_names()
+            .any(|action| single_pattern.covers(action))
+        {
             let message = format!("`{pattern}` matches no permission that a deny policy can deny");
             return Err(invalid(message).hint("use a permission, service.kind.*, service.* or *"));
         }
@@ -346,7 +352,11 @@ impl Aegis {
             let change = Change::RemoveDeny(parsed);
             let may_list = context.check("iam.deny.list", &deny.node.as_resource()).is_ok();
             authorize_change(context, snapshot, &change, |denied| {
-                if may_list { parent_scope_denied(denied) } else { missing() }
+                if may_list {
+                    parent_scope_denied(denied)
+                } else {
+                    missing()
+                }
             })?;
             Ok(Plan {
                 value: (),

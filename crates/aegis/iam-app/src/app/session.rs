@@ -23,10 +23,12 @@ use uuid::Uuid;
 
 use super::openid::Browser;
 use super::paths::{no_such, parse_scope};
-use super::refresh::{TokenFamily, RefreshOutcome};
+use super::refresh::{RefreshOutcome, TokenFamily};
 use super::revocation::source_id;
-use super::{AuditActor, Aegis, Caller, duration_ms, now_ms, random_bytes};
-use crate::store::records::{AccountSecretRecord, SessionRecord, VERSION, account_secrets_prefix, session_key};
+use super::{Aegis, AuditActor, Caller, duration_ms, now_ms, random_bytes};
+use crate::store::records::{
+    AccountSecretRecord, SessionRecord, VERSION, account_secrets_prefix, session_key,
+};
 use crate::store::{Commit, StoreError, StoredEntry};
 
 /// A session that is not used for this long ends.
@@ -112,7 +114,11 @@ impl Aegis {
     /// # Errors
     /// 400 for a custom role (its permissions could grow later), 403 for a limit wider than the caller's own,
     /// 404 for an unknown scope, 412 for a caller without a token.
-    pub fn restricted_token(&self, context: &OpContext, limit: Option<&Limit>) -> Result<TokenResponse, ApiError> {
+    pub fn restricted_token(
+        &self,
+        context: &OpContext,
+        limit: Option<&Limit>,
+    ) -> Result<TokenResponse, ApiError> {
         let actor = context.actor();
         let (Some(id), Some(end)) = (actor.subject().id(), actor.expires_s()) else {
             let message = "only a token can be restricted";
@@ -224,7 +230,9 @@ impl Aegis {
         };
         let now = now_ms();
         let is_recent = now / 1000 < browser.auth_at() + CREDENTIALS_WINDOW_S;
-        let audience = credentials_audience.filter(|_| is_recent).unwrap_or(DEFAULT_AUDIENCE);
+        let audience = credentials_audience
+            .filter(|_| is_recent)
+            .unwrap_or(DEFAULT_AUDIENCE);
         self.access_token(
             holder,
             Some(browser.handle()),
@@ -318,7 +326,11 @@ impl Aegis {
 
     /// Returns the principal if it is enabled and still at `epoch`. Fails if the snapshot is too stale to
     /// tell.
-    pub(super) fn active_principal(&self, id: PrincipalId, epoch: u64) -> Result<Option<Principal>, ApiError> {
+    pub(super) fn active_principal(
+        &self,
+        id: PrincipalId,
+        epoch: u64,
+    ) -> Result<Option<Principal>, ApiError> {
         let is_fresh = self
             .inner
             .authorizer
@@ -357,7 +369,9 @@ impl Aegis {
             if now >= record.idle_end_ms || now >= record.end_ms {
                 return Err(SessionError::Ended);
             }
-            let Some(RefreshOutcome { next, rotation }) = record.family().refresh(&presented, now, random_bytes()?) else {
+            let Some(RefreshOutcome { next, rotation }) =
+                record.family().refresh(&presented, now, random_bytes()?)
+            else {
                 self.end_session(&stored, &record, "session.refresh-reuse", caller)
                     .await?;
                 return Err(SessionError::Ended);
@@ -379,7 +393,13 @@ impl Aegis {
                 auth_at: record.auth_at,
             };
             // Sign before committing, so that the caller's refresh token stays valid if signing fails.
-            let tokens = self.token_response(holder, presented.handle(), &record.client_id, audience, Some(&next))?;
+            let tokens = self.token_response(
+                holder,
+                presented.handle(),
+                &record.client_id,
+                audience,
+                Some(&next),
+            )?;
             if rotation.is_none() {
                 return Ok(tokens);
             }
@@ -452,7 +472,8 @@ impl Aegis {
     ) -> Result<TokenResponse, SessionError> {
         let audience = parse_audience(requested_audience)?;
         let id: PrincipalId = client_id.parse().map_err(|_| SessionError::Client)?;
-        let presented = Secret::parse(SecretKind::ServiceAccount, secret).map_err(|_| SessionError::Client)?;
+        let presented =
+            Secret::parse(SecretKind::ServiceAccount, secret).map_err(|_| SessionError::Client)?;
         let key = format!("{}{}", account_secrets_prefix(id), presented.handle());
         let stored = self.store().get(&key).await?.ok_or(SessionError::Client)?;
         let record: AccountSecretRecord = stored.read()?;

@@ -21,19 +21,19 @@ use iam_client::records::{
 use iam_client::wire::{BootstrapRequest, UserView};
 use uuid::Uuid;
 
-use super::authorities::{CA_KEY_PURPOSE, unseal_authority, seal_authority};
+use super::authorities::{CA_KEY_PURPOSE, seal_authority, unseal_authority};
 use super::feature_level::StoredLevel;
 use super::mutate::{Plan, read_policy_version};
 use super::signin::HashingPool;
 use super::signing::{SigningKeyCache, new_key};
-use super::{AuditActor, Aegis, Caller, Inner, WithRevision, Settings, limiter};
+use super::{Aegis, AuditActor, Caller, Inner, Settings, WithRevision, limiter};
 use crate::archive::Archive;
+use crate::audit_log::{AuditLog, Audited};
 use crate::seal::{SealError, Sealed, Sealer};
 use crate::store::records::{
     BOOTSTRAP_KEY, BootstrapRecord, PasswordRecord, ROOT_KEY, RootRecord, VERSION, password_key,
 };
 use crate::store::{Commit, Store, StoreError};
-use crate::audit_log::{Audited, AuditLog};
 
 /// Minimum length of the bootstrap token. A shorter one was not created by `hearth cluster init`.
 const MIN_TOKEN_LENGTH: usize = 16;
@@ -72,7 +72,9 @@ pub enum SetupError {
     /// A file is missing at the first start.
     #[error("this is the first start and the {0} cannot be read; `hearth cluster init` creates it")]
     Missing(&'static str),
-    #[error("the bootstrap token is shorter than {MIN_TOKEN_LENGTH} characters; `hearth cluster init` creates one")]
+    #[error(
+        "the bootstrap token is shorter than {MIN_TOKEN_LENGTH} characters; `hearth cluster init` creates one"
+    )]
     ShortToken,
     /// A newer build has finalized its upgrade.
     #[error(
@@ -230,7 +232,10 @@ impl Aegis {
     ) -> Result<WithRevision<UserView>, ApiError> {
         const LIMITER_KEY: &str = "(bootstrap)";
         let origin = caller.origin;
-        let wait = self.inner.failure_limiter.wait_time(origin.address, LIMITER_KEY, Instant::now());
+        let wait = self
+            .inner
+            .failure_limiter
+            .wait_time(origin.address, LIMITER_KEY, Instant::now());
         super::signin::refuse_when_limited(wait)?;
         let stored = self.store().get(BOOTSTRAP_KEY).await?;
         let (record, revision) = match stored {

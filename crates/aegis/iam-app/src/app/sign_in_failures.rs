@@ -6,7 +6,7 @@ use std::time::Instant;
 use hearth_service::tasks::chain;
 use hearth_types::PrincipalId;
 
-use super::{AuditActor, Aegis, Caller};
+use super::{Aegis, AuditActor, Caller};
 use crate::store::Commit;
 
 /// The limiter key for all addresses. They share one budget, so that anonymous clients cannot fill the audit

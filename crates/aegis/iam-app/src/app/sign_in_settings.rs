@@ -157,7 +157,11 @@ impl Aegis {
     ///
     /// # Errors
     /// 400 if the data is not a supported image.
-    pub async fn set_logo(&self, context: &OpContext, image: Option<&[u8]>) -> Result<WithRevision<()>, ApiError> {
+    pub async fn set_logo(
+        &self,
+        context: &OpContext,
+        image: Option<&[u8]>,
+    ) -> Result<WithRevision<()>, ApiError> {
         require_administrator(context, &self.authorizer().snapshot())?;
         let record = image.map(|image| {
             let content_type = image_type(image)

@@ -14,9 +14,9 @@ use iam_client::{CLI_CLIENT, IndexKey, Snapshot};
 use tokio::sync::Semaphore;
 
 use super::password_hash;
-use super::paths::{find_by_email, is_named, candidate_users};
+use super::paths::{candidate_users, find_by_email, is_named};
 use super::session::TokenHolder;
-use super::{AuditActor, Aegis, Caller, invalid};
+use super::{Aegis, AuditActor, Caller, invalid};
 use crate::store::Commit;
 use crate::store::records::{PasswordRecord, password_key};
 
@@ -124,7 +124,11 @@ impl Aegis {
         // Rate-limit by the folded name, so that another spelling gets no extra attempts.
         let address = caller.origin.address;
         let folded_name = FoldedName::new(username);
-        refuse_when_limited(self.inner.failure_limiter.wait_time(address, folded_name.as_str(), Instant::now()))?;
+        refuse_when_limited(self.inner.failure_limiter.wait_time(
+            address,
+            folded_name.as_str(),
+            Instant::now(),
+        ))?;
         let snapshot = self.inner.authorizer.snapshot();
         let user = find_user(&snapshot, username).or_else(|| find_by_email(&snapshot, username));
         let user_id = user.map(|(id, _)| id);

@@ -20,7 +20,7 @@ use rcgen::PublicKeyData as _;
 use uuid::Uuid;
 
 use super::mutate::Plan;
-use super::{AuditActor, Aegis, WithRevision, duration_ms, now_ms};
+use super::{Aegis, AuditActor, WithRevision, duration_ms, now_ms};
 use crate::seal::{SealError, Sealed, Sealer};
 use crate::store::records::{NextKeyRecord, ROOT_KEY, RootRecord};
 use crate::store::{Commit, StoreError, StoredEntry};
@@ -181,7 +181,8 @@ impl Aegis {
             .put(signing_key_key(&new.kid), &public);
         Ok((
             new.kid,
-            revoked_kids.iter()
+            revoked_kids
+                .iter()
                 .fold(commit, |commit, kid| commit.delete(signing_key_key(kid))),
         ))
     }
@@ -190,7 +191,8 @@ impl Aegis {
     /// calls this.
     pub async fn sync_signing_keys(&self) -> Result<(), ApiError> {
         let (stored, mut root) = self.root_record().await?;
-        let is_rotation_complete = |next: &mut NextKeyRecord| now_ms() >= next.from_ms + duration_ms(OLD_KEY_RETENTION);
+        let is_rotation_complete =
+            |next: &mut NextKeyRecord| now_ms() >= next.from_ms + duration_ms(OLD_KEY_RETENTION);
         if let Some(next) = root.next.take_if(is_rotation_complete) {
             let old_kid = std::mem::replace(&mut root.signing_kid, next.kid);
             root.signing_key = next.key;

@@ -14,7 +14,7 @@ use super::changes::{refuse_acting_as, refuse_ordinary_token};
 use super::paths::no_such;
 use super::provision::clean_text;
 use super::signin::find_user;
-use super::{AuditActor, Aegis, invalid, now_ms};
+use super::{Aegis, AuditActor, invalid, now_ms};
 use crate::store::records::VERSION;
 use crate::store::user_records::{SshKeyRecord, SshKeysRecord, ssh_keys_key};
 use crate::store::{Commit, StoreError};
@@ -127,7 +127,8 @@ impl Aegis {
             Some(_) => refuse_acting_as(context, &self.authorizer().snapshot(), &Subject::User(owner))?,
             None => refuse_ordinary_token(context)?,
         }
-        self.add_ssh_key_of(owner, text, &AuditActor::from_context(context)).await
+        self.add_ssh_key_of(owner, text, &AuditActor::from_context(context))
+            .await
     }
 
     /// Deletes an SSH key by ID or fingerprint. The key is not removed from existing VMs.
@@ -138,7 +139,8 @@ impl Aegis {
         id: &str,
     ) -> Result<(), ApiError> {
         let owner = self.key_owner(context, user, "iam.user.update")?;
-        self.delete_ssh_key_of(owner, id, &AuditActor::from_context(context)).await
+        self.delete_ssh_key_of(owner, id, &AuditActor::from_context(context))
+            .await
     }
 
     async fn ssh_keys_record(&self, user: PrincipalId) -> Result<(SshKeysRecord, i64), StoreError> {

@@ -51,7 +51,10 @@ impl Aegis {
                 queue_deletion(&stored);
             }
         }
-        for (stored, record) in self.readable_records::<BrowserRecord>(PENDING_MFA_BROWSERS).await? {
+        for (stored, record) in self
+            .readable_records::<BrowserRecord>(PENDING_MFA_BROWSERS)
+            .await?
+        {
             if now >= record.end_ms {
                 queue_deletion(&stored);
             }

@@ -21,7 +21,7 @@ use super::paths::{find_by_email, no_such};
 use super::provision::UserSpec;
 use super::signin::{find_user, refuse_when_limited};
 use super::users::{refuse_directory_entry, user_by_id};
-use super::{AuditActor, Aegis, Caller, invalid, now_ms, random_bytes};
+use super::{Aegis, AuditActor, Caller, invalid, now_ms, random_bytes};
 use crate::store::records::{VERSION, password_key};
 use crate::store::user_records::{USER_LINKS, UserLinkRecord};
 use crate::store::{Commit, StoredEntry};
@@ -133,7 +133,11 @@ impl VerifiedLink {
             || user.epoch != self.record.epoch
             || email_changed
             || spec.profile.directory.is_some();
-        if is_invalidated { Err(invalid_link()) } else { Ok(spec) }
+        if is_invalidated {
+            Err(invalid_link())
+        } else {
+            Ok(spec)
+        }
     }
 
     fn consume(&self) -> Commit {
@@ -213,7 +217,8 @@ impl Aegis {
         let (id, user) = find_user(&snapshot, name).ok_or_else(|| no_such("user", name))?;
         refuse_acting_as(context, &snapshot, &Subject::User(id))?;
         refuse_directory_entry(&snapshot, id)?;
-        let unusable = |problem: &str| ApiError::new(ErrorKind::FailedPrecondition, format!("`{name}` {problem}"));
+        let unusable =
+            |problem: &str| ApiError::new(ErrorKind::FailedPrecondition, format!("`{name}` {problem}"));
         if user.disabled {
             return Err(unusable("is disabled").hint("enable the user first"));
         }
@@ -299,11 +304,7 @@ impl Aegis {
 
     /// Returns `None` if a link for this purpose was sent within [`RESEND_AFTER_MS`]. Otherwise returns a
     /// guarded commit that fails if a concurrent request stores a link first.
-    async fn resend_guard(
-        &self,
-        user: PrincipalId,
-        purpose: Purpose,
-    ) -> Result<Option<Commit>, ApiError> {
+    async fn resend_guard(&self, user: PrincipalId, purpose: Purpose) -> Result<Option<Commit>, ApiError> {
         let key = format!("{USER_LINKS}{}", purpose.handle(user));
         let Some(stored) = self.store().get(&key).await? else {
             return Ok(Some(Commit::default().guard(key, 0)));
@@ -428,8 +429,12 @@ impl Aegis {
             // A link that was not emailed is known to its creator, who could use it to gain any roles that
             // the user has received since.
             let escalates = record.email.is_none()
-                && require_permissions_of(self.authorizer().snapshot().world(), &requester, &Subject::User(user))
-                    .is_err();
+                && require_permissions_of(
+                    self.authorizer().snapshot().world(),
+                    &requester,
+                    &Subject::User(user),
+                )
+                .is_err();
             if escalates || !self.authorizer().creator_may(creator, "iam.user.update")? {
                 return Err(invalid_link());
             }

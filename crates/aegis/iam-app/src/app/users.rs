@@ -69,7 +69,8 @@ pub(super) fn user_by_id(snapshot: &Snapshot, id: PrincipalId) -> Result<&Princi
 
 pub(super) fn user_ids(snapshot: &Snapshot) -> impl Iterator<Item = PrincipalId> {
     let principals = snapshot.world().principals();
-    principals.filter(|(_, principal)| principal.kind == PrincipalKind::User)
+    principals
+        .filter(|(_, principal)| principal.kind == PrincipalKind::User)
         .map(|(id, _)| id)
 }
 
@@ -154,15 +155,29 @@ pub(super) fn plan_user(
     // Applications recognise a user by name or address, and the address receives reset links.
     let changes_identity = password_hash.is_some()
         || old.name != spec.name
-        || (&old_profile.email, old_profile.email_verified) != (&new_profile.email, new_profile.email_verified && new_profile.email.is_some());
-    let changes_names = (&old_profile.display_name, &old_profile.given_name, &old_profile.family_name)
-        != (&new_profile.display_name, &new_profile.given_name, &new_profile.family_name);
+        || (&old_profile.email, old_profile.email_verified)
+            != (
+                &new_profile.email,
+                new_profile.email_verified && new_profile.email.is_some(),
+            );
+    let changes_names = (
+        &old_profile.display_name,
+        &old_profile.given_name,
+        &old_profile.family_name,
+    ) != (
+        &new_profile.display_name,
+        &new_profile.given_name,
+        &new_profile.family_name,
+    );
     if changes_identity || changes_names {
         refuse_directory_entry(snapshot, id)?;
     }
     if is_new {
         refuse_ordinary_token(context)?;
-    } else if changes_identity || old_profile.external_id != new_profile.external_id || old_profile.require_mfa && !new_profile.require_mfa {
+    } else if changes_identity
+        || old_profile.external_id != new_profile.external_id
+        || old_profile.require_mfa && !new_profile.require_mfa
+    {
         refuse_acting_as(context, snapshot, &subject)?;
     }
     if spec.disabled && context.actor().subject() == &subject {
@@ -456,10 +471,11 @@ impl Aegis {
                 condition: None,
             };
             if !world.bindings().any(|existing| {
-                *existing == Binding {
-                    id: existing.id,
-                    ..admin.clone()
-                }
+                *existing
+                    == Binding {
+                        id: existing.id,
+                        ..admin.clone()
+                    }
             }) {
                 commit = commit.change(world, &Change::PutBinding(admin));
             }

@@ -8,7 +8,7 @@ use iam_client::Snapshot;
 use iam_client::access::tenant_of;
 use tokio::sync::Notify;
 
-use super::{RECORDS_PER_BLOCK, DAY_MS};
+use super::{DAY_MS, RECORDS_PER_BLOCK};
 use crate::app::now_ms;
 use crate::store::records::AuditRecord;
 
@@ -70,7 +70,11 @@ impl TenantShares {
 
     /// Marks the records that exceed their tenant's share. Returns the number of records per tenant, to be
     /// passed to [`Self::record_appended`] once they are stored.
-    pub(super) fn mark_excess(&self, snapshot: &Snapshot, records: &mut [AuditRecord]) -> HashMap<String, u64> {
+    pub(super) fn mark_excess(
+        &self,
+        snapshot: &Snapshot,
+        records: &mut [AuditRecord],
+    ) -> HashMap<String, u64> {
         let state = self.state();
         let mut added = HashMap::new();
         for record in records {

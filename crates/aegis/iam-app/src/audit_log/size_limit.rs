@@ -6,10 +6,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Audited, RECORDS_PER_BLOCK, DAY_MS, Expiry, MAX_BATCH_OPS, MAX_EXPIRED_BLOCKS_PER_SWEEP, AuditLog};
+use super::{
+    AuditLog, Audited, DAY_MS, Expiry, MAX_BATCH_OPS, MAX_EXPIRED_BLOCKS_PER_SWEEP, RECORDS_PER_BLOCK,
+};
 use crate::app::now_ms;
 use crate::archive::Archive;
-use crate::store::records::{AuditRecord, AUDIT_RECORDS, VERSION};
+use crate::store::records::{AUDIT_RECORDS, AuditRecord, VERSION};
 use crate::store::{Commit, StoreError, StoredEntry};
 
 const PROGRESS_KEY: &str = "/aegis/v1/trail/size-limit";
@@ -58,7 +60,11 @@ impl AuditLog {
         };
         let revision = self
             .store
-            .commit(Commit::default().guard(PROGRESS_KEY, 0).put(PROGRESS_KEY, &initial))
+            .commit(
+                Commit::default()
+                    .guard(PROGRESS_KEY, 0)
+                    .put(PROGRESS_KEY, &initial),
+            )
             .await?;
         Ok((initial, revision))
     }
@@ -86,7 +92,9 @@ impl AuditLog {
     pub(crate) async fn trim(&self, archive: &Archive, limits: AuditLimits) -> Result<u64, StoreError> {
         let total = limits.total.max(MIN_RECORDS);
         let mut expired = 0;
-        while self.check_size(total, limits.in_chainfire).await? && expired < MAX_EXPIRED_BLOCKS_PER_SWEEP as u64 * RECORDS_PER_BLOCK {
+        while self.check_size(total, limits.in_chainfire).await?
+            && expired < MAX_EXPIRED_BLOCKS_PER_SWEEP as u64 * RECORDS_PER_BLOCK
+        {
             if !self.expire_oldest_block(archive, Expiry::Size(total)).await? {
                 break;
             }
@@ -105,7 +113,11 @@ impl AuditLog {
         let mut bytes = 0;
         let now = now_ms();
         // Detect a flood from the newest records.
-        for stored in self.store.list_descending(AUDIT_RECORDS, None, block.len()).await? {
+        for stored in self
+            .store
+            .list_descending(AUDIT_RECORDS, None, block.len())
+            .await?
+        {
             let record: AuditRecord = stored.read()?;
             if record.excess {
                 progress.flooded_ms = progress.flooded_ms.max(record.time_ms);
@@ -136,7 +148,9 @@ impl AuditLog {
                 progress.debt = progress.debt.saturating_sub(1);
             }
             if records.len() == MAX_BATCH_OPS || bytes > MAX_CARRIED_BYTES || index + 1 == block.len() {
-                let commit = Commit::default().guard(PROGRESS_KEY, revision).put(PROGRESS_KEY, &progress);
+                let commit = Commit::default()
+                    .guard(PROGRESS_KEY, revision)
+                    .put(PROGRESS_KEY, &progress);
                 revision = self
                     .commit(Audited::new(commit, std::mem::take(&mut records)))
                     .await?;

@@ -202,7 +202,10 @@ impl<'a> ForwardedRequest<'a> {
 
 /// Handles nginx's `auth_request`: a request without a valid session gets 401 instead of a redirect.
 async fn check(aegis: Aegis, Path(client): Path<String>, headers: HeaderMap) -> Result<Response, ApiError> {
-    let response = ForwardedRequest::new(&aegis, &client, &headers).await?.admit().await?;
+    let response = ForwardedRequest::new(&aegis, &client, &headers)
+        .await?
+        .admit()
+        .await?;
     Ok(response.unwrap_or_else(|| text_response(StatusCode::UNAUTHORIZED, "")))
 }
 
@@ -247,7 +250,11 @@ async fn handle_unadmitted(request: &ForwardedRequest<'_>, caller: &Caller) -> R
                 .is_some_and(|site| site == "same-origin" || site == "none");
             let location = request
                 .application
-                .sign_out(request.cookie(SESSION_COOKIE).unwrap_or_default(), is_user_initiated, caller)
+                .sign_out(
+                    request.cookie(SESSION_COOKIE).unwrap_or_default(),
+                    is_user_initiated,
+                    caller,
+                )
                 .await?;
             Ok(request.redirect(&location, SESSION_COOKIE, ""))
         }

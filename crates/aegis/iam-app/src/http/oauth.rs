@@ -19,7 +19,7 @@ use serde::Deserialize;
 use utoipa::ToSchema;
 
 use crate::app::openid::{Client, ClientProof, GrantError, SCOPES};
-use crate::app::{Aegis, Caller, DeviceError, TokenExchangeRequest, SessionError};
+use crate::app::{Aegis, Caller, DeviceError, SessionError, TokenExchangeRequest};
 
 /// An OAuth error response (RFC 6749 section 5.2).
 pub(super) struct OAuthErrorResponse {
@@ -122,7 +122,8 @@ pub(super) struct FormCredentials<'a> {
 
 impl Credentials {
     pub(super) fn read(headers: &HeaderMap, form: &FormCredentials<'_>) -> Result<Self, OAuthErrorResponse> {
-        let multiple_methods_error = || bad_request("invalid_request", "use only one client authentication method");
+        let multiple_methods_error =
+            || bad_request("invalid_request", "use only one client authentication method");
         // RFC 6749 section 3.2: a parameter without a value counts as omitted.
         let [id, secret, assertion] =
             [form.id, form.secret, form.assertion].map(|field| field.filter(|text| !text.is_empty()));
@@ -380,7 +381,8 @@ pub(super) async fn token(
     };
     let credentials = Credentials::read(&headers, &form_credentials)?;
     let audience = form.audience.as_deref();
-    let missing_field = |field: &str| bad_request("invalid_request", format!("this grant type requires `{field}`"));
+    let missing_field =
+        |field: &str| bad_request("invalid_request", format!("this grant type requires `{field}`"));
     let tokens = match form.grant_type.as_str() {
         "authorization_code" => {
             let client = credentials.authenticate(&aegis).await?;
@@ -393,7 +395,10 @@ pub(super) async fn token(
             aegis.redeem_code(&client, code, uri, verifier, &caller).await?
         }
         DEVICE_GRANT => {
-            let code = form.device_code.as_deref().ok_or_else(|| missing_field("device_code"))?;
+            let code = form
+                .device_code
+                .as_deref()
+                .ok_or_else(|| missing_field("device_code"))?;
             if credentials.id == CLI_CLIENT {
                 aegis.device_poll(code, &credentials.id, &caller).await?
             } else {

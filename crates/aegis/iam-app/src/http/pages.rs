@@ -98,7 +98,11 @@ fn page_with_head(status: StatusCode, title: &str, head: &str, body: &str) -> Re
         head: head.to_owned(),
         body: body.to_owned(),
     };
-    let scripts = if head == PASSKEY_SCRIPT_TAG { "; script-src 'self'" } else { "" };
+    let scripts = if head == PASSKEY_SCRIPT_TAG {
+        "; script-src 'self'"
+    } else {
+        ""
+    };
     let policy = format!("{BASE_CSP}{scripts}");
     let headers = [
         (header::CONTENT_TYPE, "text/html; charset=utf-8"),
@@ -216,7 +220,9 @@ pub fn named_cookie<'a>(headers: &'a HeaderMap, cookie_name: &str) -> Option<&'a
     let pairs = segments
         .filter_map(|pair| str::from_utf8(pair).ok())
         .filter_map(|pair| pair.trim().split_once('='));
-    let mut values = pairs.filter(|(name, _)| *name == cookie_name).map(|(_, value)| value);
+    let mut values = pairs
+        .filter(|(name, _)| *name == cookie_name)
+        .map(|(_, value)| value);
     match (values.next(), values.next()) {
         (Some(value), None) => Some(value),
         _ => None,
@@ -264,7 +270,10 @@ mod tests {
     #[test]
     fn cross_origin_forms_are_rejected() {
         assert!(origin_matches(&headers(header::ORIGIN, &[URL]), URL));
-        assert!(!origin_matches(&HeaderMap::new(), URL), "the Origin header is required");
+        assert!(
+            !origin_matches(&HeaderMap::new(), URL),
+            "the Origin header is required"
+        );
         for other in [
             "null",
             "https://evil.test",
@@ -272,17 +281,27 @@ mod tests {
             "https://aegis.test.evil.test",
             "https://aegis.test:1",
         ] {
-            assert!(!origin_matches(&headers(header::ORIGIN, &[other]), URL), "{other}");
+            assert!(
+                !origin_matches(&headers(header::ORIGIN, &[other]), URL),
+                "{other}"
+            );
         }
     }
 
     #[test]
     fn duplicate_session_cookie_is_ignored() {
-        let session_cookie = |values: &[&'static str]| cookie(&headers(header::COOKIE, values)).map(str::to_owned);
-        assert_eq!(session_cookie(&["a=1; __Host-hearth=x.y; b=2"]).as_deref(), Some("x.y"));
+        let session_cookie =
+            |values: &[&'static str]| cookie(&headers(header::COOKIE, values)).map(str::to_owned);
+        assert_eq!(
+            session_cookie(&["a=1; __Host-hearth=x.y; b=2"]).as_deref(),
+            Some("x.y")
+        );
         assert_eq!(session_cookie(&["a=1", "__Host-hearth=x"]).as_deref(), Some("x"));
         assert_eq!(session_cookie(&["__Host-hearth=x; __Host-hearth=y"]), None);
-        assert_eq!(session_cookie(&["__host-hearth=x; hearth=y; __Host-hearth"]), None);
+        assert_eq!(
+            session_cookie(&["__host-hearth=x; hearth=y; __Host-hearth"]),
+            None
+        );
     }
 
     #[test]

@@ -66,7 +66,12 @@ impl MemoryStore {
             .collect()
     }
 
-    pub(super) fn list_descending(&self, prefix: &str, before: Option<&str>, limit: usize) -> Vec<StoredEntry> {
+    pub(super) fn list_descending(
+        &self,
+        prefix: &str,
+        before: Option<&str>,
+        limit: usize,
+    ) -> Vec<StoredEntry> {
         let all = self.list(prefix);
         let earlier = all
             .into_iter()
@@ -83,8 +88,9 @@ impl MemoryStore {
 
     pub(super) fn commit(&self, commit: Commit) -> Result<i64, StoreError> {
         let mut inner = self.lock();
-        let guard_holds =
-            |(key, revision): &(String, i64)| inner.values.get(key).map_or(0, |(_, mod_revision)| *mod_revision) == *revision;
+        let guard_holds = |(key, revision): &(String, i64)| {
+            inner.values.get(key).map_or(0, |(_, mod_revision)| *mod_revision) == *revision
+        };
         if !commit.guards.iter().all(guard_holds) {
             return Err(StoreError::Conflict);
         }

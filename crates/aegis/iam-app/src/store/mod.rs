@@ -188,7 +188,12 @@ impl Store {
     }
 
     /// Returns up to `limit` entries under `prefix` in key order, starting at the key `from`.
-    pub async fn list_from(&self, prefix: &str, from: &str, limit: usize) -> Result<Vec<StoredEntry>, StoreError> {
+    pub async fn list_from(
+        &self,
+        prefix: &str,
+        from: &str,
+        limit: usize,
+    ) -> Result<Vec<StoredEntry>, StoreError> {
         let limit = limit.min(MAX_PAGE_RECORDS);
         match self {
             Self::Chainfire(store) => store.list_from(prefix, from, limit).await,

@@ -347,5 +347,5 @@ pub struct ConsentsRecord {
     pub v: u32,
     /// Space-separated scopes, by [`ClientRecord::id`].
     #[serde(rename = "programs")]
-pub scopes_by_client: BTreeMap<Uuid, String>,
+    pub scopes_by_client: BTreeMap<Uuid, String>,
 }

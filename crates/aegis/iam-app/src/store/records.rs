@@ -376,7 +376,7 @@ pub struct AuditBlockRecord {
 pub struct ChangeRecord {
     /// The record's key, without the common prefix.
     #[serde(rename = "what")]
-pub key: String,
+    pub key: String,
     /// `None` if the record was created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub before: Option<serde_json::Value>,

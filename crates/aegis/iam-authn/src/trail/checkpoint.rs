@@ -91,7 +91,10 @@ impl SigningKey {
         let text = format!("{name}\n{}\n{}\n", tree.size(), tree.root());
         let signature = self.pair.sign(text.as_bytes());
         let signature = [self.public.id().as_slice(), signature.as_ref()].concat();
-        format!("{text}\n{SIGNATURE_LINE_PREFIX}{name} {}\n", STANDARD.encode(signature))
+        format!(
+            "{text}\n{SIGNATURE_LINE_PREFIX}{name} {}\n",
+            STANDARD.encode(signature)
+        )
     }
 }
 
@@ -128,7 +131,10 @@ impl LogKey {
             let key = UnparsedPublicKey::new(&ED25519, self.key);
             key.verify(signed.as_bytes(), signature).ok()
         };
-        if !signatures.lines().any(|line| verify_signature_line(line).is_some()) {
+        if !signatures
+            .lines()
+            .any(|line| verify_signature_line(line).is_some())
+        {
             return Err(CheckpointError::Signature);
         }
         let mut lines = text.lines();
@@ -198,10 +204,17 @@ mod tests {
             (note.replace('\u{2014}', "-"), CheckpointError::Signature),
             (String::new(), CheckpointError::Malformed),
         ] {
-            assert_eq!(public.verify_checkpoint(&changed), Err(expected_error), "{changed}");
+            assert_eq!(
+                public.verify_checkpoint(&changed),
+                Err(expected_error),
+                "{changed}"
+            );
         }
         let other = SigningKey::from_seed("hearth.test/audit", &[8; 32]).unwrap();
-        assert_eq!(other.public().verify_checkpoint(&note), Err(CheckpointError::Signature));
+        assert_eq!(
+            other.public().verify_checkpoint(&note),
+            Err(CheckpointError::Signature)
+        );
         // An additional signature, such as a witness's, is ignored.
         let witness = note.clone() + "\u{2014} witness.test AAAA\n";
         assert!(public.verify_checkpoint(&witness).is_ok());

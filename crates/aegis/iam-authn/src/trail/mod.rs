@@ -163,7 +163,10 @@ impl Verifier {
 
     /// Checks the tree's root against each earlier checkpoint of the tree's current size.
     fn check_earlier_checkpoints(&self) -> Result<(), AuditLogError> {
-        let same_size = self.earlier_checkpoints.iter().filter(|checkpoint| checkpoint.size == self.tree.size());
+        let same_size = self
+            .earlier_checkpoints
+            .iter()
+            .filter(|checkpoint| checkpoint.size == self.tree.size());
         for checkpoint in same_size {
             if checkpoint.root != self.tree.root() {
                 return Err(AuditLogError::Rewritten(checkpoint.size));
@@ -180,7 +183,8 @@ impl Verifier {
     pub fn push(&mut self, record: &[u8]) -> Result<(), AuditLogError> {
         self.check_earlier_checkpoints()?;
         let expected = self.next();
-        let parsed: ChainedRecord = serde_json::from_slice(record).map_err(|_| AuditLogError::Unreadable(expected))?;
+        let parsed: ChainedRecord =
+            serde_json::from_slice(record).map_err(|_| AuditLogError::Unreadable(expected))?;
         if parsed.n != expected {
             let found = parsed.n;
             return Err(AuditLogError::OutOfSequence { expected, found });
@@ -203,7 +207,11 @@ impl Verifier {
         self.check_earlier_checkpoints()?;
         let found = self.tree.size();
         let size = signed.size;
-        if let Some(checkpoint) = self.earlier_checkpoints.iter().find(|checkpoint| checkpoint.size > size) {
+        if let Some(checkpoint) = self
+            .earlier_checkpoints
+            .iter()
+            .find(|checkpoint| checkpoint.size > size)
+        {
             let then = checkpoint.size;
             return Err(AuditLogError::RolledBack { then, now: size });
         }
@@ -222,7 +230,10 @@ impl Verifier {
         Ok(VerifiedLog {
             first: self.first,
             size,
-            continues: self.earlier_checkpoints.iter().all(|checkpoint| checkpoint.size >= self.first),
+            continues: self
+                .earlier_checkpoints
+                .iter()
+                .all(|checkpoint| checkpoint.size >= self.first),
         })
     }
 }
@@ -362,7 +373,10 @@ mod tests {
         };
         let text = export(&Tree::default(), &records, &notes[9]);
         let rewritten = verify_export(text.as_bytes(), key.public(), vec![other]);
-        assert!(matches!(rewritten, Err(AuditLogError::Rewritten(7))), "{rewritten:?}");
+        assert!(
+            matches!(rewritten, Err(AuditLogError::Rewritten(7))),
+            "{rewritten:?}"
+        );
     }
 
     #[test]
@@ -388,7 +402,10 @@ mod tests {
         start.push(Hash::of_record(records[4].as_bytes()));
         let text = export(&start, &records[5..], &notes[9]);
         let result = verify_export(text.as_bytes(), key.public(), checkpoints_at(5));
-        assert!(matches!(result, Err(AuditLogError::MissingExpiryRecord(5))), "{result:?}");
+        assert!(
+            matches!(result, Err(AuditLogError::MissingExpiryRecord(5))),
+            "{result:?}"
+        );
         for nonsense in ["", "{}", "{\"hearth_audit\":2}\n", &text[..text.len() / 2]] {
             assert!(verify_export(nonsense.as_bytes(), key.public(), Vec::new()).is_err());
         }

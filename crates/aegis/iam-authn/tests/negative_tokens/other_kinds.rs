@@ -6,7 +6,7 @@ use iam_authn::openid::verify_hint;
 use iam_authn::token::TokenError;
 use serde_json::{Value, json};
 
-use super::{EXPECTED, NOW, new_fixture, claims};
+use super::{EXPECTED, NOW, claims, new_fixture};
 
 fn header(typ: &str) -> Value {
     json!({"alg": "ES256", "typ": typ, "kid": "k1"})
@@ -44,7 +44,8 @@ fn hint_must_be_an_id_token_of_this_issuer() {
 fn external_token_must_be_unexpired_and_for_this_audience_only() {
     let fixture = new_fixture();
     let keys = [ClientKey::from_jwk(&fixture.public.to_jwk()).unwrap()];
-    let valid_claims = json!({"iss": EXPECTED.issuer, "sub": "job", "aud": EXPECTED.audience, "exp": NOW + 1});
+    let valid_claims =
+        json!({"iss": EXPECTED.issuer, "sub": "job", "aud": EXPECTED.audience, "exp": NOW + 1});
     for (name, value, expected) in [
         ("aud", json!([EXPECTED.audience]), None),
         (
@@ -98,7 +99,8 @@ fn encryption_jwk_is_not_used_for_verification() {
 fn client_assertion_limits_are_enforced() {
     let fixture = new_fixture();
     let keys = [ClientKey::from_jwk(&fixture.public.to_jwk()).unwrap()];
-    let valid_claims = json!({"iss": "wiki", "sub": "wiki", "aud": EXPECTED.issuer, "exp": NOW + 1, "jti": "1"});
+    let valid_claims =
+        json!({"iss": "wiki", "sub": "wiki", "aud": EXPECTED.issuer, "exp": NOW + 1, "jti": "1"});
     for (name, value, expected) in [
         ("exp", json!(NOW + 3660), None),
         ("exp", json!(NOW + 3661), Some(AssertionError::Times)),

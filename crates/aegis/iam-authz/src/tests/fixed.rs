@@ -134,7 +134,11 @@ fn an_unknown_principal_resource_or_action_is_denied() {
     };
     assert!(is_allowed(&subject, "iam.user.create", &ResourceRef::Root));
     assert!(!is_allowed(&subject, "iam.user.levitate", &ResourceRef::Root));
-    assert!(!is_allowed(&subject, "vmc.vm.get", &ResourceRef::Project(project_id(9))));
+    assert!(!is_allowed(
+        &subject,
+        "vmc.vm.get",
+        &ResourceRef::Project(project_id(9))
+    ));
     // The same ID with another principal kind is a different principal.
     let account = Subject::ServiceAccount(principal_id(0));
     assert!(!is_allowed(&account, "iam.user.create", &ResourceRef::Root));
@@ -195,8 +199,14 @@ fn missing_context_neither_satisfies_a_binding_nor_lifts_a_deny() {
             node: Node::Root,
             condition: Some(condition.clone()),
         });
-        assert!(is_allowed(&world, &ada, full_context, known_attributes), "{json} should grant access");
-        assert!(!is_allowed(&world, &ada, empty_context, no_attributes), "{json} needs context");
+        assert!(
+            is_allowed(&world, &ada, full_context, known_attributes),
+            "{json} should grant access"
+        );
+        assert!(
+            !is_allowed(&world, &ada, empty_context, no_attributes),
+            "{json} needs context"
+        );
         world.put_deny(Deny {
             id: deny_id(0),
             node: Node::Root,
@@ -205,7 +215,10 @@ fn missing_context_neither_satisfies_a_binding_nor_lifts_a_deny() {
             except: Vec::new(),
             unless: Some(condition),
         });
-        assert!(is_allowed(&world, &admin, full_context, known_attributes), "{json} should lift the deny");
+        assert!(
+            is_allowed(&world, &admin, full_context, known_attributes),
+            "{json} should lift the deny"
+        );
         assert!(
             !is_allowed(&world, &admin, empty_context, no_attributes),
             "{json} must not lift the deny without context"
@@ -227,14 +240,23 @@ fn deny_all_blocks_admins_but_not_the_root_shell_or_its_own_deletion() {
     let is_allowed = |subject: &Subject, action: &str, authenticated_by| {
         decide(
             &world,
-            &AuthzRequest::new(subject, action, &ResourceRef::Root, Context::new(authenticated_by)),
+            &AuthzRequest::new(
+                subject,
+                action,
+                &ResourceRef::Root,
+                Context::new(authenticated_by),
+            ),
         )
         .allowed
     };
     assert!(!is_allowed(&admin, "iam.user.create", AuthenticatedBy::Token));
     assert!(is_allowed(&admin, "iam.deny.delete", AuthenticatedBy::Token));
     let shell = Subject::Workload("operator/root".to_owned());
-    assert!(is_allowed(&shell, "iam.user.create", AuthenticatedBy::Certificate));
+    assert!(is_allowed(
+        &shell,
+        "iam.user.create",
+        AuthenticatedBy::Certificate
+    ));
     assert!(!is_allowed(&shell, "iam.user.create", AuthenticatedBy::Token));
 }
 

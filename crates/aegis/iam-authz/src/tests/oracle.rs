@@ -32,7 +32,8 @@ impl Oracle {
         }
         for entry in world.binding_entries() {
             // A binding of a deleted role has no template and grants nothing.
-            let is_role_deleted = matches!(entry.binding.role, RoleRef::Custom(id) if world.role(id).is_none());
+            let is_role_deleted =
+                matches!(entry.binding.role, RoleRef::Custom(id) if world.role(id).is_none());
             if !is_role_deleted {
                 ENGINE.add_binding(&mut policies, entry).unwrap();
             }
@@ -99,7 +100,8 @@ fn entities(world: &World) -> Vec<Entity> {
             ENGINE.action_entity(action.name, &granting_roles).unwrap()
         })
         .collect();
-    let node = |scope: Node, parent: &[Node]| Entity::new_no_attrs(ENGINE.node_uid(&scope).unwrap(), uids(parent));
+    let node =
+        |scope: Node, parent: &[Node]| Entity::new_no_attrs(ENGINE.node_uid(&scope).unwrap(), uids(parent));
     entities.push(node(Node::Root, &[]));
     entities.extend(
         world
@@ -237,9 +239,7 @@ fn sliced_decisions_match_the_oracle() {
     let cases = super::case_count();
     let seed = super::seed(1) << 32;
     let started_at = std::time::Instant::now();
-    let (coverage, mismatch) = compare(cases, seed, NO_DEFECT, |world, _, request| {
-        decide(world, request)
-    });
+    let (coverage, mismatch) = compare(cases, seed, NO_DEFECT, |world, _, request| decide(world, request));
     println!("{coverage:?} in {:?}", started_at.elapsed());
     assert!(mismatch.is_none(), "{}", mismatch.unwrap());
     // The comparison is only meaningful if the generator produces each kind of outcome often enough.
@@ -281,7 +281,10 @@ fn comparison_detects_injected_defects() {
         records.into_iter().for_each(|id| world.remove_deny(id));
     };
     let drop_boundaries: InjectDefect = |world, _| {
-        let records: Vec<_> = world.principals().map(|(id, record)| (id, record.clone())).collect();
+        let records: Vec<_> = world
+            .principals()
+            .map(|(id, record)| (id, record.clone()))
+            .collect();
         for (id, principal) in records {
             world.put_principal(
                 id,

@@ -8,7 +8,10 @@ use crate::world::subject_of;
 use crate::*;
 
 fn all_subjects(world: &World) -> BTreeSet<Subject> {
-    let mut subjects: BTreeSet<Subject> = world.principals().map(|(id, principal)| subject_of(principal, id)).collect();
+    let mut subjects: BTreeSet<Subject> = world
+        .principals()
+        .map(|(id, principal)| subject_of(principal, id))
+        .collect();
     subjects.insert(Subject::Workload("operator/root".to_owned()));
     subjects.extend(
         world
@@ -30,7 +33,13 @@ fn context_for_subject(subject: &Subject, context: Context) -> Context {
     }
 }
 
-fn is_allowed(world: &World, subject: &Subject, action: &str, resource: &ResourceRef, context: Context) -> bool {
+fn is_allowed(
+    world: &World,
+    subject: &Subject,
+    action: &str,
+    resource: &ResourceRef,
+    context: Context,
+) -> bool {
     let context = context_for_subject(subject, context);
     decide(world, &AuthzRequest::new(subject, action, resource, context)).allowed
 }
@@ -138,7 +147,10 @@ fn removing_the_determining_policies_flips_the_decision() {
             flipped_to_allow += 1;
         }
     }
-    assert!(flipped_to_deny > 20 && flipped_to_allow > 10, "{flipped_to_deny} {flipped_to_allow}");
+    assert!(
+        flipped_to_deny > 20 && flipped_to_allow > 10,
+        "{flipped_to_deny} {flipped_to_allow}"
+    );
 }
 
 #[test]
@@ -187,7 +199,8 @@ fn a_dry_run_shows_every_difference() {
         for subject in all_subjects(&before).union(&all_subjects(&after)) {
             for node in after.nodes() {
                 for action in ACTIONS {
-                    let is_allowed_in = |world| is_allowed(world, subject, action.name, &node.as_resource(), context);
+                    let is_allowed_in =
+                        |world| is_allowed(world, subject, action.name, &node.as_resource(), context);
                     let allowed = is_allowed_in(&after);
                     if is_allowed_in(&before) != allowed {
                         let subject = subject.clone();
@@ -208,7 +221,10 @@ fn a_dry_run_shows_every_difference() {
         if is_complete {
             assert_eq!(actual, expected, "{change:?}");
         } else {
-            assert!(actual.iter().all(|access| expected.contains(access)), "{change:?}");
+            assert!(
+                actual.iter().all(|access| expected.contains(access)),
+                "{change:?}"
+            );
         }
     }
     assert!(runs_with_differences > 0);

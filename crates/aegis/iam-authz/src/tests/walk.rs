@@ -287,7 +287,11 @@ impl Walk {
     fn record_baseline(&mut self, node: Node) {
         for (n, context) in contexts().into_iter().enumerate() {
             let held = ACTIONS.iter().map(|action| action.name);
-            let held = held.filter(|action| self.team.iter().any(|member| self.is_allowed(member, action, node, context)));
+            let held = held.filter(|action| {
+                self.team
+                    .iter()
+                    .any(|member| self.is_allowed(member, action, node, context))
+            });
             let held = held.collect();
             self.baseline.insert((node, n), held);
         }
@@ -639,11 +643,17 @@ fn run_walks(
                 0
             };
             if let Some(escalation) = walk.find_escalation(samples) {
-                return (accepted, Some(format!("seed {walk_seed}, step {attempted}: {escalation}")));
+                return (
+                    accepted,
+                    Some(format!("seed {walk_seed}, step {attempted}: {escalation}")),
+                );
             }
         }
         if let Some(escalation) = walk.find_escalation(SAMPLES_AFTER_WALK) {
-            return (accepted, Some(format!("seed {walk_seed}, at the end: {escalation}")));
+            return (
+                accepted,
+                Some(format!("seed {walk_seed}, at the end: {escalation}")),
+            );
         }
         accepted += walk.accepted_steps;
     }
@@ -655,7 +665,10 @@ fn a_limited_administrator_gains_nothing() {
     let steps = test_env::size(500, 100_000);
     let started_at = std::time::Instant::now();
     let (accepted, escalation) = run_walks(steps, super::seed(1) << 32, &|_, _| false, true);
-    println!("{steps} steps, {accepted} accepted, in {:?}", started_at.elapsed());
+    println!(
+        "{steps} steps, {accepted} accepted, in {:?}",
+        started_at.elapsed()
+    );
     assert!(escalation.is_none(), "{}", escalation.unwrap());
     assert!(
         accepted > steps / 20,
@@ -733,7 +746,13 @@ fn walk_detects_each_disabled_escalation_check() {
         _ => false,
     };
     let (_, escalation) = run_walks(5_000, 1 << 40, &reenables_principal, true);
-    assert!(escalation.is_some(), "no escalation found by re-enabling a principal");
+    assert!(
+        escalation.is_some(),
+        "no escalation found by re-enabling a principal"
+    );
     let (_, escalation) = run_walks(5_000, 1 << 40, &|_, _| false, false);
-    assert!(escalation.is_some(), "no escalation found through an account's secret");
+    assert!(
+        escalation.is_some(),
+        "no escalation found through an account's secret"
+    );
 }

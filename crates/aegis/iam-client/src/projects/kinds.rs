@@ -33,7 +33,6 @@ impl Service {
 /// A kind of resource that is counted and limited per project.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "the table describes them")]
 pub enum ResourceKind {
     Vms,
     Vcpus,
@@ -156,14 +155,20 @@ impl ResourceKind {
     pub const fn info(self) -> KindInfo {
         use Service::{Compute, Database, Dns, Identity};
         match self {
-            Self::Vms => row(Compute, "vms", "VMs", 5000).blocking().with_limit_route("quota"),
+            Self::Vms => row(Compute, "vms", "VMs", 5000)
+                .blocking()
+                .with_limit_route("quota"),
             Self::Vcpus => row(Compute, "vcpus", "virtual CPUs", 20_000).with_limit_route("quota"),
             Self::MemoryBytes => row(Compute, "memory_bytes", "memory", 64 * TIB).with_limit_route("quota"),
-            Self::DiskBytes => row(Compute, "disk_bytes", "root disk storage", 1024 * TIB).with_limit_route("quota"),
+            Self::DiskBytes => {
+                row(Compute, "disk_bytes", "root disk storage", 1024 * TIB).with_limit_route("quota")
+            }
             Self::Volumes => row(Compute, "volumes", "volumes", 5000)
                 .blocking()
                 .with_limit_route("quota"),
-            Self::VolumeBytes => row(Compute, "volume_bytes", "volume storage", 1024 * TIB).with_limit_route("quota"),
+            Self::VolumeBytes => {
+                row(Compute, "volume_bytes", "volume storage", 1024 * TIB).with_limit_route("quota")
+            }
             Self::FloatingIps => row(Compute, "floating_ips", "floating IPs", 256)
                 .blocking()
                 .with_maximum(256)
@@ -173,9 +178,15 @@ impl ResourceKind {
                 .with_maximum(64)
                 .with_limit_route("network-quota"),
             Self::PortForwards => row(Compute, "port_forwards", "port forwards", 1000).with_maximum(1000),
-            Self::Networks => row(Compute, "networks", "networks", 16).blocking().with_maximum(16),
-            Self::SecurityGroups => row(Compute, "security_groups", "security groups", 1000).with_maximum(1000),
-            Self::PlacementGroups => row(Compute, "placement_groups", "placement groups", 1000).with_maximum(1000),
+            Self::Networks => row(Compute, "networks", "networks", 16)
+                .blocking()
+                .with_maximum(16),
+            Self::SecurityGroups => {
+                row(Compute, "security_groups", "security groups", 1000).with_maximum(1000)
+            }
+            Self::PlacementGroups => {
+                row(Compute, "placement_groups", "placement groups", 1000).with_maximum(1000)
+            }
             Self::Images => row(Compute, "images", "images", 1000).blocking(),
             Self::ImageBytes => row(Compute, "image_bytes", "image storage", 256 << 30),
             Self::Snapshots => row(Compute, "snapshots", "snapshots", 5000),

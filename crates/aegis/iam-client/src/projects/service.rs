@@ -115,7 +115,9 @@ async fn handle<S: ProjectResources>(
             "this route requires Aegis's certificate",
         ));
     }
-    ctx.authorizer().at_least(request.revision, CATCH_UP_TIMEOUT).await?;
+    ctx.authorizer()
+        .at_least(request.revision, CATCH_UP_TIMEOUT)
+        .await?;
     let mut inventory = Inventory::new();
     match request.call {
         Call::Usage(project, names) => {

@@ -16,6 +16,7 @@ macro_rules! hide_secrets {
 
 mod applications;
 mod audit;
+mod authorization;
 pub mod authzen;
 mod clients;
 mod condition;
@@ -23,7 +24,6 @@ mod keys;
 mod oauth_clients;
 pub mod people;
 mod providers;
-mod authorization;
 pub mod rotation;
 pub mod settings;
 mod sign_ins;
@@ -38,6 +38,10 @@ pub use applications::{Application, ApplicationResource, ApplicationSpec};
 pub use audit::{
     AuditChange, AuditEntry, AuditFilter, AuditQuery, AuditRecords, AuditResult, AuditState, AuditView,
 };
+pub use authorization::{
+    Boundary, DenyQuery, DenyView, Difference, FolderMove, FolderView, Found, Given, Limit, NewDeny,
+    NewFolder, NewRole, OnWhich, ProjectMove, RoleChange, Simulate, Simulation, Trial, WhatCan, WhoCan,
+};
 pub use clients::{ClientSecret, ClientView, NewClient, NewClientSecret, PublicKeys};
 pub use keys::{ApiKeyQuery, ApiKeyView, KeyRotation, NewApiKey, NewApiKeySecret};
 pub use oauth_clients::{
@@ -45,10 +49,6 @@ pub use oauth_clients::{
     OAuthClientUpdate, RoleMapping,
 };
 pub use providers::{GroupMapping, IdentityProvider, IdentityProviderSpec, ProviderSettings};
-pub use authorization::{
-    Boundary, DenyQuery, DenyView, Difference, FolderMove, FolderView, Found, Given, Limit, NewDeny,
-    NewFolder, NewRole, OnWhich, ProjectMove, RoleChange, Simulate, Simulation, Trial, WhatCan, WhoCan,
-};
 pub use sign_ins::{SignInKind, SignInView};
 pub use trust::{
     Authorities, AuthorityChange, AuthorityStep, IssuerUrl, IssuerView, JWT_TOKEN_TYPE, Link, LinkQuery,

@@ -127,7 +127,9 @@ pub(super) async fn change(
 ) -> Response {
     let browser = match browser_session(&aegis, &headers).await {
         Ok(Some(browser)) => browser,
-        Ok(None) => return sign_in::sign_in_page(&aegis, StatusCode::UNAUTHORIZED, &ReturnTo::Account, None, "", ""),
+        Ok(None) => {
+            return sign_in::sign_in_page(&aegis, StatusCode::UNAUTHORIZED, &ReturnTo::Account, None, "", "");
+        }
         Err(response) => return *response,
     };
     let outcome = if browser.verify_form_token(ACCOUNT_FORM, "", &input.token) {
@@ -267,7 +269,12 @@ async fn setup_step(
         "begin-passkey" => {
             let challenge = aegis.begin_passkey(browser, &input.password, caller).await?;
             let existing_passkeys = aegis.passkeys(browser.principal()).await?;
-            let form = passkeys::registration_form(browser, &browser.form_token(ACCOUNT_FORM, ""), &challenge, &existing_passkeys);
+            let form = passkeys::registration_form(
+                browser,
+                &browser.form_token(ACCOUNT_FORM, ""),
+                &challenge,
+                &existing_passkeys,
+            );
             let body = format!("<p>Your browser will ask for your fingerprint, face or PIN.</p>\n{form}");
             Ok(page(StatusCode::OK, "Add a passkey", &body))
         }

@@ -158,7 +158,12 @@ impl AccountPage<'_> {
             (None, false) => "<p class=\"quiet\">You sign in without a password.</p>\n".to_owned(),
             (None, true) => format!(
                 "<p class=\"quiet\">A new password ends all of your sessions and API keys.</p>\n{}",
-                self.confirmed_form("Change password", NEW_PASSWORD_FIELDS, "password", "Change password"),
+                self.confirmed_form(
+                    "Change password",
+                    NEW_PASSWORD_FIELDS,
+                    "password",
+                    "Change password"
+                ),
             ),
         }
     }
@@ -184,9 +189,10 @@ impl AccountPage<'_> {
         let mut items = Vec::new();
         let mut choices = String::new();
         for passkey in &self.account.passkeys {
-            let used = passkey
-                .used_ms
-                .map_or_else(|| "never used".to_owned(), |at| format!("used {}", format_age(at)));
+            let used = passkey.used_ms.map_or_else(
+                || "never used".to_owned(),
+                |at| format!("used {}", format_age(at)),
+            );
             items.push(item(
                 &passkey.name,
                 &format!("added {}, {used}", format_age(passkey.created_ms)),

@@ -41,7 +41,9 @@ pub(super) async fn list_organisations(
     query: ListQuery<Unfiltered>,
 ) -> Result<Json<Page<OrganisationView>>, ApiError> {
     let organisations = aegis.organisations(&context);
-    Ok(page_of(query.page, organisations, |organisation| organisation.name.to_string()))
+    Ok(page_of(query.page, organisations, |organisation| {
+        organisation.name.to_string()
+    }))
 }
 
 /// Create organisation
@@ -116,7 +118,10 @@ pub(super) async fn delete_organisation(
     context: OpContext,
     Path(organisation): Path<String>,
 ) -> Result<NoContent, ApiError> {
-    aegis.delete_organisation(&context, &organisation).await.map(NoContent)
+    aegis
+        .delete_organisation(&context, &organisation)
+        .await
+        .map(NoContent)
 }
 
 /// List role bindings

@@ -20,9 +20,11 @@ pub(super) async fn list_applications(
     context: OpContext,
     query: ListQuery,
 ) -> Result<Json<Page<Application>>, ApiError> {
-    Ok(page_of(query.page, aegis.applications(&context)?, |application| {
-        application.name.to_string()
-    }))
+    Ok(page_of(
+        query.page,
+        aegis.applications(&context)?,
+        |application| application.name.to_string(),
+    ))
 }
 
 /// Get application
@@ -78,5 +80,8 @@ pub(super) async fn delete_application(
     context: OpContext,
     Path(application): Path<String>,
 ) -> Result<NoContent, ApiError> {
-    aegis.delete_application(&context, &application).await.map(NoContent)
+    aegis
+        .delete_application(&context, &application)
+        .await
+        .map(NoContent)
 }

@@ -94,7 +94,9 @@ pub(super) async fn delete_folder(
     context: OpContext,
     Path((organisation, folder)): Path<(String, String)>,
 ) -> Result<NoContent, ApiError> {
-    Ok(NoContent(aegis.delete_folder(&context, &organisation, &folder).await?))
+    Ok(NoContent(
+        aegis.delete_folder(&context, &organisation, &folder).await?,
+    ))
 }
 
 /// Move project
@@ -260,7 +262,9 @@ pub(super) async fn set_boundary(
     Json(body): Json<Boundary>,
 ) -> Result<WithRevision<Boundary>, ApiError> {
     aegis
-        .set_boundary(&context, &body, |current| is_if_match_satisfied(&headers, current))
+        .set_boundary(&context, &body, |current| {
+            is_if_match_satisfied(&headers, current)
+        })
         .await
 }
 

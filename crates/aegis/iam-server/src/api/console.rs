@@ -43,13 +43,14 @@ async fn redirect_to_console(aegis: Aegis) -> Response {
 struct SignInQuery {
     #[serde(default)]
     #[serde(rename = "then")]
-return_to: String,
+    return_to: String,
 }
 
 /// Shows the sign-in page even if the browser is signed in, because creating credentials requires a recent
 /// sign-in.
 async fn sign_in_page(aegis: Aegis, Query(query): Query<SignInQuery>) -> Response {
-    let return_to = ReturnTo::parse(&query.return_to).unwrap_or_else(|| ReturnTo::Console(CONSOLE.to_owned()));
+    let return_to =
+        ReturnTo::parse(&query.return_to).unwrap_or_else(|| ReturnTo::Console(CONSOLE.to_owned()));
     sign_in::sign_in_page(&aegis, StatusCode::OK, &return_to, None, "", "")
 }
 
@@ -92,6 +93,8 @@ async fn token(
         query.for_dns_keys.then_some(DNS_KEYS_AUDIENCE)
     };
     Ok(no_store(
-        aegis.console_token(&browser, privileged_audience)?.into_response(),
+        aegis
+            .console_token(&browser, privileged_audience)?
+            .into_response(),
     ))
 }

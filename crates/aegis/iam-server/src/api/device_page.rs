@@ -7,7 +7,7 @@ use hearth_service::error::{ApiError, ErrorKind, http_status};
 use iam_app::{
     app::{Aegis, Caller, Decision, DeviceSummary, openid::Browser},
     http::{
-        pages::{PageForm, escape, error_page, notice, page},
+        pages::{PageForm, error_page, escape, notice, page},
         return_to::ReturnTo,
     },
 };
@@ -143,7 +143,8 @@ pub(super) async fn decide(
         Err(response) => return *response,
     };
     let code = normalise(&input.user_code).unwrap_or_else(|| input.user_code.clone());
-    let retry_page = |status, error_message: &str| code_entry_page(status, &browser, &input.user_code, error_message);
+    let retry_page =
+        |status, error_message: &str| code_entry_page(status, &browser, &input.user_code, error_message);
     let is_reviewed = browser.verify_form_token(DEVICE_FORM, &code, &input.token);
     if !is_reviewed && !browser.verify_form_token(DEVICE_FORM, "", &input.token) {
         return retry_page(StatusCode::FORBIDDEN, "the page has expired; try again");

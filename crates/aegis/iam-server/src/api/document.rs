@@ -71,7 +71,8 @@ pub(super) fn complete(document: &mut Value) {
     }
     for (path, methods) in entries(&mut document["paths"]) {
         if let Some((_, error_format)) = PROTOCOLS.iter().find(|(prefix, _)| path.starts_with(prefix)) {
-            entries(methods).for_each(|(_, operation)| add_errors(&mut operation["responses"], *error_format));
+            entries(methods)
+                .for_each(|(_, operation)| add_errors(&mut operation["responses"], *error_format));
         }
     }
 }
@@ -107,7 +108,9 @@ fn add_errors(responses: &mut Value, error_format: ErrorFormat) {
         if is_error {
             response["content"]["application/json"]["schema"]["$ref"] = body.into();
         }
-        if is_error && matches!(error_format, ErrorFormat::Page) || response.pointer("/content/text~1html").is_some() {
+        if is_error && matches!(error_format, ErrorFormat::Page)
+            || response.pointer("/content/text~1html").is_some()
+        {
             response["content"]["text/html"] = page.clone();
         }
     }

@@ -6,7 +6,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use iam_app::{
     app::{Aegis, Caller, NewFactor, openid::Browser},
     http::{
-        pages::{PageForm, cookie, escape, error_page, notice, page, set_cookie},
+        pages::{PageForm, cookie, error_page, escape, notice, page, set_cookie},
         return_to::ReturnTo,
     },
 };
@@ -71,19 +71,33 @@ pub(super) fn recovery_codes_page(codes: &[String], return_to: &ReturnTo) -> Res
     page(StatusCode::OK, "Two-factor authentication is on", &body)
 }
 
-fn enrolment_page(partial_session: &Browser, factor: &NewFactor, return_to: &ReturnTo, error_message: &str) -> Response {
+fn enrolment_page(
+    partial_session: &Browser,
+    factor: &NewFactor,
+    return_to: &ReturnTo,
+    error_message: &str,
+) -> Response {
     let form = format!(
         "<form method=\"post\" action=\"/second-factor/enrol\">\n<input type=\"hidden\" name=\"token\" value=\"{}\">\n\
          <input type=\"hidden\" name=\"then\" value=\"{}\">\n",
         partial_session.form_token(ENROL_FORM, ""),
         escape(&return_to.to_path()),
     );
-    setup_page(factor, "This sign-in requires a second factor. ", &form, error_message)
+    setup_page(
+        factor,
+        "This sign-in requires a second factor. ",
+        &form,
+        error_message,
+    )
 }
 
 /// Asks a browser that has passed the first factor for the second. A user without a second factor gets the
 /// setup page.
-pub(super) async fn ask_second_factor(aegis: &Aegis, return_to: &ReturnTo, partial_session: &Browser) -> Response {
+pub(super) async fn ask_second_factor(
+    aegis: &Aegis,
+    return_to: &ReturnTo,
+    partial_session: &Browser,
+) -> Response {
     match aegis.begin_enrolment(partial_session).await {
         Ok(Some(factor)) => enrolment_page(partial_session, &factor, return_to, ""),
         Ok(None) => sign_in::code_prompt_page(aegis, StatusCode::OK, return_to, ""),
@@ -122,8 +136,12 @@ pub(super) async fn enrol_second_factor(
 ) -> Response {
     let return_to = ReturnTo::parse(&input.then).unwrap_or(ReturnTo::Account);
     let response = async {
-        let partial_session = aegis.pending_browser(cookie(&headers).unwrap_or_default()).await?;
-        let Some(partial_session) = partial_session.filter(|partial_session| partial_session.verify_form_token(ENROL_FORM, "", &input.token)) else {
+        let partial_session = aegis
+            .pending_browser(cookie(&headers).unwrap_or_default())
+            .await?;
+        let Some(partial_session) = partial_session
+            .filter(|partial_session| partial_session.verify_form_token(ENROL_FORM, "", &input.token))
+        else {
             return Ok(sign_in::sign_in_page(
                 &aegis,
                 StatusCode::UNAUTHORIZED,
@@ -133,12 +151,21 @@ pub(super) async fn enrol_second_factor(
                 "the sign-in has expired; sign in again",
             ));
         };
-        match aegis.confirm_enrolment(&partial_session, &input.code, &caller).await {
-            Ok((browser, codes)) => Ok(set_cookie(recovery_codes_page(&codes, &return_to), &browser.cookie())),
+        match aegis
+            .confirm_enrolment(&partial_session, &input.code, &caller)
+            .await
+        {
+            Ok((browser, codes)) => Ok(set_cookie(
+                recovery_codes_page(&codes, &return_to),
+                &browser.cookie(),
+            )),
             Err(error) => match aegis.pending_factor(&partial_session, &input.key).await? {
-                Some(factor) if error.kind == ErrorKind::Unauthenticated => {
-                    Ok(enrolment_page(&partial_session, &factor, &return_to, &error.message))
-                }
+                Some(factor) if error.kind == ErrorKind::Unauthenticated => Ok(enrolment_page(
+                    &partial_session,
+                    &factor,
+                    &return_to,
+                    &error.message,
+                )),
                 _ => Err::<_, ApiError>(error),
             },
         }

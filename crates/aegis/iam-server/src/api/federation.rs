@@ -31,7 +31,7 @@ const LOGIN_STATE_COOKIE: &str = "__Host-hearth-away";
 pub(super) struct ReturnToQuery {
     #[serde(default)]
     #[serde(rename = "then")]
-return_to: String,
+    return_to: String,
 }
 
 /// Renders one button per identity provider for the sign-in page.
@@ -120,7 +120,9 @@ pub(super) async fn list_providers(
     query: ListQuery,
 ) -> Result<Json<Page<IdentityProvider>>, ApiError> {
     let providers = aegis.providers(&context).await?;
-    Ok(page_of(query.page, providers, |provider| provider.name.to_string()))
+    Ok(page_of(query.page, providers, |provider| {
+        provider.name.to_string()
+    }))
 }
 
 /// Create or update identity provider

@@ -8,7 +8,7 @@ use hearth_api::routes;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_app::{
     app::{Aegis, Caller},
-    http::pages::{PageForm, escape, error_page, notice, page},
+    http::pages::{PageForm, error_page, escape, notice, page},
 };
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -10,28 +10,28 @@ mod admin;
 mod applications;
 mod audit;
 mod authorities;
+mod authorization;
 mod clients;
 mod console;
 mod device_page;
 mod document;
-mod listing;
 mod factor_pages;
 mod feature_level;
 mod federation;
 mod form_post;
+mod identity;
 mod issuers;
 mod keys;
 mod link_pages;
+mod listing;
 mod openid;
 mod passkeys;
-mod identity;
 mod previous_cli;
 mod projects;
-mod authorization;
 mod scim;
+mod sessions;
 mod settings;
 mod sign_in;
-mod sessions;
 mod upload;
 mod users;
 
@@ -267,5 +267,8 @@ pub fn router(aegis: Aegis, requests: RequestStore, health: Router) -> Router {
         .merge(http::grpc(&aegis))
         .route("/pages.css", get(pages::style))
         .route("/passkeys.js", get(passkeys::script));
-    http::with_layers(api().into_router(aegis.clone(), requests, undocumented_routes), aegis)
+    http::with_layers(
+        api().into_router(aegis.clone(), requests, undocumented_routes),
+        aegis,
+    )
 }

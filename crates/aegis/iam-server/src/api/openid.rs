@@ -7,10 +7,13 @@ use hearth_service::error::{ApiError, ErrorKind};
 use iam_app::{
     app::{
         Aegis, Caller,
-        openid::{AuthorizationRequest, Browser, LogoutRequest, AuthorizationOutcome, Scopes, ValidatedLogout, AuthorizationStage},
+        openid::{
+            AuthorizationOutcome, AuthorizationRequest, AuthorizationStage, Browser, LogoutRequest, Scopes,
+            ValidatedLogout,
+        },
     },
     http::{
-        pages::{PageForm, escape, error_page, meta_redirect, page, redirect},
+        pages::{PageForm, error_page, escape, meta_redirect, page, redirect},
         return_to::ReturnTo,
     },
 };
@@ -19,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::factor_pages::ask_second_factor;
-use super::sign_in::{self, confirm_sign_out_page, browser_session, raw_query, signed_out_response};
+use super::sign_in::{self, browser_session, confirm_sign_out_page, raw_query, signed_out_response};
 
 /// Maximum size of a form body that is redirected as a query string.
 const MAX_QUERY_BYTES: usize = 32 * 1024;
@@ -29,8 +32,15 @@ const CONSENT_FORM: &str = "consent";
 pub(super) fn parse_query<T: DeserializeOwned>(query_string: &str) -> Option<T> {
     // RFC 6749 section 3.1: a parameter without a value counts as omitted.
     let has_value = |pair: &&str| pair.split_once('=').is_some_and(|(_, value)| !value.is_empty());
-    let query_string = query_string.split('&').filter(has_value).collect::<Vec<_>>().join("&");
-    let uri = Uri::builder().path_and_query(format!("/?{query_string}")).build().ok()?;
+    let query_string = query_string
+        .split('&')
+        .filter(has_value)
+        .collect::<Vec<_>>()
+        .join("&");
+    let uri = Uri::builder()
+        .path_and_query(format!("/?{query_string}"))
+        .build()
+        .ok()?;
     axum::extract::Query::try_from_uri(&uri).ok().map(|query| query.0)
 }
 
@@ -101,7 +111,13 @@ pub(super) fn scope_items(scopes: Scopes) -> String {
     std::iter::once("<li>your user ID</li>\n").chain(items).collect()
 }
 
-fn consent_page(browser: &Browser, query_string: &str, client: &str, redirect_uri: &str, scopes: Scopes) -> Response {
+fn consent_page(
+    browser: &Browser,
+    query_string: &str,
+    client: &str,
+    redirect_uri: &str,
+    scopes: Scopes,
+) -> Response {
     let items = scope_items(scopes);
     // Show only the URI's scheme and authority, which is the part that users can judge.
     let host = redirect_uri.splitn(4, '/').take(3).collect::<Vec<_>>().join("/");
@@ -136,7 +152,15 @@ pub(super) async fn authorize(aegis: Aegis, caller: Caller, headers: HeaderMap, 
     match browser_session(&aegis, &headers).await {
         Ok(browser) => {
             let query = raw_query(&uri);
-            continue_authorization(&aegis, query, browser.as_ref(), AuthorizationStage::Started, &caller, false).await
+            continue_authorization(
+                &aegis,
+                query,
+                browser.as_ref(),
+                AuthorizationStage::Started,
+                &caller,
+                false,
+            )
+            .await
         }
         Err(response) => *response,
     }
@@ -242,7 +266,10 @@ pub(super) async fn logout(aegis: Aegis, caller: Caller, headers: HeaderMap, uri
     }
     match browser {
         Some(browser) if !sign_out.hint_matches_session => confirm_sign_out_page(&browser, raw_query(&uri)),
-        None if sign_out.hint.is_none() && request.id_token_hint.is_some() && sign_out.redirect_url.is_none() => {
+        None if sign_out.hint.is_none()
+            && request.id_token_hint.is_some()
+            && sign_out.redirect_url.is_none() =>
+        {
             error_page(ApiError::new(
                 ErrorKind::InvalidArgument,
                 "the id_token_hint is not valid, so nobody was signed out",

@@ -9,7 +9,7 @@ use hearth_service::error::{ErrorKind, http_status};
 use iam_app::{
     app::{Aegis, Caller, Passkey, PasskeyAssertion, openid::Browser},
     http::{
-        pages::{PageForm, cookie, escape, error_page},
+        pages::{PageForm, cookie, error_page, escape},
         return_to::ReturnTo,
     },
 };
@@ -56,7 +56,12 @@ pub(super) fn sign_in_button(aegis: &Aegis, return_to: &ReturnTo) -> String {
 }
 
 /// Renders the form that asks the authenticator to create a passkey.
-pub(super) fn registration_form(browser: &Browser, token: &str, challenge: &str, existing: &[Passkey]) -> String {
+pub(super) fn registration_form(
+    browser: &Browser,
+    token: &str,
+    challenge: &str,
+    existing: &[Passkey],
+) -> String {
     let existing: Vec<_> = existing.iter().map(|passkey| passkey.id.as_str()).collect();
     format!(
         "<form method=\"post\" action=\"/account\" data-passkey=\"make\" data-challenge=\"{challenge}\" \
@@ -116,7 +121,15 @@ pub(super) async fn by_passkey(
         signature: &input.signature,
     };
     let partial_session_cookie = cookie(&headers).filter(|_| previous_session.is_none());
-    match aegis.sign_in_with_passkey(&assertion, partial_session_cookie, previous_session.as_ref(), &caller).await {
+    match aegis
+        .sign_in_with_passkey(
+            &assertion,
+            partial_session_cookie,
+            previous_session.as_ref(),
+            &caller,
+        )
+        .await
+    {
         Ok(browser) => finish_sign_in(&aegis, &return_to, &browser, &caller).await,
         Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => error_page(error),
         Err(error) => sign_in::sign_in_page(

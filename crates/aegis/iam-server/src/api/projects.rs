@@ -49,7 +49,10 @@ pub(super) async fn delete_project(
 ) -> Result<NoContent, ApiError> {
     let expects_check = previous_cli::expects_check(&context, &headers);
     let force = options.force.unwrap_or(!expects_check);
-    aegis.delete_project(&context, &project, force).await.map(NoContent)
+    aegis
+        .delete_project(&context, &project, force)
+        .await
+        .map(NoContent)
 }
 
 /// Restore deleted project
@@ -91,7 +94,11 @@ async fn list_deleted_projects(
 #[utoipa::path(delete, path = "/v1/deleted-projects/{id}", tag = "places",
     params(("id" = String, Path, description = "ID of the project")),
     responses((status = 204, description = "Purged")))]
-async fn purge_project(aegis: Aegis, context: OpContext, Path(id): Path<String>) -> Result<NoContent, ApiError> {
+async fn purge_project(
+    aegis: Aegis,
+    context: OpContext,
+    Path(id): Path<String>,
+) -> Result<NoContent, ApiError> {
     aegis.purge_project(&context, &id).await.map(NoContent)
 }
 
@@ -163,7 +170,10 @@ async fn update_default_quotas(
 
 /// Tells the monitor which deleted projects still have resources. The field names must not change, because
 /// monitors of other releases read them.
-pub(super) async fn list_stranded_projects(aegis: Aegis, context: OpContext) -> Result<Json<Value>, ApiError> {
+pub(super) async fn list_stranded_projects(
+    aegis: Aegis,
+    context: OpContext,
+) -> Result<Json<Value>, ApiError> {
     let projects = aegis.stranded_projects(&context).await?.into_iter();
     Ok(Json(projects.map(|project| json!({ "id": project.id, "name": project.name, "resources": ResourceQuota::summary(&project.resources) })).collect()))
 }

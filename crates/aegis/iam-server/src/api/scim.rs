@@ -117,7 +117,11 @@ async fn route(
         && context
             .check("iam.group.update", &iam_client::ResourceRef::Root)
             .is_ok();
-    let limit = if allows_large_body { MAX_GROUP_BODY } else { MAX_BODY };
+    let limit = if allows_large_body {
+        MAX_GROUP_BODY
+    } else {
+        MAX_BODY
+    };
     let body = async { parse_body(&upload::read(body, limit).await?) };
     let ok = |resource: Value| respond(StatusCode::OK, &resource);
     let kind = match endpoint {

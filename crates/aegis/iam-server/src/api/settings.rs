@@ -138,9 +138,11 @@ async fn list_directories(
     context: OpContext,
     query: ListQuery<Unfiltered>,
 ) -> Result<Json<Page<Directory>>, ApiError> {
-    Ok(page_of(query.page, aegis.directories(&context).await?, |directory| {
-        directory.name.clone()
-    }))
+    Ok(page_of(
+        query.page,
+        aegis.directories(&context).await?,
+        |directory| directory.name.clone(),
+    ))
 }
 
 /// Get LDAP directory
@@ -157,10 +159,7 @@ async fn get_directory(
     Path(directory): Path<String>,
 ) -> Result<([(HeaderName, HeaderValue); 1], Json<Directory>), ApiError> {
     let view = aegis.directory(&context, &directory).await?;
-    Ok((
-        [(header::ETAG, hearth_api::etag_of(&view.settings))],
-        Json(view),
-    ))
+    Ok(([(header::ETAG, hearth_api::etag_of(&view.settings))], Json(view)))
 }
 
 /// Create or update LDAP directory

@@ -6,10 +6,10 @@ use hearth_service::error::{ErrorKind, http_status};
 use iam_app::{
     app::{
         Aegis, Caller,
-        openid::{Browser, BrowserSignIn, AuthorizationStage},
+        openid::{AuthorizationStage, Browser, BrowserSignIn},
     },
     http::{
-        pages::{PageForm, cookie, escape, error_page, notice, meta_redirect, page, redirect, set_cookie},
+        pages::{PageForm, cookie, error_page, escape, meta_redirect, notice, page, redirect, set_cookie},
         return_to::ReturnTo,
     },
 };
@@ -69,7 +69,10 @@ pub(super) fn sign_in_page(
 }
 
 /// Returns the request's browser session, or `None` if it is not signed in.
-pub(super) async fn browser_session(aegis: &Aegis, headers: &HeaderMap) -> Result<Option<Browser>, Box<Response>> {
+pub(super) async fn browser_session(
+    aegis: &Aegis,
+    headers: &HeaderMap,
+) -> Result<Option<Browser>, Box<Response>> {
     match cookie(headers) {
         None => Ok(None),
         Some(cookie) => aegis
@@ -102,7 +105,12 @@ pub(super) async fn sign_in(
         Err(response) => return *response,
     };
     let signed_in = aegis
-        .sign_in_browser(&input.username, &input.password, previous_session.as_ref(), &caller)
+        .sign_in_browser(
+            &input.username,
+            &input.password,
+            previous_session.as_ref(),
+            &caller,
+        )
         .await;
     match signed_in {
         Ok(signed_in) => after_first_factor(&aegis, &return_to, signed_in, &caller).await,
@@ -146,10 +154,23 @@ pub(super) async fn after_first_factor(
 }
 
 /// Sets the session cookie and continues to the page that required the sign-in.
-pub(super) async fn finish_sign_in(aegis: &Aegis, return_to: &ReturnTo, browser: &Browser, caller: &Caller) -> Response {
+pub(super) async fn finish_sign_in(
+    aegis: &Aegis,
+    return_to: &ReturnTo,
+    browser: &Browser,
+    caller: &Caller,
+) -> Response {
     let response = match return_to {
         ReturnTo::Authorize(query) => {
-            openid::continue_authorization(aegis, query, Some(browser), AuthorizationStage::SignedIn, caller, true).await
+            openid::continue_authorization(
+                aegis,
+                query,
+                Some(browser),
+                AuthorizationStage::SignedIn,
+                caller,
+                true,
+            )
+            .await
         }
         ReturnTo::Device(_) | ReturnTo::Account | ReturnTo::Console(_) => redirect(&return_to.to_path()),
     };
@@ -164,7 +185,12 @@ pub(super) struct FactorForm {
     then: String,
 }
 
-pub(super) fn code_prompt_page(aegis: &Aegis, status: StatusCode, return_to: &ReturnTo, error_message: &str) -> Response {
+pub(super) fn code_prompt_page(
+    aegis: &Aegis,
+    status: StatusCode,
+    return_to: &ReturnTo,
+    error_message: &str,
+) -> Response {
     let body = format!(
         "<p>Enter the code from your authenticator app, or a recovery code.</p>\n{}\
          <form method=\"post\" action=\"/second-factor\">\n\

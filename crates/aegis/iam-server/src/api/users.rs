@@ -120,7 +120,11 @@ async fn change_user(
         ("user" = String, Path, description = "Name of the user"),
     ),
     responses((status = 204, description = "Deleted")))]
-async fn delete_user(aegis: Aegis, context: OpContext, Path(user): Path<String>) -> Result<NoContent, ApiError> {
+async fn delete_user(
+    aegis: Aegis,
+    context: OpContext,
+    Path(user): Path<String>,
+) -> Result<NoContent, ApiError> {
     aegis.delete_user(&context, &user).await.map(NoContent)
 }
 
@@ -461,6 +465,10 @@ async fn update_group(
         ("group" = String, Path, description = "Name of the group"),
     ),
     responses((status = 204, description = "Deleted")))]
-async fn delete_group(aegis: Aegis, context: OpContext, Path(group): Path<String>) -> Result<NoContent, ApiError> {
+async fn delete_group(
+    aegis: Aegis,
+    context: OpContext,
+    Path(group): Path<String>,
+) -> Result<NoContent, ApiError> {
     aegis.delete_group(&context, &group).await.map(NoContent)
 }

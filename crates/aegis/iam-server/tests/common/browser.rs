@@ -5,7 +5,7 @@ use axum::body::{Body, to_bytes};
 use axum::http::{Request, StatusCode};
 use tower::ServiceExt as _;
 
-use super::{TestResponse, PASSWORD, Server};
+use super::{PASSWORD, Server, TestResponse};
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Browser {
@@ -135,8 +135,16 @@ impl Browser {
                 .count();
             // The form_post page has one inline script, which its policy names by hash.
             let inline_scripts = usize::from(policy.contains("script-src 'sha256-"));
-            assert_eq!(text.matches("<script").count(), external_scripts + inline_scripts, "{text}");
-            assert_eq!(policy.contains("script-src 'self'"), external_scripts == 1, "{policy}");
+            assert_eq!(
+                text.matches("<script").count(),
+                external_scripts + inline_scripts,
+                "{text}"
+            );
+            assert_eq!(
+                policy.contains("script-src 'self'"),
+                external_scripts == 1,
+                "{policy}"
+            );
         }
         TestResponse {
             status,
@@ -150,14 +158,20 @@ impl Browser {
     }
 
     /// Submits a form with Aegis's own origin.
-    pub(crate) async fn submit(&mut self, server: &Server, path: &str, fields: &[(&str, &str)]) -> TestResponse {
+    pub(crate) async fn submit(
+        &mut self,
+        server: &Server,
+        path: &str,
+        fields: &[(&str, &str)],
+    ) -> TestResponse {
         let origin = server.aegis.settings().public_url.clone();
         self.send(server, "POST", path, Some(&origin), form(fields)).await
     }
 
     /// Fills in the sign-in form of a page.
     pub(crate) async fn sign_in(&mut self, server: &Server, page: &TestResponse, name: &str) -> TestResponse {
-        let return_path = field(&page.text, "then").unwrap_or_else(|| panic!("no sign-in form in {}", page.text));
+        let return_path =
+            field(&page.text, "then").unwrap_or_else(|| panic!("no sign-in form in {}", page.text));
         let fields = [
             ("then", return_path.as_str()),
             ("username", name),
@@ -167,7 +181,12 @@ impl Browser {
     }
 
     /// Submits the consent form on `page` with `decision`.
-    pub(crate) async fn consent(&mut self, server: &Server, page: &TestResponse, decision: &str) -> TestResponse {
+    pub(crate) async fn consent(
+        &mut self,
+        server: &Server,
+        page: &TestResponse,
+        decision: &str,
+    ) -> TestResponse {
         let request = field(&page.text, "request");
         let token = field(&page.text, "token");
         let request = request.unwrap_or_else(|| panic!("no consent form in {}", page.text));
@@ -181,7 +200,12 @@ impl Browser {
 
     /// Submits `decision` for the user code `code` on the device page, first signing in as `root` if
     /// necessary.
-    pub(crate) async fn submit_device_decision(&mut self, server: &Server, code: &str, decision: &str) -> TestResponse {
+    pub(crate) async fn submit_device_decision(
+        &mut self,
+        server: &Server,
+        code: &str,
+        decision: &str,
+    ) -> TestResponse {
         let mut page = self.get(server, "/device").await;
         if field(&page.text, "then").is_some() {
             let signed_in = self.sign_in(server, &page, "root").await;

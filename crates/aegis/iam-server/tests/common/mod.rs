@@ -225,7 +225,9 @@ impl Server {
     }
 
     pub(crate) async fn post(&self, path: &str, token: Option<&str>, body: &Value) -> TestResponse {
-        let auth = token.map_or(RequestAuth::Anonymous, |token| RequestAuth::Token(token.to_owned()));
+        let auth = token.map_or(RequestAuth::Anonymous, |token| {
+            RequestAuth::Token(token.to_owned())
+        });
         self.send("POST", path, &auth, "application/json", body.to_string())
             .await
     }
@@ -242,8 +244,14 @@ impl Server {
     }
 
     pub(crate) async fn get(&self, path: &str, token: &str) -> TestResponse {
-        self.send("GET", path, &RequestAuth::Token(token.to_owned()), "", String::new())
-            .await
+        self.send(
+            "GET",
+            path,
+            &RequestAuth::Token(token.to_owned()),
+            "",
+            String::new(),
+        )
+        .await
     }
 
     /// Signs in with `PASSWORD` and returns the token response.

@@ -6,8 +6,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use iam_server::store::Commit;
 use serde_json::{Value, json};
 
-use super::browser::{Browser, field, form, redirect_target, parameter};
-use super::{TestResponse, RequestAuth, Server, memory_store};
+use super::browser::{Browser, field, form, parameter, redirect_target};
+use super::{RequestAuth, Server, TestResponse, memory_store};
 
 /// The PKCE example from RFC 7636 appendix B.
 pub(crate) const VERIFIER: &str = "dBjftJeZ4CVP-mB92K27uhbUJU1p1r_wW1gFWFOEjXk";
@@ -30,7 +30,13 @@ pub(crate) fn claims(token: &str) -> Value {
 }
 
 /// Sends a JSON request with a bearer token.
-pub(crate) async fn call(server: &Server, token: &str, method: &str, path: &str, body: Value) -> TestResponse {
+pub(crate) async fn call(
+    server: &Server,
+    token: &str,
+    method: &str,
+    path: &str,
+    body: Value,
+) -> TestResponse {
     server
         .send(
             method,
@@ -43,7 +49,13 @@ pub(crate) async fn call(server: &Server, token: &str, method: &str, path: &str,
 }
 
 /// Creates a user with a display name, an email address and `PASSWORD`.
-pub(crate) async fn create_user_with_profile(server: &Server, root: &str, name: &str, display_name: &str, email: &str) {
+pub(crate) async fn create_user_with_profile(
+    server: &Server,
+    root: &str,
+    name: &str,
+    display_name: &str,
+    email: &str,
+) {
     let body =
         json!({"name": name, "password": super::PASSWORD, "display_name": display_name, "email": email});
     let created = server.post("/v1/users", Some(root), &body).await;

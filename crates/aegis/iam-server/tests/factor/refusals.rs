@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{submit_account_action, current_code, pass_first_factor, submit_code, enable_totp};
+use super::{current_code, enable_totp, pass_first_factor, submit_account_action, submit_code};
 use crate::common::browser::field;
 use crate::common::relying_party::edit_records;
 use crate::common::{PASSWORD, bootstrapped};
@@ -18,33 +18,55 @@ async fn the_second_step_of_a_sign_in_expires_and_ends_with_the_epoch() {
     })
     .await;
     assert_eq!(
-        submit_code(&server, &mut expired, &current_code(&server).await).await.status,
+        submit_code(&server, &mut expired, &current_code(&server).await)
+            .await
+            .status,
         401
     );
 
     let mut revoked = pass_first_factor(&server, "root").await;
     set_principal_field(&server, "root", "epoch", json!(9)).await;
     assert_eq!(
-        submit_code(&server, &mut revoked, &current_code(&server).await).await.status,
+        submit_code(&server, &mut revoked, &current_code(&server).await)
+            .await
+            .status,
         401
     );
 
     let mut fresh = pass_first_factor(&server, "root").await;
     let mut replay = fresh.clone();
     assert_eq!(
-        submit_code(&server, &mut fresh, &current_code(&server).await).await.status,
+        submit_code(&server, &mut fresh, &current_code(&server).await)
+            .await
+            .status,
         303
     );
-    assert_eq!(submit_code(&server, &mut replay, &current_code(&server).await).await.status, 401);
+    assert_eq!(
+        submit_code(&server, &mut replay, &current_code(&server).await)
+            .await
+            .status,
+        401
+    );
 }
 
 #[tokio::test]
 async fn a_session_without_the_factor_cannot_replace_it() {
     let (server, _) = bootstrapped().await;
     let (mut browser, _) = enable_totp(&server, "root").await;
-    assert_eq!(submit_account_action(&server, &mut browser, "begin", "").await.status, 412);
-    assert_eq!(submit_account_action(&server, &mut browser, "begin-passkey", "").await.status, 412);
-    let reconfirmed = submit_account_action(&server, &mut browser, "confirm", &current_code(&server).await).await;
+    assert_eq!(
+        submit_account_action(&server, &mut browser, "begin", "")
+            .await
+            .status,
+        412
+    );
+    assert_eq!(
+        submit_account_action(&server, &mut browser, "begin-passkey", "")
+            .await
+            .status,
+        412
+    );
+    let reconfirmed =
+        submit_account_action(&server, &mut browser, "confirm", &current_code(&server).await).await;
     assert_eq!(
         reconfirmed.status, 401,
         "confirming again would reveal new recovery codes"

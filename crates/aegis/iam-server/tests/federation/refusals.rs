@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{JOB, FakeProvider, ROBOT, configure, exchange, link, server_with_accounts};
+use super::{FakeProvider, JOB, ROBOT, configure, exchange, link, server_with_accounts};
 use crate::common::bootstrapped;
 use crate::common::browser::{Browser, encode};
 use crate::refusals::set_principal_field;
@@ -24,9 +24,18 @@ async fn a_callback_needs_its_state_its_issuer_and_an_enabled_user() {
         assert_eq!(response.status, status, "{suffix}");
     }
     let other_issuer = json!({"iss": "https://other.example"});
-    assert_eq!(corp.complete_sign_in("corp", &server, other_issuer).await.1.status, 401);
+    assert_eq!(
+        corp.complete_sign_in("corp", &server, other_issuer)
+            .await
+            .1
+            .status,
+        401
+    );
     set_principal_field(&server, "root", "disabled", json!(true)).await;
-    assert_eq!(corp.complete_sign_in("corp", &server, json!({})).await.1.status, 401);
+    assert_eq!(
+        corp.complete_sign_in("corp", &server, json!({})).await.1.status,
+        401
+    );
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::process::{Process, find_program};
 use super::{Provider, USER};
-use crate::common::browser::{Browser, encode, redirect_target, parameter};
+use crate::common::browser::{Browser, encode, parameter, redirect_target};
 use crate::common::program::{RelyingParty, call};
 use crate::common::tls;
 
@@ -204,13 +204,22 @@ async fn a_session_is_for_one_browser_and_one_application() {
     let page = browser.get(server, request).await;
     browser.sign_in(server, &page, USER).await;
     let mut callback = async |request: &str, state: &str| {
-        let code = parameter(&redirect_target(&browser.get(server, request).await).unwrap(), "code").unwrap();
+        let code = parameter(
+            &redirect_target(&browser.get(server, request).await).unwrap(),
+            "code",
+        )
+        .unwrap();
         format!("/.hearth/callback?code={code}&state={}", encode(state))
     };
     let other_browser = forward_auth("wiki", "/", "").await.2;
     for request in [request, request.split("&code_challenge").next().unwrap()] {
         for cookie in ["", "__Host-hearth-pkce-wiki=", &other_browser] {
-            assert_eq!(forward_auth("wiki", &callback(request, "/").await, cookie).await.0, 403);
+            assert_eq!(
+                forward_auth("wiki", &callback(request, "/").await, cookie)
+                    .await
+                    .0,
+                403
+            );
         }
     }
     for state in [
@@ -226,7 +235,10 @@ async fn a_session_is_for_one_browser_and_one_application() {
             .unwrap()
             .strip_suffix("; Path=/; HttpOnly; SameSite=Lax; Secure")
             .unwrap();
-        assert_eq!(forward_auth("wiki", "/", &format!("name=Jörg; {cookie}")).await.0, 200);
+        assert_eq!(
+            forward_auth("wiki", "/", &format!("name=Jörg; {cookie}")).await.0,
+            200
+        );
         assert_eq!(
             forward_auth("shop/check", "/", &cookie.replace("app-wiki", "app-shop"))
                 .await

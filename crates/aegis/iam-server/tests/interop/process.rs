@@ -67,8 +67,10 @@ impl Process {
     }
 
     pub(super) async fn assert_succeeds(mut self) {
-        let status =
-            wait::until_async("the program to exit", PROCESS_TIMEOUT, async || self.0.exit_status().unwrap()).await;
+        let status = wait::until_async("the program to exit", PROCESS_TIMEOUT, async || {
+            self.0.exit_status().unwrap()
+        })
+        .await;
         assert!(status.success());
     }
 }

@@ -37,7 +37,9 @@ impl HttpBrowser {
             .tls_backend_preconfigured(tls)
             .local_address(source)
             .no_proxy();
-        let http = http.redirect(reqwest::redirect::Policy::none()).timeout(PROCESS_TIMEOUT);
+        let http = http
+            .redirect(reqwest::redirect::Policy::none())
+            .timeout(PROCESS_TIMEOUT);
         Self {
             http: http.build().unwrap(),
             cookies: BTreeMap::new(),

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{Device, FLAGS_USER_VERIFIED, attribute, fetch_challenge, submit_assertion, signed_in_browser};
+use super::{Device, FLAGS_USER_VERIFIED, attribute, fetch_challenge, signed_in_browser, submit_assertion};
 use crate::common::browser::{Browser, field};
 use crate::common::{PASSWORD, bootstrapped};
 use crate::refusals::set_principal_field;
@@ -20,13 +20,23 @@ async fn a_passkey_needs_a_fresh_challenge_and_a_present_enabled_user() {
     for status in [303, 401] {
         let fields = device.sign(&reused_challenge, FLAGS_USER_VERIFIED);
         assert_eq!(
-            submit_assertion(&server, &mut Browser::default(), &fields).await.status,
+            submit_assertion(&server, &mut Browser::default(), &fields)
+                .await
+                .status,
             status
         );
     }
 
-    let user_absent = device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED & !USER_PRESENT);
-    assert_eq!(submit_assertion(&server, &mut Browser::default(), &user_absent).await.status, 401);
+    let user_absent = device.sign(
+        &fetch_challenge(&server).await,
+        FLAGS_USER_VERIFIED & !USER_PRESENT,
+    );
+    assert_eq!(
+        submit_assertion(&server, &mut Browser::default(), &user_absent)
+            .await
+            .status,
+        401
+    );
 
     let token = field(&browser.get(&server, "/account").await.text, "token").unwrap();
     let begin = [
@@ -40,9 +50,18 @@ async fn a_passkey_needs_a_fresh_challenge_and_a_present_enabled_user() {
     );
     let mut other_browser = signed_in_browser(&server, "root").await;
     device.id = "two";
-    assert_eq!(device.submit_registration(&server, &mut other_browser, &registration).await.status, 401);
     assert_eq!(
-        device.submit_registration(&server, &mut browser, &registration).await.status,
+        device
+            .submit_registration(&server, &mut other_browser, &registration)
+            .await
+            .status,
+        401
+    );
+    assert_eq!(
+        device
+            .submit_registration(&server, &mut browser, &registration)
+            .await
+            .status,
         200
     );
 
@@ -50,7 +69,9 @@ async fn a_passkey_needs_a_fresh_challenge_and_a_present_enabled_user() {
         set_principal_field(&server, "root", "disabled", json!(disabled)).await;
         let fields = device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED);
         assert_eq!(
-            submit_assertion(&server, &mut Browser::default(), &fields).await.status,
+            submit_assertion(&server, &mut Browser::default(), &fields)
+                .await
+                .status,
             status
         );
     }
@@ -75,7 +96,10 @@ async fn a_registration_neither_repeats_its_challenge_nor_replaces_a_passkey() {
     for (id, status) in [("two", 200), ("three", 401)] {
         device.id = id;
         assert_eq!(
-            device.submit_registration(&server, &mut browser, &registration).await.status,
+            device
+                .submit_registration(&server, &mut browser, &registration)
+                .await
+                .status,
             status
         );
     }

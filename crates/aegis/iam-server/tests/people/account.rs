@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
-use super::{Api, NEW_PASSWORD, SSH_KEY, submit_account_form, open_browser, sign_in};
+use super::{Api, NEW_PASSWORD, SSH_KEY, open_browser, sign_in, submit_account_form};
 use crate::common::browser::{Browser, field};
-use crate::common::{RequestAuth, PASSWORD, bootstrapped};
+use crate::common::{PASSWORD, RequestAuth, bootstrapped};
 
 #[tokio::test]
 async fn users_manage_their_own_account_and_no_other() {
@@ -24,7 +24,10 @@ async fn users_manage_their_own_account_and_no_other() {
         "{}",
         saved.text
     );
-    assert_eq!(kim_api.get("/v1/whoami/profile").await["display_name"], "\"><b>Kim");
+    assert_eq!(
+        kim_api.get("/v1/whoami/profile").await["display_name"],
+        "\"><b>Kim"
+    );
 
     let private_key = "-----BEGIN OPENSSH PRIVATE KEY-----\ncanary";
     let with_options = format!("command=\"x\" {SSH_KEY}");
@@ -101,7 +104,10 @@ async fn users_manage_their_own_account_and_no_other() {
             ("new_password", NEW_PASSWORD),
             ("repeated", repeated),
         ];
-        assert_eq!(submit_account_form(&server, &mut browser, &fields).await.status, status);
+        assert_eq!(
+            submit_account_form(&server, &mut browser, &fields).await.status,
+            status
+        );
     }
     assert!(field(&other_browser.get(&server, "/account").await.text, "then").is_some());
     assert_eq!(sign_in(&server, "kim", NEW_PASSWORD).await.status, 200);

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{Api, NEW_PASSWORD, sign_in};
-use crate::common::{TestResponse, RequestAuth, PASSWORD, bootstrapped};
+use crate::common::{PASSWORD, RequestAuth, TestResponse, bootstrapped};
 
 pub(super) async fn import(api: Api<'_>, query: &str, file: &str) -> TestResponse {
     let path = format!("/v1/user-imports?{query}");
@@ -145,7 +145,10 @@ async fn a_large_group_is_stored_as_nested_groups_but_listed_as_one() {
         json!(["all"])
     );
     let groups = api.get("/v1/groups").await;
-    assert_eq!((groups["items"].as_array().unwrap().len(), group_record_count()), (1, 3));
+    assert_eq!(
+        (groups["items"].as_array().unwrap().len(), group_record_count()),
+        (1, 3)
+    );
     assert_eq!(groups["items"][0]["members"].as_array().unwrap().len(), 2002);
     api.expect(412, "PATCH /v1/groups/all", json!({"add": ["group/all"]}))
         .await;

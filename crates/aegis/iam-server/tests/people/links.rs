@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
-use super::{Api, NEW_PASSWORD, submit_account_form, localhost_certificate, open_browser, sign_in};
+use super::{Api, NEW_PASSWORD, localhost_certificate, open_browser, sign_in, submit_account_form};
 use crate::common::browser::{Browser, parameter};
-use crate::common::{TestResponse, PASSWORD, Server, URL, bootstrapped, memory_store};
+use crate::common::{PASSWORD, Server, TestResponse, URL, bootstrapped, memory_store};
 
 const PYTHON: &str = "/usr/bin/python3";
 const SMTP_PASSWORD: &str = "canary-smtp";
@@ -180,11 +180,17 @@ async fn forged_expired_and_invalidated_links_get_the_same_response() {
             open_link(&server, link).await,
             set_password(&server, link, NEW_PASSWORD).await,
         ] {
-            assert_eq!((response.status.as_u16(), &response.text), (404, &refusal), "{link}");
+            assert_eq!(
+                (response.status.as_u16(), &response.text),
+                (404, &refusal),
+                "{link}"
+            );
         }
     }
     assert_eq!(
-        open_link(&server, &valid.replace("/password", "/email")).await.status,
+        open_link(&server, &valid.replace("/password", "/email"))
+            .await
+            .status,
         404
     );
     assert_eq!(set_password(&server, &valid, NEW_PASSWORD).await.status, 200);
@@ -284,8 +290,18 @@ async fn invitations_and_address_confirmations_are_sent_by_email() {
             ("password", password),
         ]
     };
-    assert_eq!(submit_account_form(&server, &mut browser, &change("wrong")).await.status, 401);
-    assert_eq!(submit_account_form(&server, &mut browser, &change(PASSWORD)).await.status, 200);
+    assert_eq!(
+        submit_account_form(&server, &mut browser, &change("wrong"))
+            .await
+            .status,
+        401
+    );
+    assert_eq!(
+        submit_account_form(&server, &mut browser, &change(PASSWORD))
+            .await
+            .status,
+        200
+    );
     let link = mailbox.link_for("new@example.org").await;
     assert_eq!(open_link(&server, &link).await.status, 200);
     assert_eq!(set_password(&server, &link, NEW_PASSWORD).await.status, 404);

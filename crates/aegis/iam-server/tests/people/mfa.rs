@@ -4,9 +4,9 @@ use iam_authn::totp;
 use iam_server::store::Commit;
 use serde_json::json;
 
-use super::{Api, NEW_PASSWORD, submit_account_form, open_browser, sign_in};
+use super::{Api, NEW_PASSWORD, open_browser, sign_in, submit_account_form};
 use crate::common::browser::{Browser, field};
-use crate::common::{TestResponse, PASSWORD, Server, bootstrapped, memory_store};
+use crate::common::{PASSWORD, Server, TestResponse, bootstrapped, memory_store};
 
 /// Returns the current TOTP code for the only factor in the store.
 async fn current_totp_code(server: &Server) -> String {
@@ -81,7 +81,13 @@ async fn a_password_alone_is_refused_once_mfa_is_required() {
         (401, field(&page.text, "key")),
         "a wrong code must not change the key"
     );
-    let enrolled = enrol(&server, &mut browser, &retry_page, &current_totp_code(&server).await).await;
+    let enrolled = enrol(
+        &server,
+        &mut browser,
+        &retry_page,
+        &current_totp_code(&server).await,
+    )
+    .await;
     assert!(
         enrolled.text.contains("recovery-codes.txt") && enrolled.text.contains("href=\"/account\""),
         "{}",
@@ -157,5 +163,10 @@ async fn a_user_without_a_password_sets_up_a_factor_after_a_recent_sign_in() {
         .commit(Commit::default().put(session.key, &record))
         .await
         .unwrap();
-    assert_eq!(submit_account_form(&server, &mut browser, &[("act", "begin")]).await.status, 401);
+    assert_eq!(
+        submit_account_form(&server, &mut browser, &[("act", "begin")])
+            .await
+            .status,
+        401
+    );
 }

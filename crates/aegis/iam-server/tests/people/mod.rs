@@ -18,7 +18,7 @@ use hearth_service::pki::{Authority, LeafRequest};
 use serde_json::{Value, json};
 
 use crate::common::browser::{Browser, field};
-use crate::common::{TestResponse, RequestAuth, DOMAIN, Server};
+use crate::common::{DOMAIN, RequestAuth, Server, TestResponse};
 
 const NEW_PASSWORD: &str = "canary staple of the week";
 const SSH_KEY: &str =
@@ -98,7 +98,11 @@ async fn open_browser(server: &Server, name: &str) -> (Browser, TestResponse) {
 }
 
 /// Submits a form on the account page, adding its CSRF token.
-async fn submit_account_form(server: &Server, browser: &mut Browser, fields: &[(&str, &str)]) -> TestResponse {
+async fn submit_account_form(
+    server: &Server,
+    browser: &mut Browser,
+    fields: &[(&str, &str)],
+) -> TestResponse {
     let token = field(&browser.get(server, "/account").await.text, "token").unwrap();
     browser
         .submit(

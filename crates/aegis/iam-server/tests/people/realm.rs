@@ -51,7 +51,10 @@ async fn assert_realm_imported(server: &Server) {
         );
         assert_eq!(claim_set["groups"], json!(["/admins", "/staff/Sales – EMEA"]));
         assert_eq!(claim_set["realm_access"]["roles"], json!(["reader", "writer"]));
-        assert_eq!(claim_set["resource_access"], json!({"My_App": {"roles": ["edit"]}}));
+        assert_eq!(
+            claim_set["resource_access"],
+            json!({"My_App": {"roles": ["edit"]}})
+        );
     }
     let client_claims = claims(
         &app.token(server, &[("grant_type", "client_credentials")])
@@ -218,7 +221,10 @@ async fn an_import_cannot_take_over_existing_principals_or_revive_credentials() 
         .await;
     let old_tokens = server.session_tokens("moved").await;
     assert_eq!(
-        server.get("/v1/users", &old_tokens.str("/access_token")).await.status,
+        server
+            .get("/v1/users", &old_tokens.str("/access_token"))
+            .await
+            .status,
         403
     );
     // Add the user to more groups than a deletion updates in its transaction, so that stale memberships
@@ -238,7 +244,10 @@ async fn an_import_cannot_take_over_existing_principals_or_revive_credentials() 
         .await;
     assert!(!api.get("/v1/users/moved").await.to_string().contains("local-"));
     assert_eq!(
-        server.get("/v1/whoami", &old_tokens.str("/access_token")).await.status,
+        server
+            .get("/v1/whoami", &old_tokens.str("/access_token"))
+            .await
+            .status,
         401
     );
     assert_eq!(

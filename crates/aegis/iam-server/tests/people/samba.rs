@@ -92,7 +92,10 @@ async fn in_namespace() {
     let config = format!("--configfile={dir}/etc/smb.conf");
     let tool = |line: &str, extra_args: &[&str]| run(&format!("samba-tool {line} {config}"), extra_args);
     tool("user create", &["front desk", SAMBA_PASSWORD]);
-    tool("user create --must-change-at-next-login", &["new", SAMBA_PASSWORD]);
+    tool(
+        "user create --must-change-at-next-login",
+        &["new", SAMBA_PASSWORD],
+    );
     tool("group addmembers", &["Domain Admins", "front desk"]);
     let mut samba = tokio::process::Command::new(SAMBA);
     samba.args([

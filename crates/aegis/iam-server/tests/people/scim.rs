@@ -210,9 +210,12 @@ async fn scim_requires_the_same_permissions_as_the_rest_api() {
         &format!("GET {user}"),
         &format!("GET {group}"),
     ];
-    let other_requests = other_requests.map(|request| (request.to_owned(), json!({"userName": "x", "displayName": "x"})));
+    let other_requests =
+        other_requests.map(|request| (request.to_owned(), json!({"userName": "x", "displayName": "x"})));
     for (request, body) in writes.into_iter().chain(other_requests) {
-        Api(&server, &unprivileged).expect(403, &request, body.clone()).await;
+        Api(&server, &unprivileged)
+            .expect(403, &request, body.clone())
+            .await;
         assert!(
             Api(&server, "junk")
                 .expect(401, &request, body)

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{Api, NEW_PASSWORD, SSH_KEY, sign_in};
 use crate::common::browser::encode;
-use crate::common::{RequestAuth, PASSWORD, bootstrapped, memory_store};
+use crate::common::{PASSWORD, RequestAuth, bootstrapped, memory_store};
 
 #[tokio::test]
 async fn real_names_work_in_any_case_and_unicode_form() {
@@ -311,7 +311,9 @@ async fn only_the_operator_recovers_an_administrator() {
         assert_eq!(recover(auth, "kim").await.status, 403);
     }
     for name in ["kim", "new.admin"] {
-        let link = recover(RequestAuth::Certificate("operator/root"), name).await.str("/url");
+        let link = recover(RequestAuth::Certificate("operator/root"), name)
+            .await
+            .str("/url");
         assert_eq!(sign_in(&server, name, PASSWORD).await.status, 401);
         assert_eq!(
             super::links::set_password(&server, &link, PASSWORD).await.status,

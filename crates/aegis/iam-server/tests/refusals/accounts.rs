@@ -4,7 +4,7 @@ use iam_server::store::Commit;
 use serde_json::{Value, json};
 
 use super::{browser_for_user, expect, is_signed_in, set_principal_field};
-use crate::common::browser::{Browser, field, redirect_target, parameter};
+use crate::common::browser::{Browser, field, parameter, redirect_target};
 use crate::common::relying_party::{POST_LOGOUT_URI, RelyingParty, edit_records};
 use crate::common::{PASSWORD, Server, bootstrapped, memory_store};
 
@@ -148,7 +148,13 @@ async fn a_password_link_lasts_only_while_its_creator_could_create_it() {
     assert!(!link_is_valid().await, "the creator's credentials were revoked");
 }
 
-async fn request_restricted_token(server: &Server, token: &str, status: u16, role: &str, scope: &str) -> Value {
+async fn request_restricted_token(
+    server: &Server,
+    token: &str,
+    status: u16,
+    role: &str,
+    scope: &str,
+) -> Value {
     let limit = json!({"role": role, "on": scope});
     expect(server, token, status, "POST /v1/whoami/tokens", limit)
         .await
@@ -195,7 +201,8 @@ async fn a_restricted_token_stays_within_its_scope_and_ends_with_its_source() {
         )
         .await,
     );
-    let key_token = token_of(request_restricted_token(&server, &key.str("/secret"), 200, "viewer", "root").await);
+    let key_token =
+        token_of(request_restricted_token(&server, &key.str("/secret"), 200, "viewer", "root").await);
 
     request_restricted_token(&server, &session_token, 403, "operator", "root").await;
     request_restricted_token(&server, &session_token, 403, "admin", "project/default").await;
@@ -254,9 +261,16 @@ async fn consent_and_hints_are_for_one_client_scope_and_session() {
     let silent = ("prompt", Some("none"));
     let hint = ("id_token_hint", Some(id_token.as_str()));
     let error = async |browser: &mut Browser, request: String| {
-        parameter(&redirect_target(&browser.get(&server, &request).await).unwrap(), "error").unwrap_or_default()
+        parameter(
+            &redirect_target(&browser.get(&server, &request).await).unwrap(),
+            "error",
+        )
+        .unwrap_or_default()
     };
-    assert_eq!(error(&mut browser, wiki.authorize_path(&[silent, hint])).await, "");
+    assert_eq!(
+        error(&mut browser, wiki.authorize_path(&[silent, hint])).await,
+        ""
+    );
     assert_eq!(
         error(&mut ada_browser, wiki.authorize_path(&[silent, hint])).await,
         "login_required"
@@ -282,7 +296,9 @@ async fn consent_and_hints_are_for_one_client_scope_and_session() {
 
     // Both clients have this logout URI.
     let logout = |client: &str| {
-        format!("/oauth2/logout?id_token_hint={id_token}&client_id={client}&post_logout_redirect_uri={POST_LOGOUT_URI}")
+        format!(
+            "/oauth2/logout?id_token_hint={id_token}&client_id={client}&post_logout_redirect_uri={POST_LOGOUT_URI}"
+        )
     };
     assert_eq!(browser.get(&server, &logout("other")).await.status, 400);
     let mut second = browser_for_user(&server, "root").await;

@@ -10,7 +10,7 @@ use hearth_service::tls::Identity;
 use serde_json::{Value, json};
 
 use super::{expect, set_principal_field};
-use crate::common::{RequestAuth, DOMAIN, Server, bootstrapped};
+use crate::common::{DOMAIN, RequestAuth, Server, bootstrapped};
 
 /// Requests a certificate for the identity `path` on behalf of `caller`, and returns the status.
 async fn issue(server: &Server, caller: &'static str, path: &str) -> u16 {

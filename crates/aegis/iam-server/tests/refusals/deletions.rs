@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::expect;
 use crate::common::relying_party::edit_records;
-use crate::common::{TestResponse, Server, bootstrapped, memory_store};
+use crate::common::{Server, TestResponse, bootstrapped, memory_store};
 
 const WORKLOAD: &str = "workload/service/app";
 

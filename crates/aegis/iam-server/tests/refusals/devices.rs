@@ -7,7 +7,7 @@ use super::secrets::forge_secret;
 use super::{browser_for_user, expect, set_principal_field};
 use crate::common::browser::{Browser, field};
 use crate::common::relying_party::{RelyingParty, edit_records};
-use crate::common::{TestResponse, Server, bootstrapped};
+use crate::common::{Server, TestResponse, bootstrapped};
 
 const CLI: RelyingParty = RelyingParty {
     name: "hearth-cli",

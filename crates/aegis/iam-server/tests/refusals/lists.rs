@@ -128,7 +128,10 @@ async fn a_user_sees_no_session_of_another() {
     ] {
         let sessions = server.get("/v1/whoami/sessions", token).await.json();
         let sessions = sessions["items"].as_array().unwrap();
-        let mut kinds: Vec<_> = sessions.iter().map(|session| session["kind"].as_str().unwrap()).collect();
+        let mut kinds: Vec<_> = sessions
+            .iter()
+            .map(|session| session["kind"].as_str().unwrap())
+            .collect();
         kinds.sort_unstable();
         assert_eq!(kinds, expected);
     }

@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::common::browser::Browser;
 use crate::common::relying_party::call;
-use crate::common::{TestResponse, Server, memory_store};
+use crate::common::{Server, TestResponse, memory_store};
 
 /// Sends `request`, written as `METHOD PATH`, and asserts the response status.
 async fn expect(server: &Server, token: &str, status: u16, request: &str, body: Value) -> TestResponse {
@@ -43,7 +43,10 @@ pub(crate) async fn set_principal_field(server: &Server, name: &str, field: &str
     let store = memory_store(server);
     let principals = store.list("/aegis/v1/public/principals/").await.unwrap();
     let is_named = |record: &Value| record["name"] == name;
-    let stored = principals.iter().find(|entry| is_named(&entry.read().unwrap())).unwrap();
+    let stored = principals
+        .iter()
+        .find(|entry| is_named(&entry.read().unwrap()))
+        .unwrap();
     let mut record: Value = stored.read().unwrap();
     record[field] = value;
     let commit = Commit::default().put(&stored.key, &record);

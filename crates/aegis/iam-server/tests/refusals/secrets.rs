@@ -7,7 +7,7 @@ use serde_json::json;
 use tower::ServiceExt as _;
 
 use super::{browser_for_user, expect};
-use crate::common::browser::{Browser, form, redirect_target, parameter};
+use crate::common::browser::{Browser, form, parameter, redirect_target};
 use crate::common::relying_party::RelyingParty;
 use crate::common::{Server, URL, bootstrapped};
 
@@ -96,13 +96,17 @@ async fn a_code_is_refused_to_another_client_without_ending_its_tokens() {
     let (server, root) = bootstrapped().await;
     let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
     let other = RelyingParty::new(&server, &root, "other", false).await;
-    let code = wiki.authorization_code(&server, &mut Browser::default(), &[]).await;
+    let code = wiki
+        .authorization_code(&server, &mut Browser::default(), &[])
+        .await;
     let tokens = wiki.redeem(&server, &code).await;
     let refresh = tokens.str("/refresh_token");
 
     assert_eq!(other.redeem(&server, &code).await.status, 400);
     assert_eq!(other.refresh(&server, &refresh).await.status, 400);
-    let anonymous = server.post_form("/oauth2/revoke", &form(&[("token", &refresh)])).await;
+    let anonymous = server
+        .post_form("/oauth2/revoke", &form(&[("token", &refresh)]))
+        .await;
     assert!(anonymous.status.is_client_error(), "{}", anonymous.text);
     assert_eq!(wiki.refresh(&server, &refresh).await.status, 200);
 }
@@ -135,14 +139,21 @@ async fn forward_auth_admits_only_its_own_cookie_and_no_identity_header() {
     let (_, start) = forward_auth(&server, "/", &[]).await;
     let request = start["location"].to_str().unwrap().strip_prefix(URL).unwrap();
     let mut browser = browser_for_user(&server, "root").await;
-    let code = parameter(&redirect_target(&browser.get(&server, request).await).unwrap(), "code").unwrap();
+    let code = parameter(
+        &redirect_target(&browser.get(&server, request).await).unwrap(),
+        "code",
+    )
+    .unwrap();
     let callback = format!("/.hearth/callback?code={code}");
     let (_, finish) = forward_auth(&server, &callback, &[("cookie", &cookie_of(&start))]).await;
     let cookie = cookie_of(&finish);
 
     let (name, value) = cookie.split_once('=').unwrap();
     let forged_cookie = format!("{name}={}", forge_secret(SecretKind::AppRefresh, value));
-    assert_eq!(forward_auth(&server, "/", &[("cookie", &forged_cookie)]).await.0, 303);
+    assert_eq!(
+        forward_auth(&server, "/", &[("cookie", &forged_cookie)]).await.0,
+        303
+    );
     for header in ["remote_user", "remote.groups", "remote-roles"] {
         let headers = [("cookie", cookie.as_str()), (header, "admins")];
         assert_eq!(forward_auth(&server, "/", &headers).await.0, 403, "{header}");

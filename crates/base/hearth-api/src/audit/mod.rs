@@ -43,10 +43,6 @@ pub struct Entry {
 /// The audit record of one request.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[expect(
-    missing_docs,
-    reason = "the fields are those of `iam_client::wire::AuditEntry`"
-)]
 pub struct Event {
     pub time_ms: u64,
     pub actor: String,

@@ -7,7 +7,12 @@ async fn a_response_is_replayed_only_for_the_same_request_of_a_valid_caller() {
     let service = Service::start().await;
     let send = async |request_line: &str| service.send(ADA, request_line, Some("k"), "1").await;
     assert_eq!(send(PUT_THING).await.status(), 200);
-    assert!(send(PUT_THING).await.headers().contains_key("idempotent-replayed"));
+    assert!(
+        send(PUT_THING)
+            .await
+            .headers()
+            .contains_key("idempotent-replayed")
+    );
     assert_eq!(send("PUT /v1/projects/shop/things/b").await.status(), 409);
     assert_eq!(send("PUT /v1/projects/other/things/a").await.status(), 409);
 

@@ -112,9 +112,15 @@ async fn every_chunk_of_a_base_must_have_its_recorded_size() {
             damage(&path);
             let mut next = repository.begin(PROJECT, "next").await.unwrap();
             let check_result = next.check_base(&base).await;
-            assert!(matches!(check_result, Err(BackupError::Damaged { .. })), "{check_result:?}");
+            assert!(
+                matches!(check_result, Err(BackupError::Damaged { .. })),
+                "{check_result:?}"
+            );
             let file_result = next.file(name, size_bytes, base.file(name)).await.map(drop);
-            assert!(matches!(file_result, Err(BackupError::Damaged { .. })), "{file_result:?}");
+            assert!(
+                matches!(file_result, Err(BackupError::Damaged { .. })),
+                "{file_result:?}"
+            );
             next.abort().await;
             repair(&path, &intact);
         }

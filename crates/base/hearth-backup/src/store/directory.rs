@@ -52,7 +52,8 @@ fn write(path: &Path, contents: &[u8], mode: u32) -> Result<()> {
     if let Some(dir) = path.parent() {
         durable::create_dir_all(dir, durable::PRIVATE_DIR_MODE).map_err(io_error("write", path))?;
     }
-    durable::write_via(&temporary, path, mode, |file| file.write_all(contents)).map_err(io_error("write", path))
+    durable::write_via(&temporary, path, mode, |file| file.write_all(contents))
+        .map_err(io_error("write", path))
 }
 
 impl Directory {
@@ -177,9 +178,10 @@ impl Directory {
             for entry in none_if_not_found(fs::read_dir(&path))?.into_iter().flatten() {
                 let entry = entry?;
                 // A temporary file may have been renamed since the directory was read.
-                if let (Ok(name), Some(metadata)) =
-                    (entry.file_name().into_string(), none_if_not_found(entry.metadata())?)
-                {
+                if let (Ok(name), Some(metadata)) = (
+                    entry.file_name().into_string(),
+                    none_if_not_found(entry.metadata())?,
+                ) {
                     entries.push((name, metadata));
                 }
             }

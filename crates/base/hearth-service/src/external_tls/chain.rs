@@ -66,7 +66,11 @@ pub(super) fn verify(
 }
 
 /// Checks the validity period and extensions of a single certificate.
-fn check_certificate(cert: &X509Certificate<'_>, usage: Usage, now: UnixTime) -> Result<(), CertificateError> {
+fn check_certificate(
+    cert: &X509Certificate<'_>,
+    usage: Usage,
+    now: UnixTime,
+) -> Result<(), CertificateError> {
     let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
     if now < cert.validity().not_before.timestamp() {
         return Err(CertificateError::NotValidYet);

@@ -14,7 +14,7 @@ use rustls::{
 use x509_parser::prelude::X509Certificate;
 
 use super::chain::{self, Usage};
-use super::{ExternalTlsError, TlsSettings, read_certificates, read_revoked, file_error};
+use super::{ExternalTlsError, TlsSettings, file_error, read_certificates, read_revoked};
 use crate::tls::{common_name_of, server_name};
 
 #[derive(Debug)]
@@ -57,7 +57,10 @@ impl Verifier {
         settings: &TlsSettings,
         provider: &Arc<CryptoProvider>,
     ) -> Result<Self, ExternalTlsError> {
-        let trust = settings.ca.as_deref().map(|path| TrustedRoots::load(path, provider));
+        let trust = settings
+            .ca
+            .as_deref()
+            .map(|path| TrustedRoots::load(path, provider));
         let revoked = settings.crl.as_deref().map(read_revoked);
         Ok(Self {
             trust: trust.transpose()?,
@@ -67,8 +70,15 @@ impl Verifier {
         })
     }
 
-    fn check_revocation(&self, leaf: &X509Certificate<'_>, intermediates: &[CertificateDer<'_>]) -> Result<(), Error> {
-        let intermediates: Vec<_> = intermediates.iter().filter_map(|cert| chain::parse(cert).ok()).collect();
+    fn check_revocation(
+        &self,
+        leaf: &X509Certificate<'_>,
+        intermediates: &[CertificateDer<'_>],
+    ) -> Result<(), Error> {
+        let intermediates: Vec<_> = intermediates
+            .iter()
+            .filter_map(|cert| chain::parse(cert).ok())
+            .collect();
         let is_revoked =
             |cert: &X509Certificate<'_>| self.revoked_serials.contains(&cert.serial.to_bytes_be());
         if is_revoked(leaf) || intermediates.iter().any(is_revoked) {
@@ -130,7 +140,12 @@ impl Verifier {
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let cert = chain::parse(cert)?;
-        verify_tls13_signature_with_raw_key(message, &cert.public_key().raw.into(), signature, &self.algorithms)
+        verify_tls13_signature_with_raw_key(
+            message,
+            &cert.public_key().raw.into(),
+            signature,
+            &self.algorithms,
+        )
     }
 }
 
@@ -156,7 +171,9 @@ impl ClientCertVerifier for Verifier {
         if chain::is_unsupported_by_webpki(&leaf) {
             chain::verify(&leaf, intermediates, &trust.certs, Usage::Client, now)?;
         } else {
-            trust.client_verifier.verify_client_cert(der, intermediates, now)?;
+            trust
+                .client_verifier
+                .verify_client_cert(der, intermediates, now)?;
         }
         self.check_revocation(&leaf, intermediates)?;
         self.check_allowed(der, &leaf)?;
@@ -203,7 +220,13 @@ impl ServerCertVerifier for Verifier {
         if chain::is_unsupported_by_webpki(&leaf) {
             chain::verify(&leaf, intermediates, &trust.certs, Usage::Server, now)?;
         } else {
-            verify_server_cert_signed_by_trust_anchor(&parsed, &trust.store, intermediates, now, self.algorithms.all)?;
+            verify_server_cert_signed_by_trust_anchor(
+                &parsed,
+                &trust.store,
+                intermediates,
+                now,
+                self.algorithms.all,
+            )?;
         }
         verify_server_name(&parsed, name)?;
         self.check_revocation(&leaf, intermediates)?;

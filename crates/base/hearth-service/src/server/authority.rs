@@ -79,7 +79,11 @@ impl Filter {
             return None;
         }
         let frame = self.input.get(..FRAME_HEADER_BYTES + length)?;
-        let repaired = if kind == FRAME_TYPE_HEADERS { repair(frame) } else { None };
+        let repaired = if kind == FRAME_TYPE_HEADERS {
+            repair(frame)
+        } else {
+            None
+        };
         self.output
             .extend_from_slice(repaired.as_deref().unwrap_or(frame));
         self.input.advance(FRAME_HEADER_BYTES + length);
@@ -96,13 +100,20 @@ impl Filter {
 /// Returns a copy of a HEADERS frame with its invalid authority replaced, or `None` if it needs no repair.
 fn repair(frame: &[u8]) -> Option<Vec<u8>> {
     let flags = *frame.get(4)?;
-    let start = FRAME_HEADER_BYTES + usize::from(flags & FLAG_PADDED != 0) + 5 * usize::from(flags & FLAG_PRIORITY != 0);
+    let start = FRAME_HEADER_BYTES
+        + usize::from(flags & FLAG_PADDED != 0)
+        + 5 * usize::from(flags & FLAG_PRIORITY != 0);
     let mut block = HeaderBlockReader { frame, offset: start };
     let (value, span) = block.authority()?;
     if value.is_empty() || http::uri::Authority::try_from(value.as_slice()).is_ok() {
         return None;
     }
-    let mut repaired = [&frame[..span.start], &zeros_literal(value.len()), &frame[span.end..]].concat();
+    let mut repaired = [
+        &frame[..span.start],
+        &zeros_literal(value.len()),
+        &frame[span.end..],
+    ]
+    .concat();
     let length = u32::try_from(repaired.len() - FRAME_HEADER_BYTES).ok()?;
     repaired[..3].copy_from_slice(&length.to_be_bytes()[1..]);
     Some(repaired)

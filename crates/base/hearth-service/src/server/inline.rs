@@ -208,7 +208,11 @@ impl Driver {
             streams_waker: waker(STREAMS),
             wakeups,
         };
-        (driver, Box::new(BufferedSocket(shared.clone())), Executor(Some(shared)))
+        (
+            driver,
+            Box::new(BufferedSocket(shared.clone())),
+            Executor(Some(shared)),
+        )
     }
 
     /// Polls until nothing is left to do or the connection has ended.

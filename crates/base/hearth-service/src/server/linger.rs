@@ -72,7 +72,10 @@ impl AsyncWrite for LingeringStream {
         let this = &mut *self;
         if this.deadline.is_none() {
             ready!(Pin::new(&mut this.stream).poll_shutdown(context))?;
-            this.deadline = this.timeout.get().map(|timeout| Box::pin(tokio::time::sleep(*timeout)));
+            this.deadline = this
+                .timeout
+                .get()
+                .map(|timeout| Box::pin(tokio::time::sleep(*timeout)));
         }
         let Some(deadline) = &mut this.deadline else {
             return Poll::Ready(Ok(()));

@@ -70,8 +70,14 @@ fn from_sock_diag(client: SocketAddr, server: SocketAddr) -> io::Result<Option<S
         return Err(io::ErrorKind::NotFound.into());
     }
     // `inet_diag_msg`: the state is its second byte, and it ends with the uid and the inode.
-    let word =
-        |offset: usize| u32::from_ne_bytes([message[offset], message[offset + 1], message[offset + 2], message[offset + 3]]);
+    let word = |offset: usize| {
+        u32::from_ne_bytes([
+            message[offset],
+            message[offset + 1],
+            message[offset + 2],
+            message[offset + 3],
+        ])
+    };
     let owner = SocketOwner {
         uid: word(64),
         inode: word(68),
@@ -217,7 +223,11 @@ mod tests {
         let client_port_listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let server_listener = TcpListener::bind("127.0.0.1:0").unwrap();
         assert_eq!(
-            find(client_port_listener.local_addr().unwrap(), server_listener.local_addr().unwrap()).unwrap(),
+            find(
+                client_port_listener.local_addr().unwrap(),
+                server_listener.local_addr().unwrap()
+            )
+            .unwrap(),
             None
         );
     }

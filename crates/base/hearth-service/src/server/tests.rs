@@ -64,7 +64,8 @@ fn framed(message: &[u8]) -> Vec<u8> {
 
 /// Sends each piece as a DATA frame. Returns the response's body and its `grpc-status`.
 async fn call(client: &h2::client::SendRequest<Bytes>, pieces: &[&[u8]]) -> (Vec<u8>, Option<HeaderValue>) {
-    let request = Request::post(format!("http://test{DIRECT_PATH}")).header("content-type", "application/grpc");
+    let request =
+        Request::post(format!("http://test{DIRECT_PATH}")).header("content-type", "application/grpc");
     let mut client = client.clone().ready().await.unwrap();
     let (response, mut stream) = client.send_request(request.body(()).unwrap(), false).unwrap();
     for (index, piece) in pieces.iter().enumerate() {
@@ -160,7 +161,11 @@ async fn connection_ends_when_the_user_certificate_expires() {
     .unwrap();
     for (certificate, should_end) in [(&valid, false), (&expired, true)] {
         let chain = [CertificateDer::from_pem_slice(certificate.cert_pem.as_bytes()).unwrap()];
-        let result = tokio::time::timeout(Duration::ZERO, wait_for_revocation(&identity, Some("grant"), &chain)).await;
+        let result = tokio::time::timeout(
+            Duration::ZERO,
+            wait_for_revocation(&identity, Some("grant"), &chain),
+        )
+        .await;
         assert_eq!(result.is_ok(), should_end);
     }
 }

@@ -79,10 +79,15 @@ impl DirectDispatcher {
     }
 
     /// Handles the call directly, or returns the request intact as the error if the router must handle it.
-    pub(super) async fn try_handle(&self, request: Request<Incoming>) -> Result<Response, Box<Request<Body>>> {
+    pub(super) async fn try_handle(
+        &self,
+        request: Request<Incoming>,
+    ) -> Result<Response, Box<Request<Body>>> {
         let (mut parts, mut body) = request.into_parts();
         let first_frame = body.frame().await;
-        let data = first_frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref());
+        let data = first_frame
+            .as_ref()
+            .and_then(|frame| frame.as_ref().ok()?.data_ref());
         let message = data.and_then(whole_message);
         // Some clients end the stream with a separate empty DATA frame.
         let mut extra_frame = None;

@@ -57,7 +57,11 @@ impl Server {
             tasks.clone(),
         );
         tasks.spawn("server", Kind::Critical, async { Ok(serving.await?) });
-        Self { address, ca, request_count: handled }
+        Self {
+            address,
+            ca,
+            request_count: handled,
+        }
     }
 
     async fn handles_request_on(&self, mut stream: impl AsyncRead + AsyncWrite + Unpin) -> bool {
@@ -147,7 +151,10 @@ async fn no_request_is_served_for_a_revoked_grant_or_a_removed_machine() {
     assert!(server.serves(Some(&grant_cert("held"))).await);
     // The request arrives together with the end of the handshake. Repeat to check that it never wins a race
     // against the rejection.
-    for (case, client) in [("machine", machine_cert("removed")), ("grant", grant_cert("revoked"))] {
+    for (case, client) in [
+        ("machine", machine_cert("removed")),
+        ("grant", grant_cert("revoked")),
+    ] {
         for _ in 0..30 {
             assert!(!server.serves(Some(&client)).await, "{case}");
         }
@@ -171,9 +178,15 @@ async fn open_connection_closes_on_machine_removal_revocation_and_ca_rotation() 
     let grant_cert = issue(&authority, &grants::dns_name("revoked"), now);
     let member = server.connect_keep_alive(&machine_cert("member")).await;
     let connections_to_close = [
-        ("machine", server.connect_keep_alive(&machine_cert("removed")).await),
+        (
+            "machine",
+            server.connect_keep_alive(&machine_cert("removed")).await,
+        ),
         ("grant", server.connect_keep_alive(&grant_cert).await),
-        ("CA", rotating_server.connect_keep_alive(&machine_cert("member")).await),
+        (
+            "CA",
+            rotating_server.connect_keep_alive(&machine_cert("member")).await,
+        ),
     ];
 
     std::fs::write(machines::refused_file(&server.ca), "removed\n").unwrap();

@@ -96,9 +96,12 @@ impl Disk {
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         let total_written = self.lock_writer().written_bytes;
-        let (last_pass_at, written_before) = std::mem::replace(&mut history.last_pass, (Instant::now(), total_written));
+        let (last_pass_at, written_before) =
+            std::mem::replace(&mut history.last_pass, (Instant::now(), total_written));
         let write_rate = match mode {
-            ReclaimMode::Background => (total_written - written_before) as f64 / last_pass_at.elapsed().as_secs_f64(),
+            ReclaimMode::Background => {
+                (total_written - written_before) as f64 / last_pass_at.elapsed().as_secs_f64()
+            }
             // The operator may just have stopped the writers.
             ReclaimMode::Now => 0.0,
         };
@@ -118,7 +121,8 @@ impl Disk {
                 let during_scan = (self.lock_writer().written_bytes - written_before) as f64;
                 // Estimate how much would be written during the compaction, and skip it if that backlog would
                 // throttle writers.
-                let backlog_bytes = during_scan.max(write_rate * scan.duration.as_secs_f64()) * COMPACTION_FACTOR;
+                let backlog_bytes =
+                    during_scan.max(write_rate * scan.duration.as_secs_f64()) * COMPACTION_FACTOR;
                 let is_busy = backlog_bytes > (MAX_BACKLOG_MEMTABLES * self.inner.memtable_bytes) as f64;
                 // Continue after an error, because a smaller keyspace may still fit on the disk.
                 outcome = outcome.and(match scan.sparse_live_bytes {
@@ -175,11 +179,17 @@ impl Disk {
         // The last flush becomes visible before it frees the journal. One more rotation ensures that the
         // journal is freed before this returns.
         keyspaces.push(self.inner.generations.clone());
-        keyspaces.iter()
+        keyspaces
+            .iter()
             .try_for_each(|keyspace| self.flush(keyspace, MAX_MERGE_BYTES))
     }
 
-    fn scan(&self, keyspace: &fjall::Keyspace, mode: ReclaimMode, deletions: u64) -> Result<Scan, EngineError> {
+    fn scan(
+        &self,
+        keyspace: &fjall::Keyspace,
+        mode: ReclaimMode,
+        deletions: u64,
+    ) -> Result<Scan, EngineError> {
         let started = Instant::now();
         let newest_write = keyspace.tree.get_highest_seqno();
         let stored = stored_bytes(keyspace);

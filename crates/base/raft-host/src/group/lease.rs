@@ -48,7 +48,10 @@ impl<F: FileSystem> Group<F> {
         let is_vote_request = kind == MessageType::MsgRequestVote || kind == MessageType::MsgRequestPreVote;
         // A request with a context belongs to a leadership transfer, whose leader has no lease. With leases
         // disabled, no request is ignored, even before the first tick.
-        self.config.lease_ticks > 0 && is_vote_request && message.context.is_empty() && self.in_vote_blackout(now)
+        self.config.lease_ticks > 0
+            && is_vote_request
+            && message.context.is_empty()
+            && self.in_vote_blackout(now)
     }
 
     pub(super) fn in_vote_blackout(&self, now: u64) -> bool {

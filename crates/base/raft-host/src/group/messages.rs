@@ -7,12 +7,17 @@ use raft_engine::env::FileSystem;
 use super::{Group, sleep};
 use crate::convert;
 use crate::host::Output;
-use crate::snapshot::{TransferState, OutgoingSnapshot};
+use crate::snapshot::{OutgoingSnapshot, TransferState};
 use crate::wire::{Body, PeerMessage, SnapshotAck, SnapshotChunk, SnapshotMeta};
 use crate::{Fatal, NodeId};
 
 impl<F: FileSystem> Group<F> {
-    pub(crate) fn handle_peer_message(&mut self, message: PeerMessage, now: u64, out: &mut Output) -> Result<(), Fatal> {
+    pub(crate) fn handle_peer_message(
+        &mut self,
+        message: PeerMessage,
+        now: u64,
+        out: &mut Output,
+    ) -> Result<(), Fatal> {
         let from = message.from;
         self.batch.awaits_leader = false;
         if self.membership().get(from).is_some() {
@@ -110,7 +115,12 @@ impl<F: FileSystem> Group<F> {
         Ok(())
     }
 
-    fn begin_snapshot_transfer(&mut self, mut message: Message, now: u64, out: &mut Output) -> Result<(), Fatal> {
+    fn begin_snapshot_transfer(
+        &mut self,
+        mut message: Message,
+        now: u64,
+        out: &mut Output,
+    ) -> Result<(), Fatal> {
         let to = message.to;
         let announced_index = message.get_snapshot().get_metadata().index;
         assert!(
@@ -136,8 +146,9 @@ impl<F: FileSystem> Group<F> {
         self.next_transfer += 1;
         // Transfer ids increase across restarts too, because a node that leads again does so in a later term.
         let transfer = (head.term << 32) | self.next_transfer;
-        let mut outgoing = OutgoingSnapshot::new(transfer, head, source, self.config.snapshot_chunk_bytes, now)
-            .map_err(|e| self.fatal("reading a snapshot", &e))?;
+        let mut outgoing =
+            OutgoingSnapshot::new(transfer, head, source, self.config.snapshot_chunk_bytes, now)
+                .map_err(|e| self.fatal("reading a snapshot", &e))?;
         let chunks = outgoing
             .fill_window()
             .map_err(|e| self.fatal("reading a snapshot", &e))?;
@@ -151,7 +162,13 @@ impl<F: FileSystem> Group<F> {
             .extend(chunks.into_iter().map(|c| self.message(to, Body::Chunk(c))));
     }
 
-    fn handle_snapshot_ack(&mut self, from: NodeId, ack: &SnapshotAck, now: u64, out: &mut Output) -> Result<(), Fatal> {
+    fn handle_snapshot_ack(
+        &mut self,
+        from: NodeId,
+        ack: &SnapshotAck,
+        now: u64,
+        out: &mut Output,
+    ) -> Result<(), Fatal> {
         let Some(outgoing) = self.outgoing_snapshots.get_mut(&from) else {
             return Ok(());
         };
@@ -201,12 +218,18 @@ impl<F: FileSystem> Group<F> {
 
     /// Writes a snapshot chunk to the state machine's sink. After the last chunk, passes the snapshot to
     /// `raft`.
-    fn handle_snapshot_chunk(&mut self, from: NodeId, chunk: SnapshotChunk, now: u64, out: &mut Output) -> Result<(), Fatal> {
+    fn handle_snapshot_chunk(
+        &mut self,
+        from: NodeId,
+        chunk: SnapshotChunk,
+        now: u64,
+        out: &mut Output,
+    ) -> Result<(), Fatal> {
         let sink_in_use = self.pending_snapshot.is_some();
         let machine = self.machine.as_mut();
-        let result = self
-            .snapshot_receiver
-            .handle_chunk(from, chunk, &self.config, machine, sink_in_use, now);
+        let result =
+            self.snapshot_receiver
+                .handle_chunk(from, chunk, &self.config, machine, sink_in_use, now);
         let (ack, received) = result.map_err(|e| self.fatal("taking in a snapshot", &e))?;
         if let Some(ack) = ack {
             out.messages.push(self.message(from, Body::Ack(ack)));

@@ -20,10 +20,10 @@ use crate::host::{Output, Reply, RequestId};
 use crate::log::{Batch, GroupLog, Log, SnapshotPosition};
 use crate::proposals::{ForwardDeduplicator, Proposals};
 use crate::reads::Reads;
-use crate::snapshot::{SnapshotReceiver, OutgoingSnapshot, ReceivedSnapshot};
+use crate::snapshot::{OutgoingSnapshot, ReceivedSnapshot, SnapshotReceiver};
 use crate::wire::Sleep;
 use crate::{
-    ConfChangeError, Fatal, LogSummary, GroupConfig, GroupId, HostConfig, LeaderInfo, Membership, NodeId,
+    ConfChangeError, Fatal, GroupConfig, GroupId, HostConfig, LeaderInfo, LogSummary, Membership, NodeId,
     OpenError, PeerProgress, ProposeError, ReadError, Role, StateMachine, Status, TransferError,
 };
 
@@ -111,7 +111,8 @@ impl<F: FileSystem> Group<F> {
             } else {
                 group_log.abort_install(&mut batch)
             };
-            result.and_then(|()| log.commit(batch).map_err(|e| e.reason))
+            result
+                .and_then(|()| log.commit(batch).map_err(|e| e.reason))
                 .map_err(|reason| OpenError::Io {
                     dir: config.log_dir.clone(),
                     reason,
@@ -256,7 +257,9 @@ impl<F: FileSystem> Group<F> {
         if current == self.leader {
             return;
         }
-        if (current.leader, current.term) != (self.leader.leader, self.leader.term) && !self.reuses_read_context() {
+        if (current.leader, current.term) != (self.leader.leader, self.leader.term)
+            && !self.reuses_read_context()
+        {
             self.reads.reset();
         }
         self.leader = current;
@@ -283,7 +286,9 @@ impl<F: FileSystem> Group<F> {
         self.update_leader(out);
         self.complete_reads(out);
         let member_progress = self.node.raft.prs().iter().filter(|_| self.is_leader());
-        let min_matched = member_progress.fold(self.applied, |min_index, (_, progress)| min_index.min(progress.matched));
+        let min_matched = member_progress.fold(self.applied, |min_index, (_, progress)| {
+            min_index.min(progress.matched)
+        });
         self.node.mut_store().evict_before(min_matched);
         let truncated = self.node.store().truncated_index();
         let compact_index = self.applied.saturating_sub(self.config.keep_entries);
@@ -320,7 +325,8 @@ impl<F: FileSystem> Group<F> {
     /// retain the entries that a follower lacks. An unresponsive follower counts for at most `LAGGING_GRACE_TRIMS`
     /// trims.
     pub(crate) fn next_trim_index(&mut self, log_bytes: u64, now: u64) -> u64 {
-        let trim_index = std::mem::replace(&mut self.applied_at_trim, self.applied).min(self.catch_up_retention_index(log_bytes, now));
+        let trim_index = std::mem::replace(&mut self.applied_at_trim, self.applied)
+            .min(self.catch_up_retention_index(log_bytes, now));
         let mut lagging = self.status(now).progress;
         lagging.retain(|follower| follower.matched < trim_index);
         self.lagging_trims = if lagging.is_empty() {
@@ -328,9 +334,14 @@ impl<F: FileSystem> Group<F> {
         } else {
             self.lagging_trims.saturating_add(1)
         };
-        let in_grace_period = self.lagging_trims <= LAGGING_GRACE_TRIMS && log_bytes <= self.config.hold_log_bytes;
-        let protected = lagging.iter().filter(|follower| follower.active || in_grace_period);
-        protected.fold(trim_index, |trim_index, follower| trim_index.min(follower.matched))
+        let in_grace_period =
+            self.lagging_trims <= LAGGING_GRACE_TRIMS && log_bytes <= self.config.hold_log_bytes;
+        let protected = lagging
+            .iter()
+            .filter(|follower| follower.active || in_grace_period);
+        protected.fold(trim_index, |trim_index, follower| {
+            trim_index.min(follower.matched)
+        })
     }
 
     /// Returns the index after which all entries are retained for members that are catching up, or `u64::MAX`

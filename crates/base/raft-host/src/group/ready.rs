@@ -171,7 +171,9 @@ impl<F: FileSystem> Group<F> {
     }
 
     fn apply_normal_entries(&mut self, normal_entries: &[Entry], out: &mut Output) -> Result<(), Fatal> {
-        let Some(last) = normal_entries.last() else { return Ok(()) };
+        let Some(last) = normal_entries.last() else {
+            return Ok(());
+        };
         let committed: Vec<Committed<'_>> = normal_entries
             .iter()
             .map(|e| Committed {

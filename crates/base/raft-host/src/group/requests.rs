@@ -9,7 +9,7 @@ use raft_engine::env::FileSystem;
 
 use super::Group;
 use crate::host::{Output, Reply, RequestId};
-use crate::proposals::{Origin, ForwardAction, refusal_error};
+use crate::proposals::{ForwardAction, Origin, refusal_error};
 use crate::wire::{Body, Forward, MemberRecord, MembershipRecord, PeerMessage, Refuse};
 use crate::{ConfChange, ConfChangeError, NodeId, Peer, ProposeError, TransferError};
 

@@ -35,9 +35,12 @@ impl<F: FileSystem> Group<F> {
 
     /// False for a leader that is the only member and has nothing pending: it has no heartbeat to send and no timeout to run.
     pub(crate) fn needs_ticks(&self, now: u64) -> bool {
-        let is_sole_leader =
-            self.is_leader() && matches!(&self.membership().members[..], [only] if only.id == self.config.node);
-        !is_sole_leader || !self.is_idle_at(self.applied) || self.snapshot_receiver.is_receiving() || self.in_vote_blackout(now)
+        let is_sole_leader = self.is_leader()
+            && matches!(&self.membership().members[..], [only] if only.id == self.config.node);
+        !is_sole_leader
+            || !self.is_idle_at(self.applied)
+            || self.snapshot_receiver.is_receiving()
+            || self.in_vote_blackout(now)
     }
 
     /// Wakes the group without restarting its idle timer.
@@ -117,7 +120,8 @@ impl<F: FileSystem> Group<F> {
             .catching_up
             .keys()
             .any(|id| self.membership().get(*id).is_some());
-        let has_snapshot_work = !self.outgoing_snapshots.is_empty() || catching_up || self.pending_snapshot.is_some();
+        let has_snapshot_work =
+            !self.outgoing_snapshots.is_empty() || catching_up || self.pending_snapshot.is_some();
         is_fully_applied && !is_reconfiguring && !has_pending_requests && !has_snapshot_work
     }
 }

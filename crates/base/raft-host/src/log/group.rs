@@ -207,7 +207,11 @@ impl<F: FileSystem> GroupLog<F> {
     pub(crate) fn start_replay_at(&mut self, applied: u64) {
         self.applied = applied;
         let last_change_index = self.record.memberships.last().map_or(0, |newest| newest.index);
-        self.hard_state.commit = self.hard_state.commit.max(applied).max(last_change_index.min(self.last_index));
+        self.hard_state.commit = self
+            .hard_state
+            .commit
+            .max(applied)
+            .max(last_change_index.min(self.last_index));
         let effective = self.record.memberships.iter().rev().find(|m| m.index <= applied);
         let record = effective.and_then(|m| m.membership.as_ref());
         self.membership = record.map(membership_from_record).unwrap_or_default();
@@ -245,7 +249,8 @@ impl<F: FileSystem> GroupLog<F> {
     ) -> Result<(), String> {
         let mut write_hard_state = !entries.is_empty();
         if let Some(hard_state) = hard_state {
-            let term_or_vote_changed = hard_state.term != self.hard_state.term || hard_state.vote != self.hard_state.vote;
+            let term_or_vote_changed =
+                hard_state.term != self.hard_state.term || hard_state.vote != self.hard_state.vote;
             batch.changes_term_or_vote |= term_or_vote_changed;
             write_hard_state |= term_or_vote_changed;
             self.hard_state = hard_state.clone();
@@ -328,7 +333,11 @@ impl<F: FileSystem> GroupLog<F> {
     }
 
     /// Records that the state machine is about to be replaced by a snapshot.
-    pub(crate) fn begin_install(&mut self, batch: &mut Batch, snapshot: SnapshotPosition) -> Result<(), String> {
+    pub(crate) fn begin_install(
+        &mut self,
+        batch: &mut Batch,
+        snapshot: SnapshotPosition,
+    ) -> Result<(), String> {
         self.record.installing = Some(snapshot);
         self.put_record(batch)
     }
@@ -340,7 +349,10 @@ impl<F: FileSystem> GroupLog<F> {
         };
         batch.records.add_command(self.group, Command::Clean);
         let membership = snapshot.membership;
-        self.membership = membership.as_ref().map(membership_from_record).unwrap_or_default();
+        self.membership = membership
+            .as_ref()
+            .map(membership_from_record)
+            .unwrap_or_default();
         self.record = GroupRecord {
             truncated_index: snapshot.index,
             truncated_term: snapshot.term,
@@ -400,7 +412,13 @@ impl<F: FileSystem> GroupLog<F> {
     }
 
     /// Adds a record to the batch, and replaces its previous contribution to the log's digest.
-    fn put(&mut self, batch: &mut Batch, digest_slot: usize, key: &[u8], value: Vec<u8>) -> Result<(), String> {
+    fn put(
+        &mut self,
+        batch: &mut Batch,
+        digest_slot: usize,
+        key: &[u8],
+        value: Vec<u8>,
+    ) -> Result<(), String> {
         if let Some(stored_digest) = self.digests.get_mut(digest_slot) {
             let new_digest = super::record_digest(self.group, key, &value);
             batch.digest ^= *stored_digest ^ new_digest;
@@ -431,7 +449,10 @@ fn entry_size(entry: &Entry) -> usize {
 
 impl<F: FileSystem> Storage for GroupLog<F> {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        Ok(RaftState::new(self.hard_state.clone(), self.membership.conf_state()))
+        Ok(RaftState::new(
+            self.hard_state.clone(),
+            self.membership.conf_state(),
+        ))
     }
 
     fn entries(

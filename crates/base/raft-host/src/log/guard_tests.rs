@@ -65,7 +65,8 @@ fn write_bypassing_digest(opened: &OpenLog, change: impl FnOnce(&mut LogBatch)) 
 
 #[track_caller]
 fn assert_damaged(outcome: Result<u64, OpenError>, expected: &str) {
-    let is_refused = matches!(&outcome, Err(OpenError::Damaged { reason: what, .. }) if what.contains(expected));
+    let is_refused =
+        matches!(&outcome, Err(OpenError::Damaged { reason: what, .. }) if what.contains(expected));
     assert!(is_refused, "{outcome:?}");
 }
 
@@ -128,7 +129,8 @@ fn bootstrap_fails_if_the_group_already_exists() {
         id: 1,
         address: String::new(),
     }];
-    let try_bootstrap = || crate::offline::bootstrap(dir.path(), &config, Arc::new(DefaultFileSystem), GROUP, &members);
+    let try_bootstrap =
+        || crate::offline::bootstrap(dir.path(), &config, Arc::new(DefaultFileSystem), GROUP, &members);
     try_bootstrap().unwrap();
     assert!(matches!(try_bootstrap(), Err(OpenError::Config(_))));
 }

@@ -52,7 +52,9 @@ impl SyncLatency {
         let median = recent
             .get(recent.len() / 2)
             .filter(|_| recent.len() >= MIN_SAMPLES);
-        let running = samples.running_since.map(|started_at| now.duration_since(started_at));
+        let running = samples
+            .running_since
+            .map(|started_at| now.duration_since(started_at));
         median
             .copied()
             .max(running.filter(|time| *time >= STALL_THRESHOLD))
@@ -76,7 +78,12 @@ mod tests {
             latency.current(now).as_millis()
         };
         assert_eq!(
-            [latency_after(&[3000]), latency_after(&[1; 20]), latency_after(&[700; 4]), latency_after(&[700])],
+            [
+                latency_after(&[3000]),
+                latency_after(&[1; 20]),
+                latency_after(&[700; 4]),
+                latency_after(&[700])
+            ],
             [0, 1, 1, 700]
         );
         assert_eq!(latency.current(now + 2 * MAX_SAMPLE_AGE), Duration::ZERO);

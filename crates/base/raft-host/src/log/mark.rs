@@ -49,7 +49,8 @@ impl<F: FileSystem> Mark<F> {
         let (value, crc) = slot.split_at_mut(8);
         value.copy_from_slice(&number.to_le_bytes());
         crc.copy_from_slice(&crc32fast::hash(&number.to_le_bytes()).to_le_bytes());
-        self.writer.seek(SeekFrom::Start(self.next_slot * SLOT_STRIDE_BYTES))?;
+        self.writer
+            .seek(SeekFrom::Start(self.next_slot * SLOT_STRIDE_BYTES))?;
         self.writer.write_all(&slot)?;
         self.next_slot = (self.next_slot + 1) % 2;
         Ok(())

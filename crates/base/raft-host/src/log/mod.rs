@@ -134,8 +134,10 @@ impl<F: FileSystem> Log<F> {
             .map_err(|panic| damaged(crate::shell::panic_text(&*panic)))?
             .map_err(|e| open_error(dir, e))?;
         let meta = engine.get(META_GROUP, KEY_META).unwrap_or_default();
-        let MetaRecord { seq, digest: stored_digest } =
-            MetaRecord::decode(meta.as_slice()).map_err(|e| damaged(format!("its own record: {e}")))?;
+        let MetaRecord {
+            seq,
+            digest: stored_digest,
+        } = MetaRecord::decode(meta.as_slice()).map_err(|e| damaged(format!("its own record: {e}")))?;
         let actual_digest = engine
             .raft_groups()
             .into_iter()
@@ -201,7 +203,8 @@ impl<F: FileSystem> Log<F> {
         }
         let mut group_log = self.open_group(group, &crate::Membership::default())?;
         let mut batch = self.new_batch();
-        group_log.clear(&mut batch)
+        group_log
+            .clear(&mut batch)
             .and_then(|()| self.commit(batch).map_err(|e| e.reason))
             .map_err(|reason| OpenError::Io {
                 dir: self.dir.clone(),

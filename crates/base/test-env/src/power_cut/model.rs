@@ -69,7 +69,8 @@ impl FileSystem {
 
     /// Returns whether `path` names a complete file, whichever changes a power cut undoes.
     pub(super) fn survives(&self, path: &Path) -> bool {
-        let is_complete = |inode: InodeId| self.inodes[inode].has_data && !self.inodes[inode].has_unsynced_data;
+        let is_complete =
+            |inode: InodeId| self.inodes[inode].has_data && !self.inodes[inode].has_unsynced_data;
         self.find(path).is_some_and(is_complete) && self.find_synced(path).is_some_and(is_complete)
     }
 

@@ -207,7 +207,8 @@ impl<'a> Replay<'a> {
     fn check_protected(&mut self) {
         for pattern in self.step.protected.clone() {
             let paths = self.files.tree(Path::new(""));
-            let is_durable_match = |path: &PathBuf| matches_any(&[pattern], path) && self.files.survives(path);
+            let is_durable_match =
+                |path: &PathBuf| matches_any(&[pattern], path) && self.files.survives(path);
             if !paths.iter().any(is_durable_match) {
                 self.report(format!("for a moment, no file `{pattern}` is durable"));
             }
@@ -252,7 +253,9 @@ impl<'a> Replay<'a> {
     }
 
     fn is_ordered(&self, path: &Path) -> bool {
-        !self.is_ignored(path) && !matches_any(&self.any_order, path) && !matches_any(&TEMPORARY_PATTERNS, path)
+        !self.is_ignored(path)
+            && !matches_any(&self.any_order, path)
+            && !matches_any(&TEMPORARY_PATTERNS, path)
     }
 }
 

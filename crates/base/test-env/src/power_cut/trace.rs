@@ -168,7 +168,12 @@ impl<'a> Line<'a> {
                 normalized.push(component);
             }
         }
-        Some(normalized.strip_prefix(self.work_dir.join(DATA_DIR)).ok()?.to_owned())
+        Some(
+            normalized
+                .strip_prefix(self.work_dir.join(DATA_DIR))
+                .ok()?
+                .to_owned(),
+        )
     }
 }
 

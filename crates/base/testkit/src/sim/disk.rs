@@ -138,7 +138,10 @@ impl Disk {
             let total = file.pending.len() as u64;
             let surviving_count = rng.below(total + 1);
             let mut changes = file.pending.drain(..);
-            for pending in changes.by_ref().take(usize::try_from(surviving_count).unwrap_or(0)) {
+            for pending in changes
+                .by_ref()
+                .take(usize::try_from(surviving_count).unwrap_or(0))
+            {
                 apply(&mut file.durable, &pending);
             }
             damage.lost_writes += total - surviving_count;
@@ -244,7 +247,9 @@ impl SimHandle {
     }
 
     fn record_change(&self, pending: PendingChange) -> io::Result<()> {
-        let Some(state) = self.lock_if_alive() else { return Ok(()) };
+        let Some(state) = self.lock_if_alive() else {
+            return Ok(());
+        };
         let mut file = lock(&self.file);
         if state.full
             && let PendingChange::Write(offset, bytes) = &pending
@@ -327,7 +332,8 @@ impl Read for SimCursor {
 
 impl Write for SimCursor {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.handle.record_change(PendingChange::Write(self.position, bytes.to_vec()))?;
+        self.handle
+            .record_change(PendingChange::Write(self.position, bytes.to_vec()))?;
         self.position += bytes.len();
         Ok(bytes.len())
     }

@@ -163,7 +163,11 @@ fn run_checked(
     }
     let is_repeated = seed.is_multiple_of(DETERMINISM_CHECK_INTERVAL);
     if is_repeated && run_once()?.trace != report.trace {
-        return Err(failure_message(&report, "two runs of this seed differ", &repro_command(seed)));
+        return Err(failure_message(
+            &report,
+            "two runs of this seed differ",
+            &repro_command(seed),
+        ));
     }
     Ok((report, is_repeated))
 }
@@ -227,7 +231,10 @@ pub fn find_violation(
 }
 
 fn failure_message(report: &Report, violation: &str, repro_command: &str) -> String {
-    format!("{violation}\noptions: {:#?}\nrepeat it: {repro_command}", report.options)
+    format!(
+        "{violation}\noptions: {:#?}\nrepeat it: {repro_command}",
+        report.options
+    )
 }
 
 /// Returns the directory for the simulated disks' placeholder files, preferring one in memory.
@@ -256,7 +263,9 @@ impl<S: Service> World<'_, S> {
             .nodes
             .values()
             .filter(|n| n.state == State::Up && self.is_member(n.id));
-        let Some(first) = running_members.next() else { return false };
+        let Some(first) = running_members.next() else {
+            return false;
+        };
         if running_members.clone().any(|n| n.applied != first.applied) {
             return false;
         }

@@ -154,7 +154,8 @@ impl<S: Service> World<'_, S> {
                     .collect();
                 for a in &node_ids {
                     blocked_links.extend(
-                        node_ids.iter()
+                        node_ids
+                            .iter()
                             .filter(|b| left.contains(a) != left.contains(b))
                             .map(|b| (*a, *b)),
                     );
@@ -225,7 +226,13 @@ impl<S: Service> World<'_, S> {
         self.start_admin_action(action, leader, &members, dead);
     }
 
-    fn start_admin_action(&mut self, action: AdminAction, leader: u64, members: &Membership, dead: Option<u64>) {
+    fn start_admin_action(
+        &mut self,
+        action: AdminAction,
+        leader: u64,
+        members: &Membership,
+        dead: Option<u64>,
+    ) {
         let voters: Vec<u64> = members.voters().collect();
         let rng = &mut self.nemesis.rng;
         match action {
@@ -282,7 +289,10 @@ impl<S: Service> World<'_, S> {
         let members = &self.nemesis.members;
         let all_time_members = &self.nemesis.all_time_members;
         let idle = self.nodes.values().find(|n| {
-            n.state == State::Up && !n.has_flipped_bit && members.get(n.id).is_none() && !all_time_members.contains(&n.id)
+            n.state == State::Up
+                && !n.has_flipped_bit
+                && members.get(n.id).is_none()
+                && !all_time_members.contains(&n.id)
         });
         let id = idle.map(|n| n.id);
         let id = id.unwrap_or_else(|| self.add_node(Vec::new()));
@@ -309,7 +319,12 @@ impl<S: Service> World<'_, S> {
         self.nemesis.members_index = status.applied;
         self.nemesis.members = status.membership;
         let members: BTreeSet<u64> = self.nemesis.members.members.iter().map(|m| m.id).collect();
-        let removed: Vec<u64> = self.nemesis.all_time_members.difference(&members).copied().collect();
+        let removed: Vec<u64> = self
+            .nemesis
+            .all_time_members
+            .difference(&members)
+            .copied()
+            .collect();
         self.nemesis.all_time_members.extend(members);
         for id in removed {
             if self.nodes.get(&id).is_some_and(|n| n.state != State::Removed) {
@@ -385,8 +400,14 @@ impl<S: Service> World<'_, S> {
         let other_ids: Vec<u64> = self.nodes.keys().copied().filter(|o| *o != victim).collect();
         match self.nemesis.rng.below(3) {
             0 => self.kill(victim, State::Removed),
-            1 => drop(self.partitions.insert(0, other_ids.iter().map(|o| (victim, *o)).collect())),
-            _ => drop(self.partitions.insert(0, other_ids.iter().map(|o| (*o, victim)).collect())),
+            1 => drop(
+                self.partitions
+                    .insert(0, other_ids.iter().map(|o| (victim, *o)).collect()),
+            ),
+            _ => drop(
+                self.partitions
+                    .insert(0, other_ids.iter().map(|o| (*o, victim)).collect()),
+            ),
         }
     }
 }

@@ -105,7 +105,12 @@ pub(crate) struct Node<S: Service> {
 }
 
 impl<S: Service> Node<S> {
-    pub(crate) fn new(id: u64, dir: PathBuf, initial_peers: Vec<Peer>, planted_bug: Option<HostBug>) -> Node<S> {
+    pub(crate) fn new(
+        id: u64,
+        dir: PathBuf,
+        initial_peers: Vec<Peer>,
+        planted_bug: Option<HostBug>,
+    ) -> Node<S> {
         Node {
             id,
             state: State::Down,
@@ -223,7 +228,8 @@ impl<S: Service> Node<S> {
             elapsed += self.disk.take_sync_time();
             early_messages.extend(output.messages.drain(..).map(|message| (message, elapsed)));
         };
-        let output = catch_panic(|| host.round(inputs, &mut send)).and_then(|r| r.map_err(|fatal| fatal.reason));
+        let output =
+            catch_panic(|| host.round(inputs, &mut send)).and_then(|r| r.map_err(|fatal| fatal.reason));
         output.map(|output| (output, elapsed + self.disk.take_sync_time()))
     }
 

@@ -63,7 +63,13 @@ impl Options {
     pub fn from_seed(seed: u64, members: u64) -> Options {
         let mut rng = SimRng::new(seed ^ 0x0071_0715);
         let is_network_reliable = rng.chance(150);
-        let rate = |rng: &mut SimRng, max: u64| if is_network_reliable { 0 } else { rng.below(max + 1) };
+        let rate = |rng: &mut SimRng, max: u64| {
+            if is_network_reliable {
+                0
+            } else {
+                rng.below(max + 1)
+            }
+        };
         Options {
             seed,
             members,

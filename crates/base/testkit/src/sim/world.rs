@@ -241,7 +241,9 @@ impl<'a, S: Service> World<'a, S> {
             Event::Admin => self.run_admin_step(),
             Event::EndPartition { number } => drop(self.partitions.remove(&number)),
             Event::EndDiskFull { node } => self.with_node(node, |n| n.disk.set_full(false)),
-            Event::EndSlowSync { node } => self.with_node(node, |n| n.disk.set_sync_delay(Default::default())),
+            Event::EndSlowSync { node } => {
+                self.with_node(node, |n| n.disk.set_sync_delay(Default::default()))
+            }
         }
     }
 
@@ -311,7 +313,8 @@ impl<'a, S: Service> World<'a, S> {
         };
         let mut early_messages = Vec::new();
         let now = self.now;
-        let time_after = |elapsed: std::time::Duration| now + 30 + u64::try_from(elapsed.as_micros()).unwrap_or(0);
+        let time_after =
+            |elapsed: std::time::Duration| now + 30 + u64::try_from(elapsed.as_micros()).unwrap_or(0);
         let outcome = node.round(now, &mut early_messages);
         // Messages that left before the sync are delivered even if the sync then failed.
         for (message, elapsed) in early_messages {
@@ -374,7 +377,8 @@ impl<'a, S: Service> World<'a, S> {
         let damage = node.disk.power_cut(&mut self.rng);
         let unsynced = node.state_disk.unsynced() as u64;
         let surviving_count = self.rng.below(unsynced + 1);
-        node.state_disk.crash(usize::try_from(surviving_count).unwrap_or(0));
+        node.state_disk
+            .crash(usize::try_from(surviving_count).unwrap_or(0));
         self.faults.add(Fault::WritesLost, damage.lost_writes);
         self.faults.add(Fault::WriteTorn, damage.torn_writes);
         self.faults.add(Fault::StateLost, unsynced - surviving_count);
@@ -471,7 +475,11 @@ impl<'a, S: Service> World<'a, S> {
 
     fn deliver(&mut self, message: Box<PeerMessage>) {
         let link = (message.from, message.to);
-        if self.partitions.values().any(|blocked_links| blocked_links.contains(&link)) {
+        if self
+            .partitions
+            .values()
+            .any(|blocked_links| blocked_links.contains(&link))
+        {
             return;
         }
         let Some(node) = self.nodes.get_mut(&message.to) else {
@@ -485,7 +493,12 @@ impl<'a, S: Service> World<'a, S> {
     }
 
     /// Queues a request in a member's inbox and registers `waiter` for its reply.
-    pub(crate) fn submit_request(&mut self, node: u64, waiter: Waiter<S::RequestContext>, input: impl FnOnce(u64) -> Input) {
+    pub(crate) fn submit_request(
+        &mut self,
+        node: u64,
+        waiter: Waiter<S::RequestContext>,
+        input: impl FnOnce(u64) -> Input,
+    ) {
         let id = self.next_request;
         self.next_request += 1;
         self.with_node(node, |n| {
@@ -582,7 +595,9 @@ impl<'a, S: Service> World<'a, S> {
             return false;
         };
         let now = self.now;
-        replies.into_iter().for_each(|reply| self.dispatch_reply(node, reply, now));
+        replies
+            .into_iter()
+            .for_each(|reply| self.dispatch_reply(node, reply, now));
         true
     }
 
@@ -661,7 +676,10 @@ impl<'a, S: Service> World<'a, S> {
 
     /// Returns whether the link from `from` to `to` is currently not blocked by a partition.
     pub fn connected(&self, from: u64, to: u64) -> bool {
-        !self.partitions.values().any(|blocked_links| blocked_links.contains(&(from, to)))
+        !self
+            .partitions
+            .values()
+            .any(|blocked_links| blocked_links.contains(&(from, to)))
     }
 
     /// Simulates a service-level message between two members that is sent at time `at`. Returns its arrival

@@ -63,7 +63,12 @@ impl Auth {
         let Some(name) = self.subject(principal)? else {
             return Ok(());
         };
-        allow(self.is_root(name) || self.permitted_ranges(name).is_some_and(|permitted| permitted.write.covers(keys)))
+        allow(
+            self.is_root(name)
+                || self
+                    .permitted_ranges(name)
+                    .is_some_and(|permitted| permitted.write.covers(keys)),
+        )
     }
 
     /// Checks that the principal has the root role, for operations that affect the whole cluster.
@@ -78,7 +83,9 @@ impl Auth {
     /// Checks that the principal is the user `name`, or an administrator.
     pub fn may_see_user(&self, principal: &Principal, name: &str) -> Result<(), OpError> {
         match principal {
-            Principal::User { name: own_name, .. } if own_name == name => self.require_authenticated(principal),
+            Principal::User { name: own_name, .. } if own_name == name => {
+                self.require_authenticated(principal)
+            }
             _ => self.may_administer(principal),
         }
     }
@@ -96,7 +103,10 @@ impl Auth {
     /// Whether the user `name` may currently read the range, regardless of the auth revision at which it
     /// authenticated.
     pub fn user_can_read(&self, name: &str, keys: &KeyRange) -> bool {
-        self.is_root(name) || self.permitted_ranges(name).is_some_and(|permitted| permitted.read.covers(keys))
+        self.is_root(name)
+            || self
+                .permitted_ranges(name)
+                .is_some_and(|permitted| permitted.read.covers(keys))
     }
 
     fn is_root(&self, name: &str) -> bool {
@@ -167,7 +177,12 @@ impl Auth {
     }
 
     /// Checks that the principal may apply `command`.
-    pub(crate) fn authorize(&self, principal: &Principal, leases: &Leases, command: &Command) -> Result<(), OpError> {
+    pub(crate) fn authorize(
+        &self,
+        principal: &Principal,
+        leases: &Leases,
+        command: &Command,
+    ) -> Result<(), OpError> {
         match command {
             Command::Put(put) => self.may_put(principal, leases, put),
             Command::Delete(delete) => self.may_delete(principal, &delete.keys, delete.prev_kv),

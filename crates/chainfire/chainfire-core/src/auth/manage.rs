@@ -10,7 +10,6 @@ use crate::{
 
 /// An auth request that goes through the log. The variants mirror etcd's requests of the same names.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(missing_docs, reason = "etcd's requests of the same names, field by field")]
 pub enum AuthCommand {
     Enable,
     Disable,
@@ -266,8 +265,9 @@ impl Auth {
         let permission = permission.ok_or(OpError::PermissionNotGiven)?;
         permission.check()?;
         let mut role = self.role(role).ok_or(OpError::RoleNotFound)?.clone();
-        let has_same_range =
-            |existing: &&mut Permission| existing.key == permission.key && existing.range_end == permission.range_end;
+        let has_same_range = |existing: &&mut Permission| {
+            existing.key == permission.key && existing.range_end == permission.range_end
+        };
         // Search all permissions. etcd checks only the first one with this key, so if the key has several, it
         // adds the new permission beside the old one, and granting a narrower access has no effect.
         match role.permissions.iter_mut().find(has_same_range) {

@@ -16,12 +16,12 @@
 //! 3. A command that was authorized at an older auth revision is refused when it is applied, so it cannot
 //!    race with a change of permissions.
 
-mod manage;
 mod authorize;
+mod manage;
 mod ranges;
 mod state;
 
-pub use manage::{AuthChange, AuthCommand};
 pub use authorize::Principal;
+pub use manage::{AuthChange, AuthCommand};
 pub use ranges::RangeSet;
 pub use state::{Access, Auth, Permission, ROOT, Role, User};

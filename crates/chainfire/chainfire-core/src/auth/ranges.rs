@@ -121,7 +121,11 @@ mod tests {
         for (permitted, requested, covered) in table {
             let permitted: Vec<KeyRange> = permitted.iter().map(|text| range(text)).collect();
             let set = RangeSet::union(&permitted);
-            assert_eq!(set.covers(&range(requested)), *covered, "{permitted:?} {requested}");
+            assert_eq!(
+                set.covers(&range(requested)),
+                *covered,
+                "{permitted:?} {requested}"
+            );
         }
     }
 }

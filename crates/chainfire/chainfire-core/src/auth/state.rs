@@ -12,7 +12,6 @@ pub const ROOT: &str = "root";
 
 /// The kind of access that a permission grants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names say it")]
 pub enum Access {
     Read,
     Write,

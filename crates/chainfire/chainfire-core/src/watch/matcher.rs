@@ -124,13 +124,20 @@ impl<W: Copy + Ord + std::hash::Hash> Matcher<W> {
             };
             for event in change.events.iter() {
                 let key = &event.kv.key;
-                self.single_keys.get(key).copied().into_iter().for_each(&mut touch);
+                self.single_keys
+                    .get(key)
+                    .copied()
+                    .into_iter()
+                    .for_each(&mut touch);
                 self.ranges.for_each_containing(key, &mut touch);
             }
         }
         for (group, mark) in touched {
             let members = self.groups.get(group).map(|group| &group.members);
-            members.into_iter().flatten().for_each(|watcher| on_match(*watcher, mark));
+            members
+                .into_iter()
+                .flatten()
+                .for_each(|watcher| on_match(*watcher, mark));
         }
     }
 }
@@ -377,8 +384,9 @@ mod tests {
         }
         let depth = |matcher: &Matcher<u32>| {
             fn subtree_depth(link: &Link) -> usize {
-                link.as_ref()
-                    .map_or(0, |node| 1 + subtree_depth(&node.left).max(subtree_depth(&node.right)))
+                link.as_ref().map_or(0, |node| {
+                    1 + subtree_depth(&node.left).max(subtree_depth(&node.right))
+                })
             }
             subtree_depth(&matcher.ranges.root)
         };

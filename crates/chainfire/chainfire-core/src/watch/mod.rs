@@ -18,7 +18,8 @@ mod stream;
 pub use matcher::Matcher;
 pub use ring::{Change, EventRing};
 pub use stream::{
-    CreateWatcher, WatcherRegistration, Limits, Mark, NO_WATCHER, Page, PullOutcome, Response, ResponseKind, ChangeSource, Stream, WatchEvent,
+    ChangeSource, CreateWatcher, Limits, Mark, NO_WATCHER, Page, PullOutcome, Response, ResponseKind, Stream,
+    WatchEvent, WatcherRegistration,
 };
 
 use crate::{

@@ -279,7 +279,12 @@ impl Stream {
     ///
     /// `store_revision` is the store's revision. `permitted` is the result of the caller's checks of permissions and of
     /// the member's watcher limit.
-    pub fn create(&mut self, request: CreateWatcher, store_revision: i64, permitted: Result<(), OpError>) -> Option<WatcherRegistration> {
+    pub fn create(
+        &mut self,
+        request: CreateWatcher,
+        store_revision: i64,
+        permitted: Result<(), OpError>,
+    ) -> Option<WatcherRegistration> {
         if let Some(reason) = self.refusal_reason(&request, permitted) {
             self.queue_response(NO_WATCHER, store_revision, ResponseKind::Refused { reason });
             return None;
@@ -318,7 +323,11 @@ impl Stream {
         Some(WatcherRegistration { watch_id: id, keys })
     }
 
-    fn refusal_reason(&self, request: &CreateWatcher, permitted: Result<(), OpError>) -> Option<&'static str> {
+    fn refusal_reason(
+        &self,
+        request: &CreateWatcher,
+        permitted: Result<(), OpError>,
+    ) -> Option<&'static str> {
         if request.start_revision < 0 {
             return Some(OpError::Compacted.text());
         }
@@ -345,7 +354,11 @@ impl Stream {
     /// Confirms that the hub has registered the watcher and will mark the events after `matched`. The stream
     /// reads the revisions up to `matched` without a mark.
     pub fn confirm_registration(&mut self, id: i64, matched: i64) {
-        let Some(watcher) = self.watchers.get_mut(&id).filter(|watcher| !watcher.is_registered) else {
+        let Some(watcher) = self
+            .watchers
+            .get_mut(&id)
+            .filter(|watcher| !watcher.is_registered)
+        else {
             return;
         };
         watcher.is_registered = true;
@@ -437,7 +450,8 @@ impl Stream {
 
     /// Returns the revision that a pending progress request needs, if it has not been published yet.
     pub fn awaited_revision(&self) -> Option<i64> {
-        self.progress_requested_at.filter(|requested| *requested > self.published)
+        self.progress_requested_at
+            .filter(|requested| *requested > self.published)
     }
 
     /// Returns the number of queued creation and cancellation responses. The caller should stop reading
@@ -521,12 +535,21 @@ impl Stream {
     /// Returns `None` if it has nothing to read.
     fn pending_range(&self, id: i64) -> Option<(i64, i64, bool)> {
         let watcher = self.watchers.get(&id)?;
-        (watcher.is_registered && watcher.is_behind()).then_some((watcher.next, watcher.until, watcher.is_at_start))
+        (watcher.is_registered && watcher.is_behind()).then_some((
+            watcher.next,
+            watcher.until,
+            watcher.is_at_start,
+        ))
     }
 
     /// Builds a response from as much of `page` as fits, and advances the watcher. A watcher that is still
     /// behind is queued again.
-    fn deliver_page<S: ChangeSource>(&mut self, id: i64, page: &Page, source: &S) -> Result<Option<Response>, S::Error> {
+    fn deliver_page<S: ChangeSource>(
+        &mut self,
+        id: i64,
+        page: &Page,
+        source: &S,
+    ) -> Result<Option<Response>, S::Error> {
         let limit = self.limits.page_bytes;
         let Some(watcher) = self.watchers.get_mut(&id) else {
             return Ok(None);
@@ -606,7 +629,11 @@ impl Stream {
         }
         let first_missing = self.behind.first().map(|(next, _)| *next);
         let delivered = first_missing.map_or(self.published, |next| self.published.min(next - 1));
-        while self.pending_starts.first().is_some_and(|(start, _)| *start <= delivered) {
+        while self
+            .pending_starts
+            .first()
+            .is_some_and(|(start, _)| *start <= delivered)
+        {
             self.pending_starts.pop_first();
         }
         (delivered >= self.max_sent_revision && self.pending_starts.is_empty()).then_some(delivered)
@@ -635,7 +662,13 @@ impl Stream {
         });
     }
 
-    fn queue_cancellation(&mut self, id: i64, store_revision: i64, reason: &'static str, compact_revision: i64) {
+    fn queue_cancellation(
+        &mut self,
+        id: i64,
+        store_revision: i64,
+        reason: &'static str,
+        compact_revision: i64,
+    ) {
         let kind = ResponseKind::Canceled {
             reason,
             compact_revision,
@@ -658,7 +691,12 @@ struct EventBatch {
 ///
 /// A revision is not split unless the watcher has enabled fragments. In that case an oversized revision is
 /// sent in several responses, which contain no other revision.
-fn take_batch<S: ChangeSource>(watcher: &Watcher, page: &Page, limit: usize, source: &S) -> Result<EventBatch, S::Error> {
+fn take_batch<S: ChangeSource>(
+    watcher: &Watcher,
+    page: &Page,
+    limit: usize,
+    source: &S,
+) -> Result<EventBatch, S::Error> {
     let mut batch = EventBatch {
         events: Vec::new(),
         fragment: false,
@@ -677,10 +715,7 @@ fn take_batch<S: ChangeSource>(watcher: &Watcher, page: &Page, limit: usize, sou
             0
         };
         let earlier_events = batch.events.len();
-        let matching = change
-            .events
-            .iter()
-            .filter(|event| watcher.filter.matches(event));
+        let matching = change.events.iter().filter(|event| watcher.filter.matches(event));
         for (index, event) in matching.enumerate().skip(already_sent) {
             let is_creation = event.kind == EventKind::Put && event.kv.version == 1;
             let prev = if watcher.prev_kv && !is_creation {

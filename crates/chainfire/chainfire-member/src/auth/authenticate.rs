@@ -39,7 +39,10 @@ impl Node {
 
     /// Returns the principal, the user's `since` revision (token callers only), and the auth state that both
     /// were resolved against.
-    async fn resolve_principal(&self, credential: &Credential) -> Result<(Principal, Option<u64>, Arc<Auth>), OpError> {
+    async fn resolve_principal(
+        &self,
+        credential: &Credential,
+    ) -> Result<(Principal, Option<u64>, Arc<Auth>), OpError> {
         let state = &self.shared.auth;
         let Some(token) = &credential.token else {
             let auth = state.current();
@@ -70,7 +73,9 @@ impl Node {
             TokenProvider::Simple => {
                 let owner = state.tokens.lookup_and_refresh(token, Instant::now());
                 let (owner, owner_since) = owner.ok_or(OpError::InvalidAuthToken)?;
-                let user = auth.user(&owner).filter(|user| user.credential_revision == owner_since);
+                let user = auth
+                    .user(&owner)
+                    .filter(|user| user.credential_revision == owner_since);
                 let user = user.ok_or(OpError::InvalidAuthToken)?;
                 (user.name.clone(), auth.revision())
             }

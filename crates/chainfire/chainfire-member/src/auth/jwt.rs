@@ -127,10 +127,12 @@ fn read_key_file(path: &str) -> Result<Option<Vec<u8>>, JwtConfigError> {
     if path.is_empty() {
         return Ok(None);
     }
-    std::fs::read(path).map(Some).map_err(|error| JwtConfigError::File {
-        path: path.into(),
-        why: error.to_string(),
-    })
+    std::fs::read(path)
+        .map(Some)
+        .map_err(|error| JwtConfigError::File {
+            path: path.into(),
+            why: error.to_string(),
+        })
 }
 
 fn parse_keys(
@@ -238,7 +240,10 @@ mod tests {
             key_error(Algorithm::HS256, None, None),
             JwtConfigError::Missing("priv-key")
         );
-        assert_eq!(key_error(Algorithm::RS256, None, None), JwtConfigError::Missing("pub-key"));
+        assert_eq!(
+            key_error(Algorithm::RS256, None, None),
+            JwtConfigError::Missing("pub-key")
+        );
         assert_eq!(
             key_error(Algorithm::ES256, Some(b"rubbish"), None),
             JwtConfigError::Key { which: "pub-key" }
@@ -276,7 +281,11 @@ mod tests {
             ("1d", None),
         ];
         for (text, millis) in table {
-            assert_eq!(parse_go_duration(text), millis.map(Duration::from_millis), "{text}");
+            assert_eq!(
+                parse_go_duration(text),
+                millis.map(Duration::from_millis),
+                "{text}"
+            );
         }
     }
 }

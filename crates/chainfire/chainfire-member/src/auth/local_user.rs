@@ -7,7 +7,7 @@
 
 use chainfire_core::{Lease, Op, OpError, Txn};
 
-use crate::auth::{Credential, AccessClass, table::HEARTH_PREFIXES};
+use crate::auth::{AccessClass, Credential, table::HEARTH_PREFIXES};
 use crate::node::Node;
 
 /// The lowest 16 bits of every lease id that the server generates for a local user. Ids generated for other
@@ -64,7 +64,8 @@ impl AccessClass {
 
     /// Whether this lease is visible to the caller in the list of leases.
     pub(crate) fn can_list_lease(&self, id: i64, lease: &Lease) -> bool {
-        *self != AccessClass::LocalUser || (!holds_hearth_keys(lease) && (has_tag(id) || !lease.keys.is_empty()))
+        *self != AccessClass::LocalUser
+            || (!holds_hearth_keys(lease) && (has_tag(id) || !lease.keys.is_empty()))
     }
 }
 
@@ -89,7 +90,10 @@ impl Node {
 
     /// [`Node::check_space`] before a write of `bytes`, with a lower limit for callers outside the reserve.
     pub(crate) async fn check_space_for(&self, credential: &Credential, bytes: usize) -> Result<(), OpError> {
-        let is_service = matches!(credential.access, AccessClass::Service { .. } | AccessClass::Node { .. });
+        let is_service = matches!(
+            credential.access,
+            AccessClass::Service { .. } | AccessClass::Node { .. }
+        );
         let quota = self.config.quota_bytes;
         let bytes_after = self.shared.live_bytes() + bytes as u64;
         if is_service && bytes_after > quota / 2 {
@@ -137,7 +141,10 @@ mod tests {
             let key = format!("{prefix}leader");
             let mixed = lease(&["/a", key.as_str(), "/z"]);
             assert!(holds_hearth_keys(&mixed), "{prefix}");
-            assert!(!AccessClass::LocalUser.can_list_lease(LOCAL_USER_TAG, &mixed), "{prefix}");
+            assert!(
+                !AccessClass::LocalUser.can_list_lease(LOCAL_USER_TAG, &mixed),
+                "{prefix}"
+            );
             assert!(AccessClass::Tool.can_list_lease(1, &mixed), "{prefix}");
         }
         assert!(!holds_hearth_keys(&lease(&["/a", "/aegis0", "/z"])));
@@ -181,7 +188,10 @@ mod tests {
             common_name: None,
             is_outside_reserve,
         };
-        for limited in [caller(AccessClass::LocalUser, false), caller(AccessClass::Unlimited, true)] {
+        for limited in [
+            caller(AccessClass::LocalUser, false),
+            caller(AccessClass::Unlimited, true),
+        ] {
             assert!(!intrudes_on_reserve(&limited, 800, 1000), "{limited:?}");
             assert!(intrudes_on_reserve(&limited, 801, 1000), "{limited:?}");
         }

@@ -39,7 +39,7 @@ use http::Extensions;
 use tonic::{Request, metadata::MetadataMap};
 
 pub use password::Hasher;
-pub(crate) use password::{VALID_COSTS, DEFAULT_COST};
+pub(crate) use password::{DEFAULT_COST, VALID_COSTS};
 pub(crate) use state::AuthState;
 pub(crate) use table::AccessClass;
 pub use tokens::TokenConfigError;
@@ -216,7 +216,10 @@ impl Caller {
             return Err(OpError::UserEmpty);
         }
         let user = auth.user(name).ok_or(OpError::PermissionDenied)?;
-        if self.user_since.is_some_and(|since| since != user.credential_revision) {
+        if self
+            .user_since
+            .is_some_and(|since| since != user.credential_revision)
+        {
             return Err(OpError::InvalidAuthToken);
         }
         if auth.user_can_read(name, keys) {

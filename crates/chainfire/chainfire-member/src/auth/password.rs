@@ -98,7 +98,8 @@ impl Hasher {
         let decoy = self.decoy.clone();
         self.run_with_permit(move || {
             let valid_hash = hash.filter(|hash| hash.parse::<bcrypt::HashParts>().is_ok());
-            let is_match = bcrypt::verify(&password, valid_hash.as_deref().unwrap_or(&decoy)).unwrap_or(false);
+            let is_match =
+                bcrypt::verify(&password, valid_hash.as_deref().unwrap_or(&decoy)).unwrap_or(false);
             is_match && valid_hash.is_some() && password.len() <= MAX_PASSWORD_BYTES
         })
         .await

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use chainfire_client::wire::{authpb, etcdserverpb as pb};
 use chainfire_core::{
     OpError,
-    auth::{Access, Auth, AuthChange, AuthCommand, Principal, Permission, Role, User},
+    auth::{Access, Auth, AuthChange, AuthCommand, Permission, Principal, Role, User},
 };
 use prost::Message;
 

@@ -49,7 +49,11 @@ impl AuthState {
         for change in changes {
             match change {
                 AuthChange::Disabled => self.tokens.clear(),
-                AuthChange::Token { user, credential_revision: since, token } => {
+                AuthChange::Token {
+                    user,
+                    credential_revision: since,
+                    token,
+                } => {
                     // The index tells a lagging member which entry to wait for before it looks up the token.
                     let token = format!("{token}.{index}");
                     self.tokens

@@ -116,9 +116,13 @@ impl AccessClass {
     /// Checks that every key in the range may be read.
     pub fn check_read(&self, keys: &KeyRange) -> Result<(), OpError> {
         allow_if(match self {
-            AccessClass::Unlimited | AccessClass::Standalone | AccessClass::Tool | AccessClass::Anonymous => true,
+            AccessClass::Unlimited | AccessClass::Standalone | AccessClass::Tool | AccessClass::Anonymous => {
+                true
+            }
             AccessClass::LocalUser => return check_outside_hearth_prefixes(keys),
-            AccessClass::Service { read_write, read, .. } => within_any_prefix(read_write, keys) || within_any_prefix(read, keys),
+            AccessClass::Service { read_write, read, .. } => {
+                within_any_prefix(read_write, keys) || within_any_prefix(read, keys)
+            }
             AccessClass::Node { keys: node_keys } => node_keys.iter().any(|key| is_exactly_key(key, keys)),
             AccessClass::Denied => false,
         })
@@ -278,8 +282,16 @@ mod tests {
             let actual: Vec<String> = callers
                 .iter()
                 .map(|caller| {
-                    let read = if caller.check_read(&keys).is_ok() { 'r' } else { '-' };
-                    let write = if caller.check_write(&keys).is_ok() { 'w' } else { '-' };
+                    let read = if caller.check_read(&keys).is_ok() {
+                        'r'
+                    } else {
+                        '-'
+                    };
+                    let write = if caller.check_write(&keys).is_ok() {
+                        'w'
+                    } else {
+                        '-'
+                    };
                     format!("{read}{write}")
                 })
                 .collect();
@@ -317,8 +329,16 @@ mod tests {
             ("/aegis0../flaredb/", Ok(())),
             ("/plasmavmc0..*", Ok(())),
         ] {
-            assert_eq!(AccessClass::LocalUser.check_read(&keys(range)), expected, "{range}");
-            assert_eq!(AccessClass::LocalUser.check_write(&keys(range)), expected, "{range}");
+            assert_eq!(
+                AccessClass::LocalUser.check_read(&keys(range)),
+                expected,
+                "{range}"
+            );
+            assert_eq!(
+                AccessClass::LocalUser.check_write(&keys(range)),
+                expected,
+                "{range}"
+            );
         }
     }
 
@@ -338,9 +358,16 @@ mod tests {
         assert!(kindling.check_write(&keys("/kindling/v1/machines/n1")).is_ok());
         assert!(kindling.check_read(&keys("/plasmavmc/v1/vms/p/v")).is_err());
         for other in ["service/aegis", "node/n1", "service/unknown"] {
-            assert!(AccessClass::from_identity(other).check_change_members().is_err(), "{other}");
+            assert!(
+                AccessClass::from_identity(other).check_change_members().is_err(),
+                "{other}"
+            );
         }
-        assert!(AccessClass::from_identity("operator/root").check_change_members().is_ok());
+        assert!(
+            AccessClass::from_identity("operator/root")
+                .check_change_members()
+                .is_ok()
+        );
     }
 
     #[test]

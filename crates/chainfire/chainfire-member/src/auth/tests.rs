@@ -169,8 +169,14 @@ fn authorization_matrix() {
                 key("/aegis/x"),
                 key("/flashdns/x"),
             ];
-            let read: String = reads.iter().map(|keys| result_char(caller.check_read(keys))).collect();
-            let write: String = writes.iter().map(|keys| result_char(authorize_write(&caller, keys))).collect();
+            let read: String = reads
+                .iter()
+                .map(|keys| result_char(caller.check_read(keys)))
+                .collect();
+            let write: String = writes
+                .iter()
+                .map(|keys| result_char(authorize_write(&caller, keys)))
+                .collect();
             let rest: String = [
                 caller.check_authenticated(),
                 caller.check_admin(),
@@ -198,7 +204,10 @@ fn watcher_is_rejected_when_it_loses_permission() {
     let allowed_range = range("a", "c");
     let denied_range = range("a", "d");
     assert_eq!(watcher.recheck_read(&allowed_range), Ok(()));
-    assert_eq!(watcher.recheck_read(&denied_range), Err(OpError::PermissionDenied));
+    assert_eq!(
+        watcher.recheck_read(&denied_range),
+        Err(OpError::PermissionDenied)
+    );
     let mut store = Store::new(MemoryStore::default());
     store.restore_auth(state.current().as_ref().clone());
     let mut change = |command| {
@@ -213,7 +222,10 @@ fn watcher_is_rejected_when_it_loses_permission() {
         name: "alice".into(),
         password: Bytes::new(),
     });
-    assert_eq!(watcher.recheck_read(&allowed_range), Err(OpError::InvalidAuthToken));
+    assert_eq!(
+        watcher.recheck_read(&allowed_range),
+        Err(OpError::InvalidAuthToken)
+    );
     watcher.user_since = None;
     assert_eq!(
         watcher.recheck_read(&allowed_range),
@@ -224,7 +236,10 @@ fn watcher_is_rejected_when_it_loses_permission() {
         user: "alice".into(),
         role: "r".into(),
     });
-    assert_eq!(watcher.recheck_read(&allowed_range), Err(OpError::PermissionDenied));
+    assert_eq!(
+        watcher.recheck_read(&allowed_range),
+        Err(OpError::PermissionDenied)
+    );
     change(AuthCommand::Disable);
     assert_eq!(watcher.recheck_read(&denied_range), Ok(()));
 }
@@ -274,7 +289,9 @@ fn transactions_and_member_changes_check_both_access_class_and_user() {
     let state = auth_state(true);
     let leases = chainfire_core::Leases::default();
     let read = Txn {
-        success: vec![chainfire_core::Op::Range(chainfire_core::Range::for_keys(key("z")))],
+        success: vec![chainfire_core::Op::Range(chainfire_core::Range::for_keys(key(
+            "z",
+        )))],
         ..Txn::default()
     };
     let service = AccessClass::from_identity("service/flashdns");

@@ -47,9 +47,9 @@ impl TokenConfig {
         let kind = parts.next().unwrap_or_default();
         let mut options: Vec<(String, String)> = Vec::new();
         for part in parts {
-            let pair = part
-                .split_once('=')
-                .filter(|(name, value)| !value.contains('=') && options.iter().all(|(seen_name, _)| seen_name != name));
+            let pair = part.split_once('=').filter(|(name, value)| {
+                !value.contains('=') && options.iter().all(|(seen_name, _)| seen_name != name)
+            });
             let (name, value) = pair.ok_or_else(|| TokenConfigError::Option(part.to_owned()))?;
             options.push((name.to_owned(), value.to_owned()));
         }
@@ -137,7 +137,9 @@ impl Tokens {
     /// Stores a token, evicting expired ones and, if the table is full, the one closest to expiry.
     pub(crate) fn insert(&self, token: String, user: String, since: u64, now: Instant) {
         let mut table = self.lock();
-        let sweep_due = table.last_sweep.is_none_or(|last_sweep| now.duration_since(last_sweep) > SWEEP_INTERVAL);
+        let sweep_due = table
+            .last_sweep
+            .is_none_or(|last_sweep| now.duration_since(last_sweep) > SWEEP_INTERVAL);
         if sweep_due || table.tokens.len() >= MAX_TOKENS {
             table.tokens.retain(|_, token| token.expires_at > now);
             table.last_sweep = Some(now);
@@ -149,14 +151,24 @@ impl Tokens {
             }
         }
         let expires_at = now + table.ttl;
-        table.tokens.insert(token, Token { user, since, expires_at });
+        table.tokens.insert(
+            token,
+            Token {
+                user,
+                since,
+                expires_at,
+            },
+        );
     }
 
     /// Returns the user and `since` revision of an unexpired token, and restarts its TTL.
     pub fn lookup_and_refresh(&self, token: &str, now: Instant) -> Option<(String, u64)> {
         let mut table = self.lock();
         let ttl = table.ttl;
-        let entry = table.tokens.get_mut(token).filter(|token| token.expires_at > now)?;
+        let entry = table
+            .tokens
+            .get_mut(token)
+            .filter(|token| token.expires_at > now)?;
         entry.expires_at = now + ttl;
         Some((entry.user.clone(), entry.since))
     }
@@ -217,11 +229,23 @@ mod tests {
                 start + Duration::from_micros(n),
             );
         }
-        assert!(tokens.lookup_and_refresh("t.0", start + Duration::from_secs(1)).is_some());
+        assert!(
+            tokens
+                .lookup_and_refresh("t.0", start + Duration::from_secs(1))
+                .is_some()
+        );
         tokens.insert("new".into(), "bob".into(), 1, start + Duration::from_secs(1));
         assert_eq!(tokens.lock().tokens.len(), MAX_TOKENS);
-        assert!(tokens.lookup_and_refresh("t.0", start + Duration::from_secs(2)).is_some());
-        assert!(tokens.lookup_and_refresh("t.1", start + Duration::from_secs(2)).is_none());
+        assert!(
+            tokens
+                .lookup_and_refresh("t.0", start + Duration::from_secs(2))
+                .is_some()
+        );
+        assert!(
+            tokens
+                .lookup_and_refresh("t.1", start + Duration::from_secs(2))
+                .is_none()
+        );
     }
 
     #[test]

@@ -65,7 +65,8 @@ fn strip_base64_line_breaks(descriptor: &MessageDescriptor, message: &mut Value)
 pub(super) fn to_json(descriptor: &MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
     let encode_error =
         |error: &dyn std::fmt::Display| Status::internal(format!("cannot encode the response: {error}"));
-    let message = DynamicMessage::decode(descriptor.clone(), message).map_err(|error| encode_error(&error))?;
+    let message =
+        DynamicMessage::decode(descriptor.clone(), message).map_err(|error| encode_error(&error))?;
     let options = SerializeOptions::new()
         .use_proto_field_name(true)
         .stringify_64_bit_integers(true)

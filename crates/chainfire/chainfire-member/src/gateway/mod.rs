@@ -108,7 +108,12 @@ async fn handle_request(State(gateway): State<Arc<Gateway>>, request: Request) -
         StatusCode::OK.into_response()
     } else {
         let error_reply = error_reply(&Status::unimplemented("Method Not Allowed"));
-        (StatusCode::METHOD_NOT_ALLOWED, [(header::ALLOW, "POST")], error_reply).into_response()
+        (
+            StatusCode::METHOD_NOT_ALLOWED,
+            [(header::ALLOW, "POST")],
+            error_reply,
+        )
+            .into_response()
     };
     response.headers_mut().extend(cors);
     response
@@ -221,9 +226,11 @@ impl Call<'_> {
             .spawn("gateway answers", Kind::Background, async move {
                 let mut next = Ok(first);
                 loop {
-                    let (line, is_last) = match next
-                        .and_then(|message| message.map(|message| json::to_json(&descriptor, message)).transpose())
-                    {
+                    let (line, is_last) = match next.and_then(|message| {
+                        message
+                            .map(|message| json::to_json(&descriptor, message))
+                            .transpose()
+                    }) {
                         Ok(Some(text)) => (result_line(&text), false),
                         Ok(None) => return Ok(()),
                         Err(status) => (error_line(&status), true),
@@ -321,7 +328,10 @@ fn end_of_stream(status: Status) -> Result<Option<Bytes>, Status> {
 fn grpc_headers(http_headers: &HeaderMap) -> HeaderMap {
     let mut headers = HeaderMap::new();
     for (name, value) in http_headers {
-        let metadata_name = name.as_str().strip_prefix(METADATA_HEADER_PREFIX).map(HeaderName::try_from);
+        let metadata_name = name
+            .as_str()
+            .strip_prefix(METADATA_HEADER_PREFIX)
+            .map(HeaderName::try_from);
         if let Some(Ok(name)) = metadata_name {
             headers.append(name, value.clone());
         }

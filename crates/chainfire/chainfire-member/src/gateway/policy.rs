@@ -67,9 +67,16 @@ impl Policy {
         Ok(HeaderMap::from_iter([
             (
                 header::ACCESS_CONTROL_ALLOW_ORIGIN,
-                if allows_any_origin { static_value(Policy::ANY) } else { origin.clone() },
+                if allows_any_origin {
+                    static_value(Policy::ANY)
+                } else {
+                    origin.clone()
+                },
             ),
-            (header::ACCESS_CONTROL_ALLOW_METHODS, static_value("POST, GET, OPTIONS")),
+            (
+                header::ACCESS_CONTROL_ALLOW_METHODS,
+                static_value("POST, GET, OPTIONS"),
+            ),
             (
                 header::ACCESS_CONTROL_ALLOW_HEADERS,
                 static_value("accept, content-type, authorization"),

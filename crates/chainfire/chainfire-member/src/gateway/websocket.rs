@@ -29,7 +29,9 @@ pub(super) fn is_requested(request: &Parts) -> bool {
 
 pub(super) async fn accept(gateway: Arc<Gateway>, method: MethodDescriptor, mut request: Parts) -> Response {
     let upgrade = match WebSocketUpgrade::from_request_parts(&mut request, &()).await {
-        Ok(upgrade) => upgrade.protocols([BEARER]).max_message_size(gateway.max_json_bytes),
+        Ok(upgrade) => upgrade
+            .protocols([BEARER])
+            .max_message_size(gateway.max_json_bytes),
         Err(rejection) => return rejection.into_response(),
     };
     let offered = request.headers.get(header::SEC_WEBSOCKET_PROTOCOL);
@@ -63,7 +65,10 @@ async fn relay(socket: WebSocket, gateway: Arc<Gateway>, method: MethodDescripto
             method: &method,
         };
         let request = Request::from_parts(request, Body::from_stream(ReceiverStream::new(queue)));
-        let response = call.run(request).await.unwrap_or_else(|status| error_reply(&status));
+        let response = call
+            .run(request)
+            .await
+            .unwrap_or_else(|status| error_reply(&status));
         let mut lines = response.into_body().into_data_stream();
         while let Some(Ok(line)) = lines.next().await {
             let text = String::from_utf8_lossy(line.trim_ascii_end()).into_owned();

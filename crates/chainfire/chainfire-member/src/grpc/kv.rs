@@ -4,7 +4,7 @@
 use std::pin::Pin;
 
 use chainfire_client::wire::etcdserverpb::{self as pb, kv_server::Kv};
-use chainfire_core::{StoreFailure, KeyRange, Op, OpError, Txn, check};
+use chainfire_core::{KeyRange, Op, OpError, StoreFailure, Txn, check};
 use prost::Message;
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
@@ -262,7 +262,10 @@ impl Kv for KvService {
             return Err(unexpected_reply());
         };
         if physical {
-            self.node.wait_until_reclaimed(compact_revision).await.map_err(status)?;
+            self.node
+                .wait_until_reclaimed(compact_revision)
+                .await
+                .map_err(status)?;
         }
         Ok(Response::new(pb::CompactionResponse {
             header: self.node.header_at(revision),

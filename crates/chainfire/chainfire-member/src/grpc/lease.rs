@@ -146,7 +146,9 @@ impl Lease for LeaseService {
             .map_err(status)?;
         // Revoking a lease deletes its keys, so the caller needs write permission on all of them.
         for key in self.keys_of(message.id).unwrap_or_default() {
-            caller.check_propose_write(&KeyRange::single(key)).map_err(status)?;
+            caller
+                .check_propose_write(&KeyRange::single(key))
+                .map_err(status)?;
         }
         let command = LogBody::Revoke(message);
         let reply = self.node.propose_for(&caller, command).await.map_err(status)?;
@@ -229,7 +231,9 @@ impl Lease for LeaseService {
                 let caller = self.node.caller(&credential).await.map_err(status)?;
                 let keys = self.keys_of(message.id).unwrap_or_default();
                 for key in &keys {
-                    caller.check_read(&KeyRange::single(key.clone())).map_err(status)?;
+                    caller
+                        .check_read(&KeyRange::single(key.clone()))
+                        .map_err(status)?;
                 }
                 if caller.is_auth_unchanged() {
                     break keys;

@@ -53,7 +53,11 @@ pub(crate) fn check(message: pb::RangeRequest) -> Result<Range, Status> {
 
 /// Spawns the task that streams the range. It runs until the client has received everything or disconnects,
 /// even during shutdown.
-pub(crate) fn start(node: &Node, caller: Caller, range: Range) -> impl Stream<Item = ChunkResult> + Send + use<> {
+pub(crate) fn start(
+    node: &Node,
+    caller: Caller,
+    range: Range,
+) -> impl Stream<Item = ChunkResult> + Send + use<> {
     let (sender, stream) = mpsc::channel(CHUNK_QUEUE_CAPACITY);
     let node = node.clone();
     let tasks = node.tasks.clone();
@@ -157,7 +161,9 @@ impl RangeCursor<'_> {
 
     /// Reads the next pairs on a blocking thread. Also returns whether more follow.
     async fn page(&mut self) -> Result<(Vec<KeyValue>, bool), Status> {
-        let limit = usize::try_from(self.remaining_limit).unwrap_or(usize::MAX).min(MAX_CHUNK_PAIRS);
+        let limit = usize::try_from(self.remaining_limit)
+            .unwrap_or(usize::MAX)
+            .min(MAX_CHUNK_PAIRS);
         let page = self
             .node
             .shared

@@ -139,7 +139,9 @@ impl SharedState {
             return LeaseAction::Wait(MAX_WAIT);
         };
         let key_count = |id| store.leases().get(id).map_or(0, |lease| lease.keys.len());
-        let ids = leading.timers.expire(now_ms, MAX_LEASES_PER_EXPIRY, MAX_KEYS_PER_EXPIRY, key_count);
+        let ids = leading
+            .timers
+            .expire(now_ms, MAX_LEASES_PER_EXPIRY, MAX_KEYS_PER_EXPIRY, key_count);
         if !ids.is_empty() {
             return LeaseAction::Expire(ExpireLeases {
                 grant_indexes: grant_indexes(store.leases(), &ids),
@@ -383,14 +385,20 @@ mod tests {
         // The leader fails at 35 s, and its successor takes over at 40 s.
         fixture.set_time(40);
         fixture.shared.begin_leading(2);
-        assert_eq!((fixture.remaining_ttl(2, 7), fixture.remaining_ttl(2, 8)), (30, 60));
+        assert_eq!(
+            (fixture.remaining_ttl(2, 7), fixture.remaining_ttl(2, 8)),
+            (30, 60)
+        );
         fixture.set_time(55);
         assert_eq!(fixture.checkpoint(2), [(7, 15)]);
         // The member restarts and immediately leads again.
         fixture.machine.persist().unwrap();
         (fixture.machine, fixture.shared) = open(&fixture.disk, &fixture.clock);
         fixture.shared.begin_leading(3);
-        assert_eq!((fixture.remaining_ttl(3, 7), fixture.remaining_ttl(3, 8)), (15, 60));
+        assert_eq!(
+            (fixture.remaining_ttl(3, 7), fixture.remaining_ttl(3, 8)),
+            (15, 60)
+        );
         fixture.set_time(69);
         assert!(fixture.expired().is_empty());
         fixture.set_time(70);

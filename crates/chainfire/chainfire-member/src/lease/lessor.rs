@@ -17,7 +17,8 @@ use tokio::{
 
 use crate::lease::queue::{RenewalRequest, Renewals};
 use crate::{
-    lease::leader::LeaseAction, node::Node, peer::wire::LeaseRemainingRequest, state::members::MEMBER_ENTRIES_LEVEL,
+    lease::leader::LeaseAction, node::Node, peer::wire::LeaseRemainingRequest,
+    state::members::MEMBER_ENTRIES_LEVEL,
 };
 
 /// Longest pause between two expiry entries. The pause lets other writes through.
@@ -101,7 +102,9 @@ impl Lessor {
                 started.elapsed().min(MAX_EXPIRE_PAUSE)
             }
             // A member that runs an earlier release cannot apply checkpoint entries and would stop.
-            LeaseAction::Checkpoint(_) if shared.members().level() < MEMBER_ENTRIES_LEVEL => PROPOSAL_RETRY_DELAY,
+            LeaseAction::Checkpoint(_) if shared.members().level() < MEMBER_ENTRIES_LEVEL => {
+                PROPOSAL_RETRY_DELAY
+            }
             LeaseAction::Checkpoint(checkpoint) => {
                 if let Err(error) = self.node.propose(checkpoint.clone().into()).await {
                     tracing::warn!(%error, leases = checkpoint.ids.len(), "cannot checkpoint the remaining TTL of leases");

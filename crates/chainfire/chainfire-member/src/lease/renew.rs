@@ -11,7 +11,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout},
 };
 
-use crate::lease::lessor::{ATTEMPT_TIMEOUT, Lessor, LEADER_RETRY_TIMEOUT, ATTEMPT_INTERVAL};
+use crate::lease::lessor::{ATTEMPT_INTERVAL, ATTEMPT_TIMEOUT, LEADER_RETRY_TIMEOUT, Lessor};
 use crate::lease::queue::{PendingRenewal, RenewalRequest, Renewals};
 use crate::peer::wire::RenewLeasesRequest;
 
@@ -84,9 +84,11 @@ impl Lessor {
                 None => Err(OpError::NoLeader),
                 // A partitioned leader is slow to notice, so its barrier can block for longer than a caller
                 // should wait.
-                Some(leader) if leader == self.node.id => timeout(LEADER_RETRY_TIMEOUT, self.renew_as_leader(&ids))
-                    .await
-                    .unwrap_or(Err(OpError::NotLeader)),
+                Some(leader) if leader == self.node.id => {
+                    timeout(LEADER_RETRY_TIMEOUT, self.renew_as_leader(&ids))
+                        .await
+                        .unwrap_or(Err(OpError::NotLeader))
+                }
                 Some(leader) => self.forward_to_leader(leader, ids).await,
             };
             if let Ok(ttls) = ttls {
@@ -140,9 +142,6 @@ impl Lessor {
     /// Handles a batch that another member has forwarded to the leader.
     pub(crate) async fn renew_for_peer(&self, ids: &[i64]) -> Result<Vec<i64>, OpError> {
         let ttls = self.renew_as_leader(ids).await?;
-        Ok(ttls
-            .into_iter()
-            .map(|ttl| ttl.unwrap_or(RETRY_TTL))
-            .collect())
+        Ok(ttls.into_iter().map(|ttl| ttl.unwrap_or(RETRY_TTL)).collect())
     }
 }

@@ -47,7 +47,11 @@ pub(crate) async fn learn_incarnation(config: &Config, dialer: &Dialer) -> Resul
         token: join::read_token(settings.join_token_file.as_deref())?,
         ..JoinRequest::default()
     };
-    for member in settings.members.iter().filter(|member| member.name != settings.member) {
+    for member in settings
+        .members
+        .iter()
+        .filter(|member| member.name != settings.member)
+    {
         let Err(status) = join::send_request(&member.peer, dialer, &request).await else {
             continue;
         };
@@ -61,7 +65,9 @@ pub(crate) async fn learn_incarnation(config: &Config, dialer: &Dialer) -> Resul
         let cluster_incarnation = name
             .strip_prefix(&settings.cluster)
             .and_then(|rest| rest.strip_prefix('#'));
-        if let Some(cluster_incarnation) = cluster_incarnation.filter(|cluster_incarnation| incarnation::is_valid(cluster_incarnation)) {
+        if let Some(cluster_incarnation) =
+            cluster_incarnation.filter(|cluster_incarnation| incarnation::is_valid(cluster_incarnation))
+        {
             bootstrap::ensure_dir(directory)?;
             durable::write(&path, cluster_incarnation.as_bytes(), 0o666)
                 .map_err(|source| ServerError::Incarnation { path, source })?;
@@ -88,7 +94,11 @@ pub async fn is_added_again(config: &Config, dialer: &Dialer) -> Result<bool, Se
         level: FEATURE_LEVEL,
         ..JoinRequest::default()
     };
-    for member in settings.members.iter().filter(|member| member.name != settings.member) {
+    for member in settings
+        .members
+        .iter()
+        .filter(|member| member.name != settings.member)
+    {
         let Err(status) = join::send_request(&member.peer, dialer, &old_member_request).await else {
             continue;
         };
@@ -110,7 +120,10 @@ pub async fn is_added_again(config: &Config, dialer: &Dialer) -> Result<bool, Se
             cluster,
             ..old_member_request.clone()
         };
-        if join::send_request(&member.peer, dialer, &new_member_request).await.is_ok() {
+        if join::send_request(&member.peer, dialer, &new_member_request)
+            .await
+            .is_ok()
+        {
             return Ok(true);
         }
     }

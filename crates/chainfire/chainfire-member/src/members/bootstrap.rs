@@ -81,10 +81,16 @@ pub(crate) async fn load_identity(config: &Config, dialer: &Dialer) -> Result<Me
 
 /// Chooses the identity when there is no member file: on the first start, or after an upgrade from a release
 /// that did not write the file.
-async fn initial_identity(config: &Chainfire, dialer: &Dialer, has_log: bool) -> Result<MemberFile, ServerError> {
+async fn initial_identity(
+    config: &Chainfire,
+    dialer: &Dialer,
+    has_log: bool,
+) -> Result<MemberFile, ServerError> {
     let joined = config.initial_cluster_state == InitialState::Existing && !has_log;
     let id = if joined {
-        join::join_cluster(config, dialer, KnownIds { id: 0, disk: 0 }).await?.id
+        join::join_cluster(config, dialer, KnownIds { id: 0, disk: 0 })
+            .await?
+            .id
     } else {
         config.node_id(&config.member)
     };

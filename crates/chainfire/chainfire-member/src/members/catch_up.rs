@@ -15,7 +15,7 @@ use axum::{
 use chainfire_core::OpError;
 use tokio::time::{sleep, timeout};
 
-use super::learner::{is_etcd_call, error_response};
+use super::learner::{error_response, is_etcd_call};
 use crate::{node::Node, state::members::FEATURE_LEVEL};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -13,7 +13,7 @@ use tokio::{
 use crate::{
     members::{
         publish,
-        rules::{MemberStatus, LeaderView},
+        rules::{LeaderView, MemberStatus},
     },
     state::members::MEMBER_ENTRIES_LEVEL,
 };
@@ -74,14 +74,21 @@ impl MembershipChanger {
                 Some(leader) => self.forward(leader, change, deadline).await,
             };
             match outcome {
-                Err(OpError::NoLeader | OpError::NotLeader) if Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
+                Err(OpError::NoLeader | OpError::NotLeader) if Instant::now() < deadline => {
+                    sleep(RETRY_INTERVAL).await
+                }
                 Err(OpError::NotLeader) => return Err(OpError::NoLeader),
                 outcome => return outcome,
             }
         }
     }
 
-    async fn forward(&self, leader: NodeId, change: &Change, deadline: Instant) -> Result<ChangeOutcome, OpError> {
+    async fn forward(
+        &self,
+        leader: NodeId,
+        change: &Change,
+        deadline: Instant,
+    ) -> Result<ChangeOutcome, OpError> {
         let mut peer = self.node.peers.get(leader).ok_or(OpError::NoLeader)?;
         let call = peer.change_members(to_wire(change));
         match timeout_at(deadline + CHANGE_TIMEOUT, call).await {
@@ -376,7 +383,10 @@ mod tests {
                 address: address(),
             }]),
         };
-        assert_eq!(from_reply(to_reply(Ok(change_outcome.clone()))), Ok(change_outcome));
+        assert_eq!(
+            from_reply(to_reply(Ok(change_outcome.clone()))),
+            Ok(change_outcome)
+        );
         for (refusal, _, _) in error::TABLE {
             assert_eq!(from_reply(to_reply(Err(*refusal))), Err(*refusal));
         }

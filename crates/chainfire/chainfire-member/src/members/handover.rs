@@ -52,7 +52,9 @@ pub(crate) async fn run(node: &Node) {
             () = node.tasks.stopping() => return,
             () = next_tick(CHECK_INTERVAL) => {}
         }
-        if !node.is_leader() || last_transfer.is_some_and(|last_transfer| last_transfer.elapsed() < MIN_TRANSFER_INTERVAL) {
+        if !node.is_leader()
+            || last_transfer.is_some_and(|last_transfer| last_transfer.elapsed() < MIN_TRANSFER_INTERVAL)
+        {
             continue;
         }
         if transfer_if_slow(node).await {

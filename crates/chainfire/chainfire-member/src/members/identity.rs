@@ -141,7 +141,12 @@ mod tests {
                 .contains("malformed")
         );
         std::fs::write(dir.path().join(DISK_FILE), "0\n").unwrap();
-        assert!(load_or_create_disk_id(dir.path()).unwrap_err().to_string().contains("malformed"));
+        assert!(
+            load_or_create_disk_id(dir.path())
+                .unwrap_err()
+                .to_string()
+                .contains("malformed")
+        );
     }
 
     #[test]

@@ -71,7 +71,10 @@ fn admit(request: &JoinRequest, table: &MemberTable, members: &Membership) -> Re
             request.address
         )));
     };
-    if table.disk(matching_member.id).is_some_and(|disk| disk != request.disk) {
+    if table
+        .disk(matching_member.id)
+        .is_some_and(|disk| disk != request.disk)
+    {
         return Err(PeerRejection::DiskChanged.to_status());
     }
     Ok(JoinReply {
@@ -107,7 +110,11 @@ pub(crate) struct KnownIds {
 }
 
 /// Requests this member's id and the member list from the configured members, retrying until one accepts.
-pub(crate) async fn join_cluster(config: &Chainfire, dialer: &Dialer, ids: KnownIds) -> Result<JoinOutcome, ServerError> {
+pub(crate) async fn join_cluster(
+    config: &Chainfire,
+    dialer: &Dialer,
+    ids: KnownIds,
+) -> Result<JoinOutcome, ServerError> {
     let address = own_address(config);
     let request = JoinRequest {
         address: address.clone(),
@@ -137,10 +144,17 @@ pub(crate) async fn join_cluster(config: &Chainfire, dialer: &Dialer, ids: Known
             }
         }
         let not_added = failures.iter().any(|(_, error)| error.code() == Code::NotFound);
-        if let Some(error) = failures.iter().find_map(|(_, error)| permanent_error(error, &address)) {
+        if let Some(error) = failures
+            .iter()
+            .find_map(|(_, error)| permanent_error(error, &address))
+        {
             return Err(error);
         }
-        let time_limit = if not_added { NOT_ADDED_TIMEOUT } else { JOIN_TIMEOUT };
+        let time_limit = if not_added {
+            NOT_ADDED_TIMEOUT
+        } else {
+            JOIN_TIMEOUT
+        };
         if started.elapsed() >= time_limit {
             return Err(if not_added {
                 ServerError::NotAdded {
@@ -230,8 +244,14 @@ mod tests {
     #[test]
     fn a_removed_member_or_a_lost_disk_ends_the_attempt_to_join() {
         let outcome = |refusal: PeerRejection| permanent_error(&refusal.to_status(), "own");
-        assert!(matches!(outcome(PeerRejection::Removed), Some(ServerError::Removed)));
-        assert!(matches!(outcome(PeerRejection::DiskChanged), Some(ServerError::LostDisk)));
+        assert!(matches!(
+            outcome(PeerRejection::Removed),
+            Some(ServerError::Removed)
+        ));
+        assert!(matches!(
+            outcome(PeerRejection::DiskChanged),
+            Some(ServerError::LostDisk)
+        ));
         assert!(matches!(
             outcome(PeerRejection::WrongCluster),
             Some(ServerError::JoinFailed(_))
@@ -263,7 +283,10 @@ mod tests {
             request(1, "m1:1", 0),
             request(0, "m1:1", 0),
         ] {
-            assert_eq!(PeerRejection::from_status(&rejection(lost_disk)), Some(PeerRejection::DiskChanged));
+            assert_eq!(
+                PeerRejection::from_status(&rejection(lost_disk)),
+                Some(PeerRejection::DiskChanged)
+            );
         }
         assert_eq!(
             PeerRejection::from_status(&rejection(request(3, "m2:1", 0))),

@@ -37,7 +37,11 @@ pub(crate) async fn run(node: &Node) {
         membership.borrow_and_update();
         leader.borrow_and_update();
         let is_published = reconcile(node).await;
-        let pause = if is_published { IDLE_INTERVAL } else { RETRY_INTERVAL };
+        let pause = if is_published {
+            IDLE_INTERVAL
+        } else {
+            RETRY_INTERVAL
+        };
         tokio::select! {
             () = node.tasks.stopping() => return,
             () = sleep(pause) => {}
@@ -87,7 +91,9 @@ fn own_record(node: &Node) -> MemberRecord {
     let entry = config.members.iter().find(|member| member.name == config.member);
     MemberRecord {
         name: config.member.clone(),
-        client_urls: entry.map(|entry| config.client_urls(&entry.client)).unwrap_or_default(),
+        client_urls: entry
+            .map(|entry| config.client_urls(&entry.client))
+            .unwrap_or_default(),
         disk: node.peers.identity().disk,
         level: FEATURE_LEVEL,
         removed: false,

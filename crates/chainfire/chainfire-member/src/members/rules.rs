@@ -123,7 +123,9 @@ impl LeaderView {
         if !member.active || !member.started || member.matched < min_matched {
             return Err(OpError::LearnerNotReady);
         }
-        if self.tuning.strict_reconfig_check && self.started_voters() + 1 < majority(self.voters().count() + 1) {
+        if self.tuning.strict_reconfig_check
+            && self.started_voters() + 1 < majority(self.voters().count() + 1)
+        {
             return Err(OpError::MemberNotEnoughStarted);
         }
         Ok(())

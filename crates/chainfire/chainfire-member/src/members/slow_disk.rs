@@ -36,13 +36,20 @@ pub(crate) fn percentile(durations: &[Duration], percent: usize) -> Duration {
 
 /// Returns the median of the recent fsync times if there are enough samples and it exceeds the threshold.
 pub(crate) fn slow_median(leader_fsyncs: &[Duration]) -> Option<Duration> {
-    let latest = leader_fsyncs.len().checked_sub(FSYNC_WINDOW).and_then(|from| leader_fsyncs.get(from..))?;
+    let latest = leader_fsyncs
+        .len()
+        .checked_sub(FSYNC_WINDOW)
+        .and_then(|from| leader_fsyncs.get(from..))?;
     let median = percentile(latest, 50);
     (median > SLOW_FSYNC_THRESHOLD).then_some(median)
 }
 
 /// Chooses the follower that should take over, if the leader's disk is slow and a suitable follower exists.
-pub(crate) fn successor(leader_fsyncs: &[Duration], last_index: u64, followers: &[Follower]) -> Option<Follower> {
+pub(crate) fn successor(
+    leader_fsyncs: &[Duration],
+    last_index: u64,
+    followers: &[Follower],
+) -> Option<Follower> {
     let median = slow_median(leader_fsyncs)?;
     followers
         .iter()
@@ -72,10 +79,20 @@ mod tests {
     #[test]
     fn slow_leader_transfers_only_to_a_much_faster_voter() {
         let healthy = [follower(2, 10, 100), follower(3, 12, 90)];
-        let successor_id = |leader_fsyncs: &[Duration], followers: &[Follower]| successor(leader_fsyncs, 100, followers).map(|f| f.id);
+        let successor_id = |leader_fsyncs: &[Duration], followers: &[Follower]| {
+            successor(leader_fsyncs, 100, followers).map(|f| f.id)
+        };
         let slow = vec![ms(300); 32];
-        assert_eq!(successor_id(&slow, &healthy), Some(2), "the most up-to-date follower wins");
-        assert_eq!(successor_id(&[ms(300); 31], &healthy), None, "too few syncs to judge");
+        assert_eq!(
+            successor_id(&slow, &healthy),
+            Some(2),
+            "the most up-to-date follower wins"
+        );
+        assert_eq!(
+            successor_id(&[ms(300); 31], &healthy),
+            None,
+            "too few syncs to judge"
+        );
         assert_eq!(successor_id(&[ms(250); 32], &healthy), None, "not slow");
         let mut brief_stall = vec![ms(2); 40];
         brief_stall.extend([ms(5_000); 10]);
@@ -86,7 +103,11 @@ mod tests {
         );
         let mut recently_slow = vec![ms(2); 96];
         recently_slow.extend([ms(300); 32]);
-        assert_eq!(successor_id(&recently_slow, &healthy), Some(2), "older fast fsyncs are ignored");
+        assert_eq!(
+            successor_id(&recently_slow, &healthy),
+            Some(2),
+            "older fast fsyncs are ignored"
+        );
         assert_eq!(
             successor_id(&slow, &[follower(2, 100, 100)]),
             None,
@@ -98,7 +119,11 @@ mod tests {
             ..follower(2, 1, 100)
         };
         assert_eq!(successor_id(&slow, &[learner]), None);
-        assert_eq!(successor(&slow, 20_000, &healthy), None, "the followers lag too far");
+        assert_eq!(
+            successor(&slow, 20_000, &healthy),
+            None,
+            "the followers lag too far"
+        );
     }
 
     #[test]

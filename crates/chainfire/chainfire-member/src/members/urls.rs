@@ -100,7 +100,10 @@ mod tests {
     #[test]
     fn accepts_urls_and_bare_addresses() {
         assert_eq!(display_urls("127.0.0.1:2380"), ["https://127.0.0.1:2380"]);
-        assert_eq!(display_urls("http://a:1,https://b:2"), ["http://a:1", "https://b:2"]);
+        assert_eq!(
+            display_urls("http://a:1,https://b:2"),
+            ["http://a:1", "https://b:2"]
+        );
         assert_eq!(endpoints("http://a:1,b:2").collect::<Vec<_>>(), ["a:1", "b:2"]);
         assert!(overlap("a:1", "https://b:2,http://a:1") && !overlap("a:1", "a:2"));
     }

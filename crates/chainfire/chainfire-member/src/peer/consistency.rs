@@ -70,7 +70,10 @@ fn compare_hashes(own_id: NodeId, hashes: &BTreeMap<NodeId, StateHash>, voters: 
     let Some(own_hash) = hashes.get(&own_id) else {
         return Verdict::Incomparable;
     };
-    if hashes.values().any(|state_hash| state_hash.since != own_hash.since) {
+    if hashes
+        .values()
+        .any(|state_hash| state_hash.since != own_hash.since)
+    {
         return Verdict::Incomparable;
     }
     let dissenters: Vec<NodeId> = hashes
@@ -82,9 +85,11 @@ fn compare_hashes(own_id: NodeId, hashes: &BTreeMap<NodeId, StateHash>, voters: 
         return Verdict::Agree;
     }
     let is_majority = |digest: Digest| {
-        let votes = voters
-            .iter()
-            .filter(|id| hashes.get(id).is_some_and(|state_hash| state_hash.digest == digest));
+        let votes = voters.iter().filter(|id| {
+            hashes
+                .get(id)
+                .is_some_and(|state_hash| state_hash.digest == digest)
+        });
         votes.count() > voters.len() / 2
     };
     if is_majority(own_hash.digest) {
@@ -117,7 +122,10 @@ pub(crate) async fn run(node: &Node) -> Diverged {
     let mut last_agreed_index = None;
     loop {
         next_tick(CHECK_INTERVAL).await;
-        let index = node.shared.state_hash_at(u64::MAX).map(|state_hash| state_hash.index);
+        let index = node
+            .shared
+            .state_hash_at(u64::MAX)
+            .map(|state_hash| state_hash.index);
         // Nothing has been applied since all members last agreed.
         if index == last_agreed_index {
             continue;
@@ -166,7 +174,10 @@ async fn check(node: &Node) -> Option<(u64, Verdict)> {
     let own_hash = node.shared.state_hash_at(u64::MAX)?;
     newest.insert(node.id, own_hash);
     let index = common_index(own_hash.index, &newest, &voters)?;
-    if newest.values().any(|state_hash| state_hash.since != own_hash.since) {
+    if newest
+        .values()
+        .any(|state_hash| state_hash.since != own_hash.since)
+    {
         if all_responded && node.is_leader() && node.shared.members().level() >= MEMBER_ENTRIES_LEVEL {
             restart_hashes(node).await;
         }
@@ -210,7 +221,11 @@ async fn break_tie<F: Future<Output = BTreeMap<NodeId, StateHash>>>(
         }
         sleep(TIE_RETRY_INTERVAL).await;
         let replies = fetch(missing).await;
-        hashes.extend(replies.into_iter().filter(|(_, state_hash)| state_hash.index == index));
+        hashes.extend(
+            replies
+                .into_iter()
+                .filter(|(_, state_hash)| state_hash.index == index),
+        );
     }
     compare_hashes(own_id, hashes, voters)
 }
@@ -283,12 +298,24 @@ mod tests {
         let three = |a, b, c| state_hashes(&[(1, a), (2, b), (3, c)]);
         assert_eq!(compare_hashes(1, &three(7, 7, 7), &voters), Verdict::Agree);
         assert_eq!(compare_hashes(1, &three(8, 7, 7), &voters), Verdict::SelfDiverged);
-        assert_eq!(compare_hashes(1, &three(7, 7, 8), &voters), Verdict::OthersDiverged(vec![3]));
+        assert_eq!(
+            compare_hashes(1, &three(7, 7, 8), &voters),
+            Verdict::OthersDiverged(vec![3])
+        );
         assert_eq!(compare_hashes(1, &three(7, 8, 9), &voters), Verdict::NoMajority);
         // With one member down, two different hashes are a tie and two equal hashes agree.
-        assert_eq!(compare_hashes(1, &state_hashes(&[(1, 7), (2, 8)]), &voters), Verdict::NoMajority);
-        assert_eq!(compare_hashes(1, &state_hashes(&[(1, 7), (2, 7)]), &voters), Verdict::Agree);
-        assert_eq!(compare_hashes(1, &state_hashes(&[(1, 7)]), &voters), Verdict::Agree);
+        assert_eq!(
+            compare_hashes(1, &state_hashes(&[(1, 7), (2, 8)]), &voters),
+            Verdict::NoMajority
+        );
+        assert_eq!(
+            compare_hashes(1, &state_hashes(&[(1, 7), (2, 7)]), &voters),
+            Verdict::Agree
+        );
+        assert_eq!(
+            compare_hashes(1, &state_hashes(&[(1, 7)]), &voters),
+            Verdict::Agree
+        );
     }
 
     #[tokio::test]

@@ -51,7 +51,10 @@ impl Dialer {
 
     fn new(security: Security, config: &Chainfire) -> Dialer {
         let connect_timeout = config.election_timeout().max(Duration::from_secs(1));
-        Dialer { security, connect_timeout }
+        Dialer {
+            security,
+            connect_timeout,
+        }
     }
 
     /// Whether a server listens at the address and rejects the peer protocol. A member that is still starting

@@ -91,7 +91,9 @@ impl PeerRejection {
     /// Extracts the rejection from a status, if it carries one.
     pub(crate) fn from_status(status: &Status) -> Option<PeerRejection> {
         let name = status.metadata().get(REJECTION_KEY)?.to_str().ok()?;
-        PeerRejection::ALL.into_iter().find(|rejection| rejection.wire_name() == name)
+        PeerRejection::ALL
+            .into_iter()
+            .find(|rejection| rejection.wire_name() == name)
     }
 
     /// Whether the rejected member must shut down.

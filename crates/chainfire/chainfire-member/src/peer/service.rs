@@ -81,7 +81,8 @@ impl PeerService {
         }
         let node = &self.node;
         let tasks = node.tasks.dependency_group();
-        node.peers.add_temporary_route(sender, &node.raft, &node.shared, &tasks);
+        node.peers
+            .add_temporary_route(sender, &node.raft, &node.shared, &tasks);
         Ok(())
     }
 
@@ -190,7 +191,8 @@ impl Peer for PeerService {
         check_member(&request)?;
         let raft = self.node.raft.status(GROUP).await;
         let fsyncs = raft.map(|raft| raft.fsyncs).unwrap_or_default();
-        let percentile_us = |percent| u64::try_from(percentile(&fsyncs, percent).as_micros()).unwrap_or(u64::MAX);
+        let percentile_us =
+            |percent| u64::try_from(percentile(&fsyncs, percent).as_micros()).unwrap_or(u64::MAX);
         Ok(Response::new(HelloReply {
             sender: Some(self.node.peers.identity().clone()),
             fsync_median_us: percentile_us(50),

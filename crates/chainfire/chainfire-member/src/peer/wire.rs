@@ -1,7 +1,6 @@
 //! Messages of the peer protocol, generated from `proto/chainfire`.
 
 #![allow(
-    missing_docs,
     unreachable_pub,
     clippy::all,
     clippy::pedantic,

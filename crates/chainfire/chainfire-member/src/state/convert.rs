@@ -111,8 +111,9 @@ fn compare(message: pb::Compare) -> Result<Compare, OpError> {
         Err(_) => return Err(OpError::KeyNotFound),
     };
     // A value whose type does not match the target counts as absent, and an absent value as zero or empty.
-    let number =
-        |extract: fn(&TargetUnion) -> Option<i64>| message.target_union.as_ref().and_then(extract).unwrap_or(0);
+    let number = |extract: fn(&TargetUnion) -> Option<i64>| {
+        message.target_union.as_ref().and_then(extract).unwrap_or(0)
+    };
     let target = match pb::compare::CompareTarget::try_from(message.target) {
         Ok(pb::compare::CompareTarget::Version) => CompareTarget::Version(number(|value| match value {
             TargetUnion::Version(value) => Some(*value),

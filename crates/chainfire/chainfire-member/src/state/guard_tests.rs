@@ -120,7 +120,9 @@ fn corrupt_record_prevents_startup() {
             "{name} {key:?}: {error:?}"
         );
         assert!(
-            RecordCheck::default().check_record(name, key, UNREADABLE).is_err(),
+            RecordCheck::default()
+                .check_record(name, key, UNREADABLE)
+                .is_err(),
             "{name} {key:?}"
         );
     }
@@ -161,7 +163,10 @@ fn leases_record_their_grant_index_once_the_feature_level_allows() {
         grant(2),
         grant(3),
     ]);
-    assert_eq!([1, 2, 3].map(|id| member.grant_index(id)), [Some(0), Some(4), Some(5)]);
+    assert_eq!(
+        [1, 2, 3].map(|id| member.grant_index(id)),
+        [Some(0), Some(4), Some(5)]
+    );
 
     let expire = ExpireLeases {
         ids: vec![1, 2, 3],
@@ -170,7 +175,10 @@ fn leases_record_their_grant_index_once_the_feature_level_allows() {
     };
     member.apply(LogBody::Expire(expire));
     let reopened = Member::open(member.disk.clone()).unwrap();
-    assert_eq!([1, 2, 3].map(|id| reopened.grant_index(id)), [None, Some(4), None]);
+    assert_eq!(
+        [1, 2, 3].map(|id| reopened.grant_index(id)),
+        [None, Some(4), None]
+    );
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use chainfire_core::{Digest, Effect, KeyRange, EventRevision};
+use chainfire_core::{Digest, Effect, EventRevision, KeyRange};
 use kv_engine::Snapshot;
 
 use crate::state::{
@@ -29,7 +29,10 @@ pub enum HashRevisionError {
 
 /// Hashes all key versions that are readable from the compacted revision up to `revision`. A revision of 0
 /// means the latest.
-pub fn hash_kv(tables: &Tables, revision: i64) -> Result<Result<StateChecksum, HashRevisionError>, StorageError> {
+pub fn hash_kv(
+    tables: &Tables,
+    revision: i64,
+) -> Result<Result<StateChecksum, HashRevisionError>, StorageError> {
     let snapshot = tables.engine.snapshot()?;
     let meta = meta(tables, &snapshot)?;
     let revision = if revision <= 0 { meta.revision } else { revision };

@@ -15,7 +15,7 @@
 
 use std::ops::Bound;
 
-use chainfire_core::{KeyRange, EventRevision};
+use chainfire_core::{EventRevision, KeyRange};
 
 /// Size of an encoded revision and sub-revision.
 const ENCODED_REVISION_BYTES: usize = 12;
@@ -23,7 +23,8 @@ const ENCODED_REVISION_BYTES: usize = 12;
 const KEY_TERMINATOR: [u8; 2] = [0, 1];
 
 const _: () = assert!(
-    chainfire_core::check::MAX_KEY_BYTES + KEY_TERMINATOR.len() + ENCODED_REVISION_BYTES <= kv_engine::MAX_KEY_BYTES,
+    chainfire_core::check::MAX_KEY_BYTES + KEY_TERMINATOR.len() + ENCODED_REVISION_BYTES
+        <= kv_engine::MAX_KEY_BYTES,
     "every key that the core accepts can be stored"
 );
 
@@ -114,7 +115,8 @@ mod tests {
     fn encoded_revisions_sort_and_round_trip() {
         let points = [(1, 0), (1, 1), (1, 256), (2, 0), (300, 0), (i64::MAX, u32::MAX)];
         let points = points.map(|(main, sub)| EventRevision { main, sub });
-        let keys: Vec<[u8; ENCODED_REVISION_BYTES]> = points.iter().map(|position| encode_revision(*position)).collect();
+        let keys: Vec<[u8; ENCODED_REVISION_BYTES]> =
+            points.iter().map(|position| encode_revision(*position)).collect();
         assert!(keys.is_sorted());
         for (point, key) in points.iter().zip(&keys) {
             assert_eq!(decode_revision(key), Some(*point));

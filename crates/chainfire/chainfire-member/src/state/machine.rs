@@ -17,7 +17,7 @@ use std::{
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb as pb;
 use chainfire_core::{
-    AlarmKind, ApplyOutcome, Digest, Event, Reply, SavedState, SavedLease, Store, auth::AuthChange,
+    AlarmKind, ApplyOutcome, Digest, Event, Reply, SavedLease, SavedState, Store, auth::AuthChange,
     storage::RevisionReader, timers::LeaseTimers, watch::EventRing,
 };
 use kv_engine::{Engine, EngineConfig, Export, Import};
@@ -433,7 +433,9 @@ fn apply_entry(
         Payload::Command(bytes) => bytes,
         Payload::Noop => return Ok(EntryOutcome::Nothing),
         Payload::Membership(membership) => {
-            store.storage_mut().put_members(members.apply_membership(membership));
+            store
+                .storage_mut()
+                .put_members(members.apply_membership(membership));
             return Ok(EntryOutcome::Nothing);
         }
     };
@@ -560,24 +562,26 @@ impl StateMachine for Machine {
         #[cfg(feature = "planted-bugs")]
         let applied_before = self.applied;
         for entry in entries {
-            replies.push(match apply_entry(&mut store, &mut members, entry, &mut state_hash)? {
-                EntryOutcome::Nothing => Bytes::new(),
-                EntryOutcome::Members(body) => ReplyRecord { body: Some(body) }.encode_to_vec().into(),
-                EntryOutcome::Command(applied) => {
-                    if !applied.auth.is_empty() {
-                        last_auth_index = Some(entry.index);
+            replies.push(
+                match apply_entry(&mut store, &mut members, entry, &mut state_hash)? {
+                    EntryOutcome::Nothing => Bytes::new(),
+                    EntryOutcome::Members(body) => ReplyRecord { body: Some(body) }.encode_to_vec().into(),
+                    EntryOutcome::Command(applied) => {
+                        if !applied.auth.is_empty() {
+                            last_auth_index = Some(entry.index);
+                        }
+                        self.shared.activity.record_applied(&applied);
+                        compacted |= applied.compacted.is_some();
+                        changes.extend(applied.changes);
+                        lease_changes.extend(applied.granted.map(LeaseChange::Granted));
+                        lease_changes.extend(applied.ended_leases.into_iter().map(LeaseChange::Ended));
+                        match self.apply_auth_changes(&mut store, entry.index, &applied.auth) {
+                            Some(token) => token_reply(token, store.revision()),
+                            None => encode_reply(applied.reply, store.revision()),
+                        }
                     }
-                    self.shared.activity.record_applied(&applied);
-                    compacted |= applied.compacted.is_some();
-                    changes.extend(applied.changes);
-                    lease_changes.extend(applied.granted.map(LeaseChange::Granted));
-                    lease_changes.extend(applied.ended_leases.into_iter().map(LeaseChange::Ended));
-                    match self.apply_auth_changes(&mut store, entry.index, &applied.auth) {
-                        Some(token) => token_reply(token, store.revision()),
-                        None => encode_reply(applied.reply, store.revision()),
-                    }
-                }
-            });
+                },
+            );
             state_hash.index = entry.index;
             hashes.push(state_hash);
             self.applied = entry.index;

@@ -86,7 +86,11 @@ fn finish(
 ) -> Result<(), StorageError> {
     let mut batch = Batch::new();
     for (key, version) in live {
-        batch.put(&tables.keys, key, KeyRecord::from_version(&version).encode_to_vec());
+        batch.put(
+            &tables.keys,
+            key,
+            KeyRecord::from_version(&version).encode_to_vec(),
+        );
         if batch.len() >= MAX_BATCH_WRITES {
             tables.engine.write(std::mem::take(&mut batch))?;
         }

@@ -17,7 +17,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::state::{
     error::StorageError,
-    layout::{history_key, encode_revision},
+    layout::{encode_revision, history_key},
     record::{RECLAIM_KEY, ReclaimRecord},
     storage::logical_bytes,
     tables::{Tables, decode_history},

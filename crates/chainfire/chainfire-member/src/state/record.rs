@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb as pb;
-use chainfire_core::{Event, EventKind, KeyValue, OpError, EventRevision, SavedLease, Version, error};
+use chainfire_core::{Event, EventKind, EventRevision, KeyValue, OpError, SavedLease, Version, error};
 
 use crate::{
     auth::record::{AuthRecord, CallerRecord},

@@ -27,7 +27,8 @@ impl RecordCheck {
         match keyspace {
             "revisions" => {
                 let position = decode_revision(key).ok_or("the key of a revision is malformed")?;
-                EventRecord::decode(value).map_err(|_| format!("revision {} cannot be read", position.main))?;
+                EventRecord::decode(value)
+                    .map_err(|_| format!("revision {} cannot be read", position.main))?;
                 self.max_revision = self.max_revision.max(position.main);
             }
             "history" => {

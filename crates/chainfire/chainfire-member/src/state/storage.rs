@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use chainfire_core::{
-    Event, KeyRange, EventRevision, SavedLease, Version,
+    Event, EventRevision, KeyRange, SavedLease, Version,
     auth::{Auth, AuthChange},
     storage::{RevisionReader, RevisionStore},
 };
@@ -21,7 +21,7 @@ use crate::{
     auth,
     state::{
         error::StorageError,
-        layout::{history_key, encode_revision},
+        layout::{encode_revision, history_key},
         members::MemberWrite,
         record::{EventRecord, HistoryRecord, KeyRecord, META_KEY, MetaRecord, encode_lease},
         tables::Tables,
@@ -177,7 +177,8 @@ impl RevisionReader for EngineStore {
 impl RevisionStore for EngineStore {
     #[cfg(feature = "planted-bugs")]
     fn drop_event(&mut self, position: EventRevision) -> Result<(), StorageError> {
-        self.batch.delete(&self.tables.revisions, encode_revision(position).to_vec());
+        self.batch
+            .delete(&self.tables.revisions, encode_revision(position).to_vec());
         self.staged.remove(&position);
         Ok(())
     }

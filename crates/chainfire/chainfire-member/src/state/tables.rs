@@ -4,7 +4,9 @@ use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use chainfire_core::{Event, KeyRange, EventRevision, SavedLease, Version, auth::Auth, storage::RevisionReader};
+use chainfire_core::{
+    Event, EventRevision, KeyRange, SavedLease, Version, auth::Auth, storage::RevisionReader,
+};
 use kv_engine::{Batch, Engine, EngineError, ExportedPairs, Keyspace, Snapshot};
 use prost::Message;
 
@@ -13,7 +15,9 @@ use crate::state::values::ValueCache;
 use crate::{
     auth,
     state::{
-        layout::{history_bounds, history_prefix, decode_revision, encode_revision, split_history_key, unescape},
+        layout::{
+            decode_revision, encode_revision, history_bounds, history_prefix, split_history_key, unescape,
+        },
         members::MemberTable,
         record::{
             EventRecord, HistoryRecord, KeyRecord, META_KEY, MetaRecord, RECLAIM_KEY, ReclaimRecord,
@@ -165,7 +169,8 @@ impl Tables {
         &self,
         snapshot: &Snapshot,
         from: EventRevision,
-    ) -> Result<impl Iterator<Item = Result<(EventRevision, Event), StorageError>> + use<>, StorageError> {
+    ) -> Result<impl Iterator<Item = Result<(EventRevision, Event), StorageError>> + use<>, StorageError>
+    {
         let first = encode_revision(from);
         let bounds: (Bound<&[u8]>, Bound<&[u8]>) = (Bound::Included(&first), Bound::Unbounded);
         Ok(snapshot.range(&self.revisions, bounds)?.map(|pair| {
@@ -265,7 +270,8 @@ impl Tables {
             let mut should_seek = false;
             for pair in snapshot.range(&self.history, (as_slice(&start), as_slice(&end)))? {
                 let (key, record) = pair?;
-                let (prefix, position) = split_history_key(&key).ok_or_else(|| unreadable("a version's key"))?;
+                let (prefix, position) =
+                    split_history_key(&key).ok_or_else(|| unreadable("a version's key"))?;
                 if prefix != key_scan.prefix {
                     if key_scan.emit(visit)?.is_break() {
                         return Ok(());

@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb::{self as pb, request_op::Request as OpRequest};
-use chainfire_core::{Command, KeyRange, EventRevision, Range, Store, storage::MemoryStore};
+use chainfire_core::{Command, EventRevision, KeyRange, Range, Store, storage::MemoryStore};
 use kv_engine::{Batch, Engine, MemoryDisk};
 use proptest::prelude::*;
 use prost::Message;
@@ -332,7 +332,9 @@ proptest! {
 fn stored_bytes(member: &Member) -> u64 {
     let tables = &member.shared.tables;
     let snapshot = tables.engine.snapshot().unwrap();
-    let events = tables.events_in(&snapshot, EventRevision { main: 0, sub: 0 }).unwrap();
+    let events = tables
+        .events_in(&snapshot, EventRevision { main: 0, sub: 0 })
+        .unwrap();
     events
         .map(|pair| {
             let kv = pair.unwrap().1.kv;

@@ -11,7 +11,7 @@ use std::{
 
 use chainfire_core::{
     KeyRange, OpError,
-    watch::{Mark, Matcher, Page, ChangeSource, Stream},
+    watch::{ChangeSource, Mark, Matcher, Page, Stream},
 };
 use tokio::{
     sync::{Notify, Semaphore, watch},
@@ -199,11 +199,13 @@ impl Hub {
 
     fn publish(&self, page: &Page) {
         let mut index = self.index();
-        index.matcher.for_each_affected(&page.changes, |(stream, id), mark| {
-            if let Some((mailbox, _)) = index.streams.get(&stream) {
-                mailbox.mark(id, mark);
-            }
-        });
+        index
+            .matcher
+            .for_each_affected(&page.changes, |(stream, id), mark| {
+                if let Some((mailbox, _)) = index.streams.get(&stream) {
+                    mailbox.mark(id, mark);
+                }
+            });
         index.matched = page.through;
         drop(index);
         self.0.matched.send_replace(page.through);
@@ -211,7 +213,10 @@ impl Hub {
 
     fn publish_all(&self, mark: Mark) {
         let mut index = self.index();
-        index.streams.values().for_each(|(mailbox, _)| mailbox.mark_all(mark));
+        index
+            .streams
+            .values()
+            .for_each(|(mailbox, _)| mailbox.mark_all(mark));
         index.matched = mark.last;
         drop(index);
         self.0.matched.send_replace(mark.last);

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use chainfire_core::{
-    Event, KeyValue, EventRevision,
-    watch::{Change, Page, ChangeSource},
+    Event, EventRevision, KeyValue,
+    watch::{Change, ChangeSource, Page},
 };
 
 use crate::state::{
@@ -46,7 +46,9 @@ impl Reader {
         let revision = self.shared.revision();
         let new_revisions = revision - std::mem::replace(&mut self.last_sized_revision, revision);
         self.page_events = match usize::try_from(new_revisions) {
-            Ok(new_revisions @ 1..STORAGE_PAGE_EVENTS) => STORAGE_PAGE_EVENTS.min(THROTTLED_PAGE_EVENTS + 4 * new_revisions),
+            Ok(new_revisions @ 1..STORAGE_PAGE_EVENTS) => {
+                STORAGE_PAGE_EVENTS.min(THROTTLED_PAGE_EVENTS + 4 * new_revisions)
+            }
             _ => STORAGE_PAGE_EVENTS,
         };
     }

@@ -15,7 +15,7 @@ use chainfire_client::wire::etcdserverpb::{
 use chainfire_core::{
     KeyRange, OpError,
     auth::Auth,
-    watch::{CreateWatcher, WatchFilter, Limits, PullOutcome, Response, ResponseKind, Stream as Core},
+    watch::{CreateWatcher, Limits, PullOutcome, Response, ResponseKind, Stream as Core, WatchFilter},
 };
 use futures::{
     FutureExt, Stream, StreamExt,
@@ -300,7 +300,10 @@ impl Session {
             create.key
         };
         let keys = KeyRange::new(key, create.range_end);
-        let permitted = self.authorize(&keys).await.and_then(|()| self.registration.check_capacity());
+        let permitted = self
+            .authorize(&keys)
+            .await
+            .and_then(|()| self.registration.check_capacity());
         let has_filter = |filter: FilterType| create.filters.contains(&i32::from(filter));
         let create = CreateWatcher {
             watch_id: create.watch_id,
@@ -315,7 +318,9 @@ impl Session {
             progress_notify: create.progress_notify,
         };
         if let Some(new_watcher) = self.core.create(create, current_revision, permitted) {
-            let matched = self.registration.add_watcher(new_watcher.watch_id, &new_watcher.keys);
+            let matched = self
+                .registration
+                .add_watcher(new_watcher.watch_id, &new_watcher.keys);
             self.core.confirm_registration(new_watcher.watch_id, matched);
         }
     }
@@ -339,7 +344,8 @@ impl Session {
         self.auth.borrow_and_update();
         let Some(caller) = &self.caller else { return };
         let current_revision = self.node.shared.revision();
-        self.core.recheck_permissions(current_revision, |keys| caller.recheck_read(keys).is_ok());
+        self.core
+            .recheck_permissions(current_revision, |keys| caller.recheck_read(keys).is_ok());
         self.needs_poll = true;
         for id in self.core.take_removed() {
             self.registration.remove_watcher(id);
@@ -401,7 +407,10 @@ fn cost(response: &Response) -> u32 {
 }
 
 /// Waits for queue space for the pending response. Never resolves if there is none.
-async fn reserve_queue_space(queue: &Arc<Semaphore>, pending_response: Option<&Response>) -> Option<OwnedSemaphorePermit> {
+async fn reserve_queue_space(
+    queue: &Arc<Semaphore>,
+    pending_response: Option<&Response>,
+) -> Option<OwnedSemaphorePermit> {
     match pending_response {
         Some(response) => queue.clone().acquire_many_owned(cost(response)).await.ok(),
         None => std::future::pending().await,

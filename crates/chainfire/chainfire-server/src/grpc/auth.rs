@@ -204,7 +204,9 @@ impl AuthRpc for AuthService {
         request: Request<pb::AuthUserGetRequest>,
     ) -> Result<Response<pb::AuthUserGetResponse>, Status> {
         self.node.require_leader(request.metadata())?;
-        let caller = self.caller_after_barrier(&Credential::from_request(&request)).await?;
+        let caller = self
+            .caller_after_barrier(&Credential::from_request(&request))
+            .await?;
         let name = request.into_inner().name;
         caller.check_view_user(&name).map_err(status)?;
         let auth = self.node.shared.auth.current();
@@ -220,7 +222,9 @@ impl AuthRpc for AuthService {
         request: Request<pb::AuthUserListRequest>,
     ) -> Result<Response<pb::AuthUserListResponse>, Status> {
         self.node.require_leader(request.metadata())?;
-        let caller = self.caller_after_barrier(&Credential::from_request(&request)).await?;
+        let caller = self
+            .caller_after_barrier(&Credential::from_request(&request))
+            .await?;
         caller.check_admin().map_err(status)?;
         let auth = self.node.shared.auth.current();
         Ok(Response::new(pb::AuthUserListResponse {
@@ -291,7 +295,9 @@ impl AuthRpc for AuthService {
         request: Request<pb::AuthRoleGetRequest>,
     ) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
         self.node.require_leader(request.metadata())?;
-        let caller = self.caller_after_barrier(&Credential::from_request(&request)).await?;
+        let caller = self
+            .caller_after_barrier(&Credential::from_request(&request))
+            .await?;
         let name = request.into_inner().role;
         caller.check_view_role(&name).map_err(status)?;
         let auth = self.node.shared.auth.current();
@@ -312,7 +318,9 @@ impl AuthRpc for AuthService {
         request: Request<pb::AuthRoleListRequest>,
     ) -> Result<Response<pb::AuthRoleListResponse>, Status> {
         self.node.require_leader(request.metadata())?;
-        let caller = self.caller_after_barrier(&Credential::from_request(&request)).await?;
+        let caller = self
+            .caller_after_barrier(&Credential::from_request(&request))
+            .await?;
         caller.check_admin().map_err(status)?;
         let auth = self.node.shared.auth.current();
         Ok(Response::new(pb::AuthRoleListResponse {
@@ -336,7 +344,9 @@ impl AuthRpc for AuthService {
         // Reject permission types that this release does not know before they reach the Raft log.
         let parsed = request.get_ref().perm.clone().map(permission).transpose();
         parsed.map_err(status)?;
-        let header = self.propose_change(request, AuthBody::RoleGrantPermission).await?;
+        let header = self
+            .propose_change(request, AuthBody::RoleGrantPermission)
+            .await?;
         Ok(Response::new(pb::AuthRoleGrantPermissionResponse { header }))
     }
 
@@ -344,7 +354,9 @@ impl AuthRpc for AuthService {
         &self,
         request: Request<pb::AuthRoleRevokePermissionRequest>,
     ) -> Result<Response<pb::AuthRoleRevokePermissionResponse>, Status> {
-        let header = self.propose_change(request, AuthBody::RoleRevokePermission).await?;
+        let header = self
+            .propose_change(request, AuthBody::RoleRevokePermission)
+            .await?;
         Ok(Response::new(pb::AuthRoleRevokePermissionResponse { header }))
     }
 }

@@ -235,7 +235,12 @@ pub(crate) async fn watch(
     };
     // The request stream must never end, so that the watch stays open.
     let requests = tokio_stream::once(create).chain(tokio_stream::pending());
-    Ok(local.watch().watch(requests).await.map_err(relay_status)?.into_inner())
+    Ok(local
+        .watch()
+        .watch(requests)
+        .await
+        .map_err(relay_status)?
+        .into_inner())
 }
 
 /// Returns the next watch response, or `None` if its revision was compacted and the caller must read the

@@ -18,8 +18,9 @@ use tonic::{Request, Response, Status, service::Routes};
 
 use crate::grpc::{
     candidacy::{
-        Candidate, WithdrawOnDrop, candidate_range, next_watch_response, created_at, oldest_candidate_request, op, range_kvs, relay_status, revision_of,
-        session_lease, unknown_status, watch,
+        Candidate, WithdrawOnDrop, candidate_range, created_at, next_watch_response,
+        oldest_candidate_request, op, range_kvs, relay_status, revision_of, session_lease, unknown_status,
+        watch,
     },
     local::LocalServices,
 };
@@ -48,7 +49,10 @@ impl ElectionService {
 
 /// Builds the candidate that the caller's `LeaderKey` refers to. It does not verify that this candidate is
 /// the leader.
-async fn candidate_from_leader_key(local: LocalServices, leader: Option<LeaderKey>) -> Result<Candidate, Status> {
+async fn candidate_from_leader_key(
+    local: LocalServices,
+    leader: Option<LeaderKey>,
+) -> Result<Candidate, Status> {
     let leader = leader.ok_or_else(|| unknown_status(NO_KEY))?;
     let lease = session_lease(&local, leader.lease).await?;
     Ok(Candidate {
@@ -72,7 +76,13 @@ async fn proclaim(candidate: &Candidate, value: Bytes) -> Result<pb::TxnResponse
         success: vec![op(Op::RequestPut(put))],
         failure: Vec::new(),
     };
-    let reply = candidate.local.kv().txn(txn).await.map_err(relay_status)?.into_inner();
+    let reply = candidate
+        .local
+        .kv()
+        .txn(txn)
+        .await
+        .map_err(relay_status)?
+        .into_inner();
     if reply.succeeded {
         Ok(reply)
     } else {
@@ -123,9 +133,16 @@ impl Election for ElectionService {
 
     async fn leader(&self, request: Request<LeaderRequest>) -> Result<Response<LeaderResponse>, Status> {
         let local = LocalServices::for_request(&self.routes, &request);
-        let reply = local.kv().range(oldest_candidate_request(&request.into_inner().name)).await;
+        let reply = local
+            .kv()
+            .range(oldest_candidate_request(&request.into_inner().name))
+            .await;
         let reply = reply.map_err(relay_status)?.into_inner();
-        let kv = reply.kvs.into_iter().next().ok_or_else(|| unknown_status(NO_LEADER))?;
+        let kv = reply
+            .kvs
+            .into_iter()
+            .next()
+            .ok_or_else(|| unknown_status(NO_LEADER))?;
         Ok(Response::new(LeaderResponse {
             header: reply.header,
             kv: Some(kv),
@@ -184,7 +201,10 @@ impl Observer {
             let reply = reply.map_err(relay_status)?.into_inner();
             let (header, kv) = match reply.kvs.into_iter().next() {
                 Some(kv) => (reply.header, kv),
-                None => match self.wait_for_candidate(revision_of(reply.header.as_ref())).await? {
+                None => match self
+                    .wait_for_candidate(revision_of(reply.header.as_ref()))
+                    .await?
+                {
                     Some(leader) => leader,
                     None => continue,
                 },
@@ -201,7 +221,10 @@ impl Observer {
     }
 
     /// Waits for the first candidate of an empty election. Returns `None` if the watch was compacted.
-    async fn wait_for_candidate(&self, from: i64) -> Result<Option<(Option<pb::ResponseHeader>, KeyValue)>, Status> {
+    async fn wait_for_candidate(
+        &self,
+        from: i64,
+    ) -> Result<Option<(Option<pb::ResponseHeader>, KeyValue)>, Status> {
         let (key, range_end) = candidate_range(&self.name);
         let mut stream = watch(&self.local, key, range_end, from).await?;
         while let Some(reply) = next_watch_response(&mut stream).await? {

@@ -10,7 +10,10 @@ use hearth_service::tasks::Tasks;
 use tonic::{Request, Response, Status, service::Routes};
 
 use crate::grpc::{
-    candidacy::{Candidate, WithdrawOnDrop, oldest_candidate_request, range_kvs, get_key_request, relay_status, session_lease, unknown_status},
+    candidacy::{
+        Candidate, WithdrawOnDrop, get_key_request, oldest_candidate_request, range_kvs, relay_status,
+        session_lease, unknown_status,
+    },
     local::LocalServices,
 };
 

@@ -35,7 +35,10 @@ pub(crate) struct MaintenanceService {
 impl MaintenanceService {
     pub(crate) fn new(node: Node) -> MaintenanceService {
         let snapshots = Arc::new(Semaphore::new(snapshot::MAX_STREAMS));
-        MaintenanceService { node, snapshot_permits: snapshots }
+        MaintenanceService {
+            node,
+            snapshot_permits: snapshots,
+        }
     }
 }
 

@@ -18,7 +18,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::{Stream, wrappers::ReceiverStream};
 use tonic::Status;
 
-use crate::offline::{Export, BackupOrigin, StateSnapshot, BackupWriteError, take};
+use crate::offline::{BackupOrigin, BackupWriteError, Export, StateSnapshot, take};
 
 /// Maximum number of concurrent snapshot streams per member. Each one pins old versions of the data, so their
 /// space cannot be reclaimed.
@@ -117,7 +117,8 @@ impl Chunker<'_> {
             self.buffer.extend_from_slice(head);
             self.remaining = self.remaining.saturating_sub(head.len() as u64);
             bytes = tail;
-            if self.buffer.len() == CHUNK_BYTES || self.remaining == self.trailer_bytes || self.remaining == 0 {
+            if self.buffer.len() == CHUNK_BYTES || self.remaining == self.trailer_bytes || self.remaining == 0
+            {
                 let chunk = pb::SnapshotResponse {
                     header: self.header.filter(|_| self.remaining >= self.trailer_bytes),
                     remaining_bytes: self.remaining,

@@ -250,13 +250,18 @@ impl HashingReader {
     }
 
     /// Reads the records and the zero padding after them. Returns the number of records.
-    fn read_body(&mut self, mut on_records: impl FnMut(ExportedPairs) -> Result<(), String>) -> Result<u64, BackupError> {
+    fn read_body(
+        &mut self,
+        mut on_records: impl FnMut(ExportedPairs) -> Result<(), String>,
+    ) -> Result<u64, BackupError> {
         let mut reader = ExportReader::default();
         let mut buffer = vec![0; READ_BUFFER_BYTES];
         let mut padding_is_valid = true;
         while self.offset < self.body_end() {
             let remaining = usize::try_from(self.body_end() - self.offset).unwrap_or(READ_BUFFER_BYTES);
-            let chunk = buffer.get_mut(..remaining.min(READ_BUFFER_BYTES)).unwrap_or_default();
+            let chunk = buffer
+                .get_mut(..remaining.min(READ_BUFFER_BYTES))
+                .unwrap_or_default();
             let chunk_offset = self.offset;
             self.read_exact(chunk)?;
             if reader.is_complete() {
@@ -275,8 +280,8 @@ impl HashingReader {
                 })?;
             }
             if reader.is_complete() {
-                padding_is_valid &=
-                    reader.unconsumed().len() < SECTOR_BYTES as usize && reader.unconsumed().iter().all(|byte| *byte == 0);
+                padding_is_valid &= reader.unconsumed().len() < SECTOR_BYTES as usize
+                    && reader.unconsumed().iter().all(|byte| *byte == 0);
             }
         }
         if !reader.is_complete() {

@@ -19,7 +19,7 @@ use chainfire_member::{
 use kv_engine::{Engine, ExportReader};
 use raft_host::{DefaultFileSystem, LogConfig, Peer};
 
-use crate::offline::{error::OfflineError, data_dir};
+use crate::offline::{data_dir, error::OfflineError};
 
 /// The first index of a new cluster's Raft log, where `raft-host` starts. Every new state has this as its
 /// applied index.
@@ -45,9 +45,14 @@ impl<'a> DataDirBuilder<'a> {
         }
         let state = staging_dir.join(STATE_DIR);
         fs::create_dir_all(&state).map_err(data_dir::io_error("create the directory", &state))?;
-        let engine = Engine::open(&state, &ENGINE_CONFIG).map_err(|error| OfflineError::engine(member, &error))?;
+        let engine =
+            Engine::open(&state, &ENGINE_CONFIG).map_err(|error| OfflineError::engine(member, &error))?;
         let tables = Tables::open(engine).map_err(|error| OfflineError::engine(member, &error))?;
-        Ok(DataDirBuilder { config, staging_dir, tables })
+        Ok(DataDirBuilder {
+            config,
+            staging_dir,
+            tables,
+        })
     }
 
     fn member(&self) -> &str {
@@ -60,9 +65,14 @@ impl<'a> DataDirBuilder<'a> {
         let snapshot = other.engine.snapshot().map_err(|error| state_error(&error))?;
         let mut export = snapshot.export(other.all());
         let mut reader = ExportReader::default();
-        while let Some(chunk) = export.next_chunk(COPY_CHUNK_BYTES).map_err(|error| state_error(&error))? {
+        while let Some(chunk) = export
+            .next_chunk(COPY_CHUNK_BYTES)
+            .map_err(|error| state_error(&error))?
+        {
             for exported in reader.feed(&chunk).map_err(|error| state_error(&error))? {
-                self.tables.import_pairs(exported).map_err(|error| state_error(&error))?;
+                self.tables
+                    .import_pairs(exported)
+                    .map_err(|error| state_error(&error))?;
             }
         }
         if reader.is_complete() {
@@ -119,7 +129,10 @@ impl<'a> DataDirBuilder<'a> {
             file.write(&self.staging_dir)
                 .map_err(|error| OfflineError::state(self.member(), &error))?;
         }
-        Ok(data_dir::write(&self.staging_dir.join(incarnation::FILE), incarnation)?)
+        Ok(data_dir::write(
+            &self.staging_dir.join(incarnation::FILE),
+            incarnation,
+        )?)
     }
 
     /// Closes and syncs the staging directory, then marks it complete.

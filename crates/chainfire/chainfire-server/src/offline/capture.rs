@@ -16,7 +16,10 @@ pub(crate) struct BackupOrigin {
 }
 
 /// Captures the state, its revision and its applied index at a single point in time.
-pub(crate) fn capture_snapshot(shared: &SharedState, origin: BackupOrigin) -> Result<StateSnapshot, StorageError> {
+pub(crate) fn capture_snapshot(
+    shared: &SharedState,
+    origin: BackupOrigin,
+) -> Result<StateSnapshot, StorageError> {
     let store = shared.store();
     // The writer commits while it holds the store's lock. Holding that lock here ensures that the engine
     // snapshot and the store's counters match.

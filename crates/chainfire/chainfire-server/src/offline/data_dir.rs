@@ -85,7 +85,8 @@ pub(crate) fn is_empty(dir: &Path) -> Result<bool, DataDirError> {
 pub(crate) fn create_staging(dir: &Path) -> Result<PathBuf, DataDirError> {
     let staging = staging_path(dir);
     durable::remove_dir_all(&staging).map_err(io_error("remove", &staging))?;
-    durable::create_dir_all(&staging, durable::DEFAULT_DIR_MODE).map_err(io_error("create the directory", &staging))?;
+    durable::create_dir_all(&staging, durable::DEFAULT_DIR_MODE)
+        .map_err(io_error("create the directory", &staging))?;
     write(&staging.join(MARKER_FILE), BUILDING)?;
     Ok(staging)
 }

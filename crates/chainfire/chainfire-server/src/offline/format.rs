@@ -106,7 +106,10 @@ impl StateSnapshot {
     }
 
     /// Passes all stored records to `on_records`.
-    pub(crate) fn records(&self, on_records: &mut dyn FnMut(ExportedPairs) -> Result<(), String>) -> Result<(), String> {
+    pub(crate) fn records(
+        &self,
+        on_records: &mut dyn FnMut(ExportedPairs) -> Result<(), String>,
+    ) -> Result<(), String> {
         let mut export = self.export();
         let mut reader = ExportReader::default();
         while let Some(frame) = export
@@ -130,7 +133,10 @@ impl StateSnapshot {
     }
 
     /// Writes the whole backup to `sink`, in chunks of arbitrary size.
-    pub(crate) fn write<E>(&self, mut sink: impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), BackupWriteError<E>> {
+    pub(crate) fn write<E>(
+        &self,
+        mut sink: impl FnMut(&[u8]) -> Result<(), E>,
+    ) -> Result<(), BackupWriteError<E>> {
         let mut digest = Sha256::new();
         let mut length = 0;
         let mut put = |bytes: &[u8]| {

@@ -230,7 +230,10 @@ fn a_new_cluster_is_built_only_from_distinct_members_of_one_cluster() {
         |second| second.chainfire.members[2].name = "m4".to_owned(),
     ];
     for change in changes {
-        assert!(matches!(check_after(change), Err(OfflineError::InconsistentConfigs(_))));
+        assert!(matches!(
+            check_after(change),
+            Err(OfflineError::InconsistentConfigs(_))
+        ));
     }
 }
 

@@ -15,12 +15,12 @@ use chainfire_member::{
 };
 use hearth_service::tls::{Identity, TlsError};
 use kv_engine::Engine;
-use raft_host::{DefaultFileSystem, LogSummary, LogConfig};
+use raft_host::{DefaultFileSystem, LogConfig, LogSummary};
 use serde::Serialize;
 
 use crate::offline::{
-    error::OfflineError,
     data_dir::{self, Marker},
+    error::OfflineError,
 };
 
 /// Whether a data directory is usable for recovery.
@@ -89,10 +89,15 @@ pub fn inspect(config: &Config) -> Inspection {
         revision: 0,
         compacted: 0,
         members: Vec::new(),
-        interrupted: !matches!(data_dir::read_marker(&data_dir::staging_path(dir)), Ok(Marker::None)),
+        interrupted: !matches!(
+            data_dir::read_marker(&data_dir::staging_path(dir)),
+            Ok(Marker::None)
+        ),
     };
     match incarnation::read(dir) {
-        Ok(incarnation_name) => inspection.cluster = incarnation::full_name(&config.chainfire.cluster, &incarnation_name),
+        Ok(incarnation_name) => {
+            inspection.cluster = incarnation::full_name(&config.chainfire.cluster, &incarnation_name)
+        }
         Err(error) => {
             inspection.condition = Condition::Damaged;
             inspection.problem = Some(format!(
@@ -208,7 +213,8 @@ pub async fn others_with_leader(config: &Config) -> Result<Vec<String>, TlsError
 fn unlisted_members(config: &Config) -> Vec<Member> {
     let settings = &config.chainfire;
     let is_unlisted = |peer: &String| {
-        settings.members
+        settings
+            .members
             .iter()
             .all(|member| !urls::overlap(&member.peer, peer))
     };

@@ -17,27 +17,27 @@
 
 mod backup;
 mod build;
+mod capture;
+mod data_dir;
 mod error;
 mod etcd;
-mod data_dir;
 mod format;
 #[cfg(test)]
 mod guard_tests;
 mod inspect;
-mod capture;
 mod recover;
 mod restore;
 
 pub(crate) use backup::check_with;
 pub use backup::{BackupError, BackupInfo, Checksum, check_backup};
+pub(crate) use capture::{BackupOrigin, capture_snapshot};
+pub use data_dir::DataDirError;
+pub(crate) use data_dir::set_aside;
 pub use error::OfflineError;
 pub use etcd::export;
 pub(crate) use etcd::{Export, RestoredCluster, restored_cluster, stopped_cluster};
-pub use data_dir::DataDirError;
-pub(crate) use data_dir::set_aside;
-pub(crate) use format::{StateSnapshot, BackupWriteError};
+pub(crate) use format::{BackupWriteError, StateSnapshot};
 pub use inspect::{Condition, Inspection, inspect, others_with_leader};
-pub(crate) use capture::{BackupOrigin, capture_snapshot};
 pub use recover::{RecoverOptions, RecoveryReport, recover};
 pub(crate) use restore::replace_with_etcd_database;
 pub use restore::{RestoreOptions, RestoreReport, default_bump, restore, restore_with};

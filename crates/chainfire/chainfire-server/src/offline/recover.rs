@@ -19,8 +19,8 @@ use serde::Serialize;
 
 use crate::offline::{
     build::{self, DataDirBuilder},
-    error::OfflineError,
     data_dir::{self, Marker},
+    error::OfflineError,
     inspect::{Condition, Inspection, inspect, open_state},
 };
 
@@ -49,7 +49,7 @@ pub struct RecoveryReport {
     pub survivor: Option<String>,
     /// The state of each data directory before the recovery. Empty if an interrupted run was finished.
     #[serde(rename = "found")]
-pub inspections: Vec<Inspection>,
+    pub inspections: Vec<Inspection>,
     /// Members of the new cluster.
     pub members: Vec<String>,
     /// Configured members that are not in the new cluster. Wipe their data directories, then add them with
@@ -65,7 +65,7 @@ pub inspections: Vec<Inspection>,
     pub replayed: u64,
     /// The directories that keep the old data.
     #[serde(rename = "kept")]
-pub old_data_dirs: Vec<PathBuf>,
+    pub old_data_dirs: Vec<PathBuf>,
     /// Whether this run finished an interrupted one.
     pub resumed: bool,
 }
@@ -127,7 +127,9 @@ pub fn recover(configs: &[Config], options: &RecoverOptions) -> Result<RecoveryR
 fn interrupted_incarnation(configs: &[Config]) -> Result<Option<String>, OfflineError> {
     let mut token = None;
     for config in configs {
-        if let Marker::Complete(recorded) = data_dir::read_marker(&data_dir::staging_path(&config.service.data_dir))? {
+        if let Marker::Complete(recorded) =
+            data_dir::read_marker(&data_dir::staging_path(&config.service.data_dir))?
+        {
             token = Some(recorded);
         }
         if let Marker::Complete(recorded) = data_dir::read_marker(&config.service.data_dir)? {
@@ -137,7 +139,8 @@ fn interrupted_incarnation(configs: &[Config]) -> Result<Option<String>, Offline
     let Some(token) = token else { return Ok(None) };
     for config in configs {
         let dir = &config.service.data_dir;
-        let is_staged = data_dir::read_marker(&data_dir::staging_path(dir))? == Marker::Complete(token.clone());
+        let is_staged =
+            data_dir::read_marker(&data_dir::staging_path(dir))? == Marker::Complete(token.clone());
         if !is_staged && !incarnation::read(dir).is_ok_and(|recorded| recorded == token) {
             return Ok(None);
         }

@@ -9,9 +9,9 @@ use sha2::{Digest, Sha256};
 use crate::offline::{
     backup::{BackupInfo, Checksum, check_with, read_backup},
     build::{self, DataDirBuilder},
+    data_dir::{self, Marker},
     error::OfflineError,
     etcd,
-    data_dir::{self, Marker},
 };
 
 /// Maximum length of [`RestoreOptions::token`].
@@ -41,7 +41,7 @@ pub struct RestoreReport {
     pub members: Vec<String>,
     /// The members that an earlier, identical command restored. They are left unchanged.
     #[serde(rename = "already")]
-pub already_restored: Vec<String>,
+    pub already_restored: Vec<String>,
     /// The members that still need a data directory. Repeat the same command with their configuration.
     pub missing: Vec<String>,
 }
@@ -59,7 +59,11 @@ pub fn default_bump(file: &Path) -> u32 {
 ///
 /// The new cluster consists of all members in the configured member list. To restore those that are not in
 /// `configs`, make the same call on their hosts with the same file and options.
-pub fn restore(file: &Path, configs: &[Config], options: &RestoreOptions) -> Result<RestoreReport, OfflineError> {
+pub fn restore(
+    file: &Path,
+    configs: &[Config],
+    options: &RestoreOptions,
+) -> Result<RestoreReport, OfflineError> {
     restore_with(file, configs, options, Checksum::Verify)
 }
 
@@ -116,7 +120,10 @@ pub fn restore_with(
         cluster_id: first.map_or(0, |first| {
             incarnation::apply_to_config(first, &incarnation).cluster_id()
         }),
-        missing: member_names.into_iter().filter(|name| !is_restored(name)).collect(),
+        missing: member_names
+            .into_iter()
+            .filter(|name| !is_restored(name))
+            .collect(),
         revision: info.revision.saturating_add(i64::from(options.bump)),
         backup: info,
         incarnation,

@@ -31,7 +31,10 @@ pub(super) const MEMBER: &str = "member";
 /// Creates a directory that only its owner can read, if it is missing.
 pub(super) fn create(path: &Path) -> Result<(), StandaloneError> {
     let created = durable::create_dir_all(path, durable::PRIVATE_DIR_MODE);
-    created.map_err(io_error(format!("create the data directory `{}`", path.display())))
+    created.map_err(io_error(format!(
+        "create the data directory `{}`",
+        path.display()
+    )))
 }
 
 /// Rejects a data directory that belongs to a member of a Hearth cluster or was written by a newer build.
@@ -136,7 +139,8 @@ fn initialize(settings: &Settings, config: &Config) -> Result<(), StandaloneErro
         .map(|member| format!("{}={}", member.name, member.peer))
         .collect();
     let incarnation_name = short_digest(&format!("{} {}", settings.cluster_token, members.join(" ")));
-    durable::write(&path, incarnation_name.as_bytes(), 0o600).map_err(io_error(format!("write `{}`", path.display())))
+    durable::write(&path, incarnation_name.as_bytes(), 0o600)
+        .map_err(io_error(format!("write `{}`", path.display())))
 }
 
 /// Turns this member into a single-member cluster, keeping everything in its log. This runs before anything

@@ -53,7 +53,11 @@ pub(super) enum EtcdData {
 
 fn wal_dir(settings: &Settings, directory: &Path) -> PathBuf {
     let default_dir = directory.join("wal");
-    settings.wal_dir.clone().filter(|_| !default_dir.exists()).unwrap_or(default_dir)
+    settings
+        .wal_dir
+        .clone()
+        .filter(|_| !default_dir.exists())
+        .unwrap_or(default_dir)
 }
 
 fn restored_cluster(
@@ -90,10 +94,14 @@ pub(super) fn inspect(settings: &Settings, has_data: bool) -> Result<EtcdData, S
     let current = fingerprint(&member)?;
     let is_restored = restored_cluster(settings, &member)?.is_some();
     // Copying changes file times, so they are never used as the reason for an import.
-    let predates_migration = modified(&member.join(DATABASE)) <= modified(&chainfire_dir.join(incarnation::FILE));
-    let was_migrated = fs::read_to_string(settings.data_dir.join(MIGRATED_FILE)).is_ok_and(|recorded| recorded == current);
+    let predates_migration =
+        modified(&member.join(DATABASE)) <= modified(&chainfire_dir.join(incarnation::FILE));
+    let was_migrated =
+        fs::read_to_string(settings.data_dir.join(MIGRATED_FILE)).is_ok_and(|recorded| recorded == current);
     match fs::read_to_string(chainfire_dir.join(FINGERPRINT_FILE)).ok() {
-        _ if current.is_empty() && settings.data_dir.join(PENDING_IMPORT_DIR).exists() => Ok(EtcdData::Restored),
+        _ if current.is_empty() && settings.data_dir.join(PENDING_IMPORT_DIR).exists() => {
+            Ok(EtcdData::Restored)
+        }
         _ if current.is_empty() && (has_data || !member.exists()) => Ok(EtcdData::Absent),
         // Startup always moves a restored directory away, so this one was created since the last start.
         recorded if is_restored && (recorded.is_some() || !has_data) => Ok(EtcdData::Restored),

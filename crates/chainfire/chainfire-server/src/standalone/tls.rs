@@ -59,8 +59,12 @@ impl Tls<TlsSettings> {
         warnings: &mut Vec<String>,
     ) -> Result<Self, StandaloneError> {
         let common = protocol_settings(options, warnings)?;
-        let client_ports = clients_use_tls.then(|| port_settings(options, &CLIENT_FLAGS, &common)).transpose()?;
-        let peer_ports = peers_use_tls.then(|| port_settings(options, &PEER_FLAGS, &common)).transpose()?;
+        let client_ports = clients_use_tls
+            .then(|| port_settings(options, &CLIENT_FLAGS, &common))
+            .transpose()?;
+        let peer_ports = peers_use_tls
+            .then(|| port_settings(options, &PEER_FLAGS, &common))
+            .transpose()?;
         let peer_client_key_pair = key_pair(options, "peer-client-cert-file", "peer-client-key-file")?;
         let to_peers = TlsSettings {
             key_pair: peer_client_key_pair.or(key_pair(options, PEER_FLAGS.cert, PEER_FLAGS.key)?),
@@ -112,7 +116,11 @@ fn key_pair(options: &Options, cert: &str, key: &str) -> Result<Option<KeyPairFi
 
 /// Builds the TLS settings for one kind of port. As in etcd, configuring a CA makes client certificates
 /// mandatory.
-fn port_settings(options: &Options, flags: &TlsFlagNames, common: &TlsSettings) -> Result<TlsSettings, StandaloneError> {
+fn port_settings(
+    options: &Options,
+    flags: &TlsFlagNames,
+    common: &TlsSettings,
+) -> Result<TlsSettings, StandaloneError> {
     let settings = TlsSettings {
         key_pair: key_pair(options, flags.cert, flags.key)?,
         ca: path(options, flags.ca),
@@ -141,7 +149,10 @@ fn port_settings(options: &Options, flags: &TlsFlagNames, common: &TlsSettings) 
         .then_some(flags.cert_auth)
         .or(restriction);
     match flag_requiring_ca.filter(|_| settings.ca.is_none()) {
-        Some(flag) => Err(missing_flag_error(&options.source(flag), &format!("--{}", flags.ca))),
+        Some(flag) => Err(missing_flag_error(
+            &options.source(flag),
+            &format!("--{}", flags.ca),
+        )),
         None => Ok(settings),
     }
 }

@@ -70,7 +70,11 @@ impl Url {
 }
 
 /// Parses the URLs of a flag, or `default` if the flag is unset.
-pub(super) fn from_flag(options: &Options, flag: &str, default: &[&str]) -> Result<Vec<Url>, StandaloneError> {
+pub(super) fn from_flag(
+    options: &Options,
+    flag: &str,
+    default: &[&str],
+) -> Result<Vec<Url>, StandaloneError> {
     let mut texts = options.list(flag);
     if texts.is_empty() {
         texts.extend(default.iter().map(|text| (*text).to_owned()));

@@ -19,9 +19,11 @@ pub(super) struct Entry {
 
 pub(super) fn read(path: &Path) -> Result<Vec<Entry>, StandaloneError> {
     let display_path = path.display();
-    let bytes = std::fs::read(path).map_err(io_error(format!("read the configuration file `{display_path}`")))?;
-    let invalid =
-        |reason: String| StandaloneError::Invalid(format!("the configuration file `{display_path}` {reason}"));
+    let bytes =
+        std::fs::read(path).map_err(io_error(format!("read the configuration file `{display_path}`")))?;
+    let invalid = |reason: String| {
+        StandaloneError::Invalid(format!("the configuration file `{display_path}` {reason}"))
+    };
     let text = hearth_text::decode_text(&bytes)
         .ok()
         .filter(|text| !text.contains('\0'));

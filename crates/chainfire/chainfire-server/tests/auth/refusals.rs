@@ -10,7 +10,7 @@ use prost::Message as _;
 use raft_host::PeerMessage;
 use tonic::{Code, Status};
 
-use super::{DENIED, INVALID_TOKEN, FAST_BCRYPT, RawClient, next_response, refused};
+use super::{DENIED, FAST_BCRYPT, INVALID_TOKEN, RawClient, next_response, refused};
 use crate::common::{Cluster, WAIT_TIMEOUT, eventually};
 
 /// Awaits each call, and returns the names of those that were not denied.
@@ -178,8 +178,14 @@ async fn every_call_checks_the_certificate_and_the_user() {
         allowed_admin_calls(&kindling).await,
         ["member_remove", "member_update", "member_promote"]
     );
-    assert_eq!(allowed_key_calls(&flashdns, "/flashdns/v1/x").await.len(), KEY_CALL_COUNT);
-    assert_eq!(allowed_key_calls(&flashdns, "/aegis/v1/public/x").await, READ_CALLS);
+    assert_eq!(
+        allowed_key_calls(&flashdns, "/flashdns/v1/x").await.len(),
+        KEY_CALL_COUNT
+    );
+    assert_eq!(
+        allowed_key_calls(&flashdns, "/aegis/v1/public/x").await,
+        READ_CALLS
+    );
     assert_eq!(allowed_key_calls(&flashdns, "/aegis/v1/secret/x").await, NONE);
     assert_eq!(
         allowed_key_calls(&node, "/plasmavmc/v1/sessions/n1").await.len(),
@@ -337,13 +343,19 @@ async fn the_peer_port_refuses_a_member_once_it_is_removed() {
         }),
     };
     let mut peer_client = PeerClient::new(cluster.channel_as("service/chainfire", &cluster.members[0].peer));
-    peer_client.deliver(tokio_stream::iter([frame.clone()])).await.unwrap();
+    peer_client
+        .deliver(tokio_stream::iter([frame.clone()]))
+        .await
+        .unwrap();
 
     members
         .member_remove(pb::MemberRemoveRequest { id })
         .await
         .unwrap();
-    let refusal = peer_client.deliver(tokio_stream::iter([frame])).await.unwrap_err();
+    let refusal = peer_client
+        .deliver(tokio_stream::iter([frame]))
+        .await
+        .unwrap_err();
     assert_eq!(refusal.message(), "this member was removed from the cluster");
 }
 

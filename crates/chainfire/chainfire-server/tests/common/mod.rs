@@ -3,7 +3,6 @@
 #![allow(
     dead_code,
     unreachable_pub,
-    missing_docs,
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
@@ -46,7 +45,12 @@ impl Cluster {
     }
 
     /// Like `start_with`, with the data in `dir` and an optional bug injected into the members.
-    pub async fn start_in(dir: tempfile::TempDir, count: usize, extra_config: &str, bug: Option<&str>) -> Cluster {
+    pub async fn start_in(
+        dir: tempfile::TempDir,
+        count: usize,
+        extra_config: &str,
+        bug: Option<&str>,
+    ) -> Cluster {
         Cluster::start_release(dir, count, extra_config, bug, None).await
     }
 
@@ -66,7 +70,11 @@ impl Cluster {
             cluster.add_spare();
         }
         for member in &cluster.members {
-            member.configure(&cluster.pki, &cluster.members, &format!("{PLAINTEXT}\n{extra_config}"));
+            member.configure(
+                &cluster.pki,
+                &cluster.members,
+                &format!("{PLAINTEXT}\n{extra_config}"),
+            );
         }
         for member in &mut cluster.members {
             member

@@ -10,7 +10,7 @@ use chainfire_client::wire::{
 use chainfire_core::OpError;
 
 use super::{
-    server::{StepResponse, Step},
+    server::{Step, StepResponse},
     users::Outcome,
 };
 
@@ -74,7 +74,12 @@ pub fn reference_step(step: &Step) -> Step {
 }
 
 /// Returns the reason for the difference between two responses, if it is a known one.
-pub fn explain_difference(version: Version, step: &Step, chainfire: &StepResponse, etcd: &StepResponse) -> Option<&'static str> {
+pub fn explain_difference(
+    version: Version,
+    step: &Step,
+    chainfire: &StepResponse,
+    etcd: &StepResponse,
+) -> Option<&'static str> {
     let step = &reference_step(step);
     let equal_without_leases = || {
         let mut chainfire = chainfire.clone();
@@ -105,8 +110,7 @@ pub fn explain_difference(version: Version, step: &Step, chainfire: &StepRespons
             "a transaction has two errors: etcd 3.6 checks its ranges first, 3.4 and Chainfire its puts",
         );
     }
-    let has_error =
-        |response: &StepResponse, error: OpError| matches!(response, StepResponse::Refused(_, text) if text == error.text());
+    let has_error = |response: &StepResponse, error: OpError| matches!(response, StepResponse::Refused(_, text) if text == error.text());
     if version >= Version(3, 7)
         && has_error(chainfire, OpError::KeyNotFound)
         && has_error(etcd, OpError::LeaseNotFound)
@@ -190,8 +194,12 @@ const MIN_UNSTABLE_SORT_LEN: i64 = 13;
 
 fn equal_ignoring_ties(step: &Step, chainfire: &StepResponse, etcd: &StepResponse) -> bool {
     match (step, chainfire, etcd) {
-        (Step::Range(request), StepResponse::Range(chainfire), StepResponse::Range(etcd)) => same_range(request, chainfire, etcd),
-        (Step::Txn(request), StepResponse::Txn(chainfire), StepResponse::Txn(etcd)) => same_txn(request, chainfire, etcd),
+        (Step::Range(request), StepResponse::Range(chainfire), StepResponse::Range(etcd)) => {
+            same_range(request, chainfire, etcd)
+        }
+        (Step::Txn(request), StepResponse::Txn(chainfire), StepResponse::Txn(etcd)) => {
+            same_txn(request, chainfire, etcd)
+        }
         _ => false,
     }
 }

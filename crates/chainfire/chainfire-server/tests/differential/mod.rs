@@ -43,7 +43,7 @@ use crate::common;
 use crate::common::{Cluster, WAIT_TIMEOUT};
 use known::Version;
 use random::Random;
-use server::{StepResponse, Server, Step, start_etcd};
+use server::{Server, Step, StepResponse, start_etcd};
 use watching::WatchStreams;
 
 /// Requests for each seed of a short run.
@@ -175,7 +175,9 @@ impl ServerPair {
             };
             let responses = tokio::time::timeout(WAIT_TIMEOUT, responses).await;
             let (etcd, chainfire) = responses.map_err(|_| with_context("no response".into()))?;
-            if chainfire != etcd && known::explain_difference(self.version, &step, &chainfire, &etcd).is_none() {
+            if chainfire != etcd
+                && known::explain_difference(self.version, &step, &chainfire, &etcd).is_none()
+            {
                 return Err(with_context(describe_difference(&chainfire, &etcd)));
             }
             if let Step::Compact(compaction) = &step
@@ -201,7 +203,11 @@ fn describe_difference(chainfire: &StepResponse, etcd: &StepResponse) -> String 
         text.truncate(text.floor_char_boundary(4000));
         text
     };
-    format!("Chainfire {}\netcd      {}", abbreviate(chainfire), abbreviate(etcd))
+    format!(
+        "Chainfire {}\netcd      {}",
+        abbreviate(chainfire),
+        abbreviate(etcd)
+    )
 }
 
 /// The seed to replay, if `SEED` is set.

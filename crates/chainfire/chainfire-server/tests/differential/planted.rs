@@ -20,7 +20,11 @@ async fn planted_bugs_are_found() {
         pair.watch_timeout = Duration::from_secs(3);
         match pair.compare_requests(SEED, MAX_REQUESTS).await {
             Ok(_) => panic!("{} was not found in {MAX_REQUESTS} requests", bug.name()),
-            Err(difference) => println!("{}: {}", bug.name(), difference.lines().next().unwrap_or_default()),
+            Err(difference) => println!(
+                "{}: {}",
+                bug.name(),
+                difference.lines().next().unwrap_or_default()
+            ),
         }
     }
 }

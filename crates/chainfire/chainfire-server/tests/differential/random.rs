@@ -172,8 +172,14 @@ impl Random {
         let recent_revision = (newest - self.number(10)).max(0);
         let (target, value) = match self.below(5) {
             0 => (Target::Version, TargetUnion::Version(self.number(4))),
-            1 => (Target::Create, TargetUnion::CreateRevision(recent_revision * self.number(2))),
-            2 => (Target::Mod, TargetUnion::ModRevision(recent_revision * self.number(2))),
+            1 => (
+                Target::Create,
+                TargetUnion::CreateRevision(recent_revision * self.number(2)),
+            ),
+            2 => (
+                Target::Mod,
+                TargetUnion::ModRevision(recent_revision * self.number(2)),
+            ),
             3 => (Target::Value, TargetUnion::Value(self.pick(&[b"", b"x", b"y"]))),
             _ => (Target::Lease, TargetUnion::Lease(self.lease())),
         };

@@ -189,7 +189,10 @@ impl StepResponse {
             StepResponse::Txn(reply) => &reply.header,
             StepResponse::Compact(reply) => &reply.header,
             StepResponse::Revoke(reply) => &reply.header,
-            StepResponse::Grant(_) | StepResponse::KeepAlive(_) | StepResponse::TimeToLive(_) | StepResponse::Leases(_) => &None,
+            StepResponse::Grant(_)
+            | StepResponse::KeepAlive(_)
+            | StepResponse::TimeToLive(_)
+            | StepResponse::Leases(_) => &None,
             StepResponse::Refused(..) => &None,
         };
         header.as_ref().map(|header| header.revision)
@@ -291,7 +294,8 @@ impl Step {
 
     /// Sends the request. Watch steps are handled by `watching.rs`, and must not be passed here.
     pub async fn run(self, server: &mut Server) -> StepResponse {
-        let refused = |status: tonic::Status| StepResponse::Refused(status.code(), status.message().to_owned());
+        let refused =
+            |status: tonic::Status| StepResponse::Refused(status.code(), status.message().to_owned());
         macro_rules! call {
             ($kind:ident, $stub:ident, $method:ident, $message:expr) => {
                 server.$stub.$method($message).await.map(|reply| {
@@ -341,7 +345,10 @@ impl Step {
 }
 
 /// Reads a streamed range and merges its chunks, because chunk boundaries may differ between servers.
-async fn read_range_stream(server: &mut Server, message: pb::RangeRequest) -> Result<pb::RangeResponse, tonic::Status> {
+async fn read_range_stream(
+    server: &mut Server,
+    message: pb::RangeRequest,
+) -> Result<pb::RangeResponse, tonic::Status> {
     let mut chunks = server.kv.range_stream(message).await?.into_inner();
     let mut merged = pb::RangeResponse::default();
     while let Some(chunk) = chunks.message().await? {

@@ -145,7 +145,8 @@ impl AuthRequest {
     fn adapt_to_old_etcd(&mut self) {
         match self {
             AuthRequest::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest {
-                perm: Some(grant), ..
+                perm: Some(grant),
+                ..
             }) if grant.key.is_empty() => grant.key = "\0".into(),
             AuthRequest::RoleGet(request) if request.role == ROOT => request.role = "r1".to_owned(),
             _ => {}
@@ -224,7 +225,10 @@ impl RequestCounts {
 impl ServerPair {
     /// Sends a request to both servers, and returns the outcomes of Chainfire and etcd, in this order.
     async fn send_to_both(&self, auth_request: &AuthRequest) -> (Outcome, Outcome) {
-        tokio::join!(auth_request.clone().run(&self.chainfire), auth_request.clone().run(&self.etcd))
+        tokio::join!(
+            auth_request.clone().run(&self.chainfire),
+            auth_request.clone().run(&self.etcd)
+        )
     }
 
     /// Authenticates with both servers. Returns `None` unless both issue a token.
@@ -234,7 +238,8 @@ impl ServerPair {
             name: name.to_owned(),
             password: password.to_owned(),
         });
-        let (Outcome::Token(_, chainfire), Outcome::Token(_, etcd)) = self.send_to_both(&auth_request).await else {
+        let (Outcome::Token(_, chainfire), Outcome::Token(_, etcd)) = self.send_to_both(&auth_request).await
+        else {
             return None;
         };
         Some(Login {
@@ -311,8 +316,13 @@ impl ServerPair {
                     step.clone().run(&mut self.chainfire),
                     step.clone().run(&mut self.etcd)
                 );
-                if chainfire != etcd && known::explain_difference(self.version, &step, &chainfire, &etcd).is_none() {
-                    return Err(with_context(format!("{step:#?}"), super::describe_difference(&chainfire, &etcd)));
+                if chainfire != etcd
+                    && known::explain_difference(self.version, &step, &chainfire, &etcd).is_none()
+                {
+                    return Err(with_context(
+                        format!("{step:#?}"),
+                        super::describe_difference(&chainfire, &etcd),
+                    ));
                 }
                 if !by_root {
                     counts.allowed += usize::from(!etcd.is_refusal());
@@ -339,7 +349,11 @@ impl ServerPair {
             }
             counts.administered += usize::from(matches!(etcd, Outcome::Done(_)));
             match (&auth_request, chainfire, etcd) {
-                (AuthRequest::Authenticate(request), Outcome::Token(_, chainfire), Outcome::Token(_, etcd)) => {
+                (
+                    AuthRequest::Authenticate(request),
+                    Outcome::Token(_, chainfire),
+                    Outcome::Token(_, etcd),
+                ) => {
                     if logins.len() > MAX_TOKENS {
                         // Keep the first login, which is the anonymous caller.
                         logins.remove(1);
@@ -353,8 +367,9 @@ impl ServerPair {
                 (AuthRequest::Disable, Outcome::Done(_), _) => root = self.restore_root().await,
                 (AuthRequest::UserChangePassword(request), Outcome::Done(_), _) if request.name == ROOT => {
                     let signed_in = self.sign_in(ROOT, &request.password).await;
-                    root = signed_in
-                        .ok_or_else(|| with_context(format!("{auth_request:#?}"), "root cannot sign in".to_owned()))?;
+                    root = signed_in.ok_or_else(|| {
+                        with_context(format!("{auth_request:#?}"), "root cannot sign in".to_owned())
+                    })?;
                 }
                 _ => {}
             }

@@ -115,7 +115,11 @@ impl Stream {
                 shared.lock().unwrap().record(reply);
             }
         });
-        Stream { requests, log, reader }
+        Stream {
+            requests,
+            log,
+            reader,
+        }
     }
 
     async fn send(&self, request: RequestUnion) {
@@ -232,14 +236,29 @@ impl WatchStreams {
         let mut chainfire = self.chainfire.log.lock().unwrap();
         let mut etcd = self.etcd.log.lock().unwrap();
         if !chainfire.split_revisions.is_empty() {
-            return Err(format!("Chainfire split revisions: {:?}", chainfire.split_revisions));
+            return Err(format!(
+                "Chainfire split revisions: {:?}",
+                chainfire.split_revisions
+            ));
         }
         if chainfire.watchers != etcd.watchers {
             return Ok(false);
         }
-        self.events += chainfire.watchers.values().map(|watcher_log| watcher_log.events.len()).sum::<usize>();
-        let canceled = |watcher_log: &WatcherLog| watcher_log.control.iter().any(|line| line.contains("canceled true"));
-        let canceled = chainfire.watchers.iter().filter(|(_, watcher_log)| canceled(watcher_log));
+        self.events += chainfire
+            .watchers
+            .values()
+            .map(|watcher_log| watcher_log.events.len())
+            .sum::<usize>();
+        let canceled = |watcher_log: &WatcherLog| {
+            watcher_log
+                .control
+                .iter()
+                .any(|line| line.contains("canceled true"))
+        };
+        let canceled = chainfire
+            .watchers
+            .iter()
+            .filter(|(_, watcher_log)| canceled(watcher_log));
         self.canceled.extend(canceled.map(|(id, _)| *id));
         chainfire.watchers.clear();
         etcd.watchers.clear();

@@ -1,6 +1,6 @@
 //! Tests of standalone mode with certificates from the user's own CA.
 
-use super::{Member, CHAINFIRE_COMMAND, WorkDir, wait_until};
+use super::{CHAINFIRE_COMMAND, Member, WorkDir, wait_until};
 
 /// Shell script that creates a CA and a server certificate, and defines `issue NAME SUBJECT [EXTENSIONS
 /// [ISSUER [DAYS]]]`.
@@ -60,14 +60,21 @@ fn certificates_accepted_by_etcd_work_and_refusals_are_logged() {
         &format!("{CHAINFIRE_COMMAND} check {flags} --trusted-ca-file ca.key"),
         "has no PEM certificate",
     );
-    assert!(work_dir.run(&format!("{CHAINFIRE_COMMAND} check {flags}")).contains("is valid"));
+    assert!(
+        work_dir
+            .run(&format!("{CHAINFIRE_COMMAND} check {flags}"))
+            .contains("is valid")
+    );
     let mut server = work_dir.start(&format!("{CHAINFIRE_COMMAND} {flags}"));
     let curl = format!(
         "curl -sSf --cacert ca.crt {}/v3/kv/put -d '{{\"key\":\"YQ==\"}}'",
         member.client
     );
-    let put =
-        |name: &str, extra_flags: &str| work_dir.try_run(&format!("{curl} --cert {name}.crt --key {name}.key {extra_flags}"));
+    let put = |name: &str, extra_flags: &str| {
+        work_dir.try_run(&format!(
+            "{curl} --cert {name}.crt --key {name}.key {extra_flags}"
+        ))
+    };
     for name in [
         "root", "nameless", "uri", "spiffe", "v1", "sub", "chained", "any", "ca",
     ] {

@@ -1,7 +1,7 @@
 //! Tests of a cluster of standalone members: bootstrap, adding a member, the metrics that etcd's alerts use,
 //! and quorum loss.
 
-use super::{Member, CHAINFIRE_COMMAND, WorkDir, certificates::CA_SCRIPT, sample, wait_until};
+use super::{CHAINFIRE_COMMAND, Member, WorkDir, certificates::CA_SCRIPT, sample, wait_until};
 use crate::common::free_ports;
 
 /// The metrics that are queried by the alerts and dashboard of etcd's mixin, and that must be positive after
@@ -37,7 +37,10 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
         "--initial-cluster a={},b={} --initial-cluster-token t",
         a.peer, b.peer
     );
-    let mut first = work_dir.spawn(&command(&a, &format!("{initial_flags} --listen-metrics-urls {probes}")));
+    let mut first = work_dir.spawn(&command(
+        &a,
+        &format!("{initial_flags} --listen-metrics-urls {probes}"),
+    ));
     let second = work_dir.start(&command(&b, &initial_flags));
     first.wait_until_ready();
     let etcdctl = a.etcdctl();
@@ -54,11 +57,12 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
         ),
     ));
     wait_until("the learner has the data", || {
-        work_dir.try_run(&format!(
-            "{} get k --consistency s --print-value-only",
-            c.etcdctl()
-        ))
-        .as_deref()
+        work_dir
+            .try_run(&format!(
+                "{} get k --consistency s --print-value-only",
+                c.etcdctl()
+            ))
+            .as_deref()
             == Ok("v")
     });
     wait_until("all URLs are advertised", || {
@@ -127,11 +131,12 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
             .contains("no leader")
     );
     assert!(
-        work_dir.try_run(&format!(
-            "curl -sSf {}/v3/kv/put -d '{{\"key\":\"YQ==\"}}'",
-            a.client
-        ))
-        .is_err()
+        work_dir
+            .try_run(&format!(
+                "curl -sSf {}/v3/kv/put -d '{{\"key\":\"YQ==\"}}'",
+                a.client
+            ))
+            .is_err()
     );
     let after = metrics();
     let total = |metrics: &str, name| -> f64 {

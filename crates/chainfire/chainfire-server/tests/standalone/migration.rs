@@ -1,6 +1,6 @@
 //! Tests of the first start on the data directory of a stopped etcd, which imports its data.
 
-use super::{Member, CHAINFIRE_COMMAND, Server, WorkDir, initial_cluster};
+use super::{CHAINFIRE_COMMAND, Member, Server, WorkDir, initial_cluster};
 
 const CHECKSUM_COMMAND: &str = "find a.etcd/member -type f | sort | xargs cksum";
 
@@ -20,7 +20,9 @@ fn a_directory_is_imported_once_and_only_if_it_is_complete() {
     let mut expected = String::new();
     for value in ["old", "new"] {
         let etcd = work_dir.start(&format!("etcd {flags}"));
-        work_dir.run(&format!("{etcdctl} put k {value}; {CHAINFIRE_COMMAND} check {flags}"));
+        work_dir.run(&format!(
+            "{etcdctl} put k {value}; {CHAINFIRE_COMMAND} check {flags}"
+        ));
         expected = dump(&work_dir, &a);
         etcd.terminate();
         work_dir.run(&format!("cp a.etcd/member/snap/db {value}.db"));
@@ -37,7 +39,10 @@ fn a_directory_is_imported_once_and_only_if_it_is_complete() {
         work_dir.run(&format!(
             "rm -rf copy; cp -r a.etcd copy; cd copy/member; {damage}"
         ));
-        work_dir.assert_fails_with(&format!("timeout 60 {CHAINFIRE_COMMAND} {flags} --data-dir copy"), reason);
+        work_dir.assert_fails_with(
+            &format!("timeout 60 {CHAINFIRE_COMMAND} {flags} --data-dir copy"),
+            reason,
+        );
     }
 
     let before = work_dir.run(CHECKSUM_COMMAND);

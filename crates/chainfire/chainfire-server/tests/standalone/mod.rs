@@ -104,7 +104,11 @@ impl WorkDir {
             ),
         };
         fs::write(work_dir.path(CHAINFIRE_COMMAND), format!("#!/bin/bash\n{run}\n")).unwrap();
-        fs::set_permissions(work_dir.path(CHAINFIRE_COMMAND), fs::Permissions::from_mode(0o755)).unwrap();
+        fs::set_permissions(
+            work_dir.path(CHAINFIRE_COMMAND),
+            fs::Permissions::from_mode(0o755),
+        )
+        .unwrap();
         Some(work_dir)
     }
 

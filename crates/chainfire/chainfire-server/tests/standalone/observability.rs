@@ -1,6 +1,6 @@
 //! Checks that logs and counters have the format that etcd's operators expect.
 
-use super::{Member, CHAINFIRE_COMMAND, WorkDir, sample};
+use super::{CHAINFIRE_COMMAND, Member, WorkDir, sample};
 
 #[test]
 fn logs_are_json_and_slow_requests_are_reported() {
@@ -29,7 +29,8 @@ fn logs_are_json_and_slow_requests_are_reported() {
     work_dir.run("! grep -e secret -e 'request stats' etcd.log");
 
     assert!(
-        work_dir.start(&format!("{start_command} --log-format console"))
+        work_dir
+            .start(&format!("{start_command} --log-format console"))
             .log()
             .contains(" INFO ")
     );

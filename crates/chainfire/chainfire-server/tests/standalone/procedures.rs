@@ -1,7 +1,7 @@
 //! Tests of etcd's operational procedures: adding and removing members, restoring snapshots, and
 //! defragmenting.
 
-use super::{Member, CHAINFIRE_COMMAND, WorkDir, initial_cluster, wait_until};
+use super::{CHAINFIRE_COMMAND, Member, WorkDir, initial_cluster, wait_until};
 
 const ENABLE_AUTH: &str =
     "$C user add root:pw; $C user grant-role root root; $C user add guest:pw; $C auth enable";
@@ -151,8 +151,12 @@ fn initial_member_that_never_started_can_be_removed() {
     let members = ["a", "b", "c"].map(|name| Member::new(name, "http"));
     let [a, b, c] = &members;
     let cluster_flag = initial_cluster(&members);
-    let mut servers =
-        [a, b].map(|member| work_dir.spawn(&format!("{CHAINFIRE_COMMAND} {} --initial-cluster {cluster_flag}", member.flags())));
+    let mut servers = [a, b].map(|member| {
+        work_dir.spawn(&format!(
+            "{CHAINFIRE_COMMAND} {} --initial-cluster {cluster_flag}",
+            member.flags()
+        ))
+    });
     servers.iter_mut().for_each(super::Server::wait_until_ready);
     let remaining = work_dir.run(&format!(
         "C='{}'; $C member remove $($C member list | grep {} | cut -d , -f 1) >&2; $C member list | wc -l",
@@ -166,7 +170,10 @@ fn initial_member_that_never_started_can_be_removed() {
 fn a_full_member_raises_the_alarm_at_once_and_defragmentation_shrinks_it() {
     let Some(work_dir) = WorkDir::new() else { return };
     let a = Member::new("a", "http");
-    let server = work_dir.start(&format!("{CHAINFIRE_COMMAND} {} --quota-backend-bytes 6000000", a.flags()));
+    let server = work_dir.start(&format!(
+        "{CHAINFIRE_COMMAND} {} --quota-backend-bytes 6000000",
+        a.flags()
+    ));
     let run = |script: &str| work_dir.run(&format!("C='{}'; {script}", a.etcdctl()));
     let size = || {
         run("$C endpoint status -w json | jq '.[0].Status.dbSize'")

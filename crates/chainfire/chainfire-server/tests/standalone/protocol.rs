@@ -11,7 +11,7 @@ use tokio_tungstenite::{
 };
 use tonic::transport::Endpoint;
 
-use super::{Member, CHAINFIRE_COMMAND, WAIT_TIMEOUT, WorkDir, wait_until};
+use super::{CHAINFIRE_COMMAND, Member, WAIT_TIMEOUT, WorkDir, wait_until};
 
 type WebSocket = WebSocketStream<MaybeTlsStream<TcpStream>>;
 
@@ -58,12 +58,17 @@ fn limits_timing_and_compaction_are_configurable() {
     };
     work_dir.run(&put(2_900_000));
     work_dir.assert_fails_with(&put(3_100_000), "request is too large");
-    assert!(work_dir.run(&format!("{etcdctl} lease grant 1")).ends_with("TTL(4s)"));
+    assert!(
+        work_dir
+            .run(&format!("{etcdctl} lease grant 1"))
+            .ends_with("TTL(4s)")
+    );
     wait_until("history is compacted", || {
         work_dir.try_run(&format!("{etcdctl} get k1 --rev 2")).is_err()
     });
     assert_eq!(
-        work_dir.run("etcdctl --command-timeout 60s --endpoints unix://etcd.sock:0 get k1 --print-value-only"),
+        work_dir
+            .run("etcdctl --command-timeout 60s --endpoints unix://etcd.sock:0 get k1 --print-value-only"),
         "v"
     );
 }
@@ -99,7 +104,11 @@ async fn old_clients_browsers_and_websockets_are_served() {
         ("-H 'Host: rebound.example'", "403 Forbidden"),
         ("-X PUT", "405 Method Not Allowed"),
     ] {
-        assert!(range(extra_flags).contains(expected), "{extra_flags}: {}", range(extra_flags));
+        assert!(
+            range(extra_flags).contains(expected),
+            "{extra_flags}: {}",
+            range(extra_flags)
+        );
     }
     assert_eq!(
         work_dir.run(&format!(
@@ -165,5 +174,6 @@ fn snapshot_stream_ends_with_a_separate_checksum_response() {
         work_dir.run("jq -sr '.[:-1][].result.blob' responses | base64 -d | sha256sum | cut -c-64"),
         work_dir.run(r"jq -sr '.[-1].result.blob' responses | base64 -d | od -An -v -tx1 | tr -d ' \n'")
     );
-    work_dir.run(r#"grep -q '"result":{"blob":' responses && jq -se '.[0].result.header.revision' responses"#);
+    work_dir
+        .run(r#"grep -q '"result":{"blob":' responses && jq -se '.[0].result.header.revision' responses"#);
 }

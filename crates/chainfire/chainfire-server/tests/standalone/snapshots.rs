@@ -1,6 +1,6 @@
 //! Tests of migrating data from etcd to Chainfire and back, through snapshots.
 
-use super::{Member, CHAINFIRE_COMMAND, WorkDir};
+use super::{CHAINFIRE_COMMAND, Member, WorkDir};
 
 /// Shell script that writes the test data: history with a compaction at a deletion, large values, binary
 /// keys, a lease, users and roles.
@@ -41,12 +41,16 @@ fn data_moves_from_etcd_and_back() {
     }
     with_client("$C --user root:secret snapshot save etcd.db");
     let other_ports_flags = Member::new("one", "http").flags();
-    work_dir.assert_fails_with(&format!("timeout 60 {CHAINFIRE_COMMAND} {other_ports_flags}"), "etcd is still running");
+    work_dir.assert_fails_with(
+        &format!("timeout 60 {CHAINFIRE_COMMAND} {other_ports_flags}"),
+        "etcd is still running",
+    );
     drop(etcd);
 
     let restore = format!("{CHAINFIRE_COMMAND} restore etcd.db {flags}");
     assert!(
-        work_dir.run(&restore)
+        work_dir
+            .run(&restore)
             .contains("restored 245 keys and 1 leases at revision 15")
     );
     assert!(work_dir.run(&restore).contains("already restored"));
@@ -87,7 +91,8 @@ fn a_snapshot_of_the_newest_etcd_is_restored_under_another_name() {
     std::fs::write(work_dir.path("s.db"), ETCD_3_7).unwrap();
     let member = Member::new("one", "http");
     assert!(
-        work_dir.run(&format!("{CHAINFIRE_COMMAND} restore s.db --data-dir data/"))
+        work_dir
+            .run(&format!("{CHAINFIRE_COMMAND} restore s.db --data-dir data/"))
             .contains("at revision 1006")
     );
     let _chainfire = work_dir.start(&format!("{CHAINFIRE_COMMAND} {} --data-dir data", member.flags()));
@@ -116,7 +121,10 @@ fn unusable_files_are_refused_and_leave_no_data() {
         ("gzip <s.db", "it is compressed"),
         ("seq 1000", "is not a Chainfire backup"),
     ] {
-        work_dir.assert_fails_with(&format!("{create_bad_file} >bad.db; {CHAINFIRE_COMMAND} restore bad.db"), expected);
+        work_dir.assert_fails_with(
+            &format!("{create_bad_file} >bad.db; {CHAINFIRE_COMMAND} restore bad.db"),
+            expected,
+        );
     }
     let newer = "sed 's/storageVersion3.7/storageVersion3.9/g' s.db >bad.db";
     work_dir.assert_fails_with(
@@ -178,5 +186,8 @@ fn kubernetes_moves_from_etcd_with_kubeadms_command_line() {
     if work_dir.try_run(&format!("{namespace} true")).is_err() {
         return test_env::unsupported("network namespaces cannot be created");
     }
-    println!("{}", work_dir.run(&format!("{namespace} python3 '{script}' {CHAINFIRE_COMMAND}")));
+    println!(
+        "{}",
+        work_dir.run(&format!("{namespace} python3 '{script}' {CHAINFIRE_COMMAND}"))
+    );
 }

@@ -46,8 +46,13 @@ fn leader_second_bounds(world: &World<'_, Chainfire>, leader: u64, from: u64, to
 /// Returns when this grant of a lease ended, if it did, and the term of its expiry (`None` if it was
 /// revoked).
 fn end_of(lease: &Lease, replay: &Replay) -> Option<(u64, Option<u64>)> {
-    let is_this_grant = |(id, at, _): &&(i64, u64, Option<u64>)| *id == lease.id && *at >= lease.grant_called_at;
-    replay.lease_ends.iter().find(is_this_grant).map(|(_, at, expiry_term)| (*at, *expiry_term))
+    let is_this_grant =
+        |(id, at, _): &&(i64, u64, Option<u64>)| *id == lease.id && *at >= lease.grant_called_at;
+    replay
+        .lease_ends
+        .iter()
+        .find(is_this_grant)
+        .map(|(_, at, expiry_term)| (*at, *expiry_term))
 }
 
 /// Checks that no lease expires less than one TTL after its grant or its last acknowledged renewal. The TTL
@@ -109,11 +114,16 @@ pub(super) fn check_timely_expiry(world: &World<'_, Chainfire>, replay: &Replay)
             .chain(leases.timer_starts.iter().copied())
             .filter(|since| *since <= at);
         let last_reset = renewals
-            .chain([lease.grant_acknowledged_at, world.service.healed_at + MAX_ELECTION_US])
+            .chain([
+                lease.grant_acknowledged_at,
+                world.service.healed_at + MAX_ELECTION_US,
+            ])
             .chain(timer_resets)
             .max()
             .unwrap_or(0);
-        let deadline = last_reset + lease.ttl_s.cast_unsigned() * leader_second_bounds(world, leader, 0, at).1 + MAX_EXPIRY_DELAY_US;
+        let deadline = last_reset
+            + lease.ttl_s.cast_unsigned() * leader_second_bounds(world, leader, 0, at).1
+            + MAX_EXPIRY_DELAY_US;
         if at > deadline {
             return Err(format!(
                 "lease {} of {} s ended at {at} us only, in term {term} of node {leader}; it should have been gone by \

@@ -8,7 +8,7 @@ mod watch;
 use std::collections::BTreeMap;
 
 use chainfire_core::OpError;
-use chainfire_member::simulation::{CommandResponse, Command};
+use chainfire_member::simulation::{Command, CommandResponse};
 use testkit::sim::{Mode, World};
 
 use crate::Chainfire;
@@ -140,7 +140,11 @@ impl Replay {
 pub(crate) fn check_run(world: &mut World<'_, Chainfire>) -> Result<(), String> {
     let log = world.service.audit.log.lock().clone();
     let replay = replay(log)?;
-    let expired = replay.lease_ends.iter().filter(|(_, _, expiry_term)| expiry_term.is_some()).count();
+    let expired = replay
+        .lease_ends
+        .iter()
+        .filter(|(_, _, expiry_term)| expiry_term.is_some())
+        .count();
     world.faults.add_service_event("LeaseExpired", expired as u64);
     kv::check(&world.service.clients, &replay)?;
     registers::check(&world.service.clients.records)?;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb::{compare::TargetUnion, request_op::Request};
-use chainfire_member::simulation::{CommandResponse, Command};
+use chainfire_member::simulation::{Command, CommandResponse};
 use testkit::sim::registers::history::{self, Op};
 
 use crate::clients::{Outcome, Record};
@@ -66,10 +66,7 @@ fn to_register_op(record: &Record, intern: &mut impl FnMut(&Bytes) -> u64) -> Op
                 _ if unknown => None,
                 _ => return None,
             };
-            Some((
-                put.key.clone(),
-                Op::Cas(intern(old), intern(&put.value), swapped),
-            ))
+            Some((put.key.clone(), Op::Cas(intern(old), intern(&put.value), swapped)))
         }
         _ => None,
     }

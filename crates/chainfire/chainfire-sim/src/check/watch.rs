@@ -10,7 +10,7 @@ use testkit::sim::{Mode, World};
 use super::Replay;
 use crate::Chainfire;
 use crate::model::in_range;
-use crate::watchers::{Watcher, WatchSpec};
+use crate::watchers::{WatchSpec, Watcher};
 
 pub(super) fn check(world: &World<'_, Chainfire>, replay: &Replay) -> Result<(), String> {
     for (number, watcher) in world.service.watchers.all.iter().enumerate() {
@@ -113,13 +113,17 @@ impl WatchChecker<'_> {
             return Err(format!("{response:?} came after its cancellation"));
         }
         match &response.kind {
-            ResponseKind::Events { events, fragment } => self.check_events(at, response.revision, events, *fragment),
+            ResponseKind::Events { events, fragment } => {
+                self.check_events(at, response.revision, events, *fragment)
+            }
             ResponseKind::Progress => self.check_progress(response.revision),
             ResponseKind::Canceled { compact_revision, .. } => {
                 self.is_canceled = true;
                 self.check_cancellation(at, *compact_revision)
             }
-            ResponseKind::Created | ResponseKind::Refused { .. } => Err("it was refused after its creation".to_owned()),
+            ResponseKind::Created | ResponseKind::Refused { .. } => {
+                Err("it was refused after its creation".to_owned())
+            }
         }
     }
 
@@ -150,8 +154,12 @@ impl WatchChecker<'_> {
                     expected_event.revision
                 ));
             }
-            check_event(event, expected_event.event)
-                .map_err(|reason| format!("{reason}: received {event:?}, expected {:?}", expected_event.event))?;
+            check_event(event, expected_event.event).map_err(|reason| {
+                format!(
+                    "{reason}: received {event:?}, expected {:?}",
+                    expected_event.event
+                )
+            })?;
             self.check_prev_kv(at, event, expected_event)?;
             self.received_count += 1;
         }
@@ -168,7 +176,12 @@ impl WatchChecker<'_> {
     }
 
     /// Checks an event's previous pair. It must be present if it was requested and has not been compacted.
-    fn check_prev_kv(&self, at: u64, actual: &WatchEvent, expected_event: &ExpectedEvent<'_>) -> Result<(), String> {
+    fn check_prev_kv(
+        &self,
+        at: u64,
+        actual: &WatchEvent,
+        expected_event: &ExpectedEvent<'_>,
+    ) -> Result<(), String> {
         let kv = expected_event.event.kv.clone().unwrap_or_default();
         let created = expected_event.event.r#type() == EventType::Put && kv.version == 1;
         // As in etcd, this is the pair before the whole revision, even if the revision changes the key twice.
@@ -179,8 +192,16 @@ impl WatchChecker<'_> {
             .filter(|_| !created);
         match (&actual.prev, expected_prev) {
             (None, None) => Ok(()),
-            (Some(actual), Some(expected_prev)) if self.spec.prev_kv && pairs_equal(actual, expected_prev) => Ok(()),
-            (None, Some(_)) if !self.spec.prev_kv || self.replay.compacted_at(at) >= expected_event.revision => Ok(()),
+            (Some(actual), Some(expected_prev))
+                if self.spec.prev_kv && pairs_equal(actual, expected_prev) =>
+            {
+                Ok(())
+            }
+            (None, Some(_))
+                if !self.spec.prev_kv || self.replay.compacted_at(at) >= expected_event.revision =>
+            {
+                Ok(())
+            }
             (actual, expected_prev) => Err(format!(
                 "the pair before revision {} was {expected_prev:?}, but the watcher received {actual:?}",
                 expected_event.revision
@@ -194,10 +215,14 @@ impl WatchChecker<'_> {
             return Err("progress was reported in the middle of a revision".to_owned());
         }
         match self.expected.get(self.received_count) {
-            Some(expected_event) if expected_event.revision <= revision && expected_event.revision >= self.start => Err(format!(
-                "progress {revision} overtook the event of revision {}",
-                expected_event.revision
-            )),
+            Some(expected_event)
+                if expected_event.revision <= revision && expected_event.revision >= self.start =>
+            {
+                Err(format!(
+                    "progress {revision} overtook the event of revision {}",
+                    expected_event.revision
+                ))
+            }
             _ => Ok(()),
         }
     }
@@ -210,7 +235,10 @@ impl WatchChecker<'_> {
         if compact_revision > self.replay.compacted_at(at) {
             return Err(format!("nothing was ever compacted at {compact_revision}"));
         }
-        let last = self.received_count.checked_sub(1).and_then(|last| self.expected.get(last));
+        let last = self
+            .received_count
+            .checked_sub(1)
+            .and_then(|last| self.expected.get(last));
         let next = last.map_or(self.start, |last| last.revision + 1);
         if next >= compact_revision {
             return Err(format!(

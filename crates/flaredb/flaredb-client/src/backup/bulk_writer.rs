@@ -51,7 +51,10 @@ impl BulkWriter {
     pub(crate) async fn add(&mut self, item: Item) -> Result<()> {
         let size = item.key.len() + item.value.len();
         let is_other_mode = self.pending.first().is_some_and(|first| first.mode != item.mode);
-        if is_other_mode || self.pending.len() >= MAX_BATCH_KEYS || self.pending_bytes + size > MAX_BATCH_BYTES {
+        if is_other_mode
+            || self.pending.len() >= MAX_BATCH_KEYS
+            || self.pending_bytes + size > MAX_BATCH_BYTES
+        {
             self.flush().await?;
         }
         let key = [prefix(item.mode, self.keyspace).as_slice(), &item.key].concat();
@@ -81,7 +84,9 @@ impl BulkWriter {
                     let message = format!("a transaction holds the key `{}`", first.key.escape_ascii());
                     return Err(Error::Unavailable(message));
                 }
-                Err(Error::Unavailable(_)) | Ok(0) if last_progress_at.elapsed() < RETRY_TIMEOUT => sleep(RETRY_INTERVAL).await,
+                Err(Error::Unavailable(_)) | Ok(0) if last_progress_at.elapsed() < RETRY_TIMEOUT => {
+                    sleep(RETRY_INTERVAL).await
+                }
                 Ok(count) => {
                     rest = rest.get(count..).unwrap_or_default();
                     last_progress_at = Instant::now();

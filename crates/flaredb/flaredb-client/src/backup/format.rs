@@ -263,9 +263,14 @@ impl<R: Read> Reader<R> {
 
     /// Checks the pair counts and the checksum, and that no data follows them.
     fn verify_trailer(&mut self) -> Result<(), BackupError> {
-        let stored_counts = (u64::from_le_bytes(self.read_array()?), u64::from_le_bytes(self.read_array()?));
+        let stored_counts = (
+            u64::from_le_bytes(self.read_array()?),
+            u64::from_le_bytes(self.read_array()?),
+        );
         let digest: [u8; DIGEST_BYTES] = self.digest.clone().finalize().into();
-        if stored_counts != (self.totals.raw, self.totals.transactional) || self.read_array::<DIGEST_BYTES>()? != digest {
+        if stored_counts != (self.totals.raw, self.totals.transactional)
+            || self.read_array::<DIGEST_BYTES>()? != digest
+        {
             return Err(BackupError::Damaged);
         }
         match self.input.read(&mut [0])? {

@@ -219,7 +219,9 @@ impl<R: Read + Seek> Backup<R> {
         progress: impl FnMut(Totals),
     ) -> Result<u64, BackupError> {
         // The pairs from an earlier attempt are also read at one timestamp, which can take long.
-        subject.with_gc_hold(self.restore_missing(subject, progress)).await
+        subject
+            .with_gc_hold(self.restore_missing(subject, progress))
+            .await
     }
 
     async fn restore_missing(
@@ -236,7 +238,8 @@ impl<R: Read + Seek> Backup<R> {
         let mut existing = subject.content(subject.pd.timestamp().await?);
         let first = existing.next().await?;
         let mut fill = BulkWriter::new(&subject.pd, subject.identity.clone(), subject.keyspace);
-        self.merge(existing, first, Some(&mut fill), &mut progress).await?;
+        self.merge(existing, first, Some(&mut fill), &mut progress)
+            .await?;
         fill.flush().await?;
         Ok(existing_count)
     }

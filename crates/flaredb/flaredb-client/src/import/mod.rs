@@ -118,9 +118,10 @@ pub enum ImportError {
 /// database.
 fn cause(error: &Error) -> String {
     match error {
-        Error::Unavailable(message) | Error::Unknown(message) | Error::Refused(message) | Error::Invalid(message) => {
-            message.clone()
-        }
+        Error::Unavailable(message)
+        | Error::Unknown(message)
+        | Error::Refused(message)
+        | Error::Invalid(message) => message.clone(),
         Error::Address(_) | Error::NoKeyspace(_) => error.to_string(),
     }
 }
@@ -206,7 +207,10 @@ impl Import {
             progress(summary);
         }
         writer.flush().await?;
-        self.reader.renew_safe_point().await.map_err(ImportError::Source)?;
+        self.reader
+            .renew_safe_point()
+            .await
+            .map_err(ImportError::Source)?;
         Ok(summary)
     }
 
@@ -241,7 +245,12 @@ impl KeyDiff {
     }
 }
 
-async fn apply(key_diff: KeyDiff, keys: &Kv, writer: &mut BulkWriter, summary: &mut Summary) -> Result<(), ImportError> {
+async fn apply(
+    key_diff: KeyDiff,
+    keys: &Kv,
+    writer: &mut BulkWriter,
+    summary: &mut Summary,
+) -> Result<(), ImportError> {
     let (desired, existing) = match key_diff {
         KeyDiff::Missing(desired) => (desired, None),
         KeyDiff::Both { desired, existing } => (desired, Some(existing)),
@@ -254,7 +263,8 @@ async fn apply(key_diff: KeyDiff, keys: &Kv, writer: &mut BulkWriter, summary: &
     let size = desired.key.len() + desired.value.len();
     summary.bytes += size as u64;
     let is_up_to_date = |existing: Item| {
-        existing.value == desired.value && existing.ends_at_s.abs_diff(desired.ends_at_s) <= EXPIRY_TOLERANCE_S
+        existing.value == desired.value
+            && existing.ends_at_s.abs_diff(desired.ends_at_s) <= EXPIRY_TOLERANCE_S
     };
     if existing.is_some_and(is_up_to_date) {
         summary.unchanged += 1;

@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep};
 
 use super::{ApiVersion, Source};
 use crate::backup::bulk_writer::describe_key_error;
-use crate::txn_status::Resolution;
 use crate::remote::RemoteCluster;
+use crate::txn_status::Resolution;
 use crate::wire::kvrpcpb as kv;
 use crate::{Error, Fates, Item, Result};
 
@@ -91,7 +91,12 @@ impl Reader {
     /// successful renewal is also the proof that everything read so far is complete.
     pub(super) async fn renew_safe_point(&mut self) -> Result<()> {
         let Some(ts) = self.timestamp() else { return Ok(()) };
-        if self.remote.update_service_safe_point(ts, SAFE_POINT_TTL_S).await? > ts {
+        if self
+            .remote
+            .update_service_safe_point(ts, SAFE_POINT_TTL_S)
+            .await?
+            > ts
+        {
             return Err(Error::Invalid(
                 "the snapshot was garbage-collected during the import".to_owned(),
             ));
@@ -103,7 +108,11 @@ impl Reader {
     /// Removes the service safe point. If that fails, the safe point expires by its TTL.
     pub(super) async fn release_safe_point(&self) {
         if let Some(ts) = self.timestamp() {
-            let released = tokio::time::timeout(Duration::from_secs(5), self.remote.update_service_safe_point(ts, 0)).await;
+            let released = tokio::time::timeout(
+                Duration::from_secs(5),
+                self.remote.update_service_safe_point(ts, 0),
+            )
+            .await;
             if !matches!(released, Ok(Ok(_))) {
                 tracing::debug!("the source keeps old versions for some minutes more");
             }

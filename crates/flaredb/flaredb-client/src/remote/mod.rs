@@ -70,7 +70,10 @@ fn error_with_causes(status: &Status) -> Error {
     }
 }
 
-async fn with_timeout<T>(limit: Duration, call: impl Future<Output = std::result::Result<T, Status>>) -> Result<T> {
+async fn with_timeout<T>(
+    limit: Duration,
+    call: impl Future<Output = std::result::Result<T, Status>>,
+) -> Result<T> {
     match timeout(limit, call).await {
         Ok(result) => result.map_err(|status| error_with_causes(&status)),
         Err(_) => Err(Error::Unavailable("timed out".to_owned())),
@@ -229,7 +232,8 @@ impl RemoteCluster {
     }
 
     async fn locate(&self, key: &Bytes) -> Result<Location> {
-        let contains = |cached: &Location| cached.start <= *key && (cached.end.is_empty() || *key < cached.end);
+        let contains =
+            |cached: &Location| cached.start <= *key && (cached.end.is_empty() || *key < cached.end);
         if let Some(cached) = self.state().region.clone().filter(contains) {
             return Ok(cached);
         }
@@ -238,10 +242,16 @@ impl RemoteCluster {
         let mut stub = PdClient::new(channel);
         let request = pdpb::GetRegionRequest {
             header: header.clone(),
-            region_key: if keys_are_encoded { keys::encode(key) } else { key.clone() },
+            region_key: if keys_are_encoded {
+                keys::encode(key)
+            } else {
+                key.clone()
+            },
             need_buckets: false,
         };
-        let response = with_timeout(PD_TIMEOUT, stub.get_region(request)).await?.into_inner();
+        let response = with_timeout(PD_TIMEOUT, stub.get_region(request))
+            .await?
+            .into_inner();
         let leader = response.leader.filter(|leader| leader.store_id != 0);
         let (Some(region), Some(leader)) = (response.region, leader) else {
             return Err(Error::Unavailable("a region has no leader".to_owned()));

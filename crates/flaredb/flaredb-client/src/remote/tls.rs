@@ -39,7 +39,8 @@ fn read_pem_file(path: &Path) -> std::result::Result<Vec<u8>, ImportError> {
 }
 
 fn certificates(path: &Path) -> std::result::Result<Vec<CertificateDer<'static>>, ImportError> {
-    let parsed: std::result::Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read_pem_file(path)?).collect();
+    let parsed: std::result::Result<Vec<_>, _> =
+        CertificateDer::pem_slice_iter(&read_pem_file(path)?).collect();
     let certs = parsed.ok().filter(|certs| !certs.is_empty());
     certs.ok_or_else(|| {
         file_error(

@@ -71,7 +71,11 @@ fn steps(stores: &[StoreView], entries: &[Entry]) -> Vec<Step> {
 }
 
 /// Applies planned steps until the scheduler has nothing left to do, and returns them.
-fn run_until_stable(stores: &[StoreView], entries: &mut Vec<Entry>, options: &ScheduleOptions) -> Vec<(u64, Step)> {
+fn run_until_stable(
+    stores: &[StoreView],
+    entries: &mut Vec<Entry>,
+    options: &ScheduleOptions,
+) -> Vec<(u64, Step)> {
     let mut applied = Vec::new();
     for _ in 0..3_000 {
         let Some((id, step)) = plan(stores, entries, options).into_iter().next() else {
@@ -123,7 +127,10 @@ fn a_healthy_cluster_is_left_alone() {
 fn a_dead_store_is_replaced_step_by_step() {
     let cluster = stores(&[1, 2, 4], &[3]);
     let mut region = entry(1, 1, &[1, 2, 3]);
-    assert_eq!(steps(&cluster, std::slice::from_ref(&region)), [Step::AddLearner(4)]);
+    assert_eq!(
+        steps(&cluster, std::slice::from_ref(&region)),
+        [Step::AddLearner(4)]
+    );
     region.region.replicas.push(Replica {
         store: 4,
         learner: true,
@@ -135,7 +142,10 @@ fn a_dead_store_is_replaced_step_by_step() {
     assert_eq!(steps(&cluster, std::slice::from_ref(&region)), []);
     // If the store returns before the removal, one surplus replica is removed, but not the leader's.
     let over_replicated = entry(1, 1, &[1, 2, 3, 4]);
-    assert_eq!(steps(&stores(&[1, 2, 3, 4], &[]), &[over_replicated]), [Step::Remove(4)]);
+    assert_eq!(
+        steps(&stores(&[1, 2, 3, 4], &[]), &[over_replicated]),
+        [Step::Remove(4)]
+    );
 }
 
 #[test]
@@ -158,7 +168,10 @@ fn a_new_store_gets_its_share() {
             .iter()
             .filter(|e| e.region.replica(store).is_some())
             .count();
-        assert!((5..=7).contains(&replica_count), "store {store} has {replica_count} of 24 replicas");
+        assert!(
+            (5..=7).contains(&replica_count),
+            "store {store} has {replica_count} of 24 replicas"
+        );
     }
     assert!(entries.iter().all(|e| e.region.replicas.len() == 3));
 }
@@ -171,7 +184,11 @@ fn data_size_is_balanced_when_replica_counts_are_equal() {
     };
     let empty = |id| entry(id, id % 3 + 4, &[4, 5, 6]);
     let mut entries: Vec<Entry> = (0..12).map(large).chain((12..24).map(empty)).collect();
-    run_until_stable(&stores(&[1, 2, 3, 4, 5, 6], &[]), &mut entries, &default_options());
+    run_until_stable(
+        &stores(&[1, 2, 3, 4, 5, 6], &[]),
+        &mut entries,
+        &default_options(),
+    );
     for store in 1..=6 {
         let on_store = entries.iter().filter(|e| e.region.replica(store).is_some());
         let replica_count = on_store.filter(|e| e.bytes > 0).count();
@@ -224,8 +241,9 @@ fn small_neighbours_are_merged() {
         ..entry(id, 1 + id % 3, &[1, 2, 3])
     };
     let cluster = stores(&[1, 2, 3], &[]);
-    let check =
-        |entries: &[Entry], expected: &[(u64, Step)]| assert_eq!(plan(&cluster, entries, &merge_options()), expected);
+    let check = |entries: &[Entry], expected: &[(u64, Step)]| {
+        assert_eq!(plan(&cluster, entries, &merge_options()), expected)
+    };
     let small = [sized(1, 3, 20), sized(2, 4, 30), sized(3, 1, 10)];
     check(&small, &[(1, Step::MergeInto(2))]);
     check(&[sized(1, 6, 20), sized(2, 5, 30)], &[]);
@@ -329,7 +347,10 @@ fn check_placed(cluster: &[StoreView], entries: &mut Vec<Entry>, options: &Sched
 #[test]
 fn two_hundred_stores_in_five_zones_get_their_shares() {
     let mut cluster = stores(&Vec::from_iter(1..=200), &[]);
-    cluster.iter_mut().zip(0..).for_each(|(store, n)| store.zone = n % 5);
+    cluster
+        .iter_mut()
+        .zip(0..)
+        .for_each(|(store, n)| store.zone = n % 5);
     let mut entries = (0..130).map(|n| entry(n, n % 3 + 1, &[1, 2, 3])).collect();
     check_placed(&cluster, &mut entries, &default_options());
     for store in 1..=200 {

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 
 use super::{
-    Change, TxnRecord, KeyError, Lock, LockKind, Reader, Write, WriteKind, find_txn_record, last_change, write_rollback_record, roll_back_lock,
+    Change, KeyError, Lock, LockKind, Reader, TxnRecord, Write, WriteKind, find_txn_record, last_change,
+    roll_back_lock, write_rollback_record,
 };
 
 /// Returns the write record that committing `lock` produces.
@@ -107,7 +108,9 @@ pub fn rollback<R: Reader>(
         match reader.lock(key)? {
             Some(lock) if lock.start_ts == start_ts => roll_back_lock(reader, key, &lock, &mut out)?,
             _ => match find_txn_record(reader, key, start_ts)? {
-                TxnRecord::Committed(record_ts) => return Ok(Err(KeyError::Committed(key.clone(), start_ts, record_ts))),
+                TxnRecord::Committed(record_ts) => {
+                    return Ok(Err(KeyError::Committed(key.clone(), start_ts, record_ts)));
+                }
                 TxnRecord::RolledBack => {}
                 TxnRecord::Missing => write_rollback_record(reader, key, start_ts, &mut out)?,
             },

@@ -41,12 +41,14 @@ mod tests;
 
 use bytes::Bytes;
 
-pub use collect::{GcChanges, GarbageCounter, collect};
+pub use collect::{GarbageCounter, GcChanges, collect};
 pub use commit::{cleanup, commit, committed_at, resolve, rollback};
 pub use pessimistic::{AcquiredLocks, PessimisticLock, pessimistic_lock, pessimistic_rollback};
 pub use prewrite::{Mutation, Op, Prewrite, changed_since, prewrite, seal};
 pub use read::{Isolation, ReadOptions, blocks_read, get, last_change, read};
-pub use status::{StatusAction, CheckStatus, SecondariesStatus, PrimaryStatus, check_secondaries, check_status, heartbeat};
+pub use status::{
+    CheckStatus, PrimaryStatus, SecondariesStatus, StatusAction, check_secondaries, check_status, heartbeat,
+};
 
 /// Maximum size of a value that is stored inline in its lock and write record.
 pub const MAX_INLINE_BYTES: usize = 255;
@@ -294,7 +296,11 @@ pub(crate) enum TxnRecord {
 }
 
 /// Searches the key's write records, newest first, for the transaction that started at `start_ts`.
-pub(crate) fn find_txn_record<R: Reader>(reader: &R, key: &[u8], start_ts: u64) -> Result<TxnRecord, R::Error> {
+pub(crate) fn find_txn_record<R: Reader>(
+    reader: &R,
+    key: &[u8],
+    start_ts: u64,
+) -> Result<TxnRecord, R::Error> {
     let mut seek_ts = u64::MAX;
     while let Some((commit_ts, write)) = reader.write(key, seek_ts)? {
         if write.start_ts == start_ts {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::prewrite::changed_since;
 use super::read::committed_value;
-use super::{Change, TxnRecord, KeyError, Lock, LockKind, Reader, ConflictReason, find_txn_record};
+use super::{Change, ConflictReason, KeyError, Lock, LockKind, Reader, TxnRecord, find_txn_record};
 
 /// A request for pessimistic locks. This is also its format in the Raft log.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -133,7 +133,12 @@ fn check_unlocked_key<R: Reader>(
         primary: request.primary.clone(),
         reason,
     };
-    if commit_ts >= request.start_ts && !matches!(find_txn_record(reader, key, request.start_ts)?, TxnRecord::Missing) {
+    if commit_ts >= request.start_ts
+        && !matches!(
+            find_txn_record(reader, key, request.start_ts)?,
+            TxnRecord::Missing
+        )
+    {
         return Ok(Err(conflict(ConflictReason::SelfRolledBack)));
     }
     if commit_ts > request.for_update_ts && changed_since(reader, key, request.for_update_ts + 1)? {

@@ -4,7 +4,8 @@ use bytes::Bytes;
 
 use super::read::committed_value;
 use super::{
-    Change, TxnRecord, MAX_INLINE_BYTES, KeyError, Lock, LockKind, KeyResult, Reader, ConflictReason, WriteKind, find_txn_record,
+    Change, ConflictReason, KeyError, KeyResult, Lock, LockKind, MAX_INLINE_BYTES, Reader, TxnRecord,
+    WriteKind, find_txn_record,
 };
 
 /// What a transaction does to a key.
@@ -116,7 +117,9 @@ fn prewrite_key<R: Reader>(
             }
         }
     }
-    if matches!(mutation.op(), Op::Insert | Op::CheckAbsent) && committed_value(reader, key, u64::MAX)?.is_some() {
+    if matches!(mutation.op(), Op::Insert | Op::CheckAbsent)
+        && committed_value(reader, key, u64::MAX)?.is_some()
+    {
         return Ok(Err(KeyError::Exists(key.clone())));
     }
     let kind = match mutation.op() {
@@ -159,12 +162,19 @@ fn prewrite_key<R: Reader>(
 ///
 /// `ts` must have been issued after the locks became visible to readers. `keys` must not include keys that
 /// were only checked with [`Op::CheckAbsent`], because they have no lock.
-pub fn seal<R: Reader>(reader: &R, keys: &[Bytes], start_ts: u64, ts: u64) -> KeyResult<(u64, Vec<Change>), R> {
+pub fn seal<R: Reader>(
+    reader: &R,
+    keys: &[Bytes],
+    start_ts: u64,
+    ts: u64,
+) -> KeyResult<(u64, Vec<Change>), R> {
     let mut max_seal_ts = 0;
     let mut out = Vec::new();
     for key in keys {
         match reader.lock(key)? {
-            Some(lock) if lock.start_ts == start_ts && lock.sealed => max_seal_ts = max_seal_ts.max(lock.min_commit_ts),
+            Some(lock) if lock.start_ts == start_ts && lock.sealed => {
+                max_seal_ts = max_seal_ts.max(lock.min_commit_ts)
+            }
             Some(mut lock) if lock.start_ts == start_ts && lock.awaiting_seal => {
                 lock.awaiting_seal = false;
                 lock.sealed = true;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::commit::write_for_lock;
-use super::{KeyError, Lock, LockKind, KeyResult, Reader, ConflictReason, Write, WriteKind};
+use super::{ConflictReason, KeyError, KeyResult, Lock, LockKind, Reader, Write, WriteKind};
 
 /// How a read treats other transactions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -75,7 +75,9 @@ pub fn read<R: Reader>(
             .filter(|lock| blocks_read(lock, key, ts, options.resolved))
         {
             None => {}
-            Some(lock) if !options.committed.contains(&lock.start_ts) => return Ok(Err(lock.locked_error(key))),
+            Some(lock) if !options.committed.contains(&lock.start_ts) => {
+                return Ok(Err(lock.locked_error(key)));
+            }
             Some(lock) if lock.kind() == LockKind::Delete => return Ok(Ok(None)),
             Some(lock) => return Ok(Ok(Some((load_value(reader, key, &write_for_lock(&lock))?, 0)))),
         },
@@ -84,7 +86,10 @@ pub fn read<R: Reader>(
                 matches!(lock.kind(), LockKind::Put | LockKind::Delete)
                     && !options.resolved.contains(&lock.start_ts)
             };
-            let locked = reader.lock(key)?.filter(is_pending_change).map(|lock| (lock.start_ts, 0));
+            let locked = reader
+                .lock(key)?
+                .filter(is_pending_change)
+                .map(|lock| (lock.start_ts, 0));
             let newer = last_change(reader, key, u64::MAX)?.filter(|(commit_ts, _)| *commit_ts > ts);
             if let Some((other_start_ts, other_commit_ts)) =
                 locked.or_else(|| newer.map(|(commit_ts, write)| (write.start_ts, commit_ts)))
@@ -104,7 +109,11 @@ pub fn read<R: Reader>(
 }
 
 /// Returns the value committed at or before `ts` and its commit timestamp, ignoring locks.
-pub(crate) fn committed_value<R: Reader>(reader: &R, key: &[u8], ts: u64) -> Result<Option<(Bytes, u64)>, R::Error> {
+pub(crate) fn committed_value<R: Reader>(
+    reader: &R,
+    key: &[u8],
+    ts: u64,
+) -> Result<Option<(Bytes, u64)>, R::Error> {
     let put = last_change(reader, key, ts)?.filter(|(_, write)| write.kind() == WriteKind::Put);
     put.map(|(commit_ts, write)| Ok((load_value(reader, key, &write)?, commit_ts)))
         .transpose()

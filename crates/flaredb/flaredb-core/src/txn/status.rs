@@ -3,7 +3,10 @@
 
 use bytes::Bytes;
 
-use super::{Change, TxnRecord, KeyError, LockKind, LockView, KeyResult, Reader, find_txn_record, write_rollback_record, roll_back_lock};
+use super::{
+    Change, KeyError, KeyResult, LockKind, LockView, Reader, TxnRecord, find_txn_record, roll_back_lock,
+    write_rollback_record,
+};
 
 /// Extends the TTL of the primary lock to at least `ttl_ms`, and returns the resulting TTL.
 pub fn heartbeat<R: Reader>(
@@ -115,10 +118,18 @@ pub fn check_status<R: Reader>(
         let mut changes = Vec::new();
         if request.for_pessimistic && lock.kind() == LockKind::Pessimistic {
             changes.push(Change::DeleteLock(key.clone()));
-            return Ok(Ok(PrimaryStatus::without_lock(StatusAction::ExpiredPessimisticLockRemoved, 0, changes)));
+            return Ok(Ok(PrimaryStatus::without_lock(
+                StatusAction::ExpiredPessimisticLockRemoved,
+                0,
+                changes,
+            )));
         }
         roll_back_lock(reader, key, &lock, &mut changes)?;
-        return Ok(Ok(PrimaryStatus::without_lock(StatusAction::ExpiredRolledBack, 0, changes)));
+        return Ok(Ok(PrimaryStatus::without_lock(
+            StatusAction::ExpiredRolledBack,
+            0,
+            changes,
+        )));
     }
     let mut changes = Vec::new();
     let mut action = StatusAction::None;
@@ -143,17 +154,34 @@ pub fn check_status<R: Reader>(
 }
 
 /// Determines the status of a transaction that holds no lock on its primary key.
-fn status_without_lock<R: Reader>(reader: &R, request: &CheckStatus) -> Result<Result<PrimaryStatus, KeyError>, R::Error> {
+fn status_without_lock<R: Reader>(
+    reader: &R,
+    request: &CheckStatus,
+) -> Result<Result<PrimaryStatus, KeyError>, R::Error> {
     let key = &request.primary;
     Ok(match find_txn_record(reader, key, request.start_ts)? {
-        TxnRecord::Committed(commit_ts) => Ok(PrimaryStatus::without_lock(StatusAction::None, commit_ts, Vec::new())),
+        TxnRecord::Committed(commit_ts) => Ok(PrimaryStatus::without_lock(
+            StatusAction::None,
+            commit_ts,
+            Vec::new(),
+        )),
         TxnRecord::RolledBack => Ok(PrimaryStatus::without_lock(StatusAction::None, 0, Vec::new())),
-        TxnRecord::Missing if !request.roll_back_absent => Err(KeyError::NoTxn(key.clone(), request.start_ts)),
-        TxnRecord::Missing if request.for_pessimistic => Ok(PrimaryStatus::without_lock(StatusAction::AbsentUnchanged, 0, Vec::new())),
+        TxnRecord::Missing if !request.roll_back_absent => {
+            Err(KeyError::NoTxn(key.clone(), request.start_ts))
+        }
+        TxnRecord::Missing if request.for_pessimistic => Ok(PrimaryStatus::without_lock(
+            StatusAction::AbsentUnchanged,
+            0,
+            Vec::new(),
+        )),
         TxnRecord::Missing => {
             let mut changes = Vec::new();
             write_rollback_record(reader, key, request.start_ts, &mut changes)?;
-            Ok(PrimaryStatus::without_lock(StatusAction::AbsentRolledBack, 0, changes))
+            Ok(PrimaryStatus::without_lock(
+                StatusAction::AbsentRolledBack,
+                0,
+                changes,
+            ))
         }
     })
 }

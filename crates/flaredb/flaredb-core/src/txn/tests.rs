@@ -62,7 +62,11 @@ impl MemoryStore {
 
     /// Rejects a transaction that started at or before a key's garbage collection timestamp, as a region
     /// does.
-    fn check_not_collected(&self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>, ts: u64) -> Result<(), Vec<KeyError>> {
+    fn check_not_collected(
+        &self,
+        keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
+        ts: u64,
+    ) -> Result<(), Vec<KeyError>> {
         let gc_timestamps = keys
             .into_iter()
             .filter_map(|key| self.collected.get(key.as_ref()).copied());
@@ -113,7 +117,9 @@ impl MemoryStore {
             }
             // The transaction may have committed and its record may have been collected since.
             Err(KeyError::NoLock(key, ts)) => {
-                let gc_check = self.check_not_collected([&key], ts).map_err(|mut errors| errors.remove(0));
+                let gc_check = self
+                    .check_not_collected([&key], ts)
+                    .map_err(|mut errors| errors.remove(0));
                 gc_check.and(Err(KeyError::NoLock(key, ts)))
             }
             Err(error) => Err(error),
@@ -293,16 +299,27 @@ fn status_check_reports_live_expired_and_committed_transactions() {
     let (ttl_ms, changes) = beat.unwrap();
     db.apply(changes);
     assert_eq!(ttl_ms, 500);
-    assert!(db.check_txn_status("a", ts(1_000), ts(1_400)).unwrap().lock.is_some());
+    assert!(
+        db.check_txn_status("a", ts(1_000), ts(1_400))
+            .unwrap()
+            .lock
+            .is_some()
+    );
     let expired = db.check_txn_status("a", ts(1_000), ts(1_600)).unwrap();
-    assert_eq!((expired.action, expired.commit_ts), (StatusAction::ExpiredRolledBack, 0));
+    assert_eq!(
+        (expired.action, expired.commit_ts),
+        (StatusAction::ExpiredRolledBack, 0)
+    );
     assert!(db.commit("a", ts(1_000), ts(1_700)).is_err());
     let absent = db.check_txn_status("b", ts(1_000), ts(1_600)).unwrap();
     assert_eq!(absent.action, StatusAction::AbsentRolledBack);
     assert!(db.prewrite("b", "1", ts(1_000)).is_err());
     db.prewrite("c", "1", ts(2_000)).unwrap();
     db.commit("c", ts(2_000), ts(2_001)).unwrap();
-    assert_eq!(db.check_txn_status("c", ts(2_000), ts(9_000)).unwrap().commit_ts, ts(2_001));
+    assert_eq!(
+        db.check_txn_status("c", ts(2_000), ts(9_000)).unwrap().commit_ts,
+        ts(2_001)
+    );
     // A lock does not block a reader if its commit was pushed past the read, or if the reader has resolved
     // it.
     let mut lock = Lock {
@@ -310,7 +327,11 @@ fn status_check_reports_live_expired_and_committed_transactions() {
         min_commit_ts: 30,
         ..Lock::default()
     };
-    assert!(!blocks_read(&lock, b"k", 20, &[]) && blocks_read(&lock, b"k", 30, &[]) && !blocks_read(&lock, b"k", 30, &[10]));
+    assert!(
+        !blocks_read(&lock, b"k", 20, &[])
+            && blocks_read(&lock, b"k", 30, &[])
+            && !blocks_read(&lock, b"k", 30, &[10])
+    );
     lock.primary = "k".into();
     assert!(!blocks_read(&lock, b"k", u64::MAX, &[]) && blocks_read(&lock, b"j", u64::MAX, &[]));
     lock.sealed = true;

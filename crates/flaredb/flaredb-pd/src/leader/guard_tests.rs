@@ -16,7 +16,11 @@ const KEYSPACE: KeyspaceId = BUILT_IN[0].1;
 async fn become_leader(chainfire: &Chainfire) -> StateOwner {
     let client = chainfire.client("operator/root");
     let lease = client.lease_grant(600).await.unwrap();
-    let leadership = client.election(LEADER_KEY).campaign(&lease, "test").await.unwrap();
+    let leadership = client
+        .election(LEADER_KEY)
+        .campaign(&lease, "test")
+        .await
+        .unwrap();
     let never = Duration::from_secs(3600);
     let term = Term {
         cluster: Mutex::default(),
@@ -108,7 +112,10 @@ async fn ids_and_timestamps_are_persisted_and_a_deposed_leader_issues_none() {
     client.put("/flaredb/v1/format", "2").await.unwrap();
     assert_eq!(successor.storage.load().await.unwrap().next_id, stored.next_id);
     client.put("/flaredb/v1/format", "99").await.unwrap();
-    assert!(matches!(successor.storage.load().await, Err(TermError::Version(_))));
+    assert!(matches!(
+        successor.storage.load().await,
+        Err(TermError::Version(_))
+    ));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -126,13 +133,27 @@ async fn safe_point_stops_at_barriers_and_never_decreases() {
             service: "backup".into(),
             ttl_s,
         };
-        owner.update_barrier(gc_request(second), service).await.unwrap().unwrap()
+        owner
+            .update_barrier(gc_request(second), service)
+            .await
+            .unwrap()
+            .unwrap()
     };
     let stored = async || owner.storage.load().await.unwrap().cluster;
 
-    owner.update_safe_point(gc_request(101)).await.unwrap().unwrap_err();
-    assert_eq!(owner.update_safe_point(gc_request(10)).await.unwrap().unwrap(), ts_at(10));
-    assert_eq!(owner.update_safe_point(gc_request(5)).await.unwrap().unwrap(), ts_at(10));
+    owner
+        .update_safe_point(gc_request(101))
+        .await
+        .unwrap()
+        .unwrap_err();
+    assert_eq!(
+        owner.update_safe_point(gc_request(10)).await.unwrap().unwrap(),
+        ts_at(10)
+    );
+    assert_eq!(
+        owner.update_safe_point(gc_request(5)).await.unwrap().unwrap(),
+        ts_at(10)
+    );
     assert_eq!(stored().await.safe_point(KEYSPACE), ts_at(10));
     assert_eq!(
         set_barrier(9, 600).await,
@@ -142,8 +163,18 @@ async fn safe_point_stops_at_barriers_and_never_decreases() {
 
     assert_eq!(set_barrier(20, 600).await, ts_at(20));
     assert_eq!(stored().await.barriers.len(), 1);
-    assert_eq!(owner.update_safe_point(gc_request(30)).await.unwrap().unwrap(), ts_at(20));
-    owner.update_safe_point(SafePointRequest { keyspaces: None, ..gc_request(30) }).await.unwrap().unwrap();
+    assert_eq!(
+        owner.update_safe_point(gc_request(30)).await.unwrap().unwrap(),
+        ts_at(20)
+    );
+    owner
+        .update_safe_point(SafePointRequest {
+            keyspaces: None,
+            ..gc_request(30)
+        })
+        .await
+        .unwrap()
+        .unwrap();
     owner
         .settle(SettleRequest::default(), ts_at(100))
         .await

@@ -49,7 +49,10 @@ impl RawDataView {
 }
 
 /// Opens a replica of the single region, creating the region if the disk is empty.
-pub fn open(disk: &MemoryDisk, planted: Option<PlantedBug>) -> Result<(Box<dyn StateMachine>, RawDataView), String> {
+pub fn open(
+    disk: &MemoryDisk,
+    planted: Option<PlantedBug>,
+) -> Result<(Box<dyn StateMachine>, RawDataView), String> {
     let tables = Tables::open(Engine::memory(disk)).map_err(error_message)?;
     if !tables.is_bootstrapped().map_err(error_message)? {
         let region = Region {
@@ -110,7 +113,8 @@ impl SimulatedStore {
 
     /// Opens the state machine of a region, which need not exist on this store yet.
     pub fn machine(&self, region: u64) -> Result<Box<dyn StateMachine>, String> {
-        let mut machine = RegionMachine::open(region, self.tables.clone(), self.registry.clone()).map_err(error_message)?;
+        let mut machine =
+            RegionMachine::open(region, self.tables.clone(), self.registry.clone()).map_err(error_message)?;
         machine.plant(self.planted);
         Ok(Box::new(machine))
     }
@@ -160,7 +164,10 @@ impl SimulatedStore {
         let snapshot = self.tables.engine.snapshot().map_err(|e| e.to_string())?;
         for (table, encoded) in self.tables.data_tables() {
             let range = Tables::table_bounds(&region.start, &region.end, encoded);
-            for pair in snapshot.range(table, as_slices(&range)).map_err(|e| e.to_string())? {
+            for pair in snapshot
+                .range(table, as_slices(&range))
+                .map_err(|e| e.to_string())?
+            {
                 let (key, value) = pair.map_err(|e| e.to_string())?;
                 visit(&key, &value);
             }
@@ -191,7 +198,13 @@ pub enum RegionCommand {
 impl RegionCommand {
     /// Encodes the command as a log entry for the given region version.
     pub fn encode(self, version: u64) -> Vec<u8> {
-        let encode_value = |value| RawValue { expires_at_s: 0, value }.encode();
+        let encode_value = |value| {
+            RawValue {
+                expires_at_s: 0,
+                value,
+            }
+            .encode()
+        };
         let action = match self {
             RegionCommand::Put(key, value) => Action::Raw(RawWrite {
                 puts: vec![Put {
@@ -205,7 +218,10 @@ impl RegionCommand {
                 expected: Some(old),
                 value: Some(encode_value(new)),
             }),
-            RegionCommand::Split(split_key, id) => Action::Split(Split { split_key, new_region_id: id }),
+            RegionCommand::Split(split_key, id) => Action::Split(Split {
+                split_key,
+                new_region_id: id,
+            }),
             RegionCommand::Freeze(merging) => Action::Freeze(merging),
             RegionCommand::Absorb(source) => Action::Absorb(source),
             RegionCommand::Fence => Action::Fence(Empty {}),

@@ -10,7 +10,7 @@ use crate::early_commit::EarlyCommit;
 use crate::mvcc::Mvcc;
 use crate::record::{Action, Command, Outcome};
 use crate::txn_apply::error_to_wire;
-use crate::txn_record::{Commit, TxnDecision, Resolve, Rollback, TxnAction, TxnCommand, TxnOutcome};
+use crate::txn_record::{Commit, Resolve, Rollback, TxnAction, TxnCommand, TxnDecision, TxnOutcome};
 
 /// A kvproto request for one key. It is safe to repeat.
 #[derive(Clone, Debug)]
@@ -81,7 +81,10 @@ impl<L: Leader> Request<L> {
         let action = match call {
             TxnCall::Get(ts, ignored_locks) => return self.get(key, ts, &ignored_locks).await,
             TxnCall::Prewrite(prewrite, one_phase, max_commit_ts) => {
-                return self.prewrite(prewrite, one_phase, max_commit_ts).await.map(to_response);
+                return self
+                    .prewrite(prewrite, one_phase, max_commit_ts)
+                    .await
+                    .map(to_response);
             }
             TxnCall::PessimisticLock(lock) => TxnAction::Claim(lock),
             TxnCall::Commit(start_ts, commit_ts) => TxnAction::Commit(Commit {
@@ -122,7 +125,9 @@ impl<L: Leader> Request<L> {
             _ => self.leader.timestamp().await,
         };
         match early.action(now_ts) {
-            Some(TxnAction::Secondaries(_)) if self.planted == Some(PlantedBug::LateSealFallsBack) => Some(outcome),
+            Some(TxnAction::Secondaries(_)) if self.planted == Some(PlantedBug::LateSealFallsBack) => {
+                Some(outcome)
+            }
             Some(action) => Some(early.outcome(now_ts, self.propose_txn(action).await?)),
             None => Some(outcome),
         }
@@ -135,7 +140,9 @@ impl<L: Leader> Request<L> {
         region.filter(|region| region.epoch.version == self.version)?;
         let mvcc = Mvcc::new(&tables, &snapshot);
         let mut result = txn::get(&mvcc, key, ts, ignored_locks).ok()?;
-        if let (Err(txn::KeyError::Locked(_, lock)), Some(PlantedBug::ReadPastLocks)) = (&result, self.planted) {
+        if let (Err(txn::KeyError::Locked(_, lock)), Some(PlantedBug::ReadPastLocks)) =
+            (&result, self.planted)
+        {
             result = txn::get(&mvcc, key, ts, &[lock.start_ts]).ok()?;
         }
         Some(TxnCallResponse {

@@ -10,7 +10,7 @@ use flaredb_core::txn::{LockKind, PessimisticLock};
 use super::{admit_keys, check_same_keyspace, propose_txn};
 use crate::mvcc::Mvcc;
 use crate::store::{Refusal, Store};
-use crate::txn_record::{TxnAction, TxnOutcome, PessimisticRollback};
+use crate::txn_record::{PessimisticRollback, TxnAction, TxnOutcome};
 use crate::{lock_wait, waiters};
 
 /// Maximum total key size in one log entry when rolling back all of a transaction's locks.

@@ -19,7 +19,7 @@ use crate::mvcc::Mvcc;
 use crate::store::{Refusal, Store, check_write_size};
 use crate::tables::StorageError;
 use crate::txn_apply::error_to_wire;
-use crate::txn_record::{Rollback, TxnAction, TxnOutcome, PessimisticRollback};
+use crate::txn_record::{PessimisticRollback, Rollback, TxnAction, TxnOutcome};
 
 /// Maximum number of prewrite attempts for one request, when other transactions keep writing its unchecked
 /// keys.
@@ -46,7 +46,8 @@ fn convert_mutations(request: &kv::PrewriteRequest) -> Result<Vec<Mutation>, Sta
             op: op.into(),
             key: mutation.key.clone(),
             value: mutation.value.clone(),
-            has_pessimistic_lock: pessimistic_action(request, index) == Some(PessimisticAction::DoPessimisticCheck),
+            has_pessimistic_lock: pessimistic_action(request, index)
+                == Some(PessimisticAction::DoPessimisticCheck),
         })
     };
     request.mutations.iter().enumerate().map(convert).collect()
@@ -94,7 +95,9 @@ pub(crate) async fn prewrite(
     let early = EarlyCommit::for_prewrite(&prewrite, request.try_one_pc, request.max_commit_ts);
     let mut outcome = write_locks(store, &region, &request, prewrite).await?;
     if outcome.errors.is_empty() {
-        outcome.errors.extend(verify_conditions(store, &region, &request).await?);
+        outcome
+            .errors
+            .extend(verify_conditions(store, &region, &request).await?);
     }
     let Some(early) = early.filter(|_| outcome.errors.is_empty()) else {
         return Ok(outcome);
@@ -115,7 +118,8 @@ fn unchecked_keys(request: &kv::PrewriteRequest) -> BTreeSet<&Bytes> {
         _ => pessimistic_action(request, index) == Some(PessimisticAction::SkipPessimisticCheck),
     };
     let mutations = request.mutations.iter().enumerate();
-    let unchecked = mutations.filter(|(index, mutation)| skips_check(*index) && mutation.op() != kv::Op::CheckNotExists);
+    let unchecked =
+        mutations.filter(|(index, mutation)| skips_check(*index) && mutation.op() != kv::Op::CheckNotExists);
     unchecked.map(|(_, mutation)| &mutation.key).collect()
 }
 
@@ -160,7 +164,9 @@ async fn write_locks(
         if outcome.errors.is_empty() {
             return Ok(outcome);
         } else if keys.len() < outcome.errors.len() {
-            outcome.errors.retain(|error| ignorable_conflict_key(error).is_none());
+            outcome
+                .errors
+                .retain(|error| ignorable_conflict_key(error).is_none());
             break outcome;
         } else if attempts == MAX_ATTEMPTS {
             break outcome;
@@ -194,13 +200,15 @@ async fn write_locks(
 
 /// Returns the first assertion or `for_update_ts` constraint that does not hold. The keys are locked, so
 /// every attempt gets the same result.
-fn find_violation(mvcc: &Mvcc<'_>, request: &kv::PrewriteRequest) -> Result<Option<kv::KeyError>, StorageError> {
+fn find_violation(
+    mvcc: &Mvcc<'_>,
+    request: &kv::PrewriteRequest,
+) -> Result<Option<kv::KeyError>, StorageError> {
     let start_ts = request.start_version;
     let checks_assertions = request.assertion_level() != kv::AssertionLevel::Off;
-    let asserted = request
-        .mutations
-        .iter()
-        .filter(|m| checks_assertions && m.assertion() != kv::Assertion::None && m.op() != kv::Op::CheckNotExists);
+    let asserted = request.mutations.iter().filter(|m| {
+        checks_assertions && m.assertion() != kv::Assertion::None && m.op() != kv::Op::CheckNotExists
+    });
     let constrained = request.for_update_ts_constraints.iter().filter_map(|constraint| {
         Some((
             request.mutations.get(constraint.index as usize)?,

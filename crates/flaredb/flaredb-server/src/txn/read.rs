@@ -70,7 +70,11 @@ impl<'a> TimestampReader<'a> {
     }
 }
 
-pub(crate) async fn get(store: &Store, access: &Access, request: &kv::GetRequest) -> Result<KeyReadResult, Refusal> {
+pub(crate) async fn get(
+    store: &Store,
+    access: &Access,
+    request: &kv::GetRequest,
+) -> Result<KeyReadResult, Refusal> {
     let context = request.context.as_ref();
     let view = store.read_view(context, access, Mode::Txn).await?;
     store.check_keys(&view.region, [&request.key])?;
@@ -127,11 +131,10 @@ pub(crate) async fn scan(
     access: &Access,
     request: kv::ScanRequest,
 ) -> Result<Vec<kv::KvPair>, Refusal> {
-    let view = store.read_view(request.context.as_ref(), access, Mode::Txn).await?;
-    response_size::scan(store, view, move |store, view| {
-        scan_range(store, view, &request)
-    })
-    .await
+    let view = store
+        .read_view(request.context.as_ref(), access, Mode::Txn)
+        .await?;
+    response_size::scan(store, view, move |store, view| scan_range(store, view, &request)).await
 }
 
 fn scan_range(store: &Store, view: &ReadView, request: &kv::ScanRequest) -> Result<Vec<kv::KvPair>, Refusal> {
@@ -178,7 +181,9 @@ pub(crate) async fn scan_lock(
     access: &Access,
     request: kv::ScanLockRequest,
 ) -> Result<Vec<kv::LockInfo>, Refusal> {
-    let view = store.read_view(request.context.as_ref(), access, Mode::Txn).await?;
+    let view = store
+        .read_view(request.context.as_ref(), access, Mode::Txn)
+        .await?;
     let (low, high) = view.region.clip(&request.start_key, &request.end_key);
     if !high.is_empty() && low >= high {
         return Ok(Vec::new());

@@ -128,7 +128,11 @@ impl Txn {
     }
 
     /// Commits mutations of one region with one-phase commit. Returns the commit timestamp.
-    pub async fn commit_one_phase(&self, mutations: &[kv::Mutation], start_ts: u64) -> Result<u64, Vec<kv::KeyError>> {
+    pub async fn commit_one_phase(
+        &self,
+        mutations: &[kv::Mutation],
+        start_ts: u64,
+    ) -> Result<u64, Vec<kv::KeyError>> {
         let primary = mutations[0].key.clone();
         let send = |mut stub: TikvClient<Channel>, context| {
             let primary_lock = primary.clone();
@@ -156,7 +160,13 @@ impl Txn {
     }
 
     /// Acquires a pessimistic lock, letting the store wait up to `wait_ms` for it. Returns the key errors.
-    pub async fn pessimistic_lock(&self, user_key: &str, primary: &str, start_ts: u64, wait_ms: i64) -> Vec<kv::KeyError> {
+    pub async fn pessimistic_lock(
+        &self,
+        user_key: &str,
+        primary: &str,
+        start_ts: u64,
+        wait_ms: i64,
+    ) -> Vec<kv::KeyError> {
         let key = key(user_key);
         let send = |mut stub: TikvClient<Channel>, context| {
             let mutation = kv::Mutation {

@@ -35,7 +35,13 @@ pub async fn wait_for_full_coverage(cluster: &Cluster) {
 
 /// Writes increasing sequence numbers to this writer's own keys until `stop` is set. Counts the acknowledged
 /// writes in `ack_count`.
-pub async fn write_until(db: &Raw, stop: &AtomicBool, ack_count: &AtomicUsize, writer: u8, key_count: u64) -> WriteLog {
+pub async fn write_until(
+    db: &Raw,
+    stop: &AtomicBool,
+    ack_count: &AtomicUsize,
+    writer: u8,
+    key_count: u64,
+) -> WriteLog {
     write_paced_until(db, stop, ack_count, writer, key_count, Duration::ZERO).await
 }
 

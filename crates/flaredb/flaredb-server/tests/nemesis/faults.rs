@@ -33,7 +33,16 @@ pub(crate) enum Fault {
 
 pub(crate) const FAULTS: [Fault; 8] = {
     use Fault::*;
-    [Kill, Pause, Isolate, ClockJump, Drain, BlockInbound, FullDisks, KillAll]
+    [
+        Kill,
+        Pause,
+        Isolate,
+        ClockJump,
+        Drain,
+        BlockInbound,
+        FullDisks,
+        KillAll,
+    ]
 };
 
 /// Returns the environment variables that set a process's wall clock `ahead_s` seconds ahead.
@@ -59,7 +68,11 @@ pub(crate) struct Nemesis<'a> {
 impl<'a> Nemesis<'a> {
     /// Starts the stores. Inside a network namespace, each store gets its own group ID, by which its traffic
     /// is filtered, and its own disk.
-    pub(crate) fn start(cluster: &mut Cluster, namespace: Option<&'a IsolatedNamespace>, seed: u64) -> Nemesis<'a> {
+    pub(crate) fn start(
+        cluster: &mut Cluster,
+        namespace: Option<&'a IsolatedNamespace>,
+        seed: u64,
+    ) -> Nemesis<'a> {
         let mut disks = Vec::new();
         for (store, number) in cluster.stores.iter_mut().zip(1..) {
             if let Some(namespace) = namespace {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
 use flaredb_client::wire::tikvpb::tikv_client::TikvClient;
 use flaredb_core::txn::{CheckStatus, PessimisticLock, Prewrite};
-use flaredb_sim::bank::{TxnCall, Database, TxnCallResponse};
+use flaredb_sim::bank::{Database, TxnCall, TxnCallResponse};
 use tonic::transport::Channel;
 
 use crate::common::txn::Txn;
@@ -96,9 +96,9 @@ impl Store {
                     ..response_from_errors(reply.error)
                 }
             }
-            TxnCall::Rollback(start_version) => {
-                response_from_errors(call!(self.kv_batch_rollback(BatchRollbackRequest { keys, start_version })).error)
-            }
+            TxnCall::Rollback(start_version) => response_from_errors(
+                call!(self.kv_batch_rollback(BatchRollbackRequest { keys, start_version })).error,
+            ),
             TxnCall::Secondary(start_version) => {
                 let mut reply =
                     call!(self.kv_check_secondary_locks(CheckSecondaryLocksRequest { keys, start_version }));
@@ -141,7 +141,12 @@ impl Store {
         })
     }
 
-    async fn prewrite(mut self, prewrite: Prewrite, try_one_pc: bool, max_commit_ts: u64) -> Option<TxnCallResponse> {
+    async fn prewrite(
+        mut self,
+        prewrite: Prewrite,
+        try_one_pc: bool,
+        max_commit_ts: u64,
+    ) -> Option<TxnCallResponse> {
         let (mutations, pessimistic_actions) = prewrite
             .mutations
             .into_iter()

@@ -14,7 +14,7 @@ use crate::common::txn::Txn;
 use crate::common::{Cluster, Options, retry_transient, until, writers};
 use faults::{FAKETIME, FAULTS, Fault, Nemesis, shifted_clock_env};
 use flaredb_client::{Pair, Pd, Raw};
-use flaredb_sim::bank::{TxnCall, Client, Database, History};
+use flaredb_sim::bank::{Client, Database, History, TxnCall};
 use futures::future::join_all;
 use testkit::isolation::IsolatedNamespace;
 use testkit::sim::SimRng;
@@ -30,7 +30,8 @@ const BANK_CLIENT_PAUSE: Duration = Duration::from_millis(100);
 async fn restart_pd(cluster: &mut Cluster) {
     cluster.pd.kill();
     let config = chainfire_client::ClientConfig::new([cluster.chainfire_address.clone()]);
-    let chainfire = chainfire_client::Client::connect(&config, Some(cluster.identity("operator/root"))).unwrap();
+    let chainfire =
+        chainfire_client::Client::connect(&config, Some(cluster.identity("operator/root"))).unwrap();
     for candidate in chainfire.list("/flaredb/v1/leader").await.unwrap().kvs {
         chainfire.delete(candidate.key).await.unwrap();
     }

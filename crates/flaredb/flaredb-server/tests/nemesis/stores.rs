@@ -26,8 +26,15 @@ async fn rejection_message(pd: &Pd, name: &str, change: StoreChange) -> String {
 async fn add_fourth_store(cluster: &mut Cluster, pd: &Pd) {
     let started_at = Instant::now();
     cluster.stores[3].start();
-    until("the store joins", async || store_status(pd, "store-4").await.is_some()).await;
-    let pair = [store_status(pd, "store-1").await, store_status(pd, "store-4").await].map(|store| store.unwrap().store);
+    until("the store joins", async || {
+        store_status(pd, "store-4").await.is_some()
+    })
+    .await;
+    let pair = [
+        store_status(pd, "store-1").await,
+        store_status(pd, "store-4").await,
+    ]
+    .map(|store| store.unwrap().store);
     let mut replica_counts = [0; 2];
     until("the replicas are balanced", async || {
         let regions = writers::regions(cluster).await;
@@ -76,7 +83,9 @@ async fn a_store_that_stops_as_leader_leaves_no_write_in_doubt() {
     for _ in 0..8 {
         clients.push(cluster.raw("tenant/a", "DEFAULT").await);
     }
-    retry_transient(|| clients[0].put(b"first", b"x", 0)).await.unwrap();
+    retry_transient(|| clients[0].put(b"first", b"x", 0))
+        .await
+        .unwrap();
     let attempt_count = Cell::new(0_usize);
     let write_count = Cell::new(0_usize);
     let stop = Cell::new(false);
@@ -167,7 +176,10 @@ async fn no_write_fails_while_stores_are_restarted_added_and_drained() {
         .iter_mut()
         .for_each(crate::common::Server::kill);
     assert_eq!(
-        retry_transient(|| db.scan(&[0], &[1], write_count + 1)).await.unwrap().len(),
+        retry_transient(|| db.scan(&[0], &[1], write_count + 1))
+            .await
+            .unwrap()
+            .len(),
         write_count
     );
 }

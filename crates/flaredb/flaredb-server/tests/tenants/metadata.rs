@@ -74,7 +74,11 @@ fn http_get(cluster: &Cluster, identity: &str, path: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-pub(super) async fn safe_points_and_sizes_are_hidden_from_other_tenants(cluster: &Cluster, store: u64, ts: u64) {
+pub(super) async fn safe_points_and_sizes_are_hidden_from_other_tenants(
+    cluster: &Cluster,
+    store: u64,
+    ts: u64,
+) {
     let pd_as = |identity| PdClient::new(connect(cluster, identity, &cluster.pd_address));
     let hold = pdpb::UpdateServiceGcSafePointRequest {
         service_id: "payroll".into(),

@@ -9,8 +9,11 @@ use flaredb_core::tso::{compose, physical_ms};
 use flaredb_core::txn::{CheckStatus, Mutation, PessimisticLock, Prewrite};
 use testkit::sim::SimRng;
 
-use super::history::{TxnOutcome, History};
-use super::{ACCOUNTS_PER_BRANCH, TxnCall, Database, TxnCallResponse, TRANSACTIONS_PER_BRANCH, append_element, decode_elements, account_key};
+use super::history::{History, TxnOutcome};
+use super::{
+    ACCOUNTS_PER_BRANCH, Database, TRANSACTIONS_PER_BRANCH, TxnCall, TxnCallResponse, account_key,
+    append_element, decode_elements,
+};
 
 /// Maximum number of attempts at one call, and at resolving the locks on one key.
 const MAX_ATTEMPTS: usize = 8;
@@ -120,7 +123,9 @@ impl<'a, D: Database> Client<'a, D> {
     async fn read(&mut self, txn_id: i64, account: u64, ts: u64) -> Option<Bytes> {
         let mut bypassed_locks = Vec::new();
         for _ in 0..MAX_ATTEMPTS {
-            let response = self.call(&account_key(account), TxnCall::Get(ts, bypassed_locks.clone())).await?;
+            let response = self
+                .call(&account_key(account), TxnCall::Get(ts, bypassed_locks.clone()))
+                .await?;
             let Some(error) = response.error else {
                 self.history
                     .borrow_mut()
@@ -163,7 +168,8 @@ impl<'a, D: Database> Client<'a, D> {
                 return Some(false);
             }
         };
-        self.call(&lock.key, TxnCall::Resolve(start_ts, commit_ts)).await?;
+        self.call(&lock.key, TxnCall::Resolve(start_ts, commit_ts))
+            .await?;
         self.count_event(if commit_ts == 0 {
             "LockRolledBack"
         } else {
@@ -260,7 +266,11 @@ impl<'a, D: Database> Client<'a, D> {
         let max_commit_ts = self.timestamp().await + compose(MAX_TTL_MS >> self.rng.below(6), 0);
         let mut batches: Vec<_> = transfer
             .mutations
-            .chunks(if protocol == CommitProtocol::OnePhase { 2 } else { 1 })
+            .chunks(if protocol == CommitProtocol::OnePhase {
+                2
+            } else {
+                1
+            })
             .collect();
         // Real clients send the prewrites concurrently, so the secondary sometimes arrives first.
         batches.rotate_left(self.rng.chance(300).into());
@@ -297,7 +307,8 @@ impl<'a, D: Database> Client<'a, D> {
         for mutation in &transfer.mutations {
             // Skip some commits, so that other clients find the locks and resolve them.
             if let (TxnOutcome::Committed(commit_ts), true) = (outcome, self.rng.chance(850)) {
-                self.call(&mutation.key, TxnCall::Commit(*start_ts, commit_ts)).await;
+                self.call(&mutation.key, TxnCall::Commit(*start_ts, commit_ts))
+                    .await;
             }
         }
         Some(outcome)
@@ -305,7 +316,12 @@ impl<'a, D: Database> Client<'a, D> {
 
     /// Aborts after a prewrite was refused. An earlier attempt at the same prewrite may have succeeded, or
     /// may still be in flight, so the abort is certain only once that key is rolled back.
-    async fn abort(&mut self, transfer: &Transfer, refused_key: &Bytes, conflicting_lock: Option<LockInfo>) -> Option<TxnOutcome> {
+    async fn abort(
+        &mut self,
+        transfer: &Transfer,
+        refused_key: &Bytes,
+        conflicting_lock: Option<LockInfo>,
+    ) -> Option<TxnOutcome> {
         let start_ts = transfer.prewrite.start_ts;
         let status = self.call(refused_key, TxnCall::Secondary(start_ts)).await?;
         if status.lock.is_some() || status.commit_ts != 0 {

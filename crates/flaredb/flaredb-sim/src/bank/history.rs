@@ -213,7 +213,9 @@ mod tests {
     fn audited_history(outcome: Option<TxnOutcome>, lists: [&[i64]; 2]) -> History {
         let mut history = History::default();
         let transfer = history.begin(Some([0, 1]));
-        outcome.into_iter().for_each(|outcome| history.end(transfer, outcome));
+        outcome
+            .into_iter()
+            .for_each(|outcome| history.end(transfer, outcome));
         let audit = history.begin(None);
         for (account, list) in (0..).zip(lists) {
             history.record_read(audit, account, 10, list.to_vec());
@@ -236,7 +238,11 @@ mod tests {
         let committed_at = |ts| Some(TxnOutcome::Committed(ts));
         assert_eq!(passes(committed_at(5), [&[1], &[-1]]), [true; 3]);
         assert_eq!(passes(None, [&[1], &[-1]]), [true; 3]);
-        assert_eq!(passes(committed_at(5), [&[1], &[]]), [false; 3], "half a transfer");
+        assert_eq!(
+            passes(committed_at(5), [&[1], &[]]),
+            [false; 3],
+            "half a transfer"
+        );
         assert_eq!(
             passes(Some(TxnOutcome::Aborted), [&[1], &[-1]]),
             [true, false, false],
@@ -247,6 +253,10 @@ mod tests {
             [true, false, true],
             "a read of the future"
         );
-        assert_eq!(passes(committed_at(15), [&[], &[]]), [true, true, false], "a stale read");
+        assert_eq!(
+            passes(committed_at(15), [&[], &[]]),
+            [true, true, false],
+            "a stale read"
+        );
     }
 }

@@ -39,9 +39,13 @@ pub trait Database {
 /// Returns the key of an account. Consecutive accounts are scattered over the key range.
 fn account_key(account: u64) -> Bytes {
     let scatter_byte = u8::try_from(account * 97 % 251).unwrap_or(0);
-    [&prefix(Mode::Txn, DEFAULT)[..], &[scatter_byte], &account.to_be_bytes()]
-        .concat()
-        .into()
+    [
+        &prefix(Mode::Txn, DEFAULT)[..],
+        &[scatter_byte],
+        &account.to_be_bytes(),
+    ]
+    .concat()
+    .into()
 }
 
 fn decode_elements(value: &[u8]) -> Vec<i64> {

@@ -14,8 +14,8 @@ use flaredb_server::simulation::{PlantedBug, SimulatedStore};
 use raft_host::{GroupId, Input, NodeId, Reply};
 use testkit::sim::{MS, SimRng, World};
 
-use super::{Requester, Bug, Event, Stores, clients};
-use crate::bank::{TxnCall, Client, Database, History, TxnCallResponse};
+use super::{Bug, Event, Requester, Stores, clients};
+use crate::bank::{Client, Database, History, TxnCall, TxnCallResponse};
 
 /// How long a client waits for a reply before it retries. The store may still execute the first request.
 const REQUEST_TIMEOUT_US: u64 = 1_500 * MS;
@@ -92,7 +92,11 @@ impl Leader for LeaderHandle<'_> {
     }
 
     async fn read_barrier(&self) -> Option<SimulatedStore> {
-        self.0.submit(SimRequest::Confirm(self.1, self.2)).await.store.take()
+        self.0
+            .submit(SimRequest::Confirm(self.1, self.2))
+            .await
+            .store
+            .take()
     }
 
     async fn timestamp(&self) -> u64 {
@@ -163,7 +167,9 @@ impl BankClients {
     }
 
     pub(super) fn is_busy(&self) -> bool {
-        self.clients.iter().any(|bank_client| bank_client.future.is_some())
+        self.clients
+            .iter()
+            .any(|bank_client| bank_client.future.is_some())
     }
 
     pub(super) fn close(&self) {
@@ -179,7 +185,11 @@ fn timestamp(world: &mut World<'_, Stores>) -> Option<u64> {
     let bank = &mut world.service.bank_clients;
     if !world.healed && bank.rng.chance(3) {
         let ignores_window = world.service.bug == Some(Bug::ForgottenWindow);
-        bank.oracle = Oracle::new(if ignores_window { 1 } else { bank.persisted_until_ms });
+        bank.oracle = Oracle::new(if ignores_window {
+            1
+        } else {
+            bank.persisted_until_ms
+        });
         bank.skew_ms = bank.rng.below(MAX_SKEW_MS);
         world.faults.add_service_event("OracleReplaced", 1);
     }
@@ -196,7 +206,8 @@ fn timestamp(world: &mut World<'_, Stores>) -> Option<u64> {
 /// `request_id`.
 pub(super) fn resume(world: &mut World<'_, Stores>, client: u32, request_id: u64) {
     let bank_client = world.service.bank_clients.clients.get_mut(client as usize);
-    let Some(bank_client) = bank_client.filter(|bank_client| bank_client.pending_request_id == request_id) else {
+    let Some(bank_client) = bank_client.filter(|bank_client| bank_client.pending_request_id == request_id)
+    else {
         return;
     };
     bank_client.pending_request_id += 1;
@@ -221,7 +232,11 @@ pub(super) fn resume(world: &mut World<'_, Stores>, client: u32, request_id: u64
             mailbox.route.set(clients::route_admitted(world, &key));
             round_trip_us
         }
-        Some(SimRequest::Propose(store, ..) | SimRequest::Confirm(store, _)) if world.view(store).is_none() => round_trip_us,
+        Some(SimRequest::Propose(store, ..) | SimRequest::Confirm(store, _))
+            if world.view(store).is_none() =>
+        {
+            round_trip_us
+        }
         Some(SimRequest::Propose(store, group, data)) => {
             world.send_request(store, requester, |id| Input::Propose { group, id, data });
             REQUEST_TIMEOUT_US
@@ -243,7 +258,8 @@ pub(super) fn handle_reply(
     at: u64,
 ) {
     let bank_client = world.service.bank_clients.clients.get(client as usize);
-    let Some(bank_client) = bank_client.filter(|bank_client| bank_client.pending_request_id == request_id) else {
+    let Some(bank_client) = bank_client.filter(|bank_client| bank_client.pending_request_id == request_id)
+    else {
         return;
     };
     match reply {

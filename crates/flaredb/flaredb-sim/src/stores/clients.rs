@@ -9,7 +9,7 @@ use raft_host::{Input, NodeId, ProposeError, Reply};
 use testkit::sim::registers::history::{Op, Record};
 use testkit::sim::{Fault, MS, Options, SimRng, World};
 
-use super::{Requester, Bug, Event, Stores, leadership};
+use super::{Bug, Event, Requester, Stores, leadership};
 
 /// How long a client waits for a reply before it treats the outcome as unknown.
 const OPERATION_TIMEOUT_US: u64 = 3_500 * MS;
@@ -128,8 +128,9 @@ fn route(world: &mut World<'_, Stores>, key: &Bytes) -> Option<(NodeId, Region)>
 pub(super) fn route_admitted(world: &mut World<'_, Stores>, key: &Bytes) -> Option<(NodeId, Region)> {
     route(world, key).filter(|(store, region)| {
         let local_region = world.view(*store).and_then(|view| view.store.region(region.id));
-        let is_current =
-            local_region.is_some_and(|local_region| local_region.epoch.version == region.epoch.version && local_region.merging.is_none());
+        let is_current = local_region.is_some_and(|local_region| {
+            local_region.epoch.version == region.epoch.version && local_region.merging.is_none()
+        });
         is_current && leadership(world, *store, region.id).is_some()
     })
 }
@@ -213,14 +214,19 @@ fn read(world: &World<'_, Stores>, node: NodeId, pending: &PendingOp) -> Result<
     };
     let (region, mut version) = pending.region;
     if world.service.bug == Some(Bug::StaleBorders) {
-        version = view.store.region(region).map_or(version, |current| current.epoch.version);
+        version = view
+            .store
+            .region(region)
+            .map_or(version, |current| current.epoch.version);
     }
     let value = view.store.read(region, version, &raw_key(pending.key))?;
     let decode_u64 = |bytes: Bytes| bytes.as_ref().try_into().map(u64::from_be_bytes);
     match value {
         None => Ok(None),
         Some(None) => Ok(Some(None)),
-        Some(Some(bytes)) => decode_u64(bytes).map(|n| Some(Some(n))).map_err(|e| e.to_string()),
+        Some(Some(bytes)) => decode_u64(bytes)
+            .map(|n| Some(Some(n)))
+            .map_err(|e| e.to_string()),
     }
 }
 
@@ -248,7 +254,9 @@ pub(super) fn handle_reply(
         },
         (Reply::Proposed(_, Ok(applied)), request) => match (decode_result(&applied.response), request) {
             (Ok(ApplyResult::Done(_)), RawRequest::Put(value)) => Some(Op::Put(value)),
-            (Ok(ApplyResult::Done(swapped)), RawRequest::Cas(old, new)) => Some(Op::Cas(old, new, Some(swapped))),
+            (Ok(ApplyResult::Done(swapped)), RawRequest::Cas(old, new)) => {
+                Some(Op::Cas(old, new, Some(swapped)))
+            }
             (Ok(_), _) => None,
             (Err(error), _) => return world.fail(format!("an answer cannot be read: {error}")),
         },

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use flaredb_core::keys::{DEFAULT, prefix};
 use flaredb_core::map::{Entry, RegionMap};
-use flaredb_core::merge::{self, MergeStatus, PendingMerge, MergeAction};
+use flaredb_core::merge::{self, MergeAction, MergeStatus, PendingMerge};
 use flaredb_core::region::Region;
-use flaredb_core::schedule::{Operator, MergeThresholds, Step, StoreView, ScheduleOptions, schedule};
+use flaredb_core::schedule::{MergeThresholds, Operator, ScheduleOptions, Step, StoreView, schedule};
 use flaredb_server::simulation::{ApplyResult, RegionCommand, decode_result};
 use raft_host::{ConfChange, GroupConfig, GroupId, Input, NodeId, Reply};
 use testkit::sim::{MS, World};
 
-use super::{Requester, Bug, Event, REPLICAS, Stores, leadership, set_group_running, peer};
+use super::{Bug, Event, REPLICAS, Requester, Stores, leadership, peer, set_group_running};
 
 /// A store that is silent for this long gets no new replicas or leaders.
 const STORE_SILENT_AFTER_US: u64 = 1_500 * MS;
@@ -63,7 +63,10 @@ impl Driver {
         let mut covered_until = initial_region.start.clone();
         for entry in self.map.iter() {
             if entry.region.start != covered_until {
-                return Some(format!("a flaw at {covered_until:?}: region {:?} comes next", entry.region));
+                return Some(format!(
+                    "a flaw at {covered_until:?}: region {:?} comes next",
+                    entry.region
+                ));
             }
             covered_until = entry.region.end.clone();
         }
@@ -161,10 +164,14 @@ fn remove_stale_replicas(world: &mut World<'_, Stores>, node: NodeId) {
         let is_stale = match store.region(id) {
             None => mapped_region.is_none_or(|mapped_region| mapped_region.replica(node).is_none()),
             Some(local_region) => {
-                let target = local_region.merging.and_then(|merging| store.region(merging.target));
+                let target = local_region
+                    .merging
+                    .and_then(|merging| store.region(merging.target));
                 let region_at_start = map.find(&local_region.start).map(|entry| &entry.region);
-                let has_newer_version = mapped_region.is_some_and(|mapped_region| mapped_region.epoch.version > local_region.epoch.version);
-                (has_newer_version || target.is_none()) && merge::is_leftover(&local_region, node, mapped_region, region_at_start)
+                let has_newer_version = mapped_region
+                    .is_some_and(|mapped_region| mapped_region.epoch.version > local_region.epoch.version);
+                (has_newer_version || target.is_none())
+                    && merge::is_leftover(&local_region, node, mapped_region, region_at_start)
             }
         };
         if is_stale && world.remove_group(node, id) {
@@ -252,7 +259,9 @@ fn run_operator(world: &mut World<'_, Stores>, node: NodeId, operator: &Operator
         }
         Step::AddLearner(store) if may_have_old_replica(world, store, group) => return,
         Step::AddLearner(store) => (ConfChange::AddLearner(peer(store)), "ReplicaBegun"),
-        Step::Promote(store) if is_caught_up(world, node, group, store) => (ConfChange::Promote(store), "ReplicaVotes"),
+        Step::Promote(store) if is_caught_up(world, node, group, store) => {
+            (ConfChange::Promote(store), "ReplicaVotes")
+        }
         Step::Promote(_) => return,
         Step::Remove(from) => (ConfChange::Remove(from), "ReplicaRemoved"),
     };
@@ -271,7 +280,13 @@ fn transfer_leader(world: &mut World<'_, Stores>, node: NodeId, group: GroupId, 
     });
 }
 
-fn propose(world: &mut World<'_, Stores>, node: NodeId, region: &Region, command: RegionCommand, event_kind: &'static str) {
+fn propose(
+    world: &mut World<'_, Stores>,
+    node: NodeId,
+    region: &Region,
+    command: RegionCommand,
+    event_kind: &'static str,
+) {
     let group = region.id;
     let data = command.encode(region.epoch.version);
     world.send_request(node, Requester::Driver(event_kind), |id| Input::Propose {
@@ -296,7 +311,8 @@ pub(super) fn handle_reply(world: &mut World<'_, Stores>, event_kind: &'static s
 /// Asks the store `remote`, on behalf of `node`, for its copy of a region. Returns `None` if it is unreachable or
 /// has no copy.
 fn query_region(world: &World<'_, Stores>, node: NodeId, remote: NodeId, region: GroupId) -> Option<Region> {
-    let is_reachable = world.connected(node, remote) && world.connected(remote, node) && world.free_at(remote) <= world.now;
+    let is_reachable =
+        world.connected(node, remote) && world.connected(remote, node) && world.free_at(remote) <= world.now;
     let view = world.view(remote).filter(|_| is_reachable || remote == node)?;
     if world.service.bug == Some(Bug::UnsyncedAnswer) {
         return view.store.region(region);
@@ -333,8 +349,8 @@ pub(super) fn plan_merge_steps(world: &mut World<'_, Stores>, node: NodeId) {
         // Without a local replica of the target, use another store's copy, but only one that already decides
         // the outcome of the merge.
         let target = local_target.or_else(|| {
-            let mut remote_copies =
-                (1..=world.options().members).filter_map(|store_id| query_region(world, node, store_id, merging.target));
+            let mut remote_copies = (1..=world.options().members)
+                .filter_map(|store_id| query_region(world, node, store_id, merging.target));
             remote_copies.find(|view| merge::merge_status(&source, view) != MergeStatus::Undecided)
         });
         // Find the stores that have both the target and a frozen copy of the source.
@@ -407,7 +423,13 @@ pub(super) fn start_random_operation(world: &mut World<'_, Stores>) {
         0..=5 if regions_with_leader.len() < MAX_REGIONS => {
             let id = world.service.driver.next_id;
             world.service.driver.next_id += 1;
-            propose(world, leader, &region, RegionCommand::Split(Bytes::from(split_key), id), "Split");
+            propose(
+                world,
+                leader,
+                &region,
+                RegionCommand::Split(Bytes::from(split_key), id),
+                "Split",
+            );
         }
         6..=7 if region.replica(store).is_some() && store != leader => {
             transfer_leader(world, leader, region.id, store);
@@ -418,10 +440,12 @@ pub(super) fn start_random_operation(world: &mut World<'_, Stores>) {
                 && !may_have_old_replica(world, store, region.id) =>
         {
             let group = region.id;
-            world.send_request(leader, Requester::Driver("ReplicaBegun"), |id| Input::ConfChange {
-                group,
-                id,
-                change: ConfChange::AddLearner(peer(store)),
+            world.send_request(leader, Requester::Driver("ReplicaBegun"), |id| {
+                Input::ConfChange {
+                    group,
+                    id,
+                    change: ConfChange::AddLearner(peer(store)),
+                }
             });
         }
         _ => {}

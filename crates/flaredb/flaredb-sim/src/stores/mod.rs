@@ -14,9 +14,9 @@
 //! - at the end, the regions cover the key space exactly once, all replicas of a region are equal, and no
 //!   stale replica remains.
 
+mod bank_clients;
 mod clients;
 mod driver;
-mod bank_clients;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,9 +30,9 @@ use testkit::sim::{
     self, BootContext, MS, Mode as Ending, Options, Report, Service, SimRng, Summary, Totals, World,
 };
 
+use bank_clients::BankClients;
 use clients::Clients;
 use driver::{DelayedMergeStep, Driver};
-use bank_clients::BankClients;
 
 /// Replicas of each region.
 const REPLICAS: usize = 3;
@@ -221,11 +221,17 @@ fn sync_raft_groups(world: &mut World<'_, Stores>, node: NodeId) {
     let Some(view) = world.view(node) else { return };
     let store = view.store.clone();
     let new_regions = store.regions().into_iter();
-    let new_regions: Vec<Region> = new_regions.filter(|region| !view.running_groups.contains(&region.id)).collect();
+    let new_regions: Vec<Region> = new_regions
+        .filter(|region| !view.running_groups.contains(&region.id))
+        .collect();
     let mut removed_regions = store.absorbed_regions();
     if !view.stale_logs_removed {
         match store.tombstoned_regions() {
-            Ok(earlier_removed) => removed_regions.extend(earlier_removed.into_iter().filter(|id| !view.running_groups.contains(id))),
+            Ok(earlier_removed) => removed_regions.extend(
+                earlier_removed
+                    .into_iter()
+                    .filter(|id| !view.running_groups.contains(id)),
+            ),
             Err(error) => return world.fail(error),
         }
     }
@@ -298,7 +304,9 @@ fn find_divergence(world: &World<'_, Stores>) -> Option<String> {
             };
             let local_region = view.store.region(region.id);
             if local_region.as_ref() != Some(region) {
-                return Some(format!("store {store} has {local_region:?} instead of {region:?}"));
+                return Some(format!(
+                    "store {store} has {local_region:?} instead of {region:?}"
+                ));
             }
             let applied = world.status(store, region.id).map(|status| status.applied);
             let state = (applied, digest(&view.store, region));
@@ -332,7 +340,10 @@ impl Service for Stores {
 
     fn open(&mut self, boot: &BootContext<'_>) -> Result<(Vec<GroupConfig>, RunningStore), String> {
         let planted = self.bug.and_then(Bug::planted);
-        let initial_region = self.initial_region.replica(boot.node).map(|_| self.initial_region.clone());
+        let initial_region = self
+            .initial_region
+            .replica(boot.node)
+            .map(|_| self.initial_region.clone());
         let store = SimulatedStore::open(boot.node, boot.disk, initial_region.as_slice(), planted)?;
         let mut groups = Vec::new();
         for region in store.regions() {
@@ -389,7 +400,9 @@ impl Service for Stores {
     fn on_reply(world: &mut World<'_, Stores>, requester: Requester, node: NodeId, reply: Reply, at: u64) {
         match requester {
             Requester::Client(client, op) => clients::handle_reply(world, client, op, node, reply, at),
-            Requester::BankClient(client, request_id) => bank_clients::handle_reply(world, client, request_id, node, reply, at),
+            Requester::BankClient(client, request_id) => {
+                bank_clients::handle_reply(world, client, request_id, node, reply, at)
+            }
             Requester::Driver(event_kind) => driver::handle_reply(world, event_kind, &reply),
         }
     }

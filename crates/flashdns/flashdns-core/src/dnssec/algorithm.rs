@@ -121,7 +121,9 @@ impl Keys {
         };
         Some((
             step,
-            since_s.saturating_add(wait_s).saturating_add(timing.propagation_s),
+            since_s
+                .saturating_add(wait_s)
+                .saturating_add(timing.propagation_s),
         ))
     }
 

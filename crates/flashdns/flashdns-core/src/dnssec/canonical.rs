@@ -96,7 +96,12 @@ pub(crate) fn sort_key(mut name: &[u8]) -> Vec<u8> {
     // label are escaped as 1 0 and 1 1.
     while let Some(parent_name) = name::parent(name) {
         key.push(0);
-        for &byte in name.get(1..name.len() - parent_name.len()).unwrap_or(&[]).iter().rev() {
+        for &byte in name
+            .get(1..name.len() - parent_name.len())
+            .unwrap_or(&[])
+            .iter()
+            .rev()
+        {
             key.push(byte);
             key.extend((byte <= 1).then_some(1));
         }

@@ -3,7 +3,7 @@
 
 use super::{Denial, Zone, denial, nsec3, presigned::next_closer};
 use crate::{
-    answer::{AnswerError, Responder, ChainStep},
+    answer::{AnswerError, ChainStep, Responder},
     limits::{MAX_LABEL, MAX_NAME},
     message::Section,
     name::parent,
@@ -36,7 +36,11 @@ fn with_length(label: &[u8]) -> Vec<u8> {
 
 impl<'a> Responder<'_, 'a> {
     /// Proves that neither the name of `step` nor a wildcard for it exists.
-    pub(crate) fn put_covering_proof(&mut self, step: &ChainStep<'a>, zone: &Zone) -> Result<(), AnswerError> {
+    pub(crate) fn put_covering_proof(
+        &mut self,
+        step: &ChainStep<'a>,
+        zone: &Zone,
+    ) -> Result<(), AnswerError> {
         let encloser = step.lower().get(step.walk.encloser..).unwrap_or(&[0]);
         let closer = next_closer(step.lower(), step.walk.encloser);
         let wildcard = [b"\x01*", encloser].concat();
@@ -86,7 +90,12 @@ impl<'a> Responder<'_, 'a> {
     }
 
     /// Writes an NSEC record that covers a missing child of the closest encloser, and everything below that child.
-    fn put_covering_nsec(&mut self, step: &ChainStep<'a>, name: &[u8], zone: &Zone) -> Result<(), AnswerError> {
+    fn put_covering_nsec(
+        &mut self,
+        step: &ChainStep<'a>,
+        name: &[u8],
+        zone: &Zone,
+    ) -> Result<(), AnswerError> {
         let encloser = parent(name).unwrap_or(&[0]);
         let label = name.get(1..name.len() - encloser.len()).unwrap_or(&[]);
         let mut prefix = with_length(&previous_label(label, MAX_NAME - encloser.len() - 1));

@@ -26,7 +26,9 @@ pub(crate) fn successor(owner: &[u8], apex: &[u8]) -> Vec<u8> {
 pub(crate) fn successor_of_subtree(owner: &[u8], apex: &[u8]) -> Vec<u8> {
     let mut current = owner;
     while current.len() > apex.len() {
-        let Some(parent_name) = name::parent(current) else { break };
+        let Some(parent_name) = name::parent(current) else {
+            break;
+        };
         let label = current.get(1..current.len() - parent_name.len()).unwrap_or(&[]);
         if let Some(next) = next_label(label, MAX_NAME - parent_name.len() - 1) {
             // A label has at most 63 bytes.
@@ -121,7 +123,11 @@ mod tests {
         let mut remaining = rest;
         while remaining > 0 {
             // Never leave a single byte, which is too short for a label.
-            let label = if remaining == 64 { 31 } else { remaining.min(63) - 1 };
+            let label = if remaining == 64 {
+                31
+            } else {
+                remaining.min(63) - 1
+            };
             name.push(u8::try_from(label).unwrap());
             name.extend(vec![b'x'; label]);
             remaining -= label + 1;

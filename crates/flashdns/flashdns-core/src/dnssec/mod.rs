@@ -15,9 +15,9 @@ pub(crate) mod canonical;
 pub(crate) mod chain;
 mod covering;
 pub(crate) mod denial;
-mod precomputed;
 pub mod keys;
 pub mod nsec3;
+mod precomputed;
 pub(crate) mod presigned;
 pub mod roll;
 
@@ -209,7 +209,8 @@ impl Zone {
     /// Whether signatures can be created at `now_s`. A time before the keys were created means that the clock
     /// is wrong.
     pub(crate) fn can_sign(&self, now_s: u64) -> bool {
-        self.keys.iter().any(|(_, key)| key.signs_data) && now_s.saturating_add(INCEPTION_OFFSET_S) >= self.keys_created_s
+        self.keys.iter().any(|(_, key)| key.signs_data)
+            && now_s.saturating_add(INCEPTION_OFFSET_S) >= self.keys_created_s
     }
 
     /// Signs a set online and returns the RDATA of its RRSIGs. `owner` may be in any case. `rdatas` must be
@@ -327,6 +328,10 @@ mod tests {
             }
             expirations.insert(validity_window(&owner, Rtype::A, 1_800_000_000).1);
         }
-        assert!(expirations.len() > 90, "{} distinct expirations", expirations.len());
+        assert!(
+            expirations.len() > 90,
+            "{} distinct expirations",
+            expirations.len()
+        );
     }
 }

@@ -48,11 +48,13 @@ impl<'a> Responder<'_, 'a> {
         let signature = signatures_of(node, rtype).next()?;
         let expiration = u32_at(signature, 8)?;
         let inception = u32_at(signature, 12)?;
-        let is_valid = serial::is_newer(expiration, serial::from_revision(self.now_s + MIN_REMAINING_VALIDITY_S))
-            && serial::is_newer(
-                serial::from_revision(self.now_s.saturating_sub(INCEPTION_OFFSET_S / 2)),
-                inception,
-            );
+        let is_valid = serial::is_newer(
+            expiration,
+            serial::from_revision(self.now_s + MIN_REMAINING_VALIDITY_S),
+        ) && serial::is_newer(
+            serial::from_revision(self.now_s.saturating_sub(INCEPTION_OFFSET_S / 2)),
+            inception,
+        );
         (is_valid && is_same(node.set(rtype)?)).then_some(node)
     }
 

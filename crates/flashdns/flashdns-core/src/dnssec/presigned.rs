@@ -3,7 +3,7 @@
 
 pub(crate) use super::chain::Chain;
 use crate::{
-    answer::{AnswerError, Responder, ChainStep},
+    answer::{AnswerError, ChainStep, Responder},
     message::Section,
     name::parent,
     node::Node,
@@ -74,7 +74,12 @@ impl<'a> Responder<'_, 'a> {
     }
 
     /// Writes the NSEC or NSEC3 record that matches or covers a name, unless it is already in the response.
-    fn put_chain_record(&mut self, (chain, tree): ChainWithTree<'a>, step: &ChainStep<'a>, name: &[u8]) -> Result<(), AnswerError> {
+    fn put_chain_record(
+        &mut self,
+        (chain, tree): ChainWithTree<'a>,
+        step: &ChainStep<'a>,
+        name: &[u8],
+    ) -> Result<(), AnswerError> {
         let rtype = chain.rtype();
         let Some((position, row, _)) = chain.find(name) else {
             return Ok(());
@@ -123,13 +128,21 @@ impl<'a> Responder<'_, 'a> {
         let Some(encloser) = encloser else { return Ok(None) };
         self.put_chain_record(chain_with_tree, step, encloser)?;
         if encloser.len() < name.len() {
-            self.put_chain_record(chain_with_tree, step, next_closer(name, name.len() - encloser.len()))?;
+            self.put_chain_record(
+                chain_with_tree,
+                step,
+                next_closer(name, name.len() - encloser.len()),
+            )?;
         }
         Ok(Some(encloser))
     }
 
     /// Proves NODATA or NXDOMAIN with records of the chain.
-    pub(crate) fn put_chain_denial(&mut self, chain_with_tree: ChainWithTree<'a>, step: &ChainStep<'a>) -> Result<(), AnswerError> {
+    pub(crate) fn put_chain_denial(
+        &mut self,
+        chain_with_tree: ChainWithTree<'a>,
+        step: &ChainStep<'a>,
+    ) -> Result<(), AnswerError> {
         let encloser = self.prove_name(chain_with_tree, step, step.lower())?;
         if step.walk.exact.is_some() {
             return Ok(());
@@ -143,8 +156,15 @@ impl<'a> Responder<'_, 'a> {
     pub(crate) fn prove_expansions(&mut self) -> Result<(), AnswerError> {
         while let Some(name) = self.expanded.pop() {
             let Some(step) = self.lookup(name) else { continue };
-            if let Some(chain_with_tree) = self.signature_source(&step).and_then(|signing| self.denial_chain(signing)) {
-                self.put_chain_record(chain_with_tree, &step, next_closer(step.lower(), step.walk.encloser))?;
+            if let Some(chain_with_tree) = self
+                .signature_source(&step)
+                .and_then(|signing| self.denial_chain(signing))
+            {
+                self.put_chain_record(
+                    chain_with_tree,
+                    &step,
+                    next_closer(step.lower(), step.walk.encloser),
+                )?;
             }
         }
         Ok(())

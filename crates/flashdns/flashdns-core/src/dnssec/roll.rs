@@ -189,7 +189,10 @@ impl Keys {
             && rollover_tags.all(|tag| self.keys.iter().any(|key| key.tag == tag))
             && self.data_signer().is_some()
             && self.keys.iter().any(|key| key.role == Role::Ksk)
-            && self.keys.iter().all(|key| has_unique_tag(key) && has_valid_phase(key))
+            && self
+                .keys
+                .iter()
+                .all(|key| has_unique_tag(key) && has_valid_phase(key))
     }
 
     /// Whether a key is an active ZSK.
@@ -242,7 +245,10 @@ impl Keys {
     #[must_use]
     pub fn next(&self, now_s: u64, timing: &Timing) -> Option<Step> {
         let has_elapsed = |since_s: u64, wait_s: u64| {
-            since_s.saturating_add(wait_s).saturating_add(timing.propagation_s) <= now_s
+            since_s
+                .saturating_add(wait_s)
+                .saturating_add(timing.propagation_s)
+                <= now_s
         };
         match self.unsigning {
             Some(Unsigning::Requested) => return None,
@@ -267,9 +273,13 @@ impl Keys {
                 Some(Step::Switch(key.tag))
             }
             // A validator may cache the key's last signatures until they expire.
-            (Role::Zsk, Phase::Retired) if has_elapsed(key.since_s, VALIDITY_S) => Some(Step::Remove(key.tag)),
+            (Role::Zsk, Phase::Retired) if has_elapsed(key.since_s, VALIDITY_S) => {
+                Some(Step::Remove(key.tag))
+            }
             (Role::Ksk, Phase::Published) if self.ready_s(key, timing) <= now_s => Some(Step::Ready(key.tag)),
-            (Role::Ksk, Phase::Retired) if has_elapsed(key.since_s, ksk_retention_s) => Some(Step::Remove(key.tag)),
+            (Role::Ksk, Phase::Retired) if has_elapsed(key.since_s, ksk_retention_s) => {
+                Some(Step::Remove(key.tag))
+            }
             _ => None,
         });
         let is_old = |key: &Key| {

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::{UpstreamResponse, ForwardQuery, Cache, FAILURE_TTL_S, UpstreamResponseError};
+use super::{Cache, FAILURE_TTL_S, ForwardQuery, UpstreamResponse, UpstreamResponseError};
 use crate::{name::DnsName, rr::Rtype};
 
 const ID: [u8; 2] = [4, 2];
@@ -32,7 +32,11 @@ fn a_reply_matches_its_query_in_every_field() {
     ] {
         let mut changed = reply.clone();
         changed[offset] ^= flipped_bits;
-        assert_eq!(UpstreamResponse::read(&sample_query(), ID, &changed), Err(expected), "{field}");
+        assert_eq!(
+            UpstreamResponse::read(&sample_query(), ID, &changed),
+            Err(expected),
+            "{field}"
+        );
     }
 }
 

@@ -50,7 +50,11 @@ fn transfer_requires_an_unbroken_chain_of_serials() {
         ("continues after the final SOA", &[7, DATA, 7, DATA]),
     ];
     for (case, records) in broken {
-        assert_eq!(transfer_modifies_zone(records), Err(IncomingError::Order), "{case}");
+        assert_eq!(
+            transfer_modifies_zone(records),
+            Err(IncomingError::Order),
+            "{case}"
+        );
     }
 }
 
@@ -95,7 +99,10 @@ fn out_of_zone_records_are_not_imported() {
         ..record(serial)
     };
     let mut incoming = InboundTransfer::new(zone(), ID, Query::Axfr);
-    assert_eq!(incoming.push_record(record_at("other.", 7)), Err(IncomingError::Order));
+    assert_eq!(
+        incoming.push_record(record_at("other.", 7)),
+        Err(IncomingError::Order)
+    );
     for rr in [
         record(7),
         record_at("www.example.", DATA),

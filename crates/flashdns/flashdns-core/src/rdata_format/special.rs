@@ -9,7 +9,10 @@ use time::{
     OffsetDateTime, PrimitiveDateTime, format_description::BorrowedFormatItem, macros::format_description,
 };
 
-use super::{NameSyntax, Token, encode_base64, parse_decimal, encode_hex, concat_tokens, put_string, quoted, decode_base64, decode_hex};
+use super::{
+    NameSyntax, Token, concat_tokens, decode_base64, decode_hex, encode_base64, encode_hex, parse_decimal,
+    put_string, quoted,
+};
 use crate::{name, rr::Rtype, text};
 
 /// A field with its own syntax.
@@ -82,7 +85,8 @@ const SERVICES: &str = "echo=7 discard=9 systat=11 daytime=13 netstat=15 qotd=17
     ntalk=518 route=520 timed=525 uucp=540 klogin=543 kshell=544 rtsp=554 nntps=563 ipp=631 ldaps=636 domain-s=853 \
     rsync=873 ftps=990 telnets=992 socks=1080 nfs=2049";
 const BASE32_RADIX: u32 = 32;
-const TIME_FORMAT: &[BorrowedFormatItem<'_>] = format_description!("[year][month][day][hour][minute][second]");
+const TIME_FORMAT: &[BorrowedFormatItem<'_>] =
+    format_description!("[year][month][day][hour][minute][second]");
 
 type Words<'w, 't> = &'w [Token<'t>];
 
@@ -125,7 +129,12 @@ fn format_name(data: &mut &[u8]) -> Option<String> {
 
 impl Special {
     /// Consumes the field's words and appends its wire form.
-    pub(super) fn parse(self, words: &mut Words<'_, '_>, names: NameSyntax<'_>, wire: &mut Vec<u8>) -> Option<()> {
+    pub(super) fn parse(
+        self,
+        words: &mut Words<'_, '_>,
+        names: NameSyntax<'_>,
+        wire: &mut Vec<u8>,
+    ) -> Option<()> {
         use std::mem::take as take_rest;
         let rtype = |word: &str| {
             text::parse_type(word)
@@ -137,7 +146,9 @@ impl Special {
             Self::Algorithm => wire.push(parse_code(ALGORITHMS, next_word(words)?)?),
             Self::DigestType => wire.push(parse_code(DIGEST_TYPES, next_word(words)?)?),
             Self::Scheme => wire.push(parse_code(SCHEMES, next_word(words)?)?),
-            Self::CertificateType => wire.extend(parse_code::<u16>(CERTIFICATE_TYPES, next_word(words)?)?.to_be_bytes()),
+            Self::CertificateType => {
+                wire.extend(parse_code::<u16>(CERTIFICATE_TYPES, next_word(words)?)?.to_be_bytes())
+            }
             Self::Type => wire.extend(rtype(next_word(words)?)?.to_be_bytes()),
             Self::Time => wire.extend(parse_time(next_word(words)?)?.to_be_bytes()),
             Self::Bitmap => {
@@ -154,7 +165,9 @@ impl Special {
             Self::NxtBitmap => wire.extend(parse_bitmap(take_rest(words), &rtype)?),
             Self::Services => {
                 wire.push(parse_code(PROTOCOLS, next_word(words)?)?);
-                wire.extend(parse_bitmap(take_rest(words), &|word| parse_code(SERVICES, word))?);
+                wire.extend(parse_bitmap(take_rest(words), &|word| {
+                    parse_code(SERVICES, word)
+                })?);
             }
             Self::Salt => match next_word(words)? {
                 "-" => wire.push(0),
@@ -167,7 +180,9 @@ impl Special {
                 put_string(&regroup(&digits.collect::<Option<Vec<u8>>>()?, 5, 8).0, wire)?;
             }
             Self::DoaData if matches!(**words, [Token { raw: "-", .. }]) => *words = &[],
-            Self::OptionalBase64 | Self::DoaData => wire.extend(decode_base64(&concat_tokens(take_rest(words)))?),
+            Self::OptionalBase64 | Self::DoaData => {
+                wire.extend(decode_base64(&concat_tokens(take_rest(words)))?)
+            }
             Self::OptionalText => next_token(words).map_or(Some(()), |text| put_string(&text.bytes, wire))?,
             Self::Eui48 => wire.extend(parse_groups(next_word(words)?, '-', 6, 2)?),
             Self::Eui64 => wire.extend(parse_groups(next_word(words)?, '-', 8, 2)?),
@@ -215,7 +230,9 @@ impl Special {
             }
             Self::Bitmap => {
                 while let Some(window) = take_byte(data) {
-                    words.extend(set_bit_indices(take_string(data)?).map(|bit| rtype(u16::from(window) << 8 | bit)));
+                    words.extend(
+                        set_bit_indices(take_string(data)?).map(|bit| rtype(u16::from(window) << 8 | bit)),
+                    );
                 }
             }
             Self::NxtBitmap => words.extend(set_bit_indices(take_rest(data)).map(rtype)),
@@ -253,11 +270,19 @@ impl Special {
             }
             Self::Gateway => {
                 let [kind, algorithm] = take_array(data)?;
-                words.extend([kind.to_string(), algorithm.to_string(), format_gateway(kind, data)?]);
+                words.extend([
+                    kind.to_string(),
+                    algorithm.to_string(),
+                    format_gateway(kind, data)?,
+                ]);
             }
             Self::AmtRelay => {
                 let (optional, kind) = take_byte(data).map(|packed| (packed >> 7, packed & 127))?;
-                words.extend([optional.to_string(), kind.to_string(), format_gateway(kind, data)?]);
+                words.extend([
+                    optional.to_string(),
+                    kind.to_string(),
+                    format_gateway(kind, data)?,
+                ]);
             }
             Self::Hip => format_hip(data, words)?,
             Self::A6 => format_a6(data, words)?,
@@ -297,7 +322,8 @@ fn set_bit_indices(bits: &[u8]) -> impl Iterator<Item = u16> {
     let flags = bits
         .iter()
         .flat_map(|byte| (0..8).map(move |bit| byte & (0x80 >> bit) != 0));
-    flags.zip(0..=u16::MAX)
+    flags
+        .zip(0..=u16::MAX)
         .filter_map(|(is_set, bit)| is_set.then_some(bit))
 }
 

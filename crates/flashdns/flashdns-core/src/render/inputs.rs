@@ -158,7 +158,10 @@ impl Snapshot {
     pub fn is_resigning_due(&self, now_s: u64) -> bool {
         let mut zones = self.signing.values();
         self.inputs().is_some_and(|inputs| {
-            zones.any(|zone| period_start_s(zone.keys_created_s, inputs.time_s) < period_start_s(zone.keys_created_s, now_s))
+            zones.any(|zone| {
+                period_start_s(zone.keys_created_s, inputs.time_s)
+                    < period_start_s(zone.keys_created_s, now_s)
+            })
         })
     }
 

@@ -20,7 +20,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use arc_swap::ArcSwap;
 use imbl::OrdSet;
-pub use inputs::{RenderInputs, MAX_ADDRESSES, MAX_TARGETS, period_start_s};
+pub use inputs::{MAX_ADDRESSES, MAX_TARGETS, RenderInputs, period_start_s};
 use policy::SigningPolicy;
 
 use crate::{
@@ -127,8 +127,9 @@ impl RenderedZone {
             return names;
         };
         if policy.period_s(&old) != policy.period_s(tree) {
-            let is_renewed =
-                |name: &&[u8]| policy.signature_terms(&old, name).expiration != policy.signature_terms(tree, name).expiration;
+            let is_renewed = |name: &&[u8]| {
+                policy.signature_terms(&old, name).expiration != policy.signature_terms(tree, name).expiration
+            };
             names.extend(to_owned_names(self.chain.names().filter(is_renewed)));
         }
         // Adding or removing a chain entry changes the "next" field of its predecessor, which must be signed
@@ -142,7 +143,9 @@ impl RenderedZone {
             }
         }
         names.extend(to_owned_names(
-            changed_positions.iter().filter_map(|position| self.chain.before(position)),
+            changed_positions
+                .iter()
+                .filter_map(|position| self.chain.before(position)),
         ));
         self.pending.extend(names.iter().cloned());
         let first_address = |name| tree.inputs()?.targets.get(&name)?.first();
@@ -183,7 +186,8 @@ impl RenderedZone {
     /// `now_s`.
     pub(crate) fn links(&self, tree: &Snapshot, now_s: u64) -> Option<ChainWithTree<'_>> {
         let is_complete = self.pending.is_empty() && self.are_aliases_resolved && !self.has_gaps;
-        (is_complete && self.matches_version(tree) && self.is_valid(now_s)).then_some((&self.chain, &self.cached_rows))
+        (is_complete && self.matches_version(tree) && self.is_valid(now_s))
+            .then_some((&self.chain, &self.cached_rows))
     }
 }
 
@@ -205,7 +209,8 @@ fn changed_names(old: &Snapshot, new: &Snapshot) -> BTreeSet<DnsName> {
         };
         names.extend(to_owned_names(new.nodes().map(Node::name).filter(is_below)));
     }
-    let expansion = |tree: &Snapshot, name: &DnsName| tree.node(name.wire()).map(|node| tree.expand_alias(node));
+    let expansion =
+        |tree: &Snapshot, name: &DnsName| tree.node(name.wire()).map(|node| tree.expand_alias(node));
     names.extend(
         new.aliases
             .iter()
@@ -239,10 +244,16 @@ impl Snapshot {
                 is_full: true,
             };
         }
-        let usable = self.signing.values().filter(|zone| zone.can_sign(zone.keys_created_s));
-        let mut zones: Vec<RenderedZone> = usable.map(|zone| RenderedZone::for_zone(self, zone.apex())).collect();
-        let size =
-            |zones: &[RenderedZone]| index_bytes + zones.iter().map(|zone| zone.cached_rows.bytes()).sum::<usize>();
+        let usable = self
+            .signing
+            .values()
+            .filter(|zone| zone.can_sign(zone.keys_created_s));
+        let mut zones: Vec<RenderedZone> = usable
+            .map(|zone| RenderedZone::for_zone(self, zone.apex()))
+            .collect();
+        let size = |zones: &[RenderedZone]| {
+            index_bytes + zones.iter().map(|zone| zone.cached_rows.bytes()).sum::<usize>()
+        };
         let is_full = size(&zones) > max_bytes;
         if !is_full {
             zones.iter_mut().for_each(|zone| zone.sign_pending(should_pause));

@@ -6,7 +6,10 @@
 
 use super::period_start_s;
 use crate::{
-    dnssec::{INCEPTION_OFFSET_S, Denial, MIN_REMAINING_VALIDITY_S, RESIGN_PERIOD_S, SignatureParams, denial::negative_ttl, nsec3, stable_hash},
+    dnssec::{
+        Denial, INCEPTION_OFFSET_S, MIN_REMAINING_VALIDITY_S, RESIGN_PERIOD_S, SignatureParams,
+        denial::negative_ttl, nsec3, stable_hash,
+    },
     rr::Rtype,
     serial,
     tree::Snapshot,
@@ -42,13 +45,17 @@ impl SigningPolicy {
             },
             denial_ttl_s: negative_ttl(soa.ttl_s, soa_rdata),
             keys_created_s: zone.keys_created_s,
-            expire_s: u64::from(u32_at(soa_rdata, soa_rdata.len().checked_sub(8)?)?).clamp(MIN_REMAINING_VALIDITY_S, MAX_EXPIRE_S),
+            expire_s: u64::from(u32_at(soa_rdata, soa_rdata.len().checked_sub(8)?)?)
+                .clamp(MIN_REMAINING_VALIDITY_S, MAX_EXPIRE_S),
         })
     }
 
     /// Returns the start of the signing period for this version of the zone.
     pub(super) fn period_s(&self, tree: &Snapshot) -> u64 {
-        period_start_s(self.keys_created_s, tree.inputs().map_or(0, |inputs| inputs.time_s))
+        period_start_s(
+            self.keys_created_s,
+            tree.inputs().map_or(0, |inputs| inputs.time_s),
+        )
     }
 
     /// Returns whether all signatures of this version are valid at `now_s` and for two more periods.
@@ -61,11 +68,14 @@ impl SigningPolicy {
     /// cycle. When a signature is replaced, it is still valid for the SOA expire time plus one period.
     pub(super) fn signature_terms(&self, tree: &Snapshot, name: &[u8]) -> SignatureParams {
         let period_s = self.period_s(tree);
-        let age = (period_s / RESIGN_PERIOD_S + stable_hash(name.iter()) % RENEWAL_CYCLE_PERIODS) % RENEWAL_CYCLE_PERIODS;
+        let age = (period_s / RESIGN_PERIOD_S + stable_hash(name.iter()) % RENEWAL_CYCLE_PERIODS)
+            % RENEWAL_CYCLE_PERIODS;
         let start_s = period_s.saturating_sub(age * RESIGN_PERIOD_S);
         SignatureParams {
             inception: serial::from_revision(start_s.saturating_sub(INCEPTION_OFFSET_S)),
-            expiration: serial::from_revision(start_s.saturating_add((RENEWAL_CYCLE_PERIODS + 1) * RESIGN_PERIOD_S + self.expire_s)),
+            expiration: serial::from_revision(
+                start_s.saturating_add((RENEWAL_CYCLE_PERIODS + 1) * RESIGN_PERIOD_S + self.expire_s),
+            ),
             is_deterministic: true,
         }
     }

@@ -27,8 +27,9 @@ impl RenderedZone {
     fn classify(&self, name: &DnsName) -> Option<(Node<'_>, NameRole)> {
         let walk = self.source.walk(name.wire());
         let node = walk.exact?;
-        let is_zone =
-            |enclosing: Option<(Node<'_>, usize)>| enclosing.is_some_and(|(zone, _)| zone.name() == self.apex.wire());
+        let is_zone = |enclosing: Option<(Node<'_>, usize)>| {
+            enclosing.is_some_and(|(zone, _)| zone.name() == self.apex.wire())
+        };
         let role = match (is_zone(walk.zone), walk.cut) {
             (true, _) if walk.dname.is_some() => NameRole::Occluded,
             (true, None) => NameRole::Authoritative,
@@ -57,12 +58,15 @@ impl RenderedZone {
         let mut sets = node.to_sets();
         let is_signed = self.policy.is_some();
         sets.retain(|set| match (role, set.rtype()) {
-            (NameRole::Cut, rtype) if node.is_apex() => rtype == Rtype::NS || (is_signed && rtype == Rtype::DS),
+            (NameRole::Cut, rtype) if node.is_apex() => {
+                rtype == Rtype::NS || (is_signed && rtype == Rtype::DS)
+            }
             _ if !is_signed => true,
             // A DS record at the apex belongs to the parent zone.
             (NameRole::Authoritative, Rtype::DS) => !node.is_apex(),
             (NameRole::Authoritative, rtype) => !denial::is_signer_generated(rtype),
-            (NameRole::Cut, Rtype::NS | Rtype::DS) | (NameRole::Cut | NameRole::Glue, Rtype::A | Rtype::AAAA) => true,
+            (NameRole::Cut, Rtype::NS | Rtype::DS)
+            | (NameRole::Cut | NameRole::Glue, Rtype::A | Rtype::AAAA) => true,
             _ => false,
         });
         for soa in sets.iter_mut().filter(|set| set.rtype() == Rtype::SOA) {
@@ -78,7 +82,13 @@ impl RenderedZone {
     }
 
     /// Adds the name's NSEC or NSEC3 record and its signatures.
-    fn sign(&self, policy: &SigningPolicy, name: &DnsName, role: NameRole, sets: &mut Vec<RrSet>) -> Option<()> {
+    fn sign(
+        &self,
+        policy: &SigningPolicy,
+        name: &DnsName,
+        role: NameRole,
+        sets: &mut Vec<RrSet>,
+    ) -> Option<()> {
         let zone = self.source.signing.get(self.apex.wire())?;
         let is_glue = |rtype| role == NameRole::Cut && matches!(rtype, Rtype::A | Rtype::AAAA);
         let types = sets.iter().map(RrSet::rtype).filter(|rtype| !is_glue(*rtype));

@@ -9,7 +9,7 @@ use std::{
 use super::RenderedZone;
 use crate::{
     dnssec::Unsignable,
-    journal::{Rr, JournalStep},
+    journal::{JournalStep, Rr},
     limits::MAX_IXFR_RECORDS,
     name::DnsName,
     rr::{RrSet, Rtype},

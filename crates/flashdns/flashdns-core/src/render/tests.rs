@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::{stream::TransferStream, *};
 use crate::{
-    QueryContext, Catalog, ExternalTarget, RrSet, Rtype, Transport, answer_with_context,
+    Catalog, ExternalTarget, QueryContext, RrSet, Rtype, Transport, answer_with_context,
     dnssec::{Denial, RESIGN_PERIOD_S, Signer, ZoneKey, keys, nsec3, stable_hash},
     journal::Rr,
     text,
@@ -73,7 +73,13 @@ fn zone(denial: Option<Denial>, signer: Arc<CountingSigner>) -> Catalog {
         signs_data: true,
         signer,
     };
-    let zone = Zone::new(name("z"), vec![key], KEYS_CREATED_S, &keys::DsRequest::Unpublished).unwrap();
+    let zone = Zone::new(
+        name("z"),
+        vec![key],
+        KEYS_CREATED_S,
+        &keys::DsRequest::Unpublished,
+    )
+    .unwrap();
     catalog.set_signing(
         &name("z"),
         denial.map(|denial| zone.with_denial(denial).unwrap().with_chain(true)),
@@ -196,7 +202,13 @@ fn queries_sign_online_only_without_a_valid_cached_signature() {
             catalog.set_records(&name(&owner), sets("60 A 192.0.2.1"));
         }
         catalog.set_records(&name("cut.z"), sets("60 NS ns."));
-        assert_eq!(catalog.snapshot(1).sign_ahead(usize::MAX, &|| false).pending_names, 0);
+        assert_eq!(
+            catalog
+                .snapshot(1)
+                .sign_ahead(usize::MAX, &|| false)
+                .pending_names,
+            0
+        );
         signer.take_counts();
         for owner in ["h7.z", "z", "missing.z", "a.w.z", "w.z", "a.cut.z"] {
             query(&catalog.snapshot(1), owner, KEYS_CREATED_S);
@@ -253,7 +265,10 @@ fn zone_over_the_memory_limit_is_signed_on_demand() {
         .map(|_| tree.sign_ahead(max_bytes, &|| true))
         .find(|progress| progress.is_full)
         .unwrap();
-    assert!(full.pending_names > 200 && full.bytes < max_bytes + 5000, "{full:?}");
+    assert!(
+        full.pending_names > 200 && full.bytes < max_bytes + 5000,
+        "{full:?}"
+    );
     assert_eq!(axfr_records(&tree), from_scratch(&tree));
     assert_eq!(tree.sign_ahead(1000, &|| true).bytes, 0);
     query(&tree, "missing.z", KEYS_CREATED_S);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Algorithm, Key, Malformed, Refusal, ReplyVerifier, ReplyError, Signer, find};
+use super::{Algorithm, Key, Malformed, Refusal, ReplyError, ReplyVerifier, Signer, find};
 use crate::incoming::{Query, encode_query};
 
 const NOW_S: u64 = 1_000_000;
@@ -77,7 +77,11 @@ fn a_request_needs_the_algorithm_and_secret_of_its_key() {
             Some(Refusal::BadSignature),
         ),
     ] {
-        assert_eq!(refusal(&request, server_key.as_ref(), NOW_S), expected, "{server_key:?}");
+        assert_eq!(
+            refusal(&request, server_key.as_ref(), NOW_S),
+            expected,
+            "{server_key:?}"
+        );
     }
     request[13] = b'x';
     assert_eq!(

@@ -85,7 +85,12 @@ fn any_single_failed_prerequisite_rejects_the_update() {
         ];
         assert_eq!(check(&prerequisites), expected, "{owner} {class} {}", rtype.0);
         // The server loads and authorizes only the names that `names()` returns.
-        assert!(parse_update(&prerequisites, &[]).unwrap().names().contains(&&name(owner)));
+        assert!(
+            parse_update(&prerequisites, &[])
+                .unwrap()
+                .names()
+                .contains(&&name(owner))
+        );
     }
 
     let first_record = || record(HOST, CLASS_IN, Rtype::A, ADDRESS_1);
@@ -93,8 +98,16 @@ fn any_single_failed_prerequisite_rejects_the_update() {
     assert_eq!(check(&[second_record(), first_record()]), None);
     for prerequisites in [
         vec![first_record()],
-        vec![first_record(), second_record(), record(HOST, CLASS_IN, Rtype::A, ADDRESS_3)],
-        vec![first_record(), second_record(), record(ABSENT, CLASS_IN, Rtype::A, ADDRESS_2)],
+        vec![
+            first_record(),
+            second_record(),
+            record(HOST, CLASS_IN, Rtype::A, ADDRESS_3),
+        ],
+        vec![
+            first_record(),
+            second_record(),
+            record(ABSENT, CLASS_IN, Rtype::A, ADDRESS_2),
+        ],
         vec![first_record(), record(HOST, CLASS_IN, Rtype(65_280), ADDRESS_2)],
     ] {
         assert_eq!(check(&prerequisites), Some(rcode::NXRRSET), "{prerequisites:?}");
@@ -145,14 +158,21 @@ fn only_the_apex_keeps_its_soa_and_its_last_name_server() {
 
     let two_servers = [set(Rtype::NS, &[FIRST_SERVER, SECOND_SERVER])];
     let deletion = record(APEX, CLASS_NONE, Rtype::NS, SECOND_SERVER);
-    assert_eq!(apply(APEX, &two_servers, &[deletion]), [set(Rtype::NS, &[FIRST_SERVER])]);
+    assert_eq!(
+        apply(APEX, &two_servers, &[deletion]),
+        [set(Rtype::NS, &[FIRST_SERVER])]
+    );
 }
 
 #[test]
 fn an_addition_neither_lowers_the_serial_nor_mixes_an_alias_with_data() {
     let apex = [set(Rtype::SOA, &[soa(5).as_slice()])];
     for (new_serial, expected) in [(4, 5), (6, 6)] {
-        let after = apply(APEX, &apex, &[record(APEX, CLASS_IN, Rtype::SOA, &soa(new_serial))]);
+        let after = apply(
+            APEX,
+            &apex,
+            &[record(APEX, CLASS_IN, Rtype::SOA, &soa(new_serial))],
+        );
         assert_eq!(after, [set(Rtype::SOA, &[soa(expected).as_slice()])]);
     }
     assert!(apply(HOST, &[], &[record(HOST, CLASS_IN, Rtype::SOA, &soa(6))]).is_empty());
@@ -163,5 +183,8 @@ fn an_addition_neither_lowers_the_serial_nor_mixes_an_alias_with_data() {
         apply(HOST, &[], &[alias(), address()]),
         [set(Rtype::CNAME, &[FIRST_SERVER])]
     );
-    assert_eq!(apply(HOST, &[], &[address(), alias()]), [set(Rtype::A, &[ADDRESS_1])]);
+    assert_eq!(
+        apply(HOST, &[], &[address(), alias()]),
+        [set(Rtype::A, &[ADDRESS_1])]
+    );
 }

@@ -3,9 +3,9 @@
 use std::{borrow::Cow, cell::Cell};
 
 use crate::{
-    rdata_format::Token,
     name::{self, DnsName},
-    user_input::{parse_address, is_service, to_ascii},
+    rdata_format::Token,
+    user_input::{is_service, parse_address, to_ascii},
 };
 
 const TRAILING_AT_WARNING: &str = "a name ends in `.@`, which was read as the origin";
@@ -54,8 +54,11 @@ impl NameReader<'_> {
         let text = self.to_ascii(text)?;
         let mut origin = self.origin.wire();
         if origin != [0] && self.lacks_dot(&text) {
-            self.warning
-                .set(Some(if self.omits_dots { MISSING_DOT_WARNING } else { DOUBLED_ORIGIN_WARNING }));
+            self.warning.set(Some(if self.omits_dots {
+                MISSING_DOT_WARNING
+            } else {
+                DOUBLED_ORIGIN_WARNING
+            }));
             if self.omits_dots {
                 origin = &[0];
             }

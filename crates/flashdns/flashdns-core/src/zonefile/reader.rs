@@ -4,16 +4,16 @@
 use std::{cell::Cell, collections::BTreeMap};
 
 use super::{
-    Admission, OffsetError, NoteKind, Rule, ZoneContents, ZoneFileError, generate,
+    Admission, NoteKind, OffsetError, Rule, ZoneContents, ZoneFileError, generate,
     names::NameReader,
     notes::Notes,
     sets::{Collector, Position, Source},
 };
 use crate::{
-    rdata_format::{self, NameSyntax, Token},
     lexer::{Entry, FOREIGN_COMMENT, Lexer},
     limits::MAX_ZONE_TEXT,
     name::DnsName,
+    rdata_format::{self, NameSyntax, Token},
     rr::Rtype,
     text,
 };
@@ -81,7 +81,10 @@ struct Usage {
 fn charge(used: &mut usize, amount: usize, limit: usize, unit: &str, at: usize) -> Result<(), OffsetError> {
     *used = used.saturating_add(amount);
     if *used > limit {
-        return Err(OffsetError::new(at, format!("a zone file has at most {limit} {unit}")));
+        return Err(OffsetError::new(
+            at,
+            format!("a zone file has at most {limit} {unit}"),
+        ));
     }
     Ok(())
 }
@@ -119,15 +122,28 @@ impl<'t> Reader<'t, '_> {
 
     fn read_file(&mut self, source: Source<'t>, depth: usize) -> Result<(), ZoneFileError> {
         let locate = |fault| source.locate(fault);
-        charge(&mut self.usage.bytes, source.text.len(), MAX_ZONE_TEXT, "bytes", 0).map_err(locate)?;
+        charge(
+            &mut self.usage.bytes,
+            source.text.len(),
+            MAX_ZONE_TEXT,
+            "bytes",
+            0,
+        )
+        .map_err(locate)?;
         let mut lexer = Lexer::new(source.text);
         while let Some(entry) = lexer.next_entry().map_err(locate)? {
             let line = entry.line;
             let at = entry.start;
-            self.position = Position { source, line, offset: at };
+            self.position = Position {
+                source,
+                line,
+                offset: at,
+            };
             match entry.tokens.as_slice() {
                 [first, arguments @ ..] if is_word(first, &["$INCLUDE"]) => {
-                    let (included, origin) = self.resolve_include(first.offset, arguments, depth).map_err(locate)?;
+                    let (included, origin) = self
+                        .resolve_include(first.offset, arguments, depth)
+                        .map_err(locate)?;
                     // The origin and owner are restored after the included file (RFC 1035, 5.1). The default
                     // TTL is not restored, as in BIND.
                     let outer_origin = std::mem::replace(&mut self.names.origin, origin);
@@ -219,7 +235,12 @@ impl<'t> Reader<'t, '_> {
         Ok(())
     }
 
-    fn generate(&mut self, range: &Token<'_>, owner: &Token<'_>, rest: &[Token<'_>]) -> Result<(), OffsetError> {
+    fn generate(
+        &mut self,
+        range: &Token<'_>,
+        owner: &Token<'_>,
+        rest: &[Token<'_>],
+    ) -> Result<(), OffsetError> {
         let reason = "write the range as `START-STOP` or `START-STOP/STEP`, ascending and up to 2147483647";
         let at = self.position.offset;
         let values = generate::range(range.raw).ok_or_else(|| OffsetError::new(at, reason))?;
@@ -265,14 +286,19 @@ impl<'t> Reader<'t, '_> {
 
     fn parse_name(&mut self, token: &Token<'_>) -> Result<DnsName, OffsetError> {
         if token.is_pair {
-            return Err(OffsetError::new(token.offset, "there is no space before an opening quote"));
+            return Err(OffsetError::new(
+                token.offset,
+                "there is no space before an opening quote",
+            ));
         }
         let name = self
             .names
             .parse_to_wire(token)
             .and_then(|wire| DnsName::from_wire(&wire).map_err(|error| error.to_string()));
         self.note_name_warning();
-        name.map_err(|error| OffsetError::new(token.offset, format!("invalid name `{:.80}`: {error}", token.raw)))
+        name.map_err(|error| {
+            OffsetError::new(token.offset, format!("invalid name `{:.80}`: {error}", token.raw))
+        })
     }
 
     fn note_name_warning(&mut self) {
@@ -283,7 +309,9 @@ impl<'t> Reader<'t, '_> {
 
     fn parse_ttl(&mut self, token: &Token<'_>, hint: &str) -> Result<u32, OffsetError> {
         Ok(
-            match rdata_format::parse_duration(token.raw).ok_or_else(|| OffsetError::new(token.offset, hint))? {
+            match rdata_format::parse_duration(token.raw)
+                .ok_or_else(|| OffsetError::new(token.offset, hint))?
+            {
                 // This applies only to files that BIND would reject, so every other file is read as BIND
                 // reads it.
                 1 if self.names.omits_dots && self.has_export_header => {
@@ -367,7 +395,9 @@ impl<'t> Reader<'t, '_> {
                 return self.skip("WINS lookups work only in Windows's DNS server");
             }
             // cli53 writes `AWS ALIAS TYPE TARGET ZONE-ID HEALTH`.
-            [first, alias, alias_type, data @ ..] if is_word(first, &["AWS"]) && is_word(alias, &["ALIAS"]) => {
+            [first, alias, alias_type, data @ ..]
+                if is_word(first, &["AWS"]) && is_word(alias, &["ALIAS"]) =>
+            {
                 if !is_word(alias_type, &["A", "AAAA"]) {
                     return self.skip("only Route 53 aliases of type A or AAAA can become ALIAS records");
                 }
@@ -376,8 +406,8 @@ impl<'t> Reader<'t, '_> {
             }
             [first, data @ ..] if is_word(first, &["ANAME"]) => (first, Rtype::ALIAS, data),
             [first, data @ ..] => {
-                let rtype =
-                    text::parse_type(first.raw).map_err(|error| OffsetError::new(first.offset, error.to_string()))?;
+                let rtype = text::parse_type(first.raw)
+                    .map_err(|error| OffsetError::new(first.offset, error.to_string()))?;
                 (first, rtype, data)
             }
         };
@@ -395,11 +425,15 @@ impl<'t> Reader<'t, '_> {
         if let Admission::Refuse(reason) = admission {
             return Err(OffsetError::new(first.offset, reason));
         }
-        let rdata =
-            rdata_format::parse(rtype, data, NameSyntax::Custom(&|token| self.names.parse_target(token))).map_err(|parse_error| {
-                let token = parse_error.token.and_then(|token| data.get(token));
-                OffsetError::new(token.map_or(entry.end, |token| token.offset), parse_error.reason)
-            })?;
+        let rdata = rdata_format::parse(
+            rtype,
+            data,
+            NameSyntax::Custom(&|token| self.names.parse_target(token)),
+        )
+        .map_err(|parse_error| {
+            let token = parse_error.token.and_then(|token| data.get(token));
+            OffsetError::new(token.map_or(entry.end, |token| token.offset), parse_error.reason)
+        })?;
         self.note_name_warning();
         let reason = "there is no time to live: write it, or `$TTL` at the start of the file";
         let ttl_s = ttl_s
@@ -426,7 +460,10 @@ impl<'t> Reader<'t, '_> {
     }
 
     fn add_record(&mut self, owner: DnsName, rtype: Rtype, ttl_s: u32, rdata: Vec<u8>, at: usize) {
-        let position = Position { offset: at, ..self.position };
+        let position = Position {
+            offset: at,
+            ..self.position
+        };
         let (ttl_s, ttl_differs) = self.sets.add(owner, rtype, ttl_s, rdata, position);
         // The RRSIGs of one name cover different RRsets, so their TTLs may differ.
         if rtype != Rtype::RRSIG {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{OffsetError, NoteKind, ZoneContents, ZoneFileError, notes::Notes};
+use super::{NoteKind, OffsetError, ZoneContents, ZoneFileError, notes::Notes};
 use crate::{
     name::DnsName,
     rr::{RrSet, Rtype},

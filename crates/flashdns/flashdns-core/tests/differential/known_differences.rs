@@ -18,7 +18,13 @@ const YXDOMAIN: u16 = 6;
 const LONG_NAME_BYTES: usize = 200;
 
 /// Returns the reason why the two replies may differ, or `None` if the difference is unexplained.
-pub fn explain_difference(kind: ServerKind, rtype: u16, zone: &str, ours: &Reply, theirs: &Reply) -> Option<&'static str> {
+pub fn explain_difference(
+    kind: ServerKind,
+    rtype: u16,
+    zone: &str,
+    ours: &Reply,
+    theirs: &Reply,
+) -> Option<&'static str> {
     let agrees = ours.agrees(theirs);
     let our_additional = &ours.additional;
     let their_additional = &theirs.additional;
@@ -40,13 +46,25 @@ pub fn explain_difference(kind: ServerKind, rtype: u16, zone: &str, ours: &Reply
         ServerKind::Nsd if agrees && ours.aa && their_additional.is_empty() => {
             Some("NSD with minimal-responses adds addresses to referrals only")
         }
-        ServerKind::Nsd | ServerKind::Knot if agrees && our_additional.is_subset(their_additional) && are_synthesized(their_additional.difference(our_additional), zone) => {
+        ServerKind::Nsd | ServerKind::Knot
+            if agrees
+                && our_additional.is_subset(their_additional)
+                && are_synthesized(their_additional.difference(our_additional), zone) =>
+        {
             Some("FlashDNS and BIND synthesize no glue from a wildcard below a zone cut")
         }
-        ServerKind::Bind if agrees && their_additional.is_subset(our_additional) && are_synthesized(our_additional.difference(their_additional), zone) => {
+        ServerKind::Bind
+            if agrees
+                && their_additional.is_subset(our_additional)
+                && are_synthesized(our_additional.difference(their_additional), zone) =>
+        {
             Some("BIND adds no addresses that are synthesized from a wildcard")
         }
-        ServerKind::Bind if agrees && their_additional.is_subset(our_additional) && are_optional(our_additional.difference(their_additional), ours) => {
+        ServerKind::Bind
+            if agrees
+                && their_additional.is_subset(our_additional)
+                && are_optional(our_additional.difference(their_additional), ours) =>
+        {
             Some("BIND with minimal-responses adds only the glue below the cut")
         }
         // This does not apply if Knot synthesized a CNAME for the long name, which would mean that the name

@@ -13,8 +13,8 @@
     reason = "in tests a failure is a panic"
 )]
 
-mod reference_server;
 mod known_differences;
+mod reference_server;
 mod reply;
 pub(crate) mod zones;
 
@@ -81,7 +81,9 @@ fn equal_to_nsd_knot_and_bind() {
     let mut failures: Vec<String> = Vec::new();
     let mut unexplained: BTreeMap<(ServerKind, String), usize> = BTreeMap::new();
     for (zone, text) in zones.iter().zip(&texts) {
-        let queries: Vec<_> = (0..query_count).map(|id| random_query(&mut random, zone, id)).collect();
+        let queries: Vec<_> = (0..query_count)
+            .map(|id| random_query(&mut random, zone, id))
+            .collect();
         let packets: Vec<Vec<u8>> = queries.iter().map(|(_, _, packet)| packet.clone()).collect();
         let reference: Vec<Vec<Vec<u8>>> = servers.iter().map(|server| server.query_all(&packets)).collect();
         for (index, (name, rtype, packet)) in queries.iter().enumerate() {

@@ -128,7 +128,9 @@ impl ReferenceServer {
     pub fn query_all(&self, queries: &[Vec<u8>]) -> Vec<Vec<u8>> {
         let mut replies: Vec<Option<Vec<u8>>> = vec![None; queries.len()];
         for _ in 0..MAX_ATTEMPTS {
-            let unanswered: Vec<usize> = (0..queries.len()).filter(|index| replies[*index].is_none()).collect();
+            let unanswered: Vec<usize> = (0..queries.len())
+                .filter(|index| replies[*index].is_none())
+                .collect();
             for batch in unanswered.chunks(MAX_IN_FLIGHT) {
                 for index in batch {
                     self.socket.send(&queries[*index]).unwrap();

@@ -97,7 +97,8 @@ impl Reply {
                 let (owner, fields_offset) = read_name(message, offset);
                 let rtype = u16::from_be_bytes([message[fields_offset], message[fields_offset + 1]]);
                 let class = u16::from_be_bytes([message[fields_offset + 2], message[fields_offset + 3]]);
-                let ttl = u32::from_be_bytes(message[fields_offset + 4..fields_offset + 8].try_into().unwrap());
+                let ttl =
+                    u32::from_be_bytes(message[fields_offset + 4..fields_offset + 8].try_into().unwrap());
                 let end = fields_offset + 10 + u16_at(message, fields_offset + 8);
                 offset = end;
                 if rtype == 41 {
@@ -105,7 +106,12 @@ impl Reply {
                     reply.rcode |= u16::try_from(ttl >> 24).unwrap() << 4;
                     continue;
                 }
-                let record = (owner, rtype, ttl, read_rdata(message, rtype, fields_offset + 10, end));
+                let record = (
+                    owner,
+                    rtype,
+                    ttl,
+                    read_rdata(message, rtype, fields_offset + 10, end),
+                );
                 let sections = [&mut reply.answer, &mut reply.authority, &mut reply.additional];
                 // NSD repeats a record that a chain visits twice, so duplicates are ignored.
                 sections.into_iter().nth(section).unwrap().insert(record);

@@ -92,7 +92,11 @@ pub fn zone_text(random: &mut Random, origin: &str) -> String {
         .filter(|(_, records)| records.iter().any(|record| record.starts_with("DNAME")))
         .map(|(owner, _)| format!(".{owner}"))
         .collect();
-    names.retain(|owner, _| !dname_suffixes.iter().any(|suffix| owner.ends_with(suffix.as_str())));
+    names.retain(|owner, _| {
+        !dname_suffixes
+            .iter()
+            .any(|suffix| owner.ends_with(suffix.as_str()))
+    });
     let mut text = format!("$ORIGIN {origin}\n@ 600 IN SOA ns hostmaster 11 3600 600 86400 120\n");
     if random.below(25) == 0 {
         // A DNAME at the apex redirects the whole zone.

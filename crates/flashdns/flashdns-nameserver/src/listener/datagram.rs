@@ -124,7 +124,10 @@ impl Inbox {
             MsgFlags::MSG_WAITFORONE,
             None,
         )? {
-            let local = message.cmsgs().ok().and_then(|mut control_messages| LocalAddress::read(&control_messages.next()?));
+            let local = message
+                .cmsgs()
+                .ok()
+                .and_then(|mut control_messages| LocalAddress::read(&control_messages.next()?));
             self.received.push((
                 message.bytes,
                 message.address.as_ref().and_then(socket_address),

@@ -60,7 +60,12 @@ pub async fn run(
 }
 
 /// Performs the lookup that a query is waiting for, and returns the reply.
-async fn resolve_job(shared: &ServerContext, lookup: PendingLookup, query: &[u8], client: &Client) -> Vec<u8> {
+async fn resolve_job(
+    shared: &ServerContext,
+    lookup: PendingLookup,
+    query: &[u8],
+    client: &Client,
+) -> Vec<u8> {
     let forwarder = &shared.forwarder;
     let mut reply = Vec::new();
     match lookup {

@@ -99,7 +99,10 @@ pub async fn run(
             (Some(listener), ServerTls::Cluster(_)) => break listener,
             (None, _) => {}
         }
-        if tokio::time::timeout(BIND_RETRY_INTERVAL, tasks.stopping()).await.is_ok() {
+        if tokio::time::timeout(BIND_RETRY_INTERVAL, tasks.stopping())
+            .await
+            .is_ok()
+        {
             return Ok(());
         }
         listener = DohListener::bind(address).await.map_or_else(|error| {
@@ -141,7 +144,10 @@ async fn handle_post(
     headers: HeaderMap,
     query: Bytes,
 ) -> Response {
-    if headers.get(CONTENT_TYPE).is_none_or(|content_type| content_type != DNS_MESSAGE_MEDIA_TYPE) {
+    if headers
+        .get(CONTENT_TYPE)
+        .is_none_or(|content_type| content_type != DNS_MESSAGE_MEDIA_TYPE)
+    {
         return error_response(
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
             "the body must be application/dns-message",
@@ -181,7 +187,10 @@ async fn answer(shared: &ServerContext, query: &[u8], remote: SocketAddr) -> Res
     shared.log_to_dnstap(&client, &reply);
     let cache_control = format!("max-age={}", flashdns_core::freshness(&reply));
     (
-        [(CONTENT_TYPE, DNS_MESSAGE_MEDIA_TYPE.to_owned()), (CACHE_CONTROL, cache_control)],
+        [
+            (CONTENT_TYPE, DNS_MESSAGE_MEDIA_TYPE.to_owned()),
+            (CACHE_CONTROL, cache_control),
+        ],
         reply,
     )
         .into_response()

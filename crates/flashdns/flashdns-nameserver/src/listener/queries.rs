@@ -8,7 +8,7 @@ use std::{
 
 use arc_swap::Guard;
 use flashdns_core::{
-    Addresses, QueryContext, DnsName, ExternalTarget, Outcome, Rtype, Snapshot, answer_with_context,
+    Addresses, DnsName, ExternalTarget, Outcome, QueryContext, Rtype, Snapshot, answer_with_context,
     cookie::{Cookies, Secret},
     rotate_addresses, serial, tsig,
 };
@@ -120,14 +120,16 @@ impl<'a> Answerer<'a> {
     /// Answers an ordinary query. If it has a TSIG signature, verifies it and signs the response.
     pub(crate) fn answer(&self, query: &[u8], client: &Client, out: &mut Vec<u8>) -> QueryResult {
         let alias_target = OnceCell::new();
-        let (outcome, is_verified) = self.verify_and_respond(query, client, ExternalTarget::Pending(&alias_target), out);
+        let (outcome, is_verified) =
+            self.verify_and_respond(query, client, ExternalTarget::Pending(&alias_target), out);
         QueryResult::new(outcome, is_verified, alias_target)
     }
 
     /// Answers a query that is known to be unsigned.
     pub(crate) fn answer_unsigned(&self, query: &[u8], client: &Client, out: &mut Vec<u8>) -> QueryResult {
         let alias_target = OnceCell::new();
-        let (outcome, is_verified) = self.respond(query, client, ExternalTarget::Pending(&alias_target), 0, out);
+        let (outcome, is_verified) =
+            self.respond(query, client, ExternalTarget::Pending(&alias_target), 0, out);
         QueryResult::new(outcome, is_verified, alias_target)
     }
 
@@ -147,7 +149,8 @@ impl<'a> Answerer<'a> {
             TsigCheck::Unsigned => self.respond(query, client, external, 0, out),
             TsigCheck::Refused => (outcome_of_reply(out, None), false),
             TsigCheck::Valid(known_key, mut signer) => {
-                let (outcome, _) = self.respond(query, client, external, known_key.key.max_signature_len(), out);
+                let (outcome, _) =
+                    self.respond(query, client, external, known_key.key.max_signature_len(), out);
                 if outcome != Outcome::NoReply {
                     signer.sign(out, self.now_s);
                 }
@@ -187,7 +190,12 @@ impl<'a> Answerer<'a> {
     }
 
     /// Answers a datagram for which [`is_signed_or_transfer`] returned `true`.
-    pub(crate) fn answer_signed_or_transfer(&self, query: &[u8], client: &Client, out: &mut Vec<u8>) -> QueryResult {
+    pub(crate) fn answer_signed_or_transfer(
+        &self,
+        query: &[u8],
+        client: &Client,
+        out: &mut Vec<u8>,
+    ) -> QueryResult {
         if !outbound::may_be_transfer_request(query) {
             return self.answer(query, client, out);
         }

@@ -9,7 +9,7 @@ use std::{
 
 use flashdns_core::{
     Outcome,
-    rrl::{ReplyClass, Limiter, Limits, Verdict},
+    rrl::{Limiter, Limits, ReplyClass, Verdict},
 };
 
 use crate::{

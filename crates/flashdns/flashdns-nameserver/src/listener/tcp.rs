@@ -3,7 +3,9 @@
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
-use flashdns_core::{Outcome, Transport, limits::PREFETCH_BATCH_SIZE, tsig::may_be_signed, update::is_update};
+use flashdns_core::{
+    Outcome, Transport, limits::PREFETCH_BATCH_SIZE, tsig::may_be_signed, update::is_update,
+};
 use hearth_service::SyncArc;
 use hearth_service::tasks::{Kind, TaskError, Tasks};
 use plasmavmc_dns::relay::HeaderError;
@@ -16,7 +18,7 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 
 use crate::{
-    client::{Client, ClientPermit, ClientLimiter, Protocol},
+    client::{Client, ClientLimiter, ClientPermit, Protocol},
     context::ServerContext,
     listener::{
         certificate::ServerTls,
@@ -105,7 +107,11 @@ async fn handle_connection(
     };
     let mut tls = (*tls.config()).clone();
     tls.alpn_protocols = vec![ALPN.to_vec()];
-    let handshake = timeout(TLS_HANDSHAKE_TIMEOUT, TlsAcceptor::from(Arc::new(tls)).accept(stream)).await;
+    let handshake = timeout(
+        TLS_HANDSHAKE_TIMEOUT,
+        TlsAcceptor::from(Arc::new(tls)).accept(stream),
+    )
+    .await;
     let stream = handshake.map_err(|_| io::ErrorKind::TimedOut)??;
     shared.metrics.tls_sessions.inc();
     serve_stream(stream, shared, Client::new(peer, Protocol::Dot), permit).await
@@ -141,12 +147,21 @@ async fn read(
     input: &mut Vec<u8>,
     deadline: Instant,
 ) -> io::Result<usize> {
-    let read = timeout_at(deadline, stream.take(FLUSH_THRESHOLD_BYTES as u64).read_buf(input)).await;
+    let read = timeout_at(
+        deadline,
+        stream.take(FLUSH_THRESHOLD_BYTES as u64).read_buf(input),
+    )
+    .await;
     read.map_err(|_| io::ErrorKind::TimedOut)?
 }
 
 /// Answers the messages of one connection until the client closes it or it times out.
-async fn serve_stream<S>(mut stream: S, shared: &ServerContext, client: Client, permit: ClientPermit) -> io::Result<()>
+async fn serve_stream<S>(
+    mut stream: S,
+    shared: &ServerContext,
+    client: Client,
+    permit: ClientPermit,
+) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
@@ -154,16 +169,17 @@ where
     let mut output = Vec::new();
     let mut reply = Vec::new();
     let mut deadline = Instant::now() + IDLE_TIMEOUT;
-    let (client, _permit) = match read_proxy_header(&mut stream, &mut input, deadline, shared, &client).await? {
-        Some(client) => {
-            let permit = permit.transfer_to(client.address);
-            (
-                client,
-                permit.ok_or_else(|| io::Error::other("the client has too many connections"))?,
-            )
-        }
-        None => (client, permit),
-    };
+    let (client, _permit) =
+        match read_proxy_header(&mut stream, &mut input, deadline, shared, &client).await? {
+            Some(client) => {
+                let permit = permit.transfer_to(client.address);
+                (
+                    client,
+                    permit.ok_or_else(|| io::Error::other("the client has too many connections"))?,
+                )
+            }
+            None => (client, permit),
+        };
     loop {
         let mut consumed = 0;
         let mut answered_count = 0_usize;
@@ -205,7 +221,9 @@ where
                 current.answer_unsigned(frame, &client, &mut reply)
             };
             let mut outcome = result.outcome;
-            if !is_signed && let Some(question) = shared.forwarder.query_to_forward(outcome, frame, &reply, &client) {
+            if !is_signed
+                && let Some(question) = shared.forwarder.query_to_forward(outcome, frame, &reply, &client)
+            {
                 answerer = None;
                 flush(&mut stream, &mut output).await?;
                 shared.forwarder.reply(question, frame, &client, &mut reply).await;
@@ -214,7 +232,8 @@ where
                     answerer = None;
                     flush(&mut stream, &mut output).await?;
                     let addresses = shared.forwarder.resolve_addresses(name, rtype, &client).await;
-                    outcome = queries::answer_with_alias_addresses(shared, frame, &client, &addresses, &mut reply);
+                    outcome =
+                        queries::answer_with_alias_addresses(shared, frame, &client, &addresses, &mut reply);
                 }
                 shared.metrics.queries.count(Transport::Tcp, outcome);
             }

@@ -13,7 +13,7 @@ use std::{
     },
 };
 
-use flashdns_core::{Outcome, Transport, rrl::Verdict, write_truncated, update::is_update};
+use flashdns_core::{Outcome, Transport, rrl::Verdict, update::is_update, write_truncated};
 use hearth_service::SyncArc;
 use hearth_service::tasks::{TaskError, Tasks};
 use nix::errno::Errno;
@@ -183,9 +183,12 @@ impl DatagramHandler<'_> {
                     rtype: Some(rtype),
                 };
             }
-        } else if !is_signed_or_transfer && let Some(question) = shared.forwarder.query_to_forward(outcome, query, reply, &client)
+        } else if !is_signed_or_transfer
+            && let Some(question) = shared.forwarder.query_to_forward(outcome, query, reply, &client)
         {
-            return shared.forwarder.answer_or_queue(question, query, socket, client, reply);
+            return shared
+                .forwarder
+                .answer_or_queue(question, query, socket, client, reply);
         }
         shared.metrics.queries.count(Transport::Udp, outcome);
         if is_verified {

@@ -49,7 +49,7 @@ struct StoredSecrets {
 #[serde(deny_unknown_fields)]
 struct StoredSecret {
     #[serde(rename = "made_s")]
-created_s: u64,
+    created_s: u64,
     /// The sealed secret, hex-encoded.
     secret: String,
 }
@@ -160,7 +160,9 @@ async fn rotate_if_due(client: &Client, sealer: &Sealer, now_s: u64) -> Result<(
     }
     let mut secret = [0; 16];
     rand::fill(&mut secret).map_err(|_| "no randomness")?;
-    let sealed = sealer.seal(SEAL_PURPOSE.as_bytes(), &secret).ok_or("no randomness")?;
+    let sealed = sealer
+        .seal(SEAL_PURPOSE.as_bytes(), &secret)
+        .ok_or("no randomness")?;
     secrets.push(StoredSecret {
         // Backdate the first secret so that it is used at once, because there is no older one to use
         // meanwhile.

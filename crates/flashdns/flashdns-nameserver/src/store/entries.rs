@@ -48,7 +48,11 @@ fn pack(entries: &[Entry]) -> Bytes {
     let mut previous: [&[u8]; 2] = [&[]; 2];
     for entry in entries {
         for (previous, current) in previous.iter_mut().zip([&entry.key, &entry.value]) {
-            let prefix_len = previous.iter().zip(current.iter()).take_while(|(a, b)| a == b).count();
+            let prefix_len = previous
+                .iter()
+                .zip(current.iter())
+                .take_while(|(a, b)| a == b)
+                .count();
             let (_, suffix) = current.split_at(prefix_len);
             page.lengths.extend([prefix_len as u64, suffix.len() as u64]);
             page.suffixes.extend_from_slice(suffix);
@@ -108,8 +112,13 @@ impl Entries {
     /// Rebuilds the map from the output of [`Entries::pages`]. Returns `None` if a page's first entry cannot
     /// be decoded.
     pub(crate) fn from_pages(pages: Vec<Bytes>) -> Option<Self> {
-        let with_first_key = |page: Bytes| Some((Bytes::copy_from_slice(&unpack(&page, 1)?.first()?.key), page));
-        pages.into_iter().map(with_first_key).collect::<Option<_>>().map(Self)
+        let with_first_key =
+            |page: Bytes| Some((Bytes::copy_from_slice(&unpack(&page, 1)?.first()?.key), page));
+        pages
+            .into_iter()
+            .map(with_first_key)
+            .collect::<Option<_>>()
+            .map(Self)
     }
 
     pub(crate) fn pages(&self) -> impl ExactSizeIterator<Item = &Bytes> {
@@ -169,7 +178,11 @@ impl Entries {
         let start = entries.partition_point(|entry| *entry.key < *key);
         let end = entries.partition_point(|entry| *entry.key <= *key);
         let old = entries.splice(start..end, entry).next();
-        let middle = if fills_pages(&entries, 2) { entries.len() / 2 } else { 0 };
+        let middle = if fills_pages(&entries, 2) {
+            entries.len() / 2
+        } else {
+            0
+        };
         let (left, right) = entries.split_at(middle);
         self.add_page(left);
         self.add_page(right);

@@ -135,7 +135,12 @@ async fn next_update(
     idle_timeout: Duration,
     deadline: Option<Instant>,
 ) -> Result<WatchResult, Error> {
-    let progress_due_at = |source_watch: &SourceWatch| source_watch.last_update_at.max(source_watch.last_progress_request.0) + idle_timeout;
+    let progress_due_at = |source_watch: &SourceWatch| {
+        source_watch
+            .last_update_at
+            .max(source_watch.last_progress_request.0)
+            + idle_timeout
+    };
     let wake_at = watches.iter().map(progress_due_at).chain(deadline).min();
     let wake_at = wake_at.unwrap_or_else(Instant::now);
     let [zones, names] = watches;
@@ -172,7 +177,11 @@ async fn next_update(
 
 /// Lists both sources, replays their recent history, and then follows live changes. Returns `Ok` if the feed
 /// must start over or the state task has ended.
-async fn list_and_watch(client: &Client, events: &mpsc::Sender<Event>, backoff: &mut Duration) -> Result<(), Error> {
+async fn list_and_watch(
+    client: &Client,
+    events: &mpsc::Sender<Event>,
+    backoff: &mut Duration,
+) -> Result<(), Error> {
     let (cluster, base) = replay_start(client).await?;
     let mut current = Entries::default();
     let mut list_revisions = [0; 2];
@@ -202,7 +211,8 @@ async fn list_and_watch(client: &Client, events: &mpsc::Sender<Event>, backoff: 
             tracing::info!("recent history is unavailable in Chainfire; secondaries get full transfers");
             // Restart the watches at the list revisions, so that they deliver only later changes.
             drop(changes);
-            watches = Source::ALL.map(|source| SourceWatch::new(client, source, list_revisions[source as usize]));
+            watches =
+                Source::ALL.map(|source| SourceWatch::new(client, source, list_revisions[source as usize]));
             let [zones, names] = list_revisions;
             (zones.min(names), current.clone())
         }
@@ -260,7 +270,10 @@ fn event_bytes(event: &WatchEvent) -> usize {
 /// Collects the changes up to the list revisions, and possibly a few later ones. Stops early if the time or
 /// memory limit is reached, which the caller detects with [`is_behind`]. Returns `None` if the feed must
 /// start over.
-async fn catch_up(watches: &mut [SourceWatch; 2], list_revisions: [i64; 2]) -> Result<Option<Vec<WatchEvent>>, Error> {
+async fn catch_up(
+    watches: &mut [SourceWatch; 2],
+    list_revisions: [i64; 2],
+) -> Result<Option<Vec<WatchEvent>>, Error> {
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     let mut changes = Vec::new();
     let mut bytes = 0;
@@ -288,7 +301,11 @@ async fn follow(
     let mut live = [false; 2];
     let mut is_caught_up = false;
     loop {
-        let synced_revision = watches.iter().map(|source_watch| source_watch.synced_revision).min().unwrap_or(0);
+        let synced_revision = watches
+            .iter()
+            .map(|source_watch| source_watch.synced_revision)
+            .min()
+            .unwrap_or(0);
         let (revision, changes) = order.take(synced_revision, Instant::now());
         let mut outgoing = Vec::new();
         if !changes.is_empty() || revision > sent_revision {
@@ -310,7 +327,9 @@ async fn follow(
         }
         // Ask a lagging watch for progress, so that buffered changes need not wait for their deadline.
         if let Some(newest) = order.newest_revision() {
-            let lagging = watches.iter_mut().filter(|source_watch| source_watch.synced_revision < newest);
+            let lagging = watches
+                .iter_mut()
+                .filter(|source_watch| source_watch.synced_revision < newest);
             lagging
                 .filter(|source_watch| source_watch.last_progress_request.1 < newest)
                 .for_each(|source_watch| source_watch.request_progress(newest));
@@ -318,7 +337,9 @@ async fn follow(
         match next_update(watches, IDLE_TIMEOUT, order.deadline()).await? {
             // A watch that lagged during catch-up may still deliver changes that the lists already contain.
             WatchResult::Events(events) => {
-                let unlisted = events.into_iter().filter(|event| !is_in_listing(list_revisions, event));
+                let unlisted = events
+                    .into_iter()
+                    .filter(|event| !is_in_listing(list_revisions, event));
                 unlisted.for_each(|event| order.push(event));
             }
             WatchResult::NoEvents => {}
@@ -329,7 +350,11 @@ async fn follow(
 
 /// Advances the serial marker to each revision published on `due`, unless another server has already done so.
 #[hearth_service::boxed]
-pub async fn run_serial_marker(client: Client, mut due: watch::Receiver<i64>, tasks: Tasks) -> Result<(), TaskError> {
+pub async fn run_serial_marker(
+    client: Client,
+    mut due: watch::Receiver<i64>,
+    tasks: Tasks,
+) -> Result<(), TaskError> {
     loop {
         let changed = tokio::select! {
             () = tasks.stopping() => return Ok(()),
@@ -349,7 +374,11 @@ pub async fn run_serial_marker(client: Client, mut due: watch::Receiver<i64>, ta
 
 /// Writes [`SETTLE_KEY`] whenever the state task requests it, which moves all servers to the same new serial.
 #[hearth_service::boxed]
-pub async fn settle(client: Client, mut requests: watch::Receiver<u64>, tasks: Tasks) -> Result<(), TaskError> {
+pub async fn settle(
+    client: Client,
+    mut requests: watch::Receiver<u64>,
+    tasks: Tasks,
+) -> Result<(), TaskError> {
     loop {
         let changed = tokio::select! {
             () = tasks.stopping() => return Ok(()),

@@ -71,16 +71,16 @@ struct StoredEdit {
 struct StoredChange {
     version: u32,
     #[serde(rename = "when_ms")]
-timestamp_ms: u64,
+    timestamp_ms: u64,
     actor: String,
     request: String,
     #[serde(rename = "what")]
-summary: String,
+    summary: String,
     #[serde(default)]
     undoes: Option<String>,
     /// Number of names changed. `edits` is empty if the change was too large.
     #[serde(rename = "names")]
-name_count: usize,
+    name_count: usize,
     #[serde(default)]
     edits: Vec<StoredEdit>,
 }
@@ -357,7 +357,10 @@ mod tests {
         let value = serde_json::to_vec(&stored).unwrap();
         let key = format!("{}000000000005aabbccdd", prefix(zone));
         let change = parse_entry(zone, key.as_bytes(), &value).unwrap();
-        assert_eq!((change.id.as_str(), change.timestamp_ms), ("000000000005aabbccdd", 5));
+        assert_eq!(
+            (change.id.as_str(), change.timestamp_ms),
+            ("000000000005aabbccdd", 5)
+        );
         assert_eq!(change.edits, Some(vec![edit.clone()]));
         let (ops, id) = entry_ops([(zone, &[edit][..])], &author).unwrap();
         assert_eq!((ops.len(), id.len()), (1, 20));

@@ -71,7 +71,9 @@ pub struct KnownKey {
 impl KnownKey {
     /// Returns whether `candidate` is the key's secret in base64. The comparison takes constant time.
     pub fn matches_secret(&self, candidate: &str) -> bool {
-        let candidate = STANDARD.decode(candidate).map(|candidate| digest(&SHA256, &candidate));
+        let candidate = STANDARD
+            .decode(candidate)
+            .map(|candidate| digest(&SHA256, &candidate));
         candidate.is_ok_and(|candidate| verify_slices_are_equal(candidate.as_ref(), &self.digest).is_ok())
     }
 }

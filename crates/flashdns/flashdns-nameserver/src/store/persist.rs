@@ -102,7 +102,9 @@ pub fn load(dir: &Path) -> Result<Option<SavedState>, LoadError> {
         Err(LoadError::Damaged(_)) => read(&path, JSON_MAGIC)?.map(SavedAsJson::read),
         body => body?.map(SavedRecord::read),
     };
-    saved.map(|saved| saved.ok_or(LoadError::UnknownFormat)).transpose()
+    saved
+        .map(|saved| saved.ok_or(LoadError::UnknownFormat))
+        .transpose()
 }
 
 /// Reads and verifies the body of a file created by [`write`]. Returns `None` if the file does not exist.

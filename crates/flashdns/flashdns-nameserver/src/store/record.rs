@@ -272,7 +272,10 @@ mod tests {
             parse_error(&set(&format!("{a},{a}"))),
             RecordError::ConflictingSets
         ));
-        assert!(matches!(parse_error(&set(&a.replace("01", "+1"))), RecordError::Hex));
+        assert!(matches!(
+            parse_error(&set(&a.replace("01", "+1"))),
+            RecordError::Hex
+        ));
         assert!(matches!(
             parse_error(&set(&a.replace("01020304", "0102"))),
             RecordError::Set(_)

@@ -65,7 +65,11 @@ pub(crate) fn rewind(
     base: i64,
     changes: &[WatchEvent],
 ) -> Option<Entries> {
-    for event in changes.iter().rev().filter(|event| is_in_listing(list_revisions, event)) {
+    for event in changes
+        .iter()
+        .rev()
+        .filter(|event| is_in_listing(list_revisions, event))
+    {
         let (revision_after, previous) = match event {
             WatchEvent::Put { kv, prev } => {
                 if prev.is_none() && kv.create_revision != kv.mod_revision {
@@ -198,7 +202,10 @@ mod tests {
         };
         assert_eq!(revisions(buffer.take(10, now)), (10, vec![]));
         assert_eq!(revisions(buffer.take(11, now)), (11, vec![11]));
-        assert_eq!(revisions(buffer.take(11, now + MAX_REORDER_DELAY * 2)), (12, vec![12]));
+        assert_eq!(
+            revisions(buffer.take(11, now + MAX_REORDER_DELAY * 2)),
+            (12, vec![12])
+        );
         assert_eq!(buffer.deadline(), None);
     }
 }

@@ -329,7 +329,10 @@ impl State {
     }
 
     /// Returns the record sets that each name would serve if the given sets were stored at it.
-    pub(crate) fn preview_answers(&self, stored: Vec<(DnsName, Vec<RrSet>)>) -> BTreeMap<DnsName, Vec<RrSet>> {
+    pub(crate) fn preview_answers(
+        &self,
+        stored: Vec<(DnsName, Vec<RrSet>)>,
+    ) -> BTreeMap<DnsName, Vec<RrSet>> {
         let answer =
             |(name, stored): (DnsName, Vec<RrSet>)| (name.clone(), self.catalog.served_with(&name, stored));
         stored.into_iter().map(answer).collect()
@@ -343,7 +346,12 @@ impl State {
         let mut names: Vec<ListedName> = self
             .entries
             .with_prefix(prefix.as_bytes())
-            .filter_map(|entry| Some((self.record_name(&entry.key).ok().filter(is_after_cursor)?, entry.value)))
+            .filter_map(|entry| {
+                Some((
+                    self.record_name(&entry.key).ok().filter(is_after_cursor)?,
+                    entry.value,
+                ))
+            })
             .take(limit.saturating_add(1))
             .map(|(name, value)| ListedName {
                 data: record::parse_value(&value).unwrap_or_default(),
@@ -787,7 +795,9 @@ impl State {
 
     fn record_name(&self, key: &[u8]) -> Result<DnsName, EntryError> {
         let (zone, name) = record::parse_key(key)?;
-        if self.zones.zone_of(&name).as_ref() != Some(&zone) && !self.zones.candidate_zones(&name).contains(&zone) {
+        if self.zones.zone_of(&name).as_ref() != Some(&zone)
+            && !self.zones.candidate_zones(&name).contains(&zone)
+        {
             return Err(EntryError::Zone);
         }
         Ok(name)
@@ -932,7 +942,9 @@ mod tests {
             load_listing(&mut state, 10, vec![config_entry(5)]);
             transfer(&mut state, 1);
             let next = state.rebuild_at(0, 20, config_revision.map(config_entry).into_iter().collect());
-            transferred_serial.into_iter().for_each(|serial| transfer(&mut state, serial));
+            transferred_serial
+                .into_iter()
+                .for_each(|serial| transfer(&mut state, serial));
             state.replace(next);
             assert_eq!(
                 state

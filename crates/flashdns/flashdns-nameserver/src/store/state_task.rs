@@ -299,7 +299,10 @@ impl StateTask {
     /// Replies to the callers whose revision is now served.
     fn wake_waiters(&mut self) {
         let served_revision = self.state.revision();
-        for (_, reply) in self.waiters.extract_if(.., |(revision, _)| *revision <= served_revision) {
+        for (_, reply) in self
+            .waiters
+            .extract_if(.., |(revision, _)| *revision <= served_revision)
+        {
             let _ = reply.send(());
         }
     }
@@ -310,8 +313,8 @@ impl StateTask {
         let saved = self.state.to_saved();
         let parsed = self.state.to_parse_cache();
         tokio::task::spawn_blocking(move || {
-            let result = persist::store(&dir, &saved)
-                .and_then(|()| parse_cache::store(&dir, &saved.entries, parsed));
+            let result =
+                persist::store(&dir, &saved).and_then(|()| parse_cache::store(&dir, &saved.entries, parsed));
             if let Err(error) = &result {
                 tracing::error!(folder = %dir.display(), error = %chain(error), "cannot save the state to disk");
             }

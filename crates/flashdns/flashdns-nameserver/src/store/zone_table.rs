@@ -16,8 +16,8 @@ use super::{
     maps,
     primary::PrimaryZones,
     secondary::{
-        Exclusion, MAX_ZONES, Members, RefreshHandle, RefreshedZone, SecondaryConfig, SecondaryZone, SecondaryZones,
-        Settings,
+        Exclusion, MAX_ZONES, Members, RefreshHandle, RefreshedZone, SecondaryConfig, SecondaryZone,
+        SecondaryZones, Settings,
     },
 };
 use crate::config::Zones;

@@ -16,7 +16,7 @@ use std::{
 };
 
 use aws_lc_rs::digest::{SHA256, digest};
-use flashdns_core::{ZoneRows, DnsName, secondary::SecondaryTree};
+use flashdns_core::{DnsName, ZoneRows, secondary::SecondaryTree};
 use hearth_disk::durable;
 
 use crate::store::{persist, secondary::SecondaryZones};
@@ -63,7 +63,10 @@ impl SavedZoneDir {
 
     /// Returns the file that the zone's link points to.
     fn link_target(&self, zone: &DnsName) -> Option<PathBuf> {
-        Some(self.0.join(fs::read_link(self.link_path(zone)).ok()?.file_name()?))
+        Some(
+            self.0
+                .join(fs::read_link(self.link_path(zone)).ok()?.file_name()?),
+        )
     }
 
     /// Reads the copy that was transferred with these settings, or else the zone's latest copy.

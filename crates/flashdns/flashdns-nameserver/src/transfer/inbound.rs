@@ -7,7 +7,7 @@ use flashdns_core::{
     incoming::{self, InboundTransfer, IncomingError, Query},
     secondary::SecondaryTree,
     serial,
-    tsig::{self, ReplyVerifier, ReplyError, Signer},
+    tsig::{self, ReplyError, ReplyVerifier, Signer},
 };
 use futures::{StreamExt, stream::FuturesUnordered};
 use hearth_service::{clock::now_s, tasks::chain};
@@ -93,7 +93,12 @@ impl RefreshCheck<'_> {
     #[hearth_service::boxed]
     pub(super) async fn run(&self) -> Result<Option<TransferredZone>, TransferError> {
         let key = self.config.key.as_ref().map(|name| {
-            let stored_key = self.shared.keys.load().get(name).map(|stored_key| stored_key.key.clone());
+            let stored_key = self
+                .shared
+                .keys
+                .load()
+                .get(name)
+                .map(|stored_key| stored_key.key.clone());
             stored_key.ok_or_else(|| TransferError::Key(name.clone()))
         });
         let key = key.transpose()?;
@@ -254,7 +259,9 @@ impl CheckProgress<'_> {
             Ok(()) => self.confirmed.extend(position.map(|_| route)),
             // The primary accepted this source address, so skip the fallback, whose refusal would hide the
             // real cause.
-            Err(error @ (TransferError::OlderSerial(..) | TransferError::TimedOut(_))) => self.error = Some(error),
+            Err(error @ (TransferError::OlderSerial(..) | TransferError::TimedOut(_))) => {
+                self.error = Some(error)
+            }
             Err(TransferError::Reply(primary, cause))
                 if !matches!(cause, IncomingError::Refused(_) | IncomingError::NoZone) =>
             {
@@ -295,7 +302,8 @@ impl Attempt<'_> {
     async fn query_serial_on(&self, mut session: Session) -> Result<(u32, Session), TransferError> {
         session.send(self, Query::Soa).await?;
         let message = session.receive(self).await?;
-        let serial = incoming::parse_soa_reply(self.zone, session.id, &message).map_err(|error| self.reply_error(error))?;
+        let serial = incoming::parse_soa_reply(self.zone, session.id, &message)
+            .map_err(|error| self.reply_error(error))?;
         Ok((serial, session))
     }
 
@@ -356,7 +364,10 @@ impl Attempt<'_> {
         let mut incoming = InboundTransfer::new(self.zone.clone(), session.id, query);
         loop {
             let message = session.receive(self).await?;
-            if incoming.push_message(&message).map_err(|error| self.reply_error(error))? {
+            if incoming
+                .push_message(&message)
+                .map_err(|error| self.reply_error(error))?
+            {
                 break;
             }
         }

@@ -212,7 +212,11 @@ impl Notifier {
 
     fn add_targets(&self, plan: &mut NotifyPlan, policy: TransferPolicy<'_>) {
         let keyring = self.shared.keys.load();
-        let stored_key = policy.options.notify_key.as_ref().and_then(|name| keyring.get(name));
+        let stored_key = policy
+            .options
+            .notify_key
+            .as_ref()
+            .and_then(|name| keyring.get(name));
         let key = || {
             stored_key
                 .filter(|stored_key| policy.trusts(stored_key))
@@ -291,7 +295,11 @@ impl Notifier {
 
 /// Resolves the addresses of a zone's name servers, except those of its primary (RFC 1996, 2.1) and of this
 /// cluster.
-async fn resolve_nameservers(shared: &ServerContext, id: ZoneId, plan: NotifyPlan) -> (ZoneId, Vec<SocketAddr>) {
+async fn resolve_nameservers(
+    shared: &ServerContext,
+    id: ZoneId,
+    plan: NotifyPlan,
+) -> (ZoneId, Vec<SocketAddr>) {
     let mut targets = Vec::new();
     for host in secondary_hosts(&plan) {
         let mut addresses = Vec::new();

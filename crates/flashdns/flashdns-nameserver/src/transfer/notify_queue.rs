@@ -220,7 +220,8 @@ impl NotifyQueues {
                     rcode,
                 };
                 let is_final = !notice.is_member && !had_packet_loss;
-                if (is_final || pending.rejections > MAX_ATTEMPTS) && rejections.insert(key, rejection).is_none()
+                if (is_final || pending.rejections > MAX_ATTEMPTS)
+                    && rejections.insert(key, rejection).is_none()
                 {
                     tracing::warn!(%zone, secondary = %target, rcode, "a secondary rejected NOTIFY");
                 }
@@ -242,7 +243,12 @@ impl NotifyQueues {
 }
 
 /// Queues a NOTIFY in place of any earlier one for the same zone.
-pub(super) fn push(shared: &SyncArc<ServerContext>, tasks: &Tasks, target: SocketAddr, notice: Arc<NotifyMessage>) {
+pub(super) fn push(
+    shared: &SyncArc<ServerContext>,
+    tasks: &Tasks,
+    target: SocketAddr,
+    notice: Arc<NotifyMessage>,
+) {
     let mut state = shared.notifies.lock();
     let queue = state.queues.entry(target).or_insert_with(|| {
         let queue = Queue::default();
@@ -291,7 +297,10 @@ async fn deliver(shared: &ServerContext, target: SocketAddr, wake: &Notify) {
             }
         }
         for (notice, rcode) in batch {
-            if shared.notifies.finish(target, &notice, rcode, sent_at, had_packet_loss) {
+            if shared
+                .notifies
+                .finish(target, &notice, rcode, sent_at, had_packet_loss)
+            {
                 shared.metrics.notify_unanswered.inc();
             }
         }

@@ -5,7 +5,7 @@ use std::{io, net::IpAddr, time::Duration};
 use flashdns_core::{
     Outcome, Rtype,
     limits::MAX_TCP_REPLY,
-    transfer::{self, TransferRequest, TransferKind, Transfer},
+    transfer::{self, Transfer, TransferKind, TransferRequest},
     tsig::Signer,
 };
 use hearth_service::clock::now_s;
@@ -64,7 +64,11 @@ async fn find_current(
         let is_unresolved = inputs::has_new_targets(tree.clone()).await;
         // Fail the IXFR, so that the secondary keeps its old addresses until the lookup completes. Built-in
         // zones are exempt, because one tenant's ALIAS would block the transfer for all tenants.
-        if is_timed_out && is_unresolved && request.client_serial.is_some() && !shared.zones.has_apex(&request.zone) {
+        if is_timed_out
+            && is_unresolved
+            && request.client_serial.is_some()
+            && !shared.zones.has_apex(&request.zone)
+        {
             return Err(SERVFAIL);
         }
         if is_timed_out || !(is_unresolved || tree.is_resigning_due(shared.clock.now_s())) {
@@ -103,7 +107,8 @@ async fn start_transfer(
     let owned_request = transfer_request.clone();
     let query_bytes = query.to_vec();
     let now_s = shared.clock.now_s();
-    let started = spawn_blocking(move || Transfer::start(snapshot, &owned_request, steps, &query_bytes, now_s)).await;
+    let started =
+        spawn_blocking(move || Transfer::start(snapshot, &owned_request, steps, &query_bytes, now_s)).await;
     let transfer_state = match started.unwrap_or(Err(transfer::CannotSign)) {
         Ok(transfer_state) => transfer_state,
         Err(error) => {
@@ -149,7 +154,8 @@ pub(crate) async fn serve(
         }
     };
     let request = transfer::parse_request(query).unwrap_or(Err(FORMERR));
-    let is_primary = |request: &TransferRequest| shared.primaries.load().named(&request.zone).next().is_some();
+    let is_primary =
+        |request: &TransferRequest| shared.primaries.load().named(&request.zone).next().is_some();
     let slots = if request.as_ref().is_ok_and(is_primary) {
         &shared.primary_transfers
     } else {

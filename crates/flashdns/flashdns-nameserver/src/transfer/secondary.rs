@@ -27,7 +27,7 @@ use tokio::{
 
 use super::{
     files::SavedZoneDir,
-    inbound::{SerialPolicy, RefreshCheck, TransferError, TransferredZone},
+    inbound::{RefreshCheck, SerialPolicy, TransferError, TransferredZone},
     remotes::HOLD_DOWN,
 };
 use crate::{
@@ -266,8 +266,9 @@ impl Refresher {
     fn reconfigure(&mut self, config: SecondaryConfig) {
         let old = std::mem::replace(&mut self.config, config);
         if old != self.config {
-            let is_relabeled =
-                old.catalog.is_some() && old.catalog == self.config.catalog && old.generation != self.config.generation;
+            let is_relabeled = old.catalog.is_some()
+                && old.catalog == self.config.catalog
+                && old.generation != self.config.generation;
             self.serial_policy = self.serial_policy.max(if is_relabeled {
                 SerialPolicy::Any
             } else {
@@ -309,7 +310,10 @@ impl Refresher {
                     // The first primary to respond may not have had the newest serial, so check again.
                     self.handle.wake.notify_one();
                 }
-                (if transferred.is_full { "whole" } else { "changes" }, self.record_success())
+                (
+                    if transferred.is_full { "whole" } else { "changes" },
+                    self.record_success(),
+                )
             }
             Err(error) => ("failed", self.record_failure(&error)),
         };
@@ -332,7 +336,8 @@ impl Refresher {
             status.refreshed_s = Some(self.refreshed_s);
             status.problem = None;
         });
-        self.soa_timer(|timers| timers.refresh_s).unwrap_or(INITIAL_RETRY_DELAY)
+        self.soa_timer(|timers| timers.refresh_s)
+            .unwrap_or(INITIAL_RETRY_DELAY)
     }
 
     /// Records a failed check, and returns the time until the next one.
@@ -372,7 +377,8 @@ impl Refresher {
     /// one, whose previous members stay in place (RFC 9432, 5.1).
     async fn members(&self) -> Option<Members> {
         let records = self.config.is_catalog.then(|| self.records.clone())?;
-        let read = move || incoming::catalog_members(&records.served().apex, records.tree()).map(Members::from_iter);
+        let read =
+            move || incoming::catalog_members(&records.served().apex, records.tree()).map(Members::from_iter);
         let members = tokio::task::spawn_blocking(read).await.ok()?;
         let problem = members
             .as_ref()
@@ -381,7 +387,8 @@ impl Refresher {
         if let Some(problem) = &problem {
             tracing::error!(zone = %self.zone, problem, "cannot process the catalog zone");
         }
-        self.handle.update_status(|status| status.catalog_problem = problem);
+        self.handle
+            .update_status(|status| status.catalog_problem = problem);
         members.ok()
     }
 
@@ -410,7 +417,10 @@ impl Refresher {
         let zone = self.zone.clone();
         let generation = self.config.generation;
         let slot = self.context.readers.acquire().await;
-        let read_result = self.context.run_file_job(move |files| files.read(&zone, generation)).await;
+        let read_result = self
+            .context
+            .run_file_job(move |files| files.read(&zone, generation))
+            .await;
         drop(slot);
         let read_result = read_result.inspect_err(|error| {
             tracing::warn!(zone = %self.zone, error = %chain(error), "the saved secondary zone is unusable");

@@ -5,7 +5,9 @@ use std::{
     sync::{Arc, PoisonError},
 };
 
-use flashdns_core::{Catalog, DnsName, Rtype, Snapshot, journal::JournalStep, transfer::TransferRequest, update::rcode};
+use flashdns_core::{
+    Catalog, DnsName, Rtype, Snapshot, journal::JournalStep, transfer::TransferRequest, update::rcode,
+};
 use hearth_types::ProjectId;
 use iam_client::ResourceRef;
 
@@ -72,7 +74,10 @@ pub(super) fn find(
         key.is_some_and(|key| key_authorizes(shared, key, zone)) || (!zone.is_private() && by_address())
     };
     let built_in = Snapshot::clone(&shared.published.load());
-    let is_built_in = built_in.sets(&request.zone).iter().any(|set| set.rtype() == Rtype::SOA);
+    let is_built_in = built_in
+        .sets(&request.zone)
+        .iter()
+        .any(|set| set.rtype() == Rtype::SOA);
     let secondary = shared.secondaries.load().get(&request.zone).cloned();
     // A private zone can be selected only by a key. If the key also authorizes the public zone, prefer the
     // zone that lists the key.
@@ -96,10 +101,15 @@ pub(super) fn find(
         }
         return Ok((
             zone.records.tree().clone(),
-            request.client_serial.and_then(|from| zone.records.steps_since(from)),
+            request
+                .client_serial
+                .and_then(|from| zone.records.steps_since(from)),
         ));
     }
-    let project = shared.zones.project_of_zone(&request.zone).filter(|_| !is_built_in);
+    let project = shared
+        .zones
+        .project_of_zone(&request.zone)
+        .filter(|_| !is_built_in);
     let owner = project
         .as_ref()
         .and_then(|name| Some(shared.authorizer.get()?.project(name)?.id));
@@ -122,7 +132,9 @@ pub(super) fn find(
         ));
     }
     // The journal uses the shared serial, from which a stored SOA may offset the zone's serial.
-    let offset = built_in.zone_serial(&request.zone).wrapping_sub(built_in.serial());
+    let offset = built_in
+        .zone_serial(&request.zone)
+        .wrapping_sub(built_in.serial());
     let steps = request.client_serial.and_then(|from| {
         let journal = shared.journal.lock().unwrap_or_else(PoisonError::into_inner);
         journal.between(from.wrapping_sub(offset), built_in.serial())

@@ -27,7 +27,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 
 use super::{
     app::{App, contended},
-    change::{CommittedChange, EditFn, Editor, ChangePlan},
+    change::{ChangePlan, CommittedChange, EditFn, Editor},
     primary::{add_edits, commit_on, primary_error},
     quota::{Growth, Reservation},
 };

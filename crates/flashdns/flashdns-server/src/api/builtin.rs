@@ -23,7 +23,7 @@ use iam_client::projects::CLOSED_PROJECTS;
 
 use super::{
     app::{App, MAX_NAMES_PER_ZONE, contended, invalid, store_error},
-    change::{CommittedChange, EditFn, Editor, ChangeAuthorizer, ChangePlan, ReadConsistency, Replaced},
+    change::{ChangeAuthorizer, ChangePlan, CommittedChange, EditFn, Editor, ReadConsistency, Replaced},
     project_zones::claim_zone_op,
     quota::{Growth, Reservation},
     zone_ref::ZoneRef,
@@ -77,7 +77,8 @@ impl ReadSet {
     fn unchanged_since(&self, zone: &DnsName, revision: i64) -> Vec<Compare> {
         let zones: BTreeSet<&DnsName> = self.keys.iter().map(|(zone, ..)| zone).chain([zone]).collect();
         let prefixes = if zones.len() * 2 < NESTED_OPS {
-            let zone_prefixes = |zone: &DnsName| [record::zone_prefix(zone), history::prefix(&zone.to_string())];
+            let zone_prefixes =
+                |zone: &DnsName| [record::zone_prefix(zone), history::prefix(&zone.to_string())];
             zones.into_iter().flat_map(zone_prefixes).collect()
         } else {
             vec![record::ZONES_PREFIX.to_owned(), history::PREFIX.to_owned()]
@@ -189,8 +190,12 @@ impl App {
             .filter(|set| !defaults.contains(set))
             .map(RrSet::rtype)
             .collect();
-        let is_implied =
-            |set: &RrSet| defaults.contains(set) && !custom_types.iter().any(|rtype| overrides_default(*rtype, set.rtype()));
+        let is_implied = |set: &RrSet| {
+            defaults.contains(set)
+                && !custom_types
+                    .iter()
+                    .any(|rtype| overrides_default(*rtype, set.rtype()))
+        };
         stored.sets.retain(|set| !is_implied(set));
         stored.normalize();
         Ok(stored)
@@ -221,7 +226,11 @@ impl App {
         })
     }
 
-    pub(super) async fn read_builtin(&self, zone: &ZoneRef, read: ReadConsistency) -> Result<Names, ApiError> {
+    pub(super) async fn read_builtin(
+        &self,
+        zone: &ZoneRef,
+        read: ReadConsistency,
+    ) -> Result<Names, ApiError> {
         let mut names = self.stored_names(zone.name(), read).await?;
         names.entry(zone.name().clone()).or_default();
         if let Some(server) = self
@@ -396,7 +405,8 @@ impl App {
         }
         for (zone, added) in growth {
             if added > 0
-                && self.list_local_names(zone, None, 0).await?.stored_names + added.unsigned_abs() > MAX_NAMES_PER_ZONE
+                && self.list_local_names(zone, None, 0).await?.stored_names + added.unsigned_abs()
+                    > MAX_NAMES_PER_ZONE
             {
                 return Err(too_many_names(zone));
             }
@@ -442,13 +452,18 @@ impl App {
             .iter()
             .map(|(zone, edits)| (zone.as_str(), edits.as_slice()));
         let history_entries = history::entry_ops(zones, &editor.author);
-        let (mut ops, id) = history_entries.map_err(|error| ApiError::internal("recording the change", error))?;
+        let (mut ops, id) =
+            history_entries.map_err(|error| ApiError::internal("recording the change", error))?;
         ops.extend(writes.iter().map(|write| write.op.clone()));
         let owners: BTreeMap<_, _> = writes
             .iter()
             .filter_map(|write| Some((&write.holder, write.owner?)))
             .collect();
-        ops.extend(owners.into_iter().map(|(zone, project)| claim_zone_op(zone, project)));
+        ops.extend(
+            owners
+                .into_iter()
+                .map(|(zone, project)| claim_zone_op(zone, project)),
+        );
         let txn = Txn::new()
             .when(when)
             .then(if is_flat { ops } else { nest_ops(ops) });
@@ -473,7 +488,9 @@ impl App {
         let mut retry = Retry::new();
         loop {
             retry.attempt().await.map_err(|_| contended(zone.name()))?;
-            let read_set = self.read_name_states(zone, names, editor.may_edit_cluster(), false).await?;
+            let read_set = self
+                .read_name_states(zone, names, editor.may_edit_cluster(), false)
+                .await?;
             let mut gate = ChangeAuthorizer::new(self, editor);
             for (name, state) in &read_set.names {
                 gate.check_access(&[zone.id(), state.holder.to_string()], name, state.owner)?;
@@ -563,7 +580,9 @@ impl App {
                 .filter(|name| name.is_within(zone.name()))
                 .chain(desired.keys().cloned())
                 .collect();
-            let read_set = self.read_name_states(zone, &names, editor.may_edit_cluster(), true).await?;
+            let read_set = self
+                .read_name_states(zone, &names, editor.may_edit_cluster(), true)
+                .await?;
             let mut plan = ChangePlan::default();
             for (name, before) in self.visible_names(zone, &read_set)? {
                 plan.replace(editor, &name, before, desired.get(&name));
@@ -581,9 +600,21 @@ impl App {
                     Ok(None) if committed == 0 => break,
                     Err(error) if committed == 0 => return Err(error),
                     Ok(None) => {
-                        return Err(partial_import_error(zone.name(), committed, batches.len(), ErrorKind::Conflict));
+                        return Err(partial_import_error(
+                            zone.name(),
+                            committed,
+                            batches.len(),
+                            ErrorKind::Conflict,
+                        ));
                     }
-                    Err(error) => return Err(partial_import_error(zone.name(), committed, batches.len(), error.kind)),
+                    Err(error) => {
+                        return Err(partial_import_error(
+                            zone.name(),
+                            committed,
+                            batches.len(),
+                            error.kind,
+                        ));
+                    }
                 }
             }
             if dry_run || writes.is_empty() || last_revision.is_some() {

@@ -297,7 +297,9 @@ impl<'a> ChangeAuthorizer<'a> {
                 self.permit(owner, CREATE)?;
             }
             if !new.is_empty() {
-                self.app.check_record_allowed(zone, name, rtype).map_err(invalid)?;
+                self.app
+                    .check_record_allowed(zone, name, rtype)
+                    .map_err(invalid)?;
             }
         }
         validate(zone.primary().is_some(), name, after)
@@ -405,7 +407,8 @@ impl App {
             }
         };
         if let Some(committed) = &committed {
-            self.log_and_wait(editor, zone, names.len(), committed.revision).await;
+            self.log_and_wait(editor, zone, names.len(), committed.revision)
+                .await;
         }
         Ok(committed)
     }
@@ -431,7 +434,8 @@ impl App {
             }
         };
         if let Some(revision) = revision {
-            self.log_and_wait(editor, zone, replaced.edits.len(), revision).await;
+            self.log_and_wait(editor, zone, replaced.edits.len(), revision)
+                .await;
         }
         Ok(replaced)
     }
@@ -439,7 +443,10 @@ impl App {
     /// Logs a committed change, and waits until this server serves it.
     async fn log_and_wait(&self, editor: &Editor, zone: &ZoneRef, names: usize, revision: i64) {
         let Author {
-            actor, request, summary: what, ..
+            actor,
+            request,
+            summary: what,
+            ..
         } = &editor.author;
         if !self.store.is_dry_run() {
             tracing::info!(

@@ -180,12 +180,20 @@ fn not_signed(zone: &DnsName) -> ApiError {
 
 /// Returns the validated key set, or an error if the zone is not signed.
 fn require_signed(zone: &DnsName, current: Option<StoredZone>) -> Result<StoredZone, ApiError> {
-    current.ok_or_else(|| not_signed(zone))?.validated().map_err(key_set_error)
+    current
+        .ok_or_else(|| not_signed(zone))?
+        .validated()
+        .map_err(key_set_error)
 }
 
 impl App {
     /// Looks up a zone, and checks that the caller may perform `action` in it and that it can be signed.
-    fn open_signable_zone(&self, ctx: &OpContext, action: &'static str, zone: &str) -> Result<ZoneRef, ApiError> {
+    fn open_signable_zone(
+        &self,
+        ctx: &OpContext,
+        action: &'static str,
+        zone: &str,
+    ) -> Result<ZoneRef, ApiError> {
         let zone = self.open_zone(ctx, action, zone)?;
         if !zone.is_project() {
             return Ok(zone);
@@ -299,7 +307,8 @@ impl App {
 
     pub(super) async fn sign_zone(&self, ctx: &OpContext, zone: &str) -> Result<DnssecStatus, ApiError> {
         let zone = self.open_signable_zone(ctx, SIGN, zone)?;
-        let stored = StoredZone::new(zone.name(), self.sealer()?, self.clock.now_s()).map_err(key_set_error)?;
+        let stored =
+            StoredZone::new(zone.name(), self.sealer()?, self.clock.now_s()).map_err(key_set_error)?;
         let create = |current| match current {
             None => Ok(Some(stored.clone())),
             Some(_) => Err(ApiError::new(
@@ -401,7 +410,11 @@ impl App {
         // An RSA key takes up to a second to generate.
         let start = move || {
             let mut keys = after.keys();
-            let mut add = |role| after.generate_key_with(&name, role, number, app.sealer()?).map_err(key_set_error);
+            let mut add = |role| {
+                after
+                    .generate_key_with(&name, role, number, app.sealer()?)
+                    .map_err(key_set_error)
+            };
             keys.roll_algorithm(add(Role::Ksk)?, add(Role::Zsk)?, now_s)
                 .map_err(rollover_error)?;
             after.set_keys(&keys);
@@ -460,7 +473,9 @@ impl App {
         self.change_keys(ctx, &zone, "rollover started", &|stored| {
             let mut keys = stored.keys();
             keys.may_roll(role).map_err(rollover_error)?;
-            let new_tag = stored.generate_key(zone.name(), role, sealer).map_err(key_set_error)?;
+            let new_tag = stored
+                .generate_key(zone.name(), role, sealer)
+                .map_err(key_set_error)?;
             keys.apply(Step::Make(role), Some(new_tag), now_s);
             stored.set_keys(&keys);
             Ok(())
@@ -514,7 +529,8 @@ impl App {
         description: &'static str,
         edit: KeysFn<'_>,
     ) -> Result<Option<StoredZone>, ApiError> {
-        self.store_keys_and_chain(ctx, zone, description, edit, None).await
+        self.store_keys_and_chain(ctx, zone, description, edit, None)
+            .await
     }
 
     /// Like [`Self::store_keys`], but `chain` also sets whether a primary zone answers queries with its NSEC

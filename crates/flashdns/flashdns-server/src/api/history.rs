@@ -82,7 +82,8 @@ impl App {
         let committed = self
             .change_names(&editor, &zone, &names, &|names| revert_edits(names, &edits, id))
             .await?;
-        let committed = committed.ok_or_else(|| invalid("that change had no effect, so there is nothing to undo"))?;
+        let committed =
+            committed.ok_or_else(|| invalid("that change had no effect, so there is nothing to undo"))?;
         Ok(Undone { id: committed.id })
     }
 }

@@ -24,7 +24,7 @@ use super::{
     app::{App, invalid},
     change::{CREATE, DELETE, Editor, LIST, ReadConsistency, Replaced},
     wire::{ImportQuery, ZonePath},
-    zone_ref::{ZoneRef, parse_zone, check_record_type},
+    zone_ref::{ZoneRef, check_record_type, parse_zone},
     zones::NewPrimary,
 };
 
@@ -69,7 +69,8 @@ pub(super) async fn import_zone(
 ) -> Result<Json<ImportReport>, ApiError> {
     let zone = app.open_for_import(&ctx, &zone)?;
     let bytes = Bytes::from_request(request, &()).await;
-    let bytes = bytes.map_err(|rejection| invalid(format!("invalid request body: {}", rejection.body_text())))?;
+    let bytes =
+        bytes.map_err(|rejection| invalid(format!("invalid request body: {}", rejection.body_text())))?;
     let _slot = app.reader_slot().await?;
     let mut import = ImportZone::default();
     import.file = app
@@ -305,7 +306,10 @@ impl App {
                 before: NameData::default(),
                 after,
             };
-            replaced.edits = std::mem::take(&mut new_zone.names).into_iter().map(edit).collect();
+            replaced.edits = std::mem::take(&mut new_zone.names)
+                .into_iter()
+                .map(edit)
+                .collect();
             self.check_primary(ctx, &new_zone, &replaced.edits)?;
         } else {
             self.create_primary(ctx, new_zone).await?;

@@ -97,7 +97,13 @@ impl App {
 
     /// Validates the requested limits, and checks that the caller may create a key with them.
     fn read_scope(&self, ctx: &OpContext, request: &CreateKey) -> Result<KeyScope, ApiError> {
-        if request.zones.len().max(request.names.len()).max(request.types.len()) > MAX_SCOPE_ENTRIES {
+        if request
+            .zones
+            .len()
+            .max(request.names.len())
+            .max(request.types.len())
+            > MAX_SCOPE_ENTRIES
+        {
             return Err(invalid(format!(
                 "a key has at most {MAX_SCOPE_ENTRIES} zones, names or types"
             )));
@@ -154,7 +160,8 @@ impl App {
     pub(super) fn list_keys(&self, ctx: &OpContext) -> Vec<KeyDetails> {
         let sees_all = Self::may_manage_all_keys(ctx);
         let keyring = self.keys.load();
-        keyring.iter()
+        keyring
+            .iter()
             .filter(|(_, tsig_key)| sees_all || self.may_manage_key(ctx, "dns.key.list", tsig_key))
             .map(|(name, tsig_key)| key_details(ctx, name, tsig_key))
             .collect()
@@ -198,7 +205,11 @@ impl App {
     /// revocation also revokes these keys.
     pub(super) async fn record_missing_key_sources(&self) -> Result<(), ApiError> {
         for (name, tsig_key) in self.keys.load_full().iter() {
-            let Some(Ok(actor)) = tsig_key.delegation.is_none().then(|| tsig_key.actor(&self.authorizer)) else {
+            let Some(Ok(actor)) = tsig_key
+                .delegation
+                .is_none()
+                .then(|| tsig_key.actor(&self.authorizer))
+            else {
                 continue;
             };
             let stored = self.store.get(keys::key(name)).await.map_err(store_error)?;
@@ -239,7 +250,11 @@ impl App {
             .hint("set `seal_key_file` in the `[flashdns]` table of every FlashDNS server")
         })?;
         let name = parse_name(&spec.name)?;
-        let detail = format!("transfer: {}, limits: {}", spec.transfer, serde_json::json!(scope));
+        let detail = format!(
+            "transfer: {}, limits: {}",
+            spec.transfer,
+            serde_json::json!(scope)
+        );
         access::describe(
             "dns.key.create",
             format!("tsig-key/{name}"),
@@ -280,7 +295,8 @@ impl App {
             });
         }
         let is_importer = Self::may_manage_all_keys(ctx);
-        let has_importer_limit = |scope: &KeyScope| is_importer && *scope == KeyScope::only_zones_listing_key();
+        let has_importer_limit =
+            |scope: &KeyScope| is_importer && *scope == KeyScope::only_zones_listing_key();
         let limit = if has_importer_limit(&scope) {
             MAX_KEYS_PER_IMPORTER
         } else {
@@ -288,7 +304,10 @@ impl App {
         };
         if keyring
             .values()
-            .filter(|existing| existing.owner == *subject && has_importer_limit(&existing.scope) == has_importer_limit(&scope))
+            .filter(|existing| {
+                existing.owner == *subject
+                    && has_importer_limit(&existing.scope) == has_importer_limit(&scope)
+            })
             .count()
             >= limit
         {
@@ -342,7 +361,11 @@ impl App {
 
     pub(super) fn get_key(&self, ctx: &OpContext, name: &str) -> Result<KeyDetails, ApiError> {
         let name = parse_name(name)?;
-        Ok(key_details(ctx, &name, &self.find_key(ctx, "dns.key.list", &name)?))
+        Ok(key_details(
+            ctx,
+            &name,
+            &self.find_key(ctx, "dns.key.list", &name)?,
+        ))
     }
 
     pub(super) async fn delete_key(&self, ctx: &OpContext, name: &str) -> Result<(), ApiError> {

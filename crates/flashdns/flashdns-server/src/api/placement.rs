@@ -62,7 +62,9 @@ impl App {
     /// zones.
     pub(super) async fn guard_names(&self, commit: &mut Commit) -> Result<(), ApiError> {
         let revision = self.load_registry().await?;
-        commit.when.push(Compare::mod_revision(REGISTRY_KEY).equal(revision));
+        commit
+            .when
+            .push(Compare::mod_revision(REGISTRY_KEY).equal(revision));
         commit.then.push(Op::put(REGISTRY_KEY, ""));
         Ok(())
     }
@@ -111,8 +113,8 @@ impl App {
         if name.labels().count() == 1 {
             require_approval(ctx, || format!("`{name}` is a top-level domain"))?;
         }
-        let closest_above =
-            std::iter::successors(name.parent(), DnsName::parent).find_map(|ancestor| primaries.public(&ancestor));
+        let closest_above = std::iter::successors(name.parent(), DnsName::parent)
+            .find_map(|ancestor| primaries.public(&ancestor));
         let below = primaries.within(name).filter(|zone| !zone.is_private());
         for other in closest_above
             .into_iter()
@@ -237,7 +239,10 @@ impl App {
             let already_trusted = keyring
                 .get(&name)
                 .filter(|key| old_keys.contains(&name) && key_owners.contains(&key.owner));
-            match already_trusted.cloned().map_or_else(|| self.find_managed_key(ctx, &name), Ok) {
+            match already_trusted
+                .cloned()
+                .map_or_else(|| self.find_managed_key(ctx, &name), Ok)
+            {
                 Ok(key) => owners.push(key.owner),
                 // A key that was deleted must not block other changes.
                 Err(_) if old_keys.contains(&name) => {}

@@ -21,7 +21,7 @@ use iam_client::Denied;
 use super::{
     app::{App, contended, store_error},
     batch::{Change, ZoneWriter},
-    change::{CommittedChange, EditFn, Editor, ChangeAuthorizer, ChangePlan, Replaced},
+    change::{ChangeAuthorizer, ChangePlan, CommittedChange, EditFn, Editor, Replaced},
     quota::Reservation,
     zone_ref::ZoneRef,
 };
@@ -106,7 +106,8 @@ pub(super) fn add_edits(
         .hint("delete unused records, or delegate a part to another zone"));
     }
     let history_entry = history::entry_ops([(commit.id.as_str(), plan.edits.as_slice())], &editor.author);
-    let (history_ops, id) = history_entry.map_err(|error| ApiError::internal("recording the change", error))?;
+    let (history_ops, id) =
+        history_entry.map_err(|error| ApiError::internal("recording the change", error))?;
     commit.then.extend(history_ops);
     let bytes = run::size(&rows);
     if commit.rows.is_empty() {

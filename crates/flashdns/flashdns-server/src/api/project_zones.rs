@@ -168,7 +168,11 @@ impl App {
     /// The owner marker is written last, so an interrupted run is repeated by the next sync. Each batch of
     /// moves commits only if the marker is unchanged and the former owner has not been deleted or restored in
     /// the meantime.
-    async fn transfer_ownership(&self, zone: &DnsName, former_owners: &[&FormerName]) -> Result<(), ApiError> {
+    async fn transfer_ownership(
+        &self,
+        zone: &DnsName,
+        former_owners: &[&FormerName],
+    ) -> Result<(), ApiError> {
         let reads = [
             Op::get(owner_key(zone)),
             Op::get(iam_client::records::POLICY_KEY),
@@ -191,11 +195,15 @@ impl App {
         let marker = response.get(0);
         let successor = self.project_at(zone);
         let owner = marker.and_then(parse_owner);
-        if successor == owner && (successor.is_some() || response.get(2).or_else(|| response.get(3)).is_none()) {
+        if successor == owner
+            && (successor.is_some() || response.get(2).or_else(|| response.get(3)).is_none())
+        {
             return Ok(());
         }
-        let marker_unchanged = Compare::mod_revision(owner_key(zone)).equal(marker.map_or(0, |kv| kv.mod_revision));
-        let mut former_owners = Vec::from_iter(former_owners.iter().map(|former| (former.id, former.deleted_ms)));
+        let marker_unchanged =
+            Compare::mod_revision(owner_key(zone)).equal(marker.map_or(0, |kv| kv.mod_revision));
+        let mut former_owners =
+            Vec::from_iter(former_owners.iter().map(|former| (former.id, former.deleted_ms)));
         if let Some(owner) = owner {
             match former_owners.iter().position(|(id, _)| *id == owner) {
                 Some(first) => drop(former_owners.drain(..first)),
@@ -254,7 +262,9 @@ impl App {
         let former_changes = changes
             .iter()
             .filter(|kv| history::written_ms(&kv.key_text()).is_some_and(|ms| ms <= deleted_ms));
-        let up_to = up_to.or_else(|| former_changes.map(|kv| kv.mod_revision).max()).unwrap_or(0);
+        let up_to = up_to
+            .or_else(|| former_changes.map(|kv| kv.mod_revision).max())
+            .unwrap_or(0);
         let relative = |name: &str| name.strip_suffix(&apex).map(str::to_owned);
         let names = names
             .iter()

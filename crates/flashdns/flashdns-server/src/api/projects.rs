@@ -22,7 +22,8 @@ use super::{
 impl App {
     fn project_key_names(&self, project: ProjectId) -> Vec<DnsName> {
         let keyring = self.keys.load();
-        keyring.iter()
+        keyring
+            .iter()
             .filter(|(_, key)| key.scope.project == Some(project))
             .map(|(name, _)| name.clone())
             .collect()
@@ -72,17 +73,24 @@ impl ProjectResources for App {
     ) -> Result<Vec<ResourceQuota>, ApiError> {
         self.load_registry().await?;
         let limits = self.limits(project).await?;
-        let builtin_prefix = self
-            .builtin_zone_of(project)
-            .map_or_else(|| archived_names_prefix(project), |zone| record::zone_prefix(&zone));
+        let builtin_prefix = self.builtin_zone_of(project).map_or_else(
+            || archived_names_prefix(project),
+            |zone| record::zone_prefix(&zone),
+        );
         let names = self.list_prefix(&builtin_prefix).await?;
         let primary = self.primary_usage(project);
         let bytes: usize = names.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
         let usage = [
-            (ResourceKind::DnsZones, self.primary_zones_of(project).len() as u64),
+            (
+                ResourceKind::DnsZones,
+                self.primary_zones_of(project).len() as u64,
+            ),
             (ResourceKind::DnsNames, primary.names + names.len() as u64),
             (ResourceKind::DnsBytes, primary.bytes + bytes as u64),
-            (ResourceKind::TsigKeys, self.project_key_names(project).len() as u64),
+            (
+                ResourceKind::TsigKeys,
+                self.project_key_names(project).len() as u64,
+            ),
         ];
         let requested = usage.into_iter().filter(|(kind, _)| kinds.contains(kind));
         Ok(requested

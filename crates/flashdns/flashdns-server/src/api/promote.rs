@@ -81,10 +81,13 @@ async fn catch_up(secondaries: &[&Arc<SecondaryZone>]) {
     let mut pending = secondaries.to_vec();
     let refreshed = async {
         while !pending.is_empty() {
-            pending.iter().for_each(|secondary| secondary.refresh.wake.notify_one());
+            pending
+                .iter()
+                .for_each(|secondary| secondary.refresh.wake.notify_one());
             tokio::time::sleep(REFRESH_POLL_INTERVAL).await;
             pending.retain(|secondary| {
-                secondary.refresh.status().problem.is_none() && secondary.refresh.status().refreshed_s <= started_s
+                secondary.refresh.status().problem.is_none()
+                    && secondary.refresh.status().refreshed_s <= started_s
             });
         }
     };
@@ -170,7 +173,11 @@ impl App {
         let config = &secondary.definition;
         let onward = secondary.onward.clone();
         // A catalog's member has no stored configuration.
-        let config_revision = if config.catalog.is_some() { 0 } else { config.generation };
+        let config_revision = if config.catalog.is_some() {
+            0
+        } else {
+            config.generation
+        };
         let snapshot = secondary.records.tree().clone();
         let current_serial = secondary.records.serial().ok_or_else(|| not_transferred(&name))?;
         let update = request.options.unwrap_or_default();
@@ -256,9 +263,9 @@ impl App {
         let mut foreign_keys = Vec::new();
         for dnskey in rdatas(apex, Rtype::DNSKEY) {
             let tag = keys::tag(dnskey);
-            let file_index = files
-                .iter()
-                .position(|file_index| file_index.pair.is_some() && file_index.dnskey.get(3..) == dnskey.get(3..));
+            let file_index = files.iter().position(|file_index| {
+                file_index.pair.is_some() && file_index.dnskey.get(3..) == dnskey.get(3..)
+            });
             let pair = file_index.and_then(|index| files.swap_remove(index).pair);
             if pair.is_none() && keys::is_secure_entry_point(dnskey) && has_signed(apex, tag, Rtype::DNSKEY) {
                 return Err(failed_precondition(format!("`{zone}` is signed, and the private key of its KSK {tag} is missing"))

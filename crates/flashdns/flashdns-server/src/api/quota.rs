@@ -332,7 +332,8 @@ impl App {
                 .map(|zone| history::prefix(&zone.to_string())),
         );
         for prefixes in [prefixes, HashSet::from([primary::serials_prefix(project)])] {
-            let belongs_to_project = |key: &str| key.rfind('/').is_some_and(|end| prefixes.contains(&key[..=end]));
+            let belongs_to_project =
+                |key: &str| key.rfind('/').is_some_and(|end| prefixes.contains(&key[..=end]));
             let ranges = if prefixes.len() > MAX_HISTORY_RANGES {
                 vec![history::PREFIX]
             } else {

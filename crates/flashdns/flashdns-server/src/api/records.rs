@@ -59,7 +59,8 @@ impl Precondition {
         let set = data.set(rtype);
         let present = set.map_or(&[][..], RrSet::rdatas);
         let contains_all = |superset: &[Box<[u8]>], subset: &[Box<[u8]>]| {
-            subset.iter()
+            subset
+                .iter()
                 .all(|rdata| superset.iter().any(|other| same_record(rtype, rdata, other)))
         };
         let is_same = |expected: &Vec<_>| {
@@ -108,7 +109,8 @@ fn parse_stored_rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, ApiError> {
 }
 
 fn check_owner(zone: &ZoneRef, name: &str) -> Result<(), ApiError> {
-    user_input::check_owner(name, zone.name()).map_err(|error| invalid(format!("invalid record name: {error}")))
+    user_input::check_owner(name, zone.name())
+        .map_err(|error| invalid(format!("invalid record name: {error}")))
 }
 
 fn is_address(rtype: Rtype) -> bool {
@@ -199,7 +201,9 @@ impl SetChange {
         let mut rdatas = old.map_or_else(Vec::new, |set| set.rdatas().to_vec());
         let was_following = is_address(rtype) && data.follows.take().is_some();
         let position = |rdatas: &[Box<[u8]>], rdata: &[u8]| {
-            rdatas.iter().position(|existing| same_record(rtype, existing, rdata))
+            rdatas
+                .iter()
+                .position(|existing| same_record(rtype, existing, rdata))
         };
         let missing = || {
             ApiError::new(
@@ -299,7 +303,10 @@ impl App {
             .map(|last| PageToken::after(&last.name.to_string()))
             .transpose();
         Ok(RecordList {
-            records: names.iter().flat_map(|listed| to_api_records(listed, rtype)).collect(),
+            records: names
+                .iter()
+                .flat_map(|listed| to_api_records(listed, rtype))
+                .collect(),
             next_page: next_page.map_err(|error| ApiError::internal("paging", error))?,
         })
     }
@@ -315,8 +322,11 @@ impl App {
         let ZoneRef::Primary(primary) = zone.clone() else {
             let limit = if name_filter.is_some() { usize::MAX } else { limit };
             let mut page = self.list_local_names(zone.name(), after, limit).await?;
-            page.names
-                .retain(|listed| name_filter.as_ref().is_none_or(|name_filter| listed.name == *name_filter));
+            page.names.retain(|listed| {
+                name_filter
+                    .as_ref()
+                    .is_none_or(|name_filter| listed.name == *name_filter)
+            });
             for set in page.names.iter_mut().flat_map(|listed| &mut listed.data.sets) {
                 *set = serial::with_serial(set, self.builtin_serial(zone));
             }
@@ -493,7 +503,12 @@ impl App {
                 ));
             }
         };
-        let parse_all = |values: &Vec<String>| values.iter().map(|data| parse_stored_rdata(rtype, data)).collect();
+        let parse_all = |values: &Vec<String>| {
+            values
+                .iter()
+                .map(|data| parse_stored_rdata(rtype, data))
+                .collect()
+        };
         Ok(SetChange {
             expected: Precondition {
                 rdatas: change.expected.as_ref().map(parse_all).transpose()?,

@@ -19,7 +19,7 @@ use super::{
     app::{App, contended, invalid, store_error},
     change::LIST,
     zone_ref::{ZoneRef, parse_existing_zone, parse_zone},
-    zones::{parse_socket_address, apply_update, to_strings},
+    zones::{apply_update, parse_socket_address, to_strings},
 };
 
 /// Maximum number of primary servers for one zone.
@@ -149,7 +149,12 @@ impl App {
 
     /// Applies `update` to a secondary zone's outbound transfer options, and checks that the caller may do
     /// so.
-    fn updated_outbound_options(&self, ctx: &OpContext, old: &OutboundTransferConfig, update: &ZoneUpdate) -> Result<OutboundTransferConfig, ApiError> {
+    fn updated_outbound_options(
+        &self,
+        ctx: &OpContext,
+        old: &OutboundTransferConfig,
+        update: &ZoneUpdate,
+    ) -> Result<OutboundTransferConfig, ApiError> {
         if update.visibility.is_some()
             || update.approved.is_some()
             || update.serial.is_some()

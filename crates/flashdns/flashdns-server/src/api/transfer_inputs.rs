@@ -14,7 +14,7 @@ use std::{
 use chainfire_client::{Compare, Op, Txn};
 use flashdns_core::{
     DnsName, Guest, Rtype, Snapshot,
-    render::{RenderInputs, MAX_ADDRESSES, MAX_TARGETS},
+    render::{MAX_ADDRESSES, MAX_TARGETS, RenderInputs},
 };
 use flashdns_nameserver::{
     context::ServerContext,
@@ -89,7 +89,9 @@ fn merge_lookup_results(tree: &Snapshot, mut targets: Targets, results: &LookupR
         let old = targets.remove(&name);
         let new = results.get(&name);
         let family = |family_index: usize| {
-            let addresses = new.and_then(|families| families[family_index].as_ref()).or(old.as_ref());
+            let addresses = new
+                .and_then(|families| families[family_index].as_ref())
+                .or(old.as_ref());
             addresses
                 .into_iter()
                 .flatten()
@@ -124,7 +126,10 @@ impl Updater {
             }
             // A new key or catalog may make any zone transferable, so reset `seen_zones` to revisit all zones.
             let old_keys = std::mem::replace(&mut keys, self.app.keys.load_full());
-            if scope == LookupScope::All || !Arc::ptr_eq(&old_keys, &keys) || self.has_new_catalog(&seen_zones) {
+            if scope == LookupScope::All
+                || !Arc::ptr_eq(&old_keys, &keys)
+                || self.has_new_catalog(&seen_zones)
+            {
                 seen_zones = Arc::default();
             }
             let mut trees = TreeId::changed(&self.context, &mut seen_zones, Snapshot::uses_inputs);
@@ -169,7 +174,8 @@ impl Updater {
         // Move the signing time backwards only in the periodic pass. Otherwise servers whose clocks differ
         // would overwrite each other's time in a tight loop.
         let is_due = |tree: &Snapshot| {
-            tree.is_resigning_due(now_s) || (scope == LookupScope::All && tree.is_signing_time_in_future(now_s))
+            tree.is_resigning_due(now_s)
+                || (scope == LookupScope::All && tree.is_signing_time_in_future(now_s))
         };
         if !id.load(&self.context).is_some_and(|tree| is_due(&tree)) {
             return Ok(());

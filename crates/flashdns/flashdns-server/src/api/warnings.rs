@@ -33,7 +33,12 @@ impl App {
             .into_iter()
             .filter(|other| other.is_within(apex))
             .collect();
-        below.extend(self.secondaries.load().within(apex).map(|other| other.name.clone()));
+        below.extend(
+            self.secondaries
+                .load()
+                .within(apex)
+                .map(|other| other.name.clone()),
+        );
         below.extend(
             self.primaries
                 .load()
@@ -45,7 +50,11 @@ impl App {
         below
     }
 
-    fn hidden_record_warnings(&self, below: BTreeSet<DnsName>, tree: &Snapshot) -> impl Iterator<Item = String> {
+    fn hidden_record_warnings(
+        &self,
+        below: BTreeSet<DnsName>,
+        tree: &Snapshot,
+    ) -> impl Iterator<Item = String> {
         below
             .into_iter()
             .filter(|other| tree.has_undelegated(other))
@@ -96,6 +105,9 @@ impl App {
             let (_, reason) = reasons.iter().find(|(catalog, _)| *catalog == zone.name)?;
             Some(format!("the member `{member}` is left out: {reason}"))
         });
-        truncate_warnings(excluded.chain(self.hidden_record_warnings(self.zones_below(&zone.name, None), zone.records.tree())))
+        truncate_warnings(
+            excluded
+                .chain(self.hidden_record_warnings(self.zones_below(&zone.name, None), zone.records.tree())),
+        )
     }
 }

@@ -109,7 +109,10 @@ impl App {
         let primaries = self.primaries.load();
         // Older releases used a network such as `192.0.2.0/24` as the zone's literal name. If the caller can
         // see such a zone, it takes precedence over the network's reverse zone.
-        let literal = reference.split('@').next().and_then(|reference| reference.parse().ok());
+        let literal = reference
+            .split('@')
+            .next()
+            .and_then(|reference| reference.parse().ok());
         let is_visible = |literal: &DnsName| {
             *literal != name
                 && primaries
@@ -172,17 +175,25 @@ impl App {
     /// Opening the cluster's domain needs no permission, because tools find the zone by its SOA and therefore
     /// send changes of a project's names to the domain.
     pub(crate) fn open_zone_for_change(&self, ctx: &OpContext, reference: &str) -> Result<ZoneRef, ApiError> {
-        if reference.parse().is_ok_and(|name: DnsName| name == self.zones.domain) {
+        if reference
+            .parse()
+            .is_ok_and(|name: DnsName| name == self.zones.domain)
+        {
             return Ok(ZoneRef::Cluster(self.zones.domain.clone()));
         }
         self.open_zone(ctx, "dns.record.create", reference)
-            .or_else(|error| self.open_zone(ctx, "dns.record.delete", reference).map_err(|_| error))
+            .or_else(|error| {
+                self.open_zone(ctx, "dns.record.delete", reference)
+                    .map_err(|_| error)
+            })
     }
 
     /// Returns whether the key's scope allows access to `parse_zone`.
     pub(crate) fn key_allows_zone(&self, key: &KnownKey, zone: &ZoneRef) -> bool {
         let scope = &key.scope;
-        scope.allows_owner(self.owner(zone)) && scope.allows_zone(&zone.id()) && scope.may_match_in_zone(zone.name())
+        scope.allows_owner(self.owner(zone))
+            && scope.allows_zone(&zone.id())
+            && scope.may_match_in_zone(zone.name())
     }
 
     /// Checks that `name` is within `parse_zone`, and does not belong to another built-in zone below it.
@@ -208,7 +219,12 @@ impl App {
 
     /// Checks that records of type `rtype` may be stored at `name`. The error is the reason: the server
     /// generates such records itself, or cannot serve them at that name.
-    pub(crate) fn check_record_allowed(&self, zone: &ZoneRef, name: &DnsName, rtype: Rtype) -> Result<(), String> {
+    pub(crate) fn check_record_allowed(
+        &self,
+        zone: &ZoneRef,
+        name: &DnsName,
+        rtype: Rtype,
+    ) -> Result<(), String> {
         self.check_name(zone, name).map_err(|error| error.message)?;
         check_record_type(zone.name(), zone.primary().is_some(), name, rtype)
     }

@@ -26,7 +26,7 @@ use iam_client::{Denied, OpContext, ProjectRef, ResourceRef};
 
 use super::{
     app::{App, contended, invalid, store_error},
-    change::{Editor, ChangePlan},
+    change::{ChangePlan, Editor},
     placement::APPROVE,
     primary::{add_edits, commit_on, primary_error},
     quota::Reservation,
@@ -66,7 +66,8 @@ pub(super) fn apply_update(update: &ZoneUpdate, options: &mut ZoneOptions) -> Re
         return Err(invalid("`primaries` and `key` apply only to secondary zones"));
     }
     let parse_key_name = |value: &String| {
-        value.parse()
+        value
+            .parse()
             .map_err(|error| invalid(format!("invalid key name `{value}`: {error}")))
     };
     options.visibility = update.visibility.unwrap_or(options.visibility);
@@ -88,7 +89,10 @@ pub(super) fn apply_update(update: &ZoneUpdate, options: &mut ZoneOptions) -> Re
     }
     super::update_access::apply(update, options)?;
     if let Some(name) = &update.notify_key {
-        options.notify_key = Some(name).filter(|name| !name.is_empty()).map(parse_key_name).transpose()?;
+        options.notify_key = Some(name)
+            .filter(|name| !name.is_empty())
+            .map(parse_key_name)
+            .transpose()?;
     }
     if let Some(enabled) = update.notify_nameservers {
         options.set_notify_nameservers(enabled);
@@ -141,7 +145,8 @@ impl App {
         let mut primary_view = PrimaryDetails::default();
         primary_view.visibility = options.visibility;
         primary_view.approved = options.approved;
-        (primary_view.update_keys, primary_view.allow_update) = super::update_access::allowed_keys_and_networks(options);
+        (primary_view.update_keys, primary_view.allow_update) =
+            super::update_access::allowed_keys_and_networks(options);
         primary_view.names = primary.name_count();
         primary_view.allow_transfer = to_strings(&options.allow_transfer);
         primary_view.transfer_keys = to_strings(&options.transfer_keys);
@@ -262,7 +267,11 @@ impl App {
             flashdns_core::user_input::parse_name(host_text.trim())
                 .map_err(|error| invalid(format!("invalid name server `{host_text}`: {error}")))
         };
-        let mut servers: Vec<DnsName> = request.nameservers.iter().map(parse_host).collect::<Result<_, _>>()?;
+        let mut servers: Vec<DnsName> = request
+            .nameservers
+            .iter()
+            .map(parse_host)
+            .collect::<Result<_, _>>()?;
         if servers.is_empty() && options.producer().is_some() {
             servers.push(parse_zone(catalog_zone::NAMESERVER)?);
         }
@@ -441,7 +450,9 @@ impl App {
     async fn continue_serial(&self, head: &mut Head) -> Result<(), ApiError> {
         let stored = self.store.get(head.serial_key()).await.map_err(store_error)?;
         let last_serial = stored.and_then(|kv| std::str::from_utf8(&kv.value).ok()?.parse::<u32>().ok());
-        if let Some(last_serial) = last_serial.filter(|&last_serial| !serial::is_newer(head.soa_serial(), last_serial)) {
+        if let Some(last_serial) =
+            last_serial.filter(|&last_serial| !serial::is_newer(head.soa_serial(), last_serial))
+        {
             head.serial = u64::from(last_serial) + 1;
         }
         Ok(())
@@ -489,16 +500,18 @@ impl App {
     ) -> Result<ZoneDetails, ApiError> {
         let mut zone = match self.open_zone(ctx, UPDATE, reference) {
             Err(error) if error.kind == ErrorKind::FailedPrecondition => {
-                return self.update_secondary(ctx, &parse_existing_zone(reference)?, update).await;
+                return self
+                    .update_secondary(ctx, &parse_existing_zone(reference)?, update)
+                    .await;
             }
             result => result?,
         };
         let mut options = update.clone();
         let new_serial = options.serial.take();
         let current_serial = self.details(&zone).serial;
-        if let Some(new_serial) =
-            new_serial.filter(|&new_serial| new_serial != current_serial && !serial::may_follow(new_serial, current_serial))
-        {
+        if let Some(new_serial) = new_serial.filter(|&new_serial| {
+            new_serial != current_serial && !serial::may_follow(new_serial, current_serial)
+        }) {
             return Err(invalid(format!(
                 "the serial {new_serial} is not newer than the zone's serial {current_serial}"
             ))

@@ -362,7 +362,11 @@ pub fn dig(server: SocketAddr, args: &[&str]) -> DigOutput {
 }
 
 /// Repeats the query until the predicate accepts the answer. Panics with the last answer on timeout.
-pub async fn dig_until(server: SocketAddr, args: &[&str], is_expected: impl Fn(&DigOutput) -> bool) -> DigOutput {
+pub async fn dig_until(
+    server: SocketAddr,
+    args: &[&str],
+    is_expected: impl Fn(&DigOutput) -> bool,
+) -> DigOutput {
     wait::until_async(&format!("the answer to {args:?}"), WAIT_TIMEOUT, async || {
         let answer = dig(server, args);
         wait::require(is_expected(&answer), || answer.text.clone()).map(|()| answer)

@@ -8,7 +8,7 @@ use std::{
 
 use serde_json::json;
 
-use super::{Daemon, SERVER_PATH, PowerDnsFixture, has_programs};
+use super::{Daemon, PowerDnsFixture, SERVER_PATH, has_programs};
 use crate::common::free_port;
 
 const NAMES: [&str; 3] = ["www.example.org", "*.apps.example.org", "apps.example.org"];
@@ -42,9 +42,15 @@ fn obtain_certificate(fixture: &PowerDnsFixture, client: &mut Command, certifica
             .output()
             .unwrap(),
     );
-    assert!(certificate_text.contains("Pebble Intermediate CA"), "{certificate_text}");
+    assert!(
+        certificate_text.contains("Pebble Intermediate CA"),
+        "{certificate_text}"
+    );
     for name in NAMES {
-        assert!(certificate_text.contains(&format!("DNS:{name}")), "{certificate_text}");
+        assert!(
+            certificate_text.contains(&format!("DNS:{name}")),
+            "{certificate_text}"
+        );
         let challenge = format!("_acme-challenge.{}", name.trim_start_matches("*."));
         assert_eq!(fixture.server.dig(&[&challenge, "TXT"]).answer, [""; 0]);
     }
@@ -75,10 +81,17 @@ async fn lego_and_certbot_get_certificates_with_a_limited_key() {
     if test_env::requires_full("certificates from Pebble") || !has_programs(&["pebble", "lego", "certbot"]) {
         return;
     }
-    let Some(fixture) = PowerDnsFixture::new().await else { return };
+    let Some(fixture) = PowerDnsFixture::new().await else {
+        return;
+    };
     let zone = json!({"name": "example.org.", "kind": "Native", "nameservers": ["ns1.example.net."]});
     let (status, body) = fixture
-        .call(&fixture.owner_key, "POST", &format!("{SERVER_PATH}/zones"), Some(zone))
+        .call(
+            &fixture.owner_key,
+            "POST",
+            &format!("{SERVER_PATH}/zones"),
+            Some(zone),
+        )
         .await;
     assert_eq!(status, 201, "{body}");
     let challenges = [

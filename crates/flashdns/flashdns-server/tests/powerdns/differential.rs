@@ -4,7 +4,7 @@ use std::{fs::File, net::SocketAddr, process::Command};
 
 use serde_json::{Value, json};
 
-use super::{Daemon, SERVER_PATH, PowerDnsFixture, has_programs};
+use super::{Daemon, PowerDnsFixture, SERVER_PATH, has_programs};
 use crate::common::{dig, free_port};
 
 const SCHEMA: &str = "/usr/share/pdns-backend-sqlite3/schema/schema.sqlite3.sql";
@@ -133,7 +133,9 @@ async fn responses_match_powerdns() {
     if !has_programs(&["pdns_server", "sqlite3"]) {
         return;
     }
-    let Some(fixture) = PowerDnsFixture::new().await else { return };
+    let Some(fixture) = PowerDnsFixture::new().await else {
+        return;
+    };
     let (_daemon, powerdns) = start_powerdns(&fixture).await;
     let flashdns = Peer {
         client: powerdns.client.clone(),
@@ -157,7 +159,9 @@ async fn responses_match_powerdns() {
         let [method, path, body] = [(); 3].map(|()| words.next().unwrap_or_default());
         let mut compare = |powerdns: String, flashdns: String| {
             if powerdns != flashdns {
-                differences.push(format!("{line:.200}\n  PowerDNS: {powerdns}\n  FlashDNS: {flashdns}"));
+                differences.push(format!(
+                    "{line:.200}\n  PowerDNS: {powerdns}\n  FlashDNS: {flashdns}"
+                ));
             }
         };
         if method == "DIG" {
@@ -169,7 +173,10 @@ async fn responses_match_powerdns() {
         }
         let expected = powerdns.send(method, path, body).await;
         let actual = flashdns.send(method, path, body).await;
-        assert!(actual.0 < 400 || actual.1["error"].is_string(), "{line}: {actual:?}");
+        assert!(
+            actual.0 < 400 || actual.1["error"].is_string(),
+            "{line}: {actual:?}"
+        );
         let format_response = |(status, body): &(u16, Value)| format!("{status} {body}");
         match known_difference {
             Some(statuses) => compare(statuses.to_owned(), format!("{}/{}", expected.0, actual.0)),

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use super::{SERVER_PATH, PowerDnsFixture};
+use super::{PowerDnsFixture, SERVER_PATH};
 
 const ZONE: &str = "zones/example.org.";
 
@@ -36,7 +36,9 @@ fn try_dynamic_update(fixture: &PowerDnsFixture, secret: &str) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn key_is_restricted_by_its_owners_permissions_and_its_limits() {
-    let Some(fixture) = PowerDnsFixture::new().await else { return };
+    let Some(fixture) = PowerDnsFixture::new().await else {
+        return;
+    };
     let mut zone = replace_rrset("www.example.org.", "A", "192.0.2.1");
     zone["name"] = json!("example.org.");
     zone["kind"] = json!("Native");
@@ -46,9 +48,14 @@ async fn key_is_restricted_by_its_owners_permissions_and_its_limits() {
             .0,
         403
     );
-    assert_eq!(call(&fixture, &fixture.owner_key, "POST", "zones", zone).await.0, 201);
+    assert_eq!(
+        call(&fixture, &fixture.owner_key, "POST", "zones", zone).await.0,
+        201
+    );
     let acme = fixture
-        .create_owner_key(json!({"name": "acme", "names": ["_acme-challenge.*.example.org"], "types": ["TXT"]}))
+        .create_owner_key(
+            json!({"name": "acme", "names": ["_acme-challenge.*.example.org"], "types": ["TXT"]}),
+        )
         .await;
     let (_, created) = call(
         &fixture,
@@ -100,12 +107,17 @@ async fn key_is_restricted_by_its_owners_permissions_and_its_limits() {
         ("DELETE", "tsigkeys/owner.", Value::Null, [404, 403, 403]),
     ] {
         for (key, expected) in keys.iter().zip(expected) {
-            let (status, reply) = call(&fixture, key, method, &path.replacen('Z', ZONE, 1), body.clone()).await;
+            let (status, reply) =
+                call(&fixture, key, method, &path.replacen('Z', ZONE, 1), body.clone()).await;
             assert_eq!(status, expected, "{key:.4} {method} {path}: {reply}");
         }
     }
     let (_, visible_zone) = call(&fixture, &acme, "GET", ZONE, Value::Null).await;
-    assert_eq!(visible_zone["rrsets"].as_array().unwrap().len(), 1, "{visible_zone}");
+    assert_eq!(
+        visible_zone["rrsets"].as_array().unwrap().len(),
+        1,
+        "{visible_zone}"
+    );
     assert_eq!(
         call(&fixture, &fixture.owner_key, "GET", "tsigkeys/dhcp.", Value::Null)
             .await
@@ -125,9 +137,15 @@ async fn key_is_restricted_by_its_owners_permissions_and_its_limits() {
     assert!(!try_dynamic_update(&fixture, secret));
     let path = format!("{ZONE}/metadata/TSIG-ALLOW-DNSUPDATE");
     assert_eq!(
-        call(&fixture, &fixture.owner_key, "PUT", &path, json!({"metadata": ["dhcp"]}))
-            .await
-            .0,
+        call(
+            &fixture,
+            &fixture.owner_key,
+            "PUT",
+            &path,
+            json!({"metadata": ["dhcp"]})
+        )
+        .await
+        .0,
         200
     );
     assert!(try_dynamic_update(&fixture, secret));
@@ -143,7 +161,14 @@ async fn key_is_restricted_by_its_owners_permissions_and_its_limits() {
         (json!(["0.0.0.0/0", "!127.0.0.0/8"]), 200, false),
         (json!([]), 200, true),
     ] {
-        let (actual, _) = call(&fixture, &fixture.owner_key, "PUT", &path, json!({"metadata": sources})).await;
+        let (actual, _) = call(
+            &fixture,
+            &fixture.owner_key,
+            "PUT",
+            &path,
+            json!({"metadata": sources}),
+        )
+        .await;
         assert_eq!(
             (actual, try_dynamic_update(&fixture, secret)),
             (status, is_applied),

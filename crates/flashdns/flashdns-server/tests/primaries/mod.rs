@@ -12,7 +12,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::secondaries::{ServerKind, PeerServer};
+use crate::secondaries::{PeerServer, ServerKind};
 
 /// A third-party primary server, with the TSIG key that it shares with its only secondary.
 pub struct Primary {

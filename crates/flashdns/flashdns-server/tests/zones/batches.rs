@@ -70,7 +70,9 @@ impl Updater {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_updates_share_serials_and_lose_nothing() {
-    let Some(fixture) = ZoneFixture::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
     let updater = Updater::new(&fixture, "busy.example").await;
     fixture
         .create_zone("p-admin", json!({"name": "busy.example", "project": "p"}))
@@ -82,7 +84,11 @@ async fn concurrent_updates_share_serials_and_lose_nothing() {
     .await;
     let initial_serial = fixture.serial("busy.example");
     for id in 0..100 {
-        let server = if id % 3 == 0 { second.dns } else { fixture.server.dns };
+        let server = if id % 3 == 0 {
+            second.dns
+        } else {
+            fixture.server.dns
+        };
         let is_claim = id % 5 == 0;
         updater.send(server, id, if is_claim { "lock" } else { "pool" }, is_claim);
     }

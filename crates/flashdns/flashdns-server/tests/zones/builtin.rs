@@ -10,16 +10,24 @@ const DOMAIN: &str = "hearth.internal";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_domain_holds_names_at_any_depth_and_its_own_soa() {
-    let Some(fixture) = ZoneFixture::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
     let names = [
         "api.staging.hearth.internal A 192.0.2.1",
         "*.apps.hearth.internal A 192.0.2.2",
         "db.p.hearth.internal A 192.0.2.3",
     ];
     fixture.set_records("root", DOMAIN, &names, 200).await;
-    assert_eq!(resolve_as_each_client(&fixture, "api.staging.hearth.internal"), [1; 4]);
+    assert_eq!(
+        resolve_as_each_client(&fixture, "api.staging.hearth.internal"),
+        [1; 4]
+    );
     assert_eq!(resolve_as_each_client(&fixture, "x.apps.hearth.internal"), [2; 4]);
-    assert_eq!(resolve_as_each_client(&fixture, "db.p.hearth.internal"), [3, 0, 3, 3]);
+    assert_eq!(
+        resolve_as_each_client(&fixture, "db.p.hearth.internal"),
+        [3, 0, 3, 3]
+    );
     fixture
         .call(
             "p-operator",
@@ -47,7 +55,10 @@ async fn the_domain_holds_names_at_any_depth_and_its_own_soa() {
             200,
         )
         .await;
-    assert_eq!(resolve_as_each_client(&fixture, "db.staging.hearth.internal"), [0, 0, 9, 9]);
+    assert_eq!(
+        resolve_as_each_client(&fixture, "db.staging.hearth.internal"),
+        [0, 0, 9, 9]
+    );
 
     let apex_records = [
         "hearth.internal SOA ns1.example.net. admin.example.net. 2026122501 7200 900 1209600 60",
@@ -58,8 +69,14 @@ async fn the_domain_holds_names_at_any_depth_and_its_own_soa() {
     assert_eq!(fixture.send_query("hearth.internal NS"), "ns1.example.net.");
     assert_eq!(fixture.send_query("ns.hearth.internal A"), "192.0.2.53");
     let new_serial = fixture.serial(DOMAIN);
-    assert!((2_026_122_501..2_026_122_600).contains(&new_serial), "{new_serial}");
-    assert_eq!(fixture.set_records("root", DOMAIN, &apex_records, 200).await, json!({}));
+    assert!(
+        (2_026_122_501..2_026_122_600).contains(&new_serial),
+        "{new_serial}"
+    );
+    assert_eq!(
+        fixture.set_records("root", DOMAIN, &apex_records, 200).await,
+        json!({})
+    );
     fixture
         .call(
             "root",
@@ -82,7 +99,9 @@ async fn the_domain_holds_names_at_any_depth_and_its_own_soa() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_project_zone_has_an_apex_and_can_be_transferred() {
-    let Some(fixture) = ZoneFixture::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
     fixture
         .set_records(
             "p-operator",

@@ -10,7 +10,7 @@ use test_env::wait;
 use super::ZoneFixture;
 use crate::{
     common::{WAIT_TIMEOUT, dig_until, wait_for_zones},
-    secondaries::{self, ServerKind, PeerServer, records},
+    secondaries::{self, PeerServer, ServerKind, records},
 };
 
 /// Waits until `catalog` lists exactly the zones in `expected`. The timeout is shorter than the interval of
@@ -23,7 +23,9 @@ fn wait_for_members(fixture: &ZoneFixture, catalog: &str, expected: &[&str]) {
             .filter_map(|line| line.split_once(" ptr ")?.1.strip_suffix(".test."))
             .collect();
         members.sort_unstable();
-        wait::require(members == expected && !catalog_records.is_empty(), || format!("{catalog_records:#?}"))
+        wait::require(members == expected && !catalog_records.is_empty(), || {
+            format!("{catalog_records:#?}")
+        })
     });
 }
 
@@ -43,7 +45,9 @@ async fn corrupt_head(fixture: &ZoneFixture, zone: &str) -> Txn {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_catalog_lists_and_allows_transfers_of_only_its_members() {
-    let Some(fixture) = ZoneFixture::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
     let second = fixture.start_second_server().await;
     let patch = async |user, zone: &str, body, status| {
         fixture
@@ -236,7 +240,9 @@ async fn knot_replicates_a_project_with_many_zones() {
     if !ServerKind::Knot.is_installed() {
         return;
     }
-    let Some(fixture) = ZoneFixture::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
     let client = fixture.env.pki.browser();
     let address = secondaries::free_address();
     let post = async |path: &str, body: Value| {

@@ -10,7 +10,9 @@ fn change(rtype: &str, data: &str, expected: Option<&[&str]>) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dry_run_has_the_outcomes_of_the_real_requests_and_no_effect() {
-    let Some(fixture) = ZoneFixture::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
     let zone = json!({"name": "p.example", "project": "p"});
     let changes = "POST /v1/zones/p.example/changes";
     let steps = [

@@ -5,16 +5,20 @@ use serde_json::{Value, json};
 use super::ZoneFixture;
 use crate::{
     common::{TestCluster, dig_until},
-    secondaries::{self, ServerKind, PrimaryConfig, PeerServer, records},
+    secondaries::{self, PeerServer, PrimaryConfig, ServerKind, records},
 };
 
 const ZONE: &str = "example.org";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_zone_holds_ordinary_records_and_its_serial_never_decreases() {
-    let Some(fixture) = ZoneFixture::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
     let new_zone = json!({"name": ZONE, "nameservers": ["ns1.example.org", "ns2.example.net"]});
-    fixture.call("p-operator", "POST /v1/zones", new_zone.clone(), 403).await;
+    fixture
+        .call("p-operator", "POST /v1/zones", new_zone.clone(), 403)
+        .await;
     let zone = fixture.create_zone("p-admin", new_zone.clone()).await;
     assert_eq!((&zone["project"], &zone["serial"]), (&json!("p"), &json!(1)));
     let client_zone: flashdns_client::types::Zone = serde_json::from_value(zone).unwrap();
@@ -27,9 +31,14 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_decreases() {
         "ns.lab.example.org A 192.0.2.53",
         "web.example.org ALIAS web.p.hearth.internal.",
     ];
-    fixture.set_records("p-operator", ZONE, &initial_records, 200).await;
+    fixture
+        .set_records("p-operator", ZONE, &initial_records, 200)
+        .await;
     fixture.publish_vm("web", Some("10.77.0.5")).await;
-    assert_eq!(fixture.send_query("example.org NS"), "ns1.example.org., ns2.example.net.");
+    assert_eq!(
+        fixture.send_query("example.org NS"),
+        "ns1.example.org., ns2.example.net."
+    );
     assert_eq!(fixture.send_query("_25._tcp.mail.example.org TXT"), "\"deep\"");
     assert_eq!(fixture.send_query("a.b.apps.example.org A"), "192.0.2.7");
     let referral = fixture.server.dig(&["x.lab.example.org", "+norecurse"]);
@@ -38,9 +47,11 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_decreases() {
         "{}",
         referral.text
     );
-    dig_until(fixture.server.dns, &["web.example.org", "+norecurse"], |response| {
-        response.text.contains("10.77.0.5")
-    })
+    dig_until(
+        fixture.server.dns,
+        &["web.example.org", "+norecurse"],
+        |response| response.text.contains("10.77.0.5"),
+    )
     .await;
 
     // A change is atomic, and a change without effect does not increment the serial.
@@ -52,9 +63,17 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_decreases() {
             400,
         )
         .await;
-    assert_eq!(fixture.set_records("p-operator", ZONE, &initial_records, 200).await, json!({}));
     assert_eq!(
-        (fixture.send_query("ok.example.org A").as_str(), fixture.serial(ZONE)),
+        fixture
+            .set_records("p-operator", ZONE, &initial_records, 200)
+            .await,
+        json!({})
+    );
+    assert_eq!(
+        (
+            fixture.send_query("ok.example.org A").as_str(),
+            fixture.serial(ZONE)
+        ),
         ("", 2)
     );
     fixture
@@ -131,7 +150,10 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_decreases() {
             .kvs
             .is_empty()
     );
-    assert_eq!(fixture.create_zone("p-admin", new_zone).await["serial"], 2_026_122_504);
+    assert_eq!(
+        fixture.create_zone("p-admin", new_zone).await["serial"],
+        2_026_122_504
+    );
     assert_eq!(fixture.send_query("example.org MX"), "");
 
     fixture
@@ -145,13 +167,18 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_decreases() {
             200,
         )
         .await;
-    assert_eq!(fixture.send_query("9.0/25.2.0.192.in-addr.arpa PTR"), "mail.example.org.");
+    assert_eq!(
+        fixture.send_query("9.0/25.2.0.192.in-addr.arpa PTR"),
+        "mail.example.org."
+    );
     fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_follows_a_floating_ip() {
-    let Some(fixture) = ZoneFixture::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
     fixture.create_zone("p-admin", json!({"name": ZONE})).await;
     let change = json!({"changes": [{"action": "set", "name": ZONE, "type": "A", "floating_ip": "web"}]});
     fixture
@@ -185,7 +212,9 @@ async fn a_name_follows_a_floating_ip() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_follows_its_vm_until_its_addresses_are_edited() {
-    let Some(fixture) = ZoneFixture::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
     fixture.create_zone("p-admin", json!({"name": ZONE})).await;
     fixture.publish_vm("web", Some("10.77.0.5")).await;
     let change = json!({"changes": [{"action": "set", "name": ZONE, "type": "A", "vm": "web"}]});
@@ -244,7 +273,10 @@ async fn a_name_follows_its_vm_until_its_addresses_are_edited() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn knot_replicates_a_zone_with_a_per_zone_key_and_notify() {
-    let Some(fixture) = ZoneFixture::new().await.filter(|_| ServerKind::Knot.is_installed()) else {
+    let Some(fixture) = ZoneFixture::new()
+        .await
+        .filter(|_| ServerKind::Knot.is_installed())
+    else {
         return;
     };
     let key = fixture.create_key("p-admin", json!({"name": "knot"})).await;
@@ -256,7 +288,9 @@ async fn knot_replicates_a_zone_with_a_per_zone_key_and_notify() {
             json!({"name": ZONE, "options": {"transfer_keys": ["knot"]}}),
         )
         .await;
-    fixture.create_zone("p-admin", json!({"name": "closed.example"})).await;
+    fixture
+        .create_zone("p-admin", json!({"name": "closed.example"}))
+        .await;
     fixture
         .call(
             "p-admin",
@@ -318,7 +352,10 @@ async fn knot_replicates_a_zone_with_a_per_zone_key_and_notify() {
     // A server that starts later has the same serial and can send the same changes.
     let second = fixture.start_second_server().await;
     let ixfr_args = [ZONE, "IXFR=3", "-y", &key, "+short"];
-    let changes = dig_until(second.dns, &ixfr_args, |response| response.text.contains("192.0.2.4")).await;
+    let changes = dig_until(second.dns, &ixfr_args, |response| {
+        response.text.contains("192.0.2.4")
+    })
+    .await;
     assert!(
         changes.text.contains("192.0.2.3") && !changes.text.contains("192.0.2.2"),
         "{}",
@@ -391,9 +428,11 @@ async fn a_large_change_is_atomic_and_survives_a_restart_without_chainfire() {
         .env
         .serve_config(&fixture.config, Some(fixture.iam.authorizer()))
         .await;
-    dig_until(fixture.server.dns, &["www.example.org", "+norecurse"], |response| {
-        response.answer.len() == 1
-    })
+    dig_until(
+        fixture.server.dns,
+        &["www.example.org", "+norecurse"],
+        |response| response.answer.len() == 1,
+    )
     .await;
     assert_eq!(fixture.serial(ZONE), 4);
     assert!(
@@ -409,7 +448,9 @@ async fn a_zone_with_a_million_records_accepts_ten_thousand_changes_at_once() {
     if test_env::requires_full("a zone with a million records") {
         return;
     }
-    let Some(env) = TestCluster::with_members(3) else { return };
+    let Some(env) = TestCluster::with_members(3) else {
+        return;
+    };
     let fixture = ZoneFixture::with_env(env).await;
     fixture.create_zone("p-admin", json!({"name": ZONE})).await;
     let lines = (0..1_000_000_u32).map(|n| format!("h{n} A {}\n", std::net::Ipv4Addr::from(0x0a00_0000 + n)));

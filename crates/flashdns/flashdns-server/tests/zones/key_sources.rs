@@ -70,23 +70,32 @@ async fn a_key_inherits_the_limit_of_its_source_and_is_revoked_with_it() {
     let operator_key = fixture.create_key("operator", json!({"name": "writes"})).await;
     let admin_key = fixture.create_key("ada", json!({"name": "own"})).await;
     assert!(!fixture.can_update(&viewer_key, ZONE));
-    assert!(fixture.can_update(&operator_key, ZONE) && !fixture.can_update(&operator_key, "p.hearth.internal"));
+    assert!(
+        fixture.can_update(&operator_key, ZONE) && !fixture.can_update(&operator_key, "p.hearth.internal")
+    );
     fixture
         .call("nobody", "POST /v1/keys", json!({"name": "k"}), 403)
         .await;
     // The CLI of release 2da93797 creates keys with an ordinary session token, which must keep working.
-    let session_key = fixture.create_key("ordinary", json!({"name": "of-session"})).await;
+    let session_key = fixture
+        .create_key("ordinary", json!({"name": "of-session"}))
+        .await;
     assert!(fixture.can_update(&session_key, ZONE));
     fixture
         .call("viewer", "DELETE /v1/keys/own", Value::Null, 403)
         .await;
     assert_eq!(
-        fixture.powerdns_status(&viewer_key, "DELETE tsigkeys/own.", Value::Null).await,
+        fixture
+            .powerdns_status(&viewer_key, "DELETE tsigkeys/own.", Value::Null)
+            .await,
         403
     );
 
     let child = json!({"name": "child", "algorithm": "hmac-sha256"});
-    assert_eq!(fixture.powerdns_status(&viewer_key, "POST tsigkeys", child).await, 201);
+    assert_eq!(
+        fixture.powerdns_status(&viewer_key, "POST tsigkeys", child).await,
+        201
+    );
     assert!(!fixture.is_revoked("child").await);
     fixture
         .call("viewer", "DELETE /v1/keys/reads", Value::Null, 204)
@@ -95,7 +104,12 @@ async fn a_key_inherits_the_limit_of_its_source_and_is_revoked_with_it() {
 
     fixture.iam.revoke_api_key(operator.0);
     assert!(!fixture.can_update(&operator_key, ZONE));
-    assert_eq!(fixture.powerdns_status(&operator_key, "GET zones", Value::Null).await, 401);
+    assert_eq!(
+        fixture
+            .powerdns_status(&operator_key, "GET zones", Value::Null)
+            .await,
+        401
+    );
 
     // Simulate a key from an earlier release, which stored no source. The server adds the missing source.
     let source = "/flashdns/v1/keysources/own.";
@@ -133,7 +147,9 @@ async fn a_transfer_key_stops_working_without_its_owners_access_or_its_project()
     let project = fixture.iam.project("r").unwrap();
     let ada = fixture.iam.user("ada").unwrap();
     let binding = fixture.iam.bind(ada, Role::Admin, Node::Project(project));
-    fixture.tokens.push(("ada", fixture.iam.dns_keys_token(ada).unwrap()));
+    fixture
+        .tokens
+        .push(("ada", fixture.iam.dns_keys_token(ada).unwrap()));
     let request = |name| json!({"name": name, "project": "r", "transfer": true});
     let ada_key = fixture.create_key("ada", request("a")).await;
     let root_key = fixture.create_key("root", request("b")).await;

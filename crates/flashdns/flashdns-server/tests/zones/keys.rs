@@ -7,7 +7,9 @@ use super::ZoneFixture;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_limited_key_changes_only_its_names_and_types() {
-    let Some(fixture) = ZoneFixture::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
     for zone in ["example.org", "example.net"] {
         fixture.create_zone("p-admin", json!({"name": zone})).await;
     }
@@ -48,7 +50,10 @@ async fn a_limited_key_changes_only_its_names_and_types() {
         ""
     );
     assert_eq!(fixture.send_query("_acme-challenge.example.org TXT"), "\"a\"");
-    assert_eq!(fixture.send_query("_acme-challenge.kept.example.org A"), "192.0.2.1");
+    assert_eq!(
+        fixture.send_query("_acme-challenge.kept.example.org A"),
+        "192.0.2.1"
+    );
     // RFC 2136, 3.4.2.3: the apex keeps its SOA and NS.
     assert_eq!(
         fixture.update(&zone_key, "zone example.net\nupdate delete example.net"),
@@ -57,7 +62,9 @@ async fn a_limited_key_changes_only_its_names_and_types() {
     assert_eq!(fixture.send_query("example.net NS"), "ns.hearth.internal.");
 
     assert_eq!(
-        fixture.call("p-admin", "GET /v1/keys/acme", Value::Null, 200).await["types"],
+        fixture
+            .call("p-admin", "GET /v1/keys/acme", Value::Null, 200)
+            .await["types"],
         json!(["TXT"])
     );
     fixture

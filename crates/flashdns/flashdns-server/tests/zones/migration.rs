@@ -27,7 +27,7 @@ use serde_json::{Value, json};
 use super::{ZoneFixture, unbound::Unbound};
 use crate::{
     common::{dig, dig_until, installed, skip},
-    secondaries::{self, ServerKind, PeerServer, records},
+    secondaries::{self, PeerServer, ServerKind, records},
 };
 
 const ZONE: &str = "moving.example";
@@ -71,7 +71,8 @@ impl Prober {
                 let round = count.load(Relaxed).to_string();
                 for (index, resolver) in resolvers.iter().enumerate() {
                     for (label, rtype, rcode, answers) in QUERIES {
-                        let actual = resolver.send_query(&format!("{}.{ZONE}", label.replace('#', &round)), rtype);
+                        let actual =
+                            resolver.send_query(&format!("{}.{ZONE}", label.replace('#', &round)), rtype);
                         let may_be_insecure =
                             has_opt_out && (label.contains('#') || rcode == 3 || label == "plain");
                         let actual = (actual.0, actual.1, actual.2 || may_be_insecure);
@@ -139,8 +140,8 @@ fn read_key_files(dir: &Path) -> (Vec<Value>, String) {
     for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.extension().is_some_and(|extension| extension == "key") {
-            let [dnskey, private_key] =
-                ["key", "private"].map(|extension| std::fs::read_to_string(path.with_extension(extension)).ok());
+            let [dnskey, private_key] = ["key", "private"]
+                .map(|extension| std::fs::read_to_string(path.with_extension(extension)).ok());
             if dnskey.as_ref().unwrap().contains("DNSKEY 257") {
                 ds = run(
                     dir,
@@ -363,7 +364,10 @@ async fn migrates_zones_with_other_algorithms_and_nsec3() {
             &[json!({"mode": "nsec"})][..],
         ),
         (signing_commands(["ED25519 -f KSK", "ED25519"], " -3 - -A"), &[]),
-        (signing_commands(["ECDSAP384SHA384 -f KSK", "ECDSAP384SHA384"], ""), &[]),
+        (
+            signing_commands(["ECDSAP384SHA384 -f KSK", "ECDSAP384SHA384"], ""),
+            &[],
+        ),
     ] {
         migrate_zone(&commands.each_ref().map(String::as_str), denials).await;
     }

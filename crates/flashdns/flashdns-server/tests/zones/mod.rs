@@ -26,7 +26,7 @@ use flashdns_server::Config;
 use iam_client::{Node, Role, testing::TestWorld};
 use serde_json::{Value, json};
 
-use crate::common::{TestCluster, RunningServer, dig_until, nsupdate};
+use crate::common::{RunningServer, TestCluster, dig_until, nsupdate};
 
 /// A server with a seal key, the projects `p` and `q`, and the users `root`, `p-admin`, `p-operator` and `q-admin`.
 struct ZoneFixture {
@@ -42,7 +42,9 @@ struct ZoneFixture {
 fn start_upstream() -> String {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let address = socket.local_addr().unwrap().to_string();
-    socket.set_read_timeout(Some(crate::common::WAIT_TIMEOUT)).unwrap();
+    socket
+        .set_read_timeout(Some(crate::common::WAIT_TIMEOUT))
+        .unwrap();
     std::thread::spawn(move || {
         let mut message = [0; 512];
         while let Ok((length, peer)) = socket.recv_from(&mut message) {

@@ -7,7 +7,9 @@ use crate::secondary::serve_zones;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_request_needs_exactly_its_permissions() {
-    let Some(fixture) = ZoneFixture::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
     let transport = Transport::https(fixture.server.api, |path| fixture.env.pki.issue(path));
     let mut test = PermissionTest::new("flashdns", transport, Caller::in_world(&fixture.iam));
     let secondaries = [

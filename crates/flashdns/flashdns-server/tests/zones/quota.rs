@@ -24,7 +24,9 @@ async fn fill(fixture: &ZoneFixture, prefix: &str, round: usize, status: u16) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn records_and_history_are_bounded_and_deleting_frees_quota() {
-    let Some(fixture) = ZoneFixture::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
     let store = &fixture.env.store;
     let stored_bytes = async |prefix: &str| {
         store

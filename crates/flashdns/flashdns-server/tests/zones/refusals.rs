@@ -23,7 +23,11 @@ async fn call_powerdns(fixture: &ZoneFixture, key: &str, request: &str, body: &V
 }
 
 fn can_transfer(fixture: &ZoneFixture, key: &str, zone: &str) -> bool {
-    fixture.server.dig(&["-y", key, zone, "AXFR"]).text.contains("SOA")
+    fixture
+        .server
+        .dig(&["-y", key, zone, "AXFR"])
+        .text
+        .contains("SOA")
 }
 
 async fn add_secondary(fixture: &ZoneFixture, name: &str) {
@@ -118,7 +122,9 @@ async fn check_update_sources(fixture: &ZoneFixture, zone: &str, keys: &[&str]) 
 /// limits.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_powerdns_api_enforces_each_limit_of_a_key() {
-    let Some(fixture) = ZoneFixture::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
     fixture
         .create_zone("root", json!({"name": "a.example", "project": "p"}))
         .await;
@@ -145,11 +151,17 @@ async fn the_powerdns_api_enforces_each_limit_of_a_key() {
     let types_key = fixture
         .create_key("root", json!({"name": "types", "types": ["TXT"]}))
         .await;
-    let status = async |key: &str, request: &str, body: &Value| call_powerdns(&fixture, key, request, body).await.0;
-    let read =
-        async |key: &str, path: &str| call_powerdns(&fixture, key, &format!("GET {path}"), &Value::Null).await;
+    let status =
+        async |key: &str, request: &str, body: &Value| call_powerdns(&fixture, key, request, body).await.0;
+    let read = async |key: &str, path: &str| {
+        call_powerdns(&fixture, key, &format!("GET {path}"), &Value::Null).await
+    };
 
-    for (key, limit) in [(&project_key, "project"), (&zones_key, "zones"), (&names_key, "names")] {
+    for (key, limit) in [
+        (&project_key, "project"),
+        (&zones_key, "zones"),
+        (&names_key, "names"),
+    ] {
         assert_eq!(read(key, "zones/a.example.").await.0, 200, "{limit}");
         assert_eq!(read(key, "zones/b.example.").await.0, 404, "{limit}");
         assert_eq!(read(key, "zones/copy.example.").await.0, 404, "{limit}");
@@ -161,7 +173,10 @@ async fn the_powerdns_api_enforces_each_limit_of_a_key() {
     }
     assert_eq!(read(&unlimited_key, "zones/b.example.").await.0, 200);
     assert_eq!(read(&unlimited_key, "zones/copy.example.").await.0, 200);
-    for (key, visible, hidden) in [(&names_key, "192.0.2.1", "post"), (&types_key, "post", "192.0.2.1")] {
+    for (key, visible, hidden) in [
+        (&names_key, "192.0.2.1", "post"),
+        (&types_key, "post", "192.0.2.1"),
+    ] {
         let (_, zone) = read(key, "zones/a.example.").await;
         assert!(zone.contains(visible) && !zone.contains(hidden), "{zone}");
     }
@@ -189,7 +204,11 @@ async fn the_powerdns_api_enforces_each_limit_of_a_key() {
         ("DELETE tsigkeys/child.", Value::Null, 204),
     ] {
         assert_eq!(status(&project_key, request, &body).await, 403, "{request}");
-        assert_eq!(status(&unlimited_key, request, &body).await, expected, "{request}");
+        assert_eq!(
+            status(&unlimited_key, request, &body).await,
+            expected,
+            "{request}"
+        );
     }
 
     // These requests manage a zone, which is forbidden for a key that is limited to zones, names or types.
@@ -244,7 +263,12 @@ async fn an_update_stays_within_its_key_and_its_owners_permissions() {
     let Some(mut fixture) = ZoneFixture::new().await else {
         return;
     };
-    let project = fixture.iam.authorizer().project(&"p".parse().unwrap()).unwrap().id;
+    let project = fixture
+        .iam
+        .authorizer()
+        .project(&"p".parse().unwrap())
+        .unwrap()
+        .id;
     let viewer = fixture.iam.user("viewer").unwrap();
     fixture.iam.bind(
         viewer,
@@ -401,7 +425,9 @@ async fn transfers_and_notifies_need_the_exact_key_configured_for_the_zone() {
     fixture
         .tokens
         .push(("owner", fixture.iam.dns_keys_token(owner).unwrap()));
-    let unlimited_key = fixture.create_key("owner", json!({"name": "all", "transfer": true})).await;
+    let unlimited_key = fixture
+        .create_key("owner", json!({"name": "all", "transfer": true}))
+        .await;
     for (index, mut key) in [
         json!({}),
         json!({"transfer": true, "project": "p"}),

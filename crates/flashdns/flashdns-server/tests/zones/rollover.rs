@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     common::WAIT_TIMEOUT,
-    secondaries::{self, ServerKind, PrimaryConfig, PeerServer, records},
+    secondaries::{self, PeerServer, PrimaryConfig, ServerKind, records},
 };
 
 /// Time after which the resolvers' one-second caches have expired. It stands in for the days by which the
@@ -68,7 +68,9 @@ async fn start_resolvers(fixture: &ZoneFixture, ds: &str, secondaries: &[PeerSer
 }
 
 async fn start_secondaries(fixture: &ZoneFixture) -> [PeerServer; 2] {
-    let key = fixture.create_key("root", json!({"name": "xfr", "transfer": true})).await;
+    let key = fixture
+        .create_key("root", json!({"name": "xfr", "transfer": true}))
+        .await;
     let secret = key.rsplit(':').next().unwrap();
     let primary = PrimaryConfig {
         address: fixture.server.dns,
@@ -77,9 +79,17 @@ async fn start_secondaries(fixture: &ZoneFixture) -> [PeerServer; 2] {
         zones: &[ZONE],
         catalog: None,
     };
-    let servers = [ServerKind::Knot, ServerKind::Bind]
-        .map(|kind| PeerServer::start(kind, secondaries::free_address(), fixture.env.data.path(), &primary));
-    servers.iter().for_each(|secondary| secondary.wait_for_serial(ZONE, "1"));
+    let servers = [ServerKind::Knot, ServerKind::Bind].map(|kind| {
+        PeerServer::start(
+            kind,
+            secondaries::free_address(),
+            fixture.env.data.path(),
+            &primary,
+        )
+    });
+    servers
+        .iter()
+        .for_each(|secondary| secondary.wait_for_serial(ZONE, "1"));
     let notify = json!({"notify": servers.each_ref().map(|secondary| secondary.address)});
     fixture
         .call("root", &format!("PATCH /v1/zones/{ZONE}"), notify, 200)
@@ -92,17 +102,22 @@ async fn unbound_never_fails_under_updates_and_an_algorithm_rollover() {
     if !(has_tools() && ServerKind::Knot.is_installed() && ServerKind::Bind.is_installed()) {
         return;
     }
-    let Some(fixture) = ZoneFixture::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
     // Start 15 days in the past so that the rollover ends at the current time, because the resolvers' clock
     // cannot be set.
-    let old_ds = fixture.create_signed_zone(test_env::size(100, 10_000), -15 * DAY_S).await;
+    let old_ds = fixture
+        .create_signed_zone(test_env::size(100, 10_000), -15 * DAY_S)
+        .await;
     let secondaries = start_secondaries(&fixture).await;
     let updater = Updater::new(&fixture, ZONE).await;
     let server = fixture.server.dns;
     let (stop, stop_receiver) = mpsc::channel::<()>();
     let pause = Duration::from_millis(test_env::size(300, 100));
     let updates = std::thread::spawn(move || {
-        let ids = (0..).take_while(|_| stop_receiver.recv_timeout(pause) == Err(mpsc::RecvTimeoutError::Timeout));
+        let ids =
+            (0..).take_while(|_| stop_receiver.recv_timeout(pause) == Err(mpsc::RecvTimeoutError::Timeout));
         ids.inspect(|id| updater.send(server, *id, &format!("u{id}"), false))
             .map(|_| updater.receive())
             .collect::<Vec<u8>>()
@@ -119,7 +134,9 @@ async fn unbound_never_fails_under_updates_and_an_algorithm_rollover() {
     fixture
         .call_dnssec("PUT", "/algorithm", json!({"algorithm": "ed25519"}), 200)
         .await;
-    fixture.call_dnssec("POST", "/rolls", json!({"role": "zsk"}), 412).await;
+    fixture
+        .call_dnssec("POST", "/rolls", json!({"role": "zsk"}), 412)
+        .await;
     for (days, stage) in [(-15, "new_signatures"), (-14, "new_signatures"), (-6, "new_keys")] {
         advance_to_stage(days, json!(stage)).await;
         rounds += validate_until_settled(&fixture, &secondaries, &validators);
@@ -140,14 +157,18 @@ async fn unbound_never_fails_under_updates_and_an_algorithm_rollover() {
 
     let primary_records = records(fixture.server.dns, ZONE, &["+time=60"]);
     assert!(
-        primary_records.iter()
+        primary_records
+            .iter()
             .filter(|line| line.contains(" in rrsig "))
             .all(|line| line.split(' ').nth(5) == Some("15"))
     );
     for secondary in &secondaries {
         secondary.wait_for_serial(ZONE, &fixture.serial(ZONE).to_string());
         let log = secondary.log();
-        assert!(records(secondary.address, ZONE, &["+time=60"]) == primary_records, "{log}");
+        assert!(
+            records(secondary.address, ZONE, &["+time=60"]) == primary_records,
+            "{log}"
+        );
         assert!(
             !log.contains("not exact") && !log.contains("failed to apply"),
             "{log}"
@@ -190,7 +211,9 @@ fn receive(mut stream: &TcpStream) -> Option<usize> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn tcp_queries_are_answered_while_transfers_sign() {
     const HOSTS: usize = 10_000;
-    let Some(fixture) = ZoneFixture::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
     fixture.create_signed_zone(HOSTS, 0).await;
     fixture
         .call_dnssec("PUT", "/algorithm", json!({"algorithm": "rsasha256"}), 200)

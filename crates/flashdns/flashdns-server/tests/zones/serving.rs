@@ -14,7 +14,9 @@ use crate::{
 
 #[tokio::test(flavor = "multi_thread")]
 async fn addresses_rotate_and_a_large_update_fits_a_datagram() {
-    let Some(fixture) = ZoneFixture::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
     fixture.create_zone("p-admin", json!({"name": "z.test"})).await;
     let key = fixture
         .create_key("p-admin", json!({"name": "k", "secret": "A".repeat(32)}))
@@ -64,7 +66,9 @@ async fn addresses_rotate_and_a_large_update_fits_a_datagram() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn records_that_a_closer_zone_hides_are_reported() {
-    let Some(fixture) = ZoneFixture::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
     fixture
         .create_zone("root", json!({"name": "10.in-addr.arpa", "project": "p"}))
         .await;
@@ -97,7 +101,9 @@ async fn records_that_a_closer_zone_hides_are_reported() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_secondary_zone_is_read_and_transferred_only_as_allowed() {
-    let Some(fixture) = ZoneFixture::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
     let zones = ["s.test", "lab.s.test"];
     let primary = serve_zones(7, 3600, &zones.map(|zone| (zone, "www A 192.0.2.1")));
     for name in zones {

@@ -169,7 +169,9 @@ impl StrictSecondary {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_server_sends_a_small_ixfr_of_a_signed_zone() {
-    let Some(fixture) = ZoneFixture::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
     let ds = fixture.create_signed_zone(test_env::size(500, 100_000), 0).await;
     let mut secondary = StrictSecondary::new(&fixture, ZONE).await;
     assert!(secondary.records.contains("signed.example. 300 in a 192.0.2.80"));
@@ -218,7 +220,9 @@ async fn any_server_sends_a_small_ixfr_of_a_signed_zone() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn secondaries_get_the_addresses_of_an_alias_into_another_zone() {
-    let Some(fixture) = ZoneFixture::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
     fixture
         .create_zone("root", json!({"name": "shop.example", "project": "p"}))
         .await;
@@ -241,7 +245,12 @@ async fn secondaries_get_the_addresses_of_an_alias_into_another_zone() {
         // that.
         if zone == "hearth.internal." {
             wait::until_async("the transfer inputs are stored", WAIT_TIMEOUT, async || {
-                fixture.env.store.get("/flashdns/v1/transfer-inputs").await.unwrap()
+                fixture
+                    .env
+                    .store
+                    .get("/flashdns/v1/transfer-inputs")
+                    .await
+                    .unwrap()
             })
             .await;
         }
@@ -292,7 +301,9 @@ async fn secondaries_get_the_addresses_of_an_alias_into_another_zone() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_ixfr_starts_at_a_version_of_an_earlier_release() {
-    let Some(fixture) = ZoneFixture::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
     fixture.create_signed_zone(1, 0).await;
     // Simulate a write by an earlier release, which increments the serial and leaves the metadata unchanged.
     let stored = fixture
@@ -309,7 +320,12 @@ async fn no_ixfr_starts_at_a_version_of_an_earlier_release() {
     fixture.env.store.put(stored.key, head.to_string()).await.unwrap();
     for (from_serial, soa_count) in [(serial, 2), (serial + 1, 4)] {
         fixture
-            .set_records("p-admin", ZONE, &[&format!("n{from_serial}.{ZONE} A 192.0.2.1")], 200)
+            .set_records(
+                "p-admin",
+                ZONE,
+                &[&format!("n{from_serial}.{ZONE} A 192.0.2.1")],
+                200,
+            )
             .await;
         let text = fixture
             .server
@@ -322,7 +338,9 @@ async fn no_ixfr_starts_at_a_version_of_an_earlier_release() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_algorithm_rollover_can_be_cancelled_until_its_keys_are_published() {
-    let Some(fixture) = ZoneFixture::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
     fixture.create_signed_zone(1, 0).await;
     let set_algorithm = async |algorithm: &str, status| {
         fixture
@@ -330,7 +348,10 @@ async fn an_algorithm_rollover_can_be_cancelled_until_its_keys_are_published() {
             .await
     };
     let before = set_algorithm("ecdsap256sha256", 200).await;
-    assert_eq!(set_algorithm("ed25519", 200).await, set_algorithm("ed25519", 200).await);
+    assert_eq!(
+        set_algorithm("ed25519", 200).await,
+        set_algorithm("ed25519", 200).await
+    );
     set_algorithm("rsasha256", 412).await;
     assert_eq!(set_algorithm("ecdsap256sha256", 200).await, before);
     set_algorithm("ed25519", 200).await;
@@ -387,7 +408,10 @@ async fn the_chain_is_served_only_on_request_and_validates() {
             .await;
         assert_eq!(status["denial"]["chain"], true);
         // Only a response that is built from the chain includes a proof of the wildcard expansion.
-        dig_until(fixture.server.dns, &wildcard, |response| !response.authority.is_empty()).await;
+        dig_until(fixture.server.dns, &wildcard, |response| {
+            !response.authority.is_empty()
+        })
+        .await;
         validate(&Unbound::start(fixture.env.data.path(), ZONE, &ds, &[fixture.server.dns], 1).await);
     }
     let reveals_names = || {
@@ -398,7 +422,9 @@ async fn the_chain_is_served_only_on_request_and_validates() {
             .contains("h8.signed")
     };
     assert!(reveals_names());
-    fixture.call_dnssec("PUT", "/denial", json!({"mode": "nsec"}), 200).await;
+    fixture
+        .call_dnssec("PUT", "/denial", json!({"mode": "nsec"}), 200)
+        .await;
     assert!(!reveals_names());
     fixture
         .call(
@@ -424,7 +450,9 @@ async fn bind_signs_with_exported_keys() {
             .await;
         fixture.server.clock.set_offset(-DAY_S);
         fixture
-            .wait_for_dnssec_status(|status| (status["algorithm_rollover"]["stage"] == "new_keys").then_some(()))
+            .wait_for_dnssec_status(|status| {
+                (status["algorithm_rollover"]["stage"] == "new_keys").then_some(())
+            })
             .await;
         for key in fixture.call_dnssec("POST", "/export", Value::Null, 200).await["keys"]
             .as_array()

@@ -24,10 +24,14 @@ pub(super) fn resolve_as_each_client(fixture: &ZoneFixture, name: &str) -> [u8; 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
-    let Some(fixture) = ZoneFixture::new().await else { return };
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
     let private = json!({"name": "corp.example", "options": {"visibility": "private"}});
     let www = || resolve_as_each_client(&fixture, "www.corp.example");
-    fixture.create_zone("p-admin", json!({"name": "corp.example"})).await;
+    fixture
+        .create_zone("p-admin", json!({"name": "corp.example"}))
+        .await;
     fixture
         .set_records("p-admin", "corp.example", &["www.corp.example A 192.0.2.1"], 200)
         .await;
@@ -37,9 +41,17 @@ async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
         "alias.hearth.internal ALIAS www.corp.example.",
         "cname.hearth.internal CNAME www.corp.example.",
     ];
-    fixture.set_records("root", "hearth.internal", &alias_records, 200).await;
-    assert_eq!(resolve_as_each_client(&fixture, "alias.hearth.internal"), [1, 0, 0, 0]);
-    assert_eq!(resolve_as_each_client(&fixture, "cname.hearth.internal"), [1, 0, 0, 0]);
+    fixture
+        .set_records("root", "hearth.internal", &alias_records, 200)
+        .await;
+    assert_eq!(
+        resolve_as_each_client(&fixture, "alias.hearth.internal"),
+        [1, 0, 0, 0]
+    );
+    assert_eq!(
+        resolve_as_each_client(&fixture, "cname.hearth.internal"),
+        [1, 0, 0, 0]
+    );
 
     for (change, expected) in [
         (json!({"approved": true}), [1, 0, 1, 1]),
@@ -145,8 +157,12 @@ async fn check_options_of_new_and_existing_zones(fixture: &ZoneFixture) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_zone_cannot_shadow_names_of_other_tenants() {
-    let Some(fixture) = ZoneFixture::new().await else { return };
-    fixture.create_zone("p-admin", json!({"name": "a.example.org"})).await;
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
+    fixture
+        .create_zone("p-admin", json!({"name": "a.example.org"}))
+        .await;
     fixture
         .set_records(
             "p-admin",
@@ -189,8 +205,14 @@ async fn a_zone_cannot_shadow_names_of_other_tenants() {
         "free.a.example.org NS ns.hearth.internal.",
         &format!("free.a.example.org DS {ds}"),
     ];
-    fixture.set_records("p-admin", "a.example.org", &delegation, 200).await;
-    assert!(fixture.send_query("free.a.example.org DS").starts_with("1 13 2 ABAB"));
+    fixture
+        .set_records("p-admin", "a.example.org", &delegation, 200)
+        .await;
+    assert!(
+        fixture
+            .send_query("free.a.example.org DS")
+            .starts_with("1 13 2 ABAB")
+    );
     assert_eq!(fixture.serial("free.a.example.org"), 1);
     assert!(
         fixture

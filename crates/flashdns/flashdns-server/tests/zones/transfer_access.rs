@@ -27,7 +27,9 @@ async fn each_address_and_key_transfers_exactly_its_zones() {
     })
     .await;
     // The keys' owner may read every zone, so a refusal can only come from a key's own limits.
-    let plain_key = fixture.create_key("root", json!({"name": "plain", "project": "p"})).await;
+    let plain_key = fixture
+        .create_key("root", json!({"name": "plain", "project": "p"}))
+        .await;
     let listed_key = fixture.create_key("root", json!({"name": "listed"})).await;
     for (name, project, options) in [
         ("public.example", "p", json!({})),
@@ -47,7 +49,9 @@ async fn each_address_and_key_transfers_exactly_its_zones() {
             )
             .await;
     }
-    let unlimited_key = fixture.create_key("root", json!({"name": "all", "transfer": true})).await;
+    let unlimited_key = fixture
+        .create_key("root", json!({"name": "all", "transfer": true}))
+        .await;
     let project_key = fixture
         .create_key("root", json!({"name": "p", "transfer": true, "project": "p"}))
         .await;

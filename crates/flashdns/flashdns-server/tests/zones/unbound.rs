@@ -61,7 +61,10 @@ impl Unbound {
             .spawn()
             .unwrap();
         let unbound = Self { address, child, log };
-        dig_until(address, &["outside.example"], |response| response.status == "REFUSED").await;
+        dig_until(address, &["outside.example"], |response| {
+            response.status == "REFUSED"
+        })
+        .await;
         unbound
     }
 

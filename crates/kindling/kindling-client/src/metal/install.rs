@@ -59,7 +59,8 @@ impl Devices {
         let has_id = |ids: &&DiskIds| ids.wwid.as_deref() == Some(id) || ids.path.as_deref() == Some(id);
         let mut matching = self.disks.iter().filter(has_id);
         let unique_match = matching.next().filter(|_| matching.next().is_none());
-        unique_match.and_then(|ids| facts.disks.iter().find(|disk| disk.name == ids.name))
+        unique_match
+            .and_then(|ids| facts.disks.iter().find(|disk| disk.name == ids.name))
             .map_or(id, |disk| disk.serial.as_str())
     }
 

@@ -206,7 +206,10 @@ impl Layout {
             (self.dns.len(), MAX_DNS_SERVERS, "DNS servers"),
             (self.ntp.len(), MAX_NTP_SERVERS, "NTP servers"),
         ] {
-            require(count <= limit, format!("a machine has at most {limit} {description}"))?;
+            require(
+                count <= limit,
+                format!("a machine has at most {limit} {description}"),
+            )?;
         }
         require(
             self.data_raid.is_none() || self.data_disks.len() > 1,

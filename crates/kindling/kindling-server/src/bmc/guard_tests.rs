@@ -43,7 +43,10 @@ async fn a_stored_password_is_bound_to_its_machine_address_and_trust() {
         (json!({"address": other_address}), "requires the password"),
         (json!({"fingerprint": "cd".repeat(32)}), "requires the password"),
         (json!({"username": "other"}), "restore drill"),
-        (json!({"address": other_address, "password": "new"}), "restore drill"),
+        (
+            json!({"address": other_address, "password": "new"}),
+            "restore drill",
+        ),
     ] {
         let message = update_error(update).await;
         assert!(message.contains(reason), "{message}");

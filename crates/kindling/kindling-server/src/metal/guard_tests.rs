@@ -4,7 +4,7 @@
 use kindling_client::metal::{Disk, Facts, LogEntry, Mac, Outcome, Step};
 use serde_json::json;
 
-use super::record::{MetalRecord, TransitionError, Stage};
+use super::record::{MetalRecord, Stage, TransitionError};
 use crate::roles::Roles;
 use crate::store::Store;
 
@@ -14,7 +14,8 @@ async fn stale_writes_fail_and_a_wipe_from_another_cluster_id_is_withdrawn() {
     let store = Store::new(&chainfire.client("service/kindling"));
     let machine: Mac = "525400000007".parse().unwrap();
     let erasing = json!({"erasing": {"node": "node07", "disk": "A", "wipe": true, "begun": true}});
-    let mut record = MetalRecord::new(Facts::default(), 1).with_stage(serde_json::from_value(erasing).unwrap());
+    let mut record =
+        MetalRecord::new(Facts::default(), 1).with_stage(serde_json::from_value(erasing).unwrap());
     let own_cluster = store.cluster_id().await.unwrap();
 
     let mut revision = 0;
@@ -92,7 +93,9 @@ fn a_stage_ends_only_when_its_final_step_succeeds() {
             outcome,
             log: String::new(),
         };
-        partly_written_record(stage).report("key", entry).map(|record| record.stage)
+        partly_written_record(stage)
+            .report("key", entry)
+            .map(|record| record.stage)
     };
     for outcome in [Outcome::Begun, Outcome::Failed] {
         assert_eq!(

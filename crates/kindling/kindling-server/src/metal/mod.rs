@@ -36,7 +36,7 @@ use crate::config::Netboot;
 use crate::join::already_joined;
 use crate::record::{Stage as NodeStage, digest};
 use crate::roles::Roles;
-use record::{NextAction, MetalRecord, TransitionError, Stage};
+use record::{MetalRecord, NextAction, Stage, TransitionError};
 
 /// Maximum number of registered machines.
 const MAX_MACHINES: usize = 2000;
@@ -81,12 +81,18 @@ impl RegistrationLimiter {
 fn sanitize_text(text: &str, max_chars: usize) -> String {
     let printable = text.chars().filter(|c| !c.is_control() || *c == '\n');
     let printable: Vec<char> = printable.collect();
-    printable.iter().skip(printable.len().saturating_sub(max_chars)).collect()
+    printable
+        .iter()
+        .skip(printable.len().saturating_sub(max_chars))
+        .collect()
 }
 
 /// Like [`sanitize_text`], for a single-line inventory field.
 fn sanitize_field(text: &str) -> String {
-    sanitize_text(text, MAX_FIELD_CHARS).replace('\n', " ").trim().to_owned()
+    sanitize_text(text, MAX_FIELD_CHARS)
+        .replace('\n', " ")
+        .trim()
+        .to_owned()
 }
 
 /// Returns the inventory with its text sanitized, or an error if it exceeds the size limits.
@@ -193,10 +199,11 @@ impl App {
             let revision = stored.as_ref().map_or(0, |stored| stored.revision);
             let previous = stored.map(|stored| stored.value);
             let new_record = || MetalRecord::new(facts.clone(), now_s());
-            let (mut next, next_action) = previous
-                .clone()
-                .unwrap_or_else(new_record)
-                .register(&secret_digest, facts.clone(), now_s());
+            let (mut next, next_action) =
+                previous
+                    .clone()
+                    .unwrap_or_else(new_record)
+                    .register(&secret_digest, facts.clone(), now_s());
             next.devices = devices.cloned();
             let changed = previous.as_ref() != Some(&next);
             if changed && !self.registration_limiter.try_acquire(now_s()) {
@@ -231,7 +238,10 @@ impl App {
         loop {
             retry.attempt().await?;
             let stored = self.metal_record(machine).await?.ok_or_else(not_approved)?;
-            let next = stored.value.report(&secret_digest, entry.clone()).ok_or_else(not_approved)?;
+            let next = stored
+                .value
+                .report(&secret_digest, entry.clone())
+                .ok_or_else(not_approved)?;
             if self
                 .store
                 .put_metal(machine, stored.revision, &next, true)
@@ -245,8 +255,14 @@ impl App {
 
     /// Issues the join token for a machine that is being installed. This revokes any earlier, unused token.
     pub(crate) async fn claim_token(&self, claim: &Claim) -> Result<MadeToken, ApiError> {
-        let stored = self.metal_record(&claim.machine).await?.ok_or_else(not_approved)?;
-        let plan = stored.value.claimable_plan(&digest(&claim.secret)).ok_or_else(not_approved)?;
+        let stored = self
+            .metal_record(&claim.machine)
+            .await?
+            .ok_or_else(not_approved)?;
+        let plan = stored
+            .value
+            .claimable_plan(&digest(&claim.secret))
+            .ok_or_else(not_approved)?;
         self.invite(
             Some(&plan.node),
             &plan.roles,

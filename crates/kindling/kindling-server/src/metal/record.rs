@@ -33,28 +33,28 @@ const LAST_SEEN_INTERVAL_S: u64 = 60;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MetalRecord {
     #[serde(rename = "v")]
-version: u32,
+    version: u32,
     /// Hex SHA-256 of the secret that the installer generated at its last network boot. `None` if no
     /// installer is waiting; the next caller with this MAC address is then accepted as the machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "key")]
-secret_digest: Option<String>,
+    secret_digest: Option<String>,
     facts: Facts,
     /// `None` if the machine's installer cannot apply a layout.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) devices: Option<Devices>,
     pub(crate) stage: Stage,
     #[serde(rename = "seen_s")]
-last_seen_s: u64,
+    last_seen_s: u64,
     /// The latest report. Its sequence number is also the total number of reports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "last")]
-last_report: Option<LogEntry>,
+    last_report: Option<LogEntry>,
     /// Chainfire's cluster ID at the last approval or wipe. A restore changes that ID. Older builds do not
     /// record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "ordered_in")]
-pub(crate) decision_cluster_id: Option<u64>,
+    pub(crate) decision_cluster_id: Option<u64>,
 }
 
 /// The provisioning stage. See the diagram in the module documentation.
@@ -193,10 +193,11 @@ impl MetalRecord {
         if self.decision_cluster_id.is_some_and(|id| id != cluster_id) {
             // A machine in `Erasing` becomes `Discovered` and does not get its node name back, because
             // another machine may have that name by now.
-            *self = self.with_stage(self
-                .joinable_plan()
-                .cloned()
-                .map_or(Stage::Discovered, Stage::Installed));
+            *self = self.with_stage(
+                self.joinable_plan()
+                    .cloned()
+                    .map_or(Stage::Discovered, Stage::Installed),
+            );
         }
     }
 
@@ -206,7 +207,9 @@ impl MetalRecord {
         let stage = match &self.stage {
             // An approval applies only to the machine that was waiting. A different secret may mean a
             // different machine.
-            Stage::Approved(plan) | Stage::Installing(plan) if !self.accepts_secret(secret_digest) => Stage::Doubted(plan.clone()),
+            Stage::Approved(plan) | Stage::Installing(plan) if !self.accepts_secret(secret_digest) => {
+                Stage::Doubted(plan.clone())
+            }
             stage => stage.clone(),
         };
         let action = match &stage {
@@ -233,7 +236,9 @@ impl MetalRecord {
 
     /// Whether `secret_digest` matches the stored digest. Any secret is accepted if none is stored.
     fn accepts_secret(&self, secret_digest: &str) -> bool {
-        self.secret_digest.as_deref().is_none_or(|known| known == secret_digest)
+        self.secret_digest
+            .as_deref()
+            .is_none_or(|known| known == secret_digest)
     }
 
     /// Whether the machine's next network boot starts the installer instead of the system on its disk.
@@ -305,7 +310,11 @@ impl MetalRecord {
             (None, []) => return Err(TransitionError::NoDisk),
             (None, _) => return Err(TransitionError::SeveralDisks(describe_disks(&usable))),
         };
-        let candidate = self.facts.disks.iter().find(|disk| disk.serial == selected_serial);
+        let candidate = self
+            .facts
+            .disks
+            .iter()
+            .find(|disk| disk.serial == selected_serial);
         candidate
             .filter(|disk| usable.contains(disk))
             .ok_or_else(|| TransitionError::UnknownDisk {
@@ -351,7 +360,11 @@ impl MetalRecord {
             (Stage::Erasing(plan), Step::Erase, _) => Stage::Erasing(plan.clone()),
             _ => return None,
         };
-        entry.number = self.last_report.as_ref().map_or(0, |last| last.number).saturating_add(1);
+        entry.number = self
+            .last_report
+            .as_ref()
+            .map_or(0, |last| last.number)
+            .saturating_add(1);
         Some(Self {
             last_report: Some(entry),
             ..self.with_stage(stage)
@@ -514,7 +527,10 @@ mod tests {
         let partitioning = checked
             .report("k", entry(Step::Partition, Outcome::Begun))
             .unwrap();
-        assert_eq!(partitioning.claimable_plan("k").map(|plan| &plan.node), Some(&plan.node));
+        assert_eq!(
+            partitioning.claimable_plan("k").map(|plan| &plan.node),
+            Some(&plan.node)
+        );
         assert_eq!(partitioning.claimable_plan("other"), None);
         // After a power cut the disk holds a partial installation, which may be overwritten.
         let partly_written = [disk("A", 100, true)];
@@ -522,11 +538,16 @@ mod tests {
         assert!(matches!(action, NextAction::Install(plan) if plan.may_wipe()));
         assert!(partitioning.starts_installer());
 
-        let installed = partitioning.report("k", entry(Step::Finish, Outcome::Done)).unwrap();
+        let installed = partitioning
+            .report("k", entry(Step::Finish, Outcome::Done))
+            .unwrap();
         assert!(!installed.starts_installer() && installed.claimable_plan("k").is_none());
         assert_eq!(installed.last_report().unwrap().number, 3);
         assert_eq!(installed.report("k", entry(Step::Finish, Outcome::Done)), None);
-        assert_eq!(installed.register("k", facts(&partly_written), 4).1, NextAction::Leave);
+        assert_eq!(
+            installed.register("k", facts(&partly_written), 4).1,
+            NextAction::Leave
+        );
         assert_eq!(
             installed.approve(&mac(), &approval(None, true), &Roles::default()),
             Err(TransitionError::Installed)
@@ -646,7 +667,10 @@ mod tests {
         request.layout.mirror = Some("B".into());
         request.layout.data_disks = vec!["C".into()];
         let roles = Roles::default();
-        assert_eq!(discovered.approve(&mac(), &request, &roles), Err(TransitionError::NoLayouts));
+        assert_eq!(
+            discovered.approve(&mac(), &request, &roles),
+            Err(TransitionError::NoLayouts)
+        );
         discovered.devices = Some(Devices {
             disks: vec![DiskIds {
                 name: "sda".into(),
@@ -665,9 +689,20 @@ mod tests {
             .report("k", entry(Step::Partition, Outcome::Begun))
             .unwrap();
         let (erasing, action) = partitioning.wipe().unwrap().register("k", facts(&disks), 2);
-        assert_eq!(action, NextAction::Erase(["A", "B", "C"].map(String::from).into()));
+        assert_eq!(
+            action,
+            NextAction::Erase(["A", "B", "C"].map(String::from).into())
+        );
         let erased = erasing.report("k", entry(Step::Erase, Outcome::Done)).unwrap();
-        assert_eq!([discovered.version, approved.version, erasing.version, erased.version], [3; 4]);
+        assert_eq!(
+            [
+                discovered.version,
+                approved.version,
+                erasing.version,
+                erased.version
+            ],
+            [3; 4]
+        );
     }
 
     /// Approves a machine with these disks and returns the serial number of the selected one.
@@ -697,7 +732,10 @@ mod tests {
             selected_disk(&[a.clone(), b], None),
             Err(TransitionError::SeveralDisks(_))
         ));
-        assert_eq!(selected_disk(&[small.clone(), no_serial], None), Err(TransitionError::NoDisk));
+        assert_eq!(
+            selected_disk(&[small.clone(), no_serial], None),
+            Err(TransitionError::NoDisk)
+        );
         for unusable in ["S", "X", ""] {
             assert!(matches!(
                 selected_disk(&[a.clone(), small.clone()], Some(unusable)),

@@ -37,7 +37,10 @@ pub(crate) struct InstallerParams<'a> {
 impl InstallerParams<'_> {
     /// Returns the script that boots the installer image.
     pub(crate) fn script(&self) -> String {
-        let mut text = format!("#!ipxe\nkernel {}/artifacts/{KERNEL} initrd={INITRD}", self.base_url);
+        let mut text = format!(
+            "#!ipxe\nkernel {}/artifacts/{KERNEL} initrd={INITRD}",
+            self.base_url
+        );
         let _ = write!(
             text,
             " hearth.kindling={} hearth.authority={} hearth.machine={} hearth.time={} {}",

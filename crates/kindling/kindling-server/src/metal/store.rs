@@ -44,7 +44,10 @@ impl Store {
 
     pub(crate) async fn metal(&self, machine: &Mac) -> Result<Option<Stored<MetalRecord>>, ApiError> {
         let mut record = self.metal_table().get(&machine.to_string()).await?;
-        if let Some(stored) = record.as_mut().filter(|stored| stored.value.decision_cluster_id.is_some()) {
+        if let Some(stored) = record
+            .as_mut()
+            .filter(|stored| stored.value.decision_cluster_id.is_some())
+        {
             stored.value.withdraw_stale_decision(self.cluster_id().await?);
         }
         Ok(record)
@@ -60,7 +63,12 @@ impl Store {
                 stored,
             ))
         };
-        self.metal_table().list().await?.into_iter().map(to_entry).collect()
+        self.metal_table()
+            .list()
+            .await?
+            .into_iter()
+            .map(to_entry)
+            .collect()
     }
 
     /// Writes a record if it is still at `revision` (0 if it must not exist), and returns false otherwise. If

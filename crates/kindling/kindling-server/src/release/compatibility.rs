@@ -17,7 +17,9 @@ const RESTORE_HINT: &str = "restore a cluster backup that this release has made"
 pub(super) async fn check(app: &App, release: &Release) -> Result<Compatibility, ApiError> {
     let program = match release.file_name() {
         Some(name) => app.releases_dir.join(name),
-        None => installed_program(&app.releases_dir).await.map_err(no_supervisor)?,
+        None => installed_program(&app.releases_dir)
+            .await
+            .map_err(no_supervisor)?,
     };
     let build_level = feature_level_of(&program).await.map_err(|error| {
         ApiError::new(

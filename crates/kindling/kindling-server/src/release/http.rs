@@ -133,7 +133,9 @@ async fn show_node_releases(
 ) -> Result<Json<Releases>, ApiError> {
     ctx.check("vmc.node.list", &ResourceRef::Root)?;
     let releases = client_for(&app, &path.node, &headers).await?.releases().await;
-    releases.map(Json).map_err(|error| forwarding_error(&path.node, error))
+    releases
+        .map(Json)
+        .map_err(|error| forwarding_error(&path.node, error))
 }
 
 /// Upgrade machine
@@ -179,7 +181,8 @@ async fn put_node_release(
         .await?
         .stream_release(&release, program)
         .await;
-    result.map(|()| StatusCode::NO_CONTENT)
+    result
+        .map(|()| StatusCode::NO_CONTENT)
         .map_err(|error| forwarding_error(&node, error))
 }
 

@@ -78,7 +78,10 @@ async fn receive(body: axum::body::Body, temp_path: &Path, expected: &Release) -
     let temp_path = temp_path.to_owned();
     let path = temp_path.with_file_name(release.to_string());
     let committed = tokio::task::spawn_blocking(move || durable::commit(&file, &temp_path, &path)).await;
-    committed.map_err(io::Error::other).flatten().map_err(storage_error)
+    committed
+        .map_err(io::Error::other)
+        .flatten()
+        .map_err(storage_error)
 }
 
 fn no_supervisor(error: io::Error) -> ApiError {

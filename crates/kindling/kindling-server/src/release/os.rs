@@ -42,7 +42,9 @@ async fn run_hearth_os(args: Vec<OsString>) -> Result<String, ApiError> {
         .unwrap_or_else(|error| Err(error.into()));
     let output = output.map_err(|error| ApiError::internal("running hearth-os", error))?;
     if !output.status.success() {
-        return Err(failed_precondition(String::from_utf8_lossy(&output.stderr).trim()));
+        return Err(failed_precondition(
+            String::from_utf8_lossy(&output.stderr).trim(),
+        ));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
@@ -82,8 +84,10 @@ pub(crate) async fn status() -> Result<OsStatus, ApiError> {
 /// Starts one step of an OS update. `uploads` is the directory of uploaded releases.
 pub(crate) async fn update(uploads: &Path, step: &OsUpdate) -> Result<(), ApiError> {
     if !is_bare_metal() {
-        return Err(failed_precondition("this node does not run Hearth's bare-metal system")
-            .hint("update it with its package manager"));
+        return Err(
+            failed_precondition("this node does not run Hearth's bare-metal system")
+                .hint("update it with its package manager"),
+        );
     }
     let args = match step {
         OsUpdate::Stage(image) => verify_image(image, uploads, &Path::new("/etc/hearth").join(KEY_FILE))?,
@@ -160,7 +164,8 @@ mod tests {
     #[test]
     fn only_images_signed_with_the_trusted_key_are_accepted() {
         let dir = tempfile::tempdir().unwrap();
-        let is_accepted = |image: &SignedImage| verify_image(image, dir.path(), &dir.path().join(KEY_FILE)).is_ok();
+        let is_accepted =
+            |image: &SignedImage| verify_image(image, dir.path(), &dir.path().join(KEY_FILE)).is_ok();
         assert!(!is_accepted(&signed_image(2)), "nothing was uploaded");
         fs::write(dir.path().join("ab".repeat(8)), "").unwrap();
         assert!(is_accepted(&signed_image(1)));

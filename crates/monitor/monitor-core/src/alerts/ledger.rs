@@ -39,12 +39,12 @@ struct Entry {
     alert: Alert,
     /// Number of findings in the alert.
     #[serde(rename = "count")]
-finding_count: usize,
+    finding_count: usize,
     #[serde(rename = "seen_ms")]
-last_seen_ms: u64,
+    last_seen_ms: u64,
     /// When the checks began to disagree with the alert's status.
     #[serde(rename = "contradicted_ms")]
-contradicted_since_ms: Option<u64>,
+    contradicted_since_ms: Option<u64>,
     receipts: BTreeMap<String, Receipt>,
 }
 
@@ -56,7 +56,7 @@ struct Receipt {
     status: Option<Status>,
     started_ms: u64,
     #[serde(rename = "count")]
-finding_count: usize,
+    finding_count: usize,
     subjects: BTreeSet<String>,
     fired_ms: Option<u64>,
 }
@@ -135,8 +135,10 @@ impl Entry {
         }
         let age_ms = receipt.fired_ms.map_or(u64::MAX, |fired| now_ms.abs_diff(fired));
         let is_reminder = alert.severity == Severity::Critical && age_ms >= DAY_MS;
-        let has_grown = self.finding_count > receipt.finding_count || !alert.subjects().is_subset(&receipt.subjects);
-        (has_changed || is_reminder || has_grown) && (alert.project.is_empty() || age_ms >= TENANT_INTERVAL_MS)
+        let has_grown =
+            self.finding_count > receipt.finding_count || !alert.subjects().is_subset(&receipt.subjects);
+        (has_changed || is_reminder || has_grown)
+            && (alert.project.is_empty() || age_ms >= TENANT_INTERVAL_MS)
     }
 }
 
@@ -198,7 +200,11 @@ impl Ledger {
         if !entry.alert.is_event() && (is_firing || entry.contradicted_since_ms.is_some()) {
             let may_persist = is_firing && observe::is_hidden(&entry.alert, facts);
             entry.confirm(
-                if may_persist { Status::Firing } else { Status::Resolved },
+                if may_persist {
+                    Status::Firing
+                } else {
+                    Status::Resolved
+                },
                 facts.now_ms,
             );
             entry.revision = self.next_revision(facts.now_ms);
@@ -314,7 +320,10 @@ impl Ledger {
 
 fn keep_newer<T>(local: &mut BTreeMap<String, T>, remote: BTreeMap<String, T>, revision: fn(&T) -> u64) {
     for (key, value) in remote {
-        if local.get(&key).is_none_or(|existing| revision(existing) < revision(&value)) {
+        if local
+            .get(&key)
+            .is_none_or(|existing| revision(existing) < revision(&value))
+        {
             local.insert(key, value);
         }
     }

@@ -38,7 +38,10 @@ pub(super) fn alerts(facts: &ClusterFacts, findings: &[Finding]) -> BTreeMap<Str
             alert.cause.push_str("\n`hearth status` lists more");
         }
     }
-    for compute in facts.reported().filter_map(|(_, node_facts)| node_facts.compute.as_ref()) {
+    for compute in facts
+        .reported()
+        .filter_map(|(_, node_facts)| node_facts.compute.as_ref())
+    {
         let events = compute
             .failed_jobs
             .iter()
@@ -122,12 +125,21 @@ fn ha_restart_alert(restart: &HaRestart) -> Alert {
 pub(super) fn is_hidden(alert: &Alert, facts: &ClusterFacts) -> bool {
     let check = alert.check.as_str();
     let machine = facts.machines.iter().find(|machine| machine.name == alert.node);
-    let any_node = |predicate: fn(&NodeFacts) -> bool| facts.reported().any(|(_, node_facts)| predicate(node_facts));
+    let any_node =
+        |predicate: fn(&NodeFacts) -> bool| facts.reported().any(|(_, node_facts)| predicate(node_facts));
     // The source is the alert's own node, or any node if the alert names no known machine.
     let source_node = |predicate: fn(&NodeFacts) -> bool| {
-        machine.map_or_else(|| any_node(predicate), |machine| machine.facts().is_some_and(predicate))
+        machine.map_or_else(
+            || any_node(predicate),
+            |machine| machine.facts().is_some_and(predicate),
+        )
     };
-    let has_quorum = any_node(|node_facts| node_facts.chainfire.as_ref().is_some_and(|chainfire| chainfire.quorum));
+    let has_quorum = any_node(|node_facts| {
+        node_facts
+            .chainfire
+            .as_ref()
+            .is_some_and(|chainfire| chainfire.quorum)
+    });
     let is_visible = if [NODE_DOWN.name, NODE_UNMONITORED.name, PROCESS_DOWN.name].contains(&check) {
         source_node(|_| true)
     } else if [NO_QUORUM.name, PROCESS_NOT_READY.name, CHECK_FAILED.name].contains(&check) {

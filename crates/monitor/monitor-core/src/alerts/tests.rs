@@ -81,7 +81,12 @@ fn a_persistent_finding_is_sent_daily_and_then_resolved() {
     let mut monitor = Monitor::default();
     let one_failure = backup_failures("", 1);
     assert_eq!(
-        [monitor.run(1, &one_failure), monitor.run(1, &[]), monitor.run(1, &one_failure)].concat(),
+        [
+            monitor.run(1, &one_failure),
+            monitor.run(1, &[]),
+            monitor.run(1, &one_failure)
+        ]
+        .concat(),
         NOTHING
     );
     assert_eq!(monitor.run(8000, &one_failure), FIRING);
@@ -129,7 +134,13 @@ fn tenant_alerts_are_rate_limited_and_do_not_delay_cluster_alerts() {
             project: "shop".into(),
             ..FailedJob::default()
         }];
-        sent.extend([monitor.run(2, &backup_failures("shop", count)), monitor.run(2, &[])].concat());
+        sent.extend(
+            [
+                monitor.run(2, &backup_failures("shop", count)),
+                monitor.run(2, &[]),
+            ]
+            .concat(),
+        );
     }
     assert_eq!(sent.len(), 3, "{sent:?}");
     assert_eq!(

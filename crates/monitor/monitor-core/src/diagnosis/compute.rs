@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{format_duration, is_known_down, format_list};
+use super::{format_duration, format_list, is_known_down};
 use crate::Finding;
 use crate::checks::{
     AGENT_DISCONNECTED, BACKUP_FAILED, BACKUP_OVERDUE, CHECK_FAILED, FENCING_LEASE, IMAGE_MISSING,
@@ -40,7 +40,9 @@ pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
         .reported()
         .filter_map(|(_, node_facts)| node_facts.compute.as_ref())
         .collect();
-    let databases = facts.reported().find_map(|(_, node_facts)| node_facts.flaredb.as_ref());
+    let databases = facts
+        .reported()
+        .find_map(|(_, node_facts)| node_facts.flaredb.as_ref());
     let orphans =
         servers.first().map_or(0, |first| first.orphans) + databases.map_or(0, |flaredb| flaredb.orphans);
     if orphans > 0 {
@@ -133,7 +135,10 @@ fn check_image_replication(servers: &[&ComputeFacts], findings: &mut Vec<Finding
 /// Reports volumes whose file no agent has. A local volume is reported only if its node's agent responded. A
 /// shared volume is reported only if some agent has the shared directory mounted, or all agents responded.
 fn check_volume_files(facts: &ClusterFacts, compute: &ComputeFacts, findings: &mut Vec<Finding>) {
-    let agents: Vec<&AgentFacts> = facts.reported().flat_map(|(_, node_facts)| &node_facts.agents).collect();
+    let agents: Vec<&AgentFacts> = facts
+        .reported()
+        .flat_map(|(_, node_facts)| &node_facts.agents)
+        .collect();
     let existing: BTreeSet<&String> = agents.iter().flat_map(|agent| &agent.volumes).collect();
     let all_agents_responded = facts.machines.iter().all(|machine| {
         let runs_agents = machine.roles.iter().any(|role| role == "compute");
@@ -205,7 +210,9 @@ fn check_backup_schedule(schedule: &BackupFacts, now_ms: u64, findings: &mut Vec
                         "{subject} was due {} ago and has not finished",
                         format_duration(now_ms.saturating_sub(due) / 1000)
                     ),
-                    format!("check that its target is reachable and has room; `{show_command}` shows its progress"),
+                    format!(
+                        "check that its target is reachable and has room; `{show_command}` shows its progress"
+                    ),
                 )
                 .in_project(project),
         );
@@ -216,7 +223,9 @@ fn check_backup_schedule(schedule: &BackupFacts, now_ms: u64, findings: &mut Vec
                 .finding(
                     "",
                     format!("{subject} failed: {error}"),
-                    format!("remove the cause; the next run clears this finding. `{show_command}` has the details"),
+                    format!(
+                        "remove the cause; the next run clears this finding. `{show_command}` has the details"
+                    ),
                 )
                 .in_project(project),
         );

@@ -12,7 +12,11 @@ const MAX_UNPROTECTED_MS: u64 = 86_400_000;
 
 pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     for (machine, node_facts) in facts.reported() {
-        for target in node_facts.compute.iter().flat_map(|compute| &compute.backup_targets) {
+        for target in node_facts
+            .compute
+            .iter()
+            .flat_map(|compute| &compute.backup_targets)
+        {
             check_backup_target(&machine.name, target, findings);
         }
         for agent in &node_facts.agents {

@@ -19,14 +19,15 @@ pub(super) fn check_reachability(facts: &ClusterFacts, findings: &mut Vec<Findin
         let address = &machine.address;
         findings.push(match &machine.contact {
             Contact::Reported { .. } => continue,
-            Contact::Unmonitored(reason) if reason.to_lowercase().contains("certificate") => NODE_DOWN.finding(
-                name,
-                format!(
-                    "TLS between {} and {name} ({address}) fails: {reason}",
-                    facts.observer
+            Contact::Unmonitored(reason) if reason.to_lowercase().contains("certificate") => NODE_DOWN
+                .finding(
+                    name,
+                    format!(
+                        "TLS between {} and {name} ({address}) fails: {reason}",
+                        facts.observer
+                    ),
+                    format!("compare the clocks of both machines, then run `hearth doctor` on {name}"),
                 ),
-                format!("compare the clocks of both machines, then run `hearth doctor` on {name}"),
-            ),
             Contact::Unmonitored(reason) => NODE_UNMONITORED.finding(
                 name,
                 format!("{name} ({address}) runs, but its monitor does not respond: {reason}"),
@@ -73,7 +74,11 @@ pub(super) fn check_clocks(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
             DRIFT_S..SKEW_S => CLOCK_DRIFT,
             _ => CLOCK_SKEW,
         };
-        let direction = if offset > reference_offset { "ahead of" } else { "behind" };
+        let direction = if offset > reference_offset {
+            "ahead of"
+        } else {
+            "behind"
+        };
         findings.push(check.finding(
             name,
             format!(

@@ -55,7 +55,10 @@ pub(super) fn check_reachability(facts: &ClusterFacts, findings: &mut Vec<Findin
                             .as_ref()
                             .is_some_and(|replies| lacks_reply(replies, node_probe))
                 };
-                if node_probe.mac != peer_probe.mac && lacks_reply(&peer_probe.replies, node_probe) && is_confirmed {
+                if node_probe.mac != peer_probe.mac
+                    && lacks_reply(&peer_probe.replies, node_probe)
+                    && is_confirmed
+                {
                     let [peers, names] = unreachable_by_node.entry(node).or_default();
                     peers.insert(peer);
                     names.insert(&node_probe.name);

@@ -47,7 +47,12 @@ pub(super) fn check_host(machine: &Machine, facts: &NodeFacts, findings: &mut Ve
     ] {
         check_certificates(node, facts, kind, findings);
     }
-    findings.extend(facts.disks.iter().filter_map(|filesystem| check_disk(node, filesystem)));
+    findings.extend(
+        facts
+            .disks
+            .iter()
+            .filter_map(|filesystem| check_disk(node, filesystem)),
+    );
     for agent in &facts.agents {
         findings.extend(
             agent
@@ -56,7 +61,12 @@ pub(super) fn check_host(machine: &Machine, facts: &NodeFacts, findings: &mut Ve
                 .filter_map(|storage| check_pool(&agent.node, storage)),
         );
     }
-    findings.extend(facts.degraded_arrays.iter().map(|raid| degraded_array_finding(node, raid)));
+    findings.extend(
+        facts
+            .degraded_arrays
+            .iter()
+            .map(|raid| degraded_array_finding(node, raid)),
+    );
     for problem in facts.agents.iter().flat_map(|agent| &agent.network) {
         // The agent reports a lost address too, but `address-lost` has the fix.
         if facts.address_missing && problem.check == NETWORK_DRIFT.name {
@@ -91,9 +101,15 @@ fn check_certificates(node: &str, facts: &NodeFacts, kind: CertificateKind, find
         .partition(|certificate| certificate.error.is_some());
     // Returns the names of the certificates that match a predicate, and the first match.
     let select = |candidates: &[&CertificateFacts], predicate: &dyn Fn(&CertificateFacts) -> bool| {
-        let matching: Vec<_> = candidates.iter().filter(|certificate| predicate(certificate)).collect();
+        let matching: Vec<_> = candidates
+            .iter()
+            .filter(|certificate| predicate(certificate))
+            .collect();
         let first = CertificateFacts::clone(matching.first()?);
-        Some((format_list(matching.iter().map(|certificate| &certificate.name)), first))
+        Some((
+            format_list(matching.iter().map(|certificate| &certificate.name)),
+            first,
+        ))
     };
     if let Some((names, first)) = select(&unreadable, &|_| true) {
         let cause = format!(
@@ -167,7 +183,11 @@ fn check_pool(node: &str, pool: &crate::facts::PoolFacts) -> Option<Finding> {
 
 fn check_disk(node: &str, disk: &DiskFacts) -> Option<Finding> {
     let fix = "delete VMs, volumes, snapshots or images that you do not need, or enlarge the file system";
-    let free = format!("{} of {} free", format_size(disk.available_bytes), format_size(disk.size_bytes));
+    let free = format!(
+        "{} of {} free",
+        format_size(disk.available_bytes),
+        format_size(disk.size_bytes)
+    );
     let path = &disk.path;
     if disk.out_of_inodes {
         let cause = format!("the file system of {path} has no inodes left");

@@ -12,7 +12,8 @@ const SLOW_DISK_FIX: &str =
 
 fn slow_stores(facts: &ClusterFacts) -> impl Iterator<Item = (&str, &SyncLatency)> {
     let stores = facts.reported().flat_map(|(machine, node_facts)| {
-        node_facts.sync_latencies
+        node_facts
+            .sync_latencies
             .iter()
             .map(|store| (machine.name.as_str(), store))
     });

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::slow_disks::outage_fix;
-use super::{is_known_down, format_list, format_size};
+use super::{format_list, format_size, is_known_down};
 use crate::Finding;
 use crate::checks::{
     CORRUPT, LEADERLESS_REGIONS, MEMBER_DOWN, NO_PLACEMENT_DRIVER, NO_QUORUM, NOSPACE, QUOTA, STORE_DOWN,
@@ -62,8 +62,15 @@ pub(super) fn check_chainfire(facts: &ClusterFacts, lost_quorum: bool, findings:
     let mut responding: BTreeMap<&str, &MemberFacts> = BTreeMap::new();
     // For each voting member that does not respond: the nodes that observed this.
     let mut unresponsive: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (machine, node_facts) in facts.reported().filter(|(_, node_facts)| !node_facts.is_isolated()) {
-        for member in node_facts.chainfire.iter().flat_map(|chainfire| &chainfire.members) {
+    for (machine, node_facts) in facts
+        .reported()
+        .filter(|(_, node_facts)| !node_facts.is_isolated())
+    {
+        for member in node_facts
+            .chainfire
+            .iter()
+            .flat_map(|chainfire| &chainfire.members)
+        {
             if member.responding {
                 responding.insert(&member.name, member);
             } else if !member.learner {
@@ -78,7 +85,10 @@ pub(super) fn check_chainfire(facts: &ClusterFacts, lost_quorum: bool, findings:
         };
         findings.push(no_quorum_finding(&cause, &quorum_fix(facts)));
     }
-    for (member, observers) in unresponsive.iter().filter(|(member, _)| !is_known_down(facts, member)) {
+    for (member, observers) in unresponsive
+        .iter()
+        .filter(|(member, _)| !is_known_down(facts, member))
+    {
         findings.push(MEMBER_DOWN.finding(
             "",
             format!(
@@ -116,7 +126,11 @@ fn check_alarms(members: &BTreeMap<&str, &MemberFacts>, findings: &mut Vec<Findi
     }
     let fullest = members.values().max_by_key(|member| member.used_bytes);
     let (used, quota) = fullest.map_or((0, 0), |member| (member.used_bytes, member.quota_bytes));
-    let usage = format!("it uses {} of its quota of {}", format_size(used), format_size(quota));
+    let usage = format!(
+        "it uses {} of its quota of {}",
+        format_size(used),
+        format_size(quota)
+    );
     if over_quota.iter().any(|member| !disk_full.contains(member)) {
         findings.push(NOSPACE.finding(
             "",
@@ -140,17 +154,30 @@ fn check_alarms(members: &BTreeMap<&str, &MemberFacts>, findings: &mut Vec<Findi
 }
 
 pub(super) fn check_flaredb(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
-    let Some(database) = facts.reported().find_map(|(_, node_facts)| node_facts.flaredb.as_ref()) else {
+    let Some(database) = facts
+        .reported()
+        .find_map(|(_, node_facts)| node_facts.flaredb.as_ref())
+    else {
         // No node reported a leading placement driver. That proves nothing if the leader may be on a node
         // that did not report.
         let is_unmonitored = |contact: &Contact| matches!(contact, Contact::Unmonitored(_));
         let all_reported = !facts.local_only
             && !facts.observer_is_isolated()
-            && !facts.machines.iter().any(|machine| is_unmonitored(&machine.contact))
+            && !facts
+                .machines
+                .iter()
+                .any(|machine| is_unmonitored(&machine.contact))
+            && facts.reported().all(|(_, node_facts)| {
+                node_facts
+                    .failed_probes
+                    .iter()
+                    .all(|(role, _)| role != "flaredb-pd")
+            });
+        if all_reported
             && facts
                 .reported()
-                .all(|(_, node_facts)| node_facts.failed_probes.iter().all(|(role, _)| role != "flaredb-pd"));
-        if all_reported && facts.reported().any(|(_, node_facts)| node_facts.is_ready("flaredb-pd")) {
+                .any(|(_, node_facts)| node_facts.is_ready("flaredb-pd"))
+        {
             findings.push(NO_PLACEMENT_DRIVER.finding(
                 "",
                 "no placement driver is the leader, so databases are unavailable",

@@ -349,7 +349,9 @@ const FAULTS: &[(&str, &str, Injection)] = &[
     ("forward-drop@b", "as the agent says", |c| {
         c.add_network_problem("forward-drop")
     }),
-    ("input-drop@b", "as the agent says", |c| c.add_network_problem("input-drop")),
+    ("input-drop@b", "as the agent says", |c| {
+        c.add_network_problem("input-drop")
+    }),
     ("network-overlap@b", "as the agent says", |c| {
         c.add_network_problem("network-overlap")
     }),
@@ -359,7 +361,9 @@ const FAULTS: &[(&str, &str, Injection)] = &[
     ("firewall-fails-open@b", "as the agent says", |c| {
         c.add_network_problem("firewall-fails-open")
     }),
-    ("uplink-down@b", "as the agent says", |c| c.add_network_problem("uplink-down")),
+    ("uplink-down@b", "as the agent says", |c| {
+        c.add_network_problem("uplink-down")
+    }),
     ("address-unreachable@b", "as the agent says", |c| {
         c.add_network_problem("address-unreachable")
     }),

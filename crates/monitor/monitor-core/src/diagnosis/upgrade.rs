@@ -6,7 +6,9 @@ use crate::checks::{BUILD_OUTDATED, NOT_FINALIZED};
 use crate::facts::ClusterFacts;
 
 pub(super) fn check_feature_level(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
-    let reports = facts.reported().filter_map(|(_, node_facts)| node_facts.feature_level.as_ref());
+    let reports = facts
+        .reported()
+        .filter_map(|(_, node_facts)| node_facts.feature_level.as_ref());
     // Use the report of the newest build, which knows the most about the other builds.
     let Some(status) = reports.max_by_key(|status| (status.newest, status.level)) else {
         return;

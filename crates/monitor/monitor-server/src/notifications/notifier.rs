@@ -123,7 +123,8 @@ impl Notifier {
     async fn run(&self, app: &App) {
         // Skip the first interval, so that the node's other processes can start and the current sender can
         // notice this monitor.
-        let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + ROUND_INTERVAL, ROUND_INTERVAL);
+        let mut ticks =
+            tokio::time::interval_at(tokio::time::Instant::now() + ROUND_INTERVAL, ROUND_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
@@ -150,7 +151,8 @@ impl Notifier {
         // created or another monitor may have come back.
         let settings = self.store.cached()?;
         if !self.assigned_messages(rank, &settings, &probe).is_empty() {
-            let messages = self.assigned_messages(self.sync_with_peers(&probe, &settings).await, &settings, &probe);
+            let messages =
+                self.assigned_messages(self.sync_with_peers(&probe, &settings).await, &settings, &probe);
             let deliveries: Vec<_> = messages
                 .iter()
                 .map(|(name, target, message)| self.notify(name, target, message))
@@ -171,7 +173,10 @@ impl Notifier {
 
     /// Merges the other monitors' ledgers into this one, and returns this monitor's rank.
     async fn sync_with_peers(&self, probe: &Probe, settings: &Settings) -> Rank {
-        let mut rank = Rank { position: 0, monitor_count: 1 };
+        let mut rank = Rank {
+            position: 0,
+            monitor_count: 1,
+        };
         for (node, body) in probe.query_monitors(paths::LEDGER, PEER_TIMEOUT).await {
             let peer: PeerState = serde_json::from_str(&body).unwrap_or_default();
             rank.monitor_count += u32::from(peer.can_send);
@@ -198,7 +203,10 @@ impl Notifier {
             .targets
             .iter()
             .filter(|(_, target)| self.delivery(target).failures % rank.monitor_count == rank.position);
-        assigned.filter_map(|(name, target)| Some((name.as_str(), target, self.due_message(target, settings, probe)?)))
+        assigned
+            .filter_map(|(name, target)| {
+                Some((name.as_str(), target, self.due_message(target, settings, probe)?))
+            })
             .collect()
     }
 
@@ -251,7 +259,8 @@ impl Notifier {
         let failed_precondition = |message: String| ApiError::new(ErrorKind::FailedPrecondition, message);
         if self.is_drill {
             return Err(
-                failed_precondition("a restore drill sends no notifications".to_owned()).hint("use the original cluster")
+                failed_precondition("a restore drill sends no notifications".to_owned())
+                    .hint("use the original cluster"),
             );
         }
         let result = deliver::send(target, &Message::test(&cluster_name(probe))).await;

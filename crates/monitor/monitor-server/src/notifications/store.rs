@@ -82,7 +82,10 @@ impl Store {
         })
         .map_err(|error| ApiError::internal("encoding the notification settings", error))?;
         if plaintext.len() > MAX_SETTINGS_BYTES {
-            let message = format!("the notification settings would exceed {} KiB", MAX_SETTINGS_BYTES >> 10);
+            let message = format!(
+                "the notification settings would exceed {} KiB",
+                MAX_SETTINGS_BYTES >> 10
+            );
             return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
                 .hint("give only the CA certificates that a server needs"));
         }
@@ -204,7 +207,8 @@ mod tests {
         assert_eq!(Vec::from_iter(silences.into_keys()), ["a", "b"]);
 
         for (version, is_readable) in [(VERSION, true), (VERSION + 1, false)] {
-            let plaintext = serde_json::json!({"version": version, "targets": {}, "silences": {}}).to_string();
+            let plaintext =
+                serde_json::json!({"version": version, "targets": {}, "silences": {}}).to_string();
             let sealed = store.sealer().unwrap().seal(KEY.as_bytes(), plaintext.as_bytes());
             assert_eq!(store.decode(&sealed.unwrap()).is_ok(), is_readable);
         }

@@ -54,7 +54,8 @@ impl Target {
     /// Applies an update and validates the result. A server is always replaced together with its secret, so
     /// that a stored secret cannot be redirected to another host.
     pub(super) fn with_update(self, update: NotificationSettings) -> Result<Self, ApiError> {
-        update.checks
+        update
+            .checks
             .iter()
             .chain(&update.exclude_checks)
             .flatten()
@@ -64,7 +65,12 @@ impl Target {
             since_ms: if self.enabled { self.since_ms } else { now_ms() },
             enabled: update.enabled.unwrap_or(self.enabled),
             endpoint: update.endpoint.or(self.endpoint),
-            smtp: update.smtp.as_ref().map(SmtpServer::new).transpose()?.or(self.smtp),
+            smtp: update
+                .smtp
+                .as_ref()
+                .map(SmtpServer::new)
+                .transpose()?
+                .or(self.smtp),
             to: update.to.unwrap_or(self.to),
             min_severity: update.min_severity.unwrap_or(self.min_severity),
             checks: update.checks.map_or(self.checks, BTreeSet::from_iter),
@@ -143,7 +149,8 @@ impl Target {
 
 /// Validates an endpoint. The errors do not quote the input, because the URL is a secret.
 fn check_endpoint(endpoint: &NotificationEndpoint) -> Result<(), ApiError> {
-    let is_well_formed = endpoint.url.len() <= MAX_SECRET_BYTES && !endpoint.url.contains(char::is_whitespace);
+    let is_well_formed =
+        endpoint.url.len() <= MAX_SECRET_BYTES && !endpoint.url.contains(char::is_whitespace);
     let url = Url::parse(&endpoint.url)
         .ok()
         .filter(|url| is_well_formed && ["http", "https"].contains(&url.scheme()));

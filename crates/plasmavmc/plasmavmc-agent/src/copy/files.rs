@@ -346,7 +346,9 @@ mod tests {
         let state = state_files::read(target.dir()).unwrap();
         assert_eq!(state, [("tpm2-00.permall", b"sealed".to_vec())]);
 
-        let error = manifest.receive(&truncated, None, &mut &wire[..wire.len() - 1]).await;
+        let error = manifest
+            .receive(&truncated, None, &mut &wire[..wire.len() - 1])
+            .await;
         assert!(matches!(error, Err(MigrationError::Disconnected)), "{error:?}");
     }
 

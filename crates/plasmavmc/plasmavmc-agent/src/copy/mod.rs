@@ -54,7 +54,9 @@ pub(crate) async fn write_message(
     writer.flush().await
 }
 
-pub(crate) async fn read_message<T: DeserializeOwned>(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
+pub(crate) async fn read_message<T: DeserializeOwned>(
+    reader: &mut (impl AsyncRead + Unpin),
+) -> io::Result<T> {
     let length = usize::try_from(reader.read_u32().await?).map_err(io::Error::other)?;
     if length > MAX_MESSAGE_BYTES {
         return Err(io::Error::new(
@@ -116,7 +118,10 @@ impl<'a> ProgressMonitor<'a> {
 }
 
 /// Waits until all mirrors have caught up, and returns the number of bytes copied.
-pub(crate) async fn wait_for_mirrors(mirrors: &mut dyn Mirrors, report: ProgressCallback<'_>) -> Result<u64, MigrationError> {
+pub(crate) async fn wait_for_mirrors(
+    mirrors: &mut dyn Mirrors,
+    report: ProgressCallback<'_>,
+) -> Result<u64, MigrationError> {
     let mut monitor = ProgressMonitor::new(report);
     loop {
         let progress = mirrors.progress().await?;

@@ -113,7 +113,9 @@ impl Guests {
             let guest = self.get(id)?;
             guest.while_connected(guest.clone().freeze()).await
         };
-        attempt.await.map_or_else(Freeze::skipped, |hold| Freeze(Ok(hold)))
+        attempt
+            .await
+            .map_or_else(Freeze::skipped, |hold| Freeze(Ok(hold)))
     }
 }
 

@@ -50,7 +50,7 @@ pub(crate) struct Incoming {
     pub(crate) at_ms: Option<u64>,
     /// How long the guest was paused on this node; set when it resumes.
     #[serde(rename = "stood_ms")]
-pub(crate) paused_ms: Option<u64>,
+    pub(crate) paused_ms: Option<u64>,
 }
 
 /// Statistics of a completed outgoing transfer.
@@ -59,7 +59,7 @@ pub(crate) struct TransferStats {
     pub(crate) sent_bytes: u64,
     /// How long the guest had been paused when the transfer completed.
     #[serde(rename = "stood_ms")]
-pub(crate) paused_ms: u64,
+    pub(crate) paused_ms: u64,
 }
 
 impl Progress {

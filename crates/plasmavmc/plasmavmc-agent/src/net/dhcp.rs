@@ -59,7 +59,10 @@ pub(super) async fn serve(socket: UdpSocket, guest: Guest, mtu: u16) -> io::Resu
             tracing::warn!(%error, vm = %guest.id, "cannot encode a DHCP response");
             continue;
         }
-        if let Err(error) = socket.send_to(&bytes, SocketAddrV4::new(destination, CLIENT_PORT)).await {
+        if let Err(error) = socket
+            .send_to(&bytes, SocketAddrV4::new(destination, CLIENT_PORT))
+            .await
+        {
             tracing::debug!(%error, vm = %guest.id, "DHCP answer");
         }
     }
@@ -176,12 +179,18 @@ mod tests {
         );
         let assigned_address = [DhcpOption::RequestedIpAddress(guest.address)];
         assert_eq!(
-            message_type(reply_to(&request(MessageType::Request, &guest.mac, &assigned_address), &guest)),
+            message_type(reply_to(
+                &request(MessageType::Request, &guest.mac, &assigned_address),
+                &guest
+            )),
             Some(MessageType::Ack)
         );
         let other_address = [DhcpOption::RequestedIpAddress(Ipv4Addr::new(10, 77, 0, 10))];
         assert_eq!(
-            message_type(reply_to(&request(MessageType::Request, &guest.mac, &other_address), &guest)),
+            message_type(reply_to(
+                &request(MessageType::Request, &guest.mac, &other_address),
+                &guest
+            )),
             Some(MessageType::Nak)
         );
     }

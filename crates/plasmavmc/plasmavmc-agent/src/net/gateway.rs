@@ -42,11 +42,19 @@ pub(super) async fn assign(netlink: &Handle, tap: u32, network: u16, gateway: Ip
     attributes.push(AddressAttribute::Flags(AddressFlags::Noprefixroute));
     let route = || RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(gateway, 32);
     let private_route = local_route(route(), tap).table_id(mark(network)).priority(tap);
-    netlink.route().add(private_route.build()).replace().execute().await?;
+    netlink
+        .route()
+        .add(private_route.build())
+        .replace()
+        .execute()
+        .await?;
     // ARP, DHCP and NAT need the address on the tap, and the kernel then appends a local route. Until that is deleted, a `throw`
     // route hides it.
     let throw_route = route().kind(RouteType::Throw).table_id(LOCAL_TABLE).build();
-    ignore_errno(Errno::EEXIST, netlink.route().add(throw_route.clone()).execute().await)?;
+    ignore_errno(
+        Errno::EEXIST,
+        netlink.route().add(throw_route.clone()).execute().await,
+    )?;
     let assign_result = async {
         address.execute().await?;
         let deletion = netlink.address().del(host_address.message_mut().clone());
@@ -75,7 +83,12 @@ pub(super) async fn assign6(
     }
     let route = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(gateway, 128);
     let private_route = local_route(route, tap).table_id(mark(network)).priority(tap);
-    netlink.route().add(private_route.build()).replace().execute().await?;
+    netlink
+        .route()
+        .add(private_route.build())
+        .replace()
+        .execute()
+        .await?;
     // Remove the address that an older agent may have assigned to the tap of a running guest.
     let deletion = netlink.address().del(address.message_mut().clone());
     ignore_errno(Errno::EADDRNOTAVAIL, deletion.execute().await)

@@ -96,9 +96,11 @@ impl Groups {
             shared_ranges: self.shared_ranges.iter().map(IpNet::to_string).collect(),
             ..Firewall::default()
         };
-        durable::write(&self.dir.join(FILE_NAME), &snapshot.encode_to_vec(), 0o600).map_err(|source| NetError::Io {
-            action: "store the security groups",
-            source,
+        durable::write(&self.dir.join(FILE_NAME), &snapshot.encode_to_vec(), 0o600).map_err(|source| {
+            NetError::Io {
+                action: "store the security groups",
+                source,
+            }
         })
     }
 

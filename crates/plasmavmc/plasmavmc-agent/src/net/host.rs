@@ -208,7 +208,10 @@ impl Host {
             return Ok(());
         }
         // Setting `ip_forward` to 0 turns forwarding off on the taps too.
-        for name in to_enable.iter().chain(candidates.iter().filter(|name| is_managed(name))) {
+        for name in to_enable
+            .iter()
+            .chain(candidates.iter().filter(|name| is_managed(name)))
+        {
             let setting = forwarding_setting(name);
             match write_sysctl(&setting, "1") {
                 Err(error) if read_sysctl(&setting).is_some() => return Err(error),

@@ -203,7 +203,8 @@ fn check_table(listing: &Value, probes: &[Probe], guest: Option<Ipv4Addr>) -> Ve
     let has_chain =
         |prefix: &str| objects(listing, "chain").any(|chain| string_field(chain, "name").starts_with(prefix));
     let findings = objects(listing, "chain").filter_map(|chain| {
-        let [family, table, name, hook] = ["family", "table", "name", "hook"].map(|key| string_field(chain, key));
+        let [family, table, name, hook] =
+            ["family", "table", "name", "hook"].map(|key| string_field(chain, key));
         let dropped = probes.iter().filter(|probe| {
             let accepts = || verdict(listing, name, probe, guest, MAX_DEPTH);
             probe.hook == hook && !accepts().unwrap_or(string_field(chain, "policy") != "drop")
@@ -264,7 +265,8 @@ fn verdict(
     let depth = depth.checked_sub(1)?;
     for rule in objects(listing, "rule").filter(|rule| string_field(rule, "chain") == chain) {
         let statements = rule["expr"].as_array().into_iter().flatten();
-        let statements = statements.map(|statement| lookup_verdict_map(statement, probe, guest).unwrap_or(statement));
+        let statements =
+            statements.map(|statement| lookup_verdict_map(statement, probe, guest).unwrap_or(statement));
         for (kind, value) in statements.filter_map(|statement| statement.as_object()?.iter().next()) {
             let target = || verdict(listing, string_field(value, "target"), probe, guest, depth);
             match kind.as_str() {
@@ -338,7 +340,11 @@ fn always_matches(condition: &Value, probe: &Probe, guest: Option<Ipv4Addr>) -> 
         && left["payload"]["field"] == if *key == "iifname" { "saddr" } else { "daddr" }
     {
         values.any(|value| {
-            let network = format!("{}/{}", string_field(&value["prefix"], "addr"), value["prefix"]["len"]);
+            let network = format!(
+                "{}/{}",
+                string_field(&value["prefix"], "addr"),
+                value["prefix"]["len"]
+            );
             let network = network.parse::<Ipv4Net>().ok();
             network
                 .zip(guest)

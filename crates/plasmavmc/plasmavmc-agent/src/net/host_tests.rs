@@ -82,7 +82,11 @@ async fn forwarding_and_firewalls_inside() {
     host.forward_for_guests().await.unwrap();
     let second_lan = Neighbor::plug("eth1", SECOND_LAN_ADDRESS);
     host.forward_for_guests().await.unwrap();
-    assert!(guest.reaches(LAN_ADDRESS) && guest.reaches(SECOND_LAN_ADDRESS) && second_lan.is_cut_off_from(LAN_ADDRESS));
+    assert!(
+        guest.reaches(LAN_ADDRESS)
+            && guest.reaches(SECOND_LAN_ADDRESS)
+            && second_lan.is_cut_off_from(LAN_ADDRESS)
+    );
 
     sh("nft flush ruleset");
     assert!(
@@ -123,11 +127,16 @@ async fn check_firewall_detection(guest: &Neighbor, dir: &Path) {
     let docker =
         "iptables -N DOCKER-USER; iptables -A DOCKER-USER -j RETURN; iptables -A FORWARD -j DOCKER-USER
                   iptables -A FORWARD -i docker0 -j ACCEPT; iptables -P FORWARD DROP";
-    let custom_nft = "nft 'add table inet mine; add chain inet mine pass { type filter hook forward priority 10; }
+    let custom_nft =
+        "nft 'add table inet mine; add chain inet mine pass { type filter hook forward priority 10; }
                add rule inet mine pass ct state invalid drop; add rule inet mine pass tcp dport 22 accept
                add rule inet mine pass counter reject'";
     let mut cases = vec![
-        ("the FORWARD chain of iptables", "iptables -P FORWARD DROP", LAN_ADDRESS),
+        (
+            "the FORWARD chain of iptables",
+            "iptables -P FORWARD DROP",
+            LAN_ADDRESS,
+        ),
         (
             "the INPUT chain of iptables",
             "iptables -P INPUT DROP",

@@ -88,7 +88,10 @@ async fn issue_token(
     headers: HeaderMap,
 ) -> HandlerResult {
     let is_valid_session = |(secret, expires_at): &(String, Instant)| {
-        headers.get(SESSION_HEADER).is_some_and(|presented| presented == secret) && Instant::now() < *expires_at
+        headers
+            .get(SESSION_HEADER)
+            .is_some_and(|presented| presented == secret)
+            && Instant::now() < *expires_at
     };
     if !state.sessions.lock().await.iter().any(is_valid_session) {
         return Err((
@@ -131,13 +134,15 @@ mod tests {
             }
             headers
         };
-        let start_session =
-            async |fields: &[(&'static str, &str)]| create_session(State(state.clone()), headers(fields)).await;
+        let start_session = async |fields: &[(&'static str, &str)]| {
+            create_session(State(state.clone()), headers(fields)).await
+        };
         let status = async |secret: &str| {
             let query = Query(TokenQuery {
                 audience: String::new(),
             });
-            let response = issue_token(State(state.clone()), query, headers(&[(SESSION_HEADER, secret)])).await;
+            let response =
+                issue_token(State(state.clone()), query, headers(&[(SESSION_HEADER, secret)])).await;
             response.unwrap_err().0
         };
         for proxy in ["x-forwarded-for", "forwarded"] {
@@ -145,7 +150,10 @@ mod tests {
             assert_eq!(result.unwrap_err().0, StatusCode::FORBIDDEN);
         }
         assert_eq!(
-            start_session(&[(SESSION_TTL_HEADER, "21601")]).await.unwrap_err().0,
+            start_session(&[(SESSION_TTL_HEADER, "21601")])
+                .await
+                .unwrap_err()
+                .0,
             StatusCode::BAD_REQUEST
         );
 

@@ -13,7 +13,7 @@ use test_env::wait;
 
 use super::guest::Guest;
 use super::tests::packets::{self, ARP_REPLY, ARP_REQUEST, arp, frame, ndp, syn, udp};
-use super::tests::{WAIT_TIMEOUT, Node, Variant, TapEndpoint, allow, group, open_group, shell, word_after};
+use super::tests::{Node, TapEndpoint, Variant, WAIT_TIMEOUT, allow, group, open_group, shell, word_after};
 use crate::config::LanConfig;
 
 const METADATA: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 169, 254));
@@ -62,8 +62,8 @@ variants! {
 /// modifies their port settings.
 pub(super) async fn three_guests(node: &Node, adapt: impl Fn(Guest) -> Guest) -> [TapEndpoint; 3] {
     let variant = Variant::current();
-    let [ann, bob, eve] =
-        [("ann", 11), ("bob", 12), ("eve", 13)].map(|(id, last_octet)| adapt(variant.shared_guest(id, last_octet)));
+    let [ann, bob, eve] = [("ann", 11), ("bob", 12), ("eve", 13)]
+        .map(|(id, last_octet)| adapt(variant.shared_guest(id, last_octet)));
     node.set_groups(vec![
         group("p1/default", vec![allow("", 0, "p1/default")], &[&ann, &bob]),
         group("p2/default", vec![allow("", 0, "p2/default")], &[&eve]),
@@ -114,7 +114,12 @@ pub(super) async fn check_project_isolation(node: &Node, bob: &TapEndpoint, eve:
         .await;
 }
 
-pub(super) async fn check_source_spoofing_is_dropped(node: &Node, ann: &TapEndpoint, bob: &TapEndpoint, eve: &TapEndpoint) {
+pub(super) async fn check_source_spoofing_is_dropped(
+    node: &Node,
+    ann: &TapEndpoint,
+    bob: &TapEndpoint,
+    eve: &TapEndpoint,
+) {
     let (server, client) = if ann.address.is_ipv6() {
         (547, 546)
     } else {
@@ -133,7 +138,8 @@ pub(super) async fn check_source_spoofing_is_dropped(node: &Node, ann: &TapEndpo
     // With the rules restored, the forged packets are dropped.
     node.assert_dropped(eve, &forged, (eve, "source"), bob, b"ann, honestly")
         .await;
-    node.assert_dropped(eve, &spoofed_mac, (eve, "mac"), bob, b"a thief").await;
+    node.assert_dropped(eve, &spoofed_mac, (eve, "mac"), bob, b"a thief")
+        .await;
     let rogue_offer = ann.udp_frame((ann.address, server), bob, client, "my offer");
     node.assert_dropped(ann, &rogue_offer, (ann, "dhcp_server"), bob, b"my offer")
         .await;
@@ -164,7 +170,8 @@ async fn check_neighbor_spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve:
     node.nft(node.flush_anti_spoofing, eve);
     eve.assert_arrives(&request, eve, &reply).await;
     node.routed.rewrite_rules().await;
-    node.assert_dropped(eve, &request, (eve, reason), eve, &reply).await;
+    node.assert_dropped(eve, &request, (eve, reason), eve, &reply)
+        .await;
 }
 
 /// A guest reaches the metadata service only from its own address. The service has only an IPv4 address, even
@@ -172,10 +179,19 @@ async fn check_neighbor_spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve:
 async fn check_metadata_isolation(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint) {
     // The source and destination ports of the service's reply, which shows that it accepted the connection.
     let reply_ports = |port: u16| [[0, 80], port.to_be_bytes()].concat();
-    let syn_from = |source: &TapEndpoint, port| eve.frame(&syn((source.guest.address.into(), port), (METADATA, 80), &[]));
-    eve.assert_arrives(&syn_from(eve, 7000), eve, &reply_ports(7000)).await;
-    node.assert_dropped(eve, &syn_from(ann, 7001), (eve, "metadata"), eve, &reply_ports(7001))
+    let syn_from = |source: &TapEndpoint, port| {
+        eve.frame(&syn((source.guest.address.into(), port), (METADATA, 80), &[]))
+    };
+    eve.assert_arrives(&syn_from(eve, 7000), eve, &reply_ports(7000))
         .await;
+    node.assert_dropped(
+        eve,
+        &syn_from(ann, 7001),
+        (eve, "metadata"),
+        eve,
+        &reply_ports(7001),
+    )
+    .await;
     // Nothing else is forwarded to that address.
     let other = eve.frame(&udp((eve.guest.address.into(), 7002), (METADATA, 53), "other"));
     node.assert_dropped(eve, &other, (eve, "metadata"), ann, b"other")
@@ -267,10 +283,16 @@ async fn check_overlapping_networks(node: &Node, shared: &TapEndpoint) {
     for (guest, request, response) in [(&red5, "red asks", "for red"), (&blue5, "blue asks", "for blue")] {
         let started = Instant::now();
         let nat_source = loop {
-            assert!(started.elapsed() < WAIT_TIMEOUT, "the external host received nothing");
+            assert!(
+                started.elapsed() < WAIT_TIMEOUT,
+                "the external host received nothing"
+            );
             guest.send_frame(&guest.udp_frame((guest.address, 5001), &outside, 53, request));
             let received = outside.received.recv_timeout(Duration::from_millis(200));
-            if let Some(received) = received.ok().filter(|received| received.ends_with(request.as_bytes())) {
+            if let Some(received) = received
+                .ok()
+                .filter(|received| received.ends_with(request.as_bytes()))
+            {
                 break packets::source(&received);
             }
         };
@@ -278,13 +300,23 @@ async fn check_overlapping_networks(node: &Node, shared: &TapEndpoint) {
             nat_source.ip().to_string(),
             if variant.ipv6 { "2001:db8::1" } else { "192.0.2.1" }
         );
-        let reply = outside.frame(&udp((outside.address, 53), (nat_source.ip(), nat_source.port()), response));
+        let reply = outside.frame(&udp(
+            (outside.address, 53),
+            (nat_source.ip(), nat_source.port()),
+            response,
+        ));
         outside.assert_arrives(&reply, guest, response.as_bytes()).await;
     }
     // Only the node may query the DNS servers of other hosts (port 9 in this test); its guests may not.
     let direct_query = red5.udp_frame((red5.address, 5003), &outside, 9, "past its node");
-    node.assert_dropped(&red5, &direct_query, (&red5, "egress"), &outside, b"past its node")
-        .await;
+    node.assert_dropped(
+        &red5,
+        &direct_query,
+        (&red5, "egress"),
+        &outside,
+        b"past its node",
+    )
+    .await;
     // A private network cannot reach the shared network either.
     let stray = red5.udp_frame((red5.address, 5002), shared, 10, "astray");
     node.assert_dropped(&red5, &stray, (&red5, "egress"), shared, b"astray")
@@ -427,12 +459,15 @@ async fn two_machines_inside() {
     let dir = tempfile::tempdir().unwrap();
     let (node, first_wires) = start_cluster_node(1, &first_guests, dir.path()).await;
     let second_wires = wires.await.unwrap();
-    let ([red5, blue5, shared5, closed], [red6, blue6, shared6, _]) = (&first_wires[..], &second_wires[..]) else {
+    let ([red5, blue5, shared5, closed], [red6, blue6, shared6, _]) = (&first_wires[..], &second_wires[..])
+    else {
         panic!("guests are missing");
     };
     check_identical_flows_stay_separate([red5, red6, blue5, blue6]).await;
     shared5.assert_udp_arrives(5000, shared6, 9, "shared").await;
-    shared6.assert_udp_arrives(9, shared5, 5000, "shared answers").await;
+    shared6
+        .assert_udp_arrives(9, shared5, 5000, "shared answers")
+        .await;
     // A guest on another host does not count as `outside`.
     closed.assert_udp_arrives(5000, red6, 9, "from closed").await;
     let sent = red6.udp_frame((red6.address, 6000), closed, 10, "a neighbor");
@@ -449,13 +484,17 @@ async fn two_machines_inside() {
     ));
     let first_link = shell("ip -o link show lan0");
     node.routed.route(&shared5.guest).await.unwrap();
-    wait::until_async(&format!("the neighbour is {first_link}"), WAIT_TIMEOUT, async || {
-        let neighbor_entry = run_on_second_host(&format!("ip neigh show {address} dev lan0"));
-        wait::require(
-            word_after(&neighbor_entry, "lladdr").is_some_and(|mac| first_link.contains(mac)),
-            || neighbor_entry.clone(),
-        )
-    })
+    wait::until_async(
+        &format!("the neighbour is {first_link}"),
+        WAIT_TIMEOUT,
+        async || {
+            let neighbor_entry = run_on_second_host(&format!("ip neigh show {address} dev lan0"));
+            wait::require(
+                word_after(&neighbor_entry, "lladdr").is_some_and(|mac| first_link.contains(mac)),
+                || neighbor_entry.clone(),
+            )
+        },
+    )
     .await;
     stop_tx.send(()).unwrap();
     stop_and_check_cleanup(node, &first_guests).await;
@@ -473,7 +512,12 @@ fn bring_up(machine: u8) {
 
 /// A guest can reach neither another private network by forging tunnel packets, nor the shared network
 /// through NAT. `tunnel` is the `ip link` output for the other host's tunnel device of the network of `blue`.
-async fn check_private_network_isolation(node: &Node, red: &TapEndpoint, [blue, shared]: [&TapEndpoint; 2], tunnel: &str) {
+async fn check_private_network_isolation(
+    node: &Node,
+    red: &TapEndpoint,
+    [blue, shared]: [&TapEndpoint; 2],
+    tunnel: &str,
+) {
     let mac = super::guest::parse_mac(word_after(tunnel, "link/ether").unwrap()).unwrap();
     let inner = udp((red.address, 6000), (blue.address, 9), "a red one");
     let vxlan = [

@@ -219,7 +219,8 @@ pub(super) struct Snapshot {
 
 fn parse_address(body: &[u8]) -> Option<(u32, IpAddr)> {
     let attributes = body.get(8..)?;
-    let local_address = attribute(attributes, libc::IFA_LOCAL).or_else(|| attribute(attributes, libc::IFA_ADDRESS));
+    let local_address =
+        attribute(attributes, libc::IFA_LOCAL).or_else(|| attribute(attributes, libc::IFA_ADDRESS));
     Some((u32_at(body, 4)?, parse_ip(local_address?)?))
 }
 
@@ -262,14 +263,19 @@ impl Snapshot {
             addresses: BTreeSet::from_iter(client.dump(libc::RTM_GETADDR, &[0; 8], parse_address)?),
             routes: BTreeSet::from_iter(client.dump(libc::RTM_GETROUTE, &[0; 12], parse_route)?),
             rules: rules(&mut client)?,
-            floods: BTreeSet::from_iter(client.dump(libc::RTM_GETNEIGH, &forwarding_entries, parse_flood_entry)?),
+            floods: BTreeSet::from_iter(client.dump(
+                libc::RTM_GETNEIGH,
+                &forwarding_entries,
+                parse_flood_entry,
+            )?),
             qdiscs: BTreeSet::from_iter(client.dump(libc::RTM_GETQDISC, &[0; 20], parse_qdisc)?),
             links,
         })
     }
 
     pub(super) fn satisfies(&self, fact: &Fact) -> bool {
-        let link = |name: &str, predicate: &dyn Fn(&Link) -> bool| self.links.get(name).is_some_and(predicate);
+        let link =
+            |name: &str, predicate: &dyn Fn(&Link) -> bool| self.links.get(name).is_some_and(predicate);
         let index = |name: &str| self.links.get(name).map_or(0, |link| link.index);
         match fact {
             Fact::Up(device) => link(device, &|link| link.flags & IFF_UP != 0),

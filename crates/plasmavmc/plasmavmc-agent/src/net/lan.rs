@@ -87,13 +87,15 @@ async fn find_interface(netlink: &Handle, address: IpAddr) -> Result<ClusterLink
     let list_error = |error| netlink_error("list this machine's addresses", error);
     while let Some(message) = addresses.try_next().await.map_err(list_error)? {
         let is_match = |attribute: &AddressAttribute| match attribute {
-            AddressAttribute::Address(candidate) | AddressAttribute::Local(candidate) => *candidate == address,
+            AddressAttribute::Address(candidate) | AddressAttribute::Local(candidate) => {
+                *candidate == address
+            }
             _ => false,
         };
         if message.attributes.iter().any(is_match) {
             let index = message.header.index;
-            let name =
-                if_indextoname(index).map_err(|error| netlink_error("find the name of an interface", error))?;
+            let name = if_indextoname(index)
+                .map_err(|error| netlink_error("find the name of an interface", error))?;
             let name = name.to_string_lossy().into_owned();
             // Skip tunnel devices, which have the same address as the link.
             if !name.starts_with(layout::TUNNEL_PREFIX) {

@@ -29,11 +29,11 @@ mod layout;
 mod metadata;
 mod netlink;
 mod overlay;
-mod private_network;
 mod port;
 #[cfg(test)]
 mod port_tests;
 mod ports;
+mod private_network;
 mod reachability;
 mod resolvers;
 mod restore;
@@ -163,7 +163,11 @@ impl Network {
     }
 
     /// Sets the security groups of a running guest. Does nothing if they are unchanged.
-    pub(crate) async fn set_security_groups(&self, id: &MachineId, groups: &[String]) -> Result<(), NetError> {
+    pub(crate) async fn set_security_groups(
+        &self,
+        id: &MachineId,
+        groups: &[String],
+    ) -> Result<(), NetError> {
         match self {
             Self::Routed(routed) => routed.set_security_groups(id, groups).await,
             Self::User(_) => Ok(()),

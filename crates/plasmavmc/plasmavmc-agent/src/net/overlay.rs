@@ -152,7 +152,8 @@ impl Transport {
             );
         }
         if !has_reply_rule().await? {
-            script += &format!("rule add from {subnet_address}/{prefix} priority {REPLY_PRIORITY} table {table}\n");
+            script +=
+                &format!("rule add from {subnet_address}/{prefix} priority {REPLY_PRIORITY} table {table}\n");
         }
         ip::batch(&script).await
     }
@@ -313,7 +314,9 @@ impl Endpoint {
             transport.local = wireguard::address(&self.node).into();
             transport.mtu = mtu.saturating_sub(overhead(transport.local));
             let peers_with_key = peers.iter().filter(|peer| !peer.public_key.is_empty());
-            transport.remotes = peers_with_key.map(|peer| wireguard::address(&peer.node).into()).collect();
+            transport.remotes = peers_with_key
+                .map(|peer| wireguard::address(&peer.node).into())
+                .collect();
             match &self.public_key {
                 Ok(_) => wireguard::configure(&self.node, &self.data_dir, mtu, &peers).await,
                 Err(reason) => Err(NetError::Host(format!("encryption is on, but {reason}"))),

@@ -96,15 +96,23 @@ impl Routed {
         {
             shaping::clear(&tap).await;
         }
-        if !guest.bridged && previous.as_ref().map_or(existed, |previous| previous.has_routes()) {
+        if !guest.bridged
+            && previous
+                .as_ref()
+                .map_or(existed, |previous| previous.has_routes())
+        {
             allowed::flush(&tap, guest.network).await;
         }
         shaping::apply(&tap, options.rates()).await?;
         drop(reconciler_guard);
         let stop = CancellationToken::new();
         if options.has_routes() && !guest.bridged {
-            let tracker =
-                allowed::AllowedAddressTracker::open(self.netlink.clone(), &tap, guest, self.cluster_link.clone());
+            let tracker = allowed::AllowedAddressTracker::open(
+                self.netlink.clone(),
+                &tap,
+                guest,
+                self.cluster_link.clone(),
+            );
             let tracker = tracker.map_err(|source| NetError::Io {
                 action: "watch the guest's allowed addresses",
                 source,

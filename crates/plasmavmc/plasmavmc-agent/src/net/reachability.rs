@@ -40,10 +40,10 @@ pub(crate) struct NetworkProbe {
     pub(super) mac: String,
     /// The MAC addresses of the nodes that replied.
     #[serde(rename = "heard")]
-pub(super) responders: BTreeSet<String>,
+    pub(super) responders: BTreeSet<String>,
     /// The nodes that replied to the previous probe, if this node was in the network then.
     #[serde(rename = "heard_before")]
-pub(super) previous_responders: Option<BTreeSet<String>>,
+    pub(super) previous_responders: Option<BTreeSet<String>>,
 }
 
 /// Whether the host's ARP settings let `device` reply for an address of another interface.
@@ -118,7 +118,11 @@ pub(super) async fn probe(
         &(MAX_FRAMES << 10),
     );
     for wait_ms in ROUNDS_MS {
-        let incomplete = Vec::from_iter(probes.iter().filter(|(_, _, probe)| probe.responders.len() < peers));
+        let incomplete = Vec::from_iter(
+            probes
+                .iter()
+                .filter(|(_, _, probe)| probe.responders.len() < peers),
+        );
         if incomplete.is_empty() {
             break;
         }

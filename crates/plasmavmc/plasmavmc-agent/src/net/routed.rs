@@ -507,7 +507,11 @@ impl Routed {
     }
 
     /// Sets the security groups of an attached guest.
-    pub(super) async fn set_security_groups(&self, id: &MachineId, groups: &[String]) -> Result<(), NetError> {
+    pub(super) async fn set_security_groups(
+        &self,
+        id: &MachineId,
+        groups: &[String],
+    ) -> Result<(), NetError> {
         self.state.lock().await.set_security_groups(id, groups).await
     }
 
@@ -694,7 +698,9 @@ impl Routed {
         self.spawn("DHCP", &stop, dhcp::serve(dhcp_socket, guest.clone(), mtu));
         self.spawn("DNS relay (UDP)", &stop, dns::serve_udp(udp, relay.clone()));
         self.spawn("DNS relay (TCP)", &stop, dns::serve_tcp(tcp, relay));
-        self.spawn("metadata", &stop, async move { axum::serve(metadata_listener, router).await });
+        self.spawn("metadata", &stop, async move {
+            axum::serve(metadata_listener, router).await
+        });
         Ok(AttachedPort {
             guest: guest.clone(),
             rules,

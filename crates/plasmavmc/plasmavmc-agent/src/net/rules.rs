@@ -55,7 +55,12 @@ pub(super) struct HookPoint {
     pub(super) map: &'static str,
 }
 
-const fn hook_point(name: &'static str, hook: &'static str, device: &'static str, map: &'static str) -> HookPoint {
+const fn hook_point(
+    name: &'static str,
+    hook: &'static str,
+    device: &'static str,
+    map: &'static str,
+) -> HookPoint {
     HookPoint {
         name,
         hook,
@@ -271,7 +276,11 @@ impl GuestRules {
             0 => String::new(),
             network => {
                 let services = ["169.254.169.254", "255.255.255.255"].map(str::to_owned);
-                private_network::mark_and_zone_rules(network, "ip", &Vec::from_iter(self.ranges().chain(services)))
+                private_network::mark_and_zone_rules(
+                    network,
+                    "ip",
+                    &Vec::from_iter(self.ranges().chain(services)),
+                )
             }
         };
         // Other packets to the metadata address are dropped. If they were forwarded and this host is itself a
@@ -305,7 +314,12 @@ impl GuestRules {
         let mut text = String::new();
         for Family { ip, ranges, .. } in families {
             if self.network > 0 {
-                text.push_str(&private_network::isolation_rules(&self.tap, self.network, ip, ranges));
+                text.push_str(&private_network::isolation_rules(
+                    &self.tap,
+                    self.network,
+                    ip,
+                    ranges,
+                ));
             }
             // A forged tunnel packet would be decapsulated on another node and could impersonate any guest.
             text.push_str(&format!(

@@ -19,7 +19,7 @@ use tokio::process::Command;
 use super::error::NetError;
 use super::layout;
 use super::private_network::RESTORE_MARK_RULE;
-use super::rules::{GuestRules, HOOK_POINTS, DROP_REASONS};
+use super::rules::{DROP_REASONS, GuestRules, HOOK_POINTS};
 
 const NFT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Name of the table that every transaction of an agent adds and deletes, so that `events` can recognize
@@ -93,7 +93,10 @@ pub(super) fn guest_text(
         let counters = if reason == "arp" { &mut arp } else { &mut inet };
         counters.push_str(&format!("counter {tap}_{reason} {{ }}\n"));
     }
-    inet.push_str(&format!("chain {tap}_speaks6 {{\n{}}}\n", guest.anti_spoofing_rules6()));
+    inet.push_str(&format!(
+        "chain {tap}_speaks6 {{\n{}}}\n",
+        guest.anti_spoofing_rules6()
+    ));
     for (place, rules) in guest.chains(groups, shared) {
         inet.push_str(&format!("chain {tap}_{place} {{\n{rules}}}\n"));
         map_elements.push_str(&format!(
@@ -121,7 +124,9 @@ impl Part {
             Self::Ingress(group) => vec![("inet", format!("{group}_ingress"))],
             Self::Egress(group) => vec![("inet", format!("{group}_egress"))],
             Self::Guest(tap) => {
-                let chains = guest_maps().into_iter().map(|map| ("inet", format!("{tap}_{map}")));
+                let chains = guest_maps()
+                    .into_iter()
+                    .map(|map| ("inet", format!("{tap}_{map}")));
                 chains
                     .chain([
                         ("inet", format!("{tap}_speaks6")),
@@ -284,11 +289,12 @@ impl Table {
     /// replaced nor marked for removal.
     pub(super) fn inherited_taps(&self) -> Vec<String> {
         let inherited = self.applied.iter().filter(|(_, text)| text.is_none());
-        inherited.filter_map(|(part, _)| match part {
-            Part::Guest(tap) => Some(tap.clone()),
-            _ => None,
-        })
-        .collect()
+        inherited
+            .filter_map(|(part, _)| match part {
+                Part::Guest(tap) => Some(tap.clone()),
+                _ => None,
+            })
+            .collect()
     }
 
     /// Returns the taps that have rules.
@@ -353,13 +359,19 @@ impl Table {
     /// Adds the parts of inherited guests that this process has not taken over yet. While such a guest
     /// exists, all existing non-guest parts are retained too, because its chains may refer to any security
     /// group.
-    fn with_inherited_parts(&self, mut desired: BTreeMap<Part, Option<String>>) -> BTreeMap<Part, Option<String>> {
+    fn with_inherited_parts(
+        &self,
+        mut desired: BTreeMap<Part, Option<String>>,
+    ) -> BTreeMap<Part, Option<String>> {
         let is_guest = |part: &Part| matches!(part, Part::Guest(_));
         let inherited_guests = self
             .applied
             .iter()
             .filter(|(part, text)| is_guest(part) && text.is_none());
-        if inherited_guests.clone().any(|(part, _)| !desired.contains_key(part)) {
+        if inherited_guests
+            .clone()
+            .any(|(part, _)| !desired.contains_key(part))
+        {
             for (part, text) in &self.applied {
                 if !is_guest(part) || text.is_none() {
                     desired.entry(part.clone()).or_insert_with(|| text.clone());
@@ -446,7 +458,8 @@ pub(super) async fn counters(table: &str) -> Result<Drops, NetError> {
 /// Iterates over the objects of one kind in the JSON output of `nft`.
 pub(super) fn objects<'a>(listing: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {
     let entries = listing.get("nftables").and_then(Value::as_array);
-    entries.into_iter()
+    entries
+        .into_iter()
         .flatten()
         .filter_map(move |object| object.get(kind))
 }

@@ -107,7 +107,11 @@ impl Tunnels {
 
     /// Creates or updates the tunnels of the given networks, and deletes all others unless `keep_unlisted` is set. The
     /// caller sets it while inherited guests may still need them.
-    pub(super) async fn set(&mut self, desired: &BTreeMap<u16, Subnet>, keep_unlisted: bool) -> Result<(), NetError> {
+    pub(super) async fn set(
+        &mut self,
+        desired: &BTreeMap<u16, Subnet>,
+        keep_unlisted: bool,
+    ) -> Result<(), NetError> {
         let mut existing = match self.existing.take() {
             Some(existing) => existing,
             None => self.list_existing().await?,
@@ -133,7 +137,11 @@ impl Tunnels {
             }
         }
         if !keep_unlisted {
-            let obsolete: Vec<u16> = existing.keys().filter(|n| !desired.contains_key(n)).copied().collect();
+            let obsolete: Vec<u16> = existing
+                .keys()
+                .filter(|n| !desired.contains_key(n))
+                .copied()
+                .collect();
             for network in obsolete {
                 if let Ok(index) = if_nametoindex(tunnel_device(network).as_str()) {
                     let deleted = self.netlink.link().del(index).execute().await;
@@ -148,7 +156,10 @@ impl Tunnels {
     /// Lists the networks that have a tunnel device in the kernel.
     async fn list_existing(&self) -> Result<BTreeMap<u16, Option<Subnet>>, NetError> {
         let links = self.netlink.link().get().execute();
-        let links: Vec<_> = links.try_collect().await.map_err(netlink_error("list the devices"))?;
+        let links: Vec<_> = links
+            .try_collect()
+            .await
+            .map_err(netlink_error("list the devices"))?;
         let names = links.iter().flat_map(|link| &link.attributes);
         let networks = names.filter_map(|attribute| match attribute {
             LinkAttribute::IfName(name) => name.strip_prefix(TUNNEL_PREFIX)?.parse().ok(),

@@ -75,7 +75,9 @@ fn peer_section(peer: &OverlayPeer) -> Option<String> {
         && key.ends_with(|c: char| "AEIMQUYcgkosw048".contains(c));
     let endpoint = SocketAddr::new(peer.address.parse().ok()?, WIREGUARD_PORT);
     let inner_address = address(&peer.node);
-    is_key.then(|| format!("[Peer]\nPublicKey = {key}=\nEndpoint = {endpoint}\nAllowedIPs = {inner_address}/128\n"))
+    is_key.then(|| {
+        format!("[Peer]\nPublicKey = {key}=\nEndpoint = {endpoint}\nAllowedIPs = {inner_address}/128\n")
+    })
 }
 
 /// Configures the device with exactly these peers, without interrupting the sessions of existing ones.

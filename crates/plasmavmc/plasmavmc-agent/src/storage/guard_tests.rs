@@ -9,8 +9,8 @@ use plasmavmc_client::agent::{DiscardCopy, MoveVolume, TrashSource, Volume, Volu
 use plasmavmc_hypervisor::kvm::layers::LayerName;
 use tokio_util::sync::CancellationToken;
 
-use super::replica::{NEXT_LAYER_FILE, ReplicaRecord, Replica};
-use super::replica_stream::{SyncMode, Run, RunDisk};
+use super::replica::{NEXT_LAYER_FILE, Replica, ReplicaRecord};
+use super::replica_stream::{Run, RunDisk, SyncMode};
 use super::{Reporter, copies, move_volume};
 use crate::node::Node;
 use crate::vm_tests::node_with_disks;
@@ -213,7 +213,11 @@ async fn a_replica_applies_only_committed_runs_and_detects_damage() {
     };
     replica.write(&record).unwrap();
     assert!(replica.is_intact(&replica.recover().await.unwrap().unwrap()));
-    assert!(directories.iter().all(|directory| !directory.join(NEXT_LAYER_FILE).exists()));
+    assert!(
+        directories
+            .iter()
+            .all(|directory| !directory.join(NEXT_LAYER_FILE).exists())
+    );
 
     let path = replica.root_dir.join("replica.json");
     let newer = fs::read_to_string(&path)
@@ -341,7 +345,9 @@ async fn a_repeated_move_keeps_the_copy_that_it_has_completed() {
         ..MoveVolume::default()
     };
     let same_task = Reporter::new(&node, "completed", "");
-    Box::pin(move_volume::run(&node, &task, &same_task)).await.unwrap();
+    Box::pin(move_volume::run(&node, &task, &same_task))
+        .await
+        .unwrap();
     assert!(file.exists());
     let other_task = Reporter::new(&node, "other", "");
     Box::pin(move_volume::run(&node, &task, &other_task))

@@ -29,7 +29,9 @@ pub(super) async fn run(node: &Node, task: &MoveVolume, reporter: &Reporter) -> 
     let disk = node.volumes.disk(&copies::volume(to))?;
     // If the marker names this task, the copy is complete and may already have been reported. The source may
     // have been discarded since, so the copy must not be started again.
-    if std::fs::read(disk.path.with_file_name(INCOMING_MARKER_FILE)).is_ok_and(|task| task == reporter.id().as_bytes()) {
+    if std::fs::read(disk.path.with_file_name(INCOMING_MARKER_FILE))
+        .is_ok_and(|task| task == reporter.id().as_bytes())
+    {
         return Ok(());
     }
     let _target = copies::begin(node, to).await?;
@@ -46,7 +48,12 @@ pub(super) async fn run(node: &Node, task: &MoveVolume, reporter: &Reporter) -> 
 }
 
 /// Writes the new copy, from a local source if the task has one, and otherwise from the peer.
-async fn write_copy(node: &Node, task: &MoveVolume, to: &VolumeCopy, reporter: &Reporter) -> Result<(), VmError> {
+async fn write_copy(
+    node: &Node,
+    task: &MoveVolume,
+    to: &VolumeCopy,
+    reporter: &Reporter,
+) -> Result<(), VmError> {
     let target = node.volumes.disk(&copies::volume(to))?;
     if let Some(from) = task.from.as_ref().map(copies::volume) {
         let _claim = node.volumes.claim(&from).await?;

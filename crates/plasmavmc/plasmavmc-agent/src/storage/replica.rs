@@ -27,7 +27,7 @@ use plasmavmc_hypervisor::{DiskId, MachineId};
 use serde::{Deserialize, Serialize};
 
 use super::copies;
-use super::replica_stream::{SyncMode, Run};
+use super::replica_stream::{Run, SyncMode};
 use crate::error::VmError;
 use crate::node::Node;
 use crate::trash::{self, Disposal, GuestDisk};
@@ -180,7 +180,8 @@ impl<'a> Replica<'a> {
                         // would make every later merge fail.
                         trash::remove_moved_root(files.dir()).await?;
                     } else if files.active.exists() && !backing_path.exists() {
-                        durable::hard_link(&files.active, &backing_path).map_err(VolumeError::io("link", &backing_path))?;
+                        durable::hard_link(&files.active, &backing_path)
+                            .map_err(VolumeError::io("link", &backing_path))?;
                     }
                     volume_file::rename_into_place(&next, &files.active)?;
                     self.node.fail_points.reach("agent.replica.applying").await;
@@ -256,8 +257,9 @@ impl<'a> Replica<'a> {
             destroy(&directory).await?;
         }
         for (name, text) in &record.state_files {
-            let bytes = hex::decode(text)
-                .map_err(|error| VolumeError::io("read", &self.root_dir.join(RECORD_FILE))(io::Error::other(error)))?;
+            let bytes = hex::decode(text).map_err(|error| {
+                VolumeError::io("read", &self.root_dir.join(RECORD_FILE))(io::Error::other(error))
+            })?;
             state_files::write(&self.root_dir, name, &bytes)?;
         }
         durable::rename(&self.root_dir, vm_directory).map_err(VolumeError::io("move", &self.root_dir))?;

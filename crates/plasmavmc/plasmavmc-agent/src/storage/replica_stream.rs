@@ -75,7 +75,7 @@ impl Run {
 pub(crate) enum Message {
     /// The target's last committed run, if any.
     #[serde(rename = "has")]
-LastRun(Option<Run>),
+    LastRun(Option<Run>),
     Run(Run),
     /// The digest of one non-zero chunk of the replica.
     Digest {

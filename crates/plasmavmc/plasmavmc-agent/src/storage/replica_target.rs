@@ -15,8 +15,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, timeout};
 
 use super::Reporter;
-use super::replica::{NEXT_LAYER_FILE, ReplicaRecord, Replica};
-use super::replica_stream::{Greeting, Message, SyncMode, Reader, RunDisk, Writer, digest, unexpected_message};
+use super::replica::{NEXT_LAYER_FILE, Replica, ReplicaRecord};
+use super::replica_stream::{
+    Greeting, Message, Reader, RunDisk, SyncMode, Writer, digest, unexpected_message,
+};
 use crate::copy::HANDSHAKE_TIMEOUT;
 use crate::copy::listener::Listener;
 use crate::error::VmError;
@@ -52,7 +54,11 @@ pub(super) async fn serve(node: &Node, source: &str, reporter: &Reporter) -> Res
         // The source reports the outcome. After a failure, drain the stream, because closing it with unread
         // data would discard the reply.
         if reply.send(&mut stream, &[]).await.is_ok() && matches!(reply, Message::Failed(_)) {
-            let _ = timeout(HANDSHAKE_TIMEOUT, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await;
+            let _ = timeout(
+                HANDSHAKE_TIMEOUT,
+                tokio::io::copy(&mut stream, &mut tokio::io::sink()),
+            )
+            .await;
         }
     }
 }
@@ -74,8 +80,8 @@ async fn receive(
         Message::Run(run) if run.disks.len() <= MAX_FILES => run,
         _ => return Err(unexpected_message().into()),
     };
-    let backing_layer =
-        LayerName::parse(&format!("layer-{}.qcow2", uuid::Uuid::now_v7().simple())).ok_or_else(unexpected_message)?;
+    let backing_layer = LayerName::parse(&format!("layer-{}.qcow2", uuid::Uuid::now_v7().simple()))
+        .ok_or_else(unexpected_message)?;
     let started = Instant::now();
     let mut sent_bytes = 0;
     let mut state_files = BTreeMap::new();
@@ -229,7 +235,9 @@ mod tests {
         Message::End.send(&mut stream, &[]).await.unwrap();
         for disk in &disks {
             let files = replica.disk(&disk.name, &disk.pool).unwrap();
-            stage(&files, disk, &backing_layer, &mut &stream[..]).await.unwrap();
+            stage(&files, disk, &backing_layer, &mut &stream[..])
+                .await
+                .unwrap();
         }
         let run = Run {
             checkpoint: String::new(),

@@ -8,7 +8,7 @@ use plasmavmc_hypervisor::kvm::state_files;
 use tonic::Streaming;
 
 use super::disks::{Disk, item_volume};
-use super::{Frame, Lease, Sender, TransferError, wait_until_closed, wait_for_low_space};
+use super::{Frame, Lease, Sender, TransferError, wait_for_low_space, wait_until_closed};
 use crate::disks::root_disk;
 use crate::guest::Consistency;
 use crate::node::Node;
@@ -50,7 +50,9 @@ pub(super) async fn serve(
             return contents.send(node, sender).await;
         }
         let lease = Lease::acquire(node, request, false).await?;
-        lease.run(Box::pin(export_vm(node, request, &lease, sender))).await
+        lease
+            .run(Box::pin(export_vm(node, request, &lease, sender)))
+            .await
     };
     tokio::select! {
         outcome = work => outcome,

@@ -77,7 +77,9 @@ async fn an_import_puts_the_replaced_root_disk_and_volume_into_the_trash() {
 
 #[tokio::test]
 async fn an_import_lease_requires_the_current_epoch_and_a_stopped_guest() {
-    let Some(world) = AgentFixture::new().await else { return };
+    let Some(world) = AgentFixture::new().await else {
+        return;
+    };
     let acquire_error = async |epoch| {
         let request = TransferRequest {
             vm_id: "vm-1".to_owned(),
@@ -100,7 +102,10 @@ async fn an_import_lease_requires_the_current_epoch_and_a_stopped_guest() {
         })
         .unwrap();
     world.wait_for_state(VmState::Stopped).await;
-    assert_eq!(acquire_error(4).await, super::TransferError::Cancelled.to_string());
+    assert_eq!(
+        acquire_error(4).await,
+        super::TransferError::Cancelled.to_string()
+    );
     // Both checks pass now. The request fails only because the mock hypervisor has no disks.
     assert!(acquire_error(5).await.contains("cannot be transferred"));
     world.stop_agent().await;

@@ -13,7 +13,7 @@ use tonic::Streaming;
 
 use super::disks::{Disk, item_volume};
 use super::staging::{Staging, staged_path};
-use super::{Frame, Lease, LeaseGrant, Sender, TransferError, wait_for_low_space, receive};
+use super::{Frame, Lease, LeaseGrant, Sender, TransferError, receive, wait_for_low_space};
 use crate::node::Node;
 
 /// The destination of one item's extents: a staged qcow2 file, or an in-memory state file.
@@ -38,7 +38,8 @@ pub(super) async fn serve(
     let work = async {
         let mut disks = Vec::new();
         for item in &grant.disks {
-            disks.push(Disk::of_vm_for_import(node, item_volume(&grant.spec, item)?, grant.root.dir()).await?);
+            disks
+                .push(Disk::of_vm_for_import(node, item_volume(&grant.spec, item)?, grant.root.dir()).await?);
         }
         // Firmware state belongs to the operating system on the root disk, so replacing the root disk also
         // clears the old state.
@@ -46,8 +47,22 @@ pub(super) async fn serve(
             .disks
             .iter()
             .any(|item| matches!(item.kind, Some(Kind::Root(_))));
-        let staging = Staging::create(node, lease.id.as_str(), Some((grant.root.dir(), has_root)), &disks)?;
-        import(node, staging, &disks, Some(grant), &request.items, sender, inbound).await
+        let staging = Staging::create(
+            node,
+            lease.id.as_str(),
+            Some((grant.root.dir(), has_root)),
+            &disks,
+        )?;
+        import(
+            node,
+            staging,
+            &disks,
+            Some(grant),
+            &request.items,
+            sender,
+            inbound,
+        )
+        .await
     };
     lease.run(Box::pin(work)).await
 }

@@ -14,13 +14,13 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::disks::Disk;
-use super::{Lease, TransferError, item_volume, wait_for_low_space, volumes_of};
+use super::{Lease, TransferError, item_volume, volumes_of, wait_for_low_space};
 use crate::copy::peer::PeerStream;
 use crate::copy::{self, HANDSHAKE_TIMEOUT};
 use crate::error::{MigrationError, VmError};
 use crate::node::Node;
 use crate::storage::Reporter;
-use crate::storage::replica_stream::{Greeting, Message, SyncMode, Run, RunDisk, digest, unexpected_message};
+use crate::storage::replica_stream::{Greeting, Message, Run, RunDisk, SyncMode, digest, unexpected_message};
 use crate::volumes::VolumeError;
 
 /// Granularity of the dirty bitmaps; equal to the cluster size of the replica's qcow2 files.
@@ -82,7 +82,8 @@ pub(crate) async fn replicate(node: &Node, mut desired: watch::Receiver<Assignme
         reporter.take_if(|reporter| job.as_ref().is_none_or(|job| job.plan.id != reporter.id()));
         let mut delay = Duration::MAX;
         if let Some(job) = &job {
-            let reporter = reporter.get_or_insert_with(|| Reporter::new(node, &job.plan.id, &assignment.vm_id));
+            let reporter =
+                reporter.get_or_insert_with(|| Reporter::new(node, &job.plan.id, &assignment.vm_id));
             let report = |error| {
                 reporter.put(StorageReport {
                     error,
@@ -258,7 +259,8 @@ impl RunSender<'_> {
         for item in &grant.disks {
             let disk = Disk::of_vm(node, item_volume(&grant.spec, item)?, grant.root.dir()).await?;
             if disk.volume_id().is_none() {
-                grant.root
+                grant
+                    .root
                     .create_root(root.insert(Box::pin(crate::disks::root_disk(node, &grant.spec)).await?.0))
                     .await?;
             }
@@ -301,7 +303,11 @@ impl RunSender<'_> {
         let state = state_files::read(grant.root.dir())?;
         // A run replaces all of the replica's state files, which may be the only remaining copies. Fail if an
         // expected file is missing here.
-        let mut missing_files: Vec<String> = assignment.disks.iter().flat_map(|plan| plan.files.clone()).collect();
+        let mut missing_files: Vec<String> = assignment
+            .disks
+            .iter()
+            .flat_map(|plan| plan.files.clone())
+            .collect();
         missing_files.retain(|file| state.iter().all(|(name, _)| name != file));
         crate::vm::check_state(grant.root.dir(), &grant.spec, &missing_files).map_err(VmError::from)?;
         let mut disks = Vec::new();
@@ -310,7 +316,10 @@ impl RunSender<'_> {
                 export.readers.get(index),
                 self.last_run.as_ref().and_then(|last| last.disk(name, pool)),
             ) {
-                (None, old) => (old.ok_or_else(unexpected_message)?.size_bytes, SyncMode::Unchanged),
+                (None, old) => (
+                    old.ok_or_else(unexpected_message)?.size_bytes,
+                    SyncMode::Unchanged,
+                ),
                 (Some(reader), _) if reader.is_incremental() => (reader.size_bytes(), SyncMode::Dirty),
                 (Some(reader), Some(old)) if old.size_bytes <= reader.size_bytes() => {
                     (reader.size_bytes(), SyncMode::Compared)
@@ -385,7 +394,10 @@ async fn send_disk(mut reader: DiskReader, mode: SyncMode, stream: &mut PeerStre
         match extent {
             Extent::Data(data) => {
                 let digest_at_offset = replica_digest.take_if(|(chunk_offset, ..)| *chunk_offset == offset);
-                if digest_at_offset.as_ref().is_some_and(|(.., sha256)| *sha256 == digest(&data)) {
+                if digest_at_offset
+                    .as_ref()
+                    .is_some_and(|(.., sha256)| *sha256 == digest(&data))
+                {
                     Message::Skip.send(stream, &[]).await?;
                 } else {
                     Message::Data {
@@ -403,8 +415,8 @@ async fn send_disk(mut reader: DiskReader, mode: SyncMode, stream: &mut PeerStre
                 Message::Zero { offset, length }.send(stream, &[]).await?
             }
             Extent::Zero(length) | Extent::Unchanged(length) => {
-                while let Some((offset, length, _)) =
-                    replica_digest.take_if(|(chunk_offset, ..)| (offset..offset + length).contains(chunk_offset))
+                while let Some((offset, length, _)) = replica_digest
+                    .take_if(|(chunk_offset, ..)| (offset..offset + length).contains(chunk_offset))
                 {
                     Message::Zero { offset, length }.send(stream, &[]).await?;
                     replica_digest = next_digest(stream).await?;

@@ -98,7 +98,8 @@ pub(crate) async fn retire(disk: GuestDisk<'_>, disposal: Disposal) -> Result<()
             let entry = |item, reason| {
                 let disk = volume.volume_id.clone();
                 let reason = Some(reason);
-                ceph.pool.trash_image(&EntryName { item, disk, reason }.to_string())
+                ceph.pool
+                    .trash_image(&EntryName { item, disk, reason }.to_string())
             };
             match (disposal, image.size().await?) {
                 (Disposal::Trash(item, reason), Some(_)) => image.rename(&entry(item, reason)).await?,
@@ -201,7 +202,10 @@ fn directories(node: &Node, class: &str) -> Vec<PathBuf> {
             .filter_map(|hypervisor| hypervisor.root_file(&placeholder_id));
         parents.extend(files.filter_map(|file| Some(file.parent()?.parent()?.to_owned())));
     }
-    parents.iter().map(|parent| parent.join(files::TRASH_DIR)).collect()
+    parents
+        .iter()
+        .map(|parent| parent.join(files::TRASH_DIR))
+        .collect()
 }
 
 /// Returns the digests of the base images of all VM disks, including those in the trash. The control plane

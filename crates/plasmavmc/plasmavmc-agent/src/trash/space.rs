@@ -42,7 +42,9 @@ pub(crate) async fn ensure_free_space(node: &Node, path: &Path, bytes: u64) -> b
         {
             return Ok(false);
         }
-        purge_until(&trash_dirs, &path, &|| Ok(available_and_total_bytes(&path).0 >= bytes))
+        purge_until(&trash_dirs, &path, &|| {
+            Ok(available_and_total_bytes(&path).0 >= bytes)
+        })
     });
     purge_task.await.unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot check the free space or purge the trash");
@@ -97,7 +99,10 @@ fn oldest_purgeable(names: &[String]) -> Option<EntryName> {
 /// Returns the purgeable entries on the file system of `path`, oldest first.
 fn purgeable_entries(trash_dirs: &[PathBuf], path: &Path) -> Vec<(EntryName, PathBuf)> {
     let on_same_file_system = trash_dirs.iter().filter(|trash| same_file_system(trash, path));
-    let mut entries: Vec<_> = on_same_file_system.flat_map(|trash| files::list(trash)).flatten().collect();
+    let mut entries: Vec<_> = on_same_file_system
+        .flat_map(|trash| files::list(trash))
+        .flatten()
+        .collect();
     entries.retain(|(name, _)| is_purgeable(name));
     entries.sort();
     entries

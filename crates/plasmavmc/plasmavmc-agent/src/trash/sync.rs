@@ -279,7 +279,9 @@ mod tests {
         let volume_id = Uuid::now_v7().to_string();
         let items = [Uuid::now_v7(), Uuid::now_v7()];
         let names = items.map(|item| format!("{item}.vm-1.deleted"));
-        let entries = names.each_ref().map(|name| volumes.join(files::TRASH_DIR).join(name));
+        let entries = names
+            .each_ref()
+            .map(|name| volumes.join(files::TRASH_DIR).join(name));
         let snapshots = items.map(|item| volumes.join(format!("{volume_id}/snapshots/{item}")));
         for directory in entries.iter().chain(&snapshots) {
             fs::create_dir_all(directory).unwrap();

@@ -94,7 +94,9 @@ async fn every_move_into_and_out_of_the_trash_survives_a_power_cut() {
     let deleted = Disposal::Trash(Uuid::now_v7(), TrashReason::Deleted);
     retire(GuestDisk::Directory(&original), deleted).await.unwrap();
     scenario.acknowledge("delete");
-    let (name, entry) = files::list(&scenario.dir().join(files::TRASH_DIR)).unwrap().remove(0);
+    let (name, entry) = files::list(&scenario.dir().join(files::TRASH_DIR))
+        .unwrap()
+        .remove(0);
     files::purge(&name, &entry).unwrap();
     scenario.acknowledge("purge");
 }

@@ -78,7 +78,10 @@ fn network_totals(devices: &str, is_selected: &dyn Fn(&str) -> bool) -> Option<[
     let rows = devices
         .lines()
         .filter_map(|line| line.trim_start().split_once(':'));
-    sum_columns(rows.filter(|(name, _)| is_selected(name)).map(|(_, row)| row), [0, 8])
+    sum_columns(
+        rows.filter(|(name, _)| is_selected(name)).map(|(_, row)| row),
+        [0, 8],
+    )
 }
 
 /// Sums the given whitespace-separated columns. Returns `None` if there are no rows or a row is malformed.

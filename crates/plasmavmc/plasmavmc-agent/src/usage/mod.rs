@@ -94,7 +94,10 @@ impl Sampler {
         for usage in counters(node, &[]) {
             let current = values(&usage);
             let last = self.last.get(&usage.vm_id);
-            let point = history_point(&current, last.map(|(sampled_at, values)| (now - *sampled_at, values)));
+            let point = history_point(
+                &current,
+                last.map(|(sampled_at, values)| (now - *sampled_at, values)),
+            );
             let vm = MachineId::try_from(usage.vm_id.clone()).ok();
             if let Err(error) = node.history.add(vm.as_ref(), now_s, &point) {
                 if !self.failing && !next.failing {
@@ -140,7 +143,13 @@ mod tests {
         };
         let interval = Duration::from_secs(10);
         assert_eq!(history_point(&sample(1000), None)[..3], [None, Some(2.0), None]);
-        assert_eq!(history_point(&sample(6000), Some((interval, &sample(1000))))[0], Some(0.5));
-        assert_eq!(history_point(&sample(10), Some((interval, &sample(1000))))[0], None);
+        assert_eq!(
+            history_point(&sample(6000), Some((interval, &sample(1000))))[0],
+            Some(0.5)
+        );
+        assert_eq!(
+            history_point(&sample(10), Some((interval, &sample(1000))))[0],
+            None
+        );
     }
 }

@@ -7,7 +7,7 @@ use plasmavmc_client::agent::VmSpec;
 use plasmavmc_hypervisor::Machine;
 
 use crate::error::VmError;
-use crate::hardware::{fetch_medium, desired_image};
+use crate::hardware::{desired_image, fetch_medium};
 use crate::node::Node;
 
 /// How long one reconcile step waits for a download. The next step continues it, so the VM's task stays

@@ -71,7 +71,9 @@ async fn apply(fixture: &AgentFixture, assignment: Assignment) -> Observed {
     let generation = assignment.generation;
     fixture.assign(assignment).unwrap();
     fixture
-        .wait_for_state_with(VmState::Stopped, |observed| observed.observed_generation == generation)
+        .wait_for_state_with(VmState::Stopped, |observed| {
+            observed.observed_generation == generation
+        })
         .await
 }
 
@@ -92,7 +94,8 @@ async fn a_rollback_happens_once_and_a_lost_root_disk_is_not_created_again() {
     let observed = apply(&fixture, with_snapshot(3, SnapshotGoal::Create, None)).await;
     assert_eq!(snapshot_status(observed), SnapshotStatus::Ready);
 
-    for (generation, rollback, is_replaced) in [(4, "first", true), (5, "first", false), (6, "second", true)] {
+    for (generation, rollback, is_replaced) in [(4, "first", true), (5, "first", false), (6, "second", true)]
+    {
         // Keeping the file open prevents its inode number from being reused.
         let before = fs::File::open(&root).unwrap();
         fixture.stop_agent().await;
@@ -122,7 +125,10 @@ async fn a_rollback_happens_once_and_a_lost_root_disk_is_not_created_again() {
         })
         .unwrap();
     let observed = fixture.wait_for_state(VmState::Failed).await;
-    assert!(observed.reason.contains("is missing") && !root.exists(), "{observed:?}");
+    assert!(
+        observed.reason.contains("is missing") && !root.exists(),
+        "{observed:?}"
+    );
     fixture.stop_agent().await;
 }
 
@@ -207,7 +213,11 @@ async fn migration_and_promotion_move_an_existing_copy_to_the_trash() {
 }
 
 /// Requests an export lease on the disks, without retrying.
-async fn try_acquire_lease(fixture: &AgentFixture, epoch: u64, generation: u64) -> Result<LeaseGrant, TransferError> {
+async fn try_acquire_lease(
+    fixture: &AgentFixture,
+    epoch: u64,
+    generation: u64,
+) -> Result<LeaseGrant, TransferError> {
     let (commands, _) = fixture.node.vms.task(&id()).unwrap();
     let (done, reply) = tokio::sync::oneshot::channel();
     let request = TransferRequest {

@@ -62,7 +62,10 @@ impl DiskLeaseState {
 }
 
 fn is_moving(assignment: &Assignment) -> bool {
-    assignment.disks.as_ref().is_some_and(|plan| plan.moving.is_some())
+    assignment
+        .disks
+        .as_ref()
+        .is_some_and(|plan| plan.moving.is_some())
 }
 
 /// Returns whether changing the assignment from `before` to `after` needs the disks, so that the lease must
@@ -87,7 +90,10 @@ fn needs_disks(before: &Assignment, after: &Assignment, running: bool) -> bool {
         assignment.spec.iter().flat_map(volumes_of).map(key).collect()
     };
     let remaining_volumes = volumes(after);
-    relevant_fields(before) != relevant_fields(after) || !volumes(before).iter().all(|volume| remaining_volumes.contains(volume))
+    relevant_fields(before) != relevant_fields(after)
+        || !volumes(before)
+            .iter()
+            .all(|volume| remaining_volumes.contains(volume))
 }
 
 /// Returns the disks that a request selects. An export without items selects all disks that are not excluded.
@@ -121,8 +127,9 @@ impl VmTask {
         let running = self.machine.is_some();
         let is_node_stopping = self.shutdown_hold.is_some();
         let must_end = |holder: &LeaseHolder| {
-            let conflicts =
-                is_node_stopping || holder.running != running || needs_disks(&holder.assignment, assignment, running);
+            let conflicts = is_node_stopping
+                || holder.running != running
+                || needs_disks(&holder.assignment, assignment, running);
             conflicts
                 || holder.release_signal.is_closed()
                 || (holder.is_background && holder.assignment.generation != assignment.generation)
@@ -133,7 +140,10 @@ impl VmTask {
         if self.disk_lease.is_active() {
             return Ok(());
         }
-        let machine = self.machine.as_mut().filter(|_| !self.disk_lease.is_export_cleaned_up);
+        let machine = self
+            .machine
+            .as_mut()
+            .filter(|_| !self.disk_lease.is_export_cleaned_up);
         if let Some(export) = machine.and_then(|machine| machine.export()) {
             // An error is only logged, because it must still be possible to stop the guest.
             match export.finish(false).await {
@@ -198,7 +208,11 @@ impl VmTask {
         }
     }
 
-    async fn grant_disk_lease(&mut self, request: &TransferRequest, importing: bool) -> Result<LeaseGrant, TransferError> {
+    async fn grant_disk_lease(
+        &mut self,
+        request: &TransferRequest,
+        importing: bool,
+    ) -> Result<LeaseGrant, TransferError> {
         let assignment = self.desired.borrow().clone();
         // Check for missing disk files only if the VM is stopped. A running guest still has its files open,
         // and an export may be the only way to save their data.
@@ -283,12 +297,15 @@ impl VmTask {
         request: &TransferRequest,
         importing: bool,
     ) -> Result<(), TransferError> {
-        let should_run =
-            assignment.power() == Power::On && self.guest_off != Some((assignment.epoch, power_generation(assignment)));
+        let should_run = assignment.power() == Power::On
+            && self.guest_off != Some((assignment.epoch, power_generation(assignment)));
         let has_unapplied_change = self.desired.has_changed().unwrap_or(true) || !self.is_adopted;
         let reason = if assignment.delete || assignment.epoch > request.epoch {
             return Err(TransferError::Cancelled);
-        } else if has_unapplied_change || assignment.epoch < request.epoch || assignment.generation < request.generation {
+        } else if has_unapplied_change
+            || assignment.epoch < request.epoch
+            || assignment.generation < request.generation
+        {
             "the node has not applied the latest change to the VM yet"
         } else if assignment.migrate_in.is_some() || assignment.migrate_out.is_some() {
             "the VM is being migrated"
@@ -350,8 +367,12 @@ mod tests {
         assert!(cancels(&|_, spec| spec.volumes[0].epoch += 1));
         assert!(cancels(&|_, spec| spec.volumes[0] = volume("b")));
         assert!(cancels(&|assignment, _| assignment.power += 1));
-        assert!(cancels(&|assignment, _| assignment.migrate_out = Some(Default::default())));
-        assert!(!cancels(&|assignment, _| assignment.disks = Some(Default::default())));
+        assert!(cancels(
+            &|assignment, _| assignment.migrate_out = Some(Default::default())
+        ));
+        assert!(!cancels(
+            &|assignment, _| assignment.disks = Some(Default::default())
+        ));
         assert!(cancels(&|assignment, _| {
             assignment.disks.get_or_insert_default().moving = Some(Default::default());
         }));

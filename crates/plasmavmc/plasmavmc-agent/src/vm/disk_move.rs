@@ -52,7 +52,8 @@ impl VmTask {
         };
         // Only a newer assignment that no longer contains the move is a decision. Until then, keep reporting
         // the move as held.
-        if !assignment.delete && (assignment.generation <= held.generation || has_move(assignment, &held.id)) {
+        if !assignment.delete && (assignment.generation <= held.generation || has_move(assignment, &held.id))
+        {
             self.move_reporter(&held.id).put(StorageReport {
                 done: true,
                 ..Default::default()
@@ -80,7 +81,10 @@ impl VmTask {
             }
             return Ok(Some(self.idle()));
         }
-        let is_committed = assignment.disks.as_ref().is_some_and(|plan| plan.moved == held.id);
+        let is_committed = assignment
+            .disks
+            .as_ref()
+            .is_some_and(|plan| plan.moved == held.id);
         self.end_move(assignment, is_committed).await?;
         self.node.fail_points.reach("agent.move.switched").await;
         self.hotplug.invalidate();
@@ -146,8 +150,9 @@ impl VmTask {
         hypervisor: &dyn Hypervisor,
     ) -> Option<Next> {
         // Require an assignment from the control plane, because one from the journal may be outdated.
-        let is_due =
-            self.disk_move.is_none() && self.shutdown_hold.is_none() && self.node.vms.assigned_ms(&self.id).is_some();
+        let is_due = self.disk_move.is_none()
+            && self.shutdown_hold.is_none()
+            && self.node.vms.assigned_ms(&self.id).is_some();
         let plan = planned_move(assignment).filter(|_| is_due && !self.presence.is_unconfirmed())?;
         let reporter = Reporter::new(&self.node, &plan.id, self.id.as_str());
         reporter.progress(0, 0);
@@ -221,7 +226,9 @@ impl VmTask {
                     ..Default::default()
                 });
                 desired
-                    .wait_for(|assignment| planned_move(assignment).is_some_and(|plan| plan.request == request))
+                    .wait_for(|assignment| {
+                        planned_move(assignment).is_some_and(|plan| plan.request == request)
+                    })
                     .await
                     .map(drop)
                     .map_err(|_| MigrationError::Cancelled)?;

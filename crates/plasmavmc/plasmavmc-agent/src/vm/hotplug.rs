@@ -80,7 +80,9 @@ impl Hotplug {
     pub(crate) fn possibly_too_small<'a>(&self, assignment: &'a Assignment) -> Vec<&'a Volume> {
         let mut volumes = assigned_volumes(assignment);
         volumes.retain(|volume| {
-            let has_size = |observation: &VolumeSeen| matches_volume(observation, volume) && observation.size_bytes >= volume.size_bytes;
+            let has_size = |observation: &VolumeSeen| {
+                matches_volume(observation, volume) && observation.size_bytes >= volume.size_bytes
+            };
             !self.observed_while_stopped.iter().any(has_size)
         });
         volumes
@@ -89,7 +91,8 @@ impl Hotplug {
     /// Records the size of a stopped VM's volume, or the error that prevented growing it.
     pub(crate) fn record_stopped(&mut self, volume: &Volume, size_bytes: Result<u64, VmError>) {
         let error = size_bytes.as_ref().err().map(|error| chain(error));
-        self.observed_while_stopped.retain(|observation| observation.volume_id != volume.volume_id);
+        self.observed_while_stopped
+            .retain(|observation| observation.volume_id != volume.volume_id);
         self.observed_while_stopped.push(VolumeSeen {
             // Report the volume as attached, because the guest gets it at its next start.
             plugged: true,
@@ -109,7 +112,10 @@ impl Hotplug {
         if attached.iter().all(|disk| disk.id != *source) {
             return Ok(false);
         }
-        machine.start_copy(source, to).await.map_err(|error| chain(&error))?;
+        machine
+            .start_copy(source, to)
+            .await
+            .map_err(|error| chain(&error))?;
         Ok(true)
     }
 
@@ -139,17 +145,24 @@ impl Hotplug {
     /// Records why a volume prevents the guest from starting.
     pub(crate) fn record_failure(&mut self, volume: &Volume, error: &VmError) {
         self.generation = None;
-        self.observed.retain(|observation| observation.volume_id != volume.volume_id);
-        self.observed.push(volume_observation(volume, 0, Some(chain(error))));
+        self.observed
+            .retain(|observation| observation.volume_id != volume.volume_id);
+        self.observed
+            .push(volume_observation(volume, 0, Some(chain(error))));
     }
 
     pub(crate) fn has_observed(&self, volume: &Volume) -> bool {
-        self.observed.iter().any(|observation| matches_volume(observation, volume))
+        self.observed
+            .iter()
+            .any(|observation| matches_volume(observation, volume))
     }
 
     /// Returns the volume states to report, and whether they are complete for this assignment.
     pub(crate) fn report(&self, assignment: &Assignment) -> (Vec<VolumeSeen>, bool) {
-        (self.observed.clone(), self.generation == Some(assignment.generation))
+        (
+            self.observed.clone(),
+            self.generation == Some(assignment.generation),
+        )
     }
 
     /// Attaches, grows and detaches volumes as assigned. Returns the polling interval while work is in progress.
@@ -188,7 +201,8 @@ impl Hotplug {
                 errors.insert(id, chain(&error));
             }
         }
-        let is_unassigned = |disk: &PluggedDisk| volumes.iter().all(|volume| volume.volume_id != disk.id.as_str());
+        let is_unassigned =
+            |disk: &PluggedDisk| volumes.iter().all(|volume| volume.volume_id != disk.id.as_str());
         let to_unplug: Vec<DiskId> = attached
             .iter()
             .filter(|disk| is_unassigned(disk))
@@ -290,7 +304,9 @@ impl Hotplug {
                 kept: is_timed_out && disk.in_guest,
                 size_bytes: disk.size_bytes,
                 trouble: if is_timed_out {
-                    format!("the guest did not release the volume within {timeout_s} s; unmount it and try again")
+                    format!(
+                        "the guest did not release the volume within {timeout_s} s; unmount it and try again"
+                    )
                 } else {
                     String::new()
                 },

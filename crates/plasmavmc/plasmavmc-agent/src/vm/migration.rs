@@ -29,7 +29,7 @@ use crate::command::next_interruption;
 use crate::copy::files::Manifest;
 use crate::copy::listener::Listener;
 use crate::error::{MigrationError, VmError};
-use crate::journal::{Incoming, Progress, LiveConfig};
+use crate::journal::{Incoming, LiveConfig, Progress};
 use crate::net::{Attachment, Port};
 use crate::node::Node;
 use crate::storage::copies;
@@ -37,7 +37,10 @@ use crate::transfer::volumes_of;
 use crate::{disks, fencing};
 
 /// Waits until a new assignment no longer satisfies `predicate`, and leaves that assignment marked as unread.
-async fn wait_for_assignment_change(desired: &mut watch::Receiver<Assignment>, predicate: impl Fn(&Assignment) -> bool) {
+async fn wait_for_assignment_change(
+    desired: &mut watch::Receiver<Assignment>,
+    predicate: impl Fn(&Assignment) -> bool,
+) {
     while desired.changed().await.is_ok() {
         if !predicate(&desired.borrow_and_update()) {
             desired.mark_changed();
@@ -61,7 +64,11 @@ pub(super) async fn wait_for_cancellation(
             return;
         }
         let Some(spec) = &assignment.spec else { continue };
-        if let Err(error) = node.network.set_security_groups(port, &spec.security_groups).await {
+        if let Err(error) = node
+            .network
+            .set_security_groups(port, &spec.security_groups)
+            .await
+        {
             tracing::warn!(%port, error = %chain(&error), "cannot update the guest's security groups; retrying");
         }
     }
@@ -136,7 +143,10 @@ impl VmTask {
             })?;
         }
         if let Some(from) = &assignment.migrate_in {
-            return self.receive_migration(assignment, from, hypervisor).await.map(Some);
+            return self
+                .receive_migration(assignment, from, hypervisor)
+                .await
+                .map(Some);
         }
         let awaits_resume = |incoming: &Incoming| {
             incoming.epoch == assignment.epoch && incoming.at_ms.is_some() && incoming.paused_ms.is_none()
@@ -427,7 +437,11 @@ impl VmTask {
     }
 
     /// Journals the arrival, and only then acknowledges it to the source.
-    async fn record_arrival(&mut self, assignment: &Assignment, arrival: ReceivedGuest) -> Result<(), VmError> {
+    async fn record_arrival(
+        &mut self,
+        assignment: &Assignment,
+        arrival: ReceivedGuest,
+    ) -> Result<(), VmError> {
         let ReceivedGuest {
             machine,
             mut source,
@@ -467,8 +481,14 @@ impl VmTask {
     }
 
     /// Claims the disks and resumes the guest after the control plane has committed the migration.
-    async fn resume_after_migration(&mut self, assignment: &Assignment, incoming: Incoming) -> Result<(), VmError> {
-        let Some(spec) = &assignment.spec else { return Ok(()) };
+    async fn resume_after_migration(
+        &mut self,
+        assignment: &Assignment,
+        incoming: Incoming,
+    ) -> Result<(), VmError> {
+        let Some(spec) = &assignment.spec else {
+            return Ok(());
+        };
         if spec.movable {
             self.node.check_fencing_allows_start(&self.id)?;
         }
@@ -499,7 +519,10 @@ impl VmTask {
         tracing::info!(vm = %self.id, epoch = incoming.epoch, stood_ms = paused_ms, "incoming migration completed");
         self.save_progress(Progress {
             paused_by_agent: assignment.paused,
-            incoming: Some(Incoming { paused_ms, ..incoming }),
+            incoming: Some(Incoming {
+                paused_ms,
+                ..incoming
+            }),
             ..self.progress.clone()
         })
     }

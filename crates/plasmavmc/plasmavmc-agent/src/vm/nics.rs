@@ -36,7 +36,11 @@ impl VmTask {
     }
 
     /// Unplugs the NICs that are no longer assigned, updates the ports, and plugs in the missing NICs.
-    pub(super) async fn reconcile_nics(&mut self, assignment: &Assignment, wait_for_unplug: bool) -> Result<(), VmError> {
+    pub(super) async fn reconcile_nics(
+        &mut self,
+        assignment: &Assignment,
+        wait_for_unplug: bool,
+    ) -> Result<(), VmError> {
         let ports = self.ports(assignment)?;
         let primary = self.port();
         let Some(machine) = self.machine.as_mut() else {
@@ -52,7 +56,12 @@ impl VmTask {
             unplug_result?;
         }
         let secondary = network.update_all(&primary, &ports).await?;
-        let deadline = Instant::now() + if wait_for_unplug { UNPLUG_TIMEOUT } else { Duration::ZERO };
+        let deadline = Instant::now()
+            + if wait_for_unplug {
+                UNPLUG_TIMEOUT
+            } else {
+                Duration::ZERO
+            };
         while present.iter().any(is_stale) && Instant::now() < deadline {
             tokio::time::sleep(UNPLUG_POLL_INTERVAL).await;
             present = machine.nics().await?;

@@ -121,7 +121,9 @@ mod tests {
             paused(POST_MIGRATE),
             RunState::PoweredOff,
         ] {
-            for (should_pause, paused_by_agent) in [(true, false), (true, true), (false, true), (false, false)] {
+            for (should_pause, paused_by_agent) in
+                [(true, false), (true, true), (false, true), (false, false)]
+            {
                 let action = match cpu_action(should_pause, state.clone(), paused_by_agent) {
                     CpuAction::Report(GuestStatus::Ended) => "ended".to_owned(),
                     CpuAction::Report(GuestStatus::Alive { paused, .. }) => format!("is paused: {paused}"),

@@ -90,7 +90,11 @@ impl VmTask {
     /// Checks the VM's root disk, firmware state and volumes, and stores the result in `self.presence`.
     pub(super) fn inspect_disks(&mut self, assignment: &Assignment, hypervisor: &dyn Hypervisor) {
         let Some(spec) = &assignment.spec else { return };
-        let mut files: BTreeSet<String> = assignment.disks.iter().flat_map(|plan| plan.files.clone()).collect();
+        let mut files: BTreeSet<String> = assignment
+            .disks
+            .iter()
+            .flat_map(|plan| plan.files.clone())
+            .collect();
         let mut checks = Vec::new();
         let mut is_incomplete = false;
         if let Some(root) = hypervisor.root_file(&self.id) {
@@ -137,7 +141,8 @@ impl VmTask {
         if missing != self.presence.report.missing {
             self.snapshots.recheck();
         }
-        let is_current = self.node.vms.assigned_ms(&self.id).is_some() && *self.desired.borrow() == *assignment;
+        let is_current =
+            self.node.vms.assigned_ms(&self.id).is_some() && *self.desired.borrow() == *assignment;
         self.presence = DiskPresence {
             epoch: assignment.epoch,
             report: DiskReport {

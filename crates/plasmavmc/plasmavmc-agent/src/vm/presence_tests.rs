@@ -94,7 +94,10 @@ async fn a_root_disk_is_created_only_from_the_latest_confirmed_assignment() {
     let mut task = recovered_task(&node, &latest);
     assert_eq!(inspect(&mut task, &latest), Verdict::Unconfirmed);
     confirm(&node, &latest);
-    assert_eq!(inspect(&mut task, &vm_assignment(Power::On)), Verdict::Unconfirmed);
+    assert_eq!(
+        inspect(&mut task, &vm_assignment(Power::On)),
+        Verdict::Unconfirmed
+    );
     assert_eq!(inspect(&mut task, &latest), Verdict::Usable);
 }
 

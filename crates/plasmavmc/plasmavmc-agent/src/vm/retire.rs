@@ -85,7 +85,8 @@ impl VmTask {
             .flat_map(volumes_of)
             .filter(|volume| volume.restore.is_some())
             .collect();
-        let is_done = self.trash_restored_for == (assignment.epoch, assignment.generation) && self.presence.missing().is_none();
+        let is_done = self.trash_restored_for == (assignment.epoch, assignment.generation)
+            && self.presence.missing().is_none();
         if is_done
             || (source.is_none() && volumes.is_empty())
             || self.machine.is_some()

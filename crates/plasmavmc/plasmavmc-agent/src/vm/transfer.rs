@@ -30,7 +30,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::copy::files::Manifest;
 use crate::copy::peer::PeerStream;
-use crate::copy::{self, HANDSHAKE_TIMEOUT, ProgressCallback, ProgressMonitor, read_message, with_timeout, write_message};
+use crate::copy::{
+    self, HANDSHAKE_TIMEOUT, ProgressCallback, ProgressMonitor, read_message, with_timeout, write_message,
+};
 use crate::error::MigrationError;
 use crate::journal::{LiveConfig, TransferStats};
 use crate::node::Node;
@@ -49,7 +51,7 @@ pub(crate) struct Handshake {
     pub(crate) epoch: u64,
     /// The hypervisor's description of the running machine; `None` for a stopped VM.
     #[serde(rename = "portrait")]
-pub(crate) migration_spec: Option<MigrationSpec>,
+    pub(crate) migration_spec: Option<MigrationSpec>,
     #[serde(default)]
     pub(crate) files: Option<Manifest>,
     /// The files of the local volumes. They are sent after the VM's own files.
@@ -170,7 +172,13 @@ pub(crate) async fn send(
         .iter()
         .map(|(_, files)| files)
         .zip(&disks.volumes);
-    for (files, disk) in handshake.files.iter().zip(root).chain(volumes).collect::<Vec<_>>() {
+    for (files, disk) in handshake
+        .files
+        .iter()
+        .zip(root)
+        .chain(volumes)
+        .collect::<Vec<_>>()
+    {
         sent_bytes += send_files(files, disk, &mut stream, &|sent, left| {
             report_progress(sent_bytes + sent, left)
         })
@@ -208,7 +216,8 @@ pub(crate) async fn send(
     let work = async {
         let mirrors = machine.mirrors().ok_or(MigrationError::Lost)?;
         mirrors.start(&mirrored).await?;
-        sent_bytes += copy::wait_for_mirrors(mirrors, &|sent, left| report_progress(sent_bytes + sent, left)).await?;
+        sent_bytes +=
+            copy::wait_for_mirrors(mirrors, &|sent, left| report_progress(sent_bytes + sent, left)).await?;
         send_guest_state(node, machine, stream, &|sent, left| {
             report_progress(sent_bytes + sent, left)
         })
@@ -223,9 +232,13 @@ async fn send_files(
     stream: &mut PeerStream,
     report_progress: ProgressCallback<'_>,
 ) -> Result<u64, MigrationError> {
-    if !with_timeout(MACHINE_TIMEOUT, "waiting for the other node", read_response(stream))
-        .await?
-        .files
+    if !with_timeout(
+        MACHINE_TIMEOUT,
+        "waiting for the other node",
+        read_response(stream),
+    )
+    .await?
+    .files
     {
         return Err(MigrationError::NoFileTransfer);
     }
@@ -298,8 +311,14 @@ async fn send_guest_state(
     let complete = async {
         loop {
             match machine.migration_progress().await? {
-                MigrationProgress::Complete { sent_bytes, downtime_ms: stood_ms } => {
-                    return Ok(TransferStats { sent_bytes, paused_ms: stood_ms });
+                MigrationProgress::Complete {
+                    sent_bytes,
+                    downtime_ms: stood_ms,
+                } => {
+                    return Ok(TransferStats {
+                        sent_bytes,
+                        paused_ms: stood_ms,
+                    });
                 }
                 MigrationProgress::InProgress { .. } => sleep(POLL_INTERVAL).await,
                 MigrationProgress::Failed(reason) => return Err(MigrationError::Aborted(reason)),
@@ -311,13 +330,17 @@ async fn send_guest_state(
 }
 
 /// Copies the guest's state as length-prefixed chunks. An empty chunk marks the end.
-async fn write_chunks(guest: &mut (impl AsyncRead + Unpin), writer: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+async fn write_chunks(
+    guest: &mut (impl AsyncRead + Unpin),
+    writer: &mut (impl AsyncWrite + Unpin),
+) -> io::Result<()> {
     // Buffer the output, so that each chunk is sent together with its length.
     let mut writer = BufWriter::with_capacity(2 * MAX_CHUNK_BYTES, writer);
     let mut buffer = vec![0; MAX_CHUNK_BYTES];
     loop {
         let length = guest.read(&mut buffer).await?;
-        writer.write_u32(u32::try_from(length).map_err(io::Error::other)?)
+        writer
+            .write_u32(u32::try_from(length).map_err(io::Error::other)?)
             .await?;
         writer.write_all(buffer.get(..length).unwrap_or_default()).await?;
         writer.flush().await?;
@@ -409,7 +432,9 @@ mod tests {
 
     #[tokio::test]
     async fn chunks_round_trip_and_end_with_an_empty_chunk() {
-        let guest: Vec<u8> = (0..3 * MAX_CHUNK_BYTES + 17).map(|n| n.to_le_bytes()[0]).collect();
+        let guest: Vec<u8> = (0..3 * MAX_CHUNK_BYTES + 17)
+            .map(|n| n.to_le_bytes()[0])
+            .collect();
         let mut wire = Vec::new();
         write_chunks(&mut &guest[..], &mut wire).await.unwrap();
         let mut rest = &wire[..];
@@ -428,7 +453,8 @@ mod tests {
     #[test]
     fn an_older_agent_is_rejected_only_for_guests_with_devices_that_it_lacks() {
         let older: Response = serde_json::from_str("{}").unwrap();
-        let with_cdrom: MigrationSpec = serde_json::from_str(r#"{"board": "q35", "seed_cdrom": true}"#).unwrap();
+        let with_cdrom: MigrationSpec =
+            serde_json::from_str(r#"{"board": "q35", "seed_cdrom": true}"#).unwrap();
         let without_cdrom: MigrationSpec = serde_json::from_str(r#"{"board": "q35"}"#).unwrap();
         assert!(matches!(
             older.check_devices(&with_cdrom),

@@ -10,7 +10,7 @@ use plasmavmc_hypervisor::{AcceleratorKind, HotplugLimits, MachineSize, RunState
 
 use super::VmTask;
 use crate::error::VmError;
-use crate::journal::{Progress, LiveConfig};
+use crate::journal::{LiveConfig, Progress};
 
 /// Tracks which changes have been applied to the running guest.
 #[derive(Debug, Default)]

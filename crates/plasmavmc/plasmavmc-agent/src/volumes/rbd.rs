@@ -11,7 +11,7 @@ use plasmavmc_client::agent::Volume;
 use plasmavmc_hypervisor::ImageFormat;
 use plasmavmc_hypervisor::kvm::volume_file;
 
-use super::{VolumeCopyPaths, LOCK_FILE, ReadyVolume, VolumeError, Volumes};
+use super::{LOCK_FILE, ReadyVolume, VolumeCopyPaths, VolumeError, Volumes};
 use crate::ceph::{CLASS, Ceph, CephError};
 
 /// Returns the name of the source's snapshot from which `copy` is created.
@@ -61,7 +61,11 @@ impl Volumes {
 
     /// Copies a volume without involving the source's VM, and returns whether that was possible. It is
     /// possible for a clone within Ceph, an export from Ceph, and a copy that is already complete.
-    pub(crate) async fn copy_rbd(&self, volume: &Volume, copying: &VolumeCopyPaths) -> Result<bool, VolumeError> {
+    pub(crate) async fn copy_rbd(
+        &self,
+        volume: &Volume,
+        copying: &VolumeCopyPaths,
+    ) -> Result<bool, VolumeError> {
         let target = self.disk(volume)?.rbd;
         let exists = match &target {
             Some(target) => target.size().await?.is_some(),
@@ -88,9 +92,16 @@ impl Volumes {
     }
 
     /// Installs the file `copying.part` as the contents of the new volume.
-    pub(crate) async fn finish_copy(&self, volume: &Volume, copying: &VolumeCopyPaths) -> Result<(), VolumeError> {
+    pub(crate) async fn finish_copy(
+        &self,
+        volume: &Volume,
+        copying: &VolumeCopyPaths,
+    ) -> Result<(), VolumeError> {
         let Some(target) = self.disk(volume)?.rbd else {
-            return Ok(volume_file::rename_into_place(&copying.partial_path, &copying.target_path)?);
+            return Ok(volume_file::rename_into_place(
+                &copying.partial_path,
+                &copying.target_path,
+            )?);
         };
         // The source may have grown since the copy was requested.
         let copied_bytes = volume_file::size(&copying.partial_path).await?.unwrap_or(0);

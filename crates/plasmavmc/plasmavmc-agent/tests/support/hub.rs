@@ -150,7 +150,11 @@ impl TestHub {
     pub(crate) async fn observed(&self, vm_id: &str, expected: VmState) -> Observed {
         let description = format!("{expected:?} of {vm_id}");
         self.wait(&description, |state| {
-            state.observed.get(vm_id).filter(|observed| observed.state() == expected).cloned()
+            state
+                .observed
+                .get(vm_id)
+                .filter(|observed| observed.state() == expected)
+                .cloned()
         })
         .await
     }
@@ -162,7 +166,8 @@ impl TestHub {
 
     pub(crate) async fn result(&self, action_id: &str, index: usize) -> ActionResult {
         let find_result = |state: &State| {
-            state.results
+            state
+                .results
                 .iter()
                 .filter(|result| result.action_id == action_id)
                 .nth(index)
@@ -176,8 +181,10 @@ impl TestHub {
     }
 
     pub(crate) async fn acked(&self) {
-        self.wait("acknowledgement", |state| (state.acked == state.revision).then_some(()))
-            .await;
+        self.wait("acknowledgement", |state| {
+            (state.acked == state.revision).then_some(())
+        })
+        .await;
     }
 
     pub(crate) fn states(&self, vm_id: &str) -> Vec<VmState> {
@@ -208,7 +215,9 @@ fn send(state: &State, kind: hub_message::Kind) {
 impl State {
     fn record_observation(&mut self, observed: Observed) {
         let last = self.observed.get(&observed.vm_id);
-        if let Some(last) = last.filter(|previous| previous.epoch == observed.epoch && previous.state() != VmState::Gone) {
+        if let Some(last) =
+            last.filter(|previous| previous.epoch == observed.epoch && previous.state() != VmState::Gone)
+        {
             assert!(
                 observed.seq > last.seq || self.inventories.len() > 1,
                 "{observed:?} after {last:?}"
@@ -223,7 +232,10 @@ impl State {
             agent_message::Kind::Hello(hello) => self.status = hello.status,
             agent_message::Kind::Inventory(inventory) => {
                 self.inventories.push(inventory.clone());
-                inventory.vms.into_iter().for_each(|vm| self.record_observation(vm));
+                inventory
+                    .vms
+                    .into_iter()
+                    .for_each(|vm| self.record_observation(vm));
             }
             agent_message::Kind::Observed(observed) => self.record_observation(observed),
             agent_message::Kind::Status(status) => self.status = Some(status),

@@ -124,7 +124,10 @@ pub(super) async fn add_all_disks(
         .into_iter()
         .map(|stored| stored.value)
     {
-        if volume.volume.deleting || !volume.volume.provisioned || handled_files.contains(&volume_file(volume.id)) {
+        if volume.volume.deleting
+            || !volume.volume.provisioned
+            || handled_files.contains(&volume_file(volume.id))
+        {
             continue;
         }
         attempt
@@ -132,7 +135,9 @@ pub(super) async fn add_all_disks(
             .await?;
         match export_volume(app, &volume).await {
             Ok(export) => {
-                if let Err(error) = copy_export(export, vec![volume_file(volume.id)], writer, &mut handled_files).await {
+                if let Err(error) =
+                    copy_export(export, vec![volume_file(volume.id)], writer, &mut handled_files).await
+                {
                     return Err(retry_if_deleted(is_volume_deleted(app, &volume).await?, error));
                 }
             }

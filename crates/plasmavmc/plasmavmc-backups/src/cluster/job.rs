@@ -41,7 +41,9 @@ async fn advance(app: &Backups, leader_guard: &Compare) -> PassResult {
     .await?;
     for job in store.jobs(Some(CLUSTER)).await?.all {
         if let (None, Some(outcome)) = (&job.value.outcome, state.outcome_of(job.value.id))
-            && !store.commit("stopping a job", stop_job_writes(&job, outcome)?).await?
+            && !store
+                .commit("stopping a job", stop_job_writes(&job, outcome)?)
+                .await?
         {
             return Ok(Next::Again);
         }
@@ -232,12 +234,16 @@ impl Attempt<'_> {
             .map(|(id, _)| *id)
             .collect();
         let jobs = store.backup_jobs(None).await?;
-        expired_ids.retain(|id| Some(*id) != needed_by_restore.as_deref() && jobs.iter().all(|job| job.backup != *id));
+        expired_ids.retain(|id| {
+            Some(*id) != needed_by_restore.as_deref() && jobs.iter().all(|job| job.backup != *id)
+        });
         for id in &expired_ids {
             repository.delete(namespace, id).await.map_err(api_error)?;
         }
         if !expired_ids.is_empty() {
-            store.request_garbage_collection(&self.run.target, namespace).await?;
+            store
+                .request_garbage_collection(&self.run.target, namespace)
+                .await?;
         }
         Ok(())
     }

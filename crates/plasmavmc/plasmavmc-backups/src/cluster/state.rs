@@ -62,7 +62,7 @@ pub(super) struct Run {
     pub(super) task: Task,
     /// The actor who started the run. `None` if an older server started it.
     #[serde(rename = "who")]
-pub(super) actor: Option<String>,
+    pub(super) actor: Option<String>,
     pub(super) step: String,
     pub(super) started_at_ms: i64,
     pub(super) attempts: u32,
@@ -112,7 +112,11 @@ impl Run {
         };
         JobRecord {
             id: self.id,
-            ..new_job(&cluster_project(), self.actor.as_deref().unwrap_or("unknown"), task)
+            ..new_job(
+                &cluster_project(),
+                self.actor.as_deref().unwrap_or("unknown"),
+                task,
+            )
         }
     }
 
@@ -186,9 +190,11 @@ impl StateRecord {
             Outcome::Succeeded if run.step == RESTORED => {
                 Ok(format!("this cluster was restored from backup {id}"))
             }
-            Outcome::Failed(reason) if run.step == VERIFYING && matches!(run.task, Task::Backup { .. }) => Err(
-                format!("{reason}; backup {id} is stored, and `hearth cluster backup verify` checks it"),
-            ),
+            Outcome::Failed(reason) if run.step == VERIFYING && matches!(run.task, Task::Backup { .. }) => {
+                Err(format!(
+                    "{reason}; backup {id} is stored, and `hearth cluster backup verify` checks it"
+                ))
+            }
             Outcome::Succeeded => Ok(format!(
                 "backup {} on target `{}` is intact",
                 run.backup_id(),
@@ -267,8 +273,9 @@ impl StateRecord {
     }
 
     fn is_overdue(&self, now_ms: i64) -> bool {
-        self.outstanding_backup()
-            .is_some_and(|(due, error)| error.is_some() || due.is_some_and(|due| now_ms > due + OVERDUE_GRACE_MS))
+        self.outstanding_backup().is_some_and(|(due, error)| {
+            error.is_some() || due.is_some_and(|due| now_ms > due + OVERDUE_GRACE_MS)
+        })
     }
 
     /// Returns the state of the schedule as JSON for the monitor.

@@ -69,7 +69,11 @@ pub(super) async fn write(
     // acknowledged before them.
     metadata.specs = node::specs(app, &layout, &chainfire).await?;
     let ca_files = node::read_ca_files(&layout);
-    let snapshot = download_snapshot(&chainfire.with_deadline(SNAPSHOT_TIMEOUT), create_scratch_file(&layout)?).await?;
+    let snapshot = download_snapshot(
+        &chainfire.with_deadline(SNAPSHOT_TIMEOUT),
+        create_scratch_file(&layout)?,
+    )
+    .await?;
     writer
         .add_file(CHAINFIRE_FILE, snapshot)
         .await

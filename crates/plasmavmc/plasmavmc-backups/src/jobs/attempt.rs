@@ -112,7 +112,11 @@ impl Job {
     }
 
     /// Returns the write that records a finished backup in its schedule's run.
-    async fn record_in_schedule_run(&self, task: &BackupTask, outcome: &Outcome) -> Result<WriteSet, ApiError> {
+    async fn record_in_schedule_run(
+        &self,
+        task: &BackupTask,
+        outcome: &Outcome,
+    ) -> Result<WriteSet, ApiError> {
         let Some(Stored {
             value: mut schedule,
             revision,
@@ -129,7 +133,9 @@ impl Job {
                 .await?;
             match (outcome, operation) {
                 (Ok(_), _) => run.succeeded += 1,
-                (Err(error), Some(operation)) => run.record_failure(&format!("{}: {error}", operation.value.vm_name)),
+                (Err(error), Some(operation)) => {
+                    run.record_failure(&format!("{}: {error}", operation.value.vm_name))
+                }
                 (Err(error), None) => run.record_failure(error),
             }
         }

@@ -121,38 +121,44 @@ pub async fn create_backup(
             .run(|| crate::database::queue_backup(app, ctx, &scope, &idempotent, database, request))
             .await;
     }
-    idempotent.run(|| async {
-        let jobs = scope.store.jobs(Some(scope.project.id)).await?;
-        let view = vm::find(&scope, &request.vm).await?;
-        let existing_jobs: Vec<_> = jobs.records().collect();
-        let admission =
-            Admission::decide(scope.store, &Subject::of_vm(&view), &existing_jobs, Activity::Export).await?;
-        admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
-        let vm = view.record.value;
-        let target = targets::choose(&scope, request.target.as_deref()).await?;
-        check_queue_capacity(&scope).await?;
-        crate::quota::precheck(app, &target.value, scope.project.id).await?;
-        let task = BackupTask {
-            description: request.description.clone(),
-            full: request.full,
-            excluded_volumes: excluded_volumes(&vm, &request.exclude_volumes)?,
-            ..BackupTask::default()
-        };
-        let job = new_job(&scope, &target.value, None, Some(vm.id), Task::Backup(task));
-        let response = accepted_response(&job, &vm.name);
-        let change = idempotent
-            .write_set(&response)?
-            .and(queue(&job, ctx.actor().name(), &vm.name)?);
-        let guards = admission.guards.into_iter().chain(jobs.guards).collect();
-        let change = change.and(WriteSet {
-            guards,
-            writes: Vec::new(),
-        });
-        Ok(scope
-            .store
-            .commit("queueing a backup", change)
-            .await?
-            .then_some(response))
-    })
-    .await
+    idempotent
+        .run(|| async {
+            let jobs = scope.store.jobs(Some(scope.project.id)).await?;
+            let view = vm::find(&scope, &request.vm).await?;
+            let existing_jobs: Vec<_> = jobs.records().collect();
+            let admission = Admission::decide(
+                scope.store,
+                &Subject::of_vm(&view),
+                &existing_jobs,
+                Activity::Export,
+            )
+            .await?;
+            admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
+            let vm = view.record.value;
+            let target = targets::choose(&scope, request.target.as_deref()).await?;
+            check_queue_capacity(&scope).await?;
+            crate::quota::precheck(app, &target.value, scope.project.id).await?;
+            let task = BackupTask {
+                description: request.description.clone(),
+                full: request.full,
+                excluded_volumes: excluded_volumes(&vm, &request.exclude_volumes)?,
+                ..BackupTask::default()
+            };
+            let job = new_job(&scope, &target.value, None, Some(vm.id), Task::Backup(task));
+            let response = accepted_response(&job, &vm.name);
+            let change = idempotent
+                .write_set(&response)?
+                .and(queue(&job, ctx.actor().name(), &vm.name)?);
+            let guards = admission.guards.into_iter().chain(jobs.guards).collect();
+            let change = change.and(WriteSet {
+                guards,
+                writes: Vec::new(),
+            });
+            Ok(scope
+                .store
+                .commit("queueing a backup", change)
+                .await?
+                .then_some(response))
+        })
+        .await
 }

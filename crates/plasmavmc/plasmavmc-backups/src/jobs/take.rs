@@ -57,10 +57,11 @@ pub(super) async fn run(job: &Job, task: &BackupTask) -> Result<String, ApiError
 /// The backups of the job's VM or database that are not known to be corrupt.
 async fn existing_backups(job: &Job, repository: &Repository) -> Result<Vec<(Manifest, Metadata)>, ApiError> {
     let listing = repository.list(&job.record.namespace).await.map_err(api_error)?;
-    let readable = listing
-        .backups
-        .into_iter()
-        .filter_map(|backup| Metadata::from_manifest(&backup).ok().map(|metadata| (backup, metadata)));
+    let readable = listing.backups.into_iter().filter_map(|backup| {
+        Metadata::from_manifest(&backup)
+            .ok()
+            .map(|metadata| (backup, metadata))
+    });
     let has_same_source = |metadata: &Metadata| match &job.record.task {
         Task::Backup(task) if task.database.is_some() => metadata.database == task.database,
         _ => Some(metadata.vm_id) == job.record.vm,
@@ -98,7 +99,11 @@ async fn find_base(
 ///
 /// A [`RestoreHold`] is ignored so that backups continue. The quota is then exceeded by at most the number of
 /// backups that the retention keeps.
-async fn replaces_older_backup(job: &Job, task: &BackupTask, repository: &Repository) -> Result<bool, ApiError> {
+async fn replaces_older_backup(
+    job: &Job,
+    task: &BackupTask,
+    repository: &Repository,
+) -> Result<bool, ApiError> {
     let retention = job.schedule(task).await?.map(|schedule| schedule.value.retention);
     let Some(retention) = retention.filter(|retention| *retention != Retention::default()) else {
         return Ok(false);
@@ -286,10 +291,14 @@ async fn prune(
         .map(|job| job.backup)
         .collect();
     let hold = RestoreHold::load(job.store(), schedule.confirmed_restore_ms).await?;
-    let expired = retention::expired(&Candidate::from_vm_backups(&backups), schedule.retention, now_ms())
-        .into_iter()
-        .filter_map(|index| backups.get(index))
-        .filter(|(_, metadata)| !hold.protects(metadata.created_at_ms));
+    let expired = retention::expired(
+        &Candidate::from_vm_backups(&backups),
+        schedule.retention,
+        now_ms(),
+    )
+    .into_iter()
+    .filter_map(|index| backups.get(index))
+    .filter(|(_, metadata)| !hold.protects(metadata.created_at_ms));
     let expired: Vec<_> = expired
         .map(|(backup, _)| backup)
         .filter(|backup| !in_use.contains(&backup.id))

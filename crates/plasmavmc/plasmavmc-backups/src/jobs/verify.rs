@@ -37,36 +37,37 @@ pub async fn request(
             "a boot timeout needs a boot test, and must be 1 to {MAX_BOOT_TIMEOUT_S} seconds"
         )));
     }
-    idempotent.run(|| async {
-        let entry = Catalog::new(app, ctx, &scope).find(id, locator).await?;
-        check_queue_capacity(&scope).await?;
-        if options.boot {
-            let request = restore::RestoreRequest::new(app, ctx, &scope, &idempotent, &entry)?;
-            return request
-                .boot_test(options.boot_timeout_s.unwrap_or(DEFAULT_BOOT_TIMEOUT_S))
-                .await
-                .map(Some);
-        }
-        crate::cluster::single_vm::reject_single_vm(locator, "verify")?;
-        let (manifest, metadata) = entry.manifest_and_metadata()?;
-        let job = new_job(
-            &scope,
-            &entry.target.value,
-            Some(manifest),
-            Some(metadata.vm_id),
-            Task::Verify,
-        );
-        let response = accepted_response(&job, &metadata.vm);
-        let change = idempotent
-            .write_set(&response)?
-            .and(queue(&job, ctx.actor().name(), &metadata.vm)?);
-        Ok(scope
-            .store
-            .commit("queueing a verification", change)
-            .await?
-            .then_some(response))
-    })
-    .await
+    idempotent
+        .run(|| async {
+            let entry = Catalog::new(app, ctx, &scope).find(id, locator).await?;
+            check_queue_capacity(&scope).await?;
+            if options.boot {
+                let request = restore::RestoreRequest::new(app, ctx, &scope, &idempotent, &entry)?;
+                return request
+                    .boot_test(options.boot_timeout_s.unwrap_or(DEFAULT_BOOT_TIMEOUT_S))
+                    .await
+                    .map(Some);
+            }
+            crate::cluster::single_vm::reject_single_vm(locator, "verify")?;
+            let (manifest, metadata) = entry.manifest_and_metadata()?;
+            let job = new_job(
+                &scope,
+                &entry.target.value,
+                Some(manifest),
+                Some(metadata.vm_id),
+                Task::Verify,
+            );
+            let response = accepted_response(&job, &metadata.vm);
+            let change = idempotent
+                .write_set(&response)?
+                .and(queue(&job, ctx.actor().name(), &metadata.vm)?);
+            Ok(scope
+                .store
+                .commit("queueing a verification", change)
+                .await?
+                .then_some(response))
+        })
+        .await
 }
 
 pub(super) async fn run(job: &Job) -> Result<String, ApiError> {
@@ -83,7 +84,9 @@ pub async fn check(job: &Job, repository: &Repository, backup: &Manifest) -> Res
     let damaged = report.damaged_chunks;
     let detail = match report.problems.first() {
         None => format!("all {chunks} chunks are intact"),
-        Some(first_problem) => format!("{damaged} of {chunks} chunks are missing or damaged ({first_problem})"),
+        Some(first_problem) => {
+            format!("{damaged} of {chunks} chunks are missing or damaged ({first_problem})")
+        }
     };
     let result = Verification {
         intact: damaged == 0,

@@ -198,7 +198,9 @@ async fn wait_for_boot(job: &Job, timeout_s: u32) -> Result<Result<&'static str,
             }
             // Firmware sends packets too, when it tries to boot from the network.
             Ok(guest) if guest.network_active && guest.boot != BootState::Firmware => {
-                if first_packet_at.get_or_insert_with(Instant::now).elapsed() >= AGENT_GRACE_PERIOD || timed_out {
+                if first_packet_at.get_or_insert_with(Instant::now).elapsed() >= AGENT_GRACE_PERIOD
+                    || timed_out
+                {
                     return Ok(Ok("it used its network interface; no guest agent answered"));
                 }
             }

@@ -34,7 +34,11 @@ pub async fn run(
     let mut retry_delay = POLL_INTERVAL;
     loop {
         let mut done = clean_up_vm(job, task).await?;
-        for volume in task.volumes.iter().filter(|volume| volume.created_by_job && remove_volumes) {
+        for volume in task
+            .volumes
+            .iter()
+            .filter(|volume| volume.created_by_job && remove_volumes)
+        {
             done &= volumes::remove(job, volume).await?;
         }
         if done && (!boot_test || boot_test::remove_security_group(job).await?) {

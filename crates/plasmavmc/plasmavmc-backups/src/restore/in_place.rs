@@ -71,7 +71,8 @@ impl RestoreRequest<'_> {
         let store = self.scope.store;
         let jobs = store.jobs(Some(vm.project_id)).await?;
         let existing_jobs: Vec<_> = jobs.records().collect();
-        let admission = Admission::decide(store, &Subject::of_vm(view), &existing_jobs, Activity::Restore).await?;
+        let admission =
+            Admission::decide(store, &Subject::of_vm(view), &existing_jobs, Activity::Restore).await?;
         admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
         let was_running = vm.desired == Desired::Running;
         let start = options.start.unwrap_or(was_running);
@@ -100,7 +101,10 @@ impl RestoreRequest<'_> {
             &mut warnings,
         )
         .await?;
-        plasmavmc_vms::nic::draft::check_devices(vm, volumes.iter().filter(|volume| volume.created_by_job).count())?;
+        plasmavmc_vms::nic::draft::check_devices(
+            vm,
+            volumes.iter().filter(|volume| volume.created_by_job).count(),
+        )?;
         if vm.ha
             && vm.disks.replication.is_none()
             && volumes.iter().any(|volume| volume.class == StorageClass::Local)
@@ -198,7 +202,10 @@ impl RestoreRequest<'_> {
             ),
             ("network", current.network != saved.network),
             ("NICs", current.nics != saved.nics),
-            ("security groups", current.security_groups != saved.security_groups),
+            (
+                "security groups",
+                current.security_groups != saved.security_groups,
+            ),
             ("placement groups", current.groups != saved.groups),
             ("labels", current.labels != saved.labels),
             ("high availability setting", current.ha != saved.ha),

@@ -59,23 +59,24 @@ pub async fn request(
         .name
         .as_deref()
         .map_or_else(|| Ok(request.metadata.vm.clone()), parse_name)?;
-    idempotent.run(|| async {
-        let existing = scope.store.vm_by_name(scope.project.id, &name).await?;
-        let Some(existing) = existing else {
-            return request.new_vm(&name, options).await.map(Some);
-        };
-        if !options.overwrite {
-            return Err(ApiError::new(
+    idempotent
+        .run(|| async {
+            let existing = scope.store.vm_by_name(scope.project.id, &name).await?;
+            let Some(existing) = existing else {
+                return request.new_vm(&name, options).await.map(Some);
+            };
+            if !options.overwrite {
+                return Err(ApiError::new(
                 ErrorKind::AlreadyExists,
                 format!("VM `{name}` already exists in project `{project}`"),
             )
             .hint(
                 "restore under another name with --name, or replace its disks and settings with --overwrite",
             ));
-        }
-        request.in_place(&existing, options).await
-    })
-    .await
+            }
+            request.in_place(&existing, options).await
+        })
+        .await
 }
 
 /// A request to restore a backup that the caller may read.
@@ -174,10 +175,10 @@ impl<'a> RestoreRequest<'a> {
             }
             _ => format!("being restored from backup {}", job.backup),
         };
-        let change = self
-            .idempotent
-            .write_set(&response)?
-            .and(jobs::queue(&job, self.ctx.actor().name(), name)?);
+        let change =
+            self.idempotent
+                .write_set(&response)?
+                .and(jobs::queue(&job, self.ctx.actor().name(), name)?);
         let hold = StartHold {
             id: job.id,
             reason,

@@ -80,7 +80,11 @@ impl RestoreRequest<'_> {
 
     /// Returns the configuration of the backup's VM, stopped and with an empty root disk instead of its
     /// image.
-    pub(super) fn empty_vm_config(&self, name: &Name, class: Option<StorageClass>) -> Result<VmConfig, ApiError> {
+    pub(super) fn empty_vm_config(
+        &self,
+        name: &Name,
+        class: Option<StorageClass>,
+    ) -> Result<VmConfig, ApiError> {
         let mut config = self.config.clone();
         let boot_volume = self.metadata.volumes.iter().find(|volume| volume.boot);
         let root_class = boot_volume
@@ -185,8 +189,16 @@ impl RestoreRequest<'_> {
             .iter()
             .filter_map(|name| name.parse().ok())
             .collect();
-        let placement_inputs = self.scope.store.placement_inputs(self.scope.project.id, &names).await?;
-        for (name, _) in placement_inputs.groups.iter().filter(|(_, group)| group.is_none()) {
+        let placement_inputs = self
+            .scope
+            .store
+            .placement_inputs(self.scope.project.id, &names)
+            .await?;
+        for (name, _) in placement_inputs
+            .groups
+            .iter()
+            .filter(|(_, group)| group.is_none())
+        {
             config.groups.retain(|group| group != name.as_str());
             warnings.push(format!(
                 "placement group `{name}` does not exist, so the VM is placed without it"
@@ -241,7 +253,16 @@ impl RestoreRequest<'_> {
             "create_vm",
             &(),
         )?;
-        match create::place(self.app, self.ctx, self.scope, config, &unkeyed_request, &extension).await {
+        match create::place(
+            self.app,
+            self.ctx,
+            self.scope,
+            config,
+            &unkeyed_request,
+            &extension,
+        )
+        .await
+        {
             Ok(_) => response
                 .into_inner()
                 .unwrap_or_else(PoisonError::into_inner)

@@ -13,7 +13,10 @@ use plasmavmc_store::records::{VERSION, VmRecord, VmVolume, VolumeRecord};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::volume::VolumeChange;
-use plasmavmc_vms::volume::{charge_quota, claim_on_named_node, choose_owning_node, new_volume_id, volume_error, check_attachable, next_vm_generation};
+use plasmavmc_vms::volume::{
+    charge_quota, check_attachable, choose_owning_node, claim_on_named_node, new_volume_id,
+    next_vm_generation, volume_error,
+};
 
 use super::RestoreRequest;
 use crate::jobs::attempt::Job;
@@ -128,7 +131,8 @@ impl RestoreRequest<'_> {
             };
             planned.push(volume);
         }
-        if attached.len() + planned.iter().filter(|volume| volume.created_by_job).count() > MAX_VOLUMES_OF_VM {
+        if attached.len() + planned.iter().filter(|volume| volume.created_by_job).count() > MAX_VOLUMES_OF_VM
+        {
             return Err(volume_error(&VolumeRequestError::TooMany));
         }
         warnings.extend(unused.iter().map(|volume| {
@@ -227,7 +231,11 @@ impl RestoreRequest<'_> {
         let numbered = (2..MAX_NAME_ATTEMPTS).map(|number| format!("{prefixed:.60}-{number}"));
         // A boot test must not use the original name, which a real restore may need while the test runs.
         let preferred_name = (!super::boot_test::is_test_name(vm)).then(|| original_name.to_string());
-        for name in preferred_name.into_iter().chain([prefixed.clone()]).chain(numbered) {
+        for name in preferred_name
+            .into_iter()
+            .chain([prefixed.clone()])
+            .chain(numbered)
+        {
             if let Ok(name) = parse_name(&name)
                 && !reserved.contains(&name)
                 && self
@@ -380,7 +388,11 @@ pub(super) async fn remove(job: &Job, planned: &RestoredVolume) -> Result<bool, 
         None if after.volume.deleting => return Ok(false),
         None => {
             let owning_node = choose_owning_node(&scope, &after).await?;
-            after.volume = after.volume.delete().map_err(|reason| volume_error(&reason))?.assign_reconciler(&owning_node);
+            after.volume = after
+                .volume
+                .delete()
+                .map_err(|reason| volume_error(&reason))?
+                .assign_reconciler(&owning_node);
         }
     }
     if after != before.value {

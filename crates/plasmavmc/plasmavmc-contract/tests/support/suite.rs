@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use plasmavmc_hypervisor::{
-    AdoptOutcome, ConsoleStream, ExitReason, Hypervisor, HypervisorError, Machine, MachineId, MachineSpec, RunState,
+    AdoptOutcome, ConsoleStream, ExitReason, Hypervisor, HypervisorError, Machine, MachineId, MachineSpec,
+    RunState,
 };
 use serde_json::{Value, json};
 use test_env::wait;
@@ -118,7 +119,8 @@ fn boot_count(fixture: &BackendFixture, machine: &dyn Machine) -> usize {
 
 fn is_alive(pid: u32) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rfind(')').is_some_and(|comm_end| !stat[comm_end..].starts_with(") Z"))
+    stat.rfind(')')
+        .is_some_and(|comm_end| !stat[comm_end..].starts_with(") Z"))
 }
 
 async fn rejects_invalid_specs(fixture: &BackendFixture) {
@@ -316,7 +318,10 @@ async fn stops_gracefully_then_rejects_commands(fixture: &BackendFixture) {
     let epoch = fixture.spec.epoch;
     let generation = fixture.spec.generation;
     for _ in 0..2 {
-        assert_eq!(adopt_ended(fixture).await, (epoch, generation, ExitReason::PoweredOff));
+        assert_eq!(
+            adopt_ended(fixture).await,
+            (epoch, generation, ExitReason::PoweredOff)
+        );
     }
 }
 

@@ -36,7 +36,11 @@ pub(crate) fn kernel() -> Vec<u8> {
     // 1: in al, 0x64; test al, 1; jnz end; dec ecx; jnz 1b
     code.extend([0xe4, 0x64, 0xa8, 0x01, 0x75, 0x00, 0xff, 0xc9, 0x75, 0xf6]);
     let exit_jump_operand = code.len() - 5;
-    emit_serial_write(&mut code, strings_address + boot_line.len() as u64, tick_line.len());
+    emit_serial_write(
+        &mut code,
+        strings_address + boot_line.len() as u64,
+        tick_line.len(),
+    );
     let loop_displacement = loop_start as i64 - (code.len() as i64 + 5);
     code.push(0xe9); // jmp loop_start
     code.extend(i32::try_from(loop_displacement).unwrap().to_le_bytes());
@@ -67,7 +71,14 @@ fn build_elf(code: &[u8]) -> Vec<u8> {
     for word in [1u32, 7] {
         file.extend(word.to_le_bytes()); // loadable; readable, writable, executable
     }
-    for long in [offset, LOAD_ADDRESS, LOAD_ADDRESS, code.len() as u64, code.len() as u64, 8] {
+    for long in [
+        offset,
+        LOAD_ADDRESS,
+        LOAD_ADDRESS,
+        code.len() as u64,
+        code.len() as u64,
+        8,
+    ] {
         file.extend(long.to_le_bytes());
     }
     assert_eq!(file.len(), ELF_HEADERS_BYTES);

@@ -126,7 +126,9 @@ impl Field {
         let (first, last) = match range.split_once('-') {
             _ if range == "*" => (self.min, self.max),
             // Sunday is both 0 and 7. At the end of a range, it has to be 7.
-            Some((first, "sun")) if self.words.contains(&"sun") && first != "sun" => (self.parse_value(first)?, 7),
+            Some((first, "sun")) if self.words.contains(&"sun") && first != "sun" => {
+                (self.parse_value(first)?, 7)
+            }
             Some((first, last)) => (self.parse_value(first)?, self.parse_value(last)?),
             None if step.is_some() => (self.parse_value(range)?, self.max),
             None => (self.parse_value(range)?, self.parse_value(range)?),
@@ -161,7 +163,11 @@ fn expand(words: &[&str]) -> Option<String> {
         [time] => time.split_once(':')?,
         _ => return None,
     };
-    Some(format!("{} {} {days}", parse_number(minute)?, parse_number(hour)?))
+    Some(format!(
+        "{} {} {days}",
+        parse_number(minute)?,
+        parse_number(hour)?
+    ))
 }
 
 impl FromStr for Cron {
@@ -261,7 +267,7 @@ impl Cron {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::test_times::{parse_time, format_time};
+    use super::super::test_times::{format_time, parse_time};
     use super::*;
 
     #[test]
@@ -289,7 +295,11 @@ mod tests {
             let cron: Cron = schedule.parse().unwrap();
             let first_run = cron.next_after(parse_time("2026-12-26 08:30")).unwrap();
             let second_run = cron.next_after(first_run).unwrap();
-            assert_eq!((&*format_time(first_run), &*format_time(second_run)), (first, second), "{schedule}");
+            assert_eq!(
+                (&*format_time(first_run), &*format_time(second_run)),
+                (first, second),
+                "{schedule}"
+            );
         }
     }
 
@@ -323,8 +333,14 @@ mod tests {
         let cron: Cron = "daily 02:00".parse().unwrap();
         let handled = parse_time("2026-12-20 02:00");
         assert_eq!(cron.due(handled, parse_time("2026-12-21 01:59")), None);
-        assert_eq!(cron.due(handled, parse_time("2026-12-21 02:00")), Some(Due { missed: 0 }));
-        assert_eq!(cron.due(handled, parse_time("2026-12-24 12:00")), Some(Due { missed: 3 }));
+        assert_eq!(
+            cron.due(handled, parse_time("2026-12-21 02:00")),
+            Some(Due { missed: 0 })
+        );
+        assert_eq!(
+            cron.due(handled, parse_time("2026-12-24 12:00")),
+            Some(Due { missed: 3 })
+        );
         assert_eq!(
             cron.due(handled, parse_time("2026-12-01 00:00")),
             None,

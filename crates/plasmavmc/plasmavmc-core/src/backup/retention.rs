@@ -64,7 +64,9 @@ impl Retention {
         let mut superseded = BTreeSet::new();
         for (count, period_of) in options {
             let already_retained = backups.iter().filter(|(index, _)| retained.contains(index));
-            let covered: BTreeSet<_> = already_retained.map(|(index, time)| period_of(*index, *time)).collect();
+            let covered: BTreeSet<_> = already_retained
+                .map(|(index, time)| period_of(*index, *time))
+                .collect();
             let mut periods = BTreeSet::new();
             for (index, time) in &backups {
                 let period = period_of(*index, *time);
@@ -82,7 +84,9 @@ impl Retention {
             }
         }
         assert!(
-            backups.first().is_none_or(|(newest, _)| retained.contains(newest)),
+            backups
+                .first()
+                .is_none_or(|(newest, _)| retained.contains(newest)),
             "the newest backup is always kept"
         );
         backups
@@ -97,7 +101,7 @@ impl Retention {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::test_times::{parse_time, format_time};
+    use super::super::test_times::{format_time, parse_time};
     use super::*;
 
     fn retention([last, hourly, daily, weekly, monthly, yearly]: [u32; 6]) -> Retention {
@@ -127,7 +131,10 @@ mod tests {
             .map(|n| parse_time("2027-01-05 14:00") - n * 12 * 3_600_000)
             .collect();
         let check = |options, expected: &str| {
-            let actual: Vec<String> = retained_times(retention(options), &times).into_iter().map(format_time).collect();
+            let actual: Vec<String> = retained_times(retention(options), &times)
+                .into_iter()
+                .map(format_time)
+                .collect();
             assert_eq!(actual.join(", "), expected, "{options:?}");
         };
         check([2, 0, 0, 0, 0, 0], "2027-01-05 14:00, 2027-01-05 02:00");

@@ -104,21 +104,33 @@ mod tests {
             desired: Desired::Stopped,
             ..vm.clone()
         };
-        assert_eq!(may_restart_elsewhere(&stopped, fenced), Err(FailoverBlocker::NotRunning));
+        assert_eq!(
+            may_restart_elsewhere(&stopped, fenced),
+            Err(FailoverBlocker::NotRunning)
+        );
         let local = Candidate {
             storage: Storage::Local,
             ..vm.clone()
         };
-        assert_eq!(may_restart_elsewhere(&local, fenced), Err(FailoverBlocker::LocalDisk));
+        assert_eq!(
+            may_restart_elsewhere(&local, fenced),
+            Err(FailoverBlocker::LocalDisk)
+        );
         let never = Candidate {
             restart: Restart::Never,
             ..vm.clone()
         };
-        assert_eq!(may_restart_elsewhere(&never, fenced), Err(FailoverBlocker::NotHighlyAvailable));
+        assert_eq!(
+            may_restart_elsewhere(&never, fenced),
+            Err(FailoverBlocker::NotHighlyAvailable)
+        );
         for (state, blocker) in [
             (FencingState::Unguarded, FailoverBlocker::Unguarded),
             (FencingState::Held, FailoverBlocker::LeaseHeld),
-            (FencingState::Gone { left_ms: 1 }, FailoverBlocker::Waiting { left_ms: 1 }),
+            (
+                FencingState::Gone { left_ms: 1 },
+                FailoverBlocker::Waiting { left_ms: 1 },
+            ),
             (
                 FencingState::MayFence { revision: 5 },
                 FailoverBlocker::Waiting { left_ms: 0 },

@@ -182,7 +182,9 @@ impl Guard {
         let mut kill_at = proof_ms.saturating_add(self.timings.kill_ms);
         match self.lease {
             Lease::Held => {}
-            Lease::Gone { reported_ms } => kill_at = kill_at.min(reported_ms.saturating_add(self.timings.gone_ms)),
+            Lease::Gone { reported_ms } => {
+                kill_at = kill_at.min(reported_ms.saturating_add(self.timings.gone_ms))
+            }
             Lease::Fenced => return Level::Kill,
         }
         if now_ms >= kill_at {
@@ -272,7 +274,10 @@ mod tests {
                 .map(FenceTimings::with_timeout)
                 .all(|timings| timings.unwrap().are_safe())
         );
-        assert_eq!([19, 20, 601].map(FenceTimings::with_timeout), [None, Some(DEFAULT_TIMINGS), None]);
+        assert_eq!(
+            [19, 20, 601].map(FenceTimings::with_timeout),
+            [None, Some(DEFAULT_TIMINGS), None]
+        );
         let timings = FenceTimings::with_timeout(60).unwrap();
         let mut guard = Guard::new(timings, None, None);
         guard.handle_input(GuardInput::Held { sent_ms: 0 }, 10);
@@ -293,7 +298,10 @@ mod tests {
 
     #[test]
     fn deadlines_count_from_when_the_last_renewal_was_sent() {
-        assert_eq!(levels(&Guard::new(DEFAULT_TIMINGS, None, None)), "KKKKKKKKKKKKKKKK");
+        assert_eq!(
+            levels(&Guard::new(DEFAULT_TIMINGS, None, None)),
+            "KKKKKKKKKKKKKKKK"
+        );
         let mut guard = guard_renewed_at(0);
         assert_eq!(levels(&guard), "rrrrrrrrpppKKKKK");
         guard.handle_input(GuardInput::Held { sent_ms: 2000 }, 9000);
@@ -304,7 +312,10 @@ mod tests {
             "rrrrrrrrrrpppKKK",
             "a late response must not move the deadlines back"
         );
-        assert_eq!(levels(&Guard::new(DEFAULT_TIMINGS, Some(0), None)), "rrrrrrrrpppKKKKK");
+        assert_eq!(
+            levels(&Guard::new(DEFAULT_TIMINGS, Some(0), None)),
+            "rrrrrrrrpppKKKKK"
+        );
     }
 
     #[test]
@@ -354,20 +365,39 @@ mod tests {
     fn a_majority_without_a_leader_for_long_counts_as_a_renewal() {
         let renewed = "rrrrrrrrrrrrpppK";
         let not_renewed = "rrrrrrrrpppKKKKK";
-        assert_eq!(levels_after(&[(4000, [LONG_LEADERLESS, LONG_LEADERLESS, MemberResponse::Nothing])]), renewed);
         assert_eq!(
-            levels_after(&[(4000, [LONG_LEADERLESS, BRIEFLY_LEADERLESS, MemberResponse::Nothing])]),
+            levels_after(&[(4000, [LONG_LEADERLESS, LONG_LEADERLESS, MemberResponse::Nothing])]),
+            renewed
+        );
+        assert_eq!(
+            levels_after(&[(
+                4000,
+                [LONG_LEADERLESS, BRIEFLY_LEADERLESS, MemberResponse::Nothing]
+            )]),
             not_renewed,
             "Chainfire may have served a request recently"
         );
         assert_eq!(
-            levels_after(&[(4000, [LONG_LEADERLESS, MemberResponse::Nothing, MemberResponse::Nothing])]),
+            levels_after(&[(
+                4000,
+                [LONG_LEADERLESS, MemberResponse::Nothing, MemberResponse::Nothing]
+            )]),
             not_renewed,
             "no majority"
         );
-        assert_eq!(levels_after(&[(4000, [LONG_LEADERLESS, MemberResponse::Leader, MemberResponse::Nothing])]), not_renewed);
+        assert_eq!(
+            levels_after(&[(
+                4000,
+                [LONG_LEADERLESS, MemberResponse::Leader, MemberResponse::Nothing]
+            )]),
+            not_renewed
+        );
         let mut guard = guard_renewed_at(0);
-        guard.record_round(4000, 5000, &[LONG_LEADERLESS, LONG_LEADERLESS, MemberResponse::Nothing]);
+        guard.record_round(
+            4000,
+            5000,
+            &[LONG_LEADERLESS, LONG_LEADERLESS, MemberResponse::Nothing],
+        );
         assert_eq!(
             guard.may_start_until_ms(),
             Some(5000),
@@ -391,7 +421,9 @@ mod tests {
             "the members may have run between the rounds"
         );
         let mut all_refused = rounds(&[1600, 2700, 4000, 5000]);
-        all_refused.iter_mut().for_each(|(_, responses)| *responses = [MemberResponse::Refused; 3]);
+        all_refused
+            .iter_mut()
+            .for_each(|(_, responses)| *responses = [MemberResponse::Refused; 3]);
         assert_eq!(
             levels_after(&all_refused),
             "rrrrrrrrpppKKKKK",

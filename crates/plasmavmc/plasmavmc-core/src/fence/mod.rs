@@ -52,7 +52,7 @@ mod takeover;
 pub use eligible::{Candidate, FailoverBlocker, Restart, Storage, may_restart_elsewhere};
 pub use guard::{Guard, GuardInput, Level, MemberResponse};
 pub use opener::{OpenRefused, Owner, may_open};
-pub use takeover::{ObservedGuardRecord, LeaseObservation, FencingState, FencingTracker};
+pub use takeover::{FencingState, FencingTracker, LeaseObservation, ObservedGuardRecord};
 
 /// The timing parameters of fencing, in milliseconds. They depend on each other; [`FenceTimings::are_safe`] checks
 /// them.
@@ -145,4 +145,7 @@ impl FenceTimings {
     }
 }
 
-const _: () = assert!(DEFAULT_TIMINGS.are_safe(), "the times of fencing do not fit each other");
+const _: () = assert!(
+    DEFAULT_TIMINGS.are_safe(),
+    "the times of fencing do not fit each other"
+);

@@ -113,8 +113,10 @@ impl FencingTracker {
         self.absent_since = Some((since, record.revision));
         let steady_since = self.steady_since_ms.unwrap_or(observation.received_at_ms);
         // Count only up to when the request was sent, because the result may be that old.
-        let remaining = |since: u64, required_ms: u64| (since + required_ms).saturating_sub(observation.sent_at_ms);
-        let left_ms = remaining(since, self.timings.margin_ms).max(remaining(steady_since, self.timings.steady_ms));
+        let remaining =
+            |since: u64, required_ms: u64| (since + required_ms).saturating_sub(observation.sent_at_ms);
+        let left_ms =
+            remaining(since, self.timings.margin_ms).max(remaining(steady_since, self.timings.steady_ms));
         if left_ms > 0 {
             return FencingState::Gone { left_ms };
         }
@@ -159,7 +161,10 @@ mod tests {
             FencingState::Fenced { .. } => 'X',
             FencingState::Unguarded => 'u',
         };
-        observations.into_iter().map(|observation| letter(tracker.observe(&observation))).collect()
+        observations
+            .into_iter()
+            .map(|observation| letter(tracker.observe(&observation)))
+            .collect()
     }
 
     #[test]
@@ -170,9 +175,11 @@ mod tests {
 
     #[test]
     fn a_gap_in_observations_restarts_the_timers() {
-        let gap = states((0..60)
-            .filter(|s| !(26..30).contains(s))
-            .map(|s| observation_at(s, false, 7)));
+        let gap = states(
+            (0..60)
+                .filter(|s| !(26..30).contains(s))
+                .map(|s| observation_at(s, false, 7)),
+        );
         assert_eq!(gap.find('F'), Some(20));
         assert_eq!(&gap[26..50], "ggggggggggggggggggggFFFF");
     }
@@ -193,7 +200,10 @@ mod tests {
             revision: 9,
             fenced: true,
         });
-        assert_eq!(tracker.observe(&observation), FencingState::Fenced { revision: 9 });
+        assert_eq!(
+            tracker.observe(&observation),
+            FencingState::Fenced { revision: 9 }
+        );
         observation.lease_exists = true;
         assert_eq!(
             tracker.observe(&observation),

@@ -5,7 +5,7 @@
 
 use std::ops::ControlFlow;
 
-use super::node::{GroupRule, Placement, NodeEntry};
+use super::node::{GroupRule, NodeEntry, Placement};
 use crate::platform::Mismatch;
 use crate::request::format_size;
 use crate::{Hypervisor, NetworkMode};
@@ -110,7 +110,9 @@ fn apply_filters(slot: &NodeEntry, placement: &Placement, sink: &mut impl Reject
     for group in placement.groups.iter().filter(|group| group.strict) {
         let has_member = group.members_on(&node.name) > 0;
         match group.rule {
-            GroupRule::Apart if has_member => sink.reject(|| RejectionReason::AntiAffinity(group.name.clone()))?,
+            GroupRule::Apart if has_member => {
+                sink.reject(|| RejectionReason::AntiAffinity(group.name.clone()))?
+            }
             GroupRule::Together if !has_member && !group.members.is_empty() => {
                 sink.reject(|| RejectionReason::Affinity(group.name.clone()))?;
             }
@@ -158,14 +160,21 @@ fn check_capacity(slot: &NodeEntry, placement: &Placement, sink: &mut impl Rejec
     ControlFlow::Continue(())
 }
 
-fn check_requirements(slot: &NodeEntry, placement: &Placement, sink: &mut impl RejectionSink) -> ControlFlow<()> {
+fn check_requirements(
+    slot: &NodeEntry,
+    placement: &Placement,
+    sink: &mut impl RejectionSink,
+) -> ControlFlow<()> {
     let node = &slot.node;
     for (key, value) in placement.node_selector.iter() {
         if node.labels.get(key) != Some(value) {
             sink.reject(|| RejectionReason::Label(format!("{key}={value}")))?;
         }
     }
-    if placement.network_mode.is_some_and(|mode| mode != node.network_mode) {
+    if placement
+        .network_mode
+        .is_some_and(|mode| mode != node.network_mode)
+    {
         sink.reject(|| RejectionReason::NetworkMode(node.network_mode))?;
     }
     if !node.hypervisors.contains(&placement.hypervisor) {
@@ -178,7 +187,11 @@ fn check_requirements(slot: &NodeEntry, placement: &Placement, sink: &mut impl R
     {
         sink.reject(|| RejectionReason::Architecture(node.architecture.clone()))?;
     }
-    if let Some(volume_node) = placement.node.as_ref().filter(|volume_node| **volume_node != node.name) {
+    if let Some(volume_node) = placement
+        .node
+        .as_ref()
+        .filter(|volume_node| **volume_node != node.name)
+    {
         sink.reject(|| RejectionReason::Volume(volume_node.clone()))?;
     }
     for mismatch in placement.platform.mismatches(node.host.as_deref()) {

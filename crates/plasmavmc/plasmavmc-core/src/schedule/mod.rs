@@ -29,7 +29,7 @@ pub use filter::RejectionReason;
 pub use node::{Cell, Group, GroupRule, NodeView, Placement};
 pub use score::NodeScore;
 
-use crate::{NetworkMode, Resources, ClaimLimits};
+use crate::{ClaimLimits, NetworkMode, Resources};
 use node::NodeEntry;
 pub(crate) use node::cell_resources;
 
@@ -308,7 +308,9 @@ fn insert_candidate<'a>(best: &mut [Option<Ranked<'a>>; MAX_CANDIDATES], ranked:
     let mut next = Some(ranked);
     for entry in best {
         if let Some(candidate) = next
-            && entry.as_ref().is_none_or(|existing| candidate.ranks_before(existing))
+            && entry
+                .as_ref()
+                .is_none_or(|existing| candidate.ranks_before(existing))
         {
             next = entry.replace(candidate);
         }

@@ -179,7 +179,10 @@ impl NodeEntry {
                 .pools
                 .iter()
                 .map(|(name, (size, claimed))| {
-                    (name.clone(), policy.pool_allocatable(*size).saturating_sub(*claimed))
+                    (
+                        name.clone(),
+                        policy.pool_allocatable(*size).saturating_sub(*claimed),
+                    )
                 })
                 .collect(),
             cells,
@@ -199,7 +202,10 @@ impl NodeEntry {
             .zip(&self.cells)
             .filter(|(_, (free, _))| need.fits_in(*free))
             .min_by_key(|(number, (free, _))| (free.memory_bytes, free.vcpus, *number))
-            .map(|(number, (_, limit))| CellLimit { number, limit: *limit })
+            .map(|(number, (_, limit))| CellLimit {
+                number,
+                limit: *limit,
+            })
     }
 }
 

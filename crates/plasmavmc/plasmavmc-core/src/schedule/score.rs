@@ -1,6 +1,6 @@
 //! Scores the nodes that pass the filters. The lowest score is best.
 
-use super::node::{GroupRule, Placement, NodeEntry};
+use super::node::{GroupRule, NodeEntry, Placement};
 use super::{Policy, Weigher};
 use crate::Resources;
 
@@ -26,7 +26,9 @@ pub struct NodeScore {
 impl NodeScore {
     #[must_use]
     pub const fn total(&self) -> u64 {
-        self.utilisation.saturating_add(self.groups).saturating_add(self.image)
+        self.utilisation
+            .saturating_add(self.groups)
+            .saturating_add(self.image)
     }
 }
 
@@ -56,17 +58,21 @@ fn peak_utilisation(slot: &NodeEntry, demand: Resources) -> u64 {
     let mib = |bytes: u64| bytes >> 20;
     let claimed = slot.node.claimed;
     let allocatable = slot.allocatable;
-    share(claimed.vcpus.into(), demand.vcpus.into(), allocatable.vcpus.into())
-        .max(share(
-            mib(claimed.memory_bytes),
-            mib(demand.memory_bytes),
-            mib(allocatable.memory_bytes),
-        ))
-        .max(share(
-            mib(claimed.disk_bytes),
-            mib(demand.disk_bytes),
-            mib(allocatable.disk_bytes),
-        ))
+    share(
+        claimed.vcpus.into(),
+        demand.vcpus.into(),
+        allocatable.vcpus.into(),
+    )
+    .max(share(
+        mib(claimed.memory_bytes),
+        mib(demand.memory_bytes),
+        mib(allocatable.memory_bytes),
+    ))
+    .max(share(
+        mib(claimed.disk_bytes),
+        mib(demand.disk_bytes),
+        mib(allocatable.disk_bytes),
+    ))
 }
 
 fn group_penalty(slot: &NodeEntry, placement: &Placement) -> u64 {

@@ -111,7 +111,11 @@ fn spread_and_pack_choose_only_among_the_best_nodes() {
             "{weigher:?} {pick:?}"
         );
     };
-    check(Weigher::Spread, Pick::NearBest, &["node1", "node2", "node4", "node6"]);
+    check(
+        Weigher::Spread,
+        Pick::NearBest,
+        &["node1", "node2", "node4", "node6"],
+    );
     check(Weigher::Pack, Pick::NearBest, &["node3", "node5"]);
     // After a lost race, the third-best node is a candidate too.
     check(Weigher::Pack, Pick::AnyCandidate, &["node0", "node3", "node5"]);
@@ -165,10 +169,15 @@ fn a_placement_error_lists_every_reason_for_every_node() {
         "no node can take the VM: dead: its agent is unreachable, it is cordoned, the VM needs 2 GiB, and 1 GiB of 8 GiB memory is free, it lacks the label rack=a, it lacks the feature kvm, the VMs of affinity group g are on another node; other: its network mode is user, it does not have the hypervisor kvm, its architecture is aarch64, it lacks the feature kvm, the VMs of affinity group g are on another node; split: no single NUMA cell has enough free CPUs and memory, it already runs a VM of anti-affinity group g"
     ]
     .assert_eq(&error.to_string());
-    let empty = Cluster::default().decide(&placement_with_memory(1), Pick::NearBest, 0).unwrap_err();
+    let empty = Cluster::default()
+        .decide(&placement_with_memory(1), Pick::NearBest, 0)
+        .unwrap_err();
     assert!(empty.to_string().contains("no agent"));
     let many = cluster((0..20).map(|n| node(&format!("n{n:02}"), 8)), Policy::default());
-    let text = many.decide(&placement_with_memory(1), Pick::NearBest, 0).unwrap_err().to_string();
+    let text = many
+        .decide(&placement_with_memory(1), Pick::NearBest, 0)
+        .unwrap_err()
+        .to_string();
     assert!(
         text.ends_with("n07: the VM needs 1 GiB, and 0 bytes of 8 GiB memory is free; and 12 more nodes"),
         "{text}"
@@ -195,7 +204,10 @@ fn groups_images_and_cells_influence_placement() {
     };
     assert_eq!(best(&placement_with_memory(1), &plain), "node0");
     assert_eq!(
-        best(&with_group(group(GroupRule::Apart, false, &[("node0", 1)])), &plain),
+        best(
+            &with_group(group(GroupRule::Apart, false, &[("node0", 1)])),
+            &plain
+        ),
         "node1"
     );
     assert_eq!(
@@ -206,11 +218,17 @@ fn groups_images_and_cells_influence_placement() {
         "node2"
     );
     assert_eq!(
-        best(&with_group(group(GroupRule::Together, false, &[("node3", 1)])), &plain),
+        best(
+            &with_group(group(GroupRule::Together, false, &[("node3", 1)])),
+            &plain
+        ),
         "node3"
     );
     assert_eq!(
-        best(&with_group(group(GroupRule::Together, true, &[("node3", 1)])), &plain),
+        best(
+            &with_group(group(GroupRule::Together, true, &[("node3", 1)])),
+            &plain
+        ),
         "node3"
     );
     // The first member of a group may go to any node, and a soft rule that cannot be satisfied does not block
@@ -342,13 +360,18 @@ fn oracle(node: &NodeView, placement: &Placement, policy: &Policy) -> usize {
                 .get(pool)
                 .is_none_or(|(size, claimed)| claimed + bytes > *size)
         }),
-        placement.network_mode.is_some_and(|mode| mode != node.network_mode),
+        placement
+            .network_mode
+            .is_some_and(|mode| mode != node.network_mode),
         !node.hypervisors.contains(&placement.hypervisor),
         placement
             .architecture
             .as_ref()
             .is_some_and(|a| *a != node.architecture),
-        placement.node.as_ref().is_some_and(|volume_node| *volume_node != node.name),
+        placement
+            .node
+            .as_ref()
+            .is_some_and(|volume_node| *volume_node != node.name),
         placement.platform != Requirement::default() && node.host.is_none(),
     ];
     let groups = placement.groups.iter().filter(|group| {
@@ -401,7 +424,10 @@ fn check_history(
                 if reason_counts[index] > 0 {
                     return Err(format!("{} cannot take {request:?}", decision.node));
                 }
-                if allocs[index].claim(vm, request.resources, decision.limits).is_err() {
+                if allocs[index]
+                    .claim(vm, request.resources, decision.limits)
+                    .is_err()
+                {
                     return Err(format!("the claim does not fit {}", decision.node));
                 }
                 for group in &request.groups {
@@ -415,7 +441,8 @@ fn check_history(
                 changed.push(index);
             }
             Err(error) => {
-                let reported_counts: Vec<usize> = error.rejected.iter().map(|(_, reasons)| reasons.len()).collect();
+                let reported_counts: Vec<usize> =
+                    error.rejected.iter().map(|(_, reasons)| reasons.len()).collect();
                 let by_name: BTreeMap<&str, usize> = nodes
                     .iter()
                     .zip(&reason_counts)
@@ -437,7 +464,10 @@ fn check_history(
             nodes[index].claimed = allocs[index].total();
             nodes[index].claimed_in_cells = allocs[index].in_cells();
             view.upsert(nodes[index].clone());
-            if !allocs[index].total().fits_in(policy.allocatable(nodes[index].capacity)) {
+            if !allocs[index]
+                .total()
+                .fits_in(policy.allocatable(nodes[index].capacity))
+            {
                 return Err(format!("{} is oversubscribed", nodes[index].name));
             }
         }
@@ -505,8 +535,16 @@ fn any_node() -> impl Strategy<Value = NodeView> {
 fn any_request() -> impl Strategy<Value = Placement> {
     let small = (0_u32..6, 0_u64..6, 0_u64..12);
     let rare_flag = || prop::bool::weighted(0.15);
-    let requirements = (rare_flag(), rare_flag(), rare_flag(), rare_flag(), rare_flag(), prop::bool::weighted(0.3));
-    let volume_node = (rare_flag(), 0_usize..3).prop_map(|(is_set, number)| is_set.then(|| format!("node{number}")));
+    let requirements = (
+        rare_flag(),
+        rare_flag(),
+        rare_flag(),
+        rare_flag(),
+        rare_flag(),
+        prop::bool::weighted(0.3),
+    );
+    let volume_node =
+        (rare_flag(), 0_usize..3).prop_map(|(is_set, number)| is_set.then(|| format!("node{number}")));
     let groups = (rare_flag(), rare_flag(), any::<bool>());
     (small, requirements, groups, volume_node, rare_flag()).prop_map(
         |((vcpus, memory, disk), requirements, (apart, together, strict), node, named_cpu)| {
@@ -626,15 +664,33 @@ fn with_mutated_request(
 fn mutant(reason: &RejectionReason) -> Scheduler {
     match reason {
         RejectionReason::NotAlive => |c, w, r| with_mutated_nodes(c, w, r, |node| node.alive = true),
-        RejectionReason::NotSchedulable => |c, w, r| with_mutated_nodes(c, w, r, |node| node.schedulable = true),
-        RejectionReason::Label(_) => |c, w, r| with_mutated_request(c, w, r, |placement| placement.node_selector = Labels::default()),
-        RejectionReason::NetworkMode(_) => |c, w, r| with_mutated_request(c, w, r, |placement| placement.network_mode = None),
-        RejectionReason::Hypervisor(_) => |c, w, r| with_mutated_request(c, w, r, |placement| placement.hypervisor = Hypervisor::KVM),
-        RejectionReason::Architecture(_) => |c, w, r| with_mutated_request(c, w, r, |placement| placement.architecture = None),
-        RejectionReason::Feature(_) => |c, w, r| with_mutated_request(c, w, r, |placement| placement.features.clear()),
-        RejectionReason::Platform(_) => |c, w, r| with_mutated_request(c, w, r, |placement| placement.platform = Requirement::default()),
-        RejectionReason::Device(_) => |c, w, r| with_mutated_request(c, w, r, |placement| placement.excluded.clear()),
-        RejectionReason::Volume(_) => |c, w, r| with_mutated_request(c, w, r, |placement| placement.node = None),
+        RejectionReason::NotSchedulable => {
+            |c, w, r| with_mutated_nodes(c, w, r, |node| node.schedulable = true)
+        }
+        RejectionReason::Label(_) => {
+            |c, w, r| with_mutated_request(c, w, r, |placement| placement.node_selector = Labels::default())
+        }
+        RejectionReason::NetworkMode(_) => {
+            |c, w, r| with_mutated_request(c, w, r, |placement| placement.network_mode = None)
+        }
+        RejectionReason::Hypervisor(_) => {
+            |c, w, r| with_mutated_request(c, w, r, |placement| placement.hypervisor = Hypervisor::KVM)
+        }
+        RejectionReason::Architecture(_) => {
+            |c, w, r| with_mutated_request(c, w, r, |placement| placement.architecture = None)
+        }
+        RejectionReason::Feature(_) => {
+            |c, w, r| with_mutated_request(c, w, r, |placement| placement.features.clear())
+        }
+        RejectionReason::Platform(_) => {
+            |c, w, r| with_mutated_request(c, w, r, |placement| placement.platform = Requirement::default())
+        }
+        RejectionReason::Device(_) => {
+            |c, w, r| with_mutated_request(c, w, r, |placement| placement.excluded.clear())
+        }
+        RejectionReason::Volume(_) => {
+            |c, w, r| with_mutated_request(c, w, r, |placement| placement.node = None)
+        }
         RejectionReason::AntiAffinity(_) => |c, w, r| {
             with_mutated_request(c, w, r, |placement| {
                 placement.groups.retain(|group| group.rule != GroupRule::Apart);
@@ -656,8 +712,12 @@ fn mutant(reason: &RejectionReason) -> Scheduler {
             })
         },
         RejectionReason::Vcpus { .. } => |c, w, r| with_mutated_nodes(c, w, r, |node| node.claimed.vcpus = 0),
-        RejectionReason::Memory { .. } => |c, w, r| with_mutated_nodes(c, w, r, |node| node.claimed.memory_bytes = 0),
-        RejectionReason::Disk { .. } => |c, w, r| with_mutated_nodes(c, w, r, |node| node.claimed.disk_bytes = 0),
+        RejectionReason::Memory { .. } => {
+            |c, w, r| with_mutated_nodes(c, w, r, |node| node.claimed.memory_bytes = 0)
+        }
+        RejectionReason::Disk { .. } => {
+            |c, w, r| with_mutated_nodes(c, w, r, |node| node.claimed.disk_bytes = 0)
+        }
         RejectionReason::Cell => |c, w, r| with_mutated_nodes(c, w, r, |node| node.claimed_in_cells.clear()),
     }
 }
@@ -686,8 +746,16 @@ fn every_mutant_is_detected() {
             free: 0,
             allocatable: 0,
         },
-        RejectionReason::Memory { need: 0, free, allocatable },
-        RejectionReason::Disk { need: 0, free, allocatable },
+        RejectionReason::Memory {
+            need: 0,
+            free,
+            allocatable,
+        },
+        RejectionReason::Disk {
+            need: 0,
+            free,
+            allocatable,
+        },
         RejectionReason::Cell,
     ];
     // Further mutants: ignoring the reserve, omitting reasons, and rejecting a VM that fits.
@@ -701,7 +769,8 @@ fn every_mutant_is_detected() {
         }),
         ("only the first reason is reported", |c, w, r| {
             real_scheduler(c, w, r).map_err(|mut error| {
-                error.rejected
+                error
+                    .rejected
                     .iter_mut()
                     .for_each(|(_, reasons)| reasons.truncate(1));
                 error
@@ -721,7 +790,10 @@ fn every_mutant_is_detected() {
         .into_iter()
         .map(|(description, scheduler)| (description.to_owned(), scheduler));
     for (description, scheduler) in mutants.chain(others) {
-        assert!(check_random_histories(scheduler, 400).is_err(), "mutant not detected: {description}");
+        assert!(
+            check_random_histories(scheduler, 400).is_err(),
+            "mutant not detected: {description}"
+        );
     }
 }
 

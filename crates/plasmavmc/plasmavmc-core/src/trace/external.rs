@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use hearth_types::Name;
 
-use super::{ResolvedEndpoint, Flow, Port, Stage, Step, Verdict, check_port_state, step};
+use super::{Flow, Port, ResolvedEndpoint, Stage, Step, Verdict, check_port_state, step};
 use crate::{Direction, Peer, Traffic};
 
 /// An external address of the project.
@@ -99,7 +99,13 @@ impl Flow<'_> {
     /// Evaluates the receiver's security groups against the source address that it sees. For a guest, that is
     /// the guest's attached floating IP if it has one, and otherwise an address of its node.
     fn ingress_after_nat(&self, receiver: &Port) -> Step {
-        let filter = |address| self.filter(receiver, Direction::Ingress, ResolvedEndpoint { port: None, address });
+        let filter = |address| {
+            self.filter(
+                receiver,
+                Direction::Ingress,
+                ResolvedEndpoint { port: None, address },
+            )
+        };
         let Some(sender) = self.from.port else {
             return filter(self.from.address);
         };

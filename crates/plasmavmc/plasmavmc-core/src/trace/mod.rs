@@ -240,7 +240,12 @@ fn is_ipv6_packet(packet: &Packet<'_>, protocol: u8) -> Result<bool, TraceError>
         Endpoint::Port(_) => None,
     };
     let icmp = matches!(protocol, ICMP | ICMPV6).then_some(protocol == ICMPV6);
-    let implied = [endpoint_is_ipv6(packet.from), endpoint_is_ipv6(packet.to), icmp, packet.ipv6.then_some(true)];
+    let implied = [
+        endpoint_is_ipv6(packet.from),
+        endpoint_is_ipv6(packet.to),
+        icmp,
+        packet.ipv6.then_some(true),
+    ];
     match (implied.contains(&Some(false)), implied.contains(&Some(true))) {
         (true, true) => Err(TraceError::MixedFamilies),
         (_, ipv6) => Ok(ipv6),
@@ -405,7 +410,9 @@ impl Flow<'_> {
                 format!("no route from {segment} to {}", Segment::Shared),
             )
         } else {
-            let is_global = sender.ipv6.is_some_and(|address| !Subnet6::of(address).is_unique_local());
+            let is_global = sender
+                .ipv6
+                .is_some_and(|address| !Subnet6::of(address).is_unique_local());
             let with_or_without = if to.is_ipv6() && is_global {
                 "without"
             } else {

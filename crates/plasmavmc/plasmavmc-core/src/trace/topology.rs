@@ -85,7 +85,9 @@ impl Port {
     pub(super) fn is_gateway(&self, address: IpAddr) -> bool {
         match address {
             IpAddr::V4(address) => address == self.subnet.gateway(),
-            IpAddr::V6(address) => self.ipv6.is_some_and(|nic_address| Subnet6::of(nic_address).gateway() == address),
+            IpAddr::V6(address) => self
+                .ipv6
+                .is_some_and(|nic_address| Subnet6::of(nic_address).gateway() == address),
         }
     }
 }

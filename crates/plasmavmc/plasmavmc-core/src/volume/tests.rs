@@ -158,7 +158,9 @@ fn a_detach_completes_only_on_a_complete_and_current_report() {
         error: Some("busy".to_owned()),
         ..entry
     };
-    let VolumeTransition::Changed(still_attached) = detaching.apply_vm_report(&observation(true, true, Some(refused))) else {
+    let VolumeTransition::Changed(still_attached) =
+        detaching.apply_vm_report(&observation(true, true, Some(refused)))
+    else {
         panic!("a refused detach must change the volume")
     };
     assert!(matches!(
@@ -283,7 +285,10 @@ impl Model {
 
     fn notify_vm_node(&mut self, volume: &Volume) {
         if let Holder::Vm {
-            vm, node, leaving: detaching, ..
+            vm,
+            node,
+            leaving: detaching,
+            ..
         } = &volume.holder
         {
             let vm = u8::try_from(vm.as_uuid().as_u128() & 15).unwrap();
@@ -305,7 +310,10 @@ impl Model {
         let next = match action {
             Action::Attach(number, node) => before.attach(vm(*number), &node.to_string()).ok(),
             Action::Detach => before.detach().ok(),
-            Action::Delete => before.delete().ok().map(|deleting| deleting.assign_reconciler("1")),
+            Action::Delete => before
+                .delete()
+                .ok()
+                .map(|deleting| deleting.assign_reconciler("1")),
             Action::Resize(gib) => before.resize(gib * GIB).ok().map(|larger| {
                 if larger.needs_reconciler() {
                     larger.assign_reconciler("2")
@@ -313,7 +321,10 @@ impl Model {
                     larger
                 }
             }),
-            Action::AssignReconciler(node) => before.vm().is_none().then(|| before.assign_reconciler(&node.to_string())),
+            Action::AssignReconciler(node) => before
+                .vm()
+                .is_none()
+                .then(|| before.assign_reconciler(&node.to_string())),
             Action::Fence(to) => match &before.holder {
                 Holder::Vm { node, .. } => {
                     self.open.remove(&node.parse().unwrap());

@@ -1,14 +1,17 @@
 //! An incomplete or unknown report must not count as proof that data is gone or free.
 
 use plasmavmc_client::agent;
-use plasmavmc_core::{Desired, ReconcilerOutcome, Phase};
+use plasmavmc_core::{Desired, Phase, ReconcilerOutcome};
 use plasmavmc_store::activity::StartHold;
 use plasmavmc_store::records::{EvictedRecord, VmRecord};
 use plasmavmc_store::storage::replication::Replication;
 use serde_json::json;
 use uuid::Uuid;
 
-use super::{MAX_REPORTED_VOLUMES, split_firewall_update, keeper_report, observed_record, removal_assignment, reported_volumes};
+use super::{
+    MAX_REPORTED_VOLUMES, keeper_report, observed_record, removal_assignment, reported_volumes,
+    split_firewall_update,
+};
 use crate::storage::disk_plan;
 
 #[test]

@@ -38,12 +38,19 @@ pub fn task(store: &Store, cache: &EdgeCache, nodes: &NodeCache, term: &Term) ->
     .every(PLACEMENT_INTERVAL)
 }
 
-async fn place_load_balancers(store: &Store, cache: &EdgeCache, nodes: &NodeCache, leader: &Compare) -> PassResult {
+async fn place_load_balancers(
+    store: &Store,
+    cache: &EdgeCache,
+    nodes: &NodeCache,
+    leader: &Compare,
+) -> PassResult {
     let capable_nodes = nodes.with_feature(FEATURE);
     let mut writes = Vec::new();
     {
         let state = cache.lock();
-        let candidates = capable_nodes.into_iter().filter(|(node, _)| state.live_nodes.contains(node));
+        let candidates = capable_nodes
+            .into_iter()
+            .filter(|(node, _)| state.live_nodes.contains(node));
         for (project, after) in state.placement_changes(&candidates.collect()) {
             if let Some(before) = state.projects.get(&project) {
                 writes.push(project_write(project, before, &after)?);
@@ -84,7 +91,8 @@ impl EdgeState {
             .values()
             .flat_map(|record| record.value.load_balancers.values())
         {
-            pass.stored_ports.extend(balancer.relays.iter().map(|relay| relay.port));
+            pass.stored_ports
+                .extend(balancer.relays.iter().map(|relay| relay.port));
             if let Some(node) = &balancer.node {
                 *pass.load.entry(node.clone()).or_default() += 1;
             }
@@ -111,7 +119,12 @@ impl EdgeState {
 
     /// Returns one relay for each backend and service. An existing relay keeps its port if the port is still
     /// usable.
-    fn desired_relays(&self, project: ProjectId, balancer: &LoadBalancer, pass: &mut PlacementPass<'_>) -> Vec<Relay> {
+    fn desired_relays(
+        &self,
+        project: ProjectId,
+        balancer: &LoadBalancer,
+        pass: &mut PlacementPass<'_>,
+    ) -> Vec<Relay> {
         let settings = &balancer.settings;
         let services: BTreeSet<_> = settings
             .listener_services()

@@ -49,7 +49,8 @@ impl EdgeState {
                 let address = self
                     .attached_address(node, *project, ip)
                     .or_else(|| self.forwarded_address(node, *project, ip));
-                plan.addresses.extend(address.map(|address| with_name(name, address)));
+                plan.addresses
+                    .extend(address.map(|address| with_name(name, address)));
             }
             for (name, balancer) in &record.value.load_balancers {
                 if balancer.node.as_ref() == Some(node) {
@@ -130,10 +131,12 @@ impl EdgeState {
 
     fn attached_address(&self, node: &Name, project: ProjectId, ip: &FloatingIp) -> Option<EdgeAddress> {
         let target = ip.attached?;
-        self.target_vm(project, target)?.is_on_or_migrating_to(node).then(|| EdgeAddress {
-            attached: Some(edge_nic(target)),
-            ..self.base_address(&ip.allocation)
-        })
+        self.target_vm(project, target)?
+            .is_on_or_migrating_to(node)
+            .then(|| EdgeAddress {
+                attached: Some(edge_nic(target)),
+                ..self.base_address(&ip.allocation)
+            })
     }
 
     /// Returns the entry for a floating IP with port forwards. Every node that hosts a target gets all
@@ -201,8 +204,14 @@ impl EdgeState {
     }
 
     fn relays(&self, node: &Name, project: ProjectId, balancer: &LoadBalancer) -> Vec<EdgeRelay> {
-        let peer = balancer.node.as_ref().and_then(|owner| self.peer_address(node, owner));
-        let is_local = |vm: VmId| self.vm(project, vm).is_some_and(|vm| vm.is_on_or_migrating_to(node));
+        let peer = balancer
+            .node
+            .as_ref()
+            .and_then(|owner| self.peer_address(node, owner));
+        let is_local = |vm: VmId| {
+            self.vm(project, vm)
+                .is_some_and(|vm| vm.is_on_or_migrating_to(node))
+        };
         let relays = balancer.relays.iter().filter(|relay| is_local(relay.vm));
         relays
             .map(|relay| EdgeRelay {

@@ -62,7 +62,9 @@ fn an_unreadable_or_missing_group_allows_nothing() {
     assert!(!allows_anything(&cache, "missing"));
     for name in ["web", DEFAULT_GROUP] {
         assert!(allows_anything(&cache, name), "{name}");
-        cache.lock().put(&key_value(group_key(name), "damaged".to_owned()));
+        cache
+            .lock()
+            .put(&key_value(group_key(name), "damaged".to_owned()));
         assert!(!allows_anything(&cache, name), "{name}");
     }
 
@@ -80,7 +82,10 @@ fn rule_admits_only_current_members_of_a_group_in_the_same_project() {
         address_claim("10.77.0.3", OTHER_PROJECT, "db"),
         address_claim("127.77.0.4", SHOP_PROJECT, "db"),
     ]);
-    assert_eq!(agent_group(&cache, "web").ingress[0].group, format!("{SHOP_PROJECT}/db"));
+    assert_eq!(
+        agent_group(&cache, "web").ingress[0].group,
+        format!("{SHOP_PROJECT}/db")
+    );
     assert_eq!(agent_group(&cache, "db").members, ["10.77.0.2"]);
 
     for replacement in [
@@ -100,14 +105,24 @@ fn rule_admits_only_current_members_of_a_group_in_the_same_project() {
     cache.lock().put(&member);
     let groups_in_use = BTreeSet::from([format!("{SHOP_PROJECT}/web")]);
     let mut sent_groups = GroupVersions::new();
-    assert_eq!(cache.update_for_node(&groups_in_use, &mut sent_groups).unwrap().groups.len(), 2);
+    assert_eq!(
+        cache
+            .update_for_node(&groups_in_use, &mut sent_groups)
+            .unwrap()
+            .groups
+            .len(),
+        2
+    );
     assert!(cache.update_for_node(&groups_in_use, &mut sent_groups).is_none());
     let listing = Listing {
         revision: 2,
         kvs: vec![web_group()],
     };
     cache.load(&[listing]).unwrap();
-    let groups = cache.update_for_node(&groups_in_use, &mut sent_groups).unwrap().groups;
+    let groups = cache
+        .update_for_node(&groups_in_use, &mut sent_groups)
+        .unwrap()
+        .groups;
     assert_eq!(groups.len(), 2);
     assert!(groups.iter().all(|group| group.members.is_empty()));
 }

@@ -126,7 +126,9 @@ impl Export {
                 self.position.1 += length;
                 Ok(Some((index, offset, extent)))
             }
-            _ => Err(self.connection.protocol_error("the extents do not cover the disks")),
+            _ => Err(self
+                .connection
+                .protocol_error("the extents do not cover the disks")),
         }
     }
 }
@@ -143,7 +145,8 @@ fn validate_extent(wire: TransferExtent, position: (usize, u64), item: &ItemInfo
         Content::UnchangedBytes(length) if item.incremental => (length, Extent::Unchanged(length)),
         Content::Data(_) | Content::UnchangedBytes(_) => return None,
     };
-    let fits = length == remaining || (0 < length && length < remaining && length.is_multiple_of(CHUNK_BYTES));
+    let fits =
+        length == remaining || (0 < length && length < remaining && length.is_multiple_of(CHUNK_BYTES));
     (fits && (wire.item as usize, wire.offset) == position).then_some((extent, length))
 }
 

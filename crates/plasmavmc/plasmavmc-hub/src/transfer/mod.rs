@@ -143,7 +143,9 @@ impl Connection {
         loop {
             let frame = match timeout(IDLE_TIMEOUT, self.pipe.from_agent.message()).await {
                 Ok(Ok(Some(frame))) => frame,
-                Ok(Ok(None) | Err(_)) => return Err(self.interrupted_error("the connection to the agent was lost")),
+                Ok(Ok(None) | Err(_)) => {
+                    return Err(self.interrupted_error("the connection to the agent was lost"));
+                }
                 Err(_) => return Err(self.interrupted_error("the agent stopped responding")),
             };
             match frame.kind {
@@ -165,7 +167,10 @@ impl Connection {
     }
 
     fn interrupted_error(&self, reason: &str) -> ApiError {
-        let message = format!("the disk transfer on node {} did not complete: {reason}", self.node);
+        let message = format!(
+            "the disk transfer on node {} did not complete: {reason}",
+            self.node
+        );
         ApiError::new(ErrorKind::Unavailable, message).hint("try again")
     }
 

@@ -146,11 +146,17 @@ impl DiskReader {
         let chunk = u64::from(self.chunk_bytes);
         let at_most = |limit: u32| u32::try_from(remaining).unwrap_or(limit).min(limit);
         if self.upcoming_chunks.is_empty() && remaining > 0 {
-            let first = self.nbd.block_status(offset, at_most(STATUS_WINDOW_BYTES)).await?;
+            let first = self
+                .nbd
+                .block_status(offset, at_most(STATUS_WINDOW_BYTES))
+                .await?;
             // Query twice, because a range that the guest zeroes during a request can be misreported once:
             // QEMU may check the copy-before-write file before the old data is saved there, and the disk
             // after the write.
-            let second = self.nbd.block_status(offset, at_most(STATUS_WINDOW_BYTES)).await?;
+            let second = self
+                .nbd
+                .block_status(offset, at_most(STATUS_WINDOW_BYTES))
+                .await?;
             self.upcoming_chunks = classify(&first, &second, at_most(STATUS_WINDOW_BYTES).into(), chunk);
         }
         let Some(state) = self.upcoming_chunks.pop_front() else {
@@ -215,8 +221,9 @@ fn classify(
     window: u64,
     chunk: u64,
 ) -> VecDeque<ChunkState> {
-    let zero =
-        |reply: &[Vec<Descriptor>]| fully_covered_chunks(reply.first(), window, chunk, |flags| flags & STATE_ZERO != 0);
+    let zero = |reply: &[Vec<Descriptor>]| {
+        fully_covered_chunks(reply.first(), window, chunk, |flags| flags & STATE_ZERO != 0)
+    };
     let clean = fully_covered_chunks(first.get(1), window, chunk, |flags| flags & STATE_DIRTY == 0);
     let state = |((first, second), clean)| match (first && second, clean) {
         // A caller that tracks changes at a fine granularity stores only the changes. If clean zero chunks

@@ -73,7 +73,9 @@ impl Client {
         }
         stream.read_u16().await?;
         stream.write_u32(FLAG_FIXED_NEWSTYLE).await?;
-        client.negotiate_option(OPT_STRUCTURED_REPLY, &[], REP_ACK).await?;
+        client
+            .negotiate_option(OPT_STRUCTURED_REPLY, &[], REP_ACK)
+            .await?;
 
         let mut request = length_prefixed(export.as_bytes());
         request.extend(u32::try_from(contexts.len()).unwrap_or(0).to_be_bytes());
@@ -101,7 +103,12 @@ impl Client {
     }
 
     /// Sends an option and returns the payloads of all replies of the expected type.
-    async fn negotiate_option(&mut self, option: u32, data: &[u8], expected_kind: u32) -> io::Result<Vec<Vec<u8>>> {
+    async fn negotiate_option(
+        &mut self,
+        option: u32,
+        data: &[u8],
+        expected_kind: u32,
+    ) -> io::Result<Vec<Vec<u8>>> {
         let request = [
             &OPTION_MAGIC.to_be_bytes()[..],
             &option.to_be_bytes(),
@@ -120,7 +127,9 @@ impl Client {
             match kind {
                 REP_ACK => return Ok(replies),
                 _ if kind == expected_kind => replies.push(payload),
-                _ if kind & REP_ERROR_BIT != 0 => return Err(protocol_error(&String::from_utf8_lossy(&payload))),
+                _ if kind & REP_ERROR_BIT != 0 => {
+                    return Err(protocol_error(&String::from_utf8_lossy(&payload)));
+                }
                 _ => return Err(protocol_error("unknown option reply")),
             }
         }
@@ -179,8 +188,10 @@ impl Client {
                 (REPLY_NONE, 0) => 0,
                 (REPLY_DATA, length @ 8..) => {
                     let relative_offset = self.stream.read_u64().await?.checked_sub(offset);
-                    let target =
-                        relative_offset.and_then(|relative_offset| data.get_mut(usize::try_from(relative_offset).ok()?..)?.get_mut(..length - 8));
+                    let target = relative_offset.and_then(|relative_offset| {
+                        data.get_mut(usize::try_from(relative_offset).ok()?..)?
+                            .get_mut(..length - 8)
+                    });
                     self.stream.read_exact(target.ok_or_else(mismatch_error)?).await?
                 }
                 (REPLY_HOLE, 12) => {
@@ -199,7 +210,11 @@ impl Client {
 
     /// Returns the block status descriptors from `offset` on, for each context. They may cover less than
     /// `length`.
-    pub(super) async fn block_status(&mut self, offset: u64, length: u32) -> io::Result<Vec<Vec<Descriptor>>> {
+    pub(super) async fn block_status(
+        &mut self,
+        offset: u64,
+        length: u32,
+    ) -> io::Result<Vec<Vec<Descriptor>>> {
         self.send_request(CMD_BLOCK_STATUS, offset, length).await?;
         let mut by_context = vec![Vec::new(); self.contexts.len()];
         loop {

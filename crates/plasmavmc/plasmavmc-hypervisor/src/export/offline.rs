@@ -51,7 +51,14 @@ impl DiskReader {
         blockdev["read-only"] = true.into();
         let (listener, stream) = connected_listener(directory)?;
         let child = Command::new("setpriv")
-            .args(["--pdeathsig", "KILL", "sh", "-c", SOCKET_ACTIVATION_SCRIPT, "qemu-nbd"])
+            .args([
+                "--pdeathsig",
+                "KILL",
+                "sh",
+                "-c",
+                SOCKET_ACTIVATION_SCRIPT,
+                "qemu-nbd",
+            ])
             .args(["--read-only", &format!("json:{blockdev}")])
             .stdin(listener)
             .stdout(Stdio::null())

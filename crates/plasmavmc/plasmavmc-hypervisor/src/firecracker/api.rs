@@ -87,7 +87,8 @@ pub(super) async fn call_at_start(machine_dir: &Path, request: &Request) -> Resu
     loop {
         match call(machine_dir, request).await {
             Err(HypervisorError::Io { source, .. })
-                if source.kind() == std::io::ErrorKind::ConnectionRefused && started.elapsed() < REQUEST_TIMEOUT =>
+                if source.kind() == std::io::ErrorKind::ConnectionRefused
+                    && started.elapsed() < REQUEST_TIMEOUT =>
             {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
@@ -119,7 +120,9 @@ async fn exchange(machine_dir: &Path, request: &Request) -> Result<Value, Hyperv
     let response_result = async {
         let response = sender.send_request(message).await.map_err(api_error)?;
         let status = response.status();
-        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
+            .collect()
+            .await;
         Ok((status, body.map_err(api_error)?.to_bytes()))
     };
     let (status, body) = match select(std::pin::pin!(response_result), std::pin::pin!(connection)).await {
@@ -130,7 +133,11 @@ async fn exchange(machine_dir: &Path, request: &Request) -> Result<Value, Hyperv
     parse_response(request, status, &body)
 }
 
-fn parse_response(request: &Request, status: hyper::StatusCode, body: &[u8]) -> Result<Value, HypervisorError> {
+fn parse_response(
+    request: &Request,
+    status: hyper::StatusCode,
+    body: &[u8],
+) -> Result<Value, HypervisorError> {
     let json = match body {
         [] => Value::Null,
         body => serde_json::from_slice(body).map_err(api_error)?,

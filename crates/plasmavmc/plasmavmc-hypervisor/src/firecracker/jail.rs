@@ -44,7 +44,11 @@ impl<'a> Jail<'a> {
     }
 
     /// Recreates the jail, and rewrites the paths in `spec` and `boot` to their locations inside it.
-    pub(super) fn prepare(&self, spec: &mut MachineSpec, boot: &mut DirectBoot) -> Result<(), HypervisorError> {
+    pub(super) fn prepare(
+        &self,
+        spec: &mut MachineSpec,
+        boot: &mut DirectBoot,
+    ) -> Result<(), HypervisorError> {
         remove_dir_tree(&self.machine_dir.join(CHROOT_BASE_DIR))?;
         self.populate(spec, boot)
             .map_err(HypervisorError::io("make", &self.root))
@@ -97,6 +101,7 @@ impl<'a> Jail<'a> {
         if destination.exists() {
             return Ok(());
         }
-        durable::rename_volatile(&self.socket(), &destination).map_err(HypervisorError::io("make", destination))
+        durable::rename_volatile(&self.socket(), &destination)
+            .map_err(HypervisorError::io("make", destination))
     }
 }

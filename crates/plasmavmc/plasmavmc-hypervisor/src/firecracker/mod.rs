@@ -27,11 +27,11 @@ use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
 use crate::boot::check_file;
-use crate::machine_dirs::{MachineDirs, MachineLookup, launch, remove_file, wait_for_socket};
 use crate::intent::Intent;
+use crate::machine_dirs::{MachineDirs, MachineLookup, launch, remove_file, wait_for_socket};
 use crate::{
-    Accelerator, AcceleratorKind, AdoptOutcome, DirectBoot, Capabilities, Hypervisor, HypervisorError, Inventory,
-    Machine, MachineId, MachineSpec, RunState, host_boot_id, process,
+    Accelerator, AcceleratorKind, AdoptOutcome, Capabilities, DirectBoot, Hypervisor, HypervisorError,
+    Inventory, Machine, MachineId, MachineSpec, RunState, host_boot_id, process,
 };
 pub use api::Request;
 use jail::Jail;
@@ -170,7 +170,8 @@ impl FirecrackerBackend {
         if self.settings.jailer.is_some() {
             Jail::new(&self.settings.program, &dir).move_socket_out()?;
         }
-        let mut machine = FirecrackerMachine::from_intent(self.settings.clone(), dir.clone(), intent.clone())?;
+        let mut machine =
+            FirecrackerMachine::from_intent(self.settings.clone(), dir.clone(), intent.clone())?;
         if machine.query_state().await? == RunState::Paused(machine::NOT_STARTED.to_owned()) {
             // The previous owner died while configuring the machine. The guest never ran, so killing the
             // process loses nothing.

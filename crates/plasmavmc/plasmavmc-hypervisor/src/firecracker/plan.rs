@@ -48,7 +48,8 @@ pub fn requests(spec: &MachineSpec, boot: &DirectBoot) -> Result<Vec<Request>, H
         "/machine-config",
         json!({"vcpu_count": spec.vcpus, "mem_size_mib": spec.memory_mib}),
     ));
-    let mut boot_source = json!({"kernel_image_path": path_as_str(&boot.kernel)?, "boot_args": boot.command_line(spec)});
+    let mut boot_source =
+        json!({"kernel_image_path": path_as_str(&boot.kernel)?, "boot_args": boot.command_line(spec)});
     if let (Some(initrd), Value::Object(members)) = (&boot.initrd, &mut boot_source) {
         members.insert("initrd_path".to_owned(), path_as_str(initrd)?.into());
     }

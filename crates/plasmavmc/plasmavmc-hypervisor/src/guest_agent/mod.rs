@@ -158,7 +158,8 @@ impl GuestAgent {
     /// After a timeout, the guest may still freeze them.
     pub async fn freeze(&mut self) -> Result<u32, GuestAgentError> {
         let limits = (FREEZE_TIMEOUT, MAX_REPLY_BYTES);
-        self.call_with_limits("guest-fsfreeze-freeze", json!({}), limits).await
+        self.call_with_limits("guest-fsfreeze-freeze", json!({}), limits)
+            .await
     }
 
     /// Thaws the file systems if the guest agent froze them, and returns how many were thawed.

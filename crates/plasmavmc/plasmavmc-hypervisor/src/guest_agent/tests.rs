@@ -60,15 +60,19 @@ async fn invalid_replies_fail_one_command_only() {
 
 #[tokio::test]
 async fn an_unfinished_reply_times_out() {
-    with_guest(b"", &[HOSTNAME_REPLY, b"{\"return\"", HOSTNAME_REPLY], async |mut agent| {
-        agent.hostname().await.unwrap();
-        let limits = (Duration::from_millis(50), MAX_REPLY_BYTES);
-        let error = agent
-            .call_with_limits::<IgnoredAny>("guest-ping", json!({}), limits)
-            .await;
-        assert!(matches!(error, Err(GuestAgentError::Timeout)));
-        assert_eq!(agent.hostname().await.unwrap(), "web");
-    })
+    with_guest(
+        b"",
+        &[HOSTNAME_REPLY, b"{\"return\"", HOSTNAME_REPLY],
+        async |mut agent| {
+            agent.hostname().await.unwrap();
+            let limits = (Duration::from_millis(50), MAX_REPLY_BYTES);
+            let error = agent
+                .call_with_limits::<IgnoredAny>("guest-ping", json!({}), limits)
+                .await;
+            assert!(matches!(error, Err(GuestAgentError::Timeout)));
+            assert_eq!(agent.hostname().await.unwrap(), "web");
+        },
+    )
     .await;
 }
 

@@ -14,7 +14,10 @@ impl KvmMachine {
             && matches!(self.status().await?, RunState::Paused(_))
             && self.qmp_command("query-migrate", json!({})).await?["status"].is_string()
         {
-            match self.qmp_command("blockdev-set-active", json!({ "active": true })).await {
+            match self
+                .qmp_command("blockdev-set-active", json!({ "active": true }))
+                .await
+            {
                 Err(HypervisorError::Monitor(message)) if message.contains("has not been found") => {
                     self.activate_by_export().await?
                 }

@@ -85,7 +85,10 @@ mod tests {
             parse_ovmf("BdsDxe: No bootable option or device was found.\r\n"),
             failed
         );
-        assert_eq!(parse_ovmf(&[shell, "\n", disk].concat()), Some(BootProgress::Started));
+        assert_eq!(
+            parse_ovmf(&[shell, "\n", disk].concat()),
+            Some(BootProgress::Started)
+        );
     }
 
     #[test]

@@ -47,7 +47,8 @@ pub(super) fn port(bus: DiskBus, number: usize) -> Option<String> {
 
 fn scsi_target(port: &str) -> Option<(&str, u8)> {
     let (controller, target) = port.split_once('.')?;
-    SCSI_CONTROLLERS.iter()
+    SCSI_CONTROLLERS
+        .iter()
         .any(|(_, id, ..)| *id == controller)
         .then_some((controller, target.parse().ok()?))
 }
@@ -80,7 +81,10 @@ impl KvmMachine {
         };
         let property =
             json!({ "path": format!("/machine/peripheral/{}", device_name(id)), "property": "scsi-id" });
-        Ok(format!("{controller}.{}", self.qmp_command("qom-get", property).await?))
+        Ok(format!(
+            "{controller}.{}",
+            self.qmp_command("qom-get", property).await?
+        ))
     }
 
     /// Whether the volume is a SCSI disk of a paused guest, and so must not be unplugged yet. QEMU removes a

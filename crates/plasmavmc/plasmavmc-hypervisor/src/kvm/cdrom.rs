@@ -33,7 +33,9 @@ impl KvmMachine {
             return Ok(Vec::new());
         }
         let blocks = self.qmp_command("query-block", json!({})).await?;
-        Ok((0..drives).map(|drive| inserted_file_name(&blocks, drive)).collect())
+        Ok((0..drives)
+            .map(|drive| inserted_file_name(&blocks, drive))
+            .collect())
     }
 
     /// Changes or ejects a drive's medium. The tray is opened even if the guest has locked it, as other VM
@@ -53,7 +55,10 @@ impl KvmMachine {
                 });
                 self.qmp_command("blockdev-change-medium", change).await?
             }
-            None => self.qmp_command("eject", json!({ "id": id, "force": true })).await?,
+            None => {
+                self.qmp_command("eject", json!({ "id": id, "force": true }))
+                    .await?
+            }
         };
         // Close the node of the startup medium; QEMU closes later media by itself. After the first change,
         // the node is gone and this command fails.

@@ -139,14 +139,18 @@ impl KvmMachine {
                 "job-id": scratch, "device": node_name(&disk), "target": scratch, "sync": "none", "auto-dismiss": false,
             }}));
             let changes = match checkpoint {
-                Some(checkpoint) => self.prepare_checkpoint(&disk, &scratch, checkpoint, &mut bitmap_actions).await?,
+                Some(checkpoint) => {
+                    self.prepare_checkpoint(&disk, &scratch, checkpoint, &mut bitmap_actions)
+                        .await?
+                }
                 None => None,
             };
             exports.push((scratch, changes));
         }
         // The jobs come first, because they block the guest's writes until the transaction ends.
         jobs.append(&mut bitmap_actions);
-        self.qmp_command("transaction", json!({ "actions": jobs })).await?;
+        self.qmp_command("transaction", json!({ "actions": jobs }))
+            .await?;
         self.start_nbd_server(SOCKET).await?;
         let mut readers = Vec::new();
         for (scratch, changes) in exports {
@@ -183,7 +187,8 @@ impl KvmMachine {
             .map(|since| checkpoint.bitmap_name(since, disk));
         let since = since.filter(|since| checkpoint_bitmaps(disk).any(|name| name == since));
         let prefix = checkpoint.series_prefix();
-        let (same_series, other_series): (Vec<_>, Vec<_>) = checkpoint_bitmaps(disk).partition(|name| name.starts_with(&prefix));
+        let (same_series, other_series): (Vec<_>, Vec<_>) =
+            checkpoint_bitmaps(disk).partition(|name| name.starts_with(&prefix));
         // QEMU lists the newest bitmap first, so this removes the oldest checkpoints of other series.
         for name in same_series
             .into_iter()
@@ -229,7 +234,10 @@ impl KvmMachine {
         // This fails if the export never started the server. If it fails for another reason, closing the
         // nodes below fails too.
         let _ = self.qmp_command("nbd-server-stop", json!({})).await;
-        let new_checkpoints: Vec<&str> = scratches.iter().flat_map(|node| checkpoint_bitmaps(node)).collect();
+        let new_checkpoints: Vec<&str> = scratches
+            .iter()
+            .flat_map(|node| checkpoint_bitmaps(node))
+            .collect();
         for disk in disks.into_iter().filter(|_| !complete) {
             for name in checkpoint_bitmaps(disk).filter(|name| new_checkpoints.contains(name)) {
                 let bitmap = json!({ "node": node_name(disk), "name": name });

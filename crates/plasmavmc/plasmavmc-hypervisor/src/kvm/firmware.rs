@@ -24,7 +24,11 @@ pub(super) struct Flash {
 #[must_use]
 pub fn host_features() -> Vec<&'static str> {
     let descriptors = descriptors();
-    let has = |firmware| descriptors.iter().any(|descriptor| flash_of(descriptor, firmware).is_some());
+    let has = |firmware| {
+        descriptors
+            .iter()
+            .any(|descriptor| flash_of(descriptor, firmware).is_some())
+    };
     let features = [
         ("uefi", has(Firmware::Uefi)),
         ("secure_boot", has(Firmware::SecureBoot)),
@@ -46,7 +50,9 @@ fn descriptors() -> Vec<Value> {
     // If QEMU is not installed under `/usr`, as on NixOS, its firmware is under its own prefix.
     let bundled_dir = which(super::default_program())
         .and_then(|qemu| Some(qemu.canonicalize().ok()?.parent()?.join("../share/qemu/firmware")));
-    let directories = bundled_dir.into_iter().chain(DESCRIPTOR_DIRECTORIES.map(PathBuf::from));
+    let directories = bundled_dir
+        .into_iter()
+        .chain(DESCRIPTOR_DIRECTORIES.map(PathBuf::from));
     let files: BTreeMap<_, _> = directories
         .flat_map(|directory| fs::read_dir(directory).into_iter().flatten().flatten())
         .map(|entry| (entry.file_name(), entry.path()))
@@ -58,7 +64,8 @@ fn descriptors() -> Vec<Value> {
 /// Returns the code and variable template that a descriptor names, if it describes this kind of firmware and
 /// the files are installed.
 fn flash_of(descriptor: &Value, firmware: Firmware) -> Option<Flash> {
-    let list_contains = |list: &Value, word: &str| list.as_array().is_some_and(|list| list.contains(&word.into()));
+    let list_contains =
+        |list: &Value, word: &str| list.as_array().is_some_and(|list| list.contains(&word.into()));
     let has = |feature| list_contains(&descriptor["features"], feature);
     let is_right_kind = match firmware {
         Firmware::Bios => false,

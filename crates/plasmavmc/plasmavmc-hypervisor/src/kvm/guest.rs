@@ -145,17 +145,22 @@ impl KvmMachine {
     async fn read_bios_log(&mut self) -> Result<(), HypervisorError> {
         let read = json!({ "device": BIOS_CHARDEV, "size": FIRMWARE_LOG_BYTES });
         let output = self.qmp_command("ringbuf-read", read).await?;
-        let mut log = std::mem::take(&mut self.probe_state.partial_line) + output.as_str().unwrap_or_default();
+        let mut log =
+            std::mem::take(&mut self.probe_state.partial_line) + output.as_str().unwrap_or_default();
         let partial_line = log.split_off(log.rfind('\n').map_or(0, |index| index + 1));
         self.probe_state.partial_line = partial_line.chars().take(80).collect();
         let earlier_failure = FAILURE_MARKERS.iter().find(|(marker, _)| log.contains(marker));
         let earlier_failure = earlier_failure.filter(|_| self.probe_state.boot == BootProgress::Unknown);
-        let progress = boot_log::parse_seabios(&log).or(earlier_failure.map(|(_, reason)| BootProgress::Failed(reason)));
+        let progress =
+            boot_log::parse_seabios(&log).or(earlier_failure.map(|(_, reason)| BootProgress::Failed(reason)));
         if let Some(mut progress) = progress {
             // The BIOS has loaded the boot sector at 0x7c00. Check that it contains boot code.
             if progress == BootProgress::Started {
                 let dump = json!({ "command-line": "xp /512xb 0x7c00" });
-                let dump = self.qmp_command("human-monitor-command", dump).await.unwrap_or_default();
+                let dump = self
+                    .qmp_command("human-monitor-command", dump)
+                    .await
+                    .unwrap_or_default();
                 if boot_log::is_uefi_only_boot_sector(dump.as_str().unwrap_or_default()) {
                     progress = BootProgress::Failed(boot_log::UEFI_ONLY_DISK);
                 }

@@ -83,7 +83,8 @@ impl KvmMachine {
             .await
             .map_err(|_| timed_out("the completion of a copy", JOB_END_TIMEOUT))??;
         if self.query_node(target).await?.is_some() {
-            self.qmp_command("blockdev-del", json!({ "node-name": target })).await?;
+            self.qmp_command("blockdev-del", json!({ "node-name": target }))
+                .await?;
         }
         Ok(())
     }

@@ -27,7 +27,9 @@ const UNBOUNDED_CACHES_FACTOR: usize = 11;
 pub(super) fn save_crash_log(dir: &Path) -> Result<(), HypervisorError> {
     let log = dir.join(super::STDERR_FILE);
     let crash_log = dir.join(CRASH_LOG);
-    if log.exists() && Intent::read(dir)?.is_some_and(|last_intent| last_intent.ended == Some(ExitReason::Crashed)) {
+    if log.exists()
+        && Intent::read(dir)?.is_some_and(|last_intent| last_intent.ended == Some(ExitReason::Crashed))
+    {
         durable::rename_volatile(&log, &crash_log).map_err(HypervisorError::io("write", &crash_log))?;
         tracing::warn!(log = %crash_log.display(), "restarting a guest that crashed");
     }
@@ -53,7 +55,8 @@ impl KvmBackend {
                 if let Some(bits) = host.address_bits {
                     address_space::fit(spec, bits)?;
                 }
-                let pinned_machine_type = Intent::read(dir)?.and_then(|last_intent| last_intent.profile.guest.machine_type);
+                let pinned_machine_type =
+                    Intent::read(dir)?.and_then(|last_intent| last_intent.profile.guest.machine_type);
                 GuestProfile::for_boot(spec, pinned_machine_type, &host)
             }
             Board::Microvm(_) => GuestProfile::for_microvm(spec, &host),
@@ -141,7 +144,9 @@ impl KvmMachine {
         let mut address_bits = None;
         if is_kvm {
             let cpus = self.qmp_command("query-cpus-fast", json!({})).await?;
-            let vendor = self.qmp_command("qom-get", query::cpu_property(&cpus, "vendor")).await?;
+            let vendor = self
+                .qmp_command("qom-get", query::cpu_property(&cpus, "vendor"))
+                .await?;
             cpu_vendor = vendor.as_str().map(str::to_owned);
             let bits = self
                 .qmp_command("qom-get", query::cpu_property(&cpus, "phys-bits"))

@@ -12,14 +12,14 @@ use tokio::time::Instant;
 use super::command::{CONSOLE, MONITOR};
 use super::profile::Profile;
 use super::qmp::Qmp;
-use crate::machine_dirs::kill;
 use crate::intent::{ExitReason, Intent};
+use crate::machine_dirs::kill;
 use crate::process::ProcessIdentity;
 use crate::serial::{self, CONSOLE_LOG, ConsoleStream, connect};
 use crate::space::Reserve;
 use crate::{
-    DiskId, HypervisorError, Machine, MachineInfo, MachineSpec, Medium, MigrationProgress, PluggedDisk, MigrationSpec,
-    RunState, RunningPlatform, VolumeDisk,
+    DiskId, HypervisorError, Machine, MachineInfo, MachineSpec, Medium, MigrationProgress, MigrationSpec,
+    PluggedDisk, RunState, RunningPlatform, VolumeDisk,
 };
 
 /// The timeout for a monitor command. On a busy host, QEMU's main loop can stall for seconds.
@@ -184,7 +184,9 @@ impl KvmMachine {
     /// name.
     pub(super) async fn pass_file(&mut self, name: &str, file: &fs::File) -> Result<(), HypervisorError> {
         self.qmp.send_file(file, COMMAND_TIMEOUT).await?;
-        self.qmp_command("getfd", json!({ "fdname": name })).await.map(drop)
+        self.qmp_command("getfd", json!({ "fdname": name }))
+            .await
+            .map(drop)
     }
 
     async fn query_state(&mut self) -> Result<RunState, HypervisorError> {
@@ -200,7 +202,11 @@ impl KvmMachine {
             Err(error) => return Err(error),
         };
         Ok(
-            match response.get("status").and_then(Value::as_str).unwrap_or("unknown") {
+            match response
+                .get("status")
+                .and_then(Value::as_str)
+                .unwrap_or("unknown")
+            {
                 "running" => RunState::Running,
                 "shutdown" => RunState::PoweredOff,
                 other => RunState::Paused(other.to_owned()),
@@ -368,7 +374,11 @@ impl Machine for KvmMachine {
         Box::pin(self.grow_disk(id, size_bytes))
     }
 
-    fn start_copy<'a>(&'a mut self, id: &'a DiskId, to: &'a Path) -> BoxFuture<'a, Result<(), HypervisorError>> {
+    fn start_copy<'a>(
+        &'a mut self,
+        id: &'a DiskId,
+        to: &'a Path,
+    ) -> BoxFuture<'a, Result<(), HypervisorError>> {
         Box::pin(self.begin_copy(id, to))
     }
 

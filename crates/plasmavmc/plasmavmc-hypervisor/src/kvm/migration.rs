@@ -22,7 +22,7 @@ use super::profile::GuestProfile;
 use super::resize::Topology;
 use crate::machine_dirs::timed_out;
 use crate::serial::{connect, listen};
-use crate::{ConsoleStream, DiskId, HypervisorError, MachineSpec, NicId, MigrationProgress, MigrationSpec};
+use crate::{ConsoleStream, DiskId, HypervisorError, MachineSpec, MigrationProgress, MigrationSpec, NicId};
 
 /// The names of the migration sockets in a machine's directory.
 const OUTGOING_SOCKET: &str = "out.sock";
@@ -82,7 +82,9 @@ impl MachineAbi {
     /// letters, digits, `-` and `.` are accepted.
     pub(super) fn parse(migration_spec: &MigrationSpec) -> Result<Self, HypervisorError> {
         let invalid = |reason: String| {
-            HypervisorError::Invalid(format!("invalid machine description from the source node: {reason}"))
+            HypervisorError::Invalid(format!(
+                "invalid machine description from the source node: {reason}"
+            ))
         };
         let abi = Self::deserialize(&migration_spec.0).map_err(|error| invalid(error.to_string()))?;
         let is_safe_word = |word: &str| {
@@ -189,14 +191,16 @@ impl KvmMachine {
         ))
     }
 
-    pub(super) async fn start_outgoing_migration(&mut self) -> Result<Box<dyn ConsoleStream>, HypervisorError> {
+    pub(super) async fn start_outgoing_migration(
+        &mut self,
+    ) -> Result<Box<dyn ConsoleStream>, HypervisorError> {
         self.require_guest("be migrated").await?;
         self.disks_active = false;
         let has_mirrors = !self.mirror_jobs().await?.is_empty();
         self.set_capability("pause-before-switchover", has_mirrors)
             .await?;
-        let socket =
-            listen(self.dir(), OUTGOING_SOCKET).map_err(HypervisorError::io("listen on", self.dir().join(OUTGOING_SOCKET)))?;
+        let socket = listen(self.dir(), OUTGOING_SOCKET)
+            .map_err(HypervisorError::io("listen on", self.dir().join(OUTGOING_SOCKET)))?;
         // Throttle a guest that dirties memory faster than the network can send it.
         self.set_capability("auto-converge", true).await?;
         let limits = json!({ "downtime-limit": MAX_DOWNTIME_MS, "max-bandwidth": MAX_BANDWIDTH_BYTES_PER_S });
@@ -205,7 +209,8 @@ impl KvmMachine {
             .await?;
         let accepted = timeout(SOCKET_TIMEOUT, socket.accept()).await;
         let accepted = accepted.map_err(|_| timed_out("the start of a migration", SOCKET_TIMEOUT))?;
-        let (stream, _) = accepted.map_err(HypervisorError::io("accept on", self.dir().join(OUTGOING_SOCKET)))?;
+        let (stream, _) =
+            accepted.map_err(HypervisorError::io("accept on", self.dir().join(OUTGOING_SOCKET)))?;
         Ok(Box::new(stream))
     }
 
@@ -219,16 +224,24 @@ impl KvmMachine {
         }
         // Without this, QEMU would open the disks for writing as soon as the guest has arrived.
         self.set_capability("late-block-activate", true).await?;
-        self.qmp_command("migrate-incoming", json!({ "uri": format!("unix:{INCOMING_SOCKET}") }))
-            .await?;
+        self.qmp_command(
+            "migrate-incoming",
+            json!({ "uri": format!("unix:{INCOMING_SOCKET}") }),
+        )
+        .await?;
         let stream = connect(self.dir(), INCOMING_SOCKET).await;
-        let stream = stream.map_err(HypervisorError::io("connect to", self.dir().join(INCOMING_SOCKET)))?;
+        let stream = stream.map_err(HypervisorError::io(
+            "connect to",
+            self.dir().join(INCOMING_SOCKET),
+        ))?;
         Ok(Box::new(stream))
     }
 
     async fn set_capability(&mut self, capability: &str, state: bool) -> Result<(), HypervisorError> {
         let arguments = json!({ "capabilities": [{ "capability": capability, "state": state }] });
-        self.qmp_command("migrate-set-capabilities", arguments).await.map(drop)
+        self.qmp_command("migrate-set-capabilities", arguments)
+            .await
+            .map(drop)
     }
 
     /// Queries the migration's progress. If QEMU has paused before the switchover, this also completes the

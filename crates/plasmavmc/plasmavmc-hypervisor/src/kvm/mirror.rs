@@ -48,7 +48,10 @@ pub trait Mirrors: Send {
     fn listen_for_outgoing(&self) -> io::Result<UnixListener>;
 
     /// On the target: exports the disks as writable over NBD, and opens one connection for each.
-    fn open_incoming<'a>(&'a mut self, disks: &'a [Option<DiskId>]) -> MirrorFuture<'a, Vec<Box<dyn ConsoleStream>>>;
+    fn open_incoming<'a>(
+        &'a mut self,
+        disks: &'a [Option<DiskId>],
+    ) -> MirrorFuture<'a, Vec<Box<dyn ConsoleStream>>>;
 
     /// On the target: stops the NBD server once the guest has arrived, so that nothing else can write to its
     /// disks.
@@ -79,7 +82,10 @@ impl Mirrors for KvmMachine {
         listen(self.dir(), MIRROR_OUT_SOCKET)
     }
 
-    fn open_incoming<'a>(&'a mut self, disks: &'a [Option<DiskId>]) -> MirrorFuture<'a, Vec<Box<dyn ConsoleStream>>> {
+    fn open_incoming<'a>(
+        &'a mut self,
+        disks: &'a [Option<DiskId>],
+    ) -> MirrorFuture<'a, Vec<Box<dyn ConsoleStream>>> {
         Box::pin(async move {
             self.start_nbd_server(MIRROR_IN_SOCKET).await?;
             let mut streams: Vec<Box<dyn ConsoleStream>> = Vec::new();
@@ -90,9 +96,10 @@ impl Mirrors for KvmMachine {
                 )
                 .await?;
                 let stream = connect(self.dir(), MIRROR_IN_SOCKET).await;
-                streams.push(Box::new(
-                    stream.map_err(HypervisorError::io("connect to", self.dir().join(MIRROR_IN_SOCKET)))?,
-                ));
+                streams.push(Box::new(stream.map_err(HypervisorError::io(
+                    "connect to",
+                    self.dir().join(MIRROR_IN_SOCKET),
+                ))?));
             }
             Ok(streams)
         })
@@ -183,7 +190,10 @@ impl KvmMachine {
             .into_iter()
             .flatten()
             .filter_map(|node| node["node-name"].as_str());
-        for name in names.filter(|name| name.starts_with(MIRROR_PREFIX)).collect::<Vec<_>>() {
+        for name in names
+            .filter(|name| name.starts_with(MIRROR_PREFIX))
+            .collect::<Vec<_>>()
+        {
             self.clear_job(name, name).await?;
         }
         Ok(())
@@ -202,7 +212,8 @@ impl KvmMachine {
         for name in &names {
             // Cancelling a ready mirror copies the remaining data and leaves the guest on its source disk. A
             // mirror that is not ready fails instead.
-            self.qmp_command("block-job-cancel", json!({ "device": name })).await?;
+            self.qmp_command("block-job-cancel", json!({ "device": name }))
+                .await?;
         }
         let done = async {
             while self

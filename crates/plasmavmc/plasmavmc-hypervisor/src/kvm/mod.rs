@@ -43,12 +43,12 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use futures::future::BoxFuture;
 use plasmavmc_core::device::HostDevice;
 
-use crate::machine_dirs::{MachineDirs, MachineLookup, launch, remove_file, wait_for_socket};
 use crate::intent::Intent;
+use crate::machine_dirs::{MachineDirs, MachineLookup, launch, remove_file, wait_for_socket};
 use crate::{
-    Accelerator, AcceleratorKind, AdoptOutcome, IncomingMigration, DirectBoot, Capabilities, ConsoleStream, HostSettings, HostInfo,
-    Hypervisor, HypervisorError, Inventory, Machine, MachineId, MachineSpec, MigrationSpec, AcceleratorPreference,
-    host_boot_id, process,
+    Accelerator, AcceleratorKind, AcceleratorPreference, AdoptOutcome, Capabilities, ConsoleStream,
+    DirectBoot, HostInfo, HostSettings, Hypervisor, HypervisorError, IncomingMigration, Inventory, Machine,
+    MachineId, MachineSpec, MigrationSpec, host_boot_id, process,
 };
 pub(crate) use command::MONITOR;
 use command::{Board, DISK, Launch, PID, RESCUE_DISK, SCREEN};
@@ -172,7 +172,9 @@ impl KvmBackend {
     async fn start_machine(&self, spec: &MachineSpec) -> Result<Box<dyn Machine>, HypervisorError> {
         spec.validate()?;
         let board = match &self.microvm {
-            Some(boot) => spec.require_root_disk_only(MICROVM).map(|()| Board::Microvm(boot))?,
+            Some(boot) => spec
+                .require_root_disk_only(MICROVM)
+                .map(|()| Board::Microvm(boot))?,
             None => Board::Q35(None),
         };
         let dir = self.machine_dirs.create_for_start(&spec.id)?;
@@ -233,9 +235,7 @@ impl KvmBackend {
         let spec = &abi.adapt_spec(spec)?;
         let dir = self.machine_dirs.create_for_start(&spec.id)?;
         let _erase_key_on_drop = crate::rbd::EraseKeyOnDrop(dir.clone());
-        let mut machine = self
-            .launch_machine(spec, &dir, Board::Q35(Some(&abi)))
-            .await?;
+        let mut machine = self.launch_machine(spec, &dir, Board::Q35(Some(&abi))).await?;
         match machine.start_incoming_migration(&abi).await {
             Ok(stream) => Ok((Box::new(machine), stream)),
             Err(error) => {

@@ -49,7 +49,10 @@ pub(super) fn device(nic: &SecondaryNic, port: &str, emulated: Option<&str>) -> 
 impl KvmMachine {
     pub(super) async fn plugged_nics(&mut self) -> Result<Vec<NicId>, HypervisorError> {
         let devices = self.device_ids().await?;
-        Ok(devices.iter().filter_map(|device| parse_device_id(device)).collect())
+        Ok(devices
+            .iter()
+            .filter_map(|device| parse_device_id(device))
+            .collect())
     }
 
     /// Returns each secondary NIC with its port.
@@ -111,11 +114,17 @@ impl KvmMachine {
 
     pub(super) async fn remove_nic(&mut self, id: NicId) -> Result<(), HypervisorError> {
         // Remove the backend first, so that the link goes down even if the guest ignores the unplug request.
-        match self.qmp_command("netdev_del", json!({ "id": netdev_id(id) })).await {
+        match self
+            .qmp_command("netdev_del", json!({ "id": netdev_id(id) }))
+            .await
+        {
             Err(HypervisorError::Monitor(message)) if message.contains("not found") => {}
             result => drop(result?),
         }
-        match self.qmp_command("device_del", json!({ "id": device_id(id) })).await {
+        match self
+            .qmp_command("device_del", json!({ "id": device_id(id) }))
+            .await
+        {
             Err(HypervisorError::Monitor(message))
                 if message.contains(UNPLUG_PENDING_ERROR) || message.contains("not found") =>
             {

@@ -45,7 +45,9 @@ impl KvmMachine {
         ports: Vec<String>,
     ) -> Result<Option<String>, HypervisorError> {
         for port in ports {
-            let bus = self.object_names(&format!("{DEVICES_QOM_PATH}/{port}/{port}")).await?;
+            let bus = self
+                .object_names(&format!("{DEVICES_QOM_PATH}/{port}/{port}"))
+                .await?;
             if !bus.iter().any(|name| name.starts_with("child[")) {
                 return Ok(Some(port));
             }

@@ -129,7 +129,9 @@ async fn cached_or_probed(image: Option<&Path>, cache_dir: &Path) -> Result<Acce
     }
     let Some(image) = image.filter(|i| i.is_file()) else {
         // This guess is not cached, so that a later start with an image can run a real probe.
-        return Ok(choose_without_probe(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default()));
+        return Ok(choose_without_probe(
+            &fs::read_to_string("/proc/cpuinfo").unwrap_or_default(),
+        ));
     };
     probe_when_due(image, cache_dir).await
 }
@@ -160,7 +162,10 @@ pub async fn retry(image: Option<&Path>, cache_dir: &Path) -> Option<Accelerator
 async fn probe_when_due(image: &Path, cache_dir: &Path) -> Result<Accelerator, HypervisorError> {
     let _lock = wait_for_lock(cache_dir).await;
     let modified_at = fs::metadata(cache_dir.join(RESULT_FILE)).and_then(|file| file.modified());
-    let age = modified_at.ok().and_then(|time| time.elapsed().ok()).unwrap_or_default();
+    let age = modified_at
+        .ok()
+        .and_then(|time| time.elapsed().ok())
+        .unwrap_or_default();
     let retries = match read_cached_result(cache_dir) {
         Some(cached) if !cached.is_retry_due(age) => return Ok(cached.accelerator),
         Some(last_failure) => last_failure.retries.saturating_add(1),
@@ -190,9 +195,11 @@ async fn probe_when_due(image: &Path, cache_dir: &Path) -> Result<Accelerator, H
 
 /// Reads the cached result, if it is from the host's current boot.
 fn read_cached_result(cache_dir: &Path) -> Option<ProbeResult> {
-    let probe_result: ProbeResult = serde_json::from_slice(&fs::read(cache_dir.join(RESULT_FILE)).ok()?).ok()?;
+    let probe_result: ProbeResult =
+        serde_json::from_slice(&fs::read(cache_dir.join(RESULT_FILE)).ok()?).ok()?;
     let boot_id = host_boot_id();
-    (probe_result.format == 1 && !boot_id.is_empty() && probe_result.boot_id == boot_id).then_some(probe_result)
+    (probe_result.format == 1 && !boot_id.is_empty() && probe_result.boot_id == boot_id)
+        .then_some(probe_result)
 }
 
 /// Waits for the lock that keeps several processes from probing at once. It only avoids duplicate work, so
@@ -326,8 +333,15 @@ mod tests {
                 accelerator: kvm.clone(),
                 retries: 0,
             };
-            fs::write(dir.path().join(RESULT_FILE), serde_json::to_vec(&probe_result).unwrap()).unwrap();
-            assert_eq!(read_cached_result(dir.path()).map(|cached| cached.accelerator), expected);
+            fs::write(
+                dir.path().join(RESULT_FILE),
+                serde_json::to_vec(&probe_result).unwrap(),
+            )
+            .unwrap();
+            assert_eq!(
+                read_cached_result(dir.path()).map(|cached| cached.accelerator),
+                expected
+            );
         }
     }
 
@@ -368,7 +382,9 @@ mod tests {
     #[tokio::test]
     async fn choosing_tcg_skips_the_probe() {
         let dir = tempfile::tempdir().unwrap();
-        let accelerator = decide(AcceleratorPreference::Tcg, None, dir.path()).await.unwrap();
+        let accelerator = decide(AcceleratorPreference::Tcg, None, dir.path())
+            .await
+            .unwrap();
         assert_eq!(accelerator, tcg("set in the configuration"));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }

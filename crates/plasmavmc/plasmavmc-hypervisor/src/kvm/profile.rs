@@ -87,7 +87,11 @@ impl GuestProfile {
     /// host.
     pub(super) fn for_boot(spec: &MachineSpec, pinned: Option<String>, host: &HostInfo) -> Self {
         let machine_type = spec.platform.machine_type.clone().or(pinned);
-        let queues = if host.has_feature(host::MULTIQUEUE) { spec.vcpus } else { 1 };
+        let queues = if host.has_feature(host::MULTIQUEUE) {
+            spec.vcpus
+        } else {
+            1
+        };
         Self {
             machine_type: machine_type.or_else(|| host.machine_types.last().cloned()),
             cpu_model: spec.platform.cpu_model.clone(),

@@ -115,7 +115,8 @@ impl Qmp {
         let result = timeout(limit, result)
             .await
             .map_err(|_| timed_out("a monitor command", limit))?;
-        result.map(drop)
+        result
+            .map(drop)
             .map_err(|error| monitor_error(format!("send a file descriptor: {error}")))
     }
 
@@ -178,7 +179,8 @@ impl Qmp {
             if line.iter().all(u8::is_ascii_whitespace) {
                 continue;
             }
-            return serde_json::from_slice(&line).map_err(|e| monitor_error(format!("unreadable message: {e}")));
+            return serde_json::from_slice(&line)
+                .map_err(|e| monitor_error(format!("unreadable message: {e}")));
         }
     }
 }
@@ -284,7 +286,9 @@ mod tests {
     #[tokio::test]
     async fn missing_greeting_times_out() {
         let (client_end, _server_end) = UnixStream::pair().unwrap();
-        let error = Qmp::negotiate(client_end, Duration::from_millis(50)).await.unwrap_err();
+        let error = Qmp::negotiate(client_end, Duration::from_millis(50))
+            .await
+            .unwrap_err();
         assert!(
             matches!(error, HypervisorError::Timeout { limit_ms: 50, .. }),
             "{error}"

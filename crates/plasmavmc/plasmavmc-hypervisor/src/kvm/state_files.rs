@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use hearth_disk::durable;
 
 use crate::HypervisorError;
-use crate::machine_dirs::remove_file;
 use crate::intent::write_durably;
+use crate::machine_dirs::remove_file;
 
 /// The maximum size of a state file.
 pub const MAX_BYTES: usize = 4 << 20;

@@ -5,7 +5,7 @@ use std::path::Path;
 use super::command::utf8;
 use super::sandbox::{Access, Grant, Sandbox};
 use super::state_files::{self, TPM_DIRECTORY};
-use crate::machine_dirs::{kill, exit_message, remove_file, wait_for_socket};
+use crate::machine_dirs::{exit_message, kill, remove_file, wait_for_socket};
 use crate::serial::socket_path;
 use crate::{HypervisorError, ProcessIdentity, process};
 
@@ -51,7 +51,9 @@ pub(super) async fn start(sandbox: &Sandbox, vm_directory: &Path) -> Result<(), 
     let grants = [Grant::new(&vm_directory.join(TPM_DIRECTORY), Access::Directory)];
     let mut command = sandbox.command(PROGRAM, &args.map(str::to_owned), &grants, &log)?;
     process::set_cloexec_on_inherited_fds();
-    let mut child = command.spawn().map_err(|error| program_error(error.to_string()))?;
+    let mut child = command
+        .spawn()
+        .map_err(|error| program_error(error.to_string()))?;
     tokio::select! {
         status = child.wait() => {
             let status = status.map_err(|error| program_error(error.to_string()))?;
@@ -69,7 +71,11 @@ pub(super) async fn stop(vm_directory: &Path) -> Result<(), HypervisorError> {
         return Ok(());
     }
     let expected_args = ["--tpmstate".to_owned(), state_argument(vm_directory)?];
-    let is_vm_swtpm = |pid: &u32| process::arguments(*pid).windows(2).any(|pair| pair == expected_args);
+    let is_vm_swtpm = |pid: &u32| {
+        process::arguments(*pid)
+            .windows(2)
+            .any(|pair| pair == expected_args)
+    };
     for process in process::all_pids()
         .into_iter()
         .filter(is_vm_swtpm)

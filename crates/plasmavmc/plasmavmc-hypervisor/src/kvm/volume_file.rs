@@ -100,7 +100,12 @@ pub async fn copy(from: &Path, to: &Path) -> Result<(), HypervisorError> {
 /// on failure.
 async fn convert(from: &Path, format: ImageFormat, to: &Path) -> Result<(), HypervisorError> {
     let options = ["convert", "-q", "-f", format.as_str(), "-O", "qcow2", "--"];
-    let result = qemu_img_until(&args(&options, &[from, to]), COPY_TIMEOUT, Reserve::new(to).wait_until_exhausted()).await;
+    let result = qemu_img_until(
+        &args(&options, &[from, to]),
+        COPY_TIMEOUT,
+        Reserve::new(to).wait_until_exhausted(),
+    )
+    .await;
     if result.is_err() {
         // Ignore a cleanup failure so that the original error is reported.
         let _ = fs::remove_file(to);

@@ -157,12 +157,17 @@ impl KvmMachine {
             self.add_node(disk).await?;
         }
         let result = match self.free_port(&inventory.devices).await {
-            Ok(port) => self.qmp_command("device_add", device(disk, &port)).await.map(drop),
+            Ok(port) => self
+                .qmp_command("device_add", device(disk, &port))
+                .await
+                .map(drop),
             Err(error) => Err(error),
         };
         if result.is_err() {
             // Close the node again. Ignore a cleanup failure so that the original error is reported.
-            let _ = self.qmp_command("blockdev-del", json!({ "node-name": name })).await;
+            let _ = self
+                .qmp_command("blockdev-del", json!({ "node-name": name }))
+                .await;
         }
         result
     }
@@ -176,7 +181,10 @@ impl KvmMachine {
             if self.must_keep_scsi_disk(id).await? {
                 return Ok(());
             }
-            return match self.qmp_command("device_del", json!({ "id": device_name(id) })).await {
+            return match self
+                .qmp_command("device_del", json!({ "id": device_name(id) }))
+                .await
+            {
                 Err(HypervisorError::Monitor(message))
                     if message.contains(UNPLUG_PENDING_ERROR) || message.contains(NO_HOTPLUG_ERROR) =>
                 {
@@ -190,7 +198,9 @@ impl KvmMachine {
                 .qmp_command("blockdev-del", json!({ "node-name": node["node-name"] }))
                 .await
             {
-                Err(HypervisorError::Monitor(message)) if message.contains(NODE_IN_USE_ERROR) => return Ok(()),
+                Err(HypervisorError::Monitor(message)) if message.contains(NODE_IN_USE_ERROR) => {
+                    return Ok(());
+                }
                 delete_result => drop(delete_result?),
             }
         }

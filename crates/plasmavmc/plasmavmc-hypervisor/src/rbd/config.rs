@@ -65,7 +65,11 @@ impl CephConfig {
         if self.monitors.is_empty() && self.config_file.is_none() {
             return Err("the Ceph settings need `monitors` or `config_file`".to_owned());
         }
-        if let Some(monitor) = self.monitors.iter().find(|address| !consists_of(address, "._-:[]/,")) {
+        if let Some(monitor) = self
+            .monitors
+            .iter()
+            .find(|address| !consists_of(address, "._-:[]/,"))
+        {
             return Err(format!("invalid Ceph monitor {monitor:?}; use HOST or HOST:PORT"));
         }
         let names = [
@@ -158,7 +162,8 @@ fn extract_key(keyring: &str, user: &str) -> io::Result<String> {
         .map(|(_, key)| key.trim().trim_matches('"'))
         .filter(|key| consists_of(key, "+/="));
     key.map(str::to_owned).ok_or_else(|| {
-        let message = format!("it has no key for `client.{user}`; export it with `ceph auth get client.{user}`");
+        let message =
+            format!("it has no key for `client.{user}`; export it with `ceph auth get client.{user}`");
         io::Error::new(io::ErrorKind::InvalidData, message)
     })
 }

@@ -212,7 +212,11 @@ impl RbdImage {
     pub async fn snapshots(&self) -> Result<Vec<String>, HypervisorError> {
         let args = ["snap", "ls", &self.spec()];
         let snapshots: Option<Vec<Snapshot>> = self.pool.query(&args, Some(Errno::ENOENT), TIMEOUT).await?;
-        Ok(snapshots.into_iter().flatten().map(|snapshot| snapshot.name).collect())
+        Ok(snapshots
+            .into_iter()
+            .flatten()
+            .map(|snapshot| snapshot.name)
+            .collect())
     }
 
     /// Restores the contents and the size of a snapshot. No guest may have the image open.

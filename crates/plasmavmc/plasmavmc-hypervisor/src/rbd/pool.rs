@@ -80,7 +80,9 @@ impl RbdPool {
 
     /// Returns the owner records of all volumes, sorted. Each record is one line of text.
     pub async fn owner_records(&self) -> Result<Vec<String>, HypervisorError> {
-        let output = self.rados(&["listomapkeys", OWNERS_OBJECT], Some(Errno::ENOENT)).await?;
+        let output = self
+            .rados(&["listomapkeys", OWNERS_OBJECT], Some(Errno::ENOENT))
+            .await?;
         Ok(String::from_utf8_lossy(&output)
             .lines()
             .map(str::to_owned)
@@ -96,12 +98,16 @@ impl RbdPool {
 
     /// Removes an owner record, if it exists.
     pub async fn remove_owner_record(&self, record: &str) -> Result<(), HypervisorError> {
-        self.rados(&["rmomapkey", OWNERS_OBJECT, record], None).await.map(drop)
+        self.rados(&["rmomapkey", OWNERS_OBJECT, record], None)
+            .await
+            .map(drop)
     }
 
     /// Succeeds if a monitor and one of the pool's OSDs respond.
     pub async fn probe(&self) -> Result<(), HypervisorError> {
-        self.rados(&["stat", OWNERS_OBJECT], Some(Errno::ENOENT)).await.map(drop)
+        self.rados(&["stat", OWNERS_OBJECT], Some(Errno::ENOENT))
+            .await
+            .map(drop)
     }
 
     async fn rados(&self, args: &[&str], ignored_errno: Option<Errno>) -> Result<Vec<u8>, HypervisorError> {

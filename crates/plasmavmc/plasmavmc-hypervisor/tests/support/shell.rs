@@ -32,7 +32,11 @@ impl Shell {
 
     /// Attaches to a shell that is already logged in. `command_count` must exceed the number of commands run so
     /// far, so that the markers stay unique.
-    pub(crate) fn attach(machine: Box<dyn Machine>, console: Box<dyn ConsoleStream>, command_count: u32) -> Self {
+    pub(crate) fn attach(
+        machine: Box<dyn Machine>,
+        console: Box<dyn ConsoleStream>,
+        command_count: u32,
+    ) -> Self {
         Self {
             machine,
             console,

@@ -25,7 +25,8 @@ impl Drop for ProcessCleanup {
 fn uses_directory(process: &Path, dir: &Path) -> bool {
     let cmdline = fs::read(process.join("cmdline")).unwrap_or_default();
     // The kernel appends " (deleted)" to the link target of a removed path.
-    let points_into_dir = |link| fs::read_link(process.join(link)).is_ok_and(|target| target.starts_with(dir));
+    let points_into_dir =
+        |link| fs::read_link(process.join(link)).is_ok_and(|target| target.starts_with(dir));
     String::from_utf8_lossy(&cmdline).contains(&*dir.to_string_lossy())
         || points_into_dir("cwd")
         || points_into_dir("fd/2")

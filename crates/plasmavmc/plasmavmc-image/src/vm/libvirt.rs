@@ -2,7 +2,7 @@
 
 use roxmltree::Node;
 
-use super::xml::{self, attribute, child, elements, field, child_attribute};
+use super::xml::{self, attribute, child, child_attribute, elements, field};
 use super::{Bus, Definition, TPM_STATE, UEFI_VARIABLES, text};
 use crate::detect::DiskFormat;
 
@@ -25,7 +25,10 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
     let child_text = |name| child(domain, name).and_then(|node| node.text()).map(str::trim);
     definition.vm.name = child_text("name").unwrap_or_default().to_owned();
     let uuid = child_text("uuid").map(text::normalize_uuid).transpose()?;
-    definition.vm.uuid = child_text("hwuuid").map(text::normalize_uuid).transpose()?.or(uuid.clone());
+    definition.vm.uuid = child_text("hwuuid")
+        .map(text::normalize_uuid)
+        .transpose()?
+        .or(uuid.clone());
     definition.vm.vcpus = Some(text::parse_count(
         child_attribute(domain, "vcpu", "current")
             .or(child_text("vcpu"))
@@ -77,7 +80,10 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
                 }
             }
             "cpu" if attribute(node, "mode").is_some_and(|mode| mode.starts_with("host-")) => {}
-            "clock" if !definition.vm.windows && attribute(node, "offset").is_some_and(|offset| offset != "utc") => {
+            "clock"
+                if !definition.vm.windows
+                    && attribute(node, "offset").is_some_and(|offset| offset != "utc") =>
+            {
                 definition.warn_dropped("the clock's offset from UTC")
             }
             "serial" if attribute(node, "type") == Some("pty") => {}
@@ -189,12 +195,18 @@ fn add_disk(
                 .into_iter()
                 .find(|unsupported_layer| elements(disk, unsupported_layer).next().is_some());
             let kind = child_attribute(disk, "driver", "type");
-            let format = kind.and_then(DiskFormat::from_name).filter(|_| unsupported_layer.is_none());
+            let format = kind
+                .and_then(DiskFormat::from_name)
+                .filter(|_| unsupported_layer.is_none());
             let unknown_format = kind
                 .filter(|_| format.is_none())
                 .map(|kind| format!("the unsupported format `{kind}`"));
-            let reason = unsupported_layer.map(|unsupported_layer| format!("<{unsupported_layer}>")).or(unknown_format);
-            definition.unreadable_disks.extend(reason.map(|reason| (name.to_owned(), reason)));
+            let reason = unsupported_layer
+                .map(|unsupported_layer| format!("<{unsupported_layer}>"))
+                .or(unknown_format);
+            definition
+                .unreadable_disks
+                .extend(reason.map(|reason| (name.to_owned(), reason)));
             definition.add_file(name, source_location(disk).unwrap_or(name), format);
             for option in ["readonly", "shareable", "iotune", "wwn", "blockio"]
                 .into_iter()

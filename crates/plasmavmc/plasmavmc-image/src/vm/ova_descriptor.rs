@@ -57,7 +57,8 @@ pub(super) fn descriptor(vm: &Description, sizes: &[u64]) -> String {
     ]
     .map(|lines| lines.join("\n    "));
     let variables_file = (vm.uefi_variables_bytes > 0).then(|| file_name(vm, vm.disks.len()));
-    let system_attributes = hearth_attribute("uuid", vm.uuid.as_deref()) + &hearth_attribute("uefiVariables", variables_file.as_deref());
+    let system_attributes = hearth_attribute("uuid", vm.uuid.as_deref())
+        + &hearth_attribute("uefiVariables", variables_file.as_deref());
     let (os_id, os) = if vm.windows {
         (1, "windows9_64Guest")
     } else {
@@ -166,8 +167,8 @@ fn hardware_items(vm: &Description) -> HardwareItems {
         &[("Address", "0"), ("ResourceSubType", subtype)],
     );
     for (index, disk) in vm.disks.iter().enumerate() {
-        let attributes =
-            hearth_attribute("bus", Some(disk.bus.name())) + &hearth_attribute("serial", disk.serial.as_deref());
+        let attributes = hearth_attribute("bus", Some(disk.bus.name()))
+            + &hearth_attribute("serial", disk.serial.as_deref());
         let unit = (index + usize::from(index >= SCSI_INITIATOR)).to_string();
         let resource = format!("ovf:/disk/disk{index}");
         items.add(

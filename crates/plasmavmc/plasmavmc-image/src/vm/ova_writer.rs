@@ -123,7 +123,9 @@ impl OvaWriter {
             self.uefi_variables.resize((offset - part.start) as usize, 0);
             return self.uefi_variables.write_all(data);
         }
-        let disk = self.current_disk.get_or_insert_with(|| VmdkWriter::new(part.size_bytes));
+        let disk = self
+            .current_disk
+            .get_or_insert_with(|| VmdkWriter::new(part.size_bytes));
         self.tar.append(&disk.write(offset - part.start, data)?)
     }
 
@@ -135,8 +137,10 @@ impl OvaWriter {
                 .current_disk
                 .take()
                 .unwrap_or_else(|| VmdkWriter::new(self.parts[index].size_bytes));
-            self.member_sizes
-                .push(self.tar.finish_member(&file_name(&self.vm, index), &disk.finish()?)?);
+            self.member_sizes.push(
+                self.tar
+                    .finish_member(&file_name(&self.vm, index), &disk.finish()?)?,
+            );
         }
         Ok(())
     }

@@ -142,8 +142,8 @@ fn parse_platform(system: Node<'_, '_>) -> Description {
         name.starts_with("win") || name.starts_with("microsoft windows")
     };
     let uefi = has_vmware_setting("firmware", "efi") || has_virtualbox_type("Firmware", "EFI");
-    let secure_boot =
-        has_vmware_setting("uefi.secureBoot.enabled", "true") || has_vmware_setting("bootOptions.efiSecureBootEnabled", "true");
+    let secure_boot = has_vmware_setting("uefi.secureBoot.enabled", "true")
+        || has_vmware_setting("bootOptions.efiSecureBootEnabled", "true");
     Description {
         uefi,
         secure_boot: uefi && secure_boot,

@@ -89,7 +89,12 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
     Ok(definition)
 }
 
-fn apply_setting(definition: &mut Definition, key: &str, value: &str, scsi_controller: &str) -> Result<(), String> {
+fn apply_setting(
+    definition: &mut Definition,
+    key: &str,
+    value: &str,
+    scsi_controller: &str,
+) -> Result<(), String> {
     match (key, text::split_device_key(key).unwrap_or_default().0) {
         ("name", _) => definition.vm.name = value.to_owned(),
         ("memory", _) => {
@@ -136,7 +141,11 @@ fn apply_setting(definition: &mut Definition, key: &str, value: &str, scsi_contr
 }
 
 /// Records the volume in a drive's property string as the file for `name`, and returns the parsed properties.
-fn add_volume<'a>(definition: &mut Definition, name: &str, value: &'a str) -> Result<BTreeMap<&'a str, &'a str>, String> {
+fn add_volume<'a>(
+    definition: &mut Definition,
+    name: &str,
+    value: &'a str,
+) -> Result<BTreeMap<&'a str, &'a str>, String> {
     let drive = parse_properties(value, "file");
     let volume = drive
         .get("file")
@@ -211,7 +220,10 @@ fn add_nic(definition: &mut Definition, key: &str, value: &str) -> Result<(), St
         .keys()
         .copied()
         .find(|name| NIC_MODELS.iter().any(|model| name.starts_with(model)));
-    let model = nic.remove("model").or(shorthand_model).ok_or("it names no model")?;
+    let model = nic
+        .remove("model")
+        .or(shorthand_model)
+        .ok_or("it names no model")?;
     let mac = nic.remove(model).or(nic.remove("macaddr"));
     let network = Vec::from_iter(
         [nic.remove("bridge").unwrap_or("user")]

@@ -146,7 +146,8 @@ impl<'a> Source<'a> {
         let content = loop {
             match detect(&File::open(&path)?)? {
                 Content::Packed(packing @ (Packing::Tar | Packing::Zip)) => {
-                    let files = unpack::extract_members(job, packing, unpack::open_and_consume(job, &path)?, depth)?;
+                    let files =
+                        unpack::extract_members(job, packing, unpack::open_and_consume(job, &path)?, depth)?;
                     let descriptor = appliance::find_descriptor(&files)?.ok_or_else(|| {
                         ImportError::unusable("the archive has no OVF descriptor", "unpack it and import the configuration file in it; containers cannot be imported")
                     })?;
@@ -156,7 +157,12 @@ impl<'a> Source<'a> {
                     ));
                 }
                 Content::Packed(packing) => {
-                    path = unpack::decompress_to_file(job, packing, unpack::open_and_consume(job, &path)?, depth)?
+                    path = unpack::decompress_to_file(
+                        job,
+                        packing,
+                        unpack::open_and_consume(job, &path)?,
+                        depth,
+                    )?
                 }
                 other => break other,
             }
@@ -175,7 +181,11 @@ impl<'a> Source<'a> {
             let definition = ovf::parse(&text).map_err(parse_error("OVF descriptor"))?;
             Ok((
                 definition,
-                DiskContainer::Package(unpack::unpack_package(job, lookup?.package_members(&self.path, &text)?, 0)?),
+                DiskContainer::Package(unpack::unpack_package(
+                    job,
+                    lookup?.package_members(&self.path, &text)?,
+                    0,
+                )?),
             ))
         } else if text.trim_start().starts_with('<') && text.contains("<domain") {
             lookup.and_then(|_| {
@@ -331,7 +341,12 @@ impl<'a> Source<'a> {
     }
 
     /// Validates a member of an OVF package and returns it as an input, with its size.
-    fn open_member(&self, name: &str, file: UnpackedFile, roots: &[PathBuf]) -> Result<(DiskInput, u64), ImportError> {
+    fn open_member(
+        &self,
+        name: &str,
+        file: UnpackedFile,
+        roots: &[PathBuf],
+    ) -> Result<(DiskInput, u64), ImportError> {
         if let (Content::Data(_), Some(format)) = (
             file.content,
             local::format_from_extension(Path::new(name)).filter(|format| *format != DiskFormat::Raw),
@@ -433,7 +448,8 @@ impl<'a> Source<'a> {
             .chain([&self.path])
             .any(|path| Path::new(&format!("{}.lck", path.display())).exists())
         {
-            definition.warn("VMware has locked the VM; if it is running, the copy of its disks is inconsistent");
+            definition
+                .warn("VMware has locked the VM; if it is running, the copy of its disks is inconsistent");
         }
         definition.vm.name = printable(&definition.vm.name);
         if definition.vm.uefi && !self.inputs.contains_key(UEFI_VARIABLES) {
@@ -486,7 +502,8 @@ impl<'a> Source<'a> {
             Some((DiskInput::Mapped(extents), _)) => Ok(extents.clone()),
             None => Ok(Vec::new()),
         };
-        let load_state = |name| read_state(extents(name)?, self.inputs.get(name).map_or(0, |(_, size)| *size));
+        let load_state =
+            |name| read_state(extents(name)?, self.inputs.get(name).map_or(0, |(_, size)| *size));
         let variables = firmware::uefi_variables(&load_state(UEFI_VARIABLES)?)?;
         let tpm = firmware::tpm_state(&load_state(TPM_STATE)?)?;
         let mut vm = self.definition.vm.clone();

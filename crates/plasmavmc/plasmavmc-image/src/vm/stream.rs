@@ -123,7 +123,9 @@ impl Stream {
     /// Registers a file to check after the last read. The stream fails if the file has changed or a VM has
     /// opened it.
     pub(super) fn watch(&mut self, path: &Path) {
-        self.watched.entry(path.into()).or_insert_with(|| modification_time(path));
+        self.watched
+            .entry(path.into())
+            .or_insert_with(|| modification_time(path));
     }
 
     /// Queues the extents of the part that begins at stream offset `start`.

@@ -61,7 +61,11 @@ pub(super) fn extract(
     with_contents(path, |source| {
         let header = read_header(source)?.ok_or_else(|| damaged("it has changed"))?;
         let mut targets = BTreeMap::new();
-        for (name, &(id, size)) in header.devices.iter().filter(|(_, (id, _))| device_ids.contains(id)) {
+        for (name, &(id, size)) in header
+            .devices
+            .iter()
+            .filter(|(_, (id, _))| device_ids.contains(id))
+        {
             job.check_disk_size(size)?;
             let mut output = job.output("vma", 0)?;
             let seen = vec![0; size.div_ceil(8 * CLUSTER_BYTES) as usize];
@@ -80,7 +84,11 @@ pub(super) fn extract(
             job.check_running()?;
         }
         let finish = |(id, target): (u8, ExtractedDevice<'_>)| {
-            let seen: u64 = target.seen_clusters.iter().map(|bits| u64::from(bits.count_ones())).sum();
+            let seen: u64 = target
+                .seen_clusters
+                .iter()
+                .map(|bits| u64::from(bits.count_ones()))
+                .sum();
             match target.size.div_ceil(CLUSTER_BYTES) - seen {
                 0 => Ok((id, target.output.finish()?)),
                 missing => Err(damaged(format!(
@@ -190,7 +198,8 @@ fn read_extent(
     if head.is_empty() {
         return Ok(false);
     }
-    if !has_magic(&head, 0, b"VMAE") || !has_magic(&head, 8, &header.uuid) || !verify_checksum(&mut head, 24) {
+    if !has_magic(&head, 0, b"VMAE") || !has_magic(&head, 8, &header.uuid) || !verify_checksum(&mut head, 24)
+    {
         return Err(damaged(
             "the header of an extent is incomplete or does not match its checksum",
         ));
@@ -230,9 +239,10 @@ fn read_extent(
             ))
         })? |= bit;
         if mask != 0 {
-            target
-                .output
-                .write_at(offset, &cluster[..CLUSTER_BYTES.min(target.size - offset) as usize])?;
+            target.output.write_at(
+                offset,
+                &cluster[..CLUSTER_BYTES.min(target.size - offset) as usize],
+            )?;
         }
     }
     Ok(true)

@@ -73,7 +73,11 @@ impl VmdkWriter {
                 .concat(),
         );
         header.extend((TABLE_ENTRIES as u32).to_le_bytes());
-        header.extend([0, directory_sector, GRAIN_SECTORS].map(u64::to_le_bytes).concat());
+        header.extend(
+            [0, directory_sector, GRAIN_SECTORS]
+                .map(u64::to_le_bytes)
+                .concat(),
+        );
         // The remaining fields: the unclean-shutdown flag (0), the newline test characters, and the
         // compression algorithm (deflate).
         header.extend(b"\0\n \r\n\x01\0");

@@ -144,7 +144,9 @@ fn add_devices(definition: &mut Definition, vmx: &Settings) -> Result<(), String
         let setting = |key| vmx.device_setting(device, key);
         if kind == "ethernet" {
             let is_static = setting("addresstype").is_none_or(|kind| kind.eq_ignore_ascii_case("static"));
-            let mac = setting("address").filter(|_| is_static).or(setting("generatedaddress"));
+            let mac = setting("address")
+                .filter(|_| is_static)
+                .or(setting("generatedaddress"));
             let network = ["networkname", "dvs.portgroupid", "vnet", "connectiontype"]
                 .into_iter()
                 .find_map(setting);
@@ -158,7 +160,11 @@ fn add_devices(definition: &mut Definition, vmx: &Settings) -> Result<(), String
                 network.unwrap_or("bridged"),
             )?;
         } else if rank.is_some() && unit.is_some() {
-            match setting("devicetype").unwrap_or_default().to_ascii_lowercase().as_str() {
+            match setting("devicetype")
+                .unwrap_or_default()
+                .to_ascii_lowercase()
+                .as_str()
+            {
                 "cdrom-image" => definition.add_cdrom(setting("filename")),
                 "cdrom-raw" | "atapi-cdrom" => definition.add_cdrom(None),
                 "scsi-passthru" => definition.warn_dropped(format!("the device {device}")),

@@ -108,10 +108,12 @@ impl ProjectAddresses {
         let offered: Vec<(&Name, &Pool)> = pools.filter(|(_, pool)| pool.is_offered_to(self.id)).collect();
         let mut pools = offered.iter().copied();
         match (request.pool, request.address, offered.as_slice()) {
-            (Some(requested_name), ..) => pools.find(|(name, _)| name.as_str() == requested_name).ok_or_else(|| {
-                let message = format!("IP pool `{requested_name:.64}` not found in project `{project}`");
-                ApiError::new(ErrorKind::NotFound, message).hint(LIST_HINT)
-            }),
+            (Some(requested_name), ..) => pools
+                .find(|(name, _)| name.as_str() == requested_name)
+                .ok_or_else(|| {
+                    let message = format!("IP pool `{requested_name:.64}` not found in project `{project}`");
+                    ApiError::new(ErrorKind::NotFound, message).hint(LIST_HINT)
+                }),
             (None, _, []) => Err(
                 precondition(format!("no IP pool is offered to project `{project}`")).hint(
                     "an administrator offers one with `hearth ip-pool create` or `hearth ip-pool update`",

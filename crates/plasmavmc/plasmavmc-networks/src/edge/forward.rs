@@ -83,9 +83,10 @@ pub async fn create(
                 .hint("choose another port, or delete that forward"));
         }
         let floating_ips = project.record.floating_ips.values();
-        project
-            .limits
-            .admit_one(ResourceKind::PortForwards, floating_ips.map(|ip| ip.forwards.len()).sum())?;
+        project.limits.admit_one(
+            ResourceKind::PortForwards,
+            floating_ips.map(|ip| ip.forwards.len()).sum(),
+        )?;
         ip.forwards.push(new);
         ip.forwards
             .sort_by_key(|forward| (forward.protocol, forward.port));

@@ -163,7 +163,10 @@ impl ProjectAddresses {
 
 /// Removes from the snapshot the forwards on node addresses whose VM or NIC no longer exists, so that their
 /// ports can be reused.
-pub(super) async fn drop_dangling_forwards(store: &Store, snapshot: &mut EdgeSnapshot) -> Result<(), ApiError> {
+pub(super) async fn drop_dangling_forwards(
+    store: &Store,
+    snapshot: &mut EdgeSnapshot,
+) -> Result<(), ApiError> {
     for (project, record) in &mut snapshot.projects {
         for ip in record
             .value

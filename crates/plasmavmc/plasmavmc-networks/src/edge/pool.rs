@@ -20,7 +20,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::allocate::parse_address;
-use super::project::{saturating_u32, parse_name, precondition};
+use super::project::{parse_name, precondition, saturating_u32};
 use super::{node_ports, overlap};
 
 const MAX_POOLS: usize = 64;
@@ -137,7 +137,10 @@ fn all_ranges(snapshot: &EdgeSnapshot) -> BTreeSet<PoolRange> {
 }
 
 /// Returns the allocations from a pool, ordered by address.
-fn pool_allocations<'a>(snapshot: &'a EdgeSnapshot, pool: &Name) -> Vec<(ProjectId, AddressName, &'a Allocation)> {
+fn pool_allocations<'a>(
+    snapshot: &'a EdgeSnapshot,
+    pool: &Name,
+) -> Vec<(ProjectId, AddressName, &'a Allocation)> {
     let mut entries = Vec::new();
     for (project, record) in &snapshot.projects {
         let in_pool = record
@@ -178,7 +181,10 @@ fn pool_view(snapshot: &EdgeSnapshot, name: &Name, pool: &Pool) -> IpPool {
         .ranges
         .iter()
         .fold(0, |size: u32, range| size.saturating_add(range.size()));
-    view.allocations = pool_allocations(snapshot, name).into_iter().map(allocation).collect();
+    view.allocations = pool_allocations(snapshot, name)
+        .into_iter()
+        .map(allocation)
+        .collect();
     view.allocated = saturating_u32(view.allocations.len()).min(view.size);
     view.created_at = rfc3339(pool.created_at_ms);
     view
@@ -237,22 +243,23 @@ async fn commit<T>(
 where
     T: Serialize + DeserializeOwned + Send + Sync,
 {
-    idempotent_request.run(|| async {
-        let mut snapshot = store.edge(None).await?;
-        node_ports::drop_dangling_forwards(store, &mut snapshot).await?;
-        let old_ranges = all_ranges(&snapshot);
-        let (response, mut extra_writes) = edit(&mut snapshot)?;
-        let added: Vec<PoolRange> = all_ranges(&snapshot).difference(&old_ranges).copied().collect();
-        extra_writes
-            .guards
-            .extend(overlap::check_ranges(app, store, &added).await?);
-        let write = idempotent_request
-            .write_set(&response)?
-            .and(pools_write(&snapshot.pools)?)
-            .and(extra_writes);
-        Ok(store.write_edge(write).await?.then_some(response))
-    })
-    .await
+    idempotent_request
+        .run(|| async {
+            let mut snapshot = store.edge(None).await?;
+            node_ports::drop_dangling_forwards(store, &mut snapshot).await?;
+            let old_ranges = all_ranges(&snapshot);
+            let (response, mut extra_writes) = edit(&mut snapshot)?;
+            let added: Vec<PoolRange> = all_ranges(&snapshot).difference(&old_ranges).copied().collect();
+            extra_writes
+                .guards
+                .extend(overlap::check_ranges(app, store, &added).await?);
+            let write = idempotent_request
+                .write_set(&response)?
+                .and(pools_write(&snapshot.pools)?)
+                .and(extra_writes);
+            Ok(store.write_edge(write).await?.then_some(response))
+        })
+        .await
 }
 
 #[hearth_service::boxed]

@@ -84,7 +84,9 @@ async fn get(
     Path((project, backup)): Path<(String, String)>,
     Query(locator): Query<BackupLocator>,
 ) -> Result<Json<Backup>, ApiError> {
-    catalog::get(&app, &ctx, &project, &backup, &locator).await.map(Json)
+    catalog::get(&app, &ctx, &project, &backup, &locator)
+        .await
+        .map(Json)
 }
 
 /// Download from backup

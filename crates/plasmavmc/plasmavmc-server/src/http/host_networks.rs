@@ -93,10 +93,7 @@ async fn get(
     Path(network): Path<String>,
 ) -> Result<WithEtag<BridgedNetwork>, ApiError> {
     let view = bridge::get(&app, &ctx, &network).await?;
-    Ok((
-        etag(&(&view.created_at, &view.config, &view.grants)),
-        Json(view),
-    ))
+    Ok((etag(&(&view.created_at, &view.config, &view.grants)), Json(view)))
 }
 
 /// Update bridged network

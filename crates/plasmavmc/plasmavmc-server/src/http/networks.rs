@@ -68,7 +68,11 @@ pub(super) async fn get(
 ) -> Result<WithEtag<NetworkDetails>, ApiError> {
     let details = network::get(&app, &ctx, &project, &network).await?;
     Ok((
-        etag(&(&details.network.created_at, &details.mtu, &details.secondary_ranges)),
+        etag(&(
+            &details.network.created_at,
+            &details.mtu,
+            &details.secondary_ranges,
+        )),
         Json(details),
     ))
 }

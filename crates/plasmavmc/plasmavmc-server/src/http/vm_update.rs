@@ -39,7 +39,8 @@ pub(super) async fn update(
     }
     // Only an update without large fields may use Chainfire's reserve, which keeps essential writes working
     // when the store is full.
-    let may_use_reserve = request.user_data.is_none() && request.ssh_keys.is_none() && request.description.is_none();
+    let may_use_reserve =
+        request.user_data.is_none() && request.ssh_keys.is_none() && request.description.is_none();
     let change = Change::Update(Box::new(request));
     let vm = chainfire_client::with_reserve(
         may_use_reserve,

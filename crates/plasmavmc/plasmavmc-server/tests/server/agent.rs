@@ -184,7 +184,12 @@ struct HubConnection {
 impl SimAgent {
     /// Writes the node's session key and starts an agent that connects to `hubs` round-robin, reconnecting
     /// whenever a session ends.
-    pub(crate) async fn start(cluster: &Cluster, node: &str, hubs: Vec<String>, profile: NodeProfile) -> Self {
+    pub(crate) async fn start(
+        cluster: &Cluster,
+        node: &str,
+        hubs: Vec<String>,
+        profile: NodeProfile,
+    ) -> Self {
         Self::start_with(cluster, node, hubs, profile, Arc::default()).await
     }
 
@@ -270,7 +275,10 @@ impl SimAgent {
     pub(crate) async fn fail_deferred_task(&self, error: &str) -> Option<()> {
         let (task, to_hub) = {
             let agent_state = self.state.lock().unwrap();
-            (agent_state.deferred_tasks.first()?.clone(), agent_state.deferred_result_sender.clone()?)
+            (
+                agent_state.deferred_tasks.first()?.clone(),
+                agent_state.deferred_result_sender.clone()?,
+            )
         };
         let result = VolumeWorkResult {
             trouble: error.to_owned(),
@@ -287,7 +295,10 @@ impl SimAgent {
             let mut agent_state = self.state.lock().unwrap();
             agent_state.defers_volume_tasks = false;
             let deferred = std::mem::take(&mut agent_state.deferred_tasks);
-            let results: Vec<_> = deferred.iter().map(|task| run_volume_task(&mut agent_state, task)).collect();
+            let results: Vec<_> = deferred
+                .iter()
+                .map(|task| run_volume_task(&mut agent_state, task))
+                .collect();
             (results, agent_state.deferred_result_sender.clone())
         };
         for result in results {
@@ -449,7 +460,9 @@ impl HubConnection {
         match kind {
             hub_message::Kind::Welcome(_) | hub_message::Kind::SyncTrash(_) => {}
             hub_message::Kind::EdgePlan(_) | hub_message::Kind::StoragePlan(_) => {}
-            hub_message::Kind::HostNetworks(networks) => self.state.lock().unwrap().host_networks = Some(networks),
+            hub_message::Kind::HostNetworks(networks) => {
+                self.state.lock().unwrap().host_networks = Some(networks)
+            }
             hub_message::Kind::FullSync(sync) => {
                 for assignment in sync.assignments {
                     self.apply(assignment).await;
@@ -647,15 +660,28 @@ impl HubConnection {
 }
 
 /// Returns the guest's migration state after `assignment` has been applied.
-fn next_migration_state(guest: &Guest, assignment: &Assignment, behavior: MigrationBehavior) -> GuestMigrationState {
-    let outgoing = assignment.migrate_out.as_ref().filter(|out| !out.address.is_empty());
+fn next_migration_state(
+    guest: &Guest,
+    assignment: &Assignment,
+    behavior: MigrationBehavior,
+) -> GuestMigrationState {
+    let outgoing = assignment
+        .migrate_out
+        .as_ref()
+        .filter(|out| !out.address.is_empty());
     match (guest.migration_state, outgoing) {
         (_, _) if assignment.delete => GuestMigrationState::Local,
         // A guest that was handed over stays paused until its migration is aborted (`spent_epoch`) or the
         // assignment reaches that epoch.
-        (GuestMigrationState::HandedOver(epoch), _) if assignment.epoch < epoch && assignment.spent_epoch < epoch => GuestMigrationState::HandedOver(epoch),
+        (GuestMigrationState::HandedOver(epoch), _)
+            if assignment.epoch < epoch && assignment.spent_epoch < epoch =>
+        {
+            GuestMigrationState::HandedOver(epoch)
+        }
         _ if assignment.migrate_in.is_some() => GuestMigrationState::Incoming(assignment.epoch),
-        (_, Some(out)) if behavior == MigrationBehavior::Succeed && (out.offline || guest.state == VmState::Running) => {
+        (_, Some(out))
+            if behavior == MigrationBehavior::Succeed && (out.offline || guest.state == VmState::Running) =>
+        {
             GuestMigrationState::HandedOver(out.epoch)
         }
         _ => GuestMigrationState::Local,

@@ -43,13 +43,20 @@ fn exported_kinds(agent_state: &SimAgentState, request: &TransferRequest) -> Vec
             .filter_map(|item| item.kind.clone())
             .collect();
     }
-    let spec = agent_state.guests[&request.vm_id].assignment.spec.clone().unwrap();
+    let spec = agent_state.guests[&request.vm_id]
+        .assignment
+        .spec
+        .clone()
+        .unwrap();
     let volumes = spec
         .volumes
         .into_iter()
         .map(|volume| Kind::VolumeId(volume.volume_id));
     let prefix = disk_key(request, &Kind::StateFile(String::new()));
-    let state_files = agent_state.disks.keys().filter_map(|key| key.strip_prefix(&prefix));
+    let state_files = agent_state
+        .disks
+        .keys()
+        .filter_map(|key| key.strip_prefix(&prefix));
     let state_files = state_files.map(|name| Kind::StateFile(name.to_owned()));
     std::iter::once(Kind::Root(true))
         .chain(volumes)

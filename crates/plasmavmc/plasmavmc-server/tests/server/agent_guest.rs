@@ -31,7 +31,9 @@ pub(crate) fn respond(agent_state: &mut SimAgentState, call: GuestCall) -> Guest
         // Process ids increase, so that a test can detect a command that was started twice.
         Request::ExecStart(start) => {
             let pid = agent_state.guest_files.len() as u32;
-            agent_state.guest_files.insert(format!("/stdin/{pid}"), start.stdin);
+            agent_state
+                .guest_files
+                .insert(format!("/stdin/{pid}"), start.stdin);
             reply.exec.get_or_insert_default().pid = pid;
         }
         Request::ExecPoll(poll) => {

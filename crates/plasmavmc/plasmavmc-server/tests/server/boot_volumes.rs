@@ -3,7 +3,7 @@
 use hearth_types::ErrorKind;
 use plasmavmc_client::types::{VmCreate, VolumeCreate, VolumeState};
 
-use crate::agent::{WITH_VOLUMES, SMALL, SimAgent};
+use crate::agent::{SMALL, SimAgent, WITH_VOLUMES};
 use crate::harness::{Cluster, name, wait_until};
 use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 use crate::volumes::wait_for_volume_state;
@@ -24,7 +24,10 @@ async fn an_owned_boot_volume_is_deleted_with_its_vm_but_an_existing_volume_is_k
         ..VmCreate::new("web", "tiny")
     };
     let rejection = client.create_vm(&project, &request, None).await.unwrap_err();
-    assert!(rejection.to_string().contains("it lacks the feature"), "{rejection}");
+    assert!(
+        rejection.to_string().contains("it lacks the feature"),
+        "{rejection}"
+    );
     let agent = SimAgent::start(&cluster, "node1", hub, WITH_VOLUMES).await;
     wait_until("the second node registers", async || {
         (client.list_nodes().await.unwrap().items.len() == 2).then_some(())
@@ -92,16 +95,26 @@ async fn an_owned_boot_volume_is_deleted_with_its_vm_but_an_existing_volume_is_k
         image: "tiny".to_owned(),
         ..boot_from_root("a", false)
     };
-    let rejection = client.create_vm(&project, &image_and_volume, None).await.unwrap_err();
+    let rejection = client
+        .create_vm(&project, &image_and_volume, None)
+        .await
+        .unwrap_err();
     assert_eq!(rejection.kind(), Some(ErrorKind::InvalidArgument), "{rejection}");
     for vm in ["a", "b"] {
-        client.create_vm(&project, &boot_from_root(vm, false), None).await.unwrap();
+        client
+            .create_vm(&project, &boot_from_root(vm, false), None)
+            .await
+            .unwrap();
         wait_until_settled(&client, &project, vm).await;
         let rejection = client
             .create_vm(&project, &boot_from_root("c", false), None)
             .await
             .unwrap_err();
-        assert_eq!(rejection.kind(), Some(ErrorKind::FailedPrecondition), "{rejection}");
+        assert_eq!(
+            rejection.kind(),
+            Some(ErrorKind::FailedPrecondition),
+            "{rejection}"
+        );
         client.delete_vm(&project, &name(vm)).await.unwrap();
         wait_until_deleted(&client, &project, vm).await;
         wait_for_volume_state(&client, &project, "root", VolumeState::Available).await;

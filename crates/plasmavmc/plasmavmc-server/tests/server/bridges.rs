@@ -10,7 +10,7 @@ use plasmavmc_client::settings::VmConfig;
 use plasmavmc_client::{PlasmaClient, names};
 use serde_json::{Value, json};
 
-use crate::agent::{SimAgentState, NETWORKED, SimAgent, NodeProfile};
+use crate::agent::{NETWORKED, NodeProfile, SimAgent, SimAgentState};
 use crate::harness::{Cluster, Server, name, wait_until};
 use crate::lifecycle::wait_until_deleted;
 
@@ -44,7 +44,13 @@ async fn start_node(cluster: &Cluster, server: &Server, node: &str, address: &st
 /// Waits until the node has received a host network configuration that satisfies `predicate`, and returns it.
 async fn wait_for_host_networks(agent: &SimAgent, predicate: impl Fn(&HostNetworks) -> bool) -> HostNetworks {
     wait_until("the node receives the host networks", async || {
-        agent.state.lock().unwrap().host_networks.clone().filter(&predicate)
+        agent
+            .state
+            .lock()
+            .unwrap()
+            .host_networks
+            .clone()
+            .filter(&predicate)
     })
     .await
 }
@@ -140,7 +146,10 @@ async fn a_vm_gets_the_dhcp_lease_that_its_node_reports() {
             "the LAN's DHCP server assigns",
         ),
     ] {
-        assert_refused(client.create_vm_from(&project, &bridged_vm("a", nic)).await, reason);
+        assert_refused(
+            client.create_vm_from(&project, &bridged_vm("a", nic)).await,
+            reason,
+        );
     }
 
     let mut macs = Vec::new();
@@ -174,16 +183,19 @@ async fn a_vm_gets_the_dhcp_lease_that_its_node_reports() {
     node_without_lan
         .report_network(|status| status.leases = vec![lease(2, "192.0.2.66")])
         .await;
-    node_with_lan.report_network(|status| status.leases = vec![lease(0, "192.0.2.50")])
+    node_with_lan
+        .report_network(|status| status.leases = vec![lease(0, "192.0.2.50")])
         .await;
     let record = wait_until("the lease is published", async || dns_record("a").await).await;
     assert_eq!(
         (record.addresses[0].to_string().as_str(), record.network),
         ("192.0.2.50", 0)
     );
-    node_with_lan.report_network(|status| status.leases.push(lease(1, "192.0.2.50")))
+    node_with_lan
+        .report_network(|status| status.leases.push(lease(1, "192.0.2.50")))
         .await;
-    node_with_lan.report_network(|status| status.leases = vec![lease(0, "0.0.0.0")])
+    node_with_lan
+        .report_network(|status| status.leases = vec![lease(0, "0.0.0.0")])
         .await;
     wait_until("the expired lease is withdrawn", async || {
         dns_record("a").await.is_none().then_some(())
@@ -192,7 +204,8 @@ async fn a_vm_gets_the_dhcp_lease_that_its_node_reports() {
     for vm in ["a", "b", "c"] {
         assert_eq!(client.get_vm(&project, &name(vm)).await.unwrap().address, None);
     }
-    node_with_lan.report_network(|status| status.leases.push(lease(1, "192.0.2.50")))
+    node_with_lan
+        .report_network(|status| status.leases.push(lease(1, "192.0.2.50")))
         .await;
     wait_until("the address is free for another VM", async || {
         dns_record("b").await
@@ -241,12 +254,15 @@ async fn addresses_come_from_the_range_and_bad_settings_are_refused() {
         (with_range("192.0.2.10-192.0.3.10"), "not a host address"),
     ] {
         assert_refused(
-            client.create_bridged_network(&network_request("other", fields)).await,
+            client
+                .create_bridged_network(&network_request("other", fields))
+                .await,
             reason,
         );
     }
 
-    let create = async |vm_name: &str, nic: Value| client.create_vm_from(&project, &bridged_vm(vm_name, nic)).await;
+    let create =
+        async |vm_name: &str, nic: Value| client.create_vm_from(&project, &bridged_vm(vm_name, nic)).await;
     assert_refused(
         create("a", json!({"address": "192.0.2.1"})).await,
         "outside the range",
@@ -278,9 +294,9 @@ async fn the_overlay_tracks_the_nodes_and_is_encrypted_only_if_all_support_it() 
     let first = start_node(&cluster, &server, "node01", "192.0.2.1/24").await;
     let wait_for_overlay = async |peers: usize, multicast: bool| {
         let predicate = |networks: &HostNetworks| {
-            networks.overlay
-                .iter()
-                .any(|wait_for_overlay| (wait_for_overlay.peers.len(), wait_for_overlay.multicast) == (peers, multicast))
+            networks.overlay.iter().any(|wait_for_overlay| {
+                (wait_for_overlay.peers.len(), wait_for_overlay.multicast) == (peers, multicast)
+            })
         };
         wait_for_host_networks(&first, predicate).await.overlay.unwrap()
     };
@@ -297,7 +313,8 @@ async fn the_overlay_tracks_the_nodes_and_is_encrypted_only_if_all_support_it() 
     };
     first.report_network(with_key).await;
     wait_for_host_networks(&first, |networks| {
-        networks.overlay
+        networks
+            .overlay
             .iter()
             .any(|wait_for_overlay| wait_for_overlay.peers[0].public_key == "key")
     })
@@ -306,7 +323,14 @@ async fn the_overlay_tracks_the_nodes_and_is_encrypted_only_if_all_support_it() 
         client.update_overlay(&encrypt).await,
         "node02 cannot encrypt: its agent is too old",
     );
-    assert!(!older.state.lock().unwrap().received_messages.contains(&"host networks"));
+    assert!(
+        !older
+            .state
+            .lock()
+            .unwrap()
+            .received_messages
+            .contains(&"host networks")
+    );
 
     older.disconnect().await;
     let second = start_node(&cluster, &server, "node02", "198.51.100.2/24").await;
@@ -317,7 +341,10 @@ async fn the_overlay_tracks_the_nodes_and_is_encrypted_only_if_all_support_it() 
     })
     .await;
     wait_for_host_networks(&second, |networks| {
-        networks.overlay.iter().any(|wait_for_overlay| wait_for_overlay.encrypted)
+        networks
+            .overlay
+            .iter()
+            .any(|wait_for_overlay| wait_for_overlay.encrypted)
     })
     .await;
 
@@ -362,7 +389,9 @@ async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
         ),
     ] {
         assert_refused(
-            client.create_bridged_network(&network_request("bad", fields)).await,
+            client
+                .create_bridged_network(&network_request("bad", fields))
+                .await,
             reason,
         );
     }
@@ -395,7 +424,10 @@ async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
         (json!({"address": "192.0.2.10"}), "already in use"),
         (json!({"ipv6_address": "2001:db8::10"}), "already in use"),
     ] {
-        assert_refused(client.create_vm_from(&other, &bridged_vm("web", nic)).await, reason);
+        assert_refused(
+            client.create_vm_from(&other, &bridged_vm("web", nic)).await,
+            reason,
+        );
     }
     client
         .create_vm_from(&other, &bridged_vm("web", json!({})))
@@ -420,7 +452,10 @@ async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
         "only a bridged NIC",
     );
     assert_eq!(
-        wait_for_host_networks(&agent, |networks| networks.bridges[0].macs.len() == 2).await.bridges[0].trusted_macs,
+        wait_for_host_networks(&agent, |networks| networks.bridges[0].macs.len() == 2)
+            .await
+            .bridges[0]
+            .trusted_macs,
         [nic.mac]
     );
 

@@ -8,10 +8,10 @@ use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::types::{VmCreate, VolumeState};
 use sha2::{Digest, Sha256};
 
-use crate::agent::{WITH_VOLUMES, SimAgent, NodeProfile};
+use crate::agent::{NodeProfile, SimAgent, WITH_VOLUMES};
 use crate::harness::{Cluster, Server, name, wait_until};
 use crate::lifecycle::wait_until_settled;
-use crate::volumes::{wait_for_volume_state, volume_request};
+use crate::volumes::{volume_request, wait_for_volume_state};
 
 const MIB: usize = 1 << 20;
 const WITH_DISK_TRANSFER: NodeProfile = NodeProfile {
@@ -133,7 +133,10 @@ async fn an_image_of_a_vm_is_a_qcow2_file_that_qemu_reads_as_the_disk() {
 
     let idempotent_client = client.with_idempotency_key("once");
     let golden = "golden".parse().unwrap();
-    let image = idempotent_client.create_image(&project, &golden, "web").await.unwrap();
+    let image = idempotent_client
+        .create_image(&project, &golden, "web")
+        .await
+        .unwrap();
     assert!(!image.public && image.size_bytes < MIB as u64, "{image:?}");
     assert!(
         image
@@ -141,7 +144,13 @@ async fn an_image_of_a_vm_is_a_qcow2_file_that_qemu_reads_as_the_disk() {
             .iter()
             .any(|warning| warning.contains("was running"))
     );
-    assert_eq!(idempotent_client.create_image(&project, &golden, "web").await.unwrap(), image);
+    assert_eq!(
+        idempotent_client
+            .create_image(&project, &golden, "web")
+            .await
+            .unwrap(),
+        image
+    );
     let error = client.create_image(&project, &golden, "web").await.unwrap_err();
     assert!(error.to_string().contains("already exists"), "{error}");
 

@@ -41,7 +41,11 @@ fn every_list_takes_a_limit_and_a_page_token() {
                 .iter()
                 .any(|parameter| parameter["name"] == name)
         };
-        assert!(has_parameter("limit") && has_parameter("page_token"), "{}", list["operationId"]);
+        assert!(
+            has_parameter("limit") && has_parameter("page_token"),
+            "{}",
+            list["operationId"]
+        );
         let schema = list["responses"]["200"]["content"]["application/json"]["schema"]["$ref"]
             .as_str()
             .unwrap();

@@ -36,7 +36,10 @@ const DELETE_FAIL_POINTS: [&str; 7] = [
 const FAIL_POINT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Retries a request while it fails with a transport error or `Unavailable`. Panics on any other error.
-pub(crate) async fn retry_while_unavailable<T>(description: &str, mut send: impl AsyncFnMut() -> Result<T, ClientError>) -> T {
+pub(crate) async fn retry_while_unavailable<T>(
+    description: &str,
+    mut send: impl AsyncFnMut() -> Result<T, ClientError>,
+) -> T {
     wait_until(description, async || match send().await {
         Ok(response) => Some(response),
         Err(ClientError::Transport { .. }) => None,
@@ -152,7 +155,10 @@ async fn assert_created_once_then_delete(
         assert_eq!((guests.len(), guests[0].starts), (1, 1));
     }
     let idempotent_client = client.with_idempotency_key(&format!("delete-{number}"));
-    let deleted = retry_while_unavailable("the deletion", async || idempotent_client.delete_vm(&project, &vm).await).await;
+    let deleted = retry_while_unavailable("the deletion", async || {
+        idempotent_client.delete_vm(&project, &vm).await
+    })
+    .await;
     wait_until_deleted(client, &project, vm.as_str()).await;
     let replayed = idempotent_client.delete_vm(&project, &vm).await.unwrap();
     assert_eq!(replayed, deleted, "a repeated request gets the same response");

@@ -8,10 +8,10 @@ use plasmavmc_client::types::{OperationState, VmMigrate, VmStop};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::agent::{NodeProfile, SMALL, SimAgent};
 use crate::harness::{Cluster, name, wait_until};
 use crate::lifecycle::wait_until_settled;
-use crate::migration::{wait_for_operation, wait_for_nodes};
+use crate::migration::{wait_for_nodes, wait_for_operation};
 
 const WITH_PASSTHROUGH: NodeProfile = NodeProfile {
     features: &[
@@ -103,7 +103,9 @@ async fn a_device_is_assigned_to_one_vm_of_an_allowed_project() {
     let other = Node::Project(cluster.iam.project("other").unwrap());
     let other_project_client = cluster.client(&server, &cluster.user_token("sam", Role::Admin, other));
     assert_refused(
-        other_project_client.create_vm_from(&name("other"), &vm("web")).await,
+        other_project_client
+            .create_vm_from(&name("other"), &vm("web"))
+            .await,
         "no device `gpu` is offered",
     );
     assert!(
@@ -127,7 +129,10 @@ async fn a_device_is_assigned_to_one_vm_of_an_allowed_project() {
 
     // Three requests on two servers race for two devices.
     let second_server = cluster.start_server("vmc-2").await;
-    let second_client = cluster.client(&second_server, &cluster.user_token("rita", Role::Admin, Node::Root));
+    let second_client = cluster.client(
+        &second_server,
+        &cluster.user_token("rita", Role::Admin, Node::Root),
+    );
     let [a, b, c] = ["a", "b", "c"].map(vm);
     let results = tokio::join!(
         client.create_vm_from(&project, &a),
@@ -168,7 +173,10 @@ async fn a_device_is_assigned_to_one_vm_of_an_allowed_project() {
         .put(iam_client::projects::DEFAULT_QUOTA_KEY, quota)
         .await
         .unwrap();
-    assert_refused(set_devices(last, json!(["gpu", "stick"])).await, "passthrough devices");
+    assert_refused(
+        set_devices(last, json!(["gpu", "stick"])).await,
+        "passthrough devices",
+    );
 
     // A running guest keeps a removed device until it stops.
     let removed = set_devices(last, json!(null)).await.unwrap();

@@ -79,6 +79,8 @@ async fn a_dry_run_predicts_each_step_after_both_simulated_and_real_steps() {
     rest.token = rest.cluster.user_token("viewer", Role::Viewer, Node::Root);
     assert_dry_run(&rest, &["403 DELETE vms/a", "200 GET vms/a"]).await;
     let other = rest.cluster.iam.project("other").unwrap();
-    rest.token = rest.cluster.user_token("stranger", Role::Admin, Node::Project(other));
+    rest.token = rest
+        .cluster
+        .user_token("stranger", Role::Admin, Node::Project(other));
     assert_dry_run(&rest, &["404 DELETE vms/a", "404 GET vms/a"]).await;
 }

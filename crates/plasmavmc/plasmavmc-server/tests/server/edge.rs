@@ -9,7 +9,7 @@ use plasmavmc_client::{ClientError, PlasmaClient};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::agent::{NodeProfile, SMALL, SimAgent};
 use crate::harness::{Cluster, name, wait_until};
 
 const WITH_EDGE: NodeProfile = NodeProfile {
@@ -137,7 +137,8 @@ async fn pools_allocate_each_address_once_and_only_to_allowed_projects() {
         .partition(Result::is_ok);
     let addresses: BTreeSet<String> = succeeded.into_iter().map(|ip| ip.unwrap().address).collect();
     assert_eq!((addresses.len(), failed.len()), (6, 2));
-    failed.into_iter()
+    failed
+        .into_iter()
         .for_each(|result| assert_refused(result, "no free address"));
     assert_eq!(keys(&cluster, "/plasmavmc/v1/names/").await.len(), 6);
     let shrink = body(json!({"ranges": ["192.0.2.1-192.0.2.5"]}));
@@ -178,7 +179,10 @@ async fn pools_allocate_each_address_once_and_only_to_allowed_projects() {
 
     let idempotent_client = client.with_idempotency_key("release");
     for _ in 0..2 {
-        idempotent_client.delete_floating_ip(&project, &name("a")).await.unwrap();
+        idempotent_client
+            .delete_floating_ip(&project, &name("a"))
+            .await
+            .unwrap();
     }
     client
         .set_network_quota(&project, &NetworkQuotaLimits::default())

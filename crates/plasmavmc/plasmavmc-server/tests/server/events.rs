@@ -65,7 +65,9 @@ async fn a_subscriber_misses_no_events_when_its_server_dies() {
     assert_eq!(web.state, VmState::Running);
 
     // The VM is stopped and deleted before the subscriber reconnects.
-    let server = cluster.replace_server(server, "vmc-2", Cluster::default_config()).await;
+    let server = cluster
+        .replace_server(server, "vmc-2", Cluster::default_config())
+        .await;
     client
         .stop_vm(&project, &name("web"), &VmStop::default())
         .await

@@ -107,7 +107,12 @@ async fn every_slot_is_filled_once_and_quotas_are_exact() {
     let requests = (0..creates).map(|number| {
         let project = if number % 5 == 0 { &limited } else { &unlimited };
         let client = &clients[number % SERVERS];
-        async move { (project, create_with_retries(client, project, format!("vm-{number}")).await) }
+        async move {
+            (
+                project,
+                create_with_retries(client, project, format!("vm-{number}")).await,
+            )
+        }
     });
     let outcomes: Vec<_> = futures::stream::iter(requests)
         .buffer_unordered(CONCURRENT_CREATES)
@@ -156,7 +161,12 @@ async fn every_slot_is_filled_once_and_quotas_are_exact() {
 
 /// Checks that the store matches the responses: ids and addresses are unique, no node is oversubscribed, and
 /// quota usage equals the sum of the VMs.
-async fn assert_store_matches_responses(cluster: &Cluster, client: &PlasmaClient, placed: &[&Vm], by_project: &BTreeMap<&Name, u32>) {
+async fn assert_store_matches_responses(
+    cluster: &Cluster,
+    client: &PlasmaClient,
+    placed: &[&Vm],
+    by_project: &BTreeMap<&Name, u32>,
+) {
     let ids: BTreeSet<_> = placed.iter().map(|vm| vm.id).collect();
     let addresses: BTreeSet<_> = placed.iter().map(|vm| vm.address.unwrap()).collect();
     assert_eq!(
@@ -170,7 +180,11 @@ async fn assert_store_matches_responses(cluster: &Cluster, client: &PlasmaClient
     }
     for node in client.list_nodes().await.unwrap().items {
         let placed_on_node = by_node.get(node.name.as_str()).copied().unwrap_or(0);
-        assert_eq!(node.vms, placed_on_node, "{}: claims and responses differ", node.name);
+        assert_eq!(
+            node.vms, placed_on_node,
+            "{}: claims and responses differ",
+            node.name
+        );
         assert!(
             node.memory_bytes_claimed <= node.memory_bytes,
             "{} is oversubscribed",

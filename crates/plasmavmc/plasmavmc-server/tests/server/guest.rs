@@ -12,7 +12,7 @@ use plasmavmc_client::agent::guest_calls_client::GuestCallsClient;
 use plasmavmc_client::guest::{ExecCreate, FEATURE, FILE_CHUNK_BYTES, GuestAgentState, MAX_OUTPUT_BYTES};
 use plasmavmc_client::types::VmCreate;
 
-use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::agent::{NodeProfile, SMALL, SimAgent};
 use crate::harness::{Cluster, name, wait_until};
 use crate::lifecycle::wait_until_settled;
 
@@ -50,15 +50,29 @@ async fn any_server_reaches_the_guest() {
     exec.command = vec!["cat".to_owned()];
     exec.stdin_base64 = BASE64.encode(b"\0\xff");
     let idempotent_client = client.with_idempotency_key("once");
-    let pid = idempotent_client.start_exec(&project, &web, &exec).await.unwrap().pid;
-    assert_eq!(idempotent_client.start_exec(&project, &web, &exec).await.unwrap().pid, pid);
+    let pid = idempotent_client
+        .start_exec(&project, &web, &exec)
+        .await
+        .unwrap()
+        .pid;
+    assert_eq!(
+        idempotent_client
+            .start_exec(&project, &web, &exec)
+            .await
+            .unwrap()
+            .pid,
+        pid
+    );
     assert_ne!(client.start_exec(&project, &web, &exec).await.unwrap().pid, pid);
     let finished_exec = client.get_exec(&project, &web, pid, 0).await.unwrap();
     assert_eq!(
         (finished_exec.exit_code, &finished_exec.stdout_base64),
         (Some(3), &exec.stdin_base64)
     );
-    assert_eq!(BASE64.decode(finished_exec.stderr_base64).unwrap().len(), MAX_OUTPUT_BYTES);
+    assert_eq!(
+        BASE64.decode(finished_exec.stderr_base64).unwrap().len(),
+        MAX_OUTPUT_BYTES
+    );
 
     for length in [5 * FILE_CHUNK_BYTES + 1, FILE_CHUNK_BYTES, 0] {
         let contents = Vec::from_iter((0..length).map(|index| (index % 251) as u8));

@@ -45,7 +45,10 @@ async fn keys_and_user_data_are_validated_and_reach_the_agent_normalized() {
         (json!({ "ssh_keys": [SSH_KEY, "404: Not Found"] }), "number 2"),
         (json!({ "ssh_keys": ["# nobody"] }), "no key"),
         (json!({ "user_data_base64": "#cloud-config" }), "not valid Base64"),
-        (json!({ "user_data_base64": &GZIPPED_USER_DATA[..20] }), "truncated"),
+        (
+            json!({ "user_data_base64": &GZIPPED_USER_DATA[..20] }),
+            "truncated",
+        ),
         (
             json!({ "user_data_base64": STANDARD.encode("#".repeat(70_000)) }),
             "too long",

@@ -9,7 +9,7 @@ use plasmavmc_client::settings::VmConfig;
 use plasmavmc_client::types::VolumeState;
 use serde_json::{Value, json};
 
-use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::agent::{NodeProfile, SMALL, SimAgent};
 use crate::harness::{Cluster, name, wait_until};
 use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 use crate::volumes::wait_for_volume_state;
@@ -147,7 +147,10 @@ async fn a_vm_from_an_appliance_has_its_size_firmware_and_disks() {
     let _agent = start_node(&cluster, &client, server.endpoint()).await;
     let image = import_from_script(&client, "box-1.0", APPLIANCE_SCRIPT).await;
     let data_disk_image = "box-1.0-disk2".parse().unwrap();
-    let error = client.delete_project_image(&project, &data_disk_image).await.unwrap_err();
+    let error = client
+        .delete_project_image(&project, &data_disk_image)
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains("is a data disk of"), "{error}");
 
     let vm = client
@@ -177,5 +180,8 @@ async fn a_vm_from_an_appliance_has_its_size_firmware_and_disks() {
     })
     .await;
     client.delete_project_image(&project, &image.name).await.unwrap();
-    client.delete_project_image(&project, &data_disk_image).await.unwrap();
+    client
+        .delete_project_image(&project, &data_disk_image)
+        .await
+        .unwrap();
 }

@@ -16,7 +16,7 @@ use hearth_types::{Name, PrincipalId};
 use iam_client::testing::{DOMAIN, TestWorld};
 use iam_client::{Node, Role};
 use plasmavmc_client::{PlasmaClient, StaticToken, TokenProvider, tls_from_ca};
-use plasmavmc_server::{ServerParts, PlasmaConfig, serve};
+use plasmavmc_server::{PlasmaConfig, ServerParts, serve};
 use test_cluster::{Chainfire, Pki, free_address};
 use test_env::wait;
 use testkit::process::Process;
@@ -238,7 +238,12 @@ impl Cluster {
     }
 
     /// Kills a server and starts another one at its address.
-    pub(crate) async fn replace_server(&self, server: Server, name: &str, mut config: PlasmaConfig) -> Server {
+    pub(crate) async fn replace_server(
+        &self,
+        server: Server,
+        name: &str,
+        mut config: PlasmaConfig,
+    ) -> Server {
         config.listen = server.address;
         server.kill();
         self.start_server_with(name, config).await

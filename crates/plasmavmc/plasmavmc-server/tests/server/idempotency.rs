@@ -22,7 +22,8 @@ struct Mutation {
 }
 
 /// Query string for uploading the raw image whose contents are `abc`.
-const ABC_UPLOAD_QUERY: &str = "?format=raw&sha256=ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
+const ABC_UPLOAD_QUERY: &str =
+    "?format=raw&sha256=ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
 
 /// The mutations under test, ordered so that each one succeeds.
 const MUTATIONS: [Mutation; 15] = [
@@ -229,7 +230,10 @@ async fn every_mutation_runs_once_per_idempotency_key() {
         let message = conflicting.1["error"]["message"].as_str().unwrap();
         assert!(message.contains("used for a different request"), "{message}");
         let invalid_key_response = raw_client.send(method, path, mutation.body, "a b").await;
-        assert_eq!(invalid_key_response.0, 400, "{method} {path}: {invalid_key_response:?}");
+        assert_eq!(
+            invalid_key_response.0, 400,
+            "{method} {path}: {invalid_key_response:?}"
+        );
     }
     assert_eq!(
         client.list_images().await.unwrap().items.len(),

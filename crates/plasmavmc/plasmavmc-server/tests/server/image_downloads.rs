@@ -52,7 +52,10 @@ async fn check_imports(mirror: &str) {
         let request = http.post(format!("{base}/image-downloads")).bearer_auth(token);
         let response = request.json(&body).send().await.unwrap();
         let actual = (response.status().as_u16(), response.text().await.unwrap());
-        assert!(actual.0 == status && actual.1.contains(text), "{body}: {actual:?}");
+        assert!(
+            actual.0 == status && actual.1.contains(text),
+            "{body}: {actual:?}"
+        );
     };
     let url = format!("{mirror}{DEBIAN_IMAGE_DIR}/debian-13-generic-amd64.qcow2");
     let sums = format!("{mirror}{DEBIAN_IMAGE_DIR}/SHA512SUMS");

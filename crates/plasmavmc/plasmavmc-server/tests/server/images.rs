@@ -115,7 +115,8 @@ async fn only_an_unused_image_can_be_deleted_and_its_file_is_removed() {
     let error = client.delete_image(&name("tiny")).await.unwrap_err();
     assert_eq!(error.kind(), Some(ErrorKind::FailedPrecondition));
     assert!(
-        error.to_string()
+        error
+            .to_string()
             .contains("in use by VM `web` of project `default`"),
         "{error}"
     );
@@ -170,7 +171,10 @@ async fn only_agents_can_fetch_images_and_they_can_start_at_any_offset() {
         let identity = cluster.identity(identity);
         fetch_image(&identity, &hub, sha256, 0).await.unwrap_err().code()
     };
-    assert_eq!(error_code("node/node01", &"0".repeat(64)).await, tonic::Code::NotFound);
+    assert_eq!(
+        error_code("node/node01", &"0".repeat(64)).await,
+        tonic::Code::NotFound
+    );
     assert_eq!(
         error_code("node/node01", "../../pki/ca.key").await,
         tonic::Code::NotFound

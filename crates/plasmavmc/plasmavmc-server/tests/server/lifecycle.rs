@@ -6,7 +6,7 @@ use plasmavmc_client::{ClientError, PlasmaClient};
 
 use hearth_types::{ErrorKind, Name};
 
-use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::agent::{NodeProfile, SMALL, SimAgent};
 use crate::harness::{Cluster, name, wait_until};
 
 pub(crate) const SSH_KEY: &str =
@@ -297,10 +297,7 @@ async fn a_deleted_vms_resources_are_not_freed_while_its_node_is_down() {
         .create_vm(&project, &VmCreate::new("db", "tiny"), None)
         .await
         .unwrap_err();
-    assert!(
-        error.to_string().contains("its agent is unreachable"),
-        "{error}"
-    );
+    assert!(error.to_string().contains("its agent is unreachable"), "{error}");
     let deleting = client.delete_vm(&project, &name("web")).await.unwrap();
     assert_eq!(deleting.state, VmState::Deleting);
     // Wait for two sweeps, which must not free anything.

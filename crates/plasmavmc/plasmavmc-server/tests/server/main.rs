@@ -7,7 +7,6 @@
     reason = "tests report failures by panicking"
 )]
 
-mod power_actions;
 mod agent;
 mod agent_disks;
 mod agent_guest;
@@ -41,6 +40,7 @@ mod operations;
 mod permissions;
 mod placement;
 mod platform;
+mod power_actions;
 mod project_images;
 mod protection;
 mod races;

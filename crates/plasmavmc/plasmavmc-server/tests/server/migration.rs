@@ -10,8 +10,8 @@ use plasmavmc_client::types::{
     NodeUpdate, Operation, OperationState, Vm, VmCreate, VmMigrate, VmState, VolumeState,
 };
 
-use crate::agent::{WITH_MIGRATION, SimAgentState, MigrationBehavior, SimAgent, GuestMigrationState};
-use crate::crash::{send_until_fail_point, retry_while_unavailable};
+use crate::agent::{GuestMigrationState, MigrationBehavior, SimAgent, SimAgentState, WITH_MIGRATION};
+use crate::crash::{retry_while_unavailable, send_until_fail_point};
 use crate::harness::{Cluster, name, wait_until};
 use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 use crate::volumes::wait_for_volume_state;
@@ -109,12 +109,20 @@ async fn a_running_vm_moves_with_its_disk_and_its_address() {
     let hub = vec![server.endpoint()];
     let agent1 = SimAgent::start(&cluster, "node1", hub.clone(), WITH_MIGRATION).await;
     wait_for_nodes(&client, 1).await;
-    client.create_vm(&project, &vm_on_shared_storage("web"), None).await.unwrap();
+    client
+        .create_vm(&project, &vm_on_shared_storage("web"), None)
+        .await
+        .unwrap();
     let web = wait_until_settled(&client, &project, "web").await;
     let single_node_result = client
         .migrate_vm(&project, &web.name, &VmMigrate::default())
         .await;
-    assert!(single_node_result.unwrap_err().to_string().contains("there is no other node"));
+    assert!(
+        single_node_result
+            .unwrap_err()
+            .to_string()
+            .contains("there is no other node")
+    );
     let agent2 = SimAgent::start(&cluster, "node2", hub, WITH_MIGRATION).await;
     wait_for_nodes(&client, 2).await;
 
@@ -135,8 +143,17 @@ async fn a_running_vm_moves_with_its_disk_and_its_address() {
     let migrated = wait_for_single_copy(&cluster, &client, &agents, &web).await;
     assert_eq!((migrated.node.as_deref(), migrated.epoch), (Some("node2"), 2));
     assert_eq!((migrated.address, migrated.id), (web.address, web.id));
-    assert_eq!(wait_for_volume_state(&client, &project, "web", VolumeState::Attached).await.epoch, 2);
-    assert_eq!(agent2.guests()[0].starts, 0, "the guest was not booted on the target");
+    assert_eq!(
+        wait_for_volume_state(&client, &project, "web", VolumeState::Attached)
+            .await
+            .epoch,
+        2
+    );
+    assert_eq!(
+        agent2.guests()[0].starts,
+        0,
+        "the guest was not booted on the target"
+    );
     let replayed = idempotent_client
         .migrate_vm(&project, &web.name, &VmMigrate::default())
         .await
@@ -149,7 +166,10 @@ async fn a_running_vm_moves_with_its_disk_and_its_address() {
         .await
         .unwrap();
     client.pause_vm(&project, &web.name).await.unwrap();
-    assert_eq!(wait_for_operation(&client, &project, &migrating_back).await.kind, "migrate");
+    assert_eq!(
+        wait_for_operation(&client, &project, &migrating_back).await.kind,
+        "migrate"
+    );
     wait_until("the VM is paused on node1", async || {
         let vm = client.get_vm(&project, &web.name).await.unwrap();
         (vm.paused && vm.node.as_deref() == Some("node1")).then_some(())
@@ -167,7 +187,11 @@ async fn a_running_vm_moves_with_its_disk_and_its_address() {
             ErrorKind::ResourceExhausted,
             "node `ghost` not found",
         ),
-        (migrate_to("../x"), ErrorKind::InvalidArgument, "is not a valid node name"),
+        (
+            migrate_to("../x"),
+            ErrorKind::InvalidArgument,
+            "is not a valid node name",
+        ),
     ] {
         let error = client
             .migrate_vm(&project, &web.name, &request)
@@ -191,7 +215,10 @@ async fn an_interrupted_migration_leaves_the_vm_on_its_source_node() {
     let hub = vec![server.endpoint()];
     let agent1 = SimAgent::start(&cluster, "node1", hub.clone(), WITH_MIGRATION).await;
     wait_for_nodes(&client, 1).await;
-    client.create_vm(&project, &vm_on_shared_storage("web"), None).await.unwrap();
+    client
+        .create_vm(&project, &vm_on_shared_storage("web"), None)
+        .await
+        .unwrap();
     let web = wait_until_settled(&client, &project, "web").await;
     let agent2 = SimAgent::start(&cluster, "node2", hub.clone(), WITH_MIGRATION).await;
     wait_for_nodes(&client, 2).await;
@@ -246,7 +273,10 @@ async fn an_interrupted_migration_leaves_the_vm_on_its_source_node() {
     assert_eq!(denied.kind(), Some(ErrorKind::PermissionDenied));
     client.cancel_operation(Some(&project), id).await.unwrap();
     assert_eq!(
-        wait_for_operation(&client, &project, &migrating).await.error.unwrap(),
+        wait_for_operation(&client, &project, &migrating)
+            .await
+            .error
+            .unwrap(),
         "cancelled by root; the VM stays on node node1"
     );
 
@@ -268,7 +298,10 @@ async fn an_interrupted_migration_leaves_the_vm_on_its_source_node() {
         .migrate_vm(&project, &web.name, &VmMigrate::default())
         .await
         .unwrap();
-    assert_eq!(wait_for_operation(&client, &project, &migrating).await.state, OperationState::Done);
+    assert_eq!(
+        wait_for_operation(&client, &project, &migrating).await.state,
+        OperationState::Done
+    );
     let migrated = wait_for_single_copy(&cluster, &client, &agents, &web).await;
     assert_eq!((migrated.node.as_deref(), migrated.epoch), (Some("node2"), 7));
 }
@@ -290,12 +323,21 @@ async fn exactly_one_copy_runs_after_a_server_crash_at_any_migration_fail_point(
         let mut agents = Vec::new();
         for (node, agent_state) in ["node1", "node2"].into_iter().zip(&agent_states) {
             agent_state.lock().unwrap().received_messages.clear();
-            agents.push(SimAgent::start_with(&cluster, node, hubs.clone(), WITH_MIGRATION, agent_state.clone()).await);
+            agents.push(
+                SimAgent::start_with(&cluster, node, hubs.clone(), WITH_MIGRATION, agent_state.clone()).await,
+            );
         }
         for agent_state in &agent_states {
             wait_until(
                 "the node registers with the server that will be killed",
-                async || agent_state.lock().unwrap().received_messages.contains(&"full sync").then_some(()),
+                async || {
+                    agent_state
+                        .lock()
+                        .unwrap()
+                        .received_messages
+                        .contains(&"full sync")
+                        .then_some(())
+                },
             )
             .await;
         }
@@ -322,7 +364,9 @@ async fn exactly_one_copy_runs_after_a_server_crash_at_any_migration_fail_point(
         victim.kill();
         let idempotent_client = survivor_client.with_idempotency_key(&format!("go-{number}"));
         let migrating = retry_while_unavailable(point, async || {
-            idempotent_client.migrate_vm(&project, &vm.name, &VmMigrate::default()).await
+            idempotent_client
+                .migrate_vm(&project, &vm.name, &VmMigrate::default())
+                .await
         })
         .await;
         let operation = wait_for_operation(&survivor_client, &project, &migrating).await;
@@ -343,7 +387,10 @@ async fn a_drained_node_keeps_only_the_vms_that_cannot_move() {
     let _agent1 = SimAgent::start(&cluster, "node1", hub.clone(), WITH_MIGRATION).await;
     wait_for_nodes(&client, 1).await;
     for vm in ["one", "two", "three"] {
-        client.create_vm(&project, &vm_on_shared_storage(vm), None).await.unwrap();
+        client
+            .create_vm(&project, &vm_on_shared_storage(vm), None)
+            .await
+            .unwrap();
         wait_until_settled(&client, &project, vm).await;
     }
     let pinned = VmCreate {
@@ -400,7 +447,10 @@ async fn vms_leave_for_maintenance_and_return_afterwards() {
     let _agent1 = SimAgent::start(&cluster, "node1", hub.clone(), WITH_MIGRATION).await;
     wait_for_nodes(&client, 1).await;
     for vm in ["one", "two", "three", "deleted"] {
-        client.create_vm(&project, &vm_on_shared_storage(vm), None).await.unwrap();
+        client
+            .create_vm(&project, &vm_on_shared_storage(vm), None)
+            .await
+            .unwrap();
         wait_until_settled(&client, &project, vm).await;
     }
     let _agent2 = SimAgent::start(&cluster, "node2", hub, WITH_MIGRATION).await;
@@ -435,7 +485,11 @@ async fn vms_leave_for_maintenance_and_return_afterwards() {
         ("three", "node1"),
         ("later", "node2"),
     ] {
-        assert_eq!(wait_until_settled(&client, &project, vm).await.node.unwrap(), node, "{vm}");
+        assert_eq!(
+            wait_until_settled(&client, &project, vm).await.node.unwrap(),
+            node,
+            "{vm}"
+        );
     }
 
     // An uncordon ends maintenance and leaves the VMs where they are.
@@ -460,7 +514,10 @@ async fn a_drain_is_an_operation_that_can_be_cancelled_and_outlives_its_server()
     let (server, client, project) = cluster.start_default_server().await;
     let agent1 = SimAgent::start(&cluster, "node1", vec![server.endpoint()], WITH_MIGRATION).await;
     wait_for_nodes(&client, 1).await;
-    client.create_vm(&project, &vm_on_shared_storage("web"), None).await.unwrap();
+    client
+        .create_vm(&project, &vm_on_shared_storage("web"), None)
+        .await
+        .unwrap();
     wait_until_settled(&client, &project, "web").await;
     let drain = NodeUpdate {
         draining: Some(true),
@@ -468,8 +525,10 @@ async fn a_drain_is_an_operation_that_can_be_cancelled_and_outlives_its_server()
     };
     let wait_for_drain = async |state| {
         wait_until("the drain reaches the expected state", async || {
-            let mut operations = retry_while_unavailable("listing", async || client.cluster_operations(10).await).await;
-            operations.pop()
+            let mut operations =
+                retry_while_unavailable("listing", async || client.cluster_operations(10).await).await;
+            operations
+                .pop()
                 .filter(|operation| operation.kind == "drain" && operation.state == state)
         })
         .await
@@ -490,7 +549,9 @@ async fn a_drain_is_an_operation_that_can_be_cancelled_and_outlives_its_server()
 
     client.update_node(&name("node1"), &drain).await.unwrap();
     let running = wait_for_drain(OperationState::Running).await;
-    let server = cluster.replace_server(server, "vmc-1", Cluster::default_config()).await;
+    let server = cluster
+        .replace_server(server, "vmc-1", Cluster::default_config())
+        .await;
     let agent2 = SimAgent::start(&cluster, "node2", vec![server.endpoint()], WITH_MIGRATION).await;
     let finished = wait_for_drain(OperationState::Done).await;
     assert_eq!((finished.id, finished.who.as_str()), (running.id, "root"));

@@ -52,7 +52,10 @@ async fn two_projects_can_use_the_same_subnet() {
     }
     let (default_addresses, other_addresses) = addresses.split_at(5);
     let to_set = |half: &[std::net::IpAddr]| half.iter().copied().collect::<BTreeSet<_>>();
-    assert_eq!((to_set(default_addresses).len(), to_set(default_addresses)), (5, to_set(other_addresses)));
+    assert_eq!(
+        (to_set(default_addresses).len(), to_set(default_addresses)),
+        (5, to_set(other_addresses))
+    );
     // All VMs are placed on the node that can isolate networks, and each NIC carries its network's number.
     assert_eq!(old_agent.guests().len(), 0);
     wait_until("the node has all VMs", async || {
@@ -92,7 +95,9 @@ async fn two_projects_can_use_the_same_subnet() {
         ("a", "10.0.0.0/24"),
         ("back", "10.1.0.0/24"),
     ] {
-        let result = client.create_network(&project, &network_request(network_name, subnet)).await;
+        let result = client
+            .create_network(&project, &network_request(network_name, subnet))
+            .await;
         errors.push(result.unwrap_err().to_string());
     }
     errors.push(

@@ -8,7 +8,7 @@ use plasmavmc_client::{ClientError, PlasmaClient};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::agent::{NETWORKED, SimAgent, NodeProfile};
+use crate::agent::{NETWORKED, NodeProfile, SimAgent};
 use crate::harness::{Cluster, Server, name, wait_until};
 use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 
@@ -135,7 +135,13 @@ async fn conflicting_addresses_and_invalid_nics_are_refused() {
         ("default", json!([{"index": 0}, {"index": 0}])),
         ("default", json!([{}])),
     ] {
-        errors.push(fixture.create_vm(project, "new", nics).await.unwrap_err().to_string());
+        errors.push(
+            fixture
+                .create_vm(project, "new", nics)
+                .await
+                .unwrap_err()
+                .to_string(),
+        );
     }
     let client = &fixture.client;
     let project = &fixture.project;
@@ -216,7 +222,10 @@ async fn a_removed_nic_keeps_its_address_until_the_node_has_removed_it() {
     let nic = body(json!({"network": "back", "address": "10.0.0.5", "mac": "02:00:00:00:00:05"}));
     let idempotent_client = client.with_idempotency_key("add-1");
     let added = idempotent_client.add_nic(project, &web, &nic).await.unwrap();
-    assert_eq!(idempotent_client.add_nic(project, &web, &nic).await.unwrap(), added);
+    assert_eq!(
+        idempotent_client.add_nic(project, &web, &nic).await.unwrap(),
+        added
+    );
     client
         .update_network(project, &name("back"), &body(json!({"mtu": 9000})))
         .await
@@ -253,7 +262,11 @@ async fn a_removed_nic_keeps_its_address_until_the_node_has_removed_it() {
         .unwrap();
     let original = &added.nics[1];
     let cloned = &clone.nics[1];
-    assert!(cloned.network == original.network && cloned.address != original.address && cloned.mac != original.mac);
+    assert!(
+        cloned.network == original.network
+            && cloned.address != original.address
+            && cloned.mac != original.mac
+    );
     wait_until_settled(client, project, "copy").await;
     fixture.delete_vm("copy").await;
 
@@ -284,11 +297,16 @@ async fn a_removed_nic_keeps_its_address_until_the_node_has_removed_it() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_older_agent_gets_no_nic_that_it_would_ignore() {
     let fixture = Fixture::start(NETWORKED).await;
-    let unplaced = fixture.create_vm("default", "two", json!([{"network": "back"}])).await;
+    let unplaced = fixture
+        .create_vm("default", "two", json!([{"network": "back"}]))
+        .await;
     assert!(unplaced.unwrap_err().to_string().contains("nics"));
     fixture.create_vm("default", "web", json!([])).await.unwrap();
     let limit = body(json!({"egress_bits_per_second": 1_000_000}));
-    let result = fixture.client.update_nic(&fixture.project, &name("web"), 0, &limit).await;
+    let result = fixture
+        .client
+        .update_nic(&fixture.project, &name("web"), 0, &limit)
+        .await;
     assert!(
         result
             .unwrap_err()

@@ -12,7 +12,7 @@ use plasmavmc_client::types::VmCreate;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::agent::{NodeProfile, SMALL, SimAgent};
 use crate::harness::{Cluster, name};
 use crate::lifecycle::wait_until_settled;
 use crate::migration::wait_for_nodes;
@@ -129,7 +129,10 @@ async fn a_node_can_register_only_under_its_own_name() {
         }
     };
     assert_eq!(try_register("node/node01", "node02").await, Code::InvalidArgument);
-    assert_eq!(try_register("service/aegis", "node02").await, Code::PermissionDenied);
+    assert_eq!(
+        try_register("service/aegis", "node02").await,
+        Code::PermissionDenied
+    );
     assert!(
         client.list_nodes().await.unwrap().items.is_empty(),
         "a refused hello registers nothing"

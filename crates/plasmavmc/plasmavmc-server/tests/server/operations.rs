@@ -60,11 +60,18 @@ async fn every_request_to_a_vm_has_an_operation_that_ends() {
     assert_done("pause", client.pause_vm(&project, &web).await.unwrap()).await;
     assert_done("resume", client.resume_vm(&project, &web).await.unwrap()).await;
     assert_done("reset", client.reset_vm(&project, &web).await.unwrap()).await;
-    assert_done("stop", client.stop_vm(&project, &web, &stop_options).await.unwrap()).await;
+    assert_done(
+        "stop",
+        client.stop_vm(&project, &web, &stop_options).await.unwrap(),
+    )
+    .await;
     assert_done("start", client.start_vm(&project, &web).await.unwrap()).await;
     // Starting a running VM changes nothing, so its operation is done immediately.
     let redundant_start = client.start_vm(&project, &web).await.unwrap();
-    assert_eq!(operation_of(&client, &project, &redundant_start).await.state, OperationState::Done);
+    assert_eq!(
+        operation_of(&client, &project, &redundant_start).await.state,
+        OperationState::Done
+    );
     assert_done("start", redundant_start).await;
     assert_done("delete", client.delete_vm(&project, &web).await.unwrap()).await;
     wait_until_deleted(&client, &project, "web").await;
@@ -195,5 +202,8 @@ async fn the_reconciler_fails_orphaned_and_overdue_operations_and_expires_ended_
     // A pending operation does not expire.
     let deleting = client.delete_vm(&project, &name("web")).await.unwrap();
     tokio::time::sleep(Duration::from_millis(2500)).await;
-    assert_eq!(operation_of(&client, &project, &deleting).await.state, OperationState::Pending);
+    assert_eq!(
+        operation_of(&client, &project, &deleting).await.state,
+        OperationState::Pending
+    );
 }

@@ -8,7 +8,7 @@ use plasmavmc_client::agent::{Assignment, HeldVolume, Holdings};
 use plasmavmc_core::OperationKind;
 use plasmavmc_store::jobs::CLUSTER;
 
-use crate::agent::{MigrationBehavior, SMALL, SimAgent, NodeProfile};
+use crate::agent::{MigrationBehavior, NodeProfile, SMALL, SimAgent};
 use crate::harness::{Cluster, Server};
 use crate::migration::wait_for_nodes;
 
@@ -85,7 +85,8 @@ async fn every_request_needs_exactly_its_permissions() {
     config.seal_key_file = Some(key_file);
     let server = cluster.start_server_with("vmc-1", config).await;
     let client = cluster.client(&server, &cluster.user_token("root", Role::Admin, Node::Root));
-    let mut agents = vec![SimAgent::start(&cluster, "node01", vec![server.endpoint()], WITH_ALL_FEATURES).await];
+    let mut agents =
+        vec![SimAgent::start(&cluster, "node01", vec![server.endpoint()], WITH_ALL_FEATURES).await];
     wait_for_nodes(&client, 1).await;
 
     let transport = Transport::https(server.address, |path| cluster.identity(path).files().clone());
@@ -99,7 +100,9 @@ async fn every_request_needs_exactly_its_permissions() {
     while let Some(pause) = test.run_to_pause().await {
         match pause.as_str() {
             "add-silent-node" => {
-                agents.push(SimAgent::start(&cluster, "node02", vec![server.endpoint()], WITH_ALL_FEATURES).await);
+                agents.push(
+                    SimAgent::start(&cluster, "node02", vec![server.endpoint()], WITH_ALL_FEATURES).await,
+                );
                 wait_for_nodes(&client, 2).await;
                 for agent in &agents {
                     agent.state.lock().unwrap().migration_behavior = MigrationBehavior::Stall;

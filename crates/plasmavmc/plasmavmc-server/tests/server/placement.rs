@@ -10,7 +10,12 @@ use crate::agent::{SMALL, SimAgent};
 use crate::harness::{Cluster, Server, name, wait_until};
 use crate::lifecycle::wait_until_deleted;
 
-async fn start_nodes(cluster: &Cluster, server: &Server, client: &PlasmaClient, count: usize) -> Vec<SimAgent> {
+async fn start_nodes(
+    cluster: &Cluster,
+    server: &Server,
+    client: &PlasmaClient,
+    count: usize,
+) -> Vec<SimAgent> {
     let mut agents = Vec::new();
     for number in 1..=count {
         let node = format!("node{number:02}");
@@ -78,7 +83,9 @@ async fn a_quota_holds_under_parallel_creates_and_its_usage_is_exact() {
         .await
         .unwrap();
     assert!(
-        !explanation.placeable && explanation.quota.is_some() && explanation.nodes.iter().all(|node| node.fits)
+        !explanation.placeable
+            && explanation.quota.is_some()
+            && explanation.nodes.iter().all(|node| node.fits)
     );
 
     let unlimited = client.set_quota(&project, &QuotaLimits::default()).await.unwrap();
@@ -172,8 +179,12 @@ async fn groups_keep_vms_apart_and_together() {
 
     // Create all VMs concurrently, so that they race for nodes and for the group.
     let (dbs, apps) = futures::future::join(
-        futures::future::join_all((0..5).map(|n| create_in_group(&client, &project, format!("db-{n}"), "db"))),
-        futures::future::join_all((0..5).map(|n| create_in_group(&client, &project, format!("app-{n}"), "app"))),
+        futures::future::join_all(
+            (0..5).map(|n| create_in_group(&client, &project, format!("db-{n}"), "db")),
+        ),
+        futures::future::join_all(
+            (0..5).map(|n| create_in_group(&client, &project, format!("app-{n}"), "app")),
+        ),
     )
     .await;
     let placed: Vec<String> = dbs
@@ -197,7 +208,11 @@ async fn groups_keep_vms_apart_and_together() {
     // The explanation ignores the VM itself, so its own node is the only one that fits.
     let fitting_nodes: Vec<_> = explanation.nodes.iter().filter(|node| node.fits).collect();
     assert_eq!(
-        (fitting_nodes.len(), fitting_nodes[0].current, fitting_nodes[0].node == vm.node),
+        (
+            fitting_nodes.len(),
+            fitting_nodes[0].current,
+            fitting_nodes[0].node == vm.node
+        ),
         (1, true, true)
     );
     let in_use = client.delete_group(&project, &name("db")).await.unwrap_err();
@@ -326,6 +341,9 @@ async fn cordons_and_labels_restrict_placement_and_survive_an_agent_restart() {
         labels: BTreeMap::from([("Bad Key".to_owned(), Some("x".to_owned()))]),
         ..NodeUpdate::default()
     };
-    let error = client.update_node(&name("node01"), &invalid_label).await.unwrap_err();
+    let error = client
+        .update_node(&name("node01"), &invalid_label)
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), Some(ErrorKind::InvalidArgument));
 }

@@ -5,10 +5,10 @@ use plasmavmc_client::settings::VmConfig;
 use plasmavmc_client::types::{OperationState, VmCreate, VmMigrate};
 use serde_json::{Value, json};
 
-use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::agent::{NodeProfile, SMALL, SimAgent};
 use crate::harness::{Cluster, name, wait_until};
 use crate::lifecycle::wait_until_settled;
-use crate::migration::{wait_for_operation, wait_for_nodes};
+use crate::migration::{wait_for_nodes, wait_for_operation};
 
 /// The pseudo-features `old_host` and `new_host` select the host that a simulated agent reports.
 const OLD_HOST: NodeProfile = NodeProfile {
@@ -100,7 +100,10 @@ async fn a_vm_keeps_its_machine_type_and_migrates_only_to_compatible_nodes() {
     let web = name("web");
     let any_node = VmMigrate::default();
     let migrating = client.migrate_vm(&project, &web, &any_node).await.unwrap();
-    assert_eq!(wait_for_operation(&client, &project, &migrating).await.state, OperationState::Done);
+    assert_eq!(
+        wait_for_operation(&client, &project, &migrating).await.state,
+        OperationState::Done
+    );
     let spec = new_agent.guests()[0].assignment.spec.clone().unwrap();
     assert_eq!(spec.pinned_machine_type.as_deref(), Some("pc-q35-7.2"));
     wait_until("the new node reports the guest", async || {
@@ -135,7 +138,11 @@ async fn a_vm_keeps_its_machine_type_and_migrates_only_to_compatible_nodes() {
         "old",
         json!({ "cpu_model": "baseline", "machine_type": "latest" }),
     );
-    let settings = client.create_vm_from(&project, &baseline_config).await.unwrap().settings;
+    let settings = client
+        .create_vm_from(&project, &baseline_config)
+        .await
+        .unwrap()
+        .settings;
     assert_eq!(settings.cpu_model.as_deref(), Some("x86-64-v2"));
     assert_eq!(settings.machine_type.as_deref(), Some("pc-q35-7.2"));
     let change = serde_json::from_value(json!({ "settings": { "cpu_model": "x86-64-v3" } })).unwrap();
@@ -144,10 +151,7 @@ async fn a_vm_keeps_its_machine_type_and_migrates_only_to_compatible_nodes() {
         .await
         .unwrap_err()
         .to_string();
-    assert!(
-        error.contains("cannot run the CPU model x86-64-v3"),
-        "{error}"
-    );
+    assert!(error.contains("cannot run the CPU model x86-64-v3"), "{error}");
     for (settings, expected) in [
         (
             json!({ "cpu_model": "x86-64-v3" }),

@@ -4,7 +4,7 @@ use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::types::{Vm, VmCreate, VmState, VmStop};
 use plasmavmc_client::{ClientError, PlasmaClient};
 
-use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::agent::{NodeProfile, SMALL, SimAgent};
 use crate::harness::{Cluster, name, wait_until};
 use crate::lifecycle::wait_until_settled;
 
@@ -143,7 +143,11 @@ async fn a_node_can_request_tokens_only_for_its_own_guests() {
             audience: String::new(),
         };
         assert_eq!(
-            AgentHubClient::new(hub).vm_token(request).await.unwrap_err().code(),
+            AgentHubClient::new(hub)
+                .vm_token(request)
+                .await
+                .unwrap_err()
+                .code(),
             code,
             "{caller}"
         );

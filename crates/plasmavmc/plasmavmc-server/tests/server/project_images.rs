@@ -8,7 +8,7 @@ use plasmavmc_client::images::{ImageImport, ImageName};
 use plasmavmc_client::types::{ImageFormat, VmCreate, VmRescue, VolumeCreate};
 use plasmavmc_client::{ClientError, PlasmaClient};
 
-use crate::agent::{WITH_VOLUMES, SimAgent, fetch_image};
+use crate::agent::{SimAgent, WITH_VOLUMES, fetch_image};
 use crate::harness::{Cluster, Server, name, wait_until};
 
 fn parse_image_name(text: &str) -> ImageName {
@@ -40,7 +40,10 @@ fn tenant_clients(cluster: &Cluster, server: &Server) -> (PlasmaClient, PlasmaCl
             server,
             &cluster.user_token("olga", Role::Operator, Node::Project(default_id)),
         ),
-        cluster.client(server, &cluster.user_token("eve", Role::Admin, Node::Project(other_id))),
+        cluster.client(
+            server,
+            &cluster.user_token("eve", Role::Admin, Node::Project(other_id)),
+        ),
     )
 }
 
@@ -176,7 +179,10 @@ async fn projects_share_image_names_and_files_without_interference() {
         .unwrap();
     assert_ne!(default_image.id, other_image.id);
     assert_eq!(image_names(&olga, "default").await, ["tiny (own)", "tiny"]);
-    assert_eq!(olga.get_project_image(&default, &tiny).await.unwrap(), default_image);
+    assert_eq!(
+        olga.get_project_image(&default, &tiny).await.unwrap(),
+        default_image
+    );
     assert_fails(
         root.publish_image(&default, &tiny).await,
         "both as a public image",
@@ -190,12 +196,20 @@ async fn projects_share_image_names_and_files_without_interference() {
     let mut config = Cluster::default_config();
     config.max_project_image_bytes = 1000;
     let second_server = cluster.start_server_with("vmc-2", config).await;
-    let file = |server: &str| cluster.data_dir_of(server).join("images").join(&default_image.sha256);
+    let file = |server: &str| {
+        cluster
+            .data_dir_of(server)
+            .join("images")
+            .join(&default_image.sha256)
+    };
     wait_until("the image is replicated", async || {
         file("vmc-2").exists().then_some(())
     })
     .await;
-    let limited_client = cluster.client(&second_server, &cluster.user_token("ada", Role::Admin, Node::Root));
+    let limited_client = cluster.client(
+        &second_server,
+        &cluster.user_token("ada", Role::Admin, Node::Root),
+    );
     assert_eq!(
         limited_client
             .import_project_image(&default, &upload, |_, _| {})
@@ -204,7 +218,9 @@ async fn projects_share_image_names_and_files_without_interference() {
         default_image
     );
     let over_limit = disk_import(&cluster, "more", "more");
-    let result = limited_client.import_project_image(&default, &over_limit, |_, _| {}).await;
+    let result = limited_client
+        .import_project_image(&default, &over_limit, |_, _| {})
+        .await;
     assert_eq!(result.unwrap_err().kind(), Some(ErrorKind::ResourceExhausted));
 
     olga.delete_project_image(&default, &tiny).await.unwrap();

@@ -7,7 +7,7 @@ use iam_client::{Node, Role};
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::types::{Vm, VmCreate};
 
-use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::agent::{NodeProfile, SMALL, SimAgent};
 use crate::harness::{Cluster, Server, name, wait_until};
 
 pub(crate) const SERVERS: usize = 3;
@@ -174,15 +174,16 @@ async fn a_burst_shares_transactions_and_is_still_spread_and_idempotent() {
     let mut agents = Vec::new();
     for node in 0..NODES {
         let profile = NodeProfile { vcpus: 64, ..SMALL };
-        agents.push(SimAgent::start(&cluster, &format!("node{node}"), vec![server.endpoint()], profile).await);
+        agents
+            .push(SimAgent::start(&cluster, &format!("node{node}"), vec![server.endpoint()], profile).await);
     }
     wait_until("all nodes register", async || {
         (client.list_nodes().await.unwrap().items.len() == NODES).then_some(())
     })
     .await;
     // Send each request twice, as a client would after a broken connection.
-    let requests =
-        (0..2 * VMS).map(|number| crate::fill::create_with_retries(&client, &project, format!("vm-{}", number / 2)));
+    let requests = (0..2 * VMS)
+        .map(|number| crate::fill::create_with_retries(&client, &project, format!("vm-{}", number / 2)));
     let created = futures::future::try_join_all(requests).await.unwrap();
     assert!(created.chunks(2).all(|pair| pair[0].id == pair[1].id));
 

@@ -33,7 +33,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use uuid::Uuid;
 
-use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::agent::{NodeProfile, SMALL, SimAgent};
 use crate::harness::{Cluster, WAIT_TIMEOUT, name};
 use crate::lifecycle::wait_until_settled;
 use crate::migration::wait_for_nodes;
@@ -109,7 +109,9 @@ async fn each_hub_rpc_admits_only_nodes_or_servers() {
 
     let identity = cluster.identity("node/node02");
     let hub = channel(&server.endpoint(), Some(&identity), &ChannelOptions::default()).unwrap();
-    timeout(WAIT_TIMEOUT, check_unassigned_vms(&cluster, hub)).await.unwrap();
+    timeout(WAIT_TIMEOUT, check_unassigned_vms(&cluster, hub))
+        .await
+        .unwrap();
 }
 
 fn registration(node: &str) -> Hello {
@@ -182,7 +184,9 @@ async fn check_image_bytes_are_kept(cluster: &Cluster, store: &Store) {
     let recorded_sha256 = store.images().await.unwrap().remove(0).value.sha256;
     for (sha256, is_kept) in [(recorded_sha256, true), ("0".repeat(64), false)] {
         std::fs::write(files.path(&sha256), "bytes").unwrap();
-        delete_unreferenced_image_file(&files, store, &sha256).await.unwrap();
+        delete_unreferenced_image_file(&files, store, &sha256)
+            .await
+            .unwrap();
         assert_eq!(files.path(&sha256).exists(), is_kept);
     }
 }
@@ -252,7 +256,11 @@ async fn only_a_vms_own_node_reports_on_its_snapshots_and_storage_and_gets_its_t
     let vm = wait_until_settled(&client, &project, "web").await.id;
     server.stop().await;
 
-    let store = Store::new(cluster.store.clone(), FailPoints::in_process(), cluster.tasks.clone());
+    let store = Store::new(
+        cluster.store.clone(),
+        FailPoints::in_process(),
+        cluster.tasks.clone(),
+    );
     check_image_bytes_are_kept(&cluster, &store).await;
     let key = keys::vm(cluster.iam.authorizer().project(&project).unwrap().id, vm);
     let read_record = async || store.get::<VmRecord>(&key).await.unwrap().unwrap().value;
@@ -310,7 +318,14 @@ async fn only_a_vms_own_node_reports_on_its_snapshots_and_storage_and_gets_its_t
     }
     for (node, is_accepted) in [(&target, false), (&owner, true)] {
         store.apply_storage_report(node, &failure_report).await.unwrap();
-        let has_failed = read_record().await.disks.replication.as_ref().unwrap().error.is_some();
+        let has_failed = read_record()
+            .await
+            .disks
+            .replication
+            .as_ref()
+            .unwrap()
+            .error
+            .is_some();
         assert_eq!(has_failed, is_accepted, "{node}");
     }
 

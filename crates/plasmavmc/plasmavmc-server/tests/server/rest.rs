@@ -4,7 +4,7 @@
 use iam_client::{Node, Role};
 use serde_json::{Value, json};
 
-use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::agent::{NodeProfile, SMALL, SimAgent};
 use crate::harness::{Cluster, Server, wait_until};
 
 pub(crate) struct RestFixture {

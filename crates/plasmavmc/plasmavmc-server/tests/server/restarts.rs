@@ -8,7 +8,7 @@ use iam_client::{Node, Role};
 use plasmavmc_client::types::{Vm, VmCreate, VmState};
 use plasmavmc_client::{ClientError, PlasmaClient};
 
-use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::agent::{NodeProfile, SMALL, SimAgent};
 use crate::harness::{Cluster, Server, name, wait_until};
 use crate::lifecycle::wait_until_settled;
 
@@ -38,7 +38,10 @@ async fn servers_are_killed_under_load_and_every_vm_exists_once() {
     let cluster = Cluster::start().await;
     cluster.iam.project("default").unwrap();
     let token = cluster.user_token("root", Role::Admin, Node::Root);
-    let mut servers = vec![cluster.start_server("vmc-0").await, cluster.start_server("vmc-1").await];
+    let mut servers = vec![
+        cluster.start_server("vmc-0").await,
+        cluster.start_server("vmc-1").await,
+    ];
     let clients: Vec<_> = servers
         .iter()
         .map(|server| cluster.client(server, &token))
@@ -71,7 +74,11 @@ async fn servers_are_killed_under_load_and_every_vm_exists_once() {
             tokio::time::sleep(Duration::from_millis(300)).await;
             let victim = servers.remove(0);
             let name = format!("vmc-{}", round + 2);
-            servers.push(cluster.replace_server(victim, &name, Cluster::default_config()).await);
+            servers.push(
+                cluster
+                    .replace_server(victim, &name, Cluster::default_config())
+                    .await,
+            );
         }
     };
     let (created, ()) = tokio::join!(load, kill_servers);
@@ -132,7 +139,10 @@ async fn the_reconciler_repairs_inconsistent_records() {
         ),
         ("/plasmavmc/v1/addresses/10.77.0.9".to_owned(), claim.clone()),
         (format!("/plasmavmc/v1/idempotency/{}/key", vm.project_id), claim),
-        (format!("/plasmavmc/v1/assign/node01/{dead_vm_id}"), assign.to_string()),
+        (
+            format!("/plasmavmc/v1/assign/node01/{dead_vm_id}"),
+            assign.to_string(),
+        ),
         (
             "/plasmavmc/v1/names/default/old".to_owned(),
             dns_record.to_string(),
@@ -164,7 +174,10 @@ async fn the_reconciler_repairs_inconsistent_records() {
         )
         .await
         .unwrap();
-    assert_eq!(wait_until_settled(&client, &project, "web").await.state, VmState::Stopped);
+    assert_eq!(
+        wait_until_settled(&client, &project, "web").await.state,
+        VmState::Stopped
+    );
     client.start_vm(&project, &name("web")).await.unwrap();
     wait_until_settled(&client, &project, "web").await;
     assert_eq!(cluster.vm_keys().await, consistent_keys);

@@ -15,10 +15,10 @@ use plasmavmc_client::types::{
     NetworkCreate, NodeUpdate, Operation, OperationState, OrphanAdopt, Vm, VmCreate, VmState, VolumeState,
 };
 
-use crate::agent::{SimAgent, NodeProfile};
+use crate::agent::{NodeProfile, SimAgent};
 use crate::harness::{Cluster, Server, name, wait_until};
 use crate::lifecycle::{wait_until_deleted, wait_until_settled};
-use crate::volumes::{wait_for_volume_state, volume_request};
+use crate::volumes::{volume_request, wait_for_volume_state};
 
 const NODE_PROFILE: NodeProfile = NodeProfile {
     features: &[
@@ -215,7 +215,8 @@ impl Fixture {
     async fn create_volume(&self, volume: &str) -> HeldVolume {
         let request = volume_request(volume, "local", 8);
         self.client.create_volume(&self.project, &request).await.unwrap();
-        let created = wait_for_volume_state(&self.client, &self.project, volume, VolumeState::Available).await;
+        let created =
+            wait_for_volume_state(&self.client, &self.project, volume, VolumeState::Available).await;
         HeldVolume {
             volume_id: created.id.to_string(),
             class: "local".to_owned(),
@@ -285,7 +286,10 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
 
     let fixture = fixture.restore(&backup, true).await;
     let client = &fixture.client;
-    assert_eq!(fixture.report_holdings("n1", &journal, &volumes).await, Vec::<String>::new());
+    assert_eq!(
+        fixture.report_holdings("n1", &journal, &volumes).await,
+        Vec::<String>::new()
+    );
     let agent = fixture.start_agent("n1").await;
     fixture.wait_for_sweep().await;
     let listed = client.list_orphans().await.unwrap();
@@ -339,7 +343,10 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
         .await
         .unwrap();
     let adopted = wait_until_settled(client, &project, "old-web").await;
-    assert_eq!((adopted.id, adopted.address), (vm_to_adopt.id, vm_to_adopt.address));
+    assert_eq!(
+        (adopted.id, adopted.address),
+        (vm_to_adopt.id, vm_to_adopt.address)
+    );
     let find = |all: &[Assignment]| all.iter().find(|vm| vm.vm_id == id).unwrap().clone();
     let current: Vec<_> = agent.guests().into_iter().map(|guest| guest.assignment).collect();
     let original = find(&journal);
@@ -351,7 +358,10 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
     assert_eq!(current, original, "only the name changes for the node");
 
     let adoption = adopt_as(Some("default"), Some("found"));
-    client.adopt_orphan(&volumes[1].volume_id, &adoption).await.unwrap();
+    client
+        .adopt_orphan(&volumes[1].volume_id, &adoption)
+        .await
+        .unwrap();
     assert_eq!(
         wait_for_volume_state(client, &project, "found", VolumeState::Available)
             .await
@@ -401,7 +411,10 @@ async fn no_address_or_network_number_is_allocated_until_every_node_has_reported
             .await
             .unwrap();
         assert_eq!(adopted.notes, ["created the network `network-1` (10.0.0.0/29)"]);
-        assert_eq!(wait_until_settled(client, &blue, "db").await.address, orphan.address);
+        assert_eq!(
+            wait_until_settled(client, &blue, "db").await.address,
+            orphan.address
+        );
         let nics = agent
             .guests()
             .into_iter()
@@ -473,13 +486,23 @@ async fn records_catch_up_with_the_epochs_that_nodes_have_seen() {
 
     let fixture = fixture.restore(&backup, false).await;
     fixture.report_holdings("n2", &journal, &[]).await;
-    fixture.report_holdings("n1", &[], std::slice::from_ref(&volume)).await;
+    fixture
+        .report_holdings("n1", &[], std::slice::from_ref(&volume))
+        .await;
     let previous_owner = fixture.start_agent("n1").await;
     let new_owner = fixture.start_agent("n2").await;
     wait_until_settled(&fixture.client, &project, "moved").await;
     let assignment = &new_owner.guests()[0].assignment;
-    assert_eq!((assignment.epoch, assignment.generation, assignment.resets), (4, 10, 2));
-    assert!(previous_owner.guests().iter().all(|guest| guest.assignment.delete));
+    assert_eq!(
+        (assignment.epoch, assignment.generation, assignment.resets),
+        (4, 10, 2)
+    );
+    assert!(
+        previous_owner
+            .guests()
+            .iter()
+            .all(|guest| guest.assignment.delete)
+    );
     assert_eq!(fixture.client.list_orphans().await.unwrap().items, []);
 
     let request = VmCreate {
@@ -493,7 +516,10 @@ async fn records_catch_up_with_the_epochs_that_nodes_have_seen() {
         .await
         .unwrap();
     wait_for_volume_state(&fixture.client, &project, "data", VolumeState::Attached).await;
-    let specs = previous_owner.guests().into_iter().filter_map(|guest| guest.assignment.spec);
+    let specs = previous_owner
+        .guests()
+        .into_iter()
+        .filter_map(|guest| guest.assignment.spec);
     let attached: Vec<_> = specs
         .flat_map(|spec| spec.volumes)
         .map(|v| (v.epoch, v.size_bytes))
@@ -574,7 +600,10 @@ async fn a_pending_deletion_spares_what_was_restored_from_the_trash() {
     for vm in ["restored", "deleted"] {
         fixture.create_vm(&project, vm, None).await;
     }
-    let mut volumes = [fixture.create_volume("restored").await, fixture.create_volume("deleted").await];
+    let mut volumes = [
+        fixture.create_volume("restored").await,
+        fixture.create_volume("deleted").await,
+    ];
     agent.state.lock().unwrap().defers_volume_tasks = true;
     for volume in ["restored", "deleted"] {
         deletions.push(

@@ -9,7 +9,7 @@ use futures::StreamExt;
 use plasmavmc_client::types::VmState;
 use test_env::wait;
 
-use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::agent::{NodeProfile, SMALL, SimAgent};
 use crate::fill::create_with_retries;
 use crate::harness::{Cluster, Server, name};
 use crate::races::SERVERS;
@@ -95,7 +95,11 @@ async fn many_agents_converge_while_servers_are_killed() {
         clients[0].list_nodes().await.unwrap().items.len() >= scale.agents
     })
     .await;
-    eprintln!("{} agents registered after {:.1?}", scale.agents, started_at.elapsed());
+    eprintln!(
+        "{} agents registered after {:.1?}",
+        scale.agents,
+        started_at.elapsed()
+    );
 
     let load_started_at = Instant::now();
     let running = async {
@@ -104,7 +108,9 @@ async fn many_agents_converge_while_servers_are_killed() {
             let project = &projects[number % PROJECTS];
             async move {
                 let started_at = Instant::now();
-                create_with_retries(client, project, format!("vm-{number}")).await.unwrap();
+                create_with_retries(client, project, format!("vm-{number}"))
+                    .await
+                    .unwrap();
                 started_at.elapsed()
             }
         });

@@ -8,7 +8,7 @@ use plasmavmc_client::types::{
     SecurityGroupCreate, SecurityRule, SecurityRulesChange, Vm, VmCreate, VmSecurityGroups,
 };
 
-use crate::agent::{WITH_SECURITY_GROUPS, SMALL, SimAgent};
+use crate::agent::{SMALL, SimAgent, WITH_SECURITY_GROUPS};
 use crate::harness::{Cluster, name, wait_until};
 
 /// Parses a rule of the form `DIRECTION TRAFFIC PEER`, such as `ingress tcp:80 web`.
@@ -69,7 +69,13 @@ async fn wait_for_firewall(agent: &SimAgent, vms: &[&Vm], expected: &str) {
     waiting.await;
 }
 
-async fn create_vm_on(client: &PlasmaClient, project: &str, node: &SimAgent, vm: &str, groups: &[&str]) -> Vm {
+async fn create_vm_on(
+    client: &PlasmaClient,
+    project: &str,
+    node: &SimAgent,
+    vm: &str,
+    groups: &[&str],
+) -> Vm {
     let mut request = VmCreate::new(vm, "tiny");
     request.security_groups = groups.iter().map(ToString::to_string).collect();
     request.node_selector = std::collections::BTreeMap::from([("rack".to_owned(), node.node.clone())])
@@ -167,7 +173,10 @@ async fn invalid_security_group_requests_are_refused_with_a_reason() {
         group("a", &["ingress tcp:80 ghost"]),
         group("default", &["ingress any anyone"]),
     ] {
-        let rejection = client.create_security_group(&project, &invalid_group).await.unwrap_err();
+        let rejection = client
+            .create_security_group(&project, &invalid_group)
+            .await
+            .unwrap_err();
         errors.push(rejection.to_string());
     }
     // The node's agent predates security groups.

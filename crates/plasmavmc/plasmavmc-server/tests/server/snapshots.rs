@@ -9,7 +9,7 @@ use plasmavmc_client::types::{Operation, OperationState, QuotaLimits, VmCreate, 
 use plasmavmc_client::update::VmUpdate;
 use plasmavmc_client::{ClientError, PlasmaClient};
 
-use crate::agent::{WITH_VOLUMES, SimAgent, NodeProfile};
+use crate::agent::{NodeProfile, SimAgent, WITH_VOLUMES};
 use crate::harness::{Cluster, name, wait_until};
 use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 use crate::volumes;
@@ -93,7 +93,8 @@ impl Fixture {
 
     /// Requests a snapshot and waits until its operation ends.
     async fn take_snapshot(&self, snapshot: &str) -> Operation {
-        self.wait_for_operation(self.request_snapshot(snapshot).await.unwrap().operation).await
+        self.wait_for_operation(self.request_snapshot(snapshot).await.unwrap().operation)
+            .await
     }
 
     async fn delete_snapshot(&self, snapshot: &str) {
@@ -158,7 +159,11 @@ async fn a_snapshot_holds_settings_volumes_and_quota_until_it_is_deleted() {
         .unwrap();
     assert_eq!((first.volumes, first.consistent), (vec!["data".to_owned()], true));
     assert_eq!(fixture.storage_used().await, used_before + first.size_bytes);
-    assert_refused(fixture.request_snapshot("first").await, ErrorKind::AlreadyExists, "already has");
+    assert_refused(
+        fixture.request_snapshot("first").await,
+        ErrorKind::AlreadyExists,
+        "already has",
+    );
     assert_refused(
         fixture.request_snapshot("No Name").await,
         ErrorKind::InvalidArgument,
@@ -173,12 +178,16 @@ async fn a_snapshot_holds_settings_volumes_and_quota_until_it_is_deleted() {
     fixture.take_snapshot("second").await;
     let rollback = client.roll_back_vm(project, web, &name("first")).await.unwrap();
     assert_eq!(Some(rollback.vcpus), first.vcpus);
-    assert_eq!(fixture.wait_for_operation(rollback.vm.operation).await.state, OperationState::Done);
-    fixture.wait_for_snapshots(&[
-        ("first", VmSnapshotState::Ready),
-        ("second", VmSnapshotState::Ready),
-    ])
-    .await;
+    assert_eq!(
+        fixture.wait_for_operation(rollback.vm.operation).await.state,
+        OperationState::Done
+    );
+    fixture
+        .wait_for_snapshots(&[
+            ("first", VmSnapshotState::Ready),
+            ("second", VmSnapshotState::Ready),
+        ])
+        .await;
 
     let limits = QuotaLimits {
         volume_bytes: Some(fixture.storage_used().await),
@@ -186,7 +195,11 @@ async fn a_snapshot_holds_settings_volumes_and_quota_until_it_is_deleted() {
     };
     let recounted = client.set_quota(project, &limits).await.unwrap();
     assert_eq!(recounted.volume_bytes_used, used_before + 2 * first.size_bytes);
-    assert_refused(fixture.request_snapshot("third").await, ErrorKind::ResourceExhausted, "quota");
+    assert_refused(
+        fixture.request_snapshot("third").await,
+        ErrorKind::ResourceExhausted,
+        "quota",
+    );
     fixture.delete_snapshot("first").await;
     fixture.take_snapshot("third").await;
     client.purge_vm(project, web).await.unwrap();
@@ -202,13 +215,21 @@ async fn failed_lost_and_unfinished_snapshots_are_reported() {
     let (server, client, project) = cluster.start_default_server().await;
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], WITH_SNAPSHOTS).await;
     let fixture = Fixture::new(client, project).await;
-    assert_eq!(fixture.take_snapshot("fails").await.error.as_deref(), Some("no space left"));
+    assert_eq!(
+        fixture.take_snapshot("fails").await.error.as_deref(),
+        Some("no space left")
+    );
     fixture.wait_for_snapshots(&[]).await;
     assert_eq!(fixture.storage_used().await, 0);
 
     fixture.take_snapshot("lost").await;
-    fixture.wait_for_snapshots(&[("lost", VmSnapshotState::Lost)]).await;
-    let rollback = fixture.client.roll_back_vm(&fixture.project, &fixture.web, &name("lost")).await;
+    fixture
+        .wait_for_snapshots(&[("lost", VmSnapshotState::Lost)])
+        .await;
+    let rollback = fixture
+        .client
+        .roll_back_vm(&fixture.project, &fixture.web, &name("lost"))
+        .await;
     assert_refused(rollback, ErrorKind::FailedPrecondition, "`lost`");
     fixture.delete_snapshot("lost").await;
 
@@ -219,7 +240,10 @@ async fn failed_lost_and_unfinished_snapshots_are_reported() {
         "taking a snapshot",
     );
     fixture.delete_snapshot("slow").await;
-    assert_eq!(fixture.wait_for_operation(slow.operation).await.state, OperationState::Failed);
+    assert_eq!(
+        fixture.wait_for_operation(slow.operation).await.state,
+        OperationState::Failed
+    );
 
     for number in 0..32 {
         fixture.take_snapshot(&format!("s{number}")).await;

@@ -8,8 +8,8 @@ use plasmavmc_client::guard::{GuardRecord, lease_key, record_key};
 use plasmavmc_client::types::{Vm, VmCreate, VmState};
 use test_env::wait;
 
-use crate::agent::{SMALL, SimAgent, NodeProfile};
-use crate::harness::{Cluster, WAIT_TIMEOUT, Server, name, wait_until};
+use crate::agent::{NodeProfile, SMALL, SimAgent};
+use crate::harness::{Cluster, Server, WAIT_TIMEOUT, name, wait_until};
 use crate::lifecycle::wait_until_settled;
 
 /// Timeout for a failover. It covers the 20 s for which the store must be stable, the safety margin, and a
@@ -110,7 +110,11 @@ async fn ha_vms_of_a_lost_node_fail_over_and_its_local_vms_are_left_alone() {
             .contains("its root disk is local to its node")
     );
     if !leases.contains_key(&lost_node) {
-        assert!(failover_blocker(&client, "web").await.contains("no guard has ever run"));
+        assert!(
+            failover_blocker(&client, "web")
+                .await
+                .contains("no guard has ever run")
+        );
         leases.insert(lost_node.clone(), register_guard(&cluster, &lost_node).await);
     }
     assert!(failover_blocker(&client, "web").await.contains("holds its lease"));
@@ -121,7 +125,10 @@ async fn ha_vms_of_a_lost_node_fail_over_and_its_local_vms_are_left_alone() {
     assert!(failover_blocker(&client, "web").await.contains("holds its lease"));
     cluster.store.lease_revoke(leases[&lost_node]).await.unwrap();
     let failed_over = wait_for_failover(&client, &web).await;
-    assert_eq!((failed_over.epoch, failed_over.address, failed_over.id), (2, web.address, web.id));
+    assert_eq!(
+        (failed_over.epoch, failed_over.address, failed_over.id),
+        (2, web.address, web.id)
+    );
     assert!(is_fenced(&cluster, &lost_node).await);
     let unmoved = client.get_vm(&project, &local_vm.name).await.unwrap();
     assert_eq!(
@@ -137,7 +144,13 @@ async fn ha_vms_of_a_lost_node_fail_over_and_its_local_vms_are_left_alone() {
             .unwrap()
             .vcpus_claimed
     };
-    assert_eq!((claimed_vcpus(&lost_node), claimed_vcpus(failed_over.node.as_deref().unwrap())), (1, 1));
+    assert_eq!(
+        (
+            claimed_vcpus(&lost_node),
+            claimed_vcpus(failed_over.node.as_deref().unwrap())
+        ),
+        (1, 1)
+    );
 
     // When the node returns, its stale copy of the HA VM is removed, and the local guest is unaffected.
     let hubs = vec![server.endpoint()];
@@ -155,7 +168,11 @@ async fn ha_vms_of_a_lost_node_fail_over_and_its_local_vms_are_left_alone() {
         (ids == [local_vm.id.to_string()]).then_some(())
     })
     .await;
-    assert_eq!(restarted.guests()[0].starts, 1, "the local guest was never stopped");
+    assert_eq!(
+        restarted.guests()[0].starts,
+        1,
+        "the local guest was never stopped"
+    );
     wait_until("the eviction record is deleted", async || {
         cluster
             .store

@@ -9,7 +9,7 @@ use plasmavmc_client::trace::TraceRequest;
 use plasmavmc_client::types::{SecurityGroupCreate, SecurityRule, VmCreate};
 use plasmavmc_core::Subnet6;
 
-use crate::agent::{NETWORKED, SimAgent, NodeProfile};
+use crate::agent::{NETWORKED, NodeProfile, SimAgent};
 use crate::harness::{Cluster, name, wait_until};
 
 const DUAL_STACK: NodeProfile = NodeProfile {
@@ -98,7 +98,10 @@ async fn dual_stack_vms_are_traced_without_revealing_other_projects() {
     // Both VMs are placed on the node that supports IPv6, which receives the groups' members in both address
     // families.
     let web6 = subnet.address_for(web).to_string();
-    assert_eq!((ipv4_agent.guests().len(), dual_stack_agent.guests().len()), (0, 2));
+    assert_eq!(
+        (ipv4_agent.guests().len(), dual_stack_agent.guests().len()),
+        (0, 2)
+    );
     let mut nics = dual_stack_agent
         .guests()
         .into_iter()
@@ -133,7 +136,9 @@ async fn dual_stack_vms_are_traced_without_revealing_other_projects() {
 
     // Tracing another project's address must give the same result as tracing an unused one.
     create_running_vm(&client, &project, "front", None, &[]).await;
-    let foreign_address = create_running_vm(&client, &name("other"), "secret", None, &[]).await.to_string();
+    let foreign_address = create_running_vm(&client, &name("other"), "secret", None, &[])
+        .await
+        .to_string();
     let mut results = Vec::new();
     for address in [foreign_address.as_str(), "10.77.255.0"] {
         let traces = (

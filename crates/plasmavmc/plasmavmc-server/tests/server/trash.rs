@@ -5,7 +5,7 @@ use iam_client::{Node, Role};
 use plasmavmc_client::trash::TrashRestore;
 use plasmavmc_client::types::VmCreate;
 
-use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::agent::{NodeProfile, SMALL, SimAgent};
 use crate::harness::{Cluster, name, wait_until};
 use crate::lifecycle::wait_until_settled;
 
@@ -34,7 +34,10 @@ async fn an_item_belongs_to_its_project_and_expires() {
     .await;
 
     let other = cluster.iam.project("other").unwrap();
-    let outsider = cluster.client(&server, &cluster.user_token("sam", Role::Admin, Node::Project(other)));
+    let outsider = cluster.client(
+        &server,
+        &cluster.user_token("sam", Role::Admin, Node::Project(other)),
+    );
     let viewer = cluster.client(
         &server,
         &cluster.user_token("vic", Role::Viewer, Node::Project(vm.project_id)),

@@ -9,11 +9,11 @@ use plasmavmc_client::types::{
 use plasmavmc_client::update::{VmReboot, VmUpdate};
 use serde_json::{Value, json};
 
-use crate::agent::{MigrationBehavior, SMALL, SimAgent, NodeProfile};
-use crate::crash::{send_until_fail_point, retry_while_unavailable};
+use crate::agent::{MigrationBehavior, NodeProfile, SMALL, SimAgent};
+use crate::crash::{retry_while_unavailable, send_until_fail_point};
 use crate::harness::{Cluster, Server, name, wait_until};
 use crate::lifecycle::{wait_until_deleted, wait_until_settled};
-use crate::migration::{wait_for_operation, wait_for_nodes};
+use crate::migration::{wait_for_nodes, wait_for_operation};
 
 const MIB: u64 = 1 << 20;
 
@@ -154,7 +154,10 @@ async fn growth_is_charged_at_once_and_a_shrink_is_freed_by_the_reboot() {
         )
         .await;
     assert_eq!(pending_changes(&grown), ["memory_bytes 268435456 536870912"]);
-    assert_eq!((fixture.charged_resources().await, grown.disk_bytes), ((4, 512), 64 * MIB));
+    assert_eq!(
+        (fixture.charged_resources().await, grown.disk_bytes),
+        ((4, 512), 64 * MIB)
+    );
     assert_eq!(fixture.record_version().await, 3);
 
     // Memory that was never added to the guest is freed immediately. Its vCPUs stay charged until the reboot.
@@ -164,15 +167,30 @@ async fn growth_is_charged_at_once_and_a_shrink_is_freed_by_the_reboot() {
             json!({"vcpus": 2, "memory_bytes": 256 * MIB, "settings": {"max_vcpus": 8}}),
         )
         .await;
-    assert_eq!(pending_changes(&shrunk), ["vcpus 4 2", "settings.max_vcpus null 8"]);
+    assert_eq!(
+        pending_changes(&shrunk),
+        ["vcpus 4 2", "settings.max_vcpus null 8"]
+    );
     assert_eq!(fixture.charged_resources().await, (4, 256));
     let accepted = fixture
         .client
         .reboot_vm(&fixture.project, &shrunk.name, &VmReboot::default())
         .await
         .unwrap();
-    assert!(fixture.wait_until_done(&accepted, "reboot").await.pending.is_empty());
-    assert_eq!((fixture.charged_resources().await, fixture.agent.guests()[0].starts), ((2, 256), 2));
+    assert!(
+        fixture
+            .wait_until_done(&accepted, "reboot")
+            .await
+            .pending
+            .is_empty()
+    );
+    assert_eq!(
+        (
+            fixture.charged_resources().await,
+            fixture.agent.guests()[0].starts
+        ),
+        ((2, 256), 2)
+    );
 
     let limits = QuotaLimits {
         vcpus: Some(3),
@@ -181,38 +199,49 @@ async fn growth_is_charged_at_once_and_a_shrink_is_freed_by_the_reboot() {
     fixture.client.set_quota(&fixture.project, &limits).await.unwrap();
     let exhausted = ErrorKind::ResourceExhausted;
     let invalid = ErrorKind::InvalidArgument;
-    fixture.assert_update_refused(json!({"vcpus": 4}), exhausted, "its quota is 3, and 2 more")
+    fixture
+        .assert_update_refused(json!({"vcpus": 4}), exhausted, "its quota is 3, and 2 more")
         .await;
-    fixture.assert_update_refused(
-        json!({"memory_bytes": 64_u64 << 30}),
-        exhausted,
-        "node1 does not have enough free memory",
-    )
-    .await;
-    fixture.assert_update_refused(json!({"disk_bytes": 32 * MIB}), invalid, "cannot shrink")
+    fixture
+        .assert_update_refused(
+            json!({"memory_bytes": 64_u64 << 30}),
+            exhausted,
+            "node1 does not have enough free memory",
+        )
         .await;
-    fixture.assert_update_refused(json!({"vcpus": 0}), invalid, "virtual CPUs").await;
-    fixture.assert_update_refused(
-        json!({"ssh_keys": ["404: Not Found"]}),
-        invalid,
-        "SSH key number 1",
-    )
-    .await;
-    fixture.assert_update_refused(json!({"labels": {"a b": "c"}}), invalid, "a b").await;
-    fixture.assert_update_refused(json!({"settings": {"max_cpus": 2}}), invalid, "`max_cpus`")
+    fixture
+        .assert_update_refused(json!({"disk_bytes": 32 * MIB}), invalid, "cannot shrink")
         .await;
-    fixture.assert_update_refused(
-        json!({"ha": true, "restart": "never"}),
-        invalid,
-        "cannot be highly available",
-    )
-    .await;
-    fixture.assert_update_refused(
-        json!({"ha": true}),
-        ErrorKind::FailedPrecondition,
-        "no running guard",
-    )
-    .await;
+    fixture
+        .assert_update_refused(json!({"vcpus": 0}), invalid, "virtual CPUs")
+        .await;
+    fixture
+        .assert_update_refused(
+            json!({"ssh_keys": ["404: Not Found"]}),
+            invalid,
+            "SSH key number 1",
+        )
+        .await;
+    fixture
+        .assert_update_refused(json!({"labels": {"a b": "c"}}), invalid, "a b")
+        .await;
+    fixture
+        .assert_update_refused(json!({"settings": {"max_cpus": 2}}), invalid, "`max_cpus`")
+        .await;
+    fixture
+        .assert_update_refused(
+            json!({"ha": true, "restart": "never"}),
+            invalid,
+            "cannot be highly available",
+        )
+        .await;
+    fixture
+        .assert_update_refused(
+            json!({"ha": true}),
+            ErrorKind::FailedPrecondition,
+            "no running guard",
+        )
+        .await;
 
     let usage = fixture.client.vm_usage(&fixture.project).await.unwrap();
     let sizes: Vec<_> = usage
@@ -223,7 +252,11 @@ async fn growth_is_charged_at_once_and_a_shrink_is_freed_by_the_reboot() {
 
     // Delete the VM while it is still charged for more vCPUs than it requests.
     fixture.update("web", json!({"vcpus": 1})).await;
-    fixture.client.delete_vm(&fixture.project, &shrunk.name).await.unwrap();
+    fixture
+        .client
+        .delete_vm(&fixture.project, &shrunk.name)
+        .await
+        .unwrap();
     wait_until_deleted(&fixture.client, &fixture.project, "web").await;
     assert_eq!(fixture.charged_resources().await, (0, 0));
 }
@@ -236,12 +269,13 @@ async fn a_rename_moves_the_claim_and_the_dns_record() {
         ..VmCreate::new("db", "tiny")
     };
     fixture.create_vm(shared).await;
-    fixture.assert_update_refused(
-        json!({"name": "db"}),
-        ErrorKind::AlreadyExists,
-        "`db` already exists",
-    )
-    .await;
+    fixture
+        .assert_update_refused(
+            json!({"name": "db"}),
+            ErrorKind::AlreadyExists,
+            "`db` already exists",
+        )
+        .await;
 
     let idempotent_client = fixture.client.with_idempotency_key("rename");
     let rename = update_request(json!({"name": "www", "user_data": "#cloud-config\n{}"}));
@@ -258,11 +292,18 @@ async fn a_rename_moves_the_claim_and_the_dns_record() {
         accepted
     );
     let renamed = fixture.wait_until_done(&accepted, "update").await;
-    assert_eq!(pending_changes(&renamed), [r#"name "web" "www""#, "guest_data 0 1"]);
+    assert_eq!(
+        pending_changes(&renamed),
+        [r#"name "web" "www""#, "guest_data 0 1"]
+    );
     fixture.create_vm(VmCreate::new("web", "tiny")).await;
 
     fixture.update("db", json!({"disk_bytes": 64 * MIB})).await;
-    let volume = fixture.client.get_volume(&fixture.project, &name("db")).await.unwrap();
+    let volume = fixture
+        .client
+        .get_volume(&fixture.project, &name("db"))
+        .await
+        .unwrap();
     let quota = fixture.client.get_quota(&fixture.project).await.unwrap();
     assert_eq!(
         [volume.size_bytes, volume.seen_bytes, quota.volume_bytes_used],
@@ -273,9 +314,15 @@ async fn a_rename_moves_the_claim_and_the_dns_record() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn labels_and_protection_honor_if_match() {
     let fixture = Fixture::start(SMALL).await;
-    let (web, original_etag) = fixture.client.get_vm_with_etag(&fixture.project, &name("web")).await.unwrap();
-    let protect = update_request(json!({"labels": {"a": "1", "b": "2"}, "settings": {"deletion_protection": true}}));
-    fixture.client
+    let (web, original_etag) = fixture
+        .client
+        .get_vm_with_etag(&fixture.project, &name("web"))
+        .await
+        .unwrap();
+    let protect =
+        update_request(json!({"labels": {"a": "1", "b": "2"}, "settings": {"deletion_protection": true}}));
+    fixture
+        .client
         .update_vm(&fixture.project, &web.name, &protect, Some(&original_etag))
         .await
         .unwrap();
@@ -283,8 +330,17 @@ async fn labels_and_protection_honor_if_match() {
         .client
         .update_vm(&fixture.project, &web.name, &protect, Some(&original_etag))
         .await;
-    assert!(stale_update.unwrap_err().to_string().contains("`If-Match` failed"));
-    let error = fixture.client.delete_vm(&fixture.project, &web.name).await.unwrap_err();
+    assert!(
+        stale_update
+            .unwrap_err()
+            .to_string()
+            .contains("`If-Match` failed")
+    );
+    let error = fixture
+        .client
+        .delete_vm(&fixture.project, &web.name)
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains("deletion protection"), "{error}");
 
     let unprotected = fixture
@@ -294,7 +350,11 @@ async fn labels_and_protection_honor_if_match() {
         )
         .await;
     assert_eq!(json!(unprotected.labels), json!({"b": "2"}));
-    fixture.client.delete_vm(&fixture.project, &web.name).await.unwrap();
+    fixture
+        .client
+        .delete_vm(&fixture.project, &web.name)
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -303,7 +363,8 @@ async fn a_vm_is_not_restarted_elsewhere_before_its_node_confirms_ha() {
     crate::takeover::register_guard(&fixture.cluster, "node1").await;
     let web = name("web");
     let failover_blocker = async || {
-        fixture.client
+        fixture
+            .client
             .explain_vm(&fixture.project, &web)
             .await
             .unwrap()
@@ -319,8 +380,21 @@ async fn a_vm_is_not_restarted_elsewhere_before_its_node_confirms_ha() {
     assert_eq!(pending_changes(&accepted), ["ha false true"]);
     assert_eq!(failover_blocker().await, without_ha);
     let hub = vec![fixture.server.endpoint()];
-    let _restarted = SimAgent::start_with(&fixture.cluster, "node1", hub, WITH_VM_UPDATE, fixture.agent.state.clone()).await;
-    assert!(fixture.wait_until_done(&accepted, "update").await.pending.is_empty());
+    let _restarted = SimAgent::start_with(
+        &fixture.cluster,
+        "node1",
+        hub,
+        WITH_VM_UPDATE,
+        fixture.agent.state.clone(),
+    )
+    .await;
+    assert!(
+        fixture
+            .wait_until_done(&accepted, "update")
+            .await
+            .pending
+            .is_empty()
+    );
     assert_ne!(failover_blocker().await, without_ha);
 }
 
@@ -339,14 +413,24 @@ async fn a_server_that_dies_during_a_change_charges_it_once() {
             .client(&victim, &token)
             .with_idempotency_key(&format!("grow-{vcpus}"));
         let reached = victim.fail_points.arm(point);
-        send_until_fail_point(point, reached, victim_client.update_vm(&fixture.project, &web, &update, None)).await;
+        send_until_fail_point(
+            point,
+            reached,
+            victim_client.update_vm(&fixture.project, &web, &update, None),
+        )
+        .await;
         victim.kill();
         let idempotent_client = fixture.client.with_idempotency_key(&format!("grow-{vcpus}"));
         let accepted = retry_while_unavailable(point, async || {
-            idempotent_client.update_vm(&fixture.project, &web, &update, None).await
+            idempotent_client
+                .update_vm(&fixture.project, &web, &update, None)
+                .await
         })
         .await;
-        assert_eq!(fixture.wait_until_done(&accepted, "update").await.generation, u64::from(vcpus));
+        assert_eq!(
+            fixture.wait_until_done(&accepted, "update").await.generation,
+            u64::from(vcpus)
+        );
         assert_eq!(fixture.charged_resources().await, (vcpus, 256));
     }
 }
@@ -360,23 +444,34 @@ async fn a_stopped_vm_moves_unless_it_is_started_meanwhile() {
     let target_agent = SimAgent::start(&fixture.cluster, "node2", hub, WITH_VM_UPDATE).await;
     wait_for_nodes(&fixture.client, 2).await;
     let stop = async || {
-        let accepted = fixture.client.stop_vm(&fixture.project, &web, &VmStop::default()).await;
+        let accepted = fixture
+            .client
+            .stop_vm(&fixture.project, &web, &VmStop::default())
+            .await;
         fixture.wait_until_done(&accepted.unwrap(), "stop").await;
     };
     stop().await;
     target_agent.state.lock().unwrap().migration_behavior = MigrationBehavior::Stall;
-    let accepted = fixture.client.migrate_vm(&fixture.project, &web, &any_node).await.unwrap();
-    fixture.assert_update_refused(
-        json!({"vcpus": 2}),
-        ErrorKind::FailedPrecondition,
-        "is migrating to node node2",
-    )
-    .await;
+    let accepted = fixture
+        .client
+        .migrate_vm(&fixture.project, &web, &any_node)
+        .await
+        .unwrap();
+    fixture
+        .assert_update_refused(
+            json!({"vcpus": 2}),
+            ErrorKind::FailedPrecondition,
+            "is migrating to node node2",
+        )
+        .await;
     fixture.client.start_vm(&fixture.project, &web).await.unwrap();
     let cancelled = wait_for_operation(&fixture.client, &fixture.project, &accepted).await;
     assert_eq!(cancelled.error.as_deref(), Some("superseded by `start`"));
     assert_eq!(
-        wait_until_settled(&fixture.client, &fixture.project, "web").await.node.as_deref(),
+        wait_until_settled(&fixture.client, &fixture.project, "web")
+            .await
+            .node
+            .as_deref(),
         Some("node1")
     );
 
@@ -392,6 +487,9 @@ async fn a_stopped_vm_moves_unless_it_is_started_meanwhile() {
         (vm.node.as_deref() == Some("node2") && fixture.agent.guests().is_empty()).then_some(vm)
     })
     .await;
-    assert_eq!(fixture.wait_until_done(&moved, "migrate").await.state, VmState::Stopped);
+    assert_eq!(
+        fixture.wait_until_done(&moved, "migrate").await.state,
+        VmState::Stopped
+    );
     assert_eq!(target_agent.guests()[0].starts, 0);
 }

@@ -5,11 +5,11 @@ use iam_client::{Node, Role};
 use plasmavmc_client::types::{OperationState, VmCreate, Volume, VolumeState};
 use plasmavmc_client::{ClientError, PlasmaClient};
 
-use crate::agent::{WITH_VOLUMES, SimAgent};
-use crate::crash::{send_until_fail_point, retry_while_unavailable};
+use crate::agent::{SimAgent, WITH_VOLUMES};
+use crate::crash::{retry_while_unavailable, send_until_fail_point};
 use crate::harness::{Cluster, name, wait_until};
 use crate::lifecycle::{wait_until_deleted, wait_until_settled};
-use crate::volumes::{wait_for_volume_state, volume_request};
+use crate::volumes::{volume_request, wait_for_volume_state};
 
 const MIB: u64 = 1 << 20;
 
@@ -70,7 +70,11 @@ async fn send_action(client: &PlasmaClient, action: &str, vm: &str) -> Result<Vo
     let project = name("default");
     let data = name("data");
     match action {
-        "create" => client.create_volume(&project, &volume_request("data", "shared", 2)).await,
+        "create" => {
+            client
+                .create_volume(&project, &volume_request("data", "shared", 2))
+                .await
+        }
         "attach" => client.attach_volume(&project, &data, vm).await,
         "resize" => client.resize_volume(&project, &data, 3 * MIB).await,
         "detach" => client.detach_volume(&project, &data).await,
@@ -83,7 +87,9 @@ async fn send_action(client: &PlasmaClient, action: &str, vm: &str) -> Result<Vo
 async fn wait_for_effect(client: &PlasmaClient, action: &str) {
     let project = name("default");
     match action {
-        "create" | "detach" => drop(wait_for_volume_state(client, &project, "data", VolumeState::Available).await),
+        "create" | "detach" => {
+            drop(wait_for_volume_state(client, &project, "data", VolumeState::Available).await)
+        }
         "attach" => drop(wait_for_volume_state(client, &project, "data", VolumeState::Attached).await),
         "resize" => {
             wait_until("the volume has grown", async || {
@@ -151,7 +157,10 @@ async fn volume_actions_happen_exactly_once_after_a_crash_at_any_fail_point() {
                 send_until_fail_point(point, reached, send_action(&victim_client, action, &vm)).await;
                 victim.kill();
             }
-            let response = retry_while_unavailable(action, async || send_action(&idempotent_client, action, &vm).await).await;
+            let response = retry_while_unavailable(action, async || {
+                send_action(&idempotent_client, action, &vm).await
+            })
+            .await;
             wait_for_effect(&survivor_client, action).await;
             let replayed = send_action(&idempotent_client, action, &vm).await.unwrap();
             assert_eq!(

@@ -6,7 +6,7 @@ use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::types::{OperationState, QuotaLimits, Vm, VmCreate, Volume, VolumeCreate, VolumeState};
 use plasmavmc_client::{ClientError, PlasmaClient};
 
-use crate::agent::{WITH_VOLUMES, SMALL, SimAgent};
+use crate::agent::{SMALL, SimAgent, WITH_VOLUMES};
 use crate::harness::{Cluster, name, wait_until};
 use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 
@@ -30,7 +30,12 @@ fn vm_on(vm: &str, node: &str) -> VmCreate {
 }
 
 /// Waits until the volume is in `state`, and returns it.
-pub(crate) async fn wait_for_volume_state(client: &PlasmaClient, project: &Name, volume: &str, state: VolumeState) -> Volume {
+pub(crate) async fn wait_for_volume_state(
+    client: &PlasmaClient,
+    project: &Name,
+    volume: &str,
+    state: VolumeState,
+) -> Volume {
     wait_until(&format!("`{volume}` is {state:?}"), async || {
         let current = client.get_volume(project, &name(volume)).await.unwrap();
         (current.state == state).then_some(current)
@@ -47,7 +52,11 @@ async fn wait_until_volume_deleted(client: &PlasmaClient, project: &Name, volume
 }
 
 /// Waits until the volume's operation ends, and returns its state and error message.
-async fn wait_for_outcome(client: &PlasmaClient, project: &Name, volume: &Volume) -> (OperationState, String) {
+async fn wait_for_outcome(
+    client: &PlasmaClient,
+    project: &Name,
+    volume: &Volume,
+) -> (OperationState, String) {
     let id = volume.operation.clone().unwrap();
     wait_until("the operation has ended", async || {
         let operation = client.get_operation(project, &id).await.unwrap();
@@ -115,17 +124,29 @@ async fn a_volume_moves_between_vms_and_is_deleted_without_leftovers() {
             client.get_vm(&project, &name(vm)).await.unwrap().volumes,
             ["data"]
         );
-        assert_eq!(wait_for_outcome(&client, &project, &attached).await.0, OperationState::Done);
+        assert_eq!(
+            wait_for_outcome(&client, &project, &attached).await.0,
+            OperationState::Done
+        );
         let new_size = volume.size_bytes + MIB;
         let resized = client
             .resize_volume(&project, &name("data"), new_size)
             .await
             .unwrap();
-        assert_eq!(wait_for_outcome(&client, &project, &resized).await.0, OperationState::Done);
-        assert_eq!(assigned_volumes(&agent).get(&volume.id.to_string()), Some(&new_size));
+        assert_eq!(
+            wait_for_outcome(&client, &project, &resized).await.0,
+            OperationState::Done
+        );
+        assert_eq!(
+            assigned_volumes(&agent).get(&volume.id.to_string()),
+            Some(&new_size)
+        );
         if vm == "a" {
             let detached = client.detach_volume(&project, &name("data")).await.unwrap();
-            assert_eq!(wait_for_outcome(&client, &project, &detached).await.0, OperationState::Done);
+            assert_eq!(
+                wait_for_outcome(&client, &project, &detached).await.0,
+                OperationState::Done
+            );
             let unattached = wait_for_volume_state(&client, &project, "data", VolumeState::Available).await;
             assert!(unattached.vm.is_none() && assigned_volumes(&agent).is_empty());
         }
@@ -140,7 +161,10 @@ async fn a_volume_moves_between_vms_and_is_deleted_without_leftovers() {
         .resize_volume(&project, &name("data"), 12 * MIB)
         .await
         .unwrap();
-    assert_eq!(wait_for_outcome(&client, &project, &grown).await.0, OperationState::Done);
+    assert_eq!(
+        wait_for_outcome(&client, &project, &grown).await.0,
+        OperationState::Done
+    );
     assert_eq!(
         agent
             .state
@@ -155,7 +179,10 @@ async fn a_volume_moves_between_vms_and_is_deleted_without_leftovers() {
     delete_vm_and_wait(&client, &project, "a").await;
     let deleting = client.delete_volume(&project, &name("data")).await.unwrap();
     wait_until_volume_deleted(&client, &project, "data").await;
-    assert_eq!(wait_for_outcome(&client, &project, &deleting).await.0, OperationState::Done);
+    assert_eq!(
+        wait_for_outcome(&client, &project, &deleting).await.0,
+        OperationState::Done
+    );
     assert!(agent.state.lock().unwrap().volume_files.is_empty());
     wait_until("all keys are deleted", async || {
         cluster.vm_keys().await.is_empty().then_some(())
@@ -176,7 +203,9 @@ async fn invalid_volume_requests_are_refused_with_a_reason() {
     let mut record_error = |case: &str, result| errors += &format!("{case}: {}\n", format_error(result));
     record_error(
         "no node",
-        client.create_volume(&project, &volume_request("x", "local", 1)).await,
+        client
+            .create_volume(&project, &volume_request("x", "local", 1))
+            .await,
     );
     let _agent1 = SimAgent::start(&cluster, "node1", hub.clone(), WITH_VOLUMES).await;
     let _agent2 = SimAgent::start(&cluster, "node2", hub.clone(), WITH_VOLUMES).await;
@@ -202,7 +231,9 @@ async fn invalid_volume_requests_are_refused_with_a_reason() {
     wait_for_volume_state(&client, &project, "shared", VolumeState::Available).await;
     record_error(
         "size 0",
-        client.create_volume(&project, &volume_request("x", "local", 0)).await,
+        client
+            .create_volume(&project, &volume_request("x", "local", 0))
+            .await,
     );
     let odd = VolumeCreate {
         size_bytes: MIB + 1,
@@ -223,15 +254,21 @@ async fn invalid_volume_requests_are_refused_with_a_reason() {
     );
     record_error(
         "class",
-        client.create_volume(&project, &volume_request("x", "fast", 1)).await,
+        client
+            .create_volume(&project, &volume_request("x", "fast", 1))
+            .await,
     );
     record_error(
         "name",
-        client.create_volume(&project, &volume_request("../x", "local", 1)).await,
+        client
+            .create_volume(&project, &volume_request("../x", "local", 1))
+            .await,
     );
     record_error(
         "taken",
-        client.create_volume(&project, &volume_request("local", "local", 1)).await,
+        client
+            .create_volume(&project, &volume_request("local", "local", 1))
+            .await,
     );
     let image = VolumeCreate {
         image: Some("none".to_owned()),
@@ -247,7 +284,10 @@ async fn invalid_volume_requests_are_refused_with_a_reason() {
         node: Some("node1".to_owned()),
         ..volume_request("x", "shared", 1)
     };
-    record_error("shared on a node", client.create_volume(&project, &shared_on_node).await);
+    record_error(
+        "shared on a node",
+        client.create_volume(&project, &shared_on_node).await,
+    );
     record_error(
         "no VM",
         client.attach_volume(&project, &name("local"), "ghost").await,
@@ -279,7 +319,9 @@ async fn invalid_volume_requests_are_refused_with_a_reason() {
     client.set_quota(&project, &limits).await.unwrap();
     record_error(
         "too many",
-        client.create_volume(&project, &volume_request("x", "local", 1)).await,
+        client
+            .create_volume(&project, &volume_request("x", "local", 1))
+            .await,
     );
     record_error(
         "too large",
@@ -361,7 +403,10 @@ async fn a_detach_fails_if_the_guest_does_not_release_the_volume() {
     wait_for_volume_state(&client, &project, "data", VolumeState::Attached).await;
     agent.state.lock().unwrap().refuses_detach = false;
     let detached = client.detach_volume(&project, &name("data")).await.unwrap();
-    assert_eq!(wait_for_outcome(&client, &project, &detached).await.0, OperationState::Done);
+    assert_eq!(
+        wait_for_outcome(&client, &project, &detached).await.0,
+        OperationState::Done
+    );
     wait_for_volume_state(&client, &project, "data", VolumeState::Available).await;
 }
 
@@ -474,7 +519,12 @@ async fn a_copy_runs_on_the_volumes_node_and_blocks_deletion_of_its_source() {
         (true, Some("data"), 4 * MIB)
     );
     assert_eq!(
-        agent2.state.lock().unwrap().copy_sources.get(&monday.id.to_string()),
+        agent2
+            .state
+            .lock()
+            .unwrap()
+            .copy_sources
+            .get(&monday.id.to_string()),
         Some(&data.id.to_string())
     );
     client

@@ -25,7 +25,7 @@ const KEY: &str = "/plasmavmc/v1/cluster/info";
 pub struct ClusterRecord {
     version: u32,
     #[serde(rename = "chainfire")]
-pub chainfire_cluster_id: u64,
+    pub chainfire_cluster_id: u64,
     /// The records may come from a backup.
     pub restored: bool,
     /// Records up to this revision come from the backup. 0 if no restore is known.
@@ -36,7 +36,7 @@ pub chainfire_cluster_id: u64,
     pub restored_at_ms: Option<i64>,
     /// Nodes that have not connected since the restore.
     #[serde(rename = "unheard")]
-unreported_nodes: BTreeSet<Name>,
+    unreported_nodes: BTreeSet<Name>,
 }
 
 impl Record for ClusterRecord {}
@@ -72,7 +72,9 @@ impl Store {
                     }
                 }
             };
-            record.unreported_nodes.retain(|node| Some(node) != connected_node);
+            record
+                .unreported_nodes
+                .retain(|node| Some(node) != connected_node);
             if stored.as_ref().is_some_and(|stored| stored.value == record) {
                 return Ok(Some(record));
             }

@@ -15,8 +15,8 @@ use plasmavmc_core::StorageClass;
 use plasmavmc_core::storage::Location;
 use plasmavmc_core::{Desired, Holder, Resources, Volume};
 
-use super::spec::{power_generation, aborted_epoch};
-use crate::migration::{migration_eviction_record, group_membership_writes};
+use super::spec::{aborted_epoch, power_generation};
+use crate::migration::{group_membership_writes, migration_eviction_record};
 use crate::operation::OperationRef;
 use crate::records::{EvictedRecord, VmRecord, VolumeRecord};
 use crate::requests::WriteSet;
@@ -45,7 +45,12 @@ fn updated_vm_record(record: &VmRecord, node: &Name, reported: &Assignment) -> O
         after.disks.last_move_id = Some(plan.moved.clone()).filter(|id| !id.is_empty());
     }
     // The root disk has been moved into a volume since the backup, and must not be created again.
-    if record.boot_volume().is_none() && reported.spec.as_ref().is_some_and(|spec| spec.boot_volume.is_some()) {
+    if record.boot_volume().is_none()
+        && reported
+            .spec
+            .as_ref()
+            .is_some_and(|spec| spec.boot_volume.is_some())
+    {
         after
             .disks
             .files
@@ -55,8 +60,13 @@ fn updated_vm_record(record: &VmRecord, node: &Name, reported: &Assignment) -> O
     after.placement.node = node.clone();
     after.placement.epoch = reported.epoch;
     let migration_epoch = after.migration.take().map(|migration| migration.state.epoch);
-    let abandoned_epoch = migration_epoch.filter(|epoch| *epoch > reported.epoch).unwrap_or(0);
-    after.aborted_epoch = record.aborted_epoch.max(aborted_epoch(reported)).max(abandoned_epoch);
+    let abandoned_epoch = migration_epoch
+        .filter(|epoch| *epoch > reported.epoch)
+        .unwrap_or(0);
+    after.aborted_epoch = record
+        .aborted_epoch
+        .max(aborted_epoch(reported))
+        .max(abandoned_epoch);
     if record.desired == Desired::Deleted && after.disks.trash_item.take().is_some() {
         after.desired = if reported.power() == Power::On {
             Desired::Running
@@ -117,8 +127,9 @@ fn updated_volume(volume: &Volume, node: &Name, reported: &HeldVolume) -> Option
     if reported_location != volume.location() || volume.moving.is_some() {
         // A copy with a higher epoch than any in the record can only come from a move that happened after the
         // backup.
-        let stays_attached =
-            volume.vm().is_some() && (reported_location.node.is_none() || reported_location.node.as_deref() == volume.holder_node());
+        let stays_attached = volume.vm().is_some()
+            && (reported_location.node.is_none()
+                || reported_location.node.as_deref() == volume.holder_node());
         let mut updated = if stays_attached {
             volume.clone()
         } else {
@@ -130,11 +141,13 @@ fn updated_volume(volume: &Volume, node: &Name, reported: &HeldVolume) -> Option
             .holder_node()
             .filter(|_| stays_attached)
             .unwrap_or(node.as_str());
-        return (reported.epoch > volume.highest_epoch()).then(|| updated.relocated(reported_location, holder).0);
+        return (reported.epoch > volume.highest_epoch())
+            .then(|| updated.relocated(reported_location, holder).0);
     }
     // Likewise, a root disk may have become this volume after the backup. It must not be deleted as an
     // unfinished copy.
-    if volume.deleting && !volume.provisioned && volume.copy_epoch.is_some_and(|epoch| reported.epoch > epoch) {
+    if volume.deleting && !volume.provisioned && volume.copy_epoch.is_some_and(|epoch| reported.epoch > epoch)
+    {
         return Some(
             Volume {
                 deleting: false,
@@ -197,7 +210,8 @@ impl Store {
                 self.update_claims_writes(node, |alloc| alloc.resize(record.id, claim))
                     .await?
             } else {
-                self.relocate_vm_writes(&stored.value, &mut after, reported).await?
+                self.relocate_vm_writes(&stored.value, &mut after, reported)
+                    .await?
             };
             if self.change_desired(&stored, &after, write_set).await? {
                 tracing::warn!(vm = %record.id, %node, epoch = reported.epoch, "VM record was outdated");
@@ -261,14 +275,19 @@ impl Store {
             let volume = &stored.value.volume;
             // A local volume moved together with the VM, unless it was detached first.
             let moved_with_vm = || {
-                let reported_volume = attached.iter().find(|reported_volume| reported_volume.volume_id == id.to_string())?;
+                let reported_volume = attached
+                    .iter()
+                    .find(|reported_volume| reported_volume.volume_id == id.to_string())?;
                 let caught_up = Volume {
                     epoch: reported_volume.epoch.max(volume.epoch),
                     ..volume.clone()
                 };
                 Some(
                     caught_up
-                        .relocated(location(&to, &reported_volume.class, &reported_volume.pool)?, to.as_str())
+                        .relocated(
+                            location(&to, &reported_volume.class, &reported_volume.pool)?,
+                            to.as_str(),
+                        )
                         .0,
                 )
             };
@@ -331,8 +350,9 @@ impl Store {
                 let mut vm = vm.value.clone();
                 vm.generation += 1;
                 vm.refresh_volume(&after);
-                vm.volumes
-                    .retain(|attachment| attachment.id != after.id || attachment.boot || after.volume.vm().is_some());
+                vm.volumes.retain(|attachment| {
+                    attachment.id != after.id || attachment.boot || after.volume.vm().is_some()
+                });
                 vm
             });
             let change = VolumeChange {

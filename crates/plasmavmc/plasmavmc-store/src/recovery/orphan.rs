@@ -163,8 +163,10 @@ impl Store {
     ) -> Result<WriteSet, StoreError> {
         let key = keys::node_alloc(node);
         let stored = self.get::<AllocRecord>(&key).await?;
-        let (mut record, revision) =
-            stored.map_or_else(|| (empty_alloc_record(), 0), |stored| (stored.value, stored.revision));
+        let (mut record, revision) = stored.map_or_else(
+            || (empty_alloc_record(), 0),
+            |stored| (stored.value, stored.revision),
+        );
         change(&mut record.alloc);
         Ok(WriteSet {
             guards: vec![unchanged(&key, revision)],
@@ -244,7 +246,11 @@ impl Store {
     }
 
     /// Deletes the records of a node's orphans that it no longer reports. The sweep releases their claims.
-    pub(crate) async fn delete_vanished_orphans(&self, node: &Name, reported_ids: &BTreeSet<&str>) -> Result<(), StoreError> {
+    pub(crate) async fn delete_vanished_orphans(
+        &self,
+        node: &Name,
+        reported_ids: &BTreeSet<&str>,
+    ) -> Result<(), StoreError> {
         let vms = self.orphan_vms().await?.into_iter().filter(|orphan| {
             let vm = &orphan.value.vm;
             vm.placement.node == *node && !reported_ids.contains(vm.id.to_string().as_str())

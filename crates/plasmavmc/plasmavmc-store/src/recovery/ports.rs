@@ -98,8 +98,8 @@ impl Store {
     ) -> Result<WriteSet, StoreError> {
         let project = vm.project_id;
         let networks = self.networks(project).await?;
-        let has_same_address =
-            (vm.network_number(), vm.placement.address) == (reported.network_number(), reported.placement.address);
+        let has_same_address = (vm.network_number(), vm.placement.address)
+            == (reported.network_number(), reported.placement.address);
         // A bridged port needs its MAC address even if its network has changed.
         let is_bridged = vm.primary_port().bridge().is_some();
         if !((has_same_address || is_bridged) && self.can_claim_port(vm, &vm.primary_port()).await?) {

@@ -23,14 +23,19 @@ impl Store {
     ///
     /// A VM or volume without a record becomes an orphan only once the node confirms it in a second report.
     /// Otherwise one that was deleted while the report was in flight would be mistaken for an orphan.
-    pub async fn reconcile_holdings(&self, node: &Name, holdings: &Holdings) -> Result<HoldingsReply, StoreError> {
+    pub async fn reconcile_holdings(
+        &self,
+        node: &Name,
+        holdings: &Holdings,
+    ) -> Result<HoldingsReply, StoreError> {
         let ids = holdings.vms.iter().map(|vm| vm.vm_id.as_str());
         let ids = ids.chain(holdings.volumes.iter().map(|volume| volume.volume_id.as_str()));
         self.delete_vanished_orphans(node, &ids.collect()).await?;
         let mut reply = HoldingsReply::default();
         // VMs go first, because a VM that has moved takes its volumes with it.
         self.reconcile_reported_vms(node, holdings, &mut reply).await?;
-        self.reconcile_reported_volumes(node, holdings, &mut reply).await?;
+        self.reconcile_reported_volumes(node, holdings, &mut reply)
+            .await?;
         self.infer_disks(node, holdings).await?;
         Ok(reply)
     }
@@ -41,7 +46,10 @@ impl Store {
         holdings: &Holdings,
         reply: &mut HoldingsReply,
     ) -> Result<(), StoreError> {
-        let vms = holdings.vms.iter().filter(|vm| !vm.delete && vm.migrate_in.is_none());
+        let vms = holdings
+            .vms
+            .iter()
+            .filter(|vm| !vm.delete && vm.migrate_in.is_none());
         let vms: Vec<(VmId, &Assignment)> = vms.filter_map(|vm| Some((vm.vm_id.parse().ok()?, vm))).collect();
         // Read orphans before records, so that a concurrently adopted VM appears in both reads rather than in
         // neither.
@@ -112,8 +120,8 @@ impl Store {
             .map(|item| item.value);
         // Epochs can repeat after a restore, so an item with this epoch may belong to another copy that the
         // user has purged. Reuse only an item that is still retained.
-        let mut items =
-            items.filter(|item| (item.reason, item.state) == (TrashReason::Superseded, TrashItemState::Retained));
+        let mut items = items
+            .filter(|item| (item.reason, item.state) == (TrashReason::Superseded, TrashItemState::Retained));
         let item = items.find(|item| {
             item.vm
                 .as_ref()

@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::ports;
 use crate::disks::DiskState;
 use crate::port::Nics;
-use crate::records::{ImageReference, VmPlacement, VERSION, VmRecord, VmVolume, VmNodeRequirements};
+use crate::records::{ImageReference, VERSION, VmNodeRequirements, VmPlacement, VmRecord, VmVolume};
 use crate::snapshot::Snapshots;
 use crate::update::UpdateState;
 

@@ -33,7 +33,7 @@ fn key(node: &str, id: &str) -> String {
 pub struct VolumeCopy {
     pub volume: VolumeId,
     #[serde(rename = "at")]
-pub location: Location,
+    pub location: Location,
     pub epoch: u64,
     pub size_bytes: u64,
 }
@@ -110,7 +110,11 @@ impl NodeSnapshot {
     /// Returns a pool's claimable capacity in bytes, or `None` if the node has no such pool.
     pub fn pool_capacity(&self, policy: &Policy, pool: Option<&str>) -> Option<u64> {
         let info = &self.info.value;
-        Some(policy.pool_allocatable(*pool.map_or(Some(&info.capacity.disk_bytes), |pool| info.pools.get(pool))?))
+        Some(
+            policy.pool_allocatable(
+                *pool.map_or(Some(&info.capacity.disk_bytes), |pool| info.pools.get(pool))?,
+            ),
+        )
     }
 
     /// Sets a volume's claim in `alloc` and returns whether it fits. A change that does not grow the pool's
@@ -167,7 +171,8 @@ impl Store {
                 self.commit(DOING, crate::disks::vm_rewrite(&vm, &after)?).await
             }
             Some(disk_move) if disk_move.id == report.id => {
-                self.apply_move_report(node, project, disk_move.to.volume, report).await
+                self.apply_move_report(node, project, disk_move.to.volume, report)
+                    .await
             }
             _ => self.apply_replication_report(node, &vm, report).await,
         }
@@ -179,14 +184,17 @@ impl Store {
             return Ok(true);
         };
         match stored.value.task {
-            StorageTask::Move { project, volume, .. } => self.apply_move_report(node, project, volume, report).await,
+            StorageTask::Move { project, volume, .. } => {
+                self.apply_move_report(node, project, volume, report).await
+            }
             StorageTask::KeepReplica { project, vm, .. } => match self.get(&keys::vm(project, vm)).await? {
                 Some(vm) => self.apply_replication_report(node, &vm, report).await,
                 None => Ok(true),
             },
-            StorageTask::Discard { .. } | StorageTask::DeleteReplica => {
-                Ok(!report.done || self.commit(DOING, delete_orphan_writes(&key, stored.revision)).await?)
-            }
+            StorageTask::Discard { .. } | StorageTask::DeleteReplica => Ok(!report.done
+                || self
+                    .commit(DOING, delete_orphan_writes(&key, stored.revision))
+                    .await?),
         }
     }
 

@@ -53,7 +53,12 @@ impl VolumeRecord {
             volume: self.id,
             from: is_sender.then(|| self.copy_at(self.volume.location(), self.volume.epoch)),
             to: (node == disk_move.receiver()).then(|| self.copy_at(disk_move.to.clone(), disk_move.epoch)),
-            peer: if is_sender { disk_move.receiver() } else { &disk_move.sender }.to_owned(),
+            peer: if is_sender {
+                disk_move.receiver()
+            } else {
+                &disk_move.sender
+            }
+            .to_owned(),
             address: address.to_owned(),
         };
         put(node, &disk_move.id, task)
@@ -63,7 +68,11 @@ impl VolumeRecord {
 impl VmRecord {
     /// Updates the VM's entry for a volume from the volume's record.
     pub(crate) fn refresh_volume(&mut self, record: &VolumeRecord) {
-        for attachment in self.volumes.iter_mut().filter(|attachment| attachment.id == record.id) {
+        for attachment in self
+            .volumes
+            .iter_mut()
+            .filter(|attachment| attachment.id == record.id)
+        {
             *attachment = VmVolume {
                 boot: attachment.boot,
                 is_root_disk: attachment.is_root_disk,
@@ -83,9 +92,11 @@ struct MoveCompletion {
 impl MoveCompletion {
     /// Returns the VM if the move converts its root disk into the volume.
     fn converted_vm(&mut self) -> Option<&mut (Stored<VmRecord>, VmRecord)> {
-        self.vm
-            .as_mut()
-            .filter(|(_, vm)| vm.volumes.iter().all(|attachment| attachment.id != self.volume.id))
+        self.vm.as_mut().filter(|(_, vm)| {
+            vm.volumes
+                .iter()
+                .all(|attachment| attachment.id != self.volume.id)
+        })
     }
 
     fn into_write_set(self, before: &Stored<VolumeRecord>, extra: WriteSet) -> Result<WriteSet, StoreError> {
@@ -147,9 +158,11 @@ impl Store {
             .guards
             .push(unchanged(&keys::volume(project, id), stored.revision));
         if is_receiver && !report.address.is_empty() {
-            change
-                .writes
-                .push(stored.value.move_task(disk_move, &disk_move.sender, &report.address)?);
+            change.writes.push(
+                stored
+                    .value
+                    .move_task(disk_move, &disk_move.sender, &report.address)?,
+            );
         }
         self.commit("recording the progress of a move", change).await
     }
@@ -173,18 +186,24 @@ impl Store {
     }
 
     /// Prepares the end of a move: clears it from the volume and its VM, and deletes the nodes' tasks.
-    async fn prepare_move_completion(&self, record: &VolumeRecord, disk_move: &Move) -> Result<MoveCompletion, StoreError> {
+    async fn prepare_move_completion(
+        &self,
+        record: &VolumeRecord,
+        disk_move: &Move,
+    ) -> Result<MoveCompletion, StoreError> {
         let mut completion = MoveCompletion {
             volume: record.clone(),
             vm: None,
             change: WriteSet::default(),
         };
         completion.volume.volume.moving = None;
-        completion.change
+        completion
+            .change
             .writes
             .push(Op::delete(key(&disk_move.sender, &disk_move.id)));
         if disk_move.receiver() != disk_move.sender {
-            completion.change
+            completion
+                .change
                 .writes
                 .push(Op::delete(key(disk_move.receiver(), &disk_move.id)));
         }
@@ -222,7 +241,9 @@ impl Store {
     ) -> Result<bool, StoreError> {
         let record = &stored.value;
         let mut completion = self.prepare_move_completion(record, disk_move).await?;
-        let (volume, discard_epoch) = record.volume.relocated(disk_move.to.clone(), disk_move.receiver());
+        let (volume, discard_epoch) = record
+            .volume
+            .relocated(disk_move.to.clone(), disk_move.receiver());
         completion.volume.volume = volume;
         completion.volume.volume.observed_bytes = 0;
         let released = match completion.converted_vm() {
@@ -265,7 +286,11 @@ impl Store {
     }
 
     /// Returns the writes that stop charging a VM for the root disk in its directory.
-    async fn release_root_disk_writes(&self, before: &VmRecord, after: &mut VmRecord) -> Result<WriteSet, StoreError> {
+    async fn release_root_disk_writes(
+        &self,
+        before: &VmRecord,
+        after: &mut VmRecord,
+    ) -> Result<WriteSet, StoreError> {
         after.resources.disk_bytes = 0;
         after.keep_charged(before.claim());
         let mut charges = self.charges(before).await?;
@@ -302,8 +327,11 @@ impl Store {
             volume.deleting = true;
         } else {
             change = change.and(
-                self.discard_copy_writes(record.copy_at(disk_move.to.clone(), disk_move.epoch), disk_move.receiver())
-                    .await?,
+                self.discard_copy_writes(
+                    record.copy_at(disk_move.to.clone(), disk_move.epoch),
+                    disk_move.receiver(),
+                )
+                .await?,
             );
         }
         self.commit("aborting a move", completion.into_write_set(stored, change)?)

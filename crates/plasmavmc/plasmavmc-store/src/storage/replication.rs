@@ -68,8 +68,18 @@ impl From<&ReplicaState> for Replica {
             taken_at_ms: state.taken_at_ms,
             generation: state.generation,
             request: state.request,
-            disks: state.disks.clone().into_iter().take(MAX_REPORTED_ENTRIES).collect(),
-            state_files: state.state_files.iter().take(MAX_REPORTED_ENTRIES).cloned().collect(),
+            disks: state
+                .disks
+                .clone()
+                .into_iter()
+                .take(MAX_REPORTED_ENTRIES)
+                .collect(),
+            state_files: state
+                .state_files
+                .iter()
+                .take(MAX_REPORTED_ENTRIES)
+                .cloned()
+                .collect(),
             sent_bytes: state.sent_bytes,
             duration_ms: state.duration_ms,
         }
@@ -187,7 +197,10 @@ impl VmRecord {
     /// Promotes the replica to be the VM's disks, and reverses the direction of replication.
     pub(crate) fn promote(&mut self, old: &Replication, from: &Name) -> Result<Vec<Op>, StoreError> {
         let reversed = Replication::new(from.clone(), old.interval_s);
-        let writes = vec![Op::delete(key(old.node.as_str(), &old.id)), reversed.keep_replica_op(self)?];
+        let writes = vec![
+            Op::delete(key(old.node.as_str(), &old.id)),
+            reversed.keep_replica_op(self)?,
+        ];
         let root = self.boot_volume().is_none().then(|| ROOT_FILE.to_owned());
         let volumes = self
             .local_volumes()

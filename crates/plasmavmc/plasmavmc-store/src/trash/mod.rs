@@ -36,8 +36,10 @@ pub const SYNC_SIGNAL: &str = "/plasmavmc/v1/cluster/trashsync";
 #[serde(rename_all = "snake_case")]
 pub enum TrashItemState {
     #[serde(rename = "kept")]
-Retained,
-    Restoring { at_ms: i64 },
+    Retained,
+    Restoring {
+        at_ms: i64,
+    },
     Purging,
 }
 
@@ -301,7 +303,10 @@ impl Store {
 
     /// Returns an item's deleted VM, unless it exists again as a VM or an orphan. The snapshots of the
     /// returned VM can be deleted with the item.
-    async fn deleted_vm_of_item<'a>(&self, item: &'a TrashRecord) -> Result<Option<&'a VmRecord>, StoreError> {
+    async fn deleted_vm_of_item<'a>(
+        &self,
+        item: &'a TrashRecord,
+    ) -> Result<Option<&'a VmRecord>, StoreError> {
         let Some(vm) = item.vm.as_deref().filter(|_| item.reason == TrashReason::Deleted) else {
             return Ok(None);
         };
@@ -317,7 +322,9 @@ impl Store {
         };
         let list = Txn::new().then([Op::list_keys(prefix)]);
         let outcome = self.txn("looking for a restored VM", list).await?;
-        let exists = response_kvs(&outcome, 0).iter().any(|kv| keys::parse_last_segment(&kv.key) == Some(vm.id));
+        let exists = response_kvs(&outcome, 0)
+            .iter()
+            .any(|kv| keys::parse_last_segment(&kv.key) == Some(vm.id));
         Ok((!exists).then_some(vm))
     }
 
@@ -336,7 +343,8 @@ impl Store {
                 after.put()?
             }],
         };
-        let begins_purge = after.state == TrashItemState::Purging && before.value.state != TrashItemState::Purging;
+        let begins_purge =
+            after.state == TrashItemState::Purging && before.value.state != TrashItemState::Purging;
         change
             .writes
             .extend(begins_purge.then(|| Op::put(SYNC_SIGNAL, "")));
@@ -378,7 +386,10 @@ impl Store {
             if after.has_expired(retention_ms) {
                 after.state = TrashItemState::Purging;
             }
-            if let Some(node) = before.value.node().filter(|_| after.state != TrashItemState::Retained)
+            if let Some(node) = before
+                .value
+                .node()
+                .filter(|_| after.state != TrashItemState::Retained)
                 && self.node(node).await?.is_none()
             {
                 after.parts.retain(|part| part.node.is_none());

@@ -11,7 +11,7 @@ use plasmavmc_client::trash::{EntryName, TrashReason};
 use plasmavmc_core::{StorageClass, TrashSource};
 use uuid::Uuid;
 
-use super::{TrashPart, TrashItemState, TrashRecord};
+use super::{TrashItemState, TrashPart, TrashRecord};
 use crate::records::{VmRecord, VolumeRecord};
 use crate::recovery::spec::created_at_ms;
 use crate::time::now_ms;

@@ -30,7 +30,7 @@ use plasmavmc_store::volume_sweep::keeper_for;
 use plasmavmc_store::{Stored, keys, unchanged};
 use uuid::Uuid;
 
-use super::{AdoptionPlan, quota_exceeded_error, precondition_error};
+use super::{AdoptionPlan, precondition_error, quota_exceeded_error};
 use crate::settings::check_unprotected;
 
 /// Returns the reference to a disk's trash entry. `replaced` is the id of the trash item that receives any
@@ -218,10 +218,10 @@ impl AdoptionPlan<'_> {
         }
         self.admit_vm(&vm).await?;
         if !vm.snapshots.is_empty() {
-            let used = self
-                .placement_inputs
-                .limits
-                .admit_volume(self.quota.used, 0, vm.snapshots.size_bytes());
+            let used =
+                self.placement_inputs
+                    .limits
+                    .admit_volume(self.quota.used, 0, vm.snapshots.size_bytes());
             self.quota.used = used.map_err(|over| quota_exceeded_error(&over))?;
         }
         let usage = self.store.meter_restore(&mut vm, now_ms()).await?;
@@ -230,7 +230,11 @@ impl AdoptionPlan<'_> {
     }
 
     /// Builds the record of a restored volume, which is not attached yet.
-    async fn restored_volume(&self, item: &TrashRecord, old: &VolumeRecord) -> Result<VolumeRecord, ApiError> {
+    async fn restored_volume(
+        &self,
+        item: &TrashRecord,
+        old: &VolumeRecord,
+    ) -> Result<VolumeRecord, ApiError> {
         let mut record = VolumeRecord {
             project_id: self.project_id,
             project: self.project.clone(),
@@ -562,7 +566,11 @@ impl AdoptionPlan<'_> {
                     ..
                 } => {
                     let (_, vm) = vms.entry(id).or_insert(self.overwritable_vm(id).await?);
-                    for attachment in vm.volumes.iter_mut().filter(|attachment| attachment.id == record.id) {
+                    for attachment in vm
+                        .volumes
+                        .iter_mut()
+                        .filter(|attachment| attachment.id == record.id)
+                    {
                         attachment.restore.clone_from(&record.volume.restore);
                     }
                 }
@@ -603,7 +611,11 @@ impl AdoptionPlan<'_> {
         let vm = &view.record.value;
         check_unprotected(vm)?;
         crate::replication::check_replica_not_last_copy(&view)?;
-        if !view.stays_off() || view.current_observation().is_none_or(|seen| seen.generation < vm.generation) {
+        if !view.stays_off()
+            || view
+                .current_observation()
+                .is_none_or(|seen| seen.generation < vm.generation)
+        {
             return Err(precondition_error(
                 format!("VM `{}` is not stopped, or has a change in progress", vm.name),
                 &format!("run `hearth vm stop {} --wait` and try again", vm.name),

@@ -167,8 +167,8 @@ impl Admission {
                         .map(|moving| OngoingActivity::new(&name, Activity::Move, moving.id.parse().ok())),
                 );
                 // A node is still creating or restoring the volume, or its guest has not released it yet.
-                let is_in_transition =
-                    volume.reconciler().is_some() || matches!(volume.holder, Holder::Vm { leaving: true, .. });
+                let is_in_transition = volume.reconciler().is_some()
+                    || matches!(volume.holder, Holder::Vm { leaving: true, .. });
                 if self.requested == Activity::Move && is_in_transition && !volume.deleting {
                     self.current.push(match &volume.last_error {
                         None => OngoingActivity::new(&name, Activity::Update, operation),
@@ -261,12 +261,14 @@ impl Admission {
 
     /// Fails with `kind` if any current activity results in `verdict`.
     pub fn check(&self, verdict: Verdict, kind: ErrorKind) -> Result<(), ApiError> {
-        self.first_with_verdict(verdict).map_or(Ok(()), |busy| Err(busy.error(kind)))
+        self.first_with_verdict(verdict)
+            .map_or(Ok(()), |busy| Err(busy.error(kind)))
     }
 
     /// Returns whether the request would be queued behind `activity`.
     pub fn waits_for(&self, activity: Activity) -> bool {
-        self.with_verdict(Verdict::Queue).any(|busy| busy.activity == activity)
+        self.with_verdict(Verdict::Queue)
+            .any(|busy| busy.activity == activity)
     }
 
     pub(super) fn supersedes(&self, activity: Activity) -> bool {

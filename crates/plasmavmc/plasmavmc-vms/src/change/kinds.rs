@@ -99,11 +99,17 @@ impl Change {
                 PowerAction::Delete { purge: false } => scope.idempotent_request(key, "delete_vm", &name),
             },
             Self::Update(request) => scope.idempotent_request(key, "update_vm", &(name, request)),
-            Self::Cdrom { drive, image } => scope.idempotent_request(key, "change_cdrom", &(name, drive, image)),
+            Self::Cdrom { drive, image } => {
+                scope.idempotent_request(key, "change_cdrom", &(name, drive, image))
+            }
             Self::Nic(change) => scope.idempotent_request(key, "change_nic", &(name, change)),
             Self::Migrate(request) => scope.idempotent_request(key, "migrate_vm", &(name, request)),
-            Self::CreateSnapshot(request) => scope.idempotent_request(key, "create_vm_snapshot", &(name, request)),
-            Self::DeleteSnapshot(snapshot) => scope.idempotent_request(key, "delete_vm_snapshot", &(name, snapshot)),
+            Self::CreateSnapshot(request) => {
+                scope.idempotent_request(key, "create_vm_snapshot", &(name, request))
+            }
+            Self::DeleteSnapshot(snapshot) => {
+                scope.idempotent_request(key, "delete_vm_snapshot", &(name, snapshot))
+            }
             Self::Rollback(snapshot) => scope.idempotent_request(key, "roll_back_vm", &(name, snapshot)),
             Self::Clone(request) => scope.idempotent_request(key, "clone_vm", &(name, request)),
             Self::Volume(action) => match action {
@@ -111,13 +117,17 @@ impl Change {
                 VolumeAction::Detach => scope.idempotent_request(key, "detach_volume", &name),
                 VolumeAction::Resize(bytes) => scope.idempotent_request(key, "resize_volume", &(name, bytes)),
                 VolumeAction::Delete { purge: true } => scope.idempotent_request(key, "purge_volume", &name),
-                VolumeAction::Delete { purge: false } => scope.idempotent_request(key, "delete_volume", &name),
+                VolumeAction::Delete { purge: false } => {
+                    scope.idempotent_request(key, "delete_volume", &name)
+                }
             },
             Self::MoveVolume(to) => scope.idempotent_request(key, "move_volume", &(name, to)),
             Self::MoveRoot(to) => scope.idempotent_request(key, "move_root_disk", &(name, to)),
             Self::Replication(action) => scope.idempotent_request(key, "change_replication", &(name, action)),
             Self::CreateVolume(request) => scope.idempotent_request(key, "create_volume", request),
-            Self::Overwrite { item, request, .. } => scope.idempotent_request(key, "restore_trash_item", &(item, request)),
+            Self::Overwrite { item, request, .. } => {
+                scope.idempotent_request(key, "restore_trash_item", &(item, request))
+            }
         }
     }
 
@@ -147,7 +157,11 @@ impl Change {
         }
         if let Some(name) = vm {
             ids.vm = Some(subject.vm.insert(vm::find(scope, name).await?).record.value.id);
-        } else if let Some(holder) = subject.volume.as_ref().and_then(|stored| stored.value.volume.vm()) {
+        } else if let Some(holder) = subject
+            .volume
+            .as_ref()
+            .and_then(|stored| stored.value.volume.vm())
+        {
             subject.vm = scope.store.vm(scope.project.id, holder).await?;
         }
         Ok((ids, subject))

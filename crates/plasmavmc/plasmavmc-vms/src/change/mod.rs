@@ -65,70 +65,78 @@ async fn submit(
         Change::Clone(_) => app.project_locks().acquire(project).await.ok(),
         _ => None,
     };
-    idempotent.run(|| async {
-        let cx = Context {
-            app,
-            scope,
-            actor: ctx.actor().name(),
-            caller: Some(ctx),
-            id: Uuid::now_v7(),
-        };
-        // Read the jobs before the records. If a job leaves the queue in between, its change is then visible
-        // in the records instead of being missed.
-        let jobs = store.jobs(Some(project)).await?;
-        let earlier_jobs: Vec<_> = jobs.records().collect();
-        let (ids, current) = change.find_subject(scope, name).await?;
-        let projected = queue::projected_subject(&cx, ids, &current, &earlier_jobs).await?;
-        let subject = projected.as_ref().unwrap_or(&current);
-        let mut planned = change.plan(&cx, subject).await?;
-        let Some(operation) = &planned.operation else {
-            let stored = idempotent.store_response(&planned.response, current.guards()).await?;
-            return Ok(stored.then_some(planned.response));
-        };
-        refuse_unsupported_agent(scope, &current).await?;
-        let mut admission = Admission::decide(store, &current, &earlier_jobs, planned.activity).await?;
-        admission.wait_for_move(&current);
-        admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
-        // Jobs do not run in a dry run, so the request is applied immediately instead of being queued.
-        let blocker = admission.first_with_verdict(Verdict::Queue).filter(|_| !store.is_dry_run());
-        let (mut write_set, is_queued) = match blocker {
-            Some(blocker) => (
-                queue::enqueue(&cx, change, (ids, subject), &earlier_jobs, &mut planned, blocker).await?,
-                true,
-            ),
-            None => (admission.cancel_superseded(&jobs, operation)?, false),
-        };
-        // The request runs now, ahead of the queued ones, so plan it again against the current state.
-        if !is_queued && projected.is_some() {
-            planned = match change.plan(&cx, &current).await {
-                Err(_) if store.is_dry_run() => {
-                    return Err(ApiError::new(
-                        ErrorKind::Unimplemented,
-                        "a request that depends on queued ones has no dry run",
-                    ));
-                }
-                planned => planned?,
+    idempotent
+        .run(|| async {
+            let cx = Context {
+                app,
+                scope,
+                actor: ctx.actor().name(),
+                caller: Some(ctx),
+                id: Uuid::now_v7(),
             };
-        }
-        // These guards fail if another job was queued after the admission decision.
-        write_set.guards.extend(jobs.guards.iter().cloned());
-        let write_set = write_set.and(idempotent.write_set(&planned.response)?);
-        let response = planned.response.take();
-        let committed = if is_queued {
-            store.commit("queueing a request", write_set).await?
-        } else {
-            apply(app, &current, planned, admission, write_set).await?
-        };
-        Ok(committed.then_some(response))
-    })
-    .await
+            // Read the jobs before the records. If a job leaves the queue in between, its change is then visible
+            // in the records instead of being missed.
+            let jobs = store.jobs(Some(project)).await?;
+            let earlier_jobs: Vec<_> = jobs.records().collect();
+            let (ids, current) = change.find_subject(scope, name).await?;
+            let projected = queue::projected_subject(&cx, ids, &current, &earlier_jobs).await?;
+            let subject = projected.as_ref().unwrap_or(&current);
+            let mut planned = change.plan(&cx, subject).await?;
+            let Some(operation) = &planned.operation else {
+                let stored = idempotent
+                    .store_response(&planned.response, current.guards())
+                    .await?;
+                return Ok(stored.then_some(planned.response));
+            };
+            refuse_unsupported_agent(scope, &current).await?;
+            let mut admission = Admission::decide(store, &current, &earlier_jobs, planned.activity).await?;
+            admission.wait_for_move(&current);
+            admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
+            // Jobs do not run in a dry run, so the request is applied immediately instead of being queued.
+            let blocker = admission
+                .first_with_verdict(Verdict::Queue)
+                .filter(|_| !store.is_dry_run());
+            let (mut write_set, is_queued) = match blocker {
+                Some(blocker) => (
+                    queue::enqueue(&cx, change, (ids, subject), &earlier_jobs, &mut planned, blocker).await?,
+                    true,
+                ),
+                None => (admission.cancel_superseded(&jobs, operation)?, false),
+            };
+            // The request runs now, ahead of the queued ones, so plan it again against the current state.
+            if !is_queued && projected.is_some() {
+                planned = match change.plan(&cx, &current).await {
+                    Err(_) if store.is_dry_run() => {
+                        return Err(ApiError::new(
+                            ErrorKind::Unimplemented,
+                            "a request that depends on queued ones has no dry run",
+                        ));
+                    }
+                    planned => planned?,
+                };
+            }
+            // These guards fail if another job was queued after the admission decision.
+            write_set.guards.extend(jobs.guards.iter().cloned());
+            let write_set = write_set.and(idempotent.write_set(&planned.response)?);
+            let response = planned.response.take();
+            let committed = if is_queued {
+                store.commit("queueing a request", write_set).await?
+            } else {
+                apply(app, &current, planned, admission, write_set).await?
+            };
+            Ok(committed.then_some(response))
+        })
+        .await
 }
 
 /// Rejects the change if the subject's node runs an agent of an unsupported release. During a live upgrade
 /// from such a release, an old server would forward the change, and the agent would ignore parts of it or
 /// destroy a disk that belongs in the trash.
 async fn refuse_unsupported_agent(scope: &Scope<'_>, subject: &Subject) -> Result<(), ApiError> {
-    let vm_node = subject.vm.as_ref().map(|vm| vm.record.value.placement.node.clone());
+    let vm_node = subject
+        .vm
+        .as_ref()
+        .map(|vm| vm.record.value.placement.node.clone());
     let volume_node = || subject.volume.as_ref()?.value.volume.holder_node()?.parse().ok();
     let Some(name) = vm_node.or_else(volume_node) else {
         return Ok(());

@@ -102,7 +102,11 @@ impl PlannedChange {
                 kind: operation.kind,
             });
             if self.vm.is_some_and(|vm| vm.operation == last) {
-                write_set = write_set.and(store.supersede_operations(&subject.vm()?.record.value, operation).await?);
+                write_set = write_set.and(
+                    store
+                        .supersede_operations(&subject.vm()?.record.value, operation)
+                        .await?,
+                );
             }
             if self.volume.is_some() {
                 for open in store

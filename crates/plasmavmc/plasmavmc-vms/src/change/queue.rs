@@ -25,7 +25,7 @@ pub(super) struct QueuedRequest {
     ids: SubjectIds,
     /// Chainfire's cluster id when the request was queued. Restoring Chainfire from a backup changes it.
     #[serde(rename = "chainfire")]
-chainfire_cluster_id: u64,
+    chainfire_cluster_id: u64,
     /// The exports that must succeed first, because the change destroys data.
     exports: Vec<Uuid>,
 }
@@ -107,7 +107,10 @@ pub(super) async fn enqueue(
         .count()
         >= MAX_QUEUED
     {
-        let message = format!("`{}` already has {MAX_QUEUED} queued requests", planned_operation.vm_name);
+        let message = format!(
+            "`{}` already has {MAX_QUEUED} queued requests",
+            planned_operation.vm_name
+        );
         return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
             .hint("wait for them, or cancel some with `hearth op cancel`"));
     }
@@ -221,9 +224,11 @@ pub(crate) async fn wait_reason(
                 Activity::Delete | Activity::DeleteVolume | Activity::Hold | Activity::Stalled
             )
     };
-    let blocker = admission
-        .first_with_verdict(Verdict::Queue)
-        .or_else(|| admission.with_verdict(Verdict::Refuse).find(|busy| !is_permanent(busy)));
+    let blocker = admission.first_with_verdict(Verdict::Queue).or_else(|| {
+        admission
+            .with_verdict(Verdict::Refuse)
+            .find(|busy| !is_permanent(busy))
+    });
     // A queued request waits for the previous operation instead of superseding it, unless it is a stop or a
     // deletion.
     let open_operation = admission

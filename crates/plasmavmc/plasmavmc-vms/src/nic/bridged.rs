@@ -18,8 +18,8 @@ use crate::vm::invalid;
 pub async fn find_offered(scope: &Scope<'_>, name: &str) -> Result<Option<(VmNetwork, WriteSet)>, ApiError> {
     let bridges = scope.store.bridges().await?;
     let mut networks = bridges.value.networks.iter();
-    let matching =
-        networks.find(|(candidate, bridge)| candidate.as_str() == name && bridge.is_offered_to(scope.project.id));
+    let matching = networks
+        .find(|(candidate, bridge)| candidate.as_str() == name && bridge.is_offered_to(scope.project.id));
     let guard = WriteSet {
         guards: vec![unchanged(BRIDGES, bridges.revision)],
         writes: Vec::new(),

@@ -12,7 +12,11 @@ use crate::{App, Scope};
 
 /// Returns the NICs of a clone: the same as the source's and in the same networks, but with new IP and MAC
 /// addresses and no allowed addresses.
-pub(crate) async fn for_clone(app: &App, scope: &Scope<'_>, source: &VmRecord) -> Result<PortsDraft, ApiError> {
+pub(crate) async fn for_clone(
+    app: &App,
+    scope: &Scope<'_>,
+    source: &VmRecord,
+) -> Result<PortsDraft, ApiError> {
     let mut config = source.config();
     config.nics = config.nics.iter().map(without_identity).collect();
     PortsDraft::from_config(app, scope, &config).await

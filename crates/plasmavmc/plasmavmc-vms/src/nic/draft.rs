@@ -17,7 +17,7 @@ use plasmavmc_core::{Hypervisor, Network, NetworkMode};
 use plasmavmc_store::identity::SavedNic;
 use plasmavmc_store::keys;
 use plasmavmc_store::port::{Port, PortOptions};
-use plasmavmc_store::port_claims::{Claims, AddressInUse};
+use plasmavmc_store::port_claims::{AddressInUse, Claims};
 use plasmavmc_store::records::{ClaimRecord, VmRecord};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::security::groups_exist_guards;
@@ -41,7 +41,8 @@ pub struct PortsDraft {
 }
 
 fn parse_value<T: std::str::FromStr<Err = NicValueError>>(text: &str) -> Result<T, ApiError> {
-    text.parse().map_err(|error| crate::create::validation_error(&error))
+    text.parse()
+        .map_err(|error| crate::create::validation_error(&error))
 }
 
 /// Validates an MTU. Returns `None` for 0, which means unset.
@@ -71,7 +72,9 @@ fn too_many_allowed() -> ApiError {
     .hint("use a range instead of single addresses")
 }
 
-pub(super) fn parse_allowed_addresses(requested: &[nics::AllowedAddress]) -> Result<Vec<AllowedAddress>, ApiError> {
+pub(super) fn parse_allowed_addresses(
+    requested: &[nics::AllowedAddress],
+) -> Result<Vec<AllowedAddress>, ApiError> {
     if requested.len() > MAX_ALLOWED_ADDRESSES {
         return Err(too_many_allowed());
     }
@@ -184,9 +187,11 @@ impl PortsDraft {
         let security_groups = lookup::group_names(&request.security_groups)?;
         lookup::check_groups(scope, &security_groups).await?;
         let (network, network_guard) = lookup::network(scope, request.network.as_deref()).await?.unzip();
-        self.guards
-            .guards
-            .extend(network_guard.into_iter().flat_map(|network_guard| network_guard.guards));
+        self.guards.guards.extend(
+            network_guard
+                .into_iter()
+                .flat_map(|network_guard| network_guard.guards),
+        );
         let mut port = Port {
             index,
             network,
@@ -234,17 +239,25 @@ impl PortsDraft {
 
     /// Adds the ports to a new VM. Returns the guards and claims for the transaction that creates it. They
     /// exclude the address of NIC 0, which that transaction claims itself.
-    pub async fn attach_to(self, app: &App, scope: &Scope<'_>, vm: &mut VmRecord) -> Result<WriteSet, ApiError> {
+    pub async fn attach_to(
+        self,
+        app: &App,
+        scope: &Scope<'_>,
+        vm: &mut VmRecord,
+    ) -> Result<WriteSet, ApiError> {
         let write_set = self.assign(app, scope, vm).await?;
         check_ranges_free(scope, vm.id, &vm.ports()).await?;
         if vm.nics.primary.fixed_address {
             claim(scope, vm.id, &Claims::new(), &vm.port_claims()).await?;
         }
-        let mut write_set = write_set.and(claim(scope, vm.id, &Claims::new(), &vm.additional_claims()).await?);
+        let mut write_set =
+            write_set.and(claim(scope, vm.id, &Claims::new(), &vm.additional_claims()).await?);
         let groups: BTreeSet<Name> = (vm.nics.secondary.iter())
             .flat_map(|port| port.security_groups.difference(&vm.security_groups).cloned())
             .collect();
-        write_set.guards.extend(groups_exist_guards(vm.project_id, &groups));
+        write_set
+            .guards
+            .extend(groups_exist_guards(vm.project_id, &groups));
         Ok(write_set)
     }
 }
@@ -400,7 +413,8 @@ pub(super) async fn check_ranges_free(scope: &Scope<'_>, vm: VmId, ports: &[Port
                 .iter()
                 .filter(|port| port.network_number() == other_port.network_number());
             for range in same_network.flat_map(|port| ranges(port)) {
-                let is_shared = |other_range: &AddressRange| range.single().is_some() && *other_range == range;
+                let is_shared =
+                    |other_range: &AddressRange| range.single().is_some() && *other_range == range;
                 if let Some(other_range) = ranges(other_port)
                     .iter()
                     .find(|other_range| other_range.overlaps(range) && !is_shared(other_range))

@@ -217,7 +217,11 @@ async fn write_disks(job: &Job, source: &Description, mut upload: Upload<'_>) ->
 }
 
 /// Removes the hold from the VM and stores the request's response in the same transaction.
-async fn release_hold(job: &Job, plan: &ImportPlan, idempotent: &IdempotentRequest<'_>) -> Result<VmImport, ApiError> {
+async fn release_hold(
+    job: &Job,
+    plan: &ImportPlan,
+    idempotent: &IdempotentRequest<'_>,
+) -> Result<VmImport, ApiError> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let view = job.vm().await?;
@@ -252,7 +256,11 @@ pub(crate) async fn discard_unfinished(job: &Job) -> Result<WriteSet, ApiError> 
     // was created after the search below.
     let quota = unchanged(
         &keys::quota(record.project_id),
-        store.placement_inputs(record.project_id, []).await?.quota.revision,
+        store
+            .placement_inputs(record.project_id, [])
+            .await?
+            .quota
+            .revision,
     );
     let Some(before) = job.held_vm().await? else {
         return Ok(WriteSet {

@@ -218,7 +218,9 @@ impl ImportPlan {
             }
             let mut request = NicCreate::default();
             let index = *request.index.insert(self.config.nics.len() as u8);
-            request.network = self.choose_network(scope, nic, target, source.nics.len() == 1).await?;
+            request.network = self
+                .choose_network(scope, nic, target, source.nics.len() == 1)
+                .await?;
             let source_mac = nic.mac.as_ref().filter(|_| keeps_macs);
             let mac: Option<MacAddress> = source_mac.and_then(|mac| mac.parse().ok()).filter(|_| is_routed);
             match (source_mac, mac) {

@@ -16,7 +16,10 @@ use crate::volume_contents::body::BlockReader;
 
 pub(super) enum Upload<'a> {
     Streamed(Box<BlockReader<'a>>),
-    Stored { stream: Stream, _directory: StagedUpload },
+    Stored {
+        stream: Stream,
+        _directory: StagedUpload,
+    },
 }
 
 fn with_retry_hint(error: ApiError) -> ApiError {
@@ -39,7 +42,11 @@ impl<'a> Upload<'a> {
         sparse: bool,
     ) -> Result<(Description, Self), ApiError> {
         if !sparse {
-            let file = app.images().receive_unverified(body).await.map_err(archive_error)?;
+            let file = app
+                .images()
+                .receive_unverified(body)
+                .await
+                .map_err(archive_error)?;
             let loaded = app.images().convert(file, MAX_VOLUME_BYTES, |path, options| {
                 Source::open(path, options, None)?.load()
             });

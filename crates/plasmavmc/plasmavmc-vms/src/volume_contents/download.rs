@@ -115,7 +115,8 @@ pub(crate) fn stream_response(
         Ok(())
     });
     let last_chunk = stream::once(async {
-        last_chunk.await
+        last_chunk
+            .await
             .unwrap_or_else(|_| Err(precondition("the server is stopping")))
     });
     Body::from_stream(
@@ -147,7 +148,8 @@ impl Download {
                 (zeros, None) => self.pending_zero_bytes = zeros.len(),
             }
         }
-        let length = usize::try_from(self.pending_zero_bytes).map_or(MAX_ZERO_CHUNK_BYTES, |zeros| zeros.min(MAX_ZERO_CHUNK_BYTES));
+        let length = usize::try_from(self.pending_zero_bytes)
+            .map_or(MAX_ZERO_CHUNK_BYTES, |zeros| zeros.min(MAX_ZERO_CHUNK_BYTES));
         self.pending_zero_bytes -= length as u64;
         Ok(Some(vec![0; length].into()))
     }

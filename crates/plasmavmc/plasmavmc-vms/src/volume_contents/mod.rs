@@ -101,7 +101,9 @@ async fn try_open(scope: &Scope<'_>, name: &str) -> Result<Option<(VolumeRecord,
         // not wait. The node's lock on the volume keeps its retries from overlapping the transfer, which
         // either succeeds or fails with the same error.
         Holder::Keeper { ref node } if record.volume.provisioned && record.volume.last_error.is_some() => {
-            let node = node.parse().map_err(|_| no_storage_node_error(record.volume.class))?;
+            let node = node
+                .parse()
+                .map_err(|_| no_storage_node_error(record.volume.class))?;
             Ok(Some((record, Opener::Node(node))))
         }
         _ => Ok(None),

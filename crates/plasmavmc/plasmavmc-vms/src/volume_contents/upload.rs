@@ -16,7 +16,7 @@ use plasmavmc_client::contents::VolumeUploadQuery;
 use plasmavmc_client::sparse::is_zero;
 use plasmavmc_client::types::Volume;
 use plasmavmc_core::{Desired, Holder, VolumeRequestError};
-use plasmavmc_hub::images::{ImageError, StagedUpload, run_blocking, is_sha256};
+use plasmavmc_hub::images::{ImageError, StagedUpload, is_sha256, run_blocking};
 use plasmavmc_hub::transfer::{Import, Item};
 use plasmavmc_image::{ImportError, MappedDisk};
 use plasmavmc_store::jobs::TransferKind;
@@ -150,7 +150,8 @@ impl Upload<'_> {
         let current = find(self.scope, volume.name.as_str()).await?.value;
         // A node that has finished its work on the volume releases it within the same epoch, which is not a
         // move.
-        let is_released = current.volume.holder == Holder::Nobody && current.volume.epoch == volume.volume.epoch;
+        let is_released =
+            current.volume.holder == Holder::Nobody && current.volume.epoch == volume.volume.epoch;
         let has_moved = !is_released && current.volume.holder_node() != volume.volume.holder_node();
         if current.id != volume.id || has_moved || current.volume.vm() != volume.volume.vm() {
             return Err(self.volume_changed_error());

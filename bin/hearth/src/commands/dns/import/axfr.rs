@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, bail};
 use flashdns_core::{
     Catalog, DnsName,
     incoming::{self, InboundTransfer, Query},
-    tsig::{Key, ReplyVerifier, ReplyError, Signer},
+    tsig::{Key, ReplyError, ReplyVerifier, Signer},
     zonefile::ZoneFile,
 };
 use hearth_service::clock::now_s;

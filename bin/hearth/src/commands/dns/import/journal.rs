@@ -53,7 +53,12 @@ pub(super) fn read_apex(apex: &DnsName, zone: &ImportZone) -> Result<ZoneContent
             Admission::Skip("")
         }
     };
-    Ok(ZoneContents::read(&zone.file, apex, &zone.includes, &mut admit_apex_only)?)
+    Ok(ZoneContents::read(
+        &zone.file,
+        apex,
+        &zone.includes,
+        &mut admit_apex_only,
+    )?)
 }
 
 /// Fails if the journal may have changes that the zone file lacks.
@@ -79,8 +84,8 @@ pub(super) fn signed_serial(file: &Path) -> Result<Option<u32>> {
     let mut raw_serial = None;
     // Scan the RRsets for the SOA. The apex comes first, and its SOA follows the SOA's signature. The
     // header's first field is the file format, where 2 means raw.
-    while let Some(length) =
-        read_u32(&raw, offset).filter(|length| *length > 0 && read_u32(&raw, 0) == Some(2) && raw_serial.is_none())
+    while let Some(length) = read_u32(&raw, offset)
+        .filter(|length| *length > 0 && read_u32(&raw, 0) == Some(2) && raw_serial.is_none())
     {
         let is_soa = read_u32(&raw, offset + 4) == Some(CLASS_IN_TYPE_SOA);
         offset += length as usize;

@@ -77,7 +77,12 @@ fn describe_location(note: &ImportNote, has_lines: bool) -> String {
     if !has_lines {
         return format!("{} transferred records", note.count);
     }
-    let line_numbers = Vec::from_iter(note.lines.iter().take(MAX_PRINTED_LINE_NUMBERS).map(usize::to_string));
+    let line_numbers = Vec::from_iter(
+        note.lines
+            .iter()
+            .take(MAX_PRINTED_LINE_NUMBERS)
+            .map(usize::to_string),
+    );
     let file = note
         .file
         .as_ref()

@@ -14,7 +14,9 @@
 mod target;
 
 use hearth_service::error::{ApiError, ErrorKind, http_status};
-use iam_authz::{Context, Node, AuthzRequest, Subject, decide, allowed_scopes, allowed_actions, allowed_subjects};
+use iam_authz::{
+    AuthzRequest, Context, Node, Subject, allowed_actions, allowed_scopes, allowed_subjects, decide,
+};
 use iam_client::wire::Given;
 use iam_client::wire::authzen::{ActionName, Decision, Entity, Found, Semantic, Tuple};
 use iam_client::{Denied, OpContext};
@@ -22,9 +24,9 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use self::target::{Target, find_subject, find_type};
-use super::applications::verbs;
 use super::access_queries::{assumed_context, default_authentication};
-use super::paths::{scope_path_of, policy_ref_path, subject_path};
+use super::applications::verbs;
+use super::paths::{policy_ref_path, scope_path_of, subject_path};
 use super::{Aegis, invalid};
 
 /// Maximum number of evaluations in one request.
@@ -96,7 +98,11 @@ fn evaluation_context(context: &OpContext, subject: &Subject, assumptions: &Give
 
 /// Checks that the caller may query this subject: always for itself, and for others if it may list the
 /// scope's bindings. Returns `None` if the caller cannot see the scope.
-fn authorize_query(context: &OpContext, subject: Option<&Subject>, node: Node) -> Result<Option<()>, ApiError> {
+fn authorize_query(
+    context: &OpContext,
+    subject: Option<&Subject>,
+    node: Node,
+) -> Result<Option<()>, ApiError> {
     if subject == Some(context.actor().subject()) {
         return Ok(Some(()));
     }
@@ -115,7 +121,8 @@ impl Aegis {
     /// scope's bindings.
     pub fn evaluate(&self, context: &OpContext, request: &AccessRequest) -> Result<Decision, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let (Some(entity), Some(action), Some(resource)) = (&request.subject, &request.action, &request.resource)
+        let (Some(entity), Some(action), Some(resource)) =
+            (&request.subject, &request.action, &request.resource)
         else {
             return Err(invalid(
                 "an evaluation requires a subject, an action and a resource",
@@ -128,7 +135,9 @@ impl Aegis {
         };
         let subject = find_subject(&snapshot, entity);
         let target = Target::find(&snapshot, resource, &action.name);
-        let Some(mut target) = target else { return Ok(denial) };
+        let Some(mut target) = target else {
+            return Ok(denial);
+        };
         target.add_properties("subject", &entity.properties);
         target.add_properties("action", &action.properties);
         let permission = target.permission(&action.name);
@@ -210,7 +219,8 @@ impl Aegis {
         request: &AccessRequest,
     ) -> Result<Found<Tuple>, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let (Some(entity), Some(action), Some(resource)) = (&request.subject, &request.action, &request.resource)
+        let (Some(entity), Some(action), Some(resource)) =
+            (&request.subject, &request.action, &request.resource)
         else {
             return Err(invalid(
                 "a subject search requires a subject type, an action and a resource",
@@ -224,7 +234,10 @@ impl Aegis {
         let Some(()) = authorize_query(context, None, target.node)? else {
             return Ok(Found::default());
         };
-        let auth_context = assumed_context(&parse_assumptions(&request.context), iam_authz::AuthenticatedBy::Token);
+        let auth_context = assumed_context(
+            &parse_assumptions(&request.context),
+            iam_authz::AuthenticatedBy::Token,
+        );
         let subjects = allowed_subjects(
             snapshot.world(),
             &target.permission(&action.name),
@@ -247,7 +260,8 @@ impl Aegis {
         request: &AccessRequest,
     ) -> Result<Found<Tuple>, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let (Some(entity), Some(action), Some(resource)) = (&request.subject, &request.action, &request.resource)
+        let (Some(entity), Some(action), Some(resource)) =
+            (&request.subject, &request.action, &request.resource)
         else {
             return Err(invalid(
                 "a resource search requires a subject, an action and a resource type",
@@ -280,10 +294,13 @@ impl Aegis {
                 || context.check("iam.binding.list", &node.as_resource()).is_ok()
         };
         let allowed = allowed_scopes(snapshot.world(), &subject, &action.name, auth_context);
-        let paths = allowed.iter().filter(|node| is_visible(node)).map(|node| match node {
-            Node::Root => "root/root".to_owned(),
-            other => scope_path_of(&snapshot, other),
-        });
+        let paths = allowed
+            .iter()
+            .filter(|node| is_visible(node))
+            .map(|node| match node {
+                Node::Root => "root/root".to_owned(),
+                other => scope_path_of(&snapshot, other),
+            });
         Ok(tuples(paths, &resource.kind))
     }
 

@@ -11,9 +11,9 @@ use uuid::Uuid;
 use super::claims::Claims;
 use super::login::sign_in_error;
 use crate::app::mutate::Plan;
-use crate::app::paths::{find_by_email, candidate_users};
+use crate::app::paths::{candidate_users, find_by_email};
 use crate::app::provision::ExternalUser;
-use crate::app::{AuditActor, Aegis, Caller};
+use crate::app::{Aegis, AuditActor, Caller};
 use crate::store::Commit;
 use crate::store::records::VERSION;
 use crate::store::trust_records::{LinkRecord, ProviderRecord, link_key};
@@ -137,8 +137,13 @@ impl Aegis {
                 caller,
             );
             let detail = format!("{sub} of {}, by {matched_by}", provider.name);
-            self.commit(link_commit(provider, sub, id).audit(&actor, "link.create", &format!("user/{id}"), &detail))
-                .await?;
+            self.commit(link_commit(provider, sub, id).audit(
+                &actor,
+                "link.create",
+                &format!("user/{id}"),
+                &detail,
+            ))
+            .await?;
             return Ok(id);
         }
         if !provider.creates_users() {
@@ -161,7 +166,8 @@ impl Aegis {
         };
         let actor = AuditActor::principal(&Subject::User(principal), name, caller);
         let created = self.mutate_as(&actor, |snapshot| {
-            let created = link_commit(provider, sub, principal).create_external_user(snapshot, principal, &user);
+            let created =
+                link_commit(provider, sub, principal).create_external_user(snapshot, principal, &user);
             Ok(Plan {
                 value: principal,
                 commit: created?.0,

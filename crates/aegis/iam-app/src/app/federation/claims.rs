@@ -98,7 +98,8 @@ impl Claims {
     /// For each mapped group, whether the user belongs in it. Providers omit the claim for a user without groups.
     pub(super) fn memberships(&self, rules: &ClaimRules) -> BTreeMap<PrincipalId, bool> {
         let path = rules.groups_claim.as_deref().unwrap_or(DEFAULT_GROUPS_CLAIM);
-        let groups = string_values(nested_claim(&self.userinfo, path).or_else(|| nested_claim(&self.id_token, path)));
+        let groups =
+            string_values(nested_claim(&self.userinfo, path).or_else(|| nested_claim(&self.id_token, path)));
         let mut memberships = BTreeMap::new();
         for (external, group) in &rules.group_mappings {
             *memberships.entry(*group).or_insert(false) |= groups.contains(&external.as_str());

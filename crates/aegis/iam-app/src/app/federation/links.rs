@@ -47,8 +47,12 @@ impl Aegis {
 
     /// Lists the links of a user or service account.
     pub async fn links(&self, context: &OpContext, subject: &str) -> Result<Vec<Link>, ApiError> {
-        let (_, id) =
-            self.authorize_principal(context, &self.authorizer().snapshot(), subject, READ_PRINCIPAL_ACTIONS)?;
+        let (_, id) = self.authorize_principal(
+            context,
+            &self.authorizer().snapshot(),
+            subject,
+            READ_PRINCIPAL_ACTIONS,
+        )?;
         let view = |(_, record): (StoredEntry, LinkRecord)| Link {
             subject: subject.to_owned(),
             provider: record.provider,
@@ -63,8 +67,12 @@ impl Aegis {
     /// Besides the usual errors of a policy change: 400 if `sub` contains a wildcard; 409 if the link exists
     /// or the identity is already linked to another user.
     pub async fn create_link(&self, context: &OpContext, link: &Link) -> Result<WithRevision<()>, ApiError> {
-        let (holder, id) =
-            self.authorize_principal(context, &self.authorizer().snapshot(), &link.subject, UPDATE_PRINCIPAL_ACTIONS)?;
+        let (holder, id) = self.authorize_principal(
+            context,
+            &self.authorizer().snapshot(),
+            &link.subject,
+            UPDATE_PRINCIPAL_ACTIONS,
+        )?;
         if !is_valid_sub(&link.sub) || link.sub.contains('*') {
             return Err(invalid(format!(
                 "`sub` must have 1 to {MAX_SUB_BYTES} bytes and no wildcard or control character"
@@ -116,8 +124,12 @@ impl Aegis {
     /// Deletes a link. For a user this also ends all sessions and API keys, as a password change does. For a
     /// service account it revokes the tokens that were issued through the link.
     pub async fn delete_link(&self, context: &OpContext, link: &Link) -> Result<WithRevision<()>, ApiError> {
-        let (holder, id) =
-            self.authorize_principal(context, &self.authorizer().snapshot(), &link.subject, UPDATE_PRINCIPAL_ACTIONS)?;
+        let (holder, id) = self.authorize_principal(
+            context,
+            &self.authorizer().snapshot(),
+            &link.subject,
+            UPDATE_PRINCIPAL_ACTIONS,
+        )?;
         let links = self.links_of(id).await?;
         let matching_link = links
             .iter()

@@ -74,9 +74,9 @@ struct FederationLoginState {
     verifier: String,
     /// Where to send the user after the sign-in.
     #[serde(rename = "then")]
-return_to: String,
+    return_to: String,
     #[serde(rename = "begun_s")]
-started_at_s: u64,
+    started_at_s: u64,
 }
 
 pub(super) fn sign_in_error(message: impl Into<String>) -> ApiError {
@@ -116,7 +116,11 @@ impl Aegis {
     ///
     /// # Errors
     /// 404 for an unknown provider; 503 if the provider is unreachable.
-    pub async fn start_federated_login(&self, provider: &str, return_to: String) -> Result<FederationRedirect, ApiError> {
+    pub async fn start_federated_login(
+        &self,
+        provider: &str,
+        return_to: String,
+    ) -> Result<FederationRedirect, ApiError> {
         let provider = self.provider(provider).await?;
         let client = client_of(&provider)?;
         let random_token = || random_bytes::<32>().map(|bytes| URL_SAFE_NO_PAD.encode(bytes));
@@ -171,15 +175,18 @@ impl Aegis {
         let login_state = self
             .decrypt_login_state(&provider, cookie)
             .filter(|login_state| callback.state.as_ref() == Some(&login_state.state));
-        let login_state =
-            login_state.ok_or_else(|| sign_in_error("this sign-in has expired or was not started in this browser"))?;
+        let login_state = login_state
+            .ok_or_else(|| sign_in_error("this sign-in has expired or was not started in this browser"))?;
         // Check the `iss` parameter to prevent mix-up attacks (RFC 9207).
         if callback
             .iss
             .as_ref()
             .is_some_and(|issuer| *issuer != provider.issuer)
         {
-            return Err(sign_in_error(format!("this response is not from `{}`", provider.name)));
+            return Err(sign_in_error(format!(
+                "this response is not from `{}`",
+                provider.name
+            )));
         }
         let code = callback.code.as_deref().ok_or_else(|| {
             let error = callback.error.as_deref().unwrap_or("no code");
@@ -188,10 +195,15 @@ impl Aegis {
         let failures = &self.inner.failure_limiter;
         let address = caller.origin.address;
         refuse_when_limited(failures.wait_time(address, RATE_LIMIT_KEY, Instant::now()))?;
-        let identity = self.redeem_authorization_code(&provider, code, &login_state).await;
-        let identity = identity.inspect_err(|_| failures.record_failure(address, RATE_LIMIT_KEY, Instant::now()))?;
+        let identity = self
+            .redeem_authorization_code(&provider, code, &login_state)
+            .await;
+        let identity =
+            identity.inspect_err(|_| failures.record_failure(address, RATE_LIMIT_KEY, Instant::now()))?;
         let linked_user = self.linked_user(&provider, &identity.sub).await?;
-        let claims = self.fetch_claims(&provider, &identity, linked_user.is_none()).await?;
+        let claims = self
+            .fetch_claims(&provider, &identity, linked_user.is_none())
+            .await?;
         let principal = match linked_user {
             Some(principal) => principal,
             None => {
@@ -212,12 +224,23 @@ impl Aegis {
         let signed_in = if provider.trust_mfa && claims.is_mfa(&provider.rules) {
             let user = (principal, &person);
             let audit_detail = format!("{audit_detail}, with its second factor");
-            let started =
-                self.start_session(user, (&["fed", "mfa"], &audit_detail), previous_session, Commit::default(), caller);
+            let started = self.start_session(
+                user,
+                (&["fed", "mfa"], &audit_detail),
+                previous_session,
+                Commit::default(),
+                caller,
+            );
             BrowserSignIn::Complete(started.await?)
         } else {
-            self.after_first_factor(principal, &person, ("fed", &audit_detail), previous_session, caller)
-                .await?
+            self.after_first_factor(
+                principal,
+                &person,
+                ("fed", &audit_detail),
+                previous_session,
+                caller,
+            )
+            .await?
         };
         Ok((signed_in, login_state.return_to))
     }

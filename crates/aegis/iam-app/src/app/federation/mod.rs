@@ -23,12 +23,12 @@ use uuid::Uuid;
 
 use super::changes::refuse_ordinary_token;
 use super::paths::no_such;
-use super::{AuditActor, Aegis, WithRevision, invalid};
+use super::{Aegis, AuditActor, WithRevision, invalid};
 use crate::seal::Sealed;
 use crate::store::records::VERSION;
 use crate::store::trust_records::{ClaimRules, LINKS, PROVIDERS, ProviderRecord, RegistrationRecord};
 use crate::store::{Commit, StoreError, StoredEntry};
-pub use login::{FederationRedirect, FederationCallback};
+pub use login::{FederationCallback, FederationRedirect};
 pub(super) use upstream::{ProviderCache, http_client};
 
 const SET_PROVIDER_ACTION: &str = "iam.provider.set";
@@ -141,7 +141,11 @@ impl Aegis {
         }
         let key = format!("{PROVIDERS}{name}");
         let stored = self.store().get(&key).await?;
-        let (id, trust_mfa, rules) = match stored.as_ref().map(StoredEntry::read::<ProviderRecord>).transpose()? {
+        let (id, trust_mfa, rules) = match stored
+            .as_ref()
+            .map(StoredEntry::read::<ProviderRecord>)
+            .transpose()?
+        {
             None => (Uuid::now_v7(), true, ClaimRules::default()),
             Some(existing) if existing.issuer == spec.issuer && existing.ca == spec.ca => {
                 (existing.id, existing.trust_mfa, existing.rules)
@@ -210,7 +214,12 @@ impl Aegis {
         let target = format!("provider/{}", record.name);
         let detail = format!("{} with {}", record.issuer, serde_json::json!(changed_settings));
         let revision = self
-            .commit(commit.audit(&AuditActor::from_context(context), SET_PROVIDER_ACTION, &target, &detail))
+            .commit(commit.audit(
+                &AuditActor::from_context(context),
+                SET_PROVIDER_ACTION,
+                &target,
+                &detail,
+            ))
             .await?;
         self.refresh_providers().await?;
         Ok(WithRevision {
@@ -227,7 +236,11 @@ impl Aegis {
         if client.creates_users {
             context.check("iam.user.create", &ResourceRef::Root)?;
         }
-        let secret = Sealed::new(&self.inner.sealer, CLIENT_SECRET_PURPOSE, client.secret.as_bytes());
+        let secret = Sealed::new(
+            &self.inner.sealer,
+            CLIENT_SECRET_PURPOSE,
+            client.secret.as_bytes(),
+        );
         Ok(RegistrationRecord {
             id: client.id,
             secret: secret.map_err(|error| ApiError::internal("encrypting the secret", error))?,
@@ -236,7 +249,11 @@ impl Aegis {
     }
 
     /// Deletes a provider and its links. Existing sessions of users who signed in through it stay valid.
-    pub async fn delete_provider(&self, context: &OpContext, name: &str) -> Result<WithRevision<()>, ApiError> {
+    pub async fn delete_provider(
+        &self,
+        context: &OpContext,
+        name: &str,
+    ) -> Result<WithRevision<()>, ApiError> {
         const ACTION: &str = "iam.provider.delete";
         context.check(ACTION, &ResourceRef::Root)?;
         let provider = self.provider(name).await?;

@@ -86,17 +86,33 @@ impl ProviderCache {
         self.lock().sign_in_providers.clone()
     }
 
-    pub(super) async fn metadata(&self, provider: &ProviderRecord) -> Result<Arc<ProviderMetadata>, ApiError> {
+    pub(super) async fn metadata(
+        &self,
+        provider: &ProviderRecord,
+    ) -> Result<Arc<ProviderMetadata>, ApiError> {
         self.metadata_with_max_age(provider, METADATA_TTL).await
     }
 
     /// Returns the cached metadata if it is younger than `max_age`, and fetches it otherwise. A failure is cached
     /// for `MIN_REFETCH_INTERVAL`.
-    async fn metadata_with_max_age(&self, provider: &ProviderRecord, max_age: Duration) -> Result<Arc<ProviderMetadata>, ApiError> {
+    async fn metadata_with_max_age(
+        &self,
+        provider: &ProviderRecord,
+        max_age: Duration,
+    ) -> Result<Arc<ProviderMetadata>, ApiError> {
         let entry = Arc::clone(self.lock().entries.entry(provider.id).or_default());
         let mut entry = entry.lock().await;
         let result = match &*entry {
-            Some((fetched_at, result)) if fetched_at.elapsed() < if result.is_ok() { max_age } else { MIN_REFETCH_INTERVAL } => result.clone(),
+            Some((fetched_at, result))
+                if fetched_at.elapsed()
+                    < if result.is_ok() {
+                        max_age
+                    } else {
+                        MIN_REFETCH_INTERVAL
+                    } =>
+            {
+                result.clone()
+            }
             _ => {
                 let result = discover(provider)
                     .await
@@ -123,11 +139,15 @@ impl ProviderCache {
         let check = |metadata: Arc<ProviderMetadata>| verify(token, &metadata.keys, expect, now_ms() / 1000);
         let outcome = match check(self.metadata(provider).await?) {
             // The provider may have rotated its keys.
-            Err(TokenError::Signature) => check(self.metadata_with_max_age(provider, MIN_REFETCH_INTERVAL).await?),
+            Err(TokenError::Signature) => {
+                check(self.metadata_with_max_age(provider, MIN_REFETCH_INTERVAL).await?)
+            }
             outcome => outcome,
         };
         Ok(outcome
-            .inspect_err(|reason| tracing::info!(provider = %provider.name, why = ?reason, "a token was rejected"))
+            .inspect_err(
+                |reason| tracing::info!(provider = %provider.name, why = ?reason, "a token was rejected"),
+            )
             .ok())
     }
 }
@@ -160,7 +180,9 @@ pub(super) async fn discover(provider: &ProviderRecord) -> Result<ProviderMetada
     }
     let sign_in_urls = [&endpoints.authorization_endpoint, &endpoints.token_endpoint];
     if provider.client.is_some() && !sign_in_urls.iter().all(|url| url.starts_with("https://")) {
-        return Err(provider_unavailable("it has no https authorization and token endpoints"));
+        return Err(provider_unavailable(
+            "it has no https authorization and token endpoints",
+        ));
     }
     let jwks: Jwks = fetch(http.get(&endpoints.jwks_uri)).await?;
     let keys = jwks
@@ -210,5 +232,6 @@ pub(super) async fn fetch<T: DeserializeOwned>(request: reqwest::RequestBuilder)
             return Err(provider_unavailable("its response is too large"));
         }
     }
-    serde_json::from_slice(&body).map_err(|_| provider_unavailable("its response is not valid OpenID Connect"))
+    serde_json::from_slice(&body)
+        .map_err(|_| provider_unavailable("its response is not valid OpenID Connect"))
 }

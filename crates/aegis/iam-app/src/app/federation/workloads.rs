@@ -59,8 +59,15 @@ impl Aegis {
     ///
     /// # Errors
     /// [`SessionError::Unlinked`] for every kind of rejection.
-    pub async fn exchange_workload_token(&self, token: &str, account: &str) -> Result<TokenResponse, SessionError> {
-        let (provider, sub) = self.verify_workload_token(token).await?.ok_or(SessionError::Unlinked)?;
+    pub async fn exchange_workload_token(
+        &self,
+        token: &str,
+        account: &str,
+    ) -> Result<TokenResponse, SessionError> {
+        let (provider, sub) = self
+            .verify_workload_token(token)
+            .await?
+            .ok_or(SessionError::Unlinked)?;
         let Ok(Subject::ServiceAccount(id)) = parse_subject(&self.authorizer().snapshot(), account) else {
             return Err(SessionError::Unlinked);
         };

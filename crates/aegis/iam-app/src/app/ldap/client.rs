@@ -332,8 +332,9 @@ impl Connection {
                     .success()
             };
             let next_entry = self.run(&action, TIMEOUT, search).await?.0.into_iter().next();
-            entry =
-                SearchEntry::construct(next_entry.ok_or_else(|| directory_error(format!("cannot {action}: it is gone")))?);
+            entry = SearchEntry::construct(
+                next_entry.ok_or_else(|| directory_error(format!("cannot {action}: it is gone")))?,
+            );
         }
         Ok(())
     }

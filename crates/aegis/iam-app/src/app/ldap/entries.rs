@@ -28,7 +28,10 @@ pub(super) fn user_attributes(username: &str) -> Vec<&str> {
 }
 
 pub(super) fn group_attributes() -> Vec<&'static str> {
-    ["cn", "objectSid", "gidNumber"].into_iter().chain(ID_ATTRIBUTES).collect()
+    ["cn", "objectSid", "gidNumber"]
+        .into_iter()
+        .chain(ID_ATTRIBUTES)
+        .collect()
 }
 
 /// Returns the values of an attribute. The name is matched case-insensitively.
@@ -99,7 +102,10 @@ impl PrimaryGroup {
         let mut group = Self::of_group(entry)?;
         if let Self::Sid(sid) = &mut group {
             // SIDs in one domain differ only in their last component (the RID).
-            *sid.last_chunk_mut()? = first_value(entry, "primaryGroupID")?.parse::<u32>().ok()?.to_le_bytes();
+            *sid.last_chunk_mut()? = first_value(entry, "primaryGroupID")?
+                .parse::<u32>()
+                .ok()?
+                .to_le_bytes();
         }
         Some(group)
     }
@@ -116,7 +122,9 @@ impl PrimaryGroup {
 }
 
 fn stable_id(entry: &SearchEntry) -> String {
-    let id = ID_ATTRIBUTES.into_iter().find_map(|attribute| binary_value(entry, attribute));
+    let id = ID_ATTRIBUTES
+        .into_iter()
+        .find_map(|attribute| binary_value(entry, attribute));
     id.map_or_else(|| normalize_dn(&entry.dn), |id| id.escape_ascii().to_string())
 }
 

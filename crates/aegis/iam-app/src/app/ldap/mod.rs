@@ -19,7 +19,7 @@ use self::client::Connection;
 pub(super) use self::validity::is_past_filetime;
 use super::paths::no_such;
 use super::sign_in_settings::require_administrator;
-use super::{AuditActor, Aegis, invalid};
+use super::{Aegis, AuditActor, invalid};
 use crate::store::records::VERSION;
 use crate::store::user_records::{
     DIRECTORIES, DIRECTORY_SYNCS, DirectoryRecord, DirectorySyncRecord, LdapServerRecord, ServicePassword,
@@ -242,7 +242,8 @@ fn service_login(
 impl Aegis {
     pub(super) async fn stored_directories(&self) -> Result<Vec<StoredDirectory>, StoreError> {
         let records = self.store().list(DIRECTORIES).await?;
-        records.iter()
+        records
+            .iter()
             .map(|stored| {
                 Ok(StoredDirectory {
                     record: stored.read()?,
@@ -254,7 +255,8 @@ impl Aegis {
 
     async fn stored_directory(&self, name: &str) -> Result<StoredDirectory, ApiError> {
         let mut directories = self.stored_directories().await?.into_iter();
-        directories.find(|directory| directory.record.name.as_str() == name)
+        directories
+            .find(|directory| directory.record.name.as_str() == name)
             .ok_or_else(|| no_such("directory", name))
     }
 
@@ -325,12 +327,14 @@ impl Aegis {
         // Probe without binding, because frequent binds with an outdated password would lock the service
         // account.
         record.server.login = None;
-        let probes = split_servers(&record.server).into_iter().map(|server| async move {
-            match tokio::time::timeout(PROBE_TIMEOUT, Connection::open(&server)).await {
-                Err(_) => Some(format!("{} does not respond", server.url)),
-                Ok(connection) => connection.err().map(|error| error.message),
-            }
-        });
+        let probes = split_servers(&record.server)
+            .into_iter()
+            .map(|server| async move {
+                match tokio::time::timeout(PROBE_TIMEOUT, Connection::open(&server)).await {
+                    Err(_) => Some(format!("{} does not respond", server.url)),
+                    Ok(connection) => connection.err().map(|error| error.message),
+                }
+            });
         let problem = match futures::future::join_all(probes)
             .await
             .into_iter()

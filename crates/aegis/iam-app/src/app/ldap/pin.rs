@@ -107,8 +107,13 @@ mod tests {
             (vec![other.clone()], false),
             (vec![other, fingerprint], true),
         ] {
-            let verified =
-                PinnedCertVerifier::new(&pinned).verify_server_cert(&certificate, &[], &name, &[], UnixTime::now());
+            let verified = PinnedCertVerifier::new(&pinned).verify_server_cert(
+                &certificate,
+                &[],
+                &name,
+                &[],
+                UnixTime::now(),
+            );
             assert_eq!(verified.is_ok(), is_accepted, "{pinned:?}");
         }
     }

@@ -18,14 +18,14 @@ use super::StoredDirectory;
 use super::client::{BindResult, Connection};
 use super::entries::{LdapGroup, LdapUser, PrimaryGroup, normalize_dn};
 use super::validity::update_password_stamp;
-use crate::app::members::{direct_groups, group_ids, can_join_group};
+use crate::app::members::{can_join_group, direct_groups, group_ids};
 use crate::app::mutate::Plan;
 use crate::app::openid::refuse_reserved_name;
 use crate::app::paths::{find_by_email, find_group};
 use crate::app::provision::{GroupSpec, UserSpec};
 use crate::app::signin::find_user;
 use crate::app::users::user_ids;
-use crate::app::{AuditActor, Aegis, now_ms};
+use crate::app::{Aegis, AuditActor, now_ms};
 use crate::store::records::VERSION;
 use crate::store::user_records::{DIRECTORIES, DIRECTORY_SYNCS, DirectorySyncRecord};
 use crate::store::{Commit, StoreError};
@@ -43,7 +43,12 @@ fn belongs_to(snapshot: &Snapshot, id: PrincipalId, directory: &str) -> bool {
 
 /// Returns the user or group that is linked to a directory entry. A profile with an entry ID but no directory
 /// was detached from a deleted directory, and matches too.
-fn find_linked_principal(snapshot: &Snapshot, kind: NameKind, directory: &str, entry_id: &str) -> Option<PrincipalId> {
+fn find_linked_principal(
+    snapshot: &Snapshot,
+    kind: NameKind,
+    directory: &str,
+    entry_id: &str,
+) -> Option<PrincipalId> {
     let is_kind = |id: &PrincipalId| snapshot.world().group(*id).is_some() == (kind == NameKind::Group);
     let mut ids = snapshot
         .candidates(IndexKey::DirectoryId(entry_id))
@@ -165,7 +170,10 @@ impl<'a> SyncRun<'a> {
     /// Applies a step. If the entry cannot be represented locally, it is recorded as skipped and `None` is
     /// returned.
     async fn apply(&mut self, dn: &str, step: SyncStep<'_>) -> Result<Option<Subject>, ApiError> {
-        let guard = (format!("{DIRECTORIES}{}", self.directory_name()), self.directory.revision);
+        let guard = (
+            format!("{DIRECTORIES}{}", self.directory_name()),
+            self.directory.revision,
+        );
         match self
             .aegis
             .apply_step(self.directory_name(), &AuditActor::system(), guard, step)
@@ -288,7 +296,8 @@ impl<'a> SyncRun<'a> {
             .collect();
         for entry in entries {
             let holder = find_group(&snapshot, &entry.name).map(|(id, _)| id);
-            let Some(id) = holder.filter(|id| belongs_to(&snapshot, *id, name) && !current_groups.contains(id))
+            let Some(id) =
+                holder.filter(|id| belongs_to(&snapshot, *id, name) && !current_groups.contains(id))
             else {
                 continue;
             };
@@ -364,7 +373,8 @@ impl<'a> SyncRun<'a> {
                     break;
                 }
                 let latest_snapshot = self.aegis.authorizer().snapshot();
-                let old_members: BTreeSet<_> = GroupSpec::current(&snapshot, id).members.into_iter().collect();
+                let old_members: BTreeSet<_> =
+                    GroupSpec::current(&snapshot, id).members.into_iter().collect();
                 members.retain(|member| {
                     old_members.contains(member)
                         || keeps_new_users
@@ -398,7 +408,11 @@ impl<'a> SyncRun<'a> {
             if !seen.insert(group.id.clone()) {
                 continue;
             }
-            match self.sync_group_names(std::slice::from_ref(&group)).await?.pop_first() {
+            match self
+                .sync_group_names(std::slice::from_ref(&group))
+                .await?
+                .pop_first()
+            {
                 Some((id, _)) => {
                     groups.insert(id);
                 }
@@ -536,7 +550,9 @@ impl Aegis {
     ) -> Result<Option<PrincipalId>, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let mut failure = None;
-        let name = existing_user.and_then(|id| snapshot.name_of(id)).unwrap_or(login_name);
+        let name = existing_user
+            .and_then(|id| snapshot.name_of(id))
+            .unwrap_or(login_name);
         if name.trim().is_empty() || name.len() > iam_authn::names::MAX_LENGTH {
             return Ok(None);
         }
@@ -561,9 +577,13 @@ impl Aegis {
                     return Err(error.hint("change it in your organisation's directory, then sign in again"));
                 }
                 Ok(Some((BindResult::Accepted, entry, groups))) => {
-                    let user = SyncRun::new(self, directory).sync_single_user(&entry, &groups).await?;
+                    let user = SyncRun::new(self, directory)
+                        .sync_single_user(&entry, &groups)
+                        .await?;
                     // Reject the sign-in if the name now belongs to a different entry.
-                    return Ok(user.filter(|user| existing_user.is_none_or(|existing_user| existing_user == *user)));
+                    return Ok(
+                        user.filter(|user| existing_user.is_none_or(|existing_user| existing_user == *user))
+                    );
                 }
                 Ok(None | Some((BindResult::Refused, ..))) => {}
                 Err(error) => {
@@ -584,7 +604,9 @@ impl Aegis {
         self.catch_up().await?;
         let snapshot = self.authorizer().snapshot();
         let principals = user_ids(&snapshot).chain(group_ids(snapshot.world()));
-        let directory_principals: Vec<_> = principals.filter(|id| belongs_to(&snapshot, *id, directory)).collect();
+        let directory_principals: Vec<_> = principals
+            .filter(|id| belongs_to(&snapshot, *id, directory))
+            .collect();
         for &id in &directory_principals {
             let step: SyncStep<'_> = &|snapshot| {
                 let mut spec = UserSpec::current(snapshot, id);
@@ -635,9 +657,21 @@ mod tests {
         snapshot.apply(&iam_client::records::profile_key(id), Some(profile));
         assert!(belongs_to(&snapshot, id, "corp"));
         assert!(!belongs_to(&snapshot, id, "lab"));
-        assert_eq!(find_linked_principal(&snapshot, NameKind::User, "corp", "entry"), Some(id));
-        assert_eq!(find_linked_principal(&snapshot, NameKind::User, "lab", "entry"), None);
-        assert_eq!(find_linked_principal(&snapshot, NameKind::User, "corp", "other"), None);
-        assert_eq!(find_linked_principal(&snapshot, NameKind::Group, "corp", "entry"), None);
+        assert_eq!(
+            find_linked_principal(&snapshot, NameKind::User, "corp", "entry"),
+            Some(id)
+        );
+        assert_eq!(
+            find_linked_principal(&snapshot, NameKind::User, "lab", "entry"),
+            None
+        );
+        assert_eq!(
+            find_linked_principal(&snapshot, NameKind::User, "corp", "other"),
+            None
+        );
+        assert_eq!(
+            find_linked_principal(&snapshot, NameKind::Group, "corp", "entry"),
+            None
+        );
     }
 }

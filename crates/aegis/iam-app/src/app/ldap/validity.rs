@@ -57,7 +57,8 @@ pub(super) fn is_expired(entry: &SearchEntry, now_s: u64) -> bool {
         (stamp_attribute(entry, "krbPrincipalExpiration"), now),
     ];
     // An expiry of zero means "never".
-    expiries.into_iter()
+    expiries
+        .into_iter()
         .any(|(end, now)| end.is_some_and(|end| (1..=now).contains(&end)))
         || number_attribute(entry, "accountExpires").is_some_and(|end| is_past_filetime(end, now_s))
 }
@@ -88,7 +89,8 @@ pub(super) fn password_stamp(entry: &SearchEntry) -> Option<u64> {
 /// stored instead.
 pub(super) fn update_password_stamp(stored: &mut Option<u64>, observed: Option<u64>, now_s: u64) -> bool {
     let previous = *stored.get_or_insert_with(|| observed.unwrap_or_else(|| stamp_from_unix(now_s)));
-    let has_changed = observed.is_some_and(|observed| observed > previous || observed == MUST_CHANGE && previous != MUST_CHANGE);
+    let has_changed = observed
+        .is_some_and(|observed| observed > previous || observed == MUST_CHANGE && previous != MUST_CHANGE);
     if has_changed {
         *stored = observed;
     }

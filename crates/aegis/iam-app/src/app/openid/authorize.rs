@@ -204,7 +204,8 @@ impl ResolvedRequest<'_> {
                 "the response_mode must be `query`, or `form_post` with an http(s) redirect URI",
             ));
         }
-        let is_too_long = |text: &Option<String>| text.as_ref().is_some_and(|text| text.len() > MAX_PARAMETER_BYTES);
+        let is_too_long =
+            |text: &Option<String>| text.as_ref().is_some_and(|text| text.len() > MAX_PARAMETER_BYTES);
         if is_too_long(&request.nonce) {
             return Err(AuthorizationError("invalid_request", "the nonce is too long"));
         }
@@ -213,7 +214,10 @@ impl ResolvedRequest<'_> {
             .as_deref()
             .is_some_and(|hint| claimed_client(hint).is_none())
         {
-            return Err(AuthorizationError("invalid_request", "the id_token_hint is not an ID token"));
+            return Err(AuthorizationError(
+                "invalid_request",
+                "the id_token_hint is not an ID token",
+            ));
         }
         if self.has_prompt("none") && request.prompt.as_deref() != Some("none") {
             return Err(AuthorizationError(
@@ -253,7 +257,10 @@ impl ResolvedRequest<'_> {
 impl Aegis {
     /// Looks up the client and checks the redirect URI. Errors here must not redirect the browser, because
     /// the URI is not trusted yet.
-    async fn resolve_authorization_request<'a>(&self, request: &'a AuthorizationRequest) -> Result<ResolvedRequest<'a>, ApiError> {
+    async fn resolve_authorization_request<'a>(
+        &self,
+        request: &'a AuthorizationRequest,
+    ) -> Result<ResolvedRequest<'a>, ApiError> {
         let invalid_request = |message: &str| {
             ApiError::new(ErrorKind::InvalidArgument, message)
                 .hint("the application's administrator can check its settings with `hearth iam client show`")
@@ -269,9 +276,15 @@ impl Aegis {
                 .iter()
                 .any(|uri| redirect::matches(uri, &request.redirect_uri))
         {
-            return Err(invalid_request("the redirect URI is not registered for this application"));
+            return Err(invalid_request(
+                "the redirect URI is not registered for this application",
+            ));
         }
-        if request.state.as_ref().is_some_and(|state| state.len() > MAX_PARAMETER_BYTES) {
+        if request
+            .state
+            .as_ref()
+            .is_some_and(|state| state.len() > MAX_PARAMETER_BYTES)
+        {
             return Err(invalid_request("the application's `state` parameter is too long"));
         }
         Ok(ResolvedRequest { request, client })
@@ -295,11 +308,15 @@ impl Aegis {
             Err(failure) => return Ok(resolved.respond_with_error(issuer, &failure)),
         };
         if stage == AuthorizationStage::ConsentDenied {
-            return Ok(resolved.respond_with_error(issuer, &AuthorizationError("access_denied", "the user denied the request")));
+            return Ok(resolved.respond_with_error(
+                issuer,
+                &AuthorizationError("access_denied", "the user denied the request"),
+            ));
         }
         let client = &resolved.client;
         let silent = resolved.has_prompt("none");
-        let login_required = |reason| resolved.respond_with_error(issuer, &AuthorizationError("login_required", reason));
+        let login_required =
+            |reason| resolved.respond_with_error(issuer, &AuthorizationError("login_required", reason));
         let sign_in = |reason| {
             let client = client.id().to_owned();
             if silent {
@@ -308,10 +325,13 @@ impl Aegis {
                 AuthorizationOutcome::SignIn { client }
             }
         };
-        let forces_sign_in = resolved.has_prompt("login") || resolved.has_prompt("select_account") || request.max_age == Some(0);
+        let forces_sign_in = resolved.has_prompt("login")
+            || resolved.has_prompt("select_account")
+            || request.max_age == Some(0);
         let is_recent = |browser: &&Browser| {
             let age = (now_ms() / 1000).saturating_sub(browser.proof.at_s);
-            stage >= AuthorizationStage::SignedIn || !forces_sign_in && request.max_age.is_none_or(|max_age| age <= max_age)
+            stage >= AuthorizationStage::SignedIn
+                || !forces_sign_in && request.max_age.is_none_or(|max_age| age <= max_age)
         };
         let Some(browser) = browser.filter(is_recent) else {
             return Ok(sign_in("the user is not signed in"));
@@ -356,7 +376,9 @@ impl Aegis {
                 }
             });
         }
-        let code = self.issue_authorization_code(&resolved, browser, challenge, scopes).await?;
+        let code = self
+            .issue_authorization_code(&resolved, browser, challenge, scopes)
+            .await?;
         Ok(resolved.respond(issuer, &[("code", &code)]))
     }
 

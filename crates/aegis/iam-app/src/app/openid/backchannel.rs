@@ -74,7 +74,9 @@ impl Aegis {
         if deliveries.is_empty() {
             return Ok(0);
         }
-        let http = crate::app::federation::http_client().timeout(REQUEST_TIMEOUT).build();
+        let http = crate::app::federation::http_client()
+            .timeout(REQUEST_TIMEOUT)
+            .build();
         let http = http.map_err(|error| ApiError::internal("preparing logout requests", error))?;
         let mut requests = JoinSet::new();
         for delivery in deliveries {
@@ -118,7 +120,10 @@ impl Aegis {
         // Read after the records, so that a session, user or client that seems to be missing is really gone.
         self.catch_up().await?;
         let sessions = self.store().list(BROWSERS).await?;
-        let sessions: HashMap<&str, &StoredEntry> = sessions.iter().map(|stored_session| (stored_session.key.as_str(), stored_session)).collect();
+        let sessions: HashMap<&str, &StoredEntry> = sessions
+            .iter()
+            .map(|stored_session| (stored_session.key.as_str(), stored_session))
+            .collect();
         let clients = self.all_clients().await?;
         let clients: HashMap<Uuid, &Client> =
             clients.iter().map(|client| (client.record.id, client)).collect();
@@ -128,7 +133,9 @@ impl Aegis {
             let mut record = stored.read::<LogoutRecord>()?;
             let revision = stored.mod_revision;
             let session = sessions.get(browser_key(&record.grant.browser).as_str());
-            let session = session.map(|stored_session| stored_session.read::<BrowserRecord>()).transpose()?;
+            let session = session
+                .map(|stored_session| stored_session.read::<BrowserRecord>())
+                .transpose()?;
             let end_ms = session
                 .as_ref()
                 .map_or(record.session_end_ms, |session| session.end_ms);
@@ -151,7 +158,8 @@ impl Aegis {
             } else if now >= record.retry_ms {
                 let token = self.logout_token(client, &record).await?;
                 // Claim the delivery before sending it, so that no other replica sends it at the same time.
-                record.retry_ms = now + (duration_ms(INITIAL_RETRY_DELAY) << record.attempts.min(MAX_ATTEMPTS));
+                record.retry_ms =
+                    now + (duration_ms(INITIAL_RETRY_DELAY) << record.attempts.min(MAX_ATTEMPTS));
                 record.ended = true;
                 record.attempts = record.attempts + 1;
                 if let Some(revision) = self.replace_logout(&record, revision, Some(&record)).await? {

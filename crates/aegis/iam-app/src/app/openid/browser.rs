@@ -14,8 +14,10 @@ use iam_authn::{Secret, SecretKind};
 use iam_authz::{Principal, Subject};
 use uuid::Uuid;
 
-use crate::app::{AuditActor, Aegis, Caller, PasskeyAssertion, duration_ms, now_ms, random_bytes};
-use crate::store::openid_records::{BrowserRecord, Grant, AuthenticationEvent, browser_key, pending_mfa_browser_key};
+use crate::app::{Aegis, AuditActor, Caller, PasskeyAssertion, duration_ms, now_ms, random_bytes};
+use crate::store::openid_records::{
+    AuthenticationEvent, BrowserRecord, Grant, browser_key, pending_mfa_browser_key,
+};
 use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError, StoredEntry};
 
@@ -186,7 +188,10 @@ impl Aegis {
     /// Returns the browser session with this ID, unless it has ended or expired.
     pub(super) async fn browser_session(&self, handle: &str) -> Result<Option<BrowserRecord>, StoreError> {
         let stored = self.store().get(&browser_key(handle)).await?;
-        let record = stored.as_ref().map(StoredEntry::read::<BrowserRecord>).transpose()?;
+        let record = stored
+            .as_ref()
+            .map(StoredEntry::read::<BrowserRecord>)
+            .transpose()?;
         Ok(record.filter(|record| now_ms() < record.end_ms))
     }
 
@@ -250,14 +255,21 @@ impl Aegis {
     ) -> Result<Browser, ApiError> {
         let Authentication { browser, commit, .. } =
             self.prepare_session(user, methods, previous, commit).await?;
-        let commit = commit.put(browser_key(&browser.handle), &browser.record(SESSION_LIFETIME, caller));
+        let commit = commit.put(
+            browser_key(&browser.handle),
+            &browser.record(SESSION_LIFETIME, caller),
+        );
         let target = format!("browser/{}", browser.handle);
         self.commit(commit.audit(&browser.acting(caller), "browser.sign-in", &target, audit_detail))
             .await?;
         Ok(browser)
     }
 
-    async fn load_browser(&self, cookie: &str, key_for_handle: fn(&str) -> String) -> Result<Option<Browser>, ApiError> {
+    async fn load_browser(
+        &self,
+        cookie: &str,
+        key_for_handle: fn(&str) -> String,
+    ) -> Result<Option<Browser>, ApiError> {
         let Ok(cookie) = Secret::parse(SecretKind::Browser, cookie) else {
             return Ok(None);
         };
@@ -310,7 +322,13 @@ impl Aegis {
         let user = (principal, person);
         let methods = [method];
         if !self.requires_mfa(principal) && !self.has_factor(principal).await? {
-            let started = self.start_session(user, (&methods, audit_detail), previous, Commit::default(), caller);
+            let started = self.start_session(
+                user,
+                (&methods, audit_detail),
+                previous,
+                Commit::default(),
+                caller,
+            );
             return Ok(BrowserSignIn::Complete(started.await?));
         }
         let Authentication {
@@ -371,13 +389,21 @@ impl Aegis {
     ///
     /// # Errors
     /// 401 for a wrong code, 412 if the pending session has expired, 429 after too many wrong codes.
-    pub async fn sign_in_with_code(&self, cookie: &str, code: &str, caller: &Caller) -> Result<Browser, ApiError> {
-        let pending = self.load_browser(cookie, pending_mfa_browser_key).await?.ok_or_else(|| {
-            ApiError::new(
-                ErrorKind::FailedPrecondition,
-                "the sign-in has expired; sign in again",
-            )
-        })?;
+    pub async fn sign_in_with_code(
+        &self,
+        cookie: &str,
+        code: &str,
+        caller: &Caller,
+    ) -> Result<Browser, ApiError> {
+        let pending = self
+            .load_browser(cookie, pending_mfa_browser_key)
+            .await?
+            .ok_or_else(|| {
+                ApiError::new(
+                    ErrorKind::FailedPrecondition,
+                    "the sign-in has expired; sign in again",
+                )
+            })?;
         self.check_factor(pending.principal, code, caller).await?;
         self.complete_sign_in(&pending, "otp", Commit::default(), caller)
             .await
@@ -418,7 +444,13 @@ impl Aegis {
                 audit_detail = pending.describe_two_factors("passkey");
             }
         }
-        let started = self.start_session((principal, &person), (&methods, &audit_detail), previous, commit, caller);
+        let started = self.start_session(
+            (principal, &person),
+            (&methods, &audit_detail),
+            previous,
+            commit,
+            caller,
+        );
         let browser = started.await?;
         self.inner.metrics.record_sign_in(true);
         Ok(browser)

@@ -218,7 +218,8 @@ impl Aegis {
     pub(in crate::app) async fn all_clients(&self) -> Result<Vec<Client>, StoreError> {
         let records = self.store().list(CLIENTS).await?;
         let options = self.store().list(CLIENT_OPTIONS).await?;
-        let options: HashMap<&str, &StoredEntry> = options.iter().map(|entry| (entry.key.as_str(), entry)).collect();
+        let options: HashMap<&str, &StoredEntry> =
+            options.iter().map(|entry| (entry.key.as_str(), entry)).collect();
         let read = |stored: &StoredEntry| {
             Client::read(stored.read()?, stored.mod_revision, |key| {
                 options.get(key.as_str()).copied()
@@ -266,7 +267,11 @@ impl Aegis {
         .await
     }
 
-    fn with_secret(&self, saved: WithRevision<OAuthClient>, secret: &Secret) -> WithRevision<OAuthClientCredentials> {
+    fn with_secret(
+        &self,
+        saved: WithRevision<OAuthClient>,
+        secret: &Secret,
+    ) -> WithRevision<OAuthClientCredentials> {
         let secret = (!saved.value.public).then(|| secret.reveal());
         WithRevision {
             value: OAuthClientCredentials::new(saved.value, self.settings().public_url.clone(), secret),
@@ -284,10 +289,16 @@ impl Aegis {
         request: &OAuthClientCreate,
     ) -> Result<WithRevision<OAuthClientCredentials>, ApiError> {
         context.check("iam.client.create", &ResourceRef::Root)?;
-        let mut client = Client::new(request.client_id.as_deref().unwrap_or(request.name.as_str()), request.public)?;
+        let mut client = Client::new(
+            request.client_id.as_deref().unwrap_or(request.name.as_str()),
+            request.public,
+        )?;
         let name = client.record.name.clone();
         let secret = Secret::new(SecretKind::Client, name.as_str(), &random_bytes()?);
-        client.record.secrets.extend((!request.public).then(|| secret.hash()));
+        client
+            .record
+            .secrets
+            .extend((!request.public).then(|| secret.hash()));
         client.record.redirect_uris.clone_from(&request.redirect_uris);
         client.record.logout_uris.clone_from(&request.logout_uris);
         client.options.first_party = request
@@ -389,7 +400,9 @@ impl Aegis {
         }
         let secret = Secret::new(SecretKind::Client, record.name.as_str(), &random_bytes()?);
         let retained_count = if request.keep_old { MAX_SECRETS - 1 } else { 0 };
-        record.secrets.drain(..record.secrets.len().saturating_sub(retained_count));
+        record
+            .secrets
+            .drain(..record.secrets.len().saturating_sub(retained_count));
         record.secrets.push(secret.hash());
         let detail = format!("a new secret; the old one is kept: {}", request.keep_old);
         let saved = self
@@ -441,7 +454,11 @@ impl Aegis {
             ClientProof::Secret(text) => {
                 let hash = Secret::parse(SecretKind::Client, text)
                     .map_or_else(|_| imported_secret(text), |secret| secret.hash());
-                !record.public && record.secrets.iter().any(|stored_hash| stored_hash.matches(&hash))
+                !record.public
+                    && record
+                        .secrets
+                        .iter()
+                        .any(|stored_hash| stored_hash.matches(&hash))
             }
         };
         is_authenticated.then_some(client).ok_or(GrantError::Client)

@@ -69,7 +69,8 @@ impl Aegis {
         if !client.options.device_flow {
             return Err(DeviceError::Disabled);
         }
-        let presented_code = Secret::parse(SecretKind::DeviceCode, device_code).map_err(|_| DeviceError::Expired)?;
+        let presented_code =
+            Secret::parse(SecretKind::DeviceCode, device_code).map_err(|_| DeviceError::Expired)?;
         let (stored, record) = self
             .client_device(presented_code.handle())
             .await?

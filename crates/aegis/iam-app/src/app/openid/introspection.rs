@@ -67,7 +67,10 @@ impl Introspection {
 impl Aegis {
     /// Verifies an OAuth client's access token. Returns its claims and client only if the client still exists
     /// and the token's chain is live (or, for a client credentials token, that grant is still enabled).
-    async fn verify_live_access_token(&self, token: &str) -> Result<Option<(ResourceClaims, Client)>, ApiError> {
+    async fn verify_live_access_token(
+        &self,
+        token: &str,
+    ) -> Result<Option<(ResourceClaims, Client)>, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let issuer = self.expected_issuer(token);
         let now_s = now_ms() / 1000;

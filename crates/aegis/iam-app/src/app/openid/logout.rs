@@ -107,7 +107,9 @@ impl Aegis {
                     .as_ref()
                     .is_some_and(|state| state.len() > MAX_STATE_BYTES);
                 if !is_registered || is_state_too_long {
-                    return Err(invalid_request("the redirect URI is not registered for this application"));
+                    return Err(invalid_request(
+                        "the redirect URI is not registered for this application",
+                    ));
                 }
                 let state = request.state.as_deref().map(|state| ("state", state));
                 let state: Vec<_> = state.into_iter().collect();

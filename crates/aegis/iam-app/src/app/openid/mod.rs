@@ -28,7 +28,7 @@ mod tokens;
 
 use std::fmt;
 
-pub use authorize::{AuthorizationRequest, AuthorizationOutcome, AuthorizationStage};
+pub use authorize::{AuthorizationOutcome, AuthorizationRequest, AuthorizationStage};
 pub use browser::{Browser, BrowserSignIn};
 pub use claims::UserInfo;
 pub(super) use client_settings::{MAX_URIS, check_uri};

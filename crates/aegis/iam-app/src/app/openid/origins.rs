@@ -23,7 +23,10 @@ impl Aegis {
     pub async fn is_client_origin(&self, origin: &str) -> Result<bool, StoreError> {
         let revision = self.authorizer().snapshot().revision();
         let mut cached = self.inner.openid.origins.0.lock().await;
-        if let Some((_, origins)) = cached.as_ref().filter(|(cached_revision, _)| *cached_revision >= revision) {
+        if let Some((_, origins)) = cached
+            .as_ref()
+            .filter(|(cached_revision, _)| *cached_revision >= revision)
+        {
             return Ok(origins.contains(origin));
         }
         let mut origins = HashSet::new();

@@ -96,9 +96,9 @@ impl Aegis {
             client.service_chain(),
             client.service_claims(&snapshot),
         );
-        claims
-            .aud
-            .retain(|candidate| audience.is_none_or(|requested| requested.is_empty() || requested == candidate));
+        claims.aud.retain(|candidate| {
+            audience.is_none_or(|requested| requested.is_empty() || requested == candidate)
+        });
         if claims.aud.is_empty() {
             return Err(GrantError::Target);
         }

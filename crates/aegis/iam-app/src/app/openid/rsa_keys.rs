@@ -88,7 +88,8 @@ impl Aegis {
         let record = RsaKeyRecord {
             v: VERSION,
             kid: Uuid::now_v7().to_string(),
-            key: Sealed::new(&self.inner.sealer, RSA_KEY_PURPOSE, pem.as_bytes()).map_err(|_| creation_error())?,
+            key: Sealed::new(&self.inner.sealer, RSA_KEY_PURPOSE, pem.as_bytes())
+                .map_err(|_| creation_error())?,
         };
         let key = format!("{RSA_KEYS}{signing_kid}");
         match self
@@ -97,7 +98,9 @@ impl Aegis {
             .await
         {
             // A conflict means that another server created the key first. Use whichever key is stored.
-            Ok(_) | Err(StoreError::Conflict) => self.find_rsa_key(signing_kid).await?.ok_or_else(creation_error),
+            Ok(_) | Err(StoreError::Conflict) => {
+                self.find_rsa_key(signing_kid).await?.ok_or_else(creation_error)
+            }
             Err(other) => Err(other.into()),
         }
     }

@@ -14,14 +14,14 @@ use iam_client::wire::TokenResponse;
 use uuid::Uuid;
 
 use super::{Client, Scopes};
-use crate::app::refresh::{TokenFamily, RefreshOutcome};
-use crate::app::{AuditActor, Aegis, Caller, invalid, duration_ms, now_ms, random_bytes};
+use crate::app::refresh::{RefreshOutcome, TokenFamily};
+use crate::app::{Aegis, AuditActor, Caller, duration_ms, invalid, now_ms, random_bytes};
+use crate::audit_log::Audited;
 use crate::store::openid_records::{
     ChainRecord, CodeRecord, Grant, LogoutRecord, chain_key, code_key, logout_key,
 };
 use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError, StoredEntry};
-use crate::audit_log::Audited;
 
 /// A token chain expires if it is not refreshed for this long.
 const CHAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(14 * 24 * 3600);
@@ -100,7 +100,8 @@ impl Aegis {
         verifier: Option<&str>,
         caller: &Caller,
     ) -> Result<TokenResponse, GrantError> {
-        let presented = Secret::parse(SecretKind::AuthorizationCode, code).map_err(|_| GrantError::Invalid)?;
+        let presented =
+            Secret::parse(SecretKind::AuthorizationCode, code).map_err(|_| GrantError::Invalid)?;
         let mut retry = Retry::with_limit(MAX_COMMIT_ATTEMPTS);
         while retry.attempt().await.is_ok() {
             let stored = self.store().get(&code_key(presented.handle())).await?;
@@ -185,7 +186,10 @@ impl Aegis {
         let commit = commit
             .put(chain_key(handle), &chain)
             .audit(&actor, "client.sign-in", &target, &detail);
-        Ok((self.issue_client_tokens(client, grant, &refresh, nonce).await?, commit))
+        Ok((
+            self.issue_client_tokens(client, grant, &refresh, nonce).await?,
+            commit,
+        ))
     }
 
     /// Exchanges a refresh token for new tokens. Reusing a token after the grace period revokes the chain.
@@ -204,7 +208,8 @@ impl Aegis {
             if record.grant.client != client.record.id {
                 return Err(GrantError::Invalid);
             }
-            let Some(RefreshOutcome { next, rotation }) = record.family().refresh(&presented, now_ms(), random_bytes()?)
+            let Some(RefreshOutcome { next, rotation }) =
+                record.family().refresh(&presented, now_ms(), random_bytes()?)
             else {
                 self.end_chain(presented.handle(), &record.grant, "client.refresh-reuse", caller)
                     .await?;
@@ -215,7 +220,9 @@ impl Aegis {
                     .await?;
                 return Err(GrantError::Invalid);
             }
-            let tokens = self.issue_client_tokens(client, &record.grant, &next, None).await?;
+            let tokens = self
+                .issue_client_tokens(client, &record.grant, &next, None)
+                .await?;
             if rotation.is_none() {
                 return Ok(tokens);
             }
@@ -254,7 +261,9 @@ impl Aegis {
         Ok(self.active_principal(grant.principal, grant.epoch)?.is_some()
             && grant.client == client.record.id
             && (grant.proof.is_mfa() || !self.requires_mfa(grant.principal))
-            && client.check_access(&snapshot, grant.principal, &grant.proof).is_ok())
+            && client
+                .check_access(&snapshot, grant.principal, &grant.proof)
+                .is_ok())
     }
 
     /// Returns whether a chain can still issue tokens: it has not expired, its grant is valid, and it is
@@ -286,10 +295,12 @@ impl Aegis {
         let actor = self.user_actor(grant.principal, caller);
         let detail = format!("to {}", grant.client_name);
         // No revision guard: the chain must be deleted even if a concurrent refresh has just changed it.
-        let commit =
-            Commit::default()
-                .delete(chain_key(handle))
-                .audit(&actor, action, &format!("chain/{handle}"), &detail);
+        let commit = Commit::default().delete(chain_key(handle)).audit(
+            &actor,
+            action,
+            &format!("chain/{handle}"),
+            &detail,
+        );
         self.commit(commit).await?;
         self.inner.metrics.record_session_end(action);
         tracing::warn!(

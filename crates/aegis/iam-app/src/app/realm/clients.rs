@@ -49,7 +49,10 @@ impl file::Client {
     /// supported: `https://app/*` becomes `https://app/`.
     fn importable_uris(&self, what: &str, candidates: &[String], notes: &mut Vec<String>) -> Vec<String> {
         let mut usable = Vec::new();
-        for uri in candidates.iter().filter(|uri| !matches!(uri.as_str(), "" | "+" | "-")) {
+        for uri in candidates
+            .iter()
+            .filter(|uri| !matches!(uri.as_str(), "" | "+" | "-"))
+        {
             let root = if uri.starts_with('/') {
                 self.root_url.trim_end_matches('/')
             } else {
@@ -160,7 +163,11 @@ impl DryRun<'_> {
         } = serde_json::from_str(json)
             .ok()
             .filter(|_| json.len() <= 256 << 10)
-            .ok_or_else(|| invalid(format!("the attribute `{NATIVE_CLIENT_ATTRIBUTE}` cannot be read")))?;
+            .ok_or_else(|| {
+                invalid(format!(
+                    "the attribute `{NATIVE_CLIENT_ATTRIBUTE}` cannot be read"
+                ))
+            })?;
         client.record.secrets = secrets;
         client.record.keys = keys;
         let role_groups = settings
@@ -209,7 +216,8 @@ impl DryRun<'_> {
         let mut client = Client::new(&source.client_id, source.public_client)?;
         client.tokens.realm = Some(self.realm.realm.clone());
         if source.standard_flow_enabled != Some(false) && !source.bearer_only {
-            client.record.redirect_uris = source.importable_uris("redirect URI", &source.redirect_uris, notes);
+            client.record.redirect_uris =
+                source.importable_uris("redirect URI", &source.redirect_uris, notes);
         }
         let mut logout: Vec<_> = source
             .attribute("post.logout.redirect.uris")

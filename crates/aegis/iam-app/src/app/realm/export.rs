@@ -27,7 +27,7 @@ use crate::app::provision::UserSpec;
 use crate::app::sign_in_settings::require_administrator;
 use crate::app::user_import::run_blocking;
 use crate::app::users::user_ids;
-use crate::app::{AuditActor, Aegis};
+use crate::app::{Aegis, AuditActor};
 use crate::store::Commit;
 use crate::store::records::{FACTORS, FactorRecord, PASSWORDS, PasswordRecord};
 use crate::store::user_records::{AttributesRecord, USER_DATA};
@@ -67,7 +67,9 @@ impl Export {
                 let path = name.rsplit_once('/').map(|(path, _)| path);
                 self.parents.insert(
                     id,
-                    parent_groups.into_iter().find(|parent| snapshot.name_of(*parent) == path),
+                    parent_groups
+                        .into_iter()
+                        .find(|parent| snapshot.name_of(*parent) == path),
                 );
             }
         }
@@ -362,8 +364,13 @@ impl Aegis {
         } else {
             "without credentials"
         };
-        self.commit(Commit::default().audit(&AuditActor::from_context(context), "user.export", "root", detail))
-            .await?;
+        self.commit(Commit::default().audit(
+            &AuditActor::from_context(context),
+            "user.export",
+            "root",
+            detail,
+        ))
+        .await?;
         run_blocking(move || Ok(export.write())).await
     }
 }

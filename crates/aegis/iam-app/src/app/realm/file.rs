@@ -14,7 +14,9 @@ use crate::app::user_import::MAX_USERS;
 pub(super) type ByClient<T> = BTreeMap<String, Vec<T>>;
 
 /// Deserializes `null` as the default value.
-fn or_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(deserializer: D) -> Result<T, D::Error> {
+fn or_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
+    deserializer: D,
+) -> Result<T, D::Error> {
     Option::deserialize(deserializer).map(Option::unwrap_or_default)
 }
 
@@ -310,12 +312,19 @@ impl Realm {
             .filter(|(applies, _)| *applies)
             .map(|(_, reason)| (*reason).to_owned())
             .collect();
-        for name in self.identity_providers.iter().map(|provider| setting_value(&provider["alias"])) {
+        for name in self
+            .identity_providers
+            .iter()
+            .map(|provider| setting_value(&provider["alias"]))
+        {
             warnings.push(format!(
                 "add the identity provider `{name}` with `hearth iam provider set`"
             ));
         }
-        for name in self.user_federations().map(|provider| setting_value(&provider["name"])) {
+        for name in self
+            .user_federations()
+            .map(|provider| setting_value(&provider["name"]))
+        {
             warnings.push(format!(
                 "add the user federation `{name}` with `hearth iam directory set`"
             ));
@@ -340,8 +349,11 @@ pub(super) fn read(text: &str, requested_realm: Option<&str>) -> Result<Realm, A
     if names.iter().any(|name| !(1..=255).contains(&name.len())) {
         return Err(not_an_export("it has no valid field `realm`"));
     }
-    let is_chosen =
-        |name: &&String| requested_realm.map_or(names.len() == 1 || *name != "master", |requested_realm| requested_realm == *name);
+    let is_chosen = |name: &&String| {
+        requested_realm.map_or(names.len() == 1 || *name != "master", |requested_realm| {
+            requested_realm == *name
+        })
+    };
     let [name] = names.iter().filter(is_chosen).collect::<Vec<_>>()[..] else {
         let names = Vec::from_iter(names).join("`, `");
         return Err(invalid(format!("the export has the realms `{names:.500}`")).hint("choose one (--realm)"));

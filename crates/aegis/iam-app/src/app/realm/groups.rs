@@ -15,7 +15,7 @@ use super::file::{ByClient, Group, Realm, User};
 use super::users::{REQUIRE_MFA, derived_id, preservable_id};
 use crate::app::groups::plan_group;
 use crate::app::invalid;
-use crate::app::members::{direct_groups, group_ids, can_join_group};
+use crate::app::members::{can_join_group, direct_groups, group_ids};
 use crate::app::openid::{ROLE_PREFIXES, is_role};
 use crate::app::paths::{find_group, subject_path};
 use crate::app::provision::GroupSpec;
@@ -134,7 +134,8 @@ impl Groups {
                     parents: Some(role_keys(&role.composites.realm, &role.composites.client)),
                     ..GroupNode::default()
                 };
-                groups.nodes
+                groups
+                    .nodes
                     .extend(role_key(client, &role.name).map(|key| (key, node)));
             }
         }

@@ -169,7 +169,9 @@ impl MapperTranslator<'_> {
                         Some(())
                     }
                     _ if !is_text => None,
-                    key if get("multivalued") == "true" => self.add_claim(&name, &format!("attributes:{key}")),
+                    key if get("multivalued") == "true" => {
+                        self.add_claim(&name, &format!("attributes:{key}"))
+                    }
                     key => self.add_claim(&name, &format!("attribute:{key}")),
                 }
             }

@@ -35,7 +35,7 @@ use super::members::direct_groups;
 use super::openid::Client;
 use super::provision::GroupSpec;
 use super::sign_in_settings::require_administrator;
-use super::user_import::{run_blocking, limit_invitations, limit_plain_passwords};
+use super::user_import::{limit_invitations, limit_plain_passwords, run_blocking};
 use super::users::Target;
 use crate::store::user_records::{DELETED_PROJECTS, DeletedProjectRecord, ImportRecord, USER_DATA};
 

@@ -85,7 +85,9 @@ impl User {
                 .attribute(DIRECTORY_ID)
                 .filter(|id| realm.is_native() && id.len() <= 1024);
         };
-        let federation = realm.user_federations().find(|provider| provider["id"] == **link)?;
+        let federation = realm
+            .user_federations()
+            .find(|provider| provider["id"] == **link)?;
         let id = self.attribute("LDAP_ID").filter(|id| id.len() <= 64)?;
         match setting_value(&federation["config"]["uuidLDAPAttribute"])
             .to_lowercase()
@@ -136,7 +138,8 @@ impl User {
             has_second_factor |= !matches!(credential.kind.as_str(), "webauthn-passwordless" | "kerberos");
             match credential.totp() {
                 Some((key, parameters))
-                    if *shared_parameters.get_or_insert(parameters) == parameters && keys.len() < MAX_AUTHENTICATOR_APPS =>
+                    if *shared_parameters.get_or_insert(parameters) == parameters
+                        && keys.len() < MAX_AUTHENTICATOR_APPS =>
                 {
                     keys.push(key)
                 }
@@ -190,13 +193,17 @@ impl<'a> ImportedAccount<'a> {
         };
         let password = password.map_err(|note| notes.push(note)).ok();
         let (factor, has_factor) = user.factor(notes);
-        let must_enrol =
-            factor.is_none() && (has_factor || user.has_required_action("CONFIGURE_TOTP") || user.has_required_action("webauthn-register"));
+        let must_enrol = factor.is_none()
+            && (has_factor
+                || user.has_required_action("CONFIGURE_TOTP")
+                || user.has_required_action("webauthn-register"));
         let user_attributes = user
             .attributes
             .iter()
             .filter(|(key, _)| !key.starts_with("hearth."));
-        let mut attributes: Attributes = user_attributes.map(|(key, value)| (key.clone(), setting_values(value))).collect();
+        let mut attributes: Attributes = user_attributes
+            .map(|(key, value)| (key.clone(), setting_values(value)))
+            .collect();
         if let Err(error) = check_attributes(&attributes) {
             notes.push(format!("no attributes: {}", error.message));
             attributes.clear();

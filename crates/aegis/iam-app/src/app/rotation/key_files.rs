@@ -142,8 +142,9 @@ impl KeyFiles {
             let mut keyring = load(&self.seal_key)?;
             let removed = self.removed_machines()?;
             for (other_machine, holder) in &holders {
-                let is_source =
-                    *other_machine != machine && !removed.contains(other_machine) && rotation.is_stored_by(holder);
+                let is_source = *other_machine != machine
+                    && !removed.contains(other_machine)
+                    && rotation.is_stored_by(holder);
                 if is_source
                     && find_key(&keyring, id).is_none()
                     && let Some(url) = &holder.url

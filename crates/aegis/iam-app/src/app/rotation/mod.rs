@@ -28,7 +28,7 @@ use iam_client::{OpContext, ResourceRef};
 pub use self::key_files::KeyFiles;
 use self::records::{KEY_HOLDERS, KeyHolderRecord, ROTATION_KEY, RotationRecord};
 use super::authorities::{LOCAL_MACHINE, ROTATE_ACTION};
-use super::{AuditActor, Aegis, now_ms};
+use super::{Aegis, AuditActor, now_ms};
 use crate::store::records::VERSION;
 use crate::store::trust_records::CERTIFICATE_HOLDERS;
 use crate::store::{Commit, StoreError};
@@ -79,7 +79,8 @@ impl Aegis {
     async fn key_holders(&self) -> Result<BTreeMap<String, KeyHolderRecord>, StoreError> {
         let mut holders = KeyHolderRecord::list(self.store()).await?;
         for stored in self.store().list(CERTIFICATE_HOLDERS).await? {
-            if let Some((machine, process)) = stored.key.trim_start_matches(CERTIFICATE_HOLDERS).split_once('/')
+            if let Some((machine, process)) =
+                stored.key.trim_start_matches(CERTIFICATE_HOLDERS).split_once('/')
                 && process
                     .strip_prefix(AEGIS_IDENTITY)
                     .is_some_and(|name| name.starts_with('/'))
@@ -177,7 +178,12 @@ impl Aegis {
             rotation.force |= request.force;
             let commit = self.with_rotation(Commit::default(), &rotation, revision).await?;
             match self
-                .commit(commit.audit(&AuditActor::from_context(context), ROTATE_ACTION, "key-rotation", "requested"))
+                .commit(commit.audit(
+                    &AuditActor::from_context(context),
+                    ROTATE_ACTION,
+                    "key-rotation",
+                    "requested",
+                ))
                 .await
             {
                 Ok(_) => return self.rotation_status(&rotation).await,
@@ -200,8 +206,13 @@ impl Aegis {
                 "only the Aegis of a control-plane machine may read the seal keys",
             ));
         }
-        self.commit(Commit::default().audit(&AuditActor::from_context(context), "sealkey.read", "key-rotation", machine))
-            .await?;
+        self.commit(Commit::default().audit(
+            &AuditActor::from_context(context),
+            "sealkey.read",
+            "key-rotation",
+            machine,
+        ))
+        .await?;
         let mut response = SealKeyring::default();
         response.keyring = STANDARD.encode(self.inner.sealer.keyring().to_bytes());
         Ok(response)

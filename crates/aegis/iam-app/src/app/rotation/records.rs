@@ -61,12 +61,13 @@ impl KeyHolderRecord {
     /// Returns all reports, by machine name.
     pub(super) async fn list(store: &Store) -> Result<BTreeMap<String, Self>, StoreError> {
         let records = store.list(KEY_HOLDERS).await?.into_iter();
-        records.map(|stored| {
-            Ok((
-                stored.key.trim_start_matches(KEY_HOLDERS).to_owned(),
-                stored.read()?,
-            ))
-        })
-        .collect()
+        records
+            .map(|stored| {
+                Ok((
+                    stored.key.trim_start_matches(KEY_HOLDERS).to_owned(),
+                    stored.read()?,
+                ))
+            })
+            .collect()
     }
 }

@@ -11,7 +11,7 @@ use iam_client::wire::{AuthorityChange, AuthorityStep};
 use super::key_files::{KeyFiles, key_id};
 use super::records::{KEY_HOLDERS, KeyHolderRecord, RotationRecord};
 use crate::app::authorities::ROTATE_ACTION;
-use crate::app::{AuditActor, Aegis, now_ms, random_bytes};
+use crate::app::{Aegis, AuditActor, now_ms, random_bytes};
 use crate::store::trust_records::AuthoritiesRecord;
 use crate::store::{Commit, MAX_PAGE_RECORDS, SECRET_PREFIX, StoreError};
 
@@ -185,7 +185,10 @@ impl Aegis {
     async fn reseal(&self, revision: i64) -> Result<(), StoreError> {
         let mut start_key = SECRET_PREFIX.to_owned();
         loop {
-            let mut page = self.store().list_from(SECRET_PREFIX, &start_key, MAX_PAGE_RECORDS / 10).await?;
+            let mut page = self
+                .store()
+                .list_from(SECRET_PREFIX, &start_key, MAX_PAGE_RECORDS / 10)
+                .await?;
             let Some(last) = page.last() else { return Ok(()) };
             start_key = format!("{}\0", last.key);
             page.retain(|stored| stored.mod_revision < revision);

@@ -103,7 +103,9 @@ impl<'a> Parser<'a> {
         if path.filter.is_some() && path.sub.is_none() || self.eat_keyword("pr") {
             return Some(Filter::Present(path));
         }
-        let operator = OPERATORS.into_iter().find(|operator| self.eat_keyword(operator))?;
+        let operator = OPERATORS
+            .into_iter()
+            .find(|operator| self.eat_keyword(operator))?;
         let text = self.rest.trim_start();
         if !text.starts_with('"') {
             return Some(Filter::Compare(

@@ -25,7 +25,6 @@ use super::users::{Edit, Target, user_by_id, user_ids};
 /// The `scimType` of a 400 response (RFC 7644 section 3.12). It is attached to the [`ApiError`] as its
 /// source.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the RFC defines them")]
 pub enum ScimType {
     #[error("invalidFilter")]
     InvalidFilter,
@@ -327,8 +326,9 @@ impl Aegis {
             spec.resolve_email_conflict(snapshot, id);
             Ok(())
         };
-        let edit_group: Edit<'_, GroupSpec> =
-            &|snapshot, id, spec| resources::read_group(snapshot, &desired_resource(snapshot, id)?, missing_error, spec);
+        let edit_group: Edit<'_, GroupSpec> = &|snapshot, id, spec| {
+            resources::read_group(snapshot, &desired_resource(snapshot, id)?, missing_error, spec)
+        };
         let result = match kind {
             Kind::User => self.write_user(context, target, None, edit_user).await,
             Kind::Group => self.write_group(context, target, edit_group).await,
@@ -366,7 +366,9 @@ impl Aegis {
         match result {
             Err(rejection) if rejection.kind == ErrorKind::FailedPrecondition => {
                 let without_access = |_: &Snapshot| json!({"active": false, "members": []});
-                Err(self.apply_revocations(rejection, context, (kind, id), &without_access).await)
+                Err(self
+                    .apply_revocations(rejection, context, (kind, id), &without_access)
+                    .await)
             }
             result => result.map(drop),
         }

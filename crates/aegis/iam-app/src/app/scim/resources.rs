@@ -133,7 +133,8 @@ pub(super) fn read_user(resource: &Value, missing: ScimType, spec: &mut UserSpec
     spec.profile.display_name = optional_string(resource, "displayName")?;
     spec.profile.given_name = optional_string(&resource["name"], "givenName")?;
     spec.profile.family_name = optional_string(&resource["name"], "familyName")?;
-    spec.profile.external_id = clean_text("external ID", optional_string(resource, "externalId")?.as_deref())?;
+    spec.profile.external_id =
+        clean_text("external ID", optional_string(resource, "externalId")?.as_deref())?;
     spec.profile.modified_ms.get_or_insert(0);
     // Omitting `active` must not re-enable a disabled user.
     spec.disabled = boolean(resource, "active")?.map_or(spec.disabled, |active| !active);
@@ -171,7 +172,8 @@ pub(super) fn read_group(
         refuse_reserved_name(&name)?;
     }
     spec.name = name;
-    spec.profile.external_id = clean_text("external ID", optional_string(resource, "externalId")?.as_deref())?;
+    spec.profile.external_id =
+        clean_text("external ID", optional_string(resource, "externalId")?.as_deref())?;
     spec.profile.modified_ms.get_or_insert(0);
     spec.members
         .retain(|member| matches!(member, Subject::ServiceAccount(_)));

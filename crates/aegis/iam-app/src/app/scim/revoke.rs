@@ -53,7 +53,9 @@ impl Aegis {
                 Subject::User(id) | Subject::Group(id) => listed.contains(id),
                 Subject::ServiceAccount(_) | Subject::Workload(_) => true,
             });
-            (spec.members.len() < old_count).then_some(()).ok_or_else(nothing_to_revoke)
+            (spec.members.len() < old_count)
+                .then_some(())
+                .ok_or_else(nothing_to_revoke)
         };
         let (result, message_suffix) = match kind {
             Kind::User => (

@@ -152,7 +152,8 @@ mod tests {
 
     #[test]
     fn groups_of_different_units_are_not_merged() {
-        let check = |other: &'static str| reject_duplicate_group_names(["CN=admins,OU=it", other].into_iter());
+        let check =
+            |other: &'static str| reject_duplicate_group_names(["CN=admins,OU=it", other].into_iter());
         assert!(check("cn=Admins,ou=IT").is_ok());
         assert!(check("CN=staff,OU=sales").is_ok());
         assert!(check("CN=Admins,OU=sales").is_err());

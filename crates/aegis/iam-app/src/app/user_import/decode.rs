@@ -37,13 +37,19 @@ pub(super) fn decode(
         Encoding::for_label(label.as_bytes()).ok_or_else(unknown)
     });
     // Fall back to Windows-1252, because spreadsheets still save in legacy code pages.
-    let (text, is_malformed, is_guess) = match (requested_encoding.transpose()?, hearth_text::decode_text(bytes)) {
-        (None, Ok(text)) => (text.into(), false, false),
-        (requested_encoding, _) => {
-            let (text, used_encoding, is_malformed) = requested_encoding.unwrap_or(WINDOWS_1252).decode(bytes);
-            (text, is_malformed, requested_encoding.is_none() && used_encoding == WINDOWS_1252)
-        }
-    };
+    let (text, is_malformed, is_guess) =
+        match (requested_encoding.transpose()?, hearth_text::decode_text(bytes)) {
+            (None, Ok(text)) => (text.into(), false, false),
+            (requested_encoding, _) => {
+                let (text, used_encoding, is_malformed) =
+                    requested_encoding.unwrap_or(WINDOWS_1252).decode(bytes);
+                (
+                    text,
+                    is_malformed,
+                    requested_encoding.is_none() && used_encoding == WINDOWS_1252,
+                )
+            }
+        };
     // If some lines are valid UTF-8, the file was concatenated from files in different encodings.
     let is_mixed = || {
         bytes
@@ -51,9 +57,8 @@ pub(super) fn decode(
             .any(|line| !line.is_ascii() && str::from_utf8(line).is_ok())
     };
     if is_malformed || text.contains('\0') || is_guess && (!is_western(&text) || is_mixed()) {
-        return Err(
-            invalid("the file's encoding is not recognised").hint(format!("{SAVE_AS_HINT}, or name the encoding"))
-        );
+        return Err(invalid("the file's encoding is not recognised")
+            .hint(format!("{SAVE_AS_HINT}, or name the encoding")));
     }
     if is_guess {
         warnings.push(

@@ -28,7 +28,7 @@ use super::password_policy::check_new_password;
 use super::paths::find_group;
 use super::provision::{GroupSpec, UserSpec};
 use super::signin::find_user;
-use super::users::{Edit, set_if_present, plan_user, user_by_id};
+use super::users::{Edit, plan_user, set_if_present, user_by_id};
 use super::{Aegis, invalid};
 use crate::store::Commit;
 
@@ -62,7 +62,11 @@ fn desired_spec(snapshot: &Snapshot, id: PrincipalId, row: &Row) -> UserSpec {
 pub(super) fn limit_plain_passwords<'a>(
     passwords: impl Iterator<Item = &'a Password>,
 ) -> Result<(), ApiError> {
-    if passwords.filter(|password| matches!(password, Password::Plain(_))).count() > MAX_SLOW_USERS {
+    if passwords
+        .filter(|password| matches!(password, Password::Plain(_)))
+        .count()
+        > MAX_SLOW_USERS
+    {
         return Err(invalid(format!(
             "the file has more than {MAX_SLOW_USERS} passwords in plain text"
         ))
@@ -120,7 +124,10 @@ impl<'a> DryRun<'a> {
     fn plan_row(&mut self, context: &OpContext, row: &'a Row) -> Result<(), ApiError> {
         let existing_id = find_user(&self.snapshot, &row.username).map(|(id, _)| id);
         if let Some(earlier_line) = existing_id.and_then(|id| self.lines.get(&id)) {
-            return Err(invalid(format!("`{}` is also on line {earlier_line}", row.username)));
+            return Err(invalid(format!(
+                "`{}` is also on line {earlier_line}",
+                row.username
+            )));
         }
         if let (None, Some(Password::Plain(password))) = (existing_id, &row.password) {
             check_new_password(password, &row.username)?;
@@ -176,7 +183,12 @@ impl<'a> DryRun<'a> {
         Ok(())
     }
 
-    fn plan_groups(&mut self, context: &OpContext, warnings: &mut Vec<String>, problems: &mut Vec<(u64, String)>) {
+    fn plan_groups(
+        &mut self,
+        context: &OpContext,
+        warnings: &mut Vec<String>,
+        problems: &mut Vec<(u64, String)>,
+    ) {
         for group in self.groups.values() {
             let existing_id = find_group(&self.snapshot, group.name).map(|(id, _)| id);
             let id = existing_id.unwrap_or_else(|| PrincipalId::from_uuid(Uuid::now_v7()));
@@ -190,7 +202,13 @@ impl<'a> DryRun<'a> {
                 .world()
                 .subjects_of(&Subject::Group(id))
                 .unwrap_or_default();
-            if self.snapshot.world().bindings_of(&group_and_ancestors).next().is_some() {
+            if self
+                .snapshot
+                .world()
+                .bindings_of(&group_and_ancestors)
+                .next()
+                .is_some()
+            {
                 warnings.push(format!(
                     "the new members of `{}` get its role bindings",
                     group.name
@@ -356,7 +374,11 @@ impl Aegis {
         users: &[T],
         plan: UserPlanner<'_, T>,
     ) -> Result<(), ApiError> {
-        for batch in users.chunks(if users.len() > MAX_UNBATCHED { USERS_PER_BATCH } else { 1 }) {
+        for batch in users.chunks(if users.len() > MAX_UNBATCHED {
+            USERS_PER_BATCH
+        } else {
+            1
+        }) {
             self.mutate(context, |snapshot| {
                 if let [user] = batch {
                     return plan(snapshot, user);

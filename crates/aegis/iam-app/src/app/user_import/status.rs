@@ -44,7 +44,8 @@ const ACTIVE_VALUES: &str =
 /// Substrings that suggest that an unknown header is a status column.
 const STATUS_HEADER_PARTS: &str = "lock disab enabl suspen active deactiv status expir delet archiv terminat banned prohibit cansign canlog inallowed allowlog allowsign sperr aktiv actif";
 /// Substrings that show that a header describes the status of something other than the account.
-const UNRELATED_HEADER_PARTS: &str = "password pwd sync mail changed last lockouttime marital directory msexch msrtc";
+const UNRELATED_HEADER_PARTS: &str =
+    "password pwd sync mail changed last lockouttime marital directory msexch msrtc";
 /// Substrings that name a feature with a status of its own, such as MFA or licensing.
 const FEATURE_HEADER_PARTS: &str = "mfa 2sv 2fa factor licen protect gemini";
 
@@ -64,7 +65,9 @@ fn contains_word(list: &str, word: &str) -> bool {
 pub(super) fn is_ambiguous<'a>(header: &str, mut values: impl Iterator<Item = &'a str>) -> bool {
     let has_part = |list: &str| list.split(' ').any(|part| header.contains(part));
     let is_suspect = has_part(STATUS_HEADER_PARTS) && !has_part(UNRELATED_HEADER_PARTS);
-    !has_part(FEATURE_HEADER_PARTS) && values.any(|value| is_suspect || value.len() < 20 && contains_word(BLOCKED_VALUES, &normalize(value)))
+    !has_part(FEATURE_HEADER_PARTS)
+        && values
+            .any(|value| is_suspect || value.len() < 20 && contains_word(BLOCKED_VALUES, &normalize(value)))
 }
 
 /// Returns whether a header defines the meaning of its values, as in `Status (1=disabled)`.

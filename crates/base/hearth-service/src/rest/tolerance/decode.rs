@@ -70,7 +70,10 @@ impl Document {
             });
             return Ok(());
         }
-        let preferred = self.fallback_values.iter().find(|candidate| expected.contains(candidate));
+        let preferred = self
+            .fallback_values
+            .iter()
+            .find(|candidate| expected.contains(candidate));
         let fallback = *preferred.or(expected.first()).ok_or_else(decode_error)?;
         for_each_match(&mut self.json, &location.path, &|value| {
             if value.as_str() == Some(text) {

@@ -152,8 +152,14 @@ fn a_write_keeps_the_unknown_parts_of_its_own_resource() {
             .decode::<Details>(Some("/things/a"), &bytes(json))
             .unwrap()
     };
-    let request_body =
-        |config: &Config| parse(&decoder.restore_unknown_parts("PUT", "/things/a", &bytes(config)).unwrap()).unwrap();
+    let request_body = |config: &Config| {
+        parse(
+            &decoder
+                .restore_unknown_parts("PUT", "/things/a", &bytes(config))
+                .unwrap(),
+        )
+        .unwrap()
+    };
     let mut config = read(&newer_response()).basic.config;
     assert_eq!(request_body(&config), newer_response()["config"]);
 
@@ -167,11 +173,17 @@ fn a_write_keeps_the_unknown_parts_of_its_own_resource() {
         "rules": [{"protocol": "later", "port": 2}, {"protocol": "udp", "port": 3}],
     });
     assert_eq!(request_body(&config), expected);
-    assert_eq!(decoder.restore_unknown_parts("PUT", "/things/b", &bytes(&config)), None);
+    assert_eq!(
+        decoder.restore_unknown_parts("PUT", "/things/b", &bytes(&config)),
+        None
+    );
 
     // Another client has removed the unknown parts.
     read(&json!(read(&newer_response())));
-    assert_eq!(decoder.restore_unknown_parts("PUT", "/things/a", &bytes(&config)), None);
+    assert_eq!(
+        decoder.restore_unknown_parts("PUT", "/things/a", &bytes(&config)),
+        None
+    );
 }
 
 #[test]

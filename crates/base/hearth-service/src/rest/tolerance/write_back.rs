@@ -154,7 +154,9 @@ pub fn restore(current: &mut Value, decoded: &Value, original: &Value) {
                 }
             }
         }
-        (Value::Array(current), Value::Array(decoded), Value::Array(original)) if decoded.len() == original.len() => {
+        (Value::Array(current), Value::Array(decoded), Value::Array(original))
+            if decoded.len() == original.len() =>
+        {
             let mut unmatched = VecDeque::from_iter(decoded.iter().zip(original));
             for item in current {
                 let index = unmatched.iter().position(|(decoded, _)| **decoded == *item);

@@ -29,7 +29,14 @@ async fn exchange(remote: &str, plaintext_loopback: bool) -> Result<String, Stri
     };
     let router = Router::new().fallback(async || "served");
     let tasks = Tasks::new();
-    let serving = handle_connection(stream, remote.parse().unwrap(), router, &options, settings, &tasks);
+    let serving = handle_connection(
+        stream,
+        remote.parse().unwrap(),
+        router,
+        &options,
+        settings,
+        &tasks,
+    );
     let reading = async move {
         let mut response = String::new();
         client.read_to_string(&mut response).await.map(|_| response)

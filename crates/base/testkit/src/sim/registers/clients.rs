@@ -7,7 +7,7 @@ use raft_host::{Input, ProposeError, Reply};
 
 use super::history::{Op, Record};
 use super::machine::Command;
-use super::{PendingRequest, Event, Registers};
+use super::{Event, PendingRequest, Registers};
 use crate::sim::faults::Fault;
 use crate::sim::node::GROUP;
 use crate::sim::options::Options;

@@ -173,7 +173,10 @@ impl Service for Registers {
 
     fn on_start(world: &mut World<'_, Registers>) {
         for client in 0..world.options.clients {
-            world.schedule(world.now + u64::from(client) * MS, Event::StartOperation { client });
+            world.schedule(
+                world.now + u64::from(client) * MS,
+                Event::StartOperation { client },
+            );
         }
     }
 

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use chainfire_member::config::fnv;
 
 use super::bolt::{
-    BRANCH_PAGE, BUCKET_ELEMENT, BUCKET_HEADER_BYTES, ELEMENT_BYTES, LEAF_PAGE, MAGIC, META_BYTES, PAGE_HEADER_BYTES, VERSION,
+    BRANCH_PAGE, BUCKET_ELEMENT, BUCKET_HEADER_BYTES, ELEMENT_BYTES, LEAF_PAGE, MAGIC, META_BYTES,
+    PAGE_HEADER_BYTES, VERSION,
 };
 
 /// Maximum tree depth. A deeper tree could not fit on any disk, so it indicates corruption.
@@ -68,7 +69,8 @@ pub(super) fn has_magic(file: &File) -> bool {
 impl Meta {
     fn read(file: &File, offset: u64) -> Option<Meta> {
         let mut body = [0; META_BYTES + 8];
-        file.read_exact_at(&mut body, offset + PAGE_HEADER_BYTES as u64).ok()?;
+        file.read_exact_at(&mut body, offset + PAGE_HEADER_BYTES as u64)
+            .ok()?;
         let meta = Meta {
             page_size: read_le::<4>(&body, 8)?,
             root: read_le::<8>(&body, 16)?,
@@ -100,20 +102,26 @@ impl Reader {
     /// Visits a top-level bucket in key order. Returns `false` if there is no such bucket.
     pub(super) fn visit_bucket(&self, name: &str, visit: Visit<'_>) -> Result<bool, ReadError> {
         let mut bucket_value = None;
-        self.walk().visit_page(self.meta.root, 0, &mut |flags, key, value| {
-            if flags & BUCKET_ELEMENT != 0 && key == name.as_bytes() {
-                bucket_value = Some(value);
-            }
-            Ok(())
-        })?;
-        let Some(bucket) = bucket_value else { return Ok(false) };
+        self.walk()
+            .visit_page(self.meta.root, 0, &mut |flags, key, value| {
+                if flags & BUCKET_ELEMENT != 0 && key == name.as_bytes() {
+                    bucket_value = Some(value);
+                }
+                Ok(())
+            })?;
+        let Some(bucket) = bucket_value else {
+            return Ok(false);
+        };
         let mut visit = |_, key, value| visit(key, value);
         let root_offset = self.meta.root * self.meta.page_size;
         // A root page of 0 means that the bucket's only page is stored inline, after its header.
         match read_le::<8>(&bucket, 0).filter(|_| bucket.len() >= BUCKET_HEADER_BYTES) {
-            Some(0) => self
-                .walk()
-                .visit_elements(&bucket.slice(BUCKET_HEADER_BYTES..), root_offset, 0, &mut visit)?,
+            Some(0) => self.walk().visit_elements(
+                &bucket.slice(BUCKET_HEADER_BYTES..),
+                root_offset,
+                0,
+                &mut visit,
+            )?,
             Some(root) => self.walk().visit_page(root, 0, &mut visit)?,
             None => return Err(damaged(root_offset, "a bucket is malformed")),
         }

@@ -31,8 +31,8 @@ use super::{
 };
 use crate::offline::{
     backup::{BackupError, BackupInfo, check_backup, read_backup},
-    error::OfflineError,
     data_dir,
+    error::OfflineError,
     format::DIGEST_BYTES,
 };
 
@@ -207,7 +207,8 @@ fn auth_buckets(auth: &Auth) -> [(&'static str, Bucket); 3] {
 pub fn export(backup: &Path, target: &Path) -> Result<BackupInfo, OfflineError> {
     let compacted = check_backup(backup)?.compacted;
     let temp_path = target.with_added_extension("export");
-    let export_result = write_file(backup, compacted, &temp_path).and_then(|()| Ok(check_backup(&temp_path)?));
+    let export_result =
+        write_file(backup, compacted, &temp_path).and_then(|()| Ok(check_backup(&temp_path)?));
     let commit_result = export_result.and_then(|info| {
         durable::rename(&temp_path, target).map_err(data_dir::io_error("rename", &temp_path))?;
         Ok(info)

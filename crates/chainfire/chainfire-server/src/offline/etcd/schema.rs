@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use chainfire_client::wire::{authpb, mvccpb};
-use chainfire_core::{Event, EventKind, KeyValue, EventRevision};
+use chainfire_core::{Event, EventKind, EventRevision, KeyValue};
 use prost::Message;
 
 /// Revision -> `mvccpb.KeyValue`.

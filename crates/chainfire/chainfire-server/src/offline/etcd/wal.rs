@@ -129,7 +129,9 @@ pub(crate) fn restored_cluster(wal_dir: &Path) -> io::Result<Option<RestoredClus
     let files = wal_files(wal_dir)?;
     let [file] = files.as_slice() else { return Ok(None) };
     let mut bytes = Vec::new();
-    File::open(file)?.take(MAX_RESTORED_WAL_BYTES).read_to_end(&mut bytes)?;
+    File::open(file)?
+        .take(MAX_RESTORED_WAL_BYTES)
+        .read_to_end(&mut bytes)?;
     Ok(parse_restored_wal(&bytes))
 }
 
@@ -199,7 +201,8 @@ pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<Restored
                     // An entry overwrites all earlier entries at or after its index.
                     first_unapplied.take_if(|index| *index >= entry.index);
                     // An entry beyond the applied index is a problem if it follows a gap or changes data.
-                    if entry.index > applied && (entry.index - 1 > last_index.max(applied) || changes_data(&entry))
+                    if entry.index > applied
+                        && (entry.index - 1 > last_index.max(applied) || changes_data(&entry))
                     {
                         first_unapplied.get_or_insert(entry.index);
                     }

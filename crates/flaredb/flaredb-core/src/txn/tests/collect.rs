@@ -92,7 +92,10 @@ fn check_key_history(
         let mut expected = counter.finish_key();
         // No further garbage appears before the predicted timestamp.
         for between in gc_ts + 1..counter.next_garbage_ts().min(end) {
-            prop_assert_eq!(collect_correctly(&db, &key, between, usize::MAX).records, expected);
+            prop_assert_eq!(
+                collect_correctly(&db, &key, between, usize::MAX).records,
+                expected
+            );
         }
         loop {
             let before = read_all_timestamps(&db, &key, gc_ts, end);
@@ -106,7 +109,11 @@ fn check_key_history(
             expected = expected.saturating_sub(removals.records);
         }
         prop_assert_eq!(expected, 0);
-        let old_records = db.writes.keys().filter(|(_, record_ts)| record_ts.0 <= gc_ts).count();
+        let old_records = db
+            .writes
+            .keys()
+            .filter(|(_, record_ts)| record_ts.0 <= gc_ts)
+            .count();
         prop_assert!(old_records <= 1, "{} old records are left", old_records);
         // No long value outlives its write record.
         for (_, start_ts) in db.values.keys() {
@@ -140,7 +147,8 @@ fn run_gc_round(db: &mut MemoryStore, running: &[Transfer], clock: u64, pick: us
     let mut safe_point = clock.saturating_sub(pick as u64 % 4);
     if violation != Violation::LocksNotResolved {
         let old_locks = db.locks.iter().filter(|(_, lock)| lock.start_ts <= safe_point);
-        let old_locks: Vec<(Bytes, Lock)> = old_locks.map(|(key, lock)| (key.clone(), lock.clone())).collect();
+        let old_locks: Vec<(Bytes, Lock)> =
+            old_locks.map(|(key, lock)| (key.clone(), lock.clone())).collect();
         for (key, lock) in old_locks {
             let owner = running.iter().find(|txn| txn.start_ts == lock.start_ts);
             if owner.is_some_and(|txn| !txn.is_finished) {
@@ -184,7 +192,11 @@ fn resume_stalled_client(db: &mut MemoryStore, txn: &Transfer, clock: &mut u64) 
     }
 }
 
-fn check_transfers(plans: Vec<TransferPlan>, order: &[usize], violation: Violation) -> Result<(), TestCaseError> {
+fn check_transfers(
+    plans: Vec<TransferPlan>,
+    order: &[usize],
+    violation: Violation,
+) -> Result<(), TestCaseError> {
     let mut db = MemoryStore::default();
     let mut clock = 10;
     for number in 0..ACCOUNTS {
@@ -260,11 +272,15 @@ fn injected_bugs_are_detected() {
         ("visible version", collect_visible_version),
     ];
     for (name, bug) in bugs {
-        let result = runner().run(&key_histories(), |case| check_key_history(&case.0, &case.1, case.2, bug));
+        let result = runner().run(&key_histories(), |case| {
+            check_key_history(&case.0, &case.1, case.2, bug)
+        });
         assert!(result.is_err(), "`{name}` was not detected");
     }
     for violation in [Violation::LocksNotResolved, Violation::OldTxnsNotRejected] {
-        let result = runner().run(&interleaved_transfers(), |case| check_transfers(case.0, &case.1, violation));
+        let result = runner().run(&interleaved_transfers(), |case| {
+            check_transfers(case.0, &case.1, violation)
+        });
         assert!(result.is_err(), "{violation:?} was not detected");
     }
 }

@@ -148,7 +148,10 @@ fn rollback_and_commit_at_the_same_timestamp_are_both_preserved() {
             db.rollback(KEY, 20).unwrap();
         }
         assert_eq!(db.get(KEY, 30), value("kept"));
-        assert!(db.lock_pessimistic(KEY, 20, 30).is_err(), "transaction 20 was rolled back");
+        assert!(
+            db.lock_pessimistic(KEY, 20, 30).is_err(),
+            "transaction 20 was rolled back"
+        );
         db.lock_pessimistic(KEY, 21, 30).unwrap();
     }
 }
@@ -167,7 +170,11 @@ fn an_unsealed_or_pessimistic_secondary_does_not_count_as_committed() {
             ..Lock::default()
         });
         let status = check_secondaries(&db, &[KEY.into()], 10).unwrap();
-        assert_eq!(status.locks.len(), usize::from(counts_as_locked), "{kind:?}, {awaiting_seal}");
+        assert_eq!(
+            status.locks.len(),
+            usize::from(counts_as_locked),
+            "{kind:?}, {awaiting_seal}"
+        );
         let is_sealed = seal(&db, &[KEY.into()], 10, 20).unwrap().is_ok();
         assert_eq!(is_sealed, awaiting_seal, "{kind:?}, {awaiting_seal}");
     }

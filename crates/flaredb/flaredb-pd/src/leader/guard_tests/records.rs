@@ -35,7 +35,11 @@ fn is_admitted(owner: &StateOwner, identity: &str) -> bool {
         .iter()
         .flat_map(|rule| &rule.identities)
         .any(|known| known == identity);
-    assert_eq!(cluster.access_index.contains_key(identity), is_in_rules, "{identity}");
+    assert_eq!(
+        cluster.access_index.contains_key(identity),
+        is_in_rules,
+        "{identity}"
+    );
     is_in_rules
 }
 
@@ -308,9 +312,23 @@ async fn a_tenant_advances_and_sees_only_its_own_safe_point(owner: &StateOwner) 
         .await
         .unwrap()
         .unwrap();
-    assert_eq!(owner.update_safe_point(gc_request(SHOP, 50)).await.unwrap().unwrap(), 50);
+    assert_eq!(
+        owner
+            .update_safe_point(gc_request(SHOP, 50))
+            .await
+            .unwrap()
+            .unwrap(),
+        50
+    );
     assert_eq!(owner.term.cluster().safe_point(KEYSPACE), 0);
-    assert_eq!(owner.update_safe_point(gc_request(KEYSPACE, 50)).await.unwrap().unwrap(), 20);
+    assert_eq!(
+        owner
+            .update_safe_point(gc_request(KEYSPACE, 50))
+            .await
+            .unwrap()
+            .unwrap(),
+        20
+    );
 
     let cluster = owner.term.cluster();
     for (access, visible) in [

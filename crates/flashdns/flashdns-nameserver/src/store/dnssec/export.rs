@@ -47,9 +47,15 @@ impl StoredZone {
             let mut exported = ExportedKey::default();
             exported.tag = key.tag;
             exported.algorithm = keys::algorithm(&dnskey);
-            exported.dnskey = format!("{zone} IN DNSKEY {}\n", text::format_rdata(Rtype::DNSKEY, &dnskey));
+            exported.dnskey = format!(
+                "{zone} IN DNSKEY {}\n",
+                text::format_rdata(Rtype::DNSKEY, &dnskey)
+            );
             if !stored.private.is_empty() {
-                let parts = stored.unseal(zone, sealer)?.to_key_file().zip(timing_metadata(&state, key));
+                let parts = stored
+                    .unseal(zone, sealer)?
+                    .to_key_file()
+                    .zip(timing_metadata(&state, key));
                 let (secret, timing) = parts.ok_or(DnssecError::Key(key.tag))?;
                 exported.private_key = Some(secret + &timing);
             }

@@ -121,7 +121,8 @@ impl StoredZone {
     /// Returns the initial phase of an imported key. Resolvers already know the key, so it may sign at once.
     /// A retired key stays published for as long as its signatures may be cached.
     fn phase_for(&self, key: &ForeignKey, role: Role) -> StoredPhase {
-        let is_signing = |existing: &StoredKey| existing.role() == Role::Zsk && existing.phase() == Phase::Active;
+        let is_signing =
+            |existing: &StoredKey| existing.role() == Role::Zsk && existing.phase() == Phase::Active;
         match role {
             _ if key.pair.is_none() => StoredPhase::Retired,
             Role::Ksk => StoredPhase::Active,

@@ -7,11 +7,11 @@
 //! is unusable (a different seal key, a newer version, corruption), queries with the DO bit get SERVFAIL,
 //! never an unsigned answer.
 
-pub mod presign;
 mod algorithm;
 mod export;
 pub mod import;
 pub mod pair;
+pub mod presign;
 pub mod rollover;
 mod signer;
 
@@ -23,7 +23,7 @@ use flashdns_core::{
         self, ALGORITHM, Denial,
         keys::{DsRequest, dnskey_with_algorithm, ds, tag},
         nsec3,
-        roll::{Key, Keys, Unsigning, Phase, Role},
+        roll::{Key, Keys, Phase, Role, Unsigning},
     },
     rr::RrSetError,
 };
@@ -132,11 +132,11 @@ type DnskeyAndDs = (Box<[u8]>, Box<[u8]>);
 pub struct StoredZone {
     version: u32,
     #[serde(rename = "made_s")]
-signed_since_s: u64,
+    signed_since_s: u64,
     keys: Vec<StoredKey>,
     #[serde(default)]
     #[serde(rename = "leaving")]
-unsigning: Option<StoredUnsigning>,
+    unsigning: Option<StoredUnsigning>,
     /// `None` selects compact denial of existence.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     denial: Option<StoredDenial>,

@@ -45,7 +45,8 @@ impl SignatureMemory {
         let (project, progress) = self.trees.remove(id)?;
         self.total -= progress.bytes;
         let remaining = self.projects.remove(&project).unwrap_or(0) - progress.bytes;
-        self.projects.extend((remaining > 0).then_some((project, remaining)));
+        self.projects
+            .extend((remaining > 0).then_some((project, remaining)));
         Some(progress)
     }
 
@@ -66,7 +67,9 @@ impl SignatureMemory {
             // The time slice starts only after the changed names have been found. Otherwise a large zone
             // might never get to sign.
             let started = std::cell::OnceCell::new();
-            tree.sign_ahead(available_bytes, &|| started.get_or_init(Instant::now).elapsed() > TIME_SLICE)
+            tree.sign_ahead(available_bytes, &|| {
+                started.get_or_init(Instant::now).elapsed() > TIME_SLICE
+            })
         })
         .await?;
         if progress.is_full && !before.is_full {
@@ -78,7 +81,11 @@ impl SignatureMemory {
         *used += progress.bytes;
         self.total += progress.bytes;
         self.trees.insert(id.clone(), (project, progress));
-        Ok(if progress.is_full { 0 } else { progress.pending_names })
+        Ok(if progress.is_full {
+            0
+        } else {
+            progress.pending_names
+        })
     }
 }
 

@@ -64,7 +64,10 @@ impl Cache {
     }
 
     fn get(&self, cache_key: &CacheKey) -> Option<Vec<u8>> {
-        let mut shard = self.shard(cache_key)?.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shard = self
+            .shard(cache_key)?
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let (newer, older) = &mut *shard;
         if let Some(signature) = newer.get(cache_key) {
             return Some(signature.clone());
@@ -152,8 +155,8 @@ mod tests {
         for algorithm in [8, 10, 13, 14, 15] {
             let der = DnssecKeyPair::generate(algorithm).unwrap().to_pkcs8().unwrap();
             let [first, second] = [(); 2].map(|()| {
-                let signer =
-                    Cache::new(Metrics::default()).signer(DnssecKeyPair::from_pkcs8(algorithm, &der).unwrap());
+                let signer = Cache::new(Metrics::default())
+                    .signer(DnssecKeyPair::from_pkcs8(algorithm, &der).unwrap());
                 // A cached randomized signature of the same data must not be returned in place of the
                 // deterministic one.
                 signer.sign(b"data").unwrap();

@@ -50,7 +50,14 @@ async fn commit_fails_on_a_stale_head_a_failed_condition_or_a_missing_part() {
     let chainfire = access_test::Chainfire::start().await;
     let client = &chainfire.client("operator/root");
     let stale = commit_adding(client, "late").await;
-    assert!(commit_adding(client, "a").await.run(client).await.unwrap().is_some());
+    assert!(
+        commit_adding(client, "a")
+            .await
+            .run(client)
+            .await
+            .unwrap()
+            .is_some()
+    );
     assert_eq!(stale.run(client).await.unwrap(), None);
 
     let mut conditional = commit_adding(client, "conditional").await;
@@ -61,7 +68,14 @@ async fn commit_fails_on_a_stale_head_a_failed_condition_or_a_missing_part() {
     incomplete.head.runs[0].parts += 1;
     assert_eq!(incomplete.run(client).await.unwrap(), None);
 
-    assert!(commit_adding(client, "b").await.run(client).await.unwrap().is_some());
+    assert!(
+        commit_adding(client, "b")
+            .await
+            .run(client)
+            .await
+            .unwrap()
+            .is_some()
+    );
     assert_eq!(stored_names(client).await, ["a", "b"]);
 
     check_staged_parts(client).await;

@@ -62,7 +62,8 @@ impl Commit {
             staged = self.stage(client).await?;
         }
         let key = head_key(&self.id);
-        self.when.push(Compare::mod_revision(&key).equal(self.base_revision));
+        self.when
+            .push(Compare::mod_revision(&key).equal(self.base_revision));
         // The head is written last, so that a watcher already has the run when it sees the head.
         self.then.push(Op::put(&key, serde_json::to_vec(&self.head)?));
         let txn = Txn::new().when(self.when).then(self.then);
@@ -146,7 +147,10 @@ pub async fn remove_orphans(client: &Client, now_ms: u64) -> Result<(), chainfir
     };
     let reply = client.range(request).await?;
     let runs = reply.kvs.iter().filter_map(|kv| {
-        let mut path = std::str::from_utf8(&kv.key).ok()?.strip_prefix(RUNS_PREFIX)?.split('/');
+        let mut path = std::str::from_utf8(&kv.key)
+            .ok()?
+            .strip_prefix(RUNS_PREFIX)?
+            .split('/');
         let zone = path.next()?;
         let run = path.next()?;
         let written_ms = u64::from_str_radix(run.get(..12)?, 16).ok()?;
@@ -162,7 +166,8 @@ pub async fn remove_orphans(client: &Client, now_ms: u64) -> Result<(), chainfir
             continue;
         }
         // The comparison prevents the deletion of a run that a head has started to refer to since the read.
-        let unchanged = Compare::mod_revision(head_key(zone)).equal(stored_head.map_or(0, |kv| kv.mod_revision));
+        let unchanged =
+            Compare::mod_revision(head_key(zone)).equal(stored_head.map_or(0, |kv| kv.mod_revision));
         let delete = Op::delete_prefix(run_prefix(zone, run));
         client.txn(Txn::new().when([unchanged]).then([delete])).await?;
     }

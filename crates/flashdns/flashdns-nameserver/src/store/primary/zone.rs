@@ -152,7 +152,8 @@ impl ZoneBuilder<'_> {
         let new_soa = soa(&contents).ok_or(PrimaryError::NoSoa)?;
         let journal_revision = i64::try_from(head.serial).unwrap_or(i64::MAX);
         let mut journal = Journal::default();
-        match previous.filter(|old| changed_names <= MAX_IXFR_RECORDS && soa(&old.contents) == Some(new_soa)) {
+        match previous.filter(|old| changed_names <= MAX_IXFR_RECORDS && soa(&old.contents) == Some(new_soa))
+        {
             Some(old) => {
                 journal.clone_from(&old.journal);
                 journal.push(contents.catalog.take_changes(journal_revision));
@@ -210,7 +211,10 @@ impl ZoneBuilder<'_> {
             .iter()
             .filter(|run| run.parts == 1 && run.bytes <= MAX_SMALL_RUN_BYTES);
         runs.filter_map(|run| {
-            let part = self.entries.with_prefix(run_prefix(id, &run.id).as_bytes()).next()?;
+            let part = self
+                .entries
+                .with_prefix(run_prefix(id, &run.id).as_bytes())
+                .next()?;
             // Copy the value, because a slice would keep its whole block of entries alive.
             Some((run.id.clone(), bytes::Bytes::copy_from_slice(&part.value)))
         })

@@ -63,7 +63,10 @@ impl State {
 
     /// Loads every primary zone in the entries, reusing any version that is already loaded.
     pub(super) fn load_primaries(&mut self) {
-        let heads: Vec<Entry> = self.entries.with_prefix(primary::HEADS_PREFIX.as_bytes()).collect();
+        let heads: Vec<Entry> = self
+            .entries
+            .with_prefix(primary::HEADS_PREFIX.as_bytes())
+            .collect();
         for head in &heads {
             self.load_primary(head, false);
         }

@@ -46,7 +46,10 @@ pub(super) async fn nsec3param(call: &PdnsCall, target: &TargetZone) -> Result<O
 }
 
 /// Parses and validates the request's `nsec3param`. `is_signed` is the zone's state before the request.
-pub(super) fn parse_nsec3param(request: &PowerDnsZoneRequest, is_signed: bool) -> Result<Option<Denial>, ApiError> {
+pub(super) fn parse_nsec3param(
+    request: &PowerDnsZoneRequest,
+    is_signed: bool,
+) -> Result<Option<Denial>, ApiError> {
     let Some(text) = request.nsec3param.as_deref().filter(|text| !text.is_empty()) else {
         return Ok(None);
     };
@@ -115,7 +118,8 @@ fn algorithm(dnskey: &[u8]) -> (&'static str, u16) {
 }
 
 fn to_cryptokeys(status: &DnssecStatus) -> Vec<PowerDnsCryptokey> {
-    let is_active_zsk = |convert_key: &SigningKey| convert_key.role == KeyRole::Zsk && convert_key.phase == KeyPhase::Active;
+    let is_active_zsk =
+        |convert_key: &SigningKey| convert_key.role == KeyRole::Zsk && convert_key.phase == KeyPhase::Active;
     let entry_type = if status.keys.iter().any(is_active_zsk) {
         "ksk"
     } else {
@@ -123,7 +127,8 @@ fn to_cryptokeys(status: &DnssecStatus) -> Vec<PowerDnsCryptokey> {
     };
     let convert_key = |convert_key: &SigningKey| {
         let is_ksk = convert_key.role == KeyRole::Ksk;
-        let (algorithm, bits) = algorithm(&text::parse_rdata(Rtype::DNSKEY, &convert_key.dnskey).unwrap_or_default());
+        let (algorithm, bits) =
+            algorithm(&text::parse_rdata(Rtype::DNSKEY, &convert_key.dnskey).unwrap_or_default());
         PowerDnsCryptokey {
             object: "Cryptokey",
             id: convert_key.tag,
@@ -152,11 +157,13 @@ async fn all_keys(call: &PdnsCall, target: &TargetZone) -> Result<Vec<PowerDnsCr
 fn take_key(call: &PdnsCall, keys: &mut Vec<PowerDnsCryptokey>) -> Result<PowerDnsCryptokey, ApiError> {
     let id = call.parameter("id");
     let index = keys.iter().position(|key| id.parse() == Ok(key.id));
-    let index = index.ok_or_else(|| ApiError::new(ErrorKind::NotFound, format!("the zone has no key `{id}`")))?;
+    let index =
+        index.ok_or_else(|| ApiError::new(ErrorKind::NotFound, format!("the zone has no key `{id}`")))?;
     Ok(keys.remove(index))
 }
 
-const MANAGED_KEYS_MESSAGE: &str = "FlashDNS activates and retires keys itself; to replace one, create its successor";
+const MANAGED_KEYS_MESSAGE: &str =
+    "FlashDNS activates and retires keys itself; to replace one, create its successor";
 
 /// List DNSSEC keys
 #[utoipa::path(

@@ -212,7 +212,11 @@ pub(super) async fn list(call: PdnsCall) -> PdnsResult<Json<Vec<PowerDnsMetadata
         .into_iter()
         .flat_map(|options| options.metadata.keys());
     let mut kinds = [WRITABLE_KINDS, READ_ONLY_KINDS].concat();
-    kinds.extend(stored_kinds.map(String::as_str).filter(|kind| kind.starts_with("X-")));
+    kinds.extend(
+        stored_kinds
+            .map(String::as_str)
+            .filter(|kind| kind.starts_with("X-")),
+    );
     kinds.sort_unstable();
     let mut entries = Vec::new();
     for kind in kinds {

@@ -53,7 +53,11 @@ pub(super) fn parse_canonical(text: &str) -> Result<DnsName, ApiError> {
         return Err(invalid(format!("DNS Name '{text}' is not canonical")).hint("add the trailing dot"));
     }
     let formatted = format_name(&name);
-    if formatted.strip_prefix("*.").unwrap_or(&formatted).contains(['\\', '*']) {
+    if formatted
+        .strip_prefix("*.")
+        .unwrap_or(&formatted)
+        .contains(['\\', '*'])
+    {
         return Err(
             invalid(format!("Name '{text}' contains unsupported characters")).hint(
                 "write an internationalized name in its `xn--` form; for other names use `hearth dns record`",

@@ -35,7 +35,11 @@ fn format_content(rtype: Rtype, rdata: &[u8]) -> String {
 }
 
 /// Returns the RRsets of a name whose type passes the filter, including disabled records and comments.
-pub(super) fn to_rrsets(name: &DnsName, data: &NameData, include_type: &dyn Fn(Rtype) -> bool) -> Vec<PowerDnsRrSet> {
+pub(super) fn to_rrsets(
+    name: &DnsName,
+    data: &NameData,
+    include_type: &dyn Fn(Rtype) -> bool,
+) -> Vec<PowerDnsRrSet> {
     let types = data
         .sets
         .iter()
@@ -51,8 +55,9 @@ pub(super) fn to_rrsets(name: &DnsName, data: &NameData, include_type: &dyn Fn(R
             .flat_map(|annotation| &annotation.disabled)
             .filter(|rdata| !served.contains(rdata));
         let spellings = annotation.iter().flat_map(|annotation| &annotation.spellings);
-        let spellings =
-            Vec::from_iter(spellings.filter_map(|original_text| Some((text::parse_rdata(rtype, original_text).ok()?, original_text))));
+        let spellings = Vec::from_iter(spellings.filter_map(|original_text| {
+            Some((text::parse_rdata(rtype, original_text).ok()?, original_text))
+        }));
         let record = |rdata: &[u8], disabled| RecordPatch {
             content: match spellings.iter().find(|(parsed, _)| **parsed == *rdata) {
                 Some((_, original_text)) => (*original_text).clone(),
@@ -158,7 +163,12 @@ impl RrSetParser {
         })
     }
 
-    fn parse_records(&self, rtype: Rtype, ttl_s: Option<u32>, records: &[RecordPatch]) -> Result<NewRecords, String> {
+    fn parse_records(
+        &self,
+        rtype: Rtype,
+        ttl_s: Option<u32>,
+        records: &[RecordPatch],
+    ) -> Result<NewRecords, String> {
         let mut served = Vec::new();
         let mut disabled = Vec::new();
         let mut spellings = Vec::new();

@@ -60,7 +60,9 @@ impl Search {
                     pattern = pattern_rest;
                     backtrack = Some((pattern_rest, text));
                 }
-                ([expected, pattern_rest @ ..], [actual, text_rest @ ..]) if *expected == '?' || expected == actual => {
+                ([expected, pattern_rest @ ..], [actual, text_rest @ ..])
+                    if *expected == '?' || expected == actual =>
+                {
                     pattern = pattern_rest;
                     text = text_rest;
                 }
@@ -157,7 +159,10 @@ pub(super) async fn search(call: PdnsCall) -> PdnsResult<Json<Vec<PowerDnsSearch
             let sets = zone_data
                 .iter()
                 .flat_map(|(name, data)| rrsets::to_rrsets(name, data, &|_| true));
-            Vec::from_iter(sets.flat_map(|rrset| search.search_rrset(&zone, rrset)).take(remaining))
+            Vec::from_iter(
+                sets.flat_map(|rrset| search.search_rrset(&zone, rrset))
+                    .take(remaining),
+            )
         };
         results.extend(call.app.run_blocking(scan).await?);
     }

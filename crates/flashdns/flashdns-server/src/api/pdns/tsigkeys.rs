@@ -52,7 +52,12 @@ pub(super) async fn create(call: PdnsCall, body: Body) -> PdnsResult<(StatusCode
     new_key.secret = request.key.filter(|secret| !secret.is_empty());
     let key = call
         .app
-        .create_scoped_key(&call.ctx, new_key, KeyScope::only_zones_listing_key(), Some(&call.key))
+        .create_scoped_key(
+            &call.ctx,
+            new_key,
+            KeyScope::only_zones_listing_key(),
+            Some(&call.key),
+        )
         .await?;
     Ok((
         StatusCode::CREATED,

@@ -75,7 +75,11 @@ fn summary(target: &TargetZone) -> PowerDnsZone {
 }
 
 /// Returns the data of all names in a zone, or only of the name `name_filter`.
-pub(super) async fn read_zone_data(call: &PdnsCall, target: &TargetZone, name_filter: Option<DnsName>) -> Result<Names, ApiError> {
+pub(super) async fn read_zone_data(
+    call: &PdnsCall,
+    target: &TargetZone,
+    name_filter: Option<DnsName>,
+) -> Result<Names, ApiError> {
     let app = &call.app;
     let apex = names::parse(&target.details.name)?;
     let mut zone_data = match (&target.zone, name_filter) {
@@ -155,7 +159,9 @@ async fn describe(call: &PdnsCall, target: &TargetZone, query: ZoneQuery) -> Res
         let zone_data = read_zone_data(call, target, name_filter).await?;
         let scope = call.key.scope.clone();
         let collect_rrsets = move || {
-            let include_type = |rtype| scope.allows_type(rtype) && type_filter.is_none_or(|type_filter| type_filter == rtype);
+            let include_type = |rtype| {
+                scope.allows_type(rtype) && type_filter.is_none_or(|type_filter| type_filter == rtype)
+            };
             let visible = zone_data.iter().filter(|(name, _)| scope.allows_name(name));
             visible
                 .flat_map(|(name, data)| rrsets::to_rrsets(name, data, &include_type))
@@ -188,7 +194,11 @@ pub(super) async fn list(call: PdnsCall) -> PdnsResult<Json<Vec<PowerDnsZone>>> 
         .transpose()?;
     let name_filter = name_filter.map(|name| name.to_string());
     let mut targets = call.targets("dns.zone.list")?;
-    targets.retain(|target| name_filter.as_ref().is_none_or(|name| *name == target.details.name));
+    targets.retain(|target| {
+        name_filter
+            .as_ref()
+            .is_none_or(|name| *name == target.details.name)
+    });
     Ok(Json(targets.iter().map(summary).collect()))
 }
 
@@ -309,7 +319,11 @@ async fn initial_records(
         // Clients that convert a zone file send one entry per record.
         if let Some(existing) = existing.filter(|_| change.records.is_some()) {
             let added = data.set(change.rtype).map_or(&[][..], RrSet::rdatas);
-            let merged = RrSet::new(change.rtype, existing.ttl_s(), [existing.rdatas(), added].concat());
+            let merged = RrSet::new(
+                change.rtype,
+                existing.ttl_s(),
+                [existing.rdatas(), added].concat(),
+            );
             data.put(
                 merged
                     .map_err(|error| invalid(format!("RRset {} IN {}: {error}", rrset.name, rrset.rtype)))?,
@@ -343,7 +357,8 @@ async fn initial_records(
         data.sets
             .extend(defaults.into_iter().filter(|set| set.rtype() == Rtype::SOA));
     }
-    zone_data.iter()
+    zone_data
+        .iter()
         .try_for_each(|(name, data)| check_conflicts(apex, name, data))?;
     Ok(zone_data)
 }
@@ -436,7 +451,12 @@ pub(super) async fn retrieve(call: PdnsCall) -> PdnsResult<Json<PowerDnsResult>>
     if target.zone.is_some() {
         return unprocessable(format!("`{}` is not a secondary zone", target.details.name));
     }
-    if let Some(secondary) = call.app.secondaries.load().get(&names::parse(&target.details.name)?) {
+    if let Some(secondary) = call
+        .app
+        .secondaries
+        .load()
+        .get(&names::parse(&target.details.name)?)
+    {
         secondary.refresh.wake.notify_one();
     }
     Ok(Json(PowerDnsResult {

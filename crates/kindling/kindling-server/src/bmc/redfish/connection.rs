@@ -209,7 +209,10 @@ impl Connection {
             let Some(redirect) = redirect else {
                 return Err(self.refusal(&method, &url, &reply));
             };
-            let next = url.join(redirect).ok().filter(|next| next.origin() == url.origin());
+            let next = url
+                .join(redirect)
+                .ok()
+                .filter(|next| next.origin() == url.origin());
             url = next.ok_or_else(|| {
                 RedfishError::Invalid(format!("it redirects to another address, `{redirect}`"))
             })?;

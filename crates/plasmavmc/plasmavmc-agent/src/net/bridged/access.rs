@@ -87,7 +87,10 @@ impl Ipv6Access {
             let prefix = net.network().to_bits() >> 64;
             matches.push(format!("@{header},{bit},64 & {mask:#x} == {prefix:#x} {id}"));
         }
-        matches.extend(self.address.map(|address| field_equals(0, 128, address.to_bits())));
+        matches.extend(
+            self.address
+                .map(|address| field_equals(0, 128, address.to_bits())),
+        );
         Vec::from_iter(matches.iter().map(|condition| format!("{condition} {verdict}\n"))).concat()
     }
 

@@ -129,7 +129,9 @@ impl Addressing {
             };
             for entry in all_routes.iter().filter(uses_device) {
                 addressing.routes.extend(movable(route(entry, default_prefix)));
-                addressing.gateways.extend(argument(&entry["gateway"]).parse::<IpAddr>());
+                addressing
+                    .gateways
+                    .extend(argument(&entry["gateway"]).parse::<IpAddr>());
             }
         }
         addressing.routes.sort_by_key(|route| route.contains(" via "));

@@ -260,7 +260,11 @@ impl Bridged {
         self.record.ports.insert(tap.to_owned(), port);
         // Write the rules before connecting the devices, so that the port never passes unfiltered frames.
         self.apply(groups).await?;
-        if self.connected.get(tap).is_none_or(|connected| connected.guest != *guest) {
+        if self
+            .connected
+            .get(tap)
+            .is_none_or(|connected| connected.guest != *guest)
+        {
             self.connect(tap, guest.clone()).await?;
         }
         Ok(())

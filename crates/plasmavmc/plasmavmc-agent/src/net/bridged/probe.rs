@@ -53,7 +53,9 @@ impl Connectivity {
             }
             Ok::<_, NetError>((hosts, reachability))
         };
-        Ok(Self(tokio::try_join!(measure_family(true), measure_family(false))?.into()))
+        Ok(Self(
+            tokio::try_join!(measure_family(true), measure_family(false))?.into(),
+        ))
     }
 
     /// Waits until the hosts are at least as reachable through the bridge as they were when measured.

@@ -297,7 +297,8 @@ pub(super) fn script(
             devices.filter, devices.inner
         )
     });
-    let forward_elements = map_elements(|tap, devices, _| format!("\"{}\" : jump {tap}_passes", devices.filter));
+    let forward_elements =
+        map_elements(|tap, devices, _| format!("\"{}\" : jump {tap}_passes", devices.filter));
     let filters = map_elements(|_, devices, _| format!("\"{}\"", devices.filter));
     let group = gate::group_of(table);
     let has_ipv6 = context.access.values().any(|access| access.ipv6.is_some());
@@ -341,7 +342,9 @@ pub(super) async fn drops(table: &str) -> Result<Drops, crate::net::NetError> {
         .map_err(|error| crate::net::NetError::Nft(format!("cannot read the counters: {error}")))?;
     let mut drops = Drops::new();
     for counter in table::objects(&listing, "counter").filter(|counter| counter["table"] == table) {
-        let (tap, name) = table::string_field(counter, "name").split_once('_').unwrap_or_default();
+        let (tap, name) = table::string_field(counter, "name")
+            .split_once('_')
+            .unwrap_or_default();
         let mut reasons = REASONS.iter().flat_map(|(_, reasons)| reasons.iter());
         if let (Some(reason), Some(count)) = (
             reasons.find(|reason| **reason == name),

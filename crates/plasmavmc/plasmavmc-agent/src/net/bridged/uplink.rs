@@ -228,7 +228,11 @@ impl Uplinks {
         }
         let (addressing, unmovable) = Addressing::of(interface).await?;
         let name_conflict = ip::exists(&bridge).then(|| format!("a device `{bridge}` exists already"));
-        if let Some(reason) = rejection_reason(interface, &link).await?.or(unmovable).or(name_conflict) {
+        if let Some(reason) = rejection_reason(interface, &link)
+            .await?
+            .or(unmovable)
+            .or(name_conflict)
+        {
             return Err(NetError::Host(format!(
                 "`{interface}` cannot be an uplink: {reason}; create a bridge in the host's network configuration, and offer it with --bridge"
             )));

@@ -111,7 +111,11 @@ impl Edge {
                     ),
                     remedy: "run: sysctl -w net.bridge.bridge-nf-call-iptables=0".to_owned(),
                 });
-            } else if let Some(first) = status.backends.first().filter(|_| unhealthy_count == backend_count) {
+            } else if let Some(first) = status
+                .backends
+                .first()
+                .filter(|_| unhealthy_count == backend_count)
+            {
                 findings.push(HostFinding {
                     check: "balancer-unhealthy",
                     project: entry.name.split_once('/').map(|(project, _)| project.to_owned()),

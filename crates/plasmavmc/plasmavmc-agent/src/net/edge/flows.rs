@@ -178,15 +178,21 @@ impl Flows {
     /// Returns a predicate for the connections that are stale once `new` has replaced these rules, or `None`
     /// if there can be none.
     pub(super) fn stale_after(&self, new: &Self) -> Option<impl Fn(&Connection) -> bool + use<>> {
-        let changed = Vec::from_iter(self.entries.symmetric_difference(&new.entries).map(|entry| entry.0));
+        let changed = Vec::from_iter(
+            self.entries
+                .symmetric_difference(&new.entries)
+                .map(|entry| entry.0),
+        );
         if changed.is_empty() {
             return None;
         }
         let removed: BTreeSet<Target> = &self.targets - &new.targets;
         let current = new.targets.clone();
         Some(move |connection: &Connection| {
-            let is_translated_by = |targets: &BTreeSet<Target>| targets.iter().any(|to| to.has_translated(connection));
-            changed.iter().any(|filter| filter.matches(connection)) && (is_translated_by(&removed) || !is_translated_by(&current))
+            let is_translated_by =
+                |targets: &BTreeSet<Target>| targets.iter().any(|to| to.has_translated(connection));
+            changed.iter().any(|filter| filter.matches(connection))
+                && (is_translated_by(&removed) || !is_translated_by(&current))
         })
     }
 }

@@ -82,7 +82,10 @@ impl Hairpin {
             return self.remove(netlink).await;
         }
         let routed = host.routed_to(&self.entry);
-        if routed.is_empty() || host.devices.lacks_carrier(&self.exit) || !host.has_address(EXIT_ADDRESS.into()) {
+        if routed.is_empty()
+            || host.devices.lacks_carrier(&self.exit)
+            || !host.has_address(EXIT_ADDRESS.into())
+        {
             self.create(netlink).await?;
         }
         for device in [&self.entry, &self.exit] {

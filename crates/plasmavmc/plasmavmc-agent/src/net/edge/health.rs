@@ -212,8 +212,9 @@ mod tests {
             let documented =
                 check.interval + check.interval.max(check.timeout) * (failures - 1) + check.timeout;
             let failure_times = (0..100).map(|tenths| Duration::from_millis(100 * tenths));
-            let times = failure_times
-                .flat_map(|failure_time| [false, true].map(|is_silent| detection_time(&check, failure_time, is_silent)));
+            let times = failure_times.flat_map(|failure_time| {
+                [false, true].map(|is_silent| detection_time(&check, failure_time, is_silent))
+            });
             assert_eq!(times.max(), Some(documented), "{check:?}");
             assert_eq!(documented.as_secs(), expected_s);
         }

@@ -346,7 +346,10 @@ impl State {
         EdgeStatus {
             active: !self.plan.is_empty(),
             unreachable: setup.unreachable.iter().map(IpAddr::to_string).collect(),
-            node_address: self.cluster_address.map(|cluster_address| cluster_address.to_string()).unwrap_or_default(),
+            node_address: self
+                .cluster_address
+                .map(|cluster_address| cluster_address.to_string())
+                .unwrap_or_default(),
             addresses: self
                 .plan
                 .addresses

@@ -129,7 +129,9 @@ impl HostNetwork {
         for entry in getifaddrs()? {
             // Skip the agent's own devices: they carry gateway addresses that projects choose, and these must
             // not block another project's floating IP.
-            let address = entry.address.filter(|_| !layout::is_managed(&entry.interface_name));
+            let address = entry
+                .address
+                .filter(|_| !layout::is_managed(&entry.interface_name));
             let Some(address) = address else { continue };
             let mask = entry.netmask.and_then(|mask| Some(mask.as_sockaddr_in()?.ip()));
             let subnet = address

@@ -228,10 +228,7 @@ impl Plan {
                 .collect(),
         };
         if (plan.addresses.len(), plan.relays.len())
-            != (
-                raw.addresses.len() + raw.node_addresses.len(),
-                raw.relays.len(),
-            )
+            != (raw.addresses.len() + raw.node_addresses.len(), raw.relays.len())
         {
             tracing::warn!("ignoring invalid external addresses; the server may be newer than this agent");
         }

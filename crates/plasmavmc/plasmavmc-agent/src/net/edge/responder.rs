@@ -124,7 +124,9 @@ fn parse(frame: &[u8]) -> Option<Message> {
 /// Builds the frame that maps `address` to `mac`: a reply to the host `to`, or an announcement to all hosts.
 fn reply(mac: [u8; 6], address: IpAddr, to: Option<Station>) -> Vec<u8> {
     match (address, to) {
-        (IpAddr::V4(claimed), Some((to_mac, IpAddr::V4(to)))) => arp_reply((mac, claimed), (to_mac, to), to_mac),
+        (IpAddr::V4(claimed), Some((to_mac, IpAddr::V4(to)))) => {
+            arp_reply((mac, claimed), (to_mac, to), to_mac)
+        }
         (IpAddr::V4(claimed), _) => arp_reply((mac, claimed), (mac, claimed), [0xff; 6]),
         (IpAddr::V6(claimed), Some((to_mac, IpAddr::V6(to)))) if !to.is_unspecified() => {
             advertisement((mac, claimed), (to_mac, to))
@@ -225,11 +227,17 @@ impl Claim {
     }
 
     fn announce(&mut self, socket: &AsyncFd<Socket>, address: IpAddr) {
-        self.last_conflict = self.last_conflict.filter(|seen_at| seen_at.elapsed() < CONFLICT_BACKOFF);
+        self.last_conflict = self
+            .last_conflict
+            .filter(|seen_at| seen_at.elapsed() < CONFLICT_BACKOFF);
         if self.last_conflict.is_none() {
             self.send(socket, address, None);
         }
-        self.due = Instant::now() + INITIAL_ANNOUNCE_DELAYS.get(self.announcements).copied().unwrap_or(ANNOUNCE_INTERVAL);
+        self.due = Instant::now()
+            + INITIAL_ANNOUNCE_DELAYS
+                .get(self.announcements)
+                .copied()
+                .unwrap_or(ANNOUNCE_INTERVAL);
         self.announcements += 1;
     }
 }

@@ -103,7 +103,13 @@ struct Chains {
 }
 
 impl Chains {
-    fn add(&mut self, translation: &Translation, setup: &Setup, hairpin: &Hairpin, cluster_address: Option<IpAddr>) {
+    fn add(
+        &mut self,
+        translation: &Translation,
+        setup: &Setup,
+        hairpin: &Hairpin,
+        cluster_address: Option<IpAddr>,
+    ) {
         match translation {
             Translation::OneToOne { address, to } => self.add_one_to_one(*address, to),
             Translation::Forward {
@@ -151,8 +157,9 @@ impl Chains {
                         .insert(format!("ip daddr {address} {errors} dup to {peer}"));
                 }
                 let entry = &hairpin.entry;
-                self.node_sources
-                    .extend(cluster_address.map(|cluster_address| format!("oifname \"{entry}\" {selector} snat ip to {cluster_address}")));
+                self.node_sources.extend(cluster_address.map(|cluster_address| {
+                    format!("oifname \"{entry}\" {selector} snat ip to {cluster_address}")
+                }));
             }
             Translation::Listener {
                 address,
@@ -178,8 +185,9 @@ impl Chains {
                 self.forward
                     .insert(format!("{balanced} meta mark set {}", layout::BALANCED_MARK));
                 let to_peers = format!("{balanced} oifname != \"hv*\" ip daddr != {address}");
-                self.node_sources
-                    .extend(cluster_address.map(|cluster_address| format!("{to_peers} snat ip to {cluster_address}")));
+                self.node_sources.extend(
+                    cluster_address.map(|cluster_address| format!("{to_peers} snat ip to {cluster_address}")),
+                );
             }
             Translation::Relay {
                 address,
@@ -239,13 +247,23 @@ fn chain(name: &str, hook: &str, rules: impl IntoIterator<Item = String>) -> Str
 }
 
 /// Returns the script that replaces the rules in one transaction. `cluster_address` is the node's cluster address.
-pub(super) fn script(table: &str, setup: &Setup, hairpin: &Hairpin, cluster_address: Option<IpAddr>) -> String {
+pub(super) fn script(
+    table: &str,
+    setup: &Setup,
+    hairpin: &Hairpin,
+    cluster_address: Option<IpAddr>,
+) -> String {
     if setup.addresses.is_empty() && setup.translations.is_empty() {
         return removal_script(table);
     }
     let mut chains = Chains::default();
     for translation in &setup.translations {
-        chains.add(translation, setup, hairpin, cluster_address.filter(IpAddr::is_ipv4));
+        chains.add(
+            translation,
+            setup,
+            hairpin,
+            cluster_address.filter(IpAddr::is_ipv4),
+        );
     }
     let ipv4: Vec<&IpAddr> = setup
         .addresses
@@ -295,7 +313,9 @@ fn inet_chains(chains: Chains, setup: &Setup, hairpin: &Hairpin) -> String {
         "ct status dnat return",
         "ct state invalid meta l4proto tcp jump invalid_in",
     ]);
-    let incoming = incoming.chain(untranslated.map(|(ip, family_addresses)| format!("{ip} daddr {} drop", set(family_addresses))));
+    let incoming = incoming.chain(
+        untranslated.map(|(ip, family_addresses)| format!("{ip} daddr {} drop", set(family_addresses))),
+    );
     let relays = setup
         .relays
         .iter()

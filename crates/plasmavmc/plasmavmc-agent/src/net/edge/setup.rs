@@ -120,7 +120,8 @@ impl Inputs<'_> {
 
     /// Returns this node's cluster address, if both it and `peer` are IPv4.
     fn source_for(&self, peer: IpAddr) -> Option<IpAddr> {
-        self.cluster_address.filter(|address| address.is_ipv4() && peer.is_ipv4())
+        self.cluster_address
+            .filter(|address| address.is_ipv4() && peer.is_ipv4())
     }
 }
 

@@ -196,7 +196,9 @@ fn assignments(associations: &[([u8; 4], Vec<Ipv6Addr>)], is_renewal: bool, assi
         if position == 0 {
             value.extend([LEASE_S / 2, LEASE_S / 5 * 4].map(u32::to_be_bytes).concat());
             value.extend(lease(assigned, LEASE_S));
-            let stale = listed.iter().filter(|address| is_renewal && **address != assigned);
+            let stale = listed
+                .iter()
+                .filter(|address| is_renewal && **address != assigned);
             value.extend(stale.flat_map(|address| lease(*address, 0)));
         } else {
             value.extend([0; 8]);
@@ -241,7 +243,11 @@ mod tests {
         let options = parse(&offer[4..]).unwrap();
         let server = options.iter().find(|(code, _)| *code == SERVER_ID).unwrap().1;
         let renewed = reply(&request(RENEW, Some(server), &[OTHER]), &settings).unwrap();
-        assert!(renewed[0] == REPLY && contains(&renewed, &assigned_lease) && contains(&renewed, &lease(OTHER, 0)));
+        assert!(
+            renewed[0] == REPLY
+                && contains(&renewed, &assigned_lease)
+                && contains(&renewed, &lease(OTHER, 0))
+        );
         let rapid = [request(SOLICIT, None, &[]), option(RAPID_COMMIT, &[])].concat();
         assert_eq!(reply(&rapid, &settings).unwrap()[0], REPLY);
         for (address, expected) in [(settings.address, SUCCESS), (OTHER, NOT_ON_LINK)] {

@@ -33,7 +33,8 @@ fn is_router() -> bool {
 /// Returns the interfaces that do not belong to the agent and have forwarding disabled.
 fn host_interfaces() -> Vec<String> {
     let names = interfaces().into_iter();
-    names.filter(|name| !is_managed(name) && has_setting(name, "forwarding", "0"))
+    names
+        .filter(|name| !is_managed(name) && has_setting(name, "forwarding", "0"))
         .collect()
 }
 
@@ -107,14 +108,18 @@ impl Forwarding {
         keep_default_routes(host)?;
         write_sysctl(&setting("all", "forwarding"), "1")?;
         non_forwarding.extend(["default", "lo"].map(str::to_owned));
-        let mut to_reset = non_forwarding.iter().filter(|name| has_setting(name, "forwarding", "1"));
+        let mut to_reset = non_forwarding
+            .iter()
+            .filter(|name| has_setting(name, "forwarding", "1"));
         to_reset.try_for_each(|name| write_sysctl(&setting(name, "forwarding"), "0"))
     }
 
     /// Disables forwarding again once no agent on this host has a dual-stack tap.
     pub(super) async fn release(&mut self, host: &mut Host) -> Result<(), NetError> {
         let is_dual_stack = |name: &String| {
-            name.starts_with("hv") && has_setting(name, "disable_ipv6", "0") && has_setting(name, "accept_dad", "0")
+            name.starts_with("hv")
+                && has_setting(name, "disable_ipv6", "0")
+                && has_setting(name, "accept_dad", "0")
         };
         if host.enabled_ipv6_forwarding() && !interfaces().iter().any(is_dual_stack) {
             self.applied_script = None;

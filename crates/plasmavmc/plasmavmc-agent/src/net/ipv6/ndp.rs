@@ -100,7 +100,10 @@ pub(super) async fn serve(socket: UdpSocket, settings: Settings) -> io::Result<(
                     None => *mac.insert((mac_of(&settings.tap)?, Instant::now())),
                 };
                 socket
-                    .send_to(&neighbor_advertisement(SOLICITED | OVERRIDE, target, tap_mac), from)
+                    .send_to(
+                        &neighbor_advertisement(SOLICITED | OVERRIDE, target, tap_mac),
+                        from,
+                    )
                     .await?;
             }
             Ok(())

@@ -104,7 +104,9 @@ impl Peers {
         let existing: Vec<NeighbourMessage> = existing.execute().try_collect().await?;
         let mut missing = self.proxies.clone();
         for proxy in existing {
-            let is_ours = proxy.attributes.contains(&NeighbourAttribute::Protocol(AGENT_PROTOCOL));
+            let is_ours = proxy
+                .attributes
+                .contains(&NeighbourAttribute::Protocol(AGENT_PROTOCOL));
             if is_ours && !proxy_key(&proxy).is_some_and(|key| missing.remove(&key)) && !keep_unlisted {
                 netlink.neighbours().del(proxy).execute().await?;
             }

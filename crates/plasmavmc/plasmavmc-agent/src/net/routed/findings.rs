@@ -90,9 +90,10 @@ impl Routed {
                 check: "network-overlap",
                 project: None,
                 cause: format!("the guests' range {overlap}"),
-                remedy: "give that interface other addresses, or delete the VMs of the shared network and run \
+                remedy:
+                    "give that interface other addresses, or delete the VMs of the shared network and run \
                    `hearth config set networks.routed CIDR` on every node"
-                    .to_owned(),
+                        .to_owned(),
             }
         }));
         findings

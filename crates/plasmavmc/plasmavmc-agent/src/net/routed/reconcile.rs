@@ -258,7 +258,8 @@ impl State {
         // A part may have broken again during this pass, so it counts as failed only after an error or a second attempt.
         let mut remaining = self.differences(uplinks_are_stable).await?;
         remaining.retain(|difference| {
-            errors.iter().any(|(part, _)| **part == difference.0) || self.repairs.last_found.contains(difference)
+            errors.iter().any(|(part, _)| **part == difference.0)
+                || self.repairs.last_found.contains(difference)
         });
         let describe = |(part, facts): &(Part, Vec<Fact>)| {
             let error = errors.iter().find(|(failed_part, _)| *failed_part == part);
@@ -287,7 +288,11 @@ impl State {
         results.push(self.repair_parts(is_periodic, uplinks.is_some()).await);
         if uplinks.is_some() {
             let has_inherited_guests = !self.table.inherited_taps().is_empty();
-            results.push(self.ipv6.check(&mut self.host, self.tunnels.as_ref(), has_inherited_guests).await);
+            results.push(
+                self.ipv6
+                    .check(&mut self.host, self.tunnels.as_ref(), has_inherited_guests)
+                    .await,
+            );
         }
         drop(uplinks);
         if self.bridged.expire_leases() || (self.is_out_of_sync && is_periodic) {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use plasmavmc_core::Subnet6;
 
-use super::{WAIT_TIMEOUT, Node, SHARED6, Variant, TapEndpoint, allow, group};
+use super::{Node, SHARED6, TapEndpoint, Variant, WAIT_TIMEOUT, allow, group};
 use crate::net::guest::Guest;
 
 const PORTS: u16 = 1000;

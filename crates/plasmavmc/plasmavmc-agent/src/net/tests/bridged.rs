@@ -8,7 +8,8 @@ use test_env::wait;
 use super::packets::{ALL_NODES, ARP_REPLY, arp, icmp, with_header};
 use super::*;
 use crate::net::isolation_tests::{
-    in_namespace, check_source_spoofing_is_dropped, check_project_isolation, check_live_rule_updates, three_guests,
+    check_live_rule_updates, check_project_isolation, check_source_spoofing_is_dropped, in_namespace,
+    three_guests,
 };
 use crate::net::{layout, restore_host};
 
@@ -113,7 +114,10 @@ pub(super) async fn apply_network(node: &Node, network: BridgedNetwork) -> Strin
     let mut status = node.routed.host_status.clone();
     let is_current = |bridge: &BridgeStatus| bridge.generation == generation;
     let reported = status.wait_for(|status| status.bridges.iter().any(is_current));
-    let status = tokio::time::timeout(WAIT_TIMEOUT, reported).await.unwrap().unwrap();
+    let status = tokio::time::timeout(WAIT_TIMEOUT, reported)
+        .await
+        .unwrap()
+        .unwrap();
     status.bridges[0].error.clone()
 }
 
@@ -147,7 +151,12 @@ pub(super) fn datagram(
     )
 }
 
-async fn assert_ingress_refused(node: &Node, from: &TapEndpoint, (source_port, port): (u16, u16), to: &TapEndpoint) {
+async fn assert_ingress_refused(
+    node: &Node,
+    from: &TapEndpoint,
+    (source_port, port): (u16, u16),
+    to: &TapEndpoint,
+) {
     let sent = from.udp_frame((from.address, source_port), to, port, "refused");
     node.assert_dropped(from, &sent, (to, "ingress"), to, b"refused")
         .await;
@@ -264,7 +273,11 @@ async fn spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, 
     let eve_guest = &eve.guest;
     let claim = |claim: ([u8; 6], Ipv4Addr)| {
         [
-            &frame(BROADCAST, eve_guest.mac, &arp(ARP_REPLY, claim, BROADCAST, claim.1))[..],
+            &frame(
+                BROADCAST,
+                eve_guest.mac,
+                &arp(ARP_REPLY, claim, BROADCAST, claim.1),
+            )[..],
             b"spoofed",
         ]
         .concat()
@@ -298,10 +311,16 @@ async fn spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, 
     }
     node.routed.rewrite_rules().await;
     for (reason, sent) in &frames {
-        node.assert_dropped(eve, sent, (eve, reason), lan, b"spoofed").await;
+        node.assert_dropped(eve, sent, (eve, reason), lan, b"spoofed")
+            .await;
     }
     // Eve cannot reach the host through the devices of her own port.
-    let to_tap = datagram((eve_guest.mac, eve.host_mac), (eve_guest.address, 1), (ROUTER, 7), "spoofed");
+    let to_tap = datagram(
+        (eve_guest.mac, eve.host_mac),
+        (eve_guest.address, 1),
+        (ROUTER, 7),
+        "spoofed",
+    );
     node.assert_dropped(eve, &to_tap, (eve, "host"), lan, b"spoofed")
         .await;
     // Eve does not receive frames for other MAC addresses that the bridge floods.
@@ -349,7 +368,10 @@ async fn no_ipv6_passes(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, lan: 
         frames.push(("ethertype", tagged));
     }
     let inbound = to_all(lan, &udp((router, 1), (all_nodes, 7), "from the LAN's router"));
-    node.nft(&format!("{}; flush chain bridge TABLE TAP_to", node.flush_anti_spoofing), eve);
+    node.nft(
+        &format!("{}; flush chain bridge TABLE TAP_to", node.flush_anti_spoofing),
+        eve,
+    );
     for (_, sent) in &frames {
         while lan.received.try_recv().is_ok() {}
         eve.assert_arrives(sent, lan, mark).await;

@@ -4,7 +4,7 @@
 use plasmavmc_client::agent::BridgedNetwork;
 use plasmavmc_core::bridged_port::BridgedOptions;
 
-use super::bridged::{bridged, network, apply_network, set_networks, set_up, start};
+use super::bridged::{apply_network, bridged, network, set_networks, set_up, start};
 use super::packets::{ALL_NODES, fragments, icmp, ndp, with_header};
 use super::*;
 
@@ -33,7 +33,10 @@ fn delivered_cases(from: &TapEndpoint, to: &TapEndpoint, cases: &[(&'static str,
             .for_each(|frame| from.send_frame(frame));
         let frames_seen = std::iter::repeat_with(|| to.received.recv_timeout(WAIT_TIMEOUT).unwrap())
             .take_while(|frame| *frame != sentinel);
-        frames_seen.filter(|frame| frame[6..14] == frames[0][6..14]).count() > 0
+        frames_seen
+            .filter(|frame| frame[6..14] == frames[0][6..14])
+            .count()
+            > 0
     });
     Vec::from_iter(arrived.map(|(name, _)| *name)).join(" ")
 }

@@ -11,7 +11,7 @@ use plasmavmc_client::relay::Origin;
 
 use super::bridged::until;
 use super::packets::{ALL_NODES, fragments, icmp, ndp, udp, with_header};
-use super::{Node, Variant, TapEndpoint, allow, group, open_group, shell};
+use super::{Node, TapEndpoint, Variant, allow, group, open_group, shell};
 use crate::net::guest::Guest;
 use crate::net::isolation_tests::three_guests;
 use crate::net::restore_host;
@@ -335,10 +335,14 @@ async fn host_inside() {
     // The administrator makes the host a router, and then reverts that.
     shell("echo 1 > /proc/sys/net/ipv6/conf/all/forwarding");
     node.routed.count_now().await;
-    uplink.assert_arrives(&transit_frame, &neighbor, b"through the host").await;
+    uplink
+        .assert_arrives(&transit_frame, &neighbor, b"through the host")
+        .await;
     shell("echo 0 > /proc/sys/net/ipv6/conf/all/forwarding");
     node.routed.count_now().await;
-    guest.assert_udp_arrives(2, &neighbor, 10, "from a guest again").await;
+    guest
+        .assert_udp_arrives(2, &neighbor, 10, "from a guest again")
+        .await;
     assert!(shell("nft list tables").contains("ip6 hearth_node01"));
 
     node.stop().await;

@@ -3,7 +3,7 @@
 
 use std::net::UdpSocket;
 
-use super::bridged::{bridged, network, apply_network, set_up, start, until};
+use super::bridged::{apply_network, bridged, network, set_up, start, until};
 use super::*;
 
 #[test]
@@ -35,7 +35,10 @@ async fn assert_no_leak(from: &TapEndpoint, to: &TapEndpoint, case: &str) {
         from.send_frame(&from.udp_frame((from.address, 5000), to, 7, case));
         tokio::time::sleep(Duration::from_millis(50)).await;
         let frames = Vec::from_iter(to.received.try_iter());
-        assert!(!frames.iter().any(|frame| frame.ends_with(b"forbidden")), "{case}");
+        assert!(
+            !frames.iter().any(|frame| frame.ends_with(b"forbidden")),
+            "{case}"
+        );
         if frames.iter().any(|frame| frame.ends_with(case.as_bytes())) {
             return;
         }
@@ -143,7 +146,9 @@ async fn routed_inside() {
     let outside = TapEndpoint::outside();
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start("node01", dir.path()).await;
-    let guest = node.plug(&Variant::current().shared_guest("web", 11), "web").await;
+    let guest = node
+        .plug(&Variant::current().shared_guest("web", 11), "web")
+        .await;
     scenario(node, dir.path(), &guest, &outside).await;
 }
 

@@ -4,7 +4,7 @@
 use std::net::UdpSocket;
 
 use super::packets::{icmp, udp};
-use super::{WAIT_TIMEOUT, Node, Variant, TapEndpoint, open_group, shell};
+use super::{Node, TapEndpoint, Variant, WAIT_TIMEOUT, open_group, shell};
 use crate::net::routed::tap_name;
 
 #[test]
@@ -29,14 +29,20 @@ async fn inside() {
     // Set up the tap as an older agent would have left it.
     let tap = tap_name(&other.id);
     plasmavmc_hypervisor::tap::create(&tap, false).unwrap();
-    shell(&format!("ip link set {tap} up; ip address add {gateway_address} dev {tap}"));
+    shell(&format!(
+        "ip link set {tap} up; ip address add {gateway_address} dev {tap}"
+    ));
     node.plug(&other, "open").await;
     let member = node.plug(&member, "open").await;
     let shared = node.plug(&variant.shared_guest("shared", 5), "open").await;
 
     let route = shell(&format!("ip route get {gateway_address}"));
     assert!(route.contains("dev out0"), "{route}");
-    let packet = udp((shared.address, 999), (gateway_address, 2049), "for the real host");
+    let packet = udp(
+        (shared.address, 999),
+        (gateway_address, 2049),
+        "for the real host",
+    );
     shared
         .assert_arrives(&shared.frame(&packet), &router, b"for the real host")
         .await;
@@ -69,6 +75,10 @@ async fn inside() {
     UdpSocket::bind((gateway_address, 0)).unwrap();
     node.routed.detach(&member.guest.id).await.unwrap();
     let routes = shell("ip route show table all");
-    assert_eq!(routes.matches(&format!("{gateway_address} ")).count(), 1, "{routes}");
+    assert_eq!(
+        routes.matches(&format!("{gateway_address} ")).count(),
+        1,
+        "{routes}"
+    );
     node.stop().await;
 }

@@ -133,7 +133,9 @@ impl Variant {
 
     pub(super) fn gateway(self, guest: &Guest) -> IpAddr {
         let ipv6 = guest.ipv6.filter(|_| self.ipv6);
-        ipv6.map_or(guest.gateway.into(), |ipv6_address| Subnet6::of(ipv6_address).gateway().into())
+        ipv6.map_or(guest.gateway.into(), |ipv6_address| {
+            Subnet6::of(ipv6_address).gateway().into()
+        })
     }
 }
 
@@ -198,7 +200,9 @@ impl TapEndpoint {
             let mut buffer = [0; 2048];
             // The loop ends when the device is deleted.
             while let Ok(n) = reader.read(&mut buffer) {
-                if let Some(reply) = packets::neighbor_reply(&buffer[..n], guest_copy.mac, guest_copy.address, guest_copy.ipv6) {
+                if let Some(reply) =
+                    packets::neighbor_reply(&buffer[..n], guest_copy.mac, guest_copy.address, guest_copy.ipv6)
+                {
                     let _ = reader.write_all(&reply);
                 } else if sender.send(buffer[..n].to_vec()).is_err() {
                     return;

@@ -7,7 +7,7 @@ use nix::sched::{CloneFlags, setns};
 use plasmavmc_client::agent::{HostNetworkStatus, HostNetworks, Overlay, OverlayPeer};
 use tokio::runtime::Runtime;
 
-use super::bridged::{datagram, has_programs, host_network, set_up, run_with_kernel_feature};
+use super::bridged::{datagram, has_programs, host_network, run_with_kernel_feature, set_up};
 use super::packets::{ARP_REPLY, arp};
 use super::*;
 use crate::config::LanConfig;
@@ -160,7 +160,10 @@ impl TestHost {
         let reply = udp((guest.address, 7), (self.address.into(), 5001), "reply");
         let started = Instant::now();
         while socket.recv(&mut [0; 16]).is_err() {
-            assert!(started.elapsed() < WAIT_TIMEOUT, "the guest's reply did not arrive");
+            assert!(
+                started.elapsed() < WAIT_TIMEOUT,
+                "the guest's reply did not arrive"
+            );
             socket
                 .send_to(b"from the node", (guest.guest.address, 7))
                 .unwrap();

@@ -186,7 +186,11 @@ pub(in crate::net) fn neighbor_reply(
     let requester_mac = *request[6..].first_chunk::<6>()?;
     let reply = if request[12..14] == ARP && request[21] == ARP_REQUEST && ipv4_at(request, 38) == ipv4 {
         arp(ARP_REPLY, (mac, ipv4), requester_mac, ipv4_at(request, 28))
-    } else if request[12..14] == IPV6 && request[20] == 58 && request[54] == 135 && ipv6_at(request, 62) == ipv6? {
+    } else if request[12..14] == IPV6
+        && request[20] == 58
+        && request[54] == 135
+        && ipv6_at(request, 62) == ipv6?
+    {
         let target = ipv6_at(request, 62);
         ndp(136, (mac, target), ipv6_at(request, 22), target)
     } else {

@@ -14,7 +14,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
 use super::packets::{icmp, ip, syn, udp};
-use super::{WAIT_TIMEOUT, Node, SHARED6, Variant, TapEndpoint, group, open_group, shell};
+use super::{Node, SHARED6, TapEndpoint, Variant, WAIT_TIMEOUT, group, open_group, shell};
 use crate::net::guest::Guest;
 
 const SHARED: &str = "10.77.0.0/16";
@@ -134,7 +134,12 @@ fn packet(traffic: Traffic, from: IpAddr, to: IpAddr, serial: u16, marker: &[u8]
                 &[&source.to_be_bytes()[..], &[0, 1], marker].concat(),
             )
         }
-        other => ip(other.protocol().unwrap(), from, to, &[&[0; 8][..], marker].concat()),
+        other => ip(
+            other.protocol().unwrap(),
+            from,
+            to,
+            &[&[0; 8][..], marker].concat(),
+        ),
     }
 }
 
@@ -149,14 +154,15 @@ fn probes(topology: &Topology, endpoints: &[TapEndpoint], round: u16) -> BTreeMa
         .flat_map(|pair| [(pair, false), (pair, true)])
     {
         // Each guest uses a different external peer, because NAT cannot distinguish flows that have no ports.
-        let address = |index: usize, other: usize| match (u8::try_from(other).unwrap() + 1, &endpoints[index].guest) {
-            (last, _) if index == outside && ipv6 => {
-                Some(Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, last.into()).into())
-            }
-            (last, _) if index == outside => Some(Ipv4Addr::new(198, 51, 100, last).into()),
-            (_, guest) if ipv6 => guest.ipv6.map(IpAddr::V6),
-            (_, guest) => Some(guest.address.into()),
-        };
+        let address =
+            |index: usize, other: usize| match (u8::try_from(other).unwrap() + 1, &endpoints[index].guest) {
+                (last, _) if index == outside && ipv6 => {
+                    Some(Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, last.into()).into())
+                }
+                (last, _) if index == outside => Some(Ipv4Addr::new(198, 51, 100, last).into()),
+                (_, guest) if ipv6 => guest.ipv6.map(IpAddr::V6),
+                (_, guest) => Some(guest.address.into()),
+            };
         let (Some(source), Some(destination)) = (address(from, to), address(to, from)) else {
             continue;
         };
@@ -229,7 +235,8 @@ async fn send(probes: &BTreeMap<Vec<u8>, Probe>, endpoints: &[TapEndpoint]) -> B
                 .received
                 .try_iter()
                 .map(|frame| frame[frame.len() - 12..].to_vec());
-            arrived.extend(markers.filter(|marker| probes.get(marker).is_some_and(|probe| probe.to == index)));
+            arrived
+                .extend(markers.filter(|marker| probes.get(marker).is_some_and(|probe| probe.to == index)));
         }
     }
     arrived

@@ -2,7 +2,7 @@
 
 use plasmavmc_client::agent::BridgedNetwork;
 
-use super::bridged::{host_network, network, apply_network, set_networks, set_up, start, until};
+use super::bridged::{apply_network, host_network, network, set_networks, set_up, start, until};
 use super::*;
 use crate::net::isolation_tests::in_namespace;
 use crate::net::restore_host;

@@ -86,7 +86,11 @@ impl VmTask {
     ) -> Result<(), VmError> {
         let assignment = self.desired.borrow().clone();
         let refuse = |reason: &str| Err(VmError::Spec(reason.to_owned()));
-        let Some(spec) = assignment.spec.as_ref().filter(|_| self.is_adopted && !assignment.delete) else {
+        let Some(spec) = assignment
+            .spec
+            .as_ref()
+            .filter(|_| self.is_adopted && !assignment.delete)
+        else {
             return refuse("it is not ready");
         };
         if self.disk_lease.is_active() && request.snapshot.is_none() {

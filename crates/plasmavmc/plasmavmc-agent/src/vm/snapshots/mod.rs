@@ -22,7 +22,7 @@ use plasmavmc_client::agent::{
 use plasmavmc_hypervisor::{DiskId, RunState};
 use tokio::time::Instant;
 
-use super::{Next, GracefulShutdown, VmTask};
+use super::{GracefulShutdown, Next, VmTask};
 use crate::error::VmError;
 use crate::guest::Consistency;
 pub(crate) use clone::CloneRequest;
@@ -54,7 +54,10 @@ pub(super) struct Snapshots {
 impl Snapshots {
     pub(super) fn report(&self, assignment: &Assignment) -> Option<SnapshotReport> {
         let plan = assignment.snapshots.as_ref()?;
-        let observations = plan.snapshots.iter().filter_map(|spec| self.observed.get(&spec.id));
+        let observations = plan
+            .snapshots
+            .iter()
+            .filter_map(|spec| self.observed.get(&spec.id));
         let report = SnapshotReport {
             snapshots: observations.cloned().collect(),
             rollback_id: self.last_rollback.id.clone(),
@@ -86,7 +89,10 @@ impl Snapshots {
     }
 
     fn status(&self, id: &str) -> SnapshotStatus {
-        self.observed.get(id).map(SnapshotSeen::status).unwrap_or_default()
+        self.observed
+            .get(id)
+            .map(SnapshotSeen::status)
+            .unwrap_or_default()
     }
 
     fn record_lost(&mut self, id: &str) {
@@ -119,13 +125,19 @@ fn find_snapshot<'a>(assignment: &'a Assignment, id: &str) -> Option<&'a Snapsho
         .find(|snapshot| snapshot.id == id)
 }
 
-const MISSING_DATA_MESSAGE: &str = "its data is not on the VM's disks, which were recreated or restored since";
+const MISSING_DATA_MESSAGE: &str =
+    "its data is not on the VM's disks, which were recreated or restored since";
 
 impl VmTask {
     /// Performs the assigned clone, rollback and snapshot operations. Runs before the guest is started or its
     /// state is reported.
-    pub(super) async fn advance_snapshots(&mut self, assignment: &Assignment) -> Result<Option<Next>, VmError> {
-        let Some(spec) = &assignment.spec else { return Ok(None) };
+    pub(super) async fn advance_snapshots(
+        &mut self,
+        assignment: &Assignment,
+    ) -> Result<Option<Next>, VmError> {
+        let Some(spec) = &assignment.spec else {
+            return Ok(None);
+        };
         if self.snapshots.epoch != assignment.epoch {
             self.snapshots = Snapshots {
                 epoch: assignment.epoch,
@@ -135,7 +147,8 @@ impl VmTask {
         }
         // Leave the disks alone while a transfer or migration uses them. If a rollback is assigned, it has
         // already revoked the transfer's lease.
-        if self.disk_lease.is_active() || assignment.migrate_in.is_some() || assignment.migrate_out.is_some() {
+        if self.disk_lease.is_active() || assignment.migrate_in.is_some() || assignment.migrate_out.is_some()
+        {
             return Ok(None);
         }
         if self.presence.is_unconfirmed() {
@@ -286,7 +299,10 @@ impl VmTask {
         if !disks.has_applied(&rollback.id)? {
             match disks.find(&snapshot_id(&rollback.snapshot_id)?).await? {
                 None => {
-                    let reason = self.presence.missing().map_or(MISSING_DATA_MESSAGE, String::as_str);
+                    let reason = self
+                        .presence
+                        .missing()
+                        .map_or(MISSING_DATA_MESSAGE, String::as_str);
                     refusal = format!("cannot roll back to the snapshot: {reason}");
                 }
                 Some(_) if self.machine.is_some() => {

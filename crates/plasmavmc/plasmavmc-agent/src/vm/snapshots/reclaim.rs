@@ -165,8 +165,14 @@ impl VmTask {
         let reclaim = &mut self.snapshots.reclaim;
         reclaim.merge = None;
         let has_shut_down = self.guest_off == Some((assignment.epoch, power_generation(assignment)));
-        let is_power_state_stable = self.shutdown_hold.is_none() && (assignment.power() == Power::On && !has_shut_down) == self.machine.is_some();
-        if !is_power_state_stable || !reclaim.settled || reclaim.not_before.is_some_and(|earliest| earliest > Instant::now()) {
+        let is_power_state_stable = self.shutdown_hold.is_none()
+            && (assignment.power() == Power::On && !has_shut_down) == self.machine.is_some();
+        if !is_power_state_stable
+            || !reclaim.settled
+            || reclaim
+                .not_before
+                .is_some_and(|earliest| earliest > Instant::now())
+        {
             return Ok(false);
         }
         let Ok(root) = self.root_disk(spec) else {

@@ -21,7 +21,9 @@ use plasmavmc_vms::jobs::{Job, cluster_project, new_job};
 use plasmavmc_vms::volume_contents::Opener;
 use uuid::Uuid;
 
-use super::{ITEMS_PREFIX, ItemRecord, RESTORE_KEY, ROOT_OPERATOR, RestoreRecord, PendingImport, item_key, load_items};
+use super::{
+    ITEMS_PREFIX, ItemRecord, PendingImport, RESTORE_KEY, ROOT_OPERATOR, RestoreRecord, item_key, load_items,
+};
 use crate::cluster::disks::{item_file, open_volume, state_prefix, volume_file};
 use crate::cluster::take::image_file;
 use crate::repositories::api_error;
@@ -357,7 +359,12 @@ impl Importer<'_> {
             .ok_or_else(contended)
     }
 
-    async fn restore_volume(&mut self, project: ProjectId, id: VolumeId, read_only: bool) -> Result<(), ApiError> {
+    async fn restore_volume(
+        &mut self,
+        project: ProjectId,
+        id: VolumeId,
+        read_only: bool,
+    ) -> Result<(), ApiError> {
         let store = self.app.store();
         let Some(stored) = store
             .volume(project, id)

@@ -147,9 +147,10 @@ pub async fn get(app: &Backups, ctx: &OpContext) -> Result<ClusterRestore, ApiEr
             response.pending.push(pending);
         }
     }
-    response.data_missing = response
-        .not_restored
-        .iter()
-        .any(|message| MISSING_DATA_PREFIXES.iter().any(|prefix| message.starts_with(prefix)));
+    response.data_missing = response.not_restored.iter().any(|message| {
+        MISSING_DATA_PREFIXES
+            .iter()
+            .any(|prefix| message.starts_with(prefix))
+    });
     Ok(response)
 }

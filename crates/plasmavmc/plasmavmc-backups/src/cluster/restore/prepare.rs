@@ -24,7 +24,10 @@ use plasmavmc_store::storage::replication::Replication;
 use plasmavmc_store::{Store, Stored, edge, encode, keys, snapshot};
 use uuid::Uuid;
 
-use super::{RESTORE_HOLD_ID, IMAGES_ITEM_ID, ITEMS_PREFIX, ItemRecord, RESTORE_KEY, RestoreRecord, PendingImport, item_key, load_items};
+use super::{
+    IMAGES_ITEM_ID, ITEMS_PREFIX, ItemRecord, PendingImport, RESTORE_HOLD_ID, RESTORE_KEY, RestoreRecord,
+    item_key, load_items,
+};
 use crate::cluster::disks::{item_file, state_prefix, vm_label, volume_file, volume_label};
 use crate::cluster::state::{self, Outcome};
 use crate::{Repositories, contended, parse_name, precondition, targets};
@@ -116,8 +119,11 @@ impl Preparation<'_> {
                 backup: self.handover.backup.clone(),
                 not_restored: self.handover.not_restored.clone(),
             };
-            self.write(vec![Op::delete_prefix(ITEMS_PREFIX), encode(RESTORE_KEY, &record)?])
-                .await?;
+            self.write(vec![
+                Op::delete_prefix(ITEMS_PREFIX),
+                encode(RESTORE_KEY, &record)?,
+            ])
+            .await?;
         }
         let prepared_ids: BTreeSet<Uuid> = load_items(store).await?.iter().map(|item| item.id).collect();
         if !prepared_ids.contains(&IMAGES_ITEM_ID) {
@@ -126,7 +132,8 @@ impl Preparation<'_> {
                 pending: Some(PendingImport::Images),
                 ..new_item(IMAGES_ITEM_ID, "images".to_owned())
             };
-            self.write(vec![encode(&item_key(IMAGES_ITEM_ID), &images)?]).await?;
+            self.write(vec![encode(&item_key(IMAGES_ITEM_ID), &images)?])
+                .await?;
         }
         for volume in store.list_all::<VolumeRecord>(keys::VOLUMES).await? {
             if !prepared_ids.contains(volume.value.id.as_uuid()) {
@@ -143,7 +150,11 @@ impl Preparation<'_> {
             // it might report.
             store.cluster(Some(&node.name)).await?;
             self.clear_addresses(&node.name, node.info.value.clone()).await?;
-            if self.move_to.as_ref().is_some_and(|takeover_node| *takeover_node != node.name) {
+            if self
+                .move_to
+                .as_ref()
+                .is_some_and(|takeover_node| *takeover_node != node.name)
+            {
                 self.write(vec![
                     Op::delete(keys::node_info(&node.name)),
                     Op::delete(keys::node_alloc(&node.name)),
@@ -386,21 +397,29 @@ impl Preparation<'_> {
             vm.aborted_epoch = vm.aborted_epoch.max(migration.state.epoch);
             former_nodes.push(migration.to);
         }
-        if let Some(takeover_node) = self.move_to.as_ref().filter(|takeover_node| **takeover_node != before.placement.node) {
+        if let Some(takeover_node) = self
+            .move_to
+            .as_ref()
+            .filter(|takeover_node| **takeover_node != before.placement.node)
+        {
             vm.placement.node = takeover_node.clone();
             vm.placement.epoch = vm.next_epoch();
             let placement_inputs = self.store.placement_inputs(vm.project_id, &vm.groups).await?;
             let claim = vm.claim();
-            write_set = write_set.and(group_membership_writes(before, &placement_inputs, takeover_node)?).and(
-                self.store
-                    .update_claims_writes(takeover_node, |alloc| alloc.restore(before.id, claim))
-                    .await?,
-            );
+            write_set = write_set
+                .and(group_membership_writes(before, &placement_inputs, takeover_node)?)
+                .and(
+                    self.store
+                        .update_claims_writes(takeover_node, |alloc| alloc.restore(before.id, claim))
+                        .await?,
+                );
         }
         former_nodes.retain(|node| *node != vm.placement.node);
-        write_set
-            .writes
-            .extend(former_nodes.iter().map(|node| Op::delete(keys::assign(node, vm.id))));
+        write_set.writes.extend(
+            former_nodes
+                .iter()
+                .map(|node| Op::delete(keys::assign(node, vm.id))),
+        );
         Ok(write_set)
     }
 

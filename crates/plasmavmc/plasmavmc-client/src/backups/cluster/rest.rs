@@ -18,8 +18,11 @@ impl PlasmaClient {
         &self,
         backup: &ClusterBackupCreate,
     ) -> Result<ClusterBackupRun, ClientError> {
-        self.mutate("the run", self.rest.request(Method::POST, BACKUPS_PATH).json(backup))
-            .await
+        self.mutate(
+            "the run",
+            self.rest.request(Method::POST, BACKUPS_PATH).json(backup),
+        )
+        .await
     }
 
     /// Lists this cluster's backups on all targets.
@@ -37,7 +40,8 @@ impl PlasmaClient {
 
     /// Deletes a cluster backup.
     pub async fn delete_cluster_backup(&self, id: &str) -> Result<(), ClientError> {
-        self.send_delete(&format!("{BACKUPS_PATH}/{}", path_segment(id))).await
+        self.send_delete(&format!("{BACKUPS_PATH}/{}", path_segment(id)))
+            .await
     }
 
     /// Starts verifying a cluster backup by reading it back.

@@ -80,11 +80,12 @@ fn tap_backend(
     ifname: &str,
     requested_queues: u32,
 ) -> Result<(String, u32), HypervisorError> {
-    let taps =
-        tap::open_queues(ifname, requested_queues).map_err(HypervisorError::io("open the tap device", ifname))?;
+    let taps = tap::open_queues(ifname, requested_queues)
+        .map_err(HypervisorError::io("open the tap device", ifname))?;
     let queues = u32::try_from(taps.len()).unwrap_or(requested_queues);
     if queues != requested_queues && matches!(launch.board, Board::Q35(Some(_))) {
-        let message = format!("the guest has {requested_queues} network queues, but its tap device here has one");
+        let message =
+            format!("the guest has {requested_queues} network queues, but its tap device here has one");
         return Err(HypervisorError::Invalid(message));
     }
     let plural = if queues > 1 { "s" } else { "" };

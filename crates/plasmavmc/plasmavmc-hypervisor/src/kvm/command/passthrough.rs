@@ -11,7 +11,10 @@ use crate::kvm::sandbox::Access;
 const FIRST_CHASSIS: usize = 32;
 
 impl Launch<'_> {
-    pub(in crate::kvm) fn add_passthrough(&mut self, devices: &[PreparedDevice]) -> Result<(), HypervisorError> {
+    pub(in crate::kvm) fn add_passthrough(
+        &mut self,
+        devices: &[PreparedDevice],
+    ) -> Result<(), HypervisorError> {
         self.locked_bytes = locked_bytes(self.spec, devices);
         let mut next_port = 0;
         let mut has_usb = false;

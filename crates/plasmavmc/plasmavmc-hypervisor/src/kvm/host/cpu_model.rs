@@ -69,7 +69,10 @@ mod tests {
         let v3 = "abm avx avx2 bmi1 bmi2 f16c fma movbe xsave xsaveopt";
         assert_eq!(highest_level("cx16").unwrap(), "x86-64-v1");
         assert_eq!(highest_level(&format!("{v2} {v3}")).unwrap(), "x86-64-v2");
-        assert_eq!(highest_level(&format!("{v2} {v3} aes pclmulqdq")).unwrap(), "x86-64-v3");
+        assert_eq!(
+            highest_level(&format!("{v2} {v3} aes pclmulqdq")).unwrap(),
+            "x86-64-v3"
+        );
         let v3 = option(Some("x86-64-v3"), AcceleratorKind::Kvm);
         assert!(
             v3.contains(",sse4.2=on") && v3.contains(",avx2=on") && !v3.contains("avx512"),

@@ -167,7 +167,10 @@ impl HostProbe {
                 CGROUP,
                 self.unless_disabled(CGROUP, || Cgroups::new(&self.settings).enable(&self.root)),
             ),
-            (VHOST_NET, vhost_net.and_then(|()| check_can_open("/dev/vhost-net"))),
+            (
+                VHOST_NET,
+                vhost_net.and_then(|()| check_can_open("/dev/vhost-net")),
+            ),
             (MULTIQUEUE, check_can_open("/dev/net/tun")),
             (
                 IOTHREAD,
@@ -227,7 +230,9 @@ impl HostProbe {
         let command = sandbox::probe_command(&self.settings.program, &self.root, accelerator)
             .map_err(ProbeError::Unsupported)?;
         let result = query::run(command, accelerator).await;
-        result.map_err(|reason| ProbeError::Inconclusive(format!("QEMU does not start as another user: {reason}")))
+        result.map_err(|reason| {
+            ProbeError::Inconclusive(format!("QEMU does not start as another user: {reason}"))
+        })
     }
 
     fn check_direct_io(&self) -> Result<(), String> {

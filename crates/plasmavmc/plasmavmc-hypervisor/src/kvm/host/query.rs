@@ -70,7 +70,10 @@ pub(crate) fn address_bits(property: Value) -> Result<u32, HypervisorError> {
 fn spawn(mut qemu: Command) -> Result<(Child, tokio::net::UnixStream), String> {
     let sockets = UnixStream::pair().and_then(|(parent_end, child_end)| {
         parent_end.set_nonblocking(true)?;
-        Ok((tokio::net::UnixStream::from_std(parent_end)?, OwnedFd::from(child_end)))
+        Ok((
+            tokio::net::UnixStream::from_std(parent_end)?,
+            OwnedFd::from(child_end),
+        ))
     });
     let (parent_end, child_end) = sockets.map_err(|error| error.to_string())?;
     qemu.args(["-nodefaults", "-no-user-config", "-display", "none"])
@@ -116,16 +119,24 @@ async fn query_capabilities(
     let mut qmp = Qmp::negotiate(stream, QUERY_TIMEOUT).await?;
     let version = qmp.execute("query-version", json!({}), QUERY_TIMEOUT).await?;
     let machines = qmp.execute("query-machines", json!({}), QUERY_TIMEOUT).await?;
-    let models = qmp.execute("query-cpu-definitions", json!({}), QUERY_TIMEOUT).await?;
+    let models = qmp
+        .execute("query-cpu-definitions", json!({}), QUERY_TIMEOUT)
+        .await?;
     let is_kvm = accelerator == AcceleratorKind::Kvm;
     // Under KVM, `max` is `host`.
     let max_model = json!({ "type": "static", "model": { "name": "max" } });
-    let cpu = qmp.execute("query-cpu-model-expansion", max_model, QUERY_TIMEOUT).await?;
+    let cpu = qmp
+        .execute("query-cpu-model-expansion", max_model, QUERY_TIMEOUT)
+        .await?;
     let mut devices = Vec::new();
     // Query the devices one by one, because listing all devices would load every QEMU module.
     for name in OPTIONAL_DEVICES {
         let response = qmp
-            .execute("device-list-properties", json!({ "typename": name }), QUERY_TIMEOUT)
+            .execute(
+                "device-list-properties",
+                json!({ "typename": name }),
+                QUERY_TIMEOUT,
+            )
             .await;
         match response {
             Ok(_) => devices.push(name.to_owned()),
@@ -166,8 +177,13 @@ pub(crate) fn version_text(version: &Value) -> String {
 }
 
 fn names(list: &Value, predicate: fn(&Value) -> bool) -> Vec<String> {
-    let matching = list.as_array().into_iter().flatten().filter(|entry| predicate(entry));
-    matching.filter_map(|entry| Some(entry["name"].as_str()?.to_owned()))
+    let matching = list
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|entry| predicate(entry));
+    matching
+        .filter_map(|entry| Some(entry["name"].as_str()?.to_owned()))
         .collect()
 }
 
@@ -187,7 +203,10 @@ fn machine_types(machines: &Value) -> Vec<String> {
     let mut types = names(machines, |_| true);
     types.retain(|name| name.starts_with(Q35_PREFIX));
     types.sort_by_cached_key(|name| {
-        let numbers = name.trim_start_matches(Q35_PREFIX).trim_start_matches("rhel").split('.');
+        let numbers = name
+            .trim_start_matches(Q35_PREFIX)
+            .trim_start_matches("rhel")
+            .split('.');
         numbers
             .map(|number| number.parse().ok())
             .collect::<Vec<Option<u32>>>()

@@ -18,10 +18,10 @@ use super::live::{bitmap_copy_actions, disk_name};
 use super::merge::JOB;
 use super::nodes::BlockNode;
 use super::{LayerName, LayeredDisk, alias, graph};
-use crate::machine_dirs::timed_out;
 use crate::kvm::jobs::JOB_POLL_INTERVAL;
 use crate::kvm::machine::KvmMachine;
 use crate::kvm::volume_file;
+use crate::machine_dirs::timed_out;
 use crate::{HypervisorError, Machine};
 
 /// How long the job may take, after `job-complete`, to catch up with the guest's latest writes.
@@ -62,7 +62,8 @@ impl KvmMachine {
             };
             // A node cannot be renamed, so the layer is opened again.
             self.close_unused_nodes(disk).await?;
-            let mut node = graph::active_node(&name, &alias::ensure(&disk.path(parent))?, json!(base.backing))?;
+            let mut node =
+                graph::active_node(&name, &alias::ensure(&disk.path(parent))?, json!(base.backing))?;
             self.profile().tune_blockdev(&mut node);
             node["read-only"] = true.into();
             self.qmp_command("blockdev-add", node).await?;
@@ -106,7 +107,9 @@ impl KvmMachine {
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         loop {
             match self.query_job(JOB).await?.unwrap_or_default()["status"].as_str() {
-                Some("pending") => return volume_file::rename_into_place(&disk.path(&commit.parent), &disk.active),
+                Some("pending") => {
+                    return volume_file::rename_into_place(&disk.path(&commit.parent), &disk.active);
+                }
                 Some("concluded") | None => return Ok(()),
                 _ if Instant::now() > deadline => {
                     return Err(timed_out("catching up with the guest's writes", CATCH_UP_TIMEOUT));
@@ -123,7 +126,11 @@ impl KvmMachine {
         disk: &LayeredDisk,
         commit: &ActiveCommit,
     ) -> Result<(), HypervisorError> {
-        if self.query_job(JOB).await?.is_some_and(|job| job["status"] == "pending") {
+        if self
+            .query_job(JOB)
+            .await?
+            .is_some_and(|job| job["status"] == "pending")
+        {
             // The process that renamed the file may have died before it synced.
             disk.sync()?;
             disk.repair_aliases()?;

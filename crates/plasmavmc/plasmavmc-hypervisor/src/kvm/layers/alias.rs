@@ -52,7 +52,10 @@ impl LayeredDisk {
                 .ino();
             files.insert(format!("{PREFIX}{inode}"), path);
         }
-        for name in list_names(self.dir())?.iter().filter(|name| name.starts_with(PREFIX)) {
+        for name in list_names(self.dir())?
+            .iter()
+            .filter(|name| name.starts_with(PREFIX))
+        {
             match files.get(name) {
                 Some(file) => drop(ensure(file)?),
                 None => remove_file(&self.dir().join(name))?,

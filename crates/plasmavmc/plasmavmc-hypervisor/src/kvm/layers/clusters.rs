@@ -76,11 +76,17 @@ pub(super) fn growth(parent: &Path, child: &Path) -> io::Result<Growth> {
         let parent_table = parent.read_l2(index)?;
         let child_table = child.read_l2(index)?;
         // An L2 table that only one layer has takes a cluster in the other.
-        add_cluster(parent_table.len() < child_table.len(), child_table.len() < parent_table.len());
+        add_cluster(
+            parent_table.len() < child_table.len(),
+            child_table.len() < parent_table.len(),
+        );
         for slot in 0..parent_table.len().max(child_table.len()) {
             let parent_entry = parent_table.get(slot).copied().unwrap_or(0);
             let child_entry = child_table.get(slot).copied().unwrap_or(0);
-            add_cluster(has_data(child_entry) && !has_data(parent_entry), has_data(parent_entry) && child_entry == 0);
+            add_cluster(
+                has_data(child_entry) && !has_data(parent_entry),
+                has_data(parent_entry) && child_entry == 0,
+            );
         }
     }
     Ok(growth)

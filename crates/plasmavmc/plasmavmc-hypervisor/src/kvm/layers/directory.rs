@@ -18,9 +18,9 @@ use super::pin::SNAPSHOTS;
 use super::plan::Direction;
 use super::tree::FrozenLayer;
 use super::{Chain, LayerName, MAX_DEPTH, Step, Tree};
-use crate::machine_dirs::remove_file;
 use crate::kvm::disk::{ensure_overlay, qemu_img, qemu_img_until};
 use crate::kvm::volume_file;
+use crate::machine_dirs::remove_file;
 use crate::{DiskId, DiskSpec, HypervisorError, ImageFormat};
 
 /// Timeout for operations that touch only qcow2 headers.
@@ -205,7 +205,8 @@ impl LayeredDisk {
         {
             return Err(error);
         }
-        self.create_active(layer, snapshot_bytes.max(current_bytes)).await?;
+        self.create_active(layer, snapshot_bytes.max(current_bytes))
+            .await?;
         self.repair_aliases()
     }
 

@@ -18,12 +18,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{Chain, LayerName, LayeredDisk, MAX_DEPTH, Step, alias, graph};
-use crate::machine_dirs::remove_file;
 use crate::intent::write_durably;
 use crate::kvm::command::ROOT;
 use crate::kvm::machine::KvmMachine;
 use crate::kvm::sandbox::Access;
 use crate::kvm::volumes::node_name;
+use crate::machine_dirs::remove_file;
 use crate::{DiskId, HypervisorError};
 
 const RECORD_FILE: &str = "snapshot.json";
@@ -184,7 +184,8 @@ impl KvmMachine {
         for (freeze, node) in freezes.iter().zip(&nodes) {
             let size_bytes = node["image"]["virtual-size"].as_u64().ok_or_else(no_such_disk)?;
             freeze.disk.rotate(&freeze.layer, size_bytes).await?;
-            let overlay = graph::active_node(&freeze.node, &alias::ensure(&freeze.disk.active)?, Value::Null)?;
+            let overlay =
+                graph::active_node(&freeze.node, &alias::ensure(&freeze.disk.active)?, Value::Null)?;
             self.qmp_command("blockdev-add", overlay).await?;
             actions.push(json!({ "type": "blockdev-snapshot", "data": { "node": name_of(node), "overlay": freeze.node } }));
             bitmaps.extend(bitmap_copy_actions(node, &freeze.node));
@@ -192,21 +193,28 @@ impl KvmMachine {
         // The bitmap actions come after the snapshot actions, which block guest writes until the transaction
         // ends.
         actions.extend(bitmaps);
-        self.qmp_command("transaction", json!({ "actions": actions })).await?;
+        self.qmp_command("transaction", json!({ "actions": actions }))
+            .await?;
         Ok(freezes.into_iter().map(|freeze| freeze.layer).collect())
     }
 
     /// Resolves the recorded snapshot: keeps the renames of disks that QEMU has switched to the new layer,
     /// and undoes the others.
     async fn finish_freeze(&mut self) -> Result<(), HypervisorError> {
-        for PendingFreeze { disk, layer, node } in self.read_record::<Vec<PendingFreeze>>(RECORD_FILE)?.unwrap_or_default() {
+        for PendingFreeze { disk, layer, node } in self
+            .read_record::<Vec<PendingFreeze>>(RECORD_FILE)?
+            .unwrap_or_default()
+        {
             match self.query_node(&node).await? {
                 Some(overlay) if overlay["backing_file"].is_string() => {
                     self.freeze_parent(&node).await?;
                     self.grant(&disk.path(&layer), Access::Read)?;
                     continue;
                 }
-                Some(_) => drop(self.qmp_command("blockdev-del", json!({ "node-name": node })).await?),
+                Some(_) => drop(
+                    self.qmp_command("blockdev-del", json!({ "node-name": node }))
+                        .await?,
+                ),
                 None => {}
             }
             if Chain::read(&disk.active)?.frozen.first() == Some(&layer) {

@@ -12,11 +12,11 @@ use super::live::expect_alias;
 use super::plan::{Direction, Plan};
 use super::{Chain, LayerName, LayeredDisk, MAX_DEPTH, Step};
 use crate::HypervisorError;
-use crate::machine_dirs::{remove_file, timed_out};
 use crate::kvm::command::utf8;
 use crate::kvm::machine::KvmMachine;
 use crate::kvm::sandbox::Access;
 use crate::kvm::volume_file;
+use crate::machine_dirs::{remove_file, timed_out};
 
 pub(super) const JOB: &str = "merge";
 const RECORD_FILE: &str = "merge.json";
@@ -68,7 +68,9 @@ impl KvmMachine {
         }
         let node_index = |layer: &LayerName| {
             let position = chain.frozen.iter().position(|name| name == layer);
-            position.map(|frozen_index| frozen_index + 1).ok_or_else(chain_mismatch)
+            position
+                .map(|frozen_index| frozen_index + 1)
+                .ok_or_else(chain_mismatch)
         };
         let Plan {
             child,
@@ -172,7 +174,9 @@ impl KvmMachine {
                 }
                 self.qmp_command("job-finalize", json!({ "id": JOB })).await?;
             }
-            (Some("pending"), None, None) => drop(self.qmp_command("job-finalize", json!({ "id": JOB })).await?),
+            (Some("pending"), None, None) => {
+                drop(self.qmp_command("job-finalize", json!({ "id": JOB })).await?)
+            }
             _ => self.check_reserve(JOB)?,
         }
         Ok(None)

@@ -11,8 +11,8 @@ use hearth_disk::durable;
 use serde::{Deserialize, Serialize};
 
 use super::{LayerName, LayeredDisk};
-use crate::machine_dirs::remove_file;
 use crate::intent::write_durably;
+use crate::machine_dirs::remove_file;
 use crate::{DiskId, HypervisorError, MachineId};
 
 pub(super) const SNAPSHOTS: &str = "snapshots";
@@ -52,7 +52,8 @@ impl LayeredDisk {
     pub fn create_snapshot_dir(&self, snapshot: &DiskId) -> Result<PathBuf, HypervisorError> {
         let dir = self.snapshot_dir(snapshot);
         self.create_dir()?;
-        durable::create_dir_all(&dir, durable::DEFAULT_DIR_MODE).map_err(HypervisorError::io("create", &dir))?;
+        durable::create_dir_all(&dir, durable::DEFAULT_DIR_MODE)
+            .map_err(HypervisorError::io("create", &dir))?;
         Ok(dir)
     }
 

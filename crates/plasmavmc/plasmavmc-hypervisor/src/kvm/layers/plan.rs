@@ -99,10 +99,14 @@ impl LayeredDisk {
         // While QEMU streams, a read beyond the end of a shorter parent succeeds without filling the guest's buffer.
         let can_stream = !live || size_bytes >= Header::read(&child_path)?.size_bytes;
         let mut stream = can_stream && stream_cost < commit_bytes;
-        if reserve.check(if stream { stream_bytes } else { commit_bytes }).is_err() {
+        if reserve
+            .check(if stream { stream_bytes } else { commit_bytes })
+            .is_err()
+        {
             // Compute the exact growth. Clusters that both layers have need no new space, and merges with
             // many such clusters free the most.
-            let growth = tokio::task::spawn_blocking(move || clusters::growth(&parent_path, &child_path)).await;
+            let growth =
+                tokio::task::spawn_blocking(move || clusters::growth(&parent_path, &child_path)).await;
             let growth = growth.map_err(std::io::Error::other).flatten();
             let growth = growth.map_err(HypervisorError::io("read the layers in", self.dir()))?;
             stream = can_stream && growth.child_bytes < growth.parent_bytes;
@@ -140,7 +144,9 @@ mod tests {
             active: dir.path().join("disk.qcow2"),
         };
         let parent = LayerName::parse("layer-0000000000000001.qcow2").unwrap();
-        volume_file::create_empty(&disk.path(&parent), 1 << 20).await.unwrap();
+        volume_file::create_empty(&disk.path(&parent), 1 << 20)
+            .await
+            .unwrap();
         for (size_bytes, streams) in [(1 << 20, true), (8 << 20, false)] {
             disk.create_active(&parent, size_bytes).await.unwrap();
             // Enlarge the active layer so that the parent is cheaper to copy.

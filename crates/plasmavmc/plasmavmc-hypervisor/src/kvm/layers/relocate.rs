@@ -16,10 +16,10 @@ use tokio::time::{Instant, sleep};
 
 use super::live::{bitmap_copy_actions, disk_name};
 use super::{Chain, LayeredDisk, graph};
-use crate::machine_dirs::{remove_file, timed_out};
 use crate::kvm::jobs::JOB_POLL_INTERVAL;
 use crate::kvm::machine::KvmMachine;
 use crate::kvm::mirror::Mirrors;
+use crate::machine_dirs::{remove_file, timed_out};
 use crate::{DiskId, HypervisorError, Machine, VolumeDisk};
 
 pub(in crate::kvm) const RELOCATE: &str = "relocate";
@@ -89,7 +89,8 @@ impl KvmMachine {
             json!({ "actions": bitmap_copy_actions(&source, &record.target_node) }),
         )
         .await?;
-        self.qmp_command("job-complete", json!({ "id": RELOCATE })).await?;
+        self.qmp_command("job-complete", json!({ "id": RELOCATE }))
+            .await?;
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         while self
             .query_job(RELOCATE)
@@ -125,7 +126,8 @@ impl KvmMachine {
             .await?
             .is_some_and(|job| job["status"] == "pending")
         {
-            self.qmp_command("job-finalize", json!({ "id": RELOCATE })).await?;
+            self.qmp_command("job-finalize", json!({ "id": RELOCATE }))
+                .await?;
         }
         if let Some(job) = self.query_job(RELOCATE).await? {
             if let Some(reason) = job["error"].as_str() {

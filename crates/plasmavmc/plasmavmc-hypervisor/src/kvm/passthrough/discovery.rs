@@ -61,7 +61,10 @@ pub(super) fn devices(root: &Path, known: &[HostDevice]) -> Vec<HostDevice> {
         devices.push(device);
     }
     platform.retain(|chipset_device| {
-        chipset_device.iommu_group.is_some() && devices.iter().any(|device| device.iommu_group == chipset_device.iommu_group)
+        chipset_device.iommu_group.is_some()
+            && devices
+                .iter()
+                .any(|device| device.iommu_group == chipset_device.iommu_group)
     });
     devices.extend(platform);
     devices.sort_by(|a, b| a.address.cmp(&b.address));
@@ -74,7 +77,12 @@ pub(super) fn devices(root: &Path, known: &[HostDevice]) -> Vec<HostDevice> {
 }
 
 /// Returns the reason that a PCI device cannot be passed through even if the host does not use it.
-fn passthrough_blocker(device: &HostDevice, path: &Path, class: &str, host_use: &HostUse) -> Option<&'static str> {
+fn passthrough_blocker(
+    device: &HostDevice,
+    path: &Path,
+    class: &str,
+    host_use: &HostUse,
+) -> Option<&'static str> {
     let has_driver = !["", VFIO, "pci-stub"].contains(&device.driver.as_str());
     if device.iommu_group.is_none() || read(path.join("iommu_group/name")) == "vfio-noiommu" {
         Some("the IOMMU is off (enable VT-d or AMD-Vi, and boot with intel_iommu=on)")

@@ -31,11 +31,12 @@ impl HostUse {
             let paths = disks
                 .iter()
                 .filter(|other| *other == name || is_nvme_path(other, name));
-            used.extend(
-                paths.filter_map(|other| {
-                    Some((canonical_path(BLOCK, other)?, format!("the host uses its disk {name}")))
-                }),
-            );
+            used.extend(paths.filter_map(|other| {
+                Some((
+                    canonical_path(BLOCK, other)?,
+                    format!("the host uses its disk {name}"),
+                ))
+            }));
         }
         for name in list(root.join(NET)) {
             let Some(path) = canonical_path(NET, &name).filter(|path| path.join("device").exists()) else {

@@ -53,8 +53,7 @@ pub(super) async fn prepare(requested: &[Functions]) -> Result<Vec<PreparedDevic
         }
         Ok(devices)
     });
-    task
-        .await
+    task.await
         .unwrap_or_else(|error| Err(error.to_string()))
         .map_err(|reason| HypervisorError::Unsupported {
             hypervisor: "this node",

@@ -14,9 +14,9 @@ use nix::sys::stat::{major, minor};
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 
 use crate::HypervisorError;
-use crate::machine_dirs::stable_hash;
 use crate::kvm::layers::DISK_CACHES_MIB;
 use crate::kvm::settings::Settings;
+use crate::machine_dirs::stable_hash;
 
 const CONTROLLERS: [&str; 4] = ["cpu", "memory", "io", "pids"];
 const CPU_PERIOD_US: u64 = 100_000;
@@ -45,7 +45,10 @@ impl<'a> Cgroups<'a> {
         let parent = &self.0.cgroup;
         let grandparent = parent.parent().unwrap_or(parent);
         if !statfs(grandparent).is_ok_and(|stat| stat.filesystem_type() == CGROUP2_SUPER_MAGIC) {
-            return Err(format!("`{}` is not a cgroup v2 directory", grandparent.display()));
+            return Err(format!(
+                "`{}` is not a cgroup v2 directory",
+                grandparent.display()
+            ));
         }
         let available = fs::read_to_string(grandparent.join("cgroup.controllers")).unwrap_or_default();
         let is_available = |name: &&str| available.split_whitespace().any(|controller| controller == *name);

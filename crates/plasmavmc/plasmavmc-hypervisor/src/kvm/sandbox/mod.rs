@@ -7,10 +7,10 @@
 //! a file has no effect.
 
 mod cgroup;
-mod pre_exec;
 mod grant;
 mod namespace;
 mod permissions;
+mod pre_exec;
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -24,13 +24,13 @@ use tokio::process::Command;
 
 use super::command::{CONSOLE, MONITOR, SCREEN};
 use super::profile::Profile;
-use crate::machine_dirs::{machine_user_id, remove_file, remove_dir_tree};
+use crate::machine_dirs::{machine_user_id, remove_dir_tree, remove_file};
 use crate::serial::SOCKETS_DIR;
 use crate::{AcceleratorKind, HypervisorError};
 pub(crate) use cgroup::{Cgroup, Cgroups};
-use pre_exec::{Confined, PreExecHook};
 pub(crate) use grant::{Access, Grant};
 pub(super) use namespace::{release_deleted, release_volume};
+use pre_exec::{Confined, PreExecHook};
 
 /// The capabilities that the agent needs to start and manage a confined process, with their numbers from
 /// `capabilities(7)`.
@@ -253,7 +253,11 @@ pub(super) fn grant_running(
         return Ok(());
     }
     let mut paths = permissions::apply(folder, machine_user_id(folder), grants).map_err(grant_error)?;
-    let inode = |path: &Path| fs::metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()));
+    let inode = |path: &Path| {
+        fs::metadata(path)
+            .ok()
+            .map(|metadata| (metadata.dev(), metadata.ino()))
+    };
     // Skip the files that are already visible in the process's mount namespace.
     paths.retain(|path| inode(path) != inode(Path::new(&format!("/proc/{pid}/root{}", path.display()))));
     if paths.is_empty() {

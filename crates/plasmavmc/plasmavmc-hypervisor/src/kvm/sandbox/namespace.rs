@@ -114,14 +114,19 @@ pub(super) fn create(paths: &[PathBuf], devices: &BTreeSet<&Path>, user: u32) ->
         let namespace = File::open("/proc/thread-self/ns/mnt")?;
         let mut mounts = Vec::new();
         let mut links = Vec::new();
-        for path in SYSTEM_PATHS.map(Path::new).into_iter().filter(|path| path.exists()) {
+        for path in SYSTEM_PATHS
+            .map(Path::new)
+            .into_iter()
+            .filter(|path| path.exists())
+        {
             match fs::read_link(path) {
                 // Keep links such as `/lib` -> `usr/lib` as links, because programs find their modules by
                 // relative paths.
                 Ok(target) if target.starts_with("usr") => links.push((target, path)),
                 // In a user namespace, a mount cannot be cloned without its submounts, so fall back to a
                 // recursive clone.
-                _ => mounts.push(DetachedMount::open(path, false).or_else(|_| DetachedMount::open(path, true))?),
+                _ => mounts
+                    .push(DetachedMount::open(path, false).or_else(|_| DetachedMount::open(path, true))?),
             }
         }
         let granted = open_all(paths)?;
@@ -131,7 +136,10 @@ pub(super) fn create(paths: &[PathBuf], devices: &BTreeSet<&Path>, user: u32) ->
         links
             .iter()
             .try_for_each(|(target, path)| symlink(target, path))?;
-        mounts.iter().chain(&granted).try_for_each(DetachedMount::attach)?;
+        mounts
+            .iter()
+            .chain(&granted)
+            .try_for_each(DetachedMount::attach)?;
         for (&path, device) in devices.iter().zip(device_numbers) {
             fs::create_dir_all(path.parent().unwrap_or(path))?;
             // Create a private node, so that the permissions of the host's node do not matter.
@@ -161,14 +169,18 @@ pub(crate) fn release_deleted(pid: u32) -> io::Result<()> {
 
 /// Unmounts the directory of a volume that was detached.
 pub(crate) fn release_volume(pid: u32, id: &DiskId) -> io::Result<()> {
-    unmount(pid, &|_, mount_point| Path::new(mount_point).ends_with(id.as_str()))
+    unmount(pid, &|_, mount_point| {
+        Path::new(mount_point).ends_with(id.as_str())
+    })
 }
 
 /// Unmounts every mount in the namespace of `pid` for which `predicate(source, mount_point)` returns true.
 fn unmount(pid: u32, predicate: &dyn Fn(&str, &str) -> bool) -> io::Result<()> {
     let table = fs::read_to_string(format!("/proc/{pid}/mountinfo"))?;
     let mounts = table.lines().filter_map(parse_mountinfo_line);
-    let mounts: Vec<_> = mounts.filter(|(source, mount_point)| predicate(source, mount_point)).collect();
+    let mounts: Vec<_> = mounts
+        .filter(|(source, mount_point)| predicate(source, mount_point))
+        .collect();
     if mounts.is_empty() {
         return Ok(());
     }

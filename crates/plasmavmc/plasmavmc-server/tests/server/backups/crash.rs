@@ -27,7 +27,8 @@ async fn jobs_survive_a_crash_of_their_server() {
         let reached = fixture.server.fail_points.arm(point);
         let job = if point.starts_with("backup") {
             let create = async || {
-                fixture.client
+                fixture
+                    .client
                     .create_backup(&fixture.project, &body(json!({"vm": "web"})))
                     .await
             };
@@ -40,10 +41,16 @@ async fn jobs_survive_a_crash_of_their_server() {
             .await
         };
         timeout(WAIT_TIMEOUT, reached).await.unwrap().unwrap();
-        fixture.server = fixture.cluster.replace_server(fixture.server, "vmc-1", fixture.config.clone()).await;
+        fixture.server = fixture
+            .cluster
+            .replace_server(fixture.server, "vmc-1", fixture.config.clone())
+            .await;
         fixture.wait_for_job_success(&job).await;
         assert_eq!(
-            (fixture.root_fill_byte("web").await, fixture.volume_fill_byte("data").await),
+            (
+                fixture.root_fill_byte("web").await,
+                fixture.volume_fill_byte("data").await
+            ),
             (1, 2),
             "{point}"
         );
@@ -51,7 +58,8 @@ async fn jobs_survive_a_crash_of_their_server() {
     }
     assert_eq!(fixture.backups().await.len(), 3);
     assert_eq!(
-        fixture.cluster
+        fixture
+            .cluster
             .store
             .list("/plasmavmc/v1/backups/jobs/")
             .await

@@ -8,7 +8,7 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::schedules::finished_run;
-use super::{Fixture, default_locator, body, assert_refused};
+use super::{Fixture, assert_refused, body, default_locator};
 use crate::harness::{WAIT_TIMEOUT, name, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -30,7 +30,11 @@ async fn neither_another_vms_backup_nor_a_corrupt_one_displaces_a_good_one() {
             .await
             .unwrap();
         finished_run(&fixture).await;
-        let backups = fixture.backups().await.into_iter().filter(|backup| backup.vm == "web");
+        let backups = fixture
+            .backups()
+            .await
+            .into_iter()
+            .filter(|backup| backup.vm == "web");
         Vec::from_iter(backups.map(|backup| backup.id))
     };
     let first = run_nightly(3).await.remove(0);
@@ -45,7 +49,14 @@ async fn neither_another_vms_backup_nor_a_corrupt_one_displaces_a_good_one() {
         .verify_backup(&fixture.project, &second, &default_locator(), &body(json!({})))
         .await
         .unwrap();
-    assert!(fixture.wait_for_job_end(&verification).await.error.unwrap().contains("corrupt"));
+    assert!(
+        fixture
+            .wait_for_job_end(&verification)
+            .await
+            .error
+            .unwrap()
+            .contains("corrupt")
+    );
     assert!(run_nightly(5).await.contains(&first));
     assert!(!run_nightly(6).await.contains(&first));
 
@@ -57,9 +68,15 @@ async fn neither_another_vms_backup_nor_a_corrupt_one_displaces_a_good_one() {
         .create_backup_schedule(&fixture.project, &body(schedule))
         .await
         .unwrap();
-    client.run_backup_schedule(&fixture.project, &weekly).await.unwrap();
+    client
+        .run_backup_schedule(&fixture.project, &weekly)
+        .await
+        .unwrap();
     wait_until("the run ends", async || {
-        let schedule = client.get_backup_schedule(&fixture.project, &weekly).await.unwrap();
+        let schedule = client
+            .get_backup_schedule(&fixture.project, &weekly)
+            .await
+            .unwrap();
         schedule.last_run.filter(|last| last.state != "running")
     })
     .await;
@@ -73,10 +90,15 @@ async fn a_restore_overwrites_no_protected_vm_or_volume() {
     fixture.attach_filled_volume("web", "data", 2).await;
     let backup = fixture.back_up("web").await;
     let restore = async || {
-        fixture.restore(&backup, json!({"name": "web", "overwrite": true}))
+        fixture
+            .restore(&backup, json!({"name": "web", "overwrite": true}))
             .await
     };
-    let volume = fixture.client.get_volume(&fixture.project, &name("data")).await.unwrap();
+    let volume = fixture
+        .client
+        .get_volume(&fixture.project, &name("data"))
+        .await
+        .unwrap();
     let vm_key = plasmavmc_store::keys::vm(web.project_id, web.id);
     let volume_key = plasmavmc_store::keys::volume(web.project_id, volume.id);
     for (key, table, field) in [
@@ -151,7 +173,8 @@ async fn retention_spares_a_users_own_snapshots() {
     let fixture = Fixture::start().await;
     let web = fixture.create_filled_vm(json!({"name": "web"}), 1).await.name;
     let manual = VmSnapshotCreate::new("manual");
-    fixture.client
+    fixture
+        .client
         .create_vm_snapshot(&fixture.project, &web, &manual)
         .await
         .unwrap();
@@ -161,7 +184,11 @@ async fn retention_spares_a_users_own_snapshots() {
         fixture.run_schedule().await;
         fixture.wait_for_all_operations().await;
     }
-    let remaining = fixture.client.list_vm_snapshots(&fixture.project, &web).await.unwrap();
+    let remaining = fixture
+        .client
+        .list_vm_snapshots(&fixture.project, &web)
+        .await
+        .unwrap();
     assert_eq!((remaining.len(), remaining[0].name.as_str()), (2, "manual"));
 }
 
@@ -171,7 +198,9 @@ async fn a_replica_is_not_started_while_its_vm_may_run_nor_discarded_while_it_ma
     let client = &fixture.client;
     let project = &fixture.project;
     let store = &fixture.cluster.store;
-    let vm = fixture.create_filled_vm(json!({"name": "web", "start": false}), 1).await;
+    let vm = fixture
+        .create_filled_vm(json!({"name": "web", "start": false}), 1)
+        .await;
     let web = &vm.name;
     let data = name("data");
     fixture.attach_filled_volume("web", "data", 2).await;
@@ -207,7 +236,8 @@ async fn a_replica_is_not_started_while_its_vm_may_run_nor_discarded_while_it_ma
     );
     assert_refused(client.detach_volume(project, &data).await, only_copy_error);
     assert_refused(
-        fixture.restore(&backup, json!({"name": "web", "overwrite": true}))
+        fixture
+            .restore(&backup, json!({"name": "web", "overwrite": true}))
             .await,
         only_copy_error,
     );

@@ -39,14 +39,19 @@ async fn guest_identity(fixture: &Fixture, vm: &str) -> [String; 3] {
 
 async fn set_user_data(fixture: &Fixture, text: &str) {
     let update = body(json!({"user_data": format!("#!/bin/sh\necho {text}\n")}));
-    fixture.client
+    fixture
+        .client
         .update_vm(&fixture.project, &name("web"), &update, None)
         .await
         .unwrap();
 }
 
 async fn delete_vm_and_wait(fixture: &Fixture, vm: &str) {
-    fixture.client.delete_vm(&fixture.project, &name(vm)).await.unwrap();
+    fixture
+        .client
+        .delete_vm(&fixture.project, &name(vm))
+        .await
+        .unwrap();
     wait_until_deleted(&fixture.client, &fixture.project, vm).await;
 }
 
@@ -54,9 +59,14 @@ async fn delete_vm_and_wait(fixture: &Fixture, vm: &str) {
 async fn restored_vm_keeps_its_identity_unless_another_vm_has_it() {
     let fixture = Fixture::start().await;
     let network_request = body(json!({"name": "back", "subnet": "10.0.0.0/24"}));
-    fixture.client.create_network(&fixture.project, &network_request).await.unwrap();
+    fixture
+        .client
+        .create_network(&fixture.project, &network_request)
+        .await
+        .unwrap();
     fixture.create_filled_vm(json!({"name": "web"}), 1).await;
-    fixture.client
+    fixture
+        .client
         .add_nic(&fixture.project, &name("web"), &body(json!({"network": "back"})))
         .await
         .unwrap();
@@ -66,7 +76,9 @@ async fn restored_vm_keeps_its_identity_unless_another_vm_has_it() {
     let backup = fixture.back_up("web").await;
     let restore_as = async |vm: &str, mut options: serde_json::Value| {
         options["name"] = vm.into();
-        fixture.wait_for_job_success(&fixture.restore(&backup, options).await.unwrap()).await;
+        fixture
+            .wait_for_job_success(&fixture.restore(&backup, options).await.unwrap())
+            .await;
         guest_identity(&fixture, vm).await
     };
     let is_new_identity = |other: [String; 3]| other.iter().zip(&original).all(|(new, old)| new != old);
@@ -74,7 +86,9 @@ async fn restored_vm_keeps_its_identity_unless_another_vm_has_it() {
     set_user_data(&fixture, "second").await;
     assert_eq!(restore_as("web", json!({"overwrite": true})).await, original);
     delete_vm_and_wait(&fixture, "web").await;
-    assert!(is_new_identity(restore_as("other", json!({"new_identity": true})).await));
+    assert!(is_new_identity(
+        restore_as("other", json!({"new_identity": true})).await
+    ));
     delete_vm_and_wait(&fixture, "other").await;
     assert_eq!(restore_as("renamed", json!({})).await, original);
     assert_eq!(restore_as("renamed", json!({"overwrite": true})).await, original);
@@ -83,7 +97,10 @@ async fn restored_vm_keeps_its_identity_unless_another_vm_has_it() {
         .attach_volume(&fixture.project, &name("data"), "renamed")
         .await
         .unwrap();
-    assert!(!original[2].contains(&original_volume.serial), "{original_volume:?}");
+    assert!(
+        !original[2].contains(&original_volume.serial),
+        "{original_volume:?}"
+    );
     assert!(is_new_identity(restore_as("copy", json!({})).await));
     delete_vm_and_wait(&fixture, "renamed").await;
     assert_eq!(
@@ -102,7 +119,10 @@ async fn a_guest_keeps_its_mac_address_when_its_address_is_taken() {
     let backup = fixture.back_up("web").await;
     delete_vm_and_wait(&fixture, "web").await;
     let conflicting_vm = json!({"name": "other", "image": "", "disk_bytes": 1 << 20, "nics": [{"index": 0, "address": original.address}]});
-    client.create_vm_from(project, &body(conflicting_vm)).await.unwrap();
+    client
+        .create_vm_from(project, &body(conflicting_vm))
+        .await
+        .unwrap();
     let job = fixture.restore(&backup, json!({})).await.unwrap();
     assert!(
         job.warnings[0].starts_with("NIC 0 does not keep its address"),

@@ -10,10 +10,10 @@ use sha2::{Digest, Sha256};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::{Fixture, MIB, body, assert_refused};
+use super::{Fixture, MIB, assert_refused, body};
 use crate::crash::retry_while_unavailable;
 use crate::harness::{WAIT_TIMEOUT, wait_until};
-use crate::volumes::{wait_for_volume_state, volume_request};
+use crate::volumes::{volume_request, wait_for_volume_state};
 
 /// Test fixture with the VM `web`, the detached volumes `in` and `out`, and a web server that serves an
 /// image. Requests are sent as the user `olga`.
@@ -51,7 +51,8 @@ impl JobFixture {
         let fixture = Fixture::start().await;
         fixture.create_filled_vm(json!({"name": "web"}), 1).await;
         for volume in ["in", "out"] {
-            fixture.client
+            fixture
+                .client
                 .create_volume(&fixture.project, &volume_request(volume, "local", 1))
                 .await
                 .unwrap();
@@ -96,7 +97,11 @@ impl JobFixture {
                 format!("https://{}/v1/projects/default/{path}", self.base.server.address),
             )
         };
-        let post = |path, body: Value| build_request(Method::POST, path).header("Idempotency-Key", kind).json(&body);
+        let post = |path, body: Value| {
+            build_request(Method::POST, path)
+                .header("Idempotency-Key", kind)
+                .json(&body)
+        };
         let checksum = hex::encode(Sha256::digest(image_bytes()));
         let request = match kind {
             "backup" => post("backups", json!({"vm": "web"})),
@@ -144,7 +149,8 @@ impl JobFixture {
                 self.base.client.all_operations(&self.base.project, 100).await
             })
             .await;
-            operations.into_iter()
+            operations
+                .into_iter()
                 .rfind(|operation| operation.kind == kind)
                 .filter(check)
         })
@@ -154,7 +160,9 @@ impl JobFixture {
     /// Waits for the newest operation of this `kind` to end and checks its state and detail. Returns its
     /// error message, which is empty if it succeeded.
     async fn assert_ended(&self, kind: &str, state: OperationState, detail: &str) -> String {
-        let final_operation = self.wait_for_operation(kind, |operation| operation.ended_at.is_some()).await;
+        let final_operation = self
+            .wait_for_operation(kind, |operation| operation.ended_at.is_some())
+            .await;
         assert!(
             final_operation.state == state && final_operation.detail.as_ref().unwrap().contains(detail),
             "{final_operation:?}"
@@ -182,11 +190,17 @@ async fn cancelling_a_job_requires_permission_and_leaves_data_unchanged() {
     let project = jobs.base.project.clone();
     cluster.iam.project("other").unwrap();
     let other_project = "other".parse().unwrap();
-    let [viewer, other_admin] =
-        [("vera", Role::Viewer, &project), ("sam", Role::Admin, &other_project)].map(|(user, role, project)| {
-            let project = cluster.iam.authorizer().project(project).unwrap().id;
-            cluster.client(&jobs.base.server, &cluster.user_token(user, role, Node::Project(project)))
-        });
+    let [viewer, other_admin] = [
+        ("vera", Role::Viewer, &project),
+        ("sam", Role::Admin, &other_project),
+    ]
+    .map(|(user, role, project)| {
+        let project = cluster.iam.authorizer().project(project).unwrap().id;
+        cluster.client(
+            &jobs.base.server,
+            &cluster.user_token(user, role, Node::Project(project)),
+        )
+    });
     for (kind, status, detail) in [
         ("backup", Some(202), "no backup was stored"),
         ("create_image", Some(412), "no image was stored"),
@@ -253,7 +267,10 @@ async fn cancelling_a_job_requires_permission_and_leaves_data_unchanged() {
     jobs.send_request("download_image");
     let failed = jobs
         .wait_for_operation("download_image", |operation| {
-            operation.error.as_ref().is_some_and(|message| message.contains("404"))
+            operation
+                .error
+                .as_ref()
+                .is_some_and(|message| message.contains("404"))
         })
         .await;
     assert!(!format!("{failed:?}").contains("secret"), "{failed:?}");
@@ -305,7 +322,10 @@ async fn server_crash_resumes_image_jobs_and_fails_transfers() {
     ] {
         jobs.assert_ended(kind, OperationState::Failed, detail).await;
     }
-    assert_eq!((jobs.count_keys("images").await, jobs.count_keys("job").await), (2, 0));
+    assert_eq!(
+        (jobs.count_keys("images").await, jobs.count_keys("job").await),
+        (2, 0)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -327,7 +347,10 @@ async fn job_stored_by_an_older_release_is_run() {
             .await
     };
     let backup = retry_while_unavailable("queueing a backup", create).await;
-    assert_eq!(jobs.wait_for_operation("backup", |_| true).await.state, OperationState::Pending);
+    assert_eq!(
+        jobs.wait_for_operation("backup", |_| true).await.state,
+        OperationState::Pending
+    );
 
     // Release 2da93797 stored only these fields.
     let stored = store
@@ -337,7 +360,8 @@ async fn job_stored_by_an_older_release_is_run() {
         .kvs
         .remove(0);
     let record: Value = serde_json::from_slice(&stored.value).unwrap();
-    let old_fields = "version id project_id project organisation target namespace backup vm task attempts outcome";
+    let old_fields =
+        "version id project_id project organisation target namespace backup vm task attempts outcome";
     let old_record: Value = old_fields
         .split(' ')
         .map(|field| (field, record.get(field).unwrap().clone()))

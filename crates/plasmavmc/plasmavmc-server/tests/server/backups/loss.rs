@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::json;
 
 use super::schedules::finished_run;
-use super::{Fixture, PASSPHRASE, body, assert_refused};
+use super::{Fixture, PASSPHRASE, assert_refused, body};
 use crate::harness::{name, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -15,9 +15,12 @@ async fn a_missing_repository_is_not_silently_created_again() {
     let nas = name("nas");
     let moved_dir = fixture.repository.with_extension("moved");
     fs::rename(&fixture.repository, &moved_dir).unwrap();
-    let target_request = |directory| body(json!({"name": "again", "directory": directory, "passphrase": PASSPHRASE}));
+    let target_request =
+        |directory| body(json!({"name": "again", "directory": directory, "passphrase": PASSPHRASE}));
     assert_refused(
-        client.create_backup_target(&target_request(fixture.repository.join("."))).await,
+        client
+            .create_backup_target(&target_request(fixture.repository.join(".")))
+            .await,
         "whose repository is missing",
     );
     assert!(!fixture.repository.exists());
@@ -27,7 +30,10 @@ async fn a_missing_repository_is_not_silently_created_again() {
             .update_backup_target(&nas, &body(json!({"directory": directory})))
             .await
     };
-    assert_refused(set_directory(fixture.repository.clone()).await, "no backup repository");
+    assert_refused(
+        set_directory(fixture.repository.clone()).await,
+        "no backup repository",
+    );
     let other_repository = fixture.cluster.data_dir_of("foreign");
     let second_target = json!({"name": "second", "directory": other_repository, "passphrase": PASSPHRASE});
     client.create_backup_target(&body(second_target)).await.unwrap();
@@ -35,7 +41,10 @@ async fn a_missing_repository_is_not_silently_created_again() {
     set_directory(moved_dir.clone()).await.unwrap();
     client.delete_backup_target(&nas).await.unwrap();
     fs::remove_dir_all(&moved_dir).unwrap();
-    let created = client.create_backup_target(&target_request(moved_dir)).await.unwrap();
+    let created = client
+        .create_backup_target(&target_request(moved_dir))
+        .await
+        .unwrap();
     assert!(
         created.warnings[0].contains("once held the repository"),
         "{created:?}"
@@ -49,10 +58,16 @@ async fn a_repository_in_memory_is_copied_to_the_data_directory() {
     let backup = fixture.back_up("web").await;
     let tmpfs_dir = tempfile::tempdir_in("/dev/shm").unwrap();
     let target = body(json!({"name": "ram", "directory": tmpfs_dir.path(), "passphrase": PASSPHRASE}));
-    assert_refused(fixture.client.create_backup_target(&target).await, "would be lost");
+    assert_refused(
+        fixture.client.create_backup_target(&target).await,
+        "would be lost",
+    );
     let relocation = body(json!({"directory": tmpfs_dir.path()}));
     assert_refused(
-        fixture.client.update_backup_target(&name("nas"), &relocation).await,
+        fixture
+            .client
+            .update_backup_target(&name("nas"), &relocation)
+            .await,
         "would be lost",
     );
 
@@ -68,8 +83,8 @@ async fn a_repository_in_memory_is_copied_to_the_data_directory() {
     );
     let key = "/plasmavmc/v1/backups/targets/nas";
     let record = fixture.cluster.store.get(key).await.unwrap().unwrap().value;
-    let record =
-        String::from_utf8_lossy(&record).replace(fixture.repository.to_str().unwrap(), volatile.to_str().unwrap());
+    let record = String::from_utf8_lossy(&record)
+        .replace(fixture.repository.to_str().unwrap(), volatile.to_str().unwrap());
     fixture.cluster.store.put(key, record).await.unwrap();
 
     wait_until("the target has moved", async || {
@@ -78,7 +93,8 @@ async fn a_repository_in_memory_is_copied_to_the_data_directory() {
     })
     .await;
     drop(tmpfs_dir);
-    fixture.wait_for_job_success(&fixture.restore(&backup, json!({"name": "copy"})).await.unwrap())
+    fixture
+        .wait_for_job_success(&fixture.restore(&backup, json!({"name": "copy"})).await.unwrap())
         .await;
     assert_eq!(fixture.root_fill_byte("copy").await, 7);
     fixture.back_up("web").await;
@@ -130,12 +146,19 @@ async fn retention_keeps_the_last_good_backup_of_every_disk() {
     let intact_chunks = fixture.chunks();
     fixture.fill_disk(&format!("{}/root", web.id), 3);
     fixture.back_up("web").await;
-    for chunk in fixture.chunks().iter().filter(|chunk| !intact_chunks.contains(chunk)) {
+    for chunk in fixture
+        .chunks()
+        .iter()
+        .filter(|chunk| !intact_chunks.contains(chunk))
+    {
         let mut bytes = fs::read(chunk).unwrap();
         bytes[0] ^= 1;
         fs::write(chunk, bytes).unwrap();
     }
     assert_eq!(run().await, "failed");
     let remaining = fixture.backups().await;
-    assert!(good_backups.iter().all(|backup| remaining.contains(backup)), "{remaining:?}");
+    assert!(
+        good_backups.iter().all(|backup| remaining.contains(backup)),
+        "{remaining:?}"
+    );
 }

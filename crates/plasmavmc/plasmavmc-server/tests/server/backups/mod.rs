@@ -22,7 +22,7 @@ use plasmavmc_server::PlasmaConfig;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::agent::{SMALL, SimAgent, NodeProfile};
+use crate::agent::{NodeProfile, SMALL, SimAgent};
 use crate::crash::retry_while_unavailable;
 use crate::harness::{Cluster, Server, name, wait_until};
 use crate::lifecycle::wait_until_settled;
@@ -203,7 +203,8 @@ impl Fixture {
     async fn wait_for_job_end(&self, job: &BackupJob) -> Operation {
         wait_until("the job ends", async || {
             let read = async || self.client.get_operation(&self.project, &job.operation).await;
-            Some(retry_while_unavailable("reading the operation", read).await).filter(|operation| operation.ended_at.is_some())
+            Some(retry_while_unavailable("reading the operation", read).await)
+                .filter(|operation| operation.ended_at.is_some())
         })
         .await
     }

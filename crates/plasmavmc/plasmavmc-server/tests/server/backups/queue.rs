@@ -10,7 +10,7 @@ use plasmavmc_client::types::{Operation, PageQuery, VmState, VmStop};
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::{Fixture, MIB, body, assert_refused};
+use super::{Fixture, MIB, assert_refused, body};
 use crate::crash::retry_while_unavailable;
 use crate::harness::{WAIT_TIMEOUT, name, wait_until};
 use crate::lifecycle::wait_until_settled;
@@ -24,7 +24,12 @@ async fn fixture_with_blocked_backup() -> (Fixture, String) {
         .client
         .create_vm_snapshot(&fixture.project, &name("web"), &VmSnapshotCreate::new("s"))
         .await;
-    assert_eq!(wait_until_ended(&fixture, &snapshot.unwrap().operation).await.state, Done);
+    assert_eq!(
+        wait_until_ended(&fixture, &snapshot.unwrap().operation)
+            .await
+            .state,
+        Done
+    );
     let backup = start_blocked_backup(&fixture).await;
     (fixture, backup.operation)
 }
@@ -54,7 +59,10 @@ async fn fixture_with_blocked_second_backup() -> (Fixture, String, BackupJob) {
 
 async fn read_operation(fixture: &Fixture, id: &Option<String>) -> Operation {
     retry_while_unavailable("reading", async || {
-        fixture.client.get_operation(&fixture.project, id.as_ref().unwrap()).await
+        fixture
+            .client
+            .get_operation(&fixture.project, id.as_ref().unwrap())
+            .await
     })
     .await
 }
@@ -71,14 +79,21 @@ async fn queued_requests_survive_a_server_crash_and_run_in_order() {
     let (mut fixture, backup) = fixture_with_blocked_backup().await;
     let web = name("web");
     let grow = body(json!({"disk_bytes": 3 * MIB}));
-    let grown = fixture.client.update_vm(&fixture.project, &web, &grow, None).await.unwrap();
+    let grown = fixture
+        .client
+        .update_vm(&fixture.project, &web, &grow, None)
+        .await
+        .unwrap();
     assert!(
         grown.warnings.iter().any(|warning| warning.contains("queued")),
         "{grown:?}"
     );
     let shrink = body(json!({"disk_bytes": 2 * MIB}));
     assert_refused(
-        fixture.client.update_vm(&fixture.project, &web, &shrink, None).await,
+        fixture
+            .client
+            .update_vm(&fixture.project, &web, &shrink, None)
+            .await,
         "cannot shrink",
     );
     let rolled_back = fixture
@@ -88,7 +103,12 @@ async fn queued_requests_survive_a_server_crash_and_run_in_order() {
         .unwrap();
     let deleted = fixture.client.purge_vm(&fixture.project, &web).await.unwrap();
     assert_eq!(
-        fixture.client.purge_vm(&fixture.project, &web).await.unwrap().operation,
+        fixture
+            .client
+            .purge_vm(&fixture.project, &web)
+            .await
+            .unwrap()
+            .operation,
         deleted.operation
     );
     assert_refused(
@@ -103,7 +123,10 @@ async fn queued_requests_survive_a_server_crash_and_run_in_order() {
     let vm = fixture.client.get_vm(&fixture.project, &web).await.unwrap();
     assert_eq!((vm.state, vm.disk_bytes), (VmState::Running, MIB as u64));
 
-    fixture.server = fixture.cluster.replace_server(fixture.server, "vmc-1", fixture.config.clone()).await;
+    fixture.server = fixture
+        .cluster
+        .replace_server(fixture.server, "vmc-1", fixture.config.clone())
+        .await;
     for id in [
         &Some(backup),
         &grown.operation,
@@ -113,7 +136,13 @@ async fn queued_requests_survive_a_server_crash_and_run_in_order() {
         let ended = wait_until_ended(&fixture, id).await;
         assert_eq!((ended.state, ended.who.as_str()), (Done, "root"), "{ended:?}");
     }
-    fixture.wait_for_job_success(&fixture.restore(&fixture.backups().await[0].id, json!({})).await.unwrap())
+    fixture
+        .wait_for_job_success(
+            &fixture
+                .restore(&fixture.backups().await[0].id, json!({}))
+                .await
+                .unwrap(),
+        )
         .await;
     assert_eq!(fixture.root_fill_byte("web").await, 1);
 }
@@ -128,7 +157,8 @@ async fn no_data_is_discarded_after_a_failed_backup() {
         .await
         .unwrap();
     let purged = fixture.client.purge_vm(&fixture.project, &web).await.unwrap();
-    fixture.client
+    fixture
+        .client
         .cancel_operation(Some(&fixture.project), &backup)
         .await
         .unwrap();
@@ -156,14 +186,25 @@ async fn stop_bypasses_the_queue_and_cancelling_a_queued_request_requires_permis
     assert_eq!(wait_until_ended(&fixture, &stopped.operation).await.state, Done);
 
     let id = deleted.operation.as_ref().unwrap();
-    let viewer = fixture
-        .cluster
-        .client(&fixture.server, &fixture.cluster.user_token("vera", Role::Viewer, Node::Root));
-    let denied = viewer.cancel_operation(Some(&fixture.project), id).await.unwrap_err();
+    let viewer = fixture.cluster.client(
+        &fixture.server,
+        &fixture.cluster.user_token("vera", Role::Viewer, Node::Root),
+    );
+    let denied = viewer
+        .cancel_operation(Some(&fixture.project), id)
+        .await
+        .unwrap_err();
     assert_eq!(denied.kind(), Some(ErrorKind::PermissionDenied));
-    fixture.client.cancel_operation(Some(&fixture.project), id).await.unwrap();
+    fixture
+        .client
+        .cancel_operation(Some(&fixture.project), id)
+        .await
+        .unwrap();
     assert_eq!(
-        wait_until_ended(&fixture, &deleted.operation).await.error.unwrap(),
+        wait_until_ended(&fixture, &deleted.operation)
+            .await
+            .error
+            .unwrap(),
         "cancelled by root"
     );
     assert_eq!(
@@ -180,8 +221,15 @@ async fn restore_waits_for_a_volume_copy_interrupted_by_stopping_the_vm() {
     let backup = fixture.back_up("web").await;
     fixture.agent.state.lock().unwrap().defers_volume_tasks = true;
     let copy = body(json!({"name": "copy", "source": "data"}));
-    fixture.client.create_volume(&fixture.project, &copy).await.unwrap();
-    let restore = fixture.restore(&backup, json!({"overwrite": true})).await.unwrap();
+    fixture
+        .client
+        .create_volume(&fixture.project, &copy)
+        .await
+        .unwrap();
+    let restore = fixture
+        .restore(&backup, json!({"overwrite": true}))
+        .await
+        .unwrap();
     wait_until("the copy begins", async || {
         fixture.agent.fail_deferred_task("the guest stopped").await
     })
@@ -203,9 +251,14 @@ async fn a_restore_stops_its_vm_only_after_an_export() {
     let (mut fixture, old_backup, export) = fixture_with_blocked_second_backup().await;
     let web = name("web");
     let queue_restore = async || {
-        let restore = fixture.restore(&old_backup, json!({"overwrite": true})).await.unwrap();
+        let restore = fixture
+            .restore(&old_backup, json!({"overwrite": true}))
+            .await
+            .unwrap();
         wait_until("the restore waits for the export", async || {
-            let detail = read_operation(&fixture, &Some(restore.operation.clone())).await.detail;
+            let detail = read_operation(&fixture, &Some(restore.operation.clone()))
+                .await
+                .detail;
             detail.filter(|detail| detail.contains(&export.operation))
         })
         .await;
@@ -215,22 +268,37 @@ async fn a_restore_stops_its_vm_only_after_an_export() {
     };
 
     let cancelled = queue_restore().await;
-    fixture.client
+    fixture
+        .client
         .cancel_operation(Some(&fixture.project), &cancelled.operation)
         .await
         .unwrap();
     assert_eq!(fixture.wait_for_job_end(&cancelled).await.state, Failed);
 
     let restore = queue_restore().await;
-    fixture.server = fixture.cluster.replace_server(fixture.server, "vmc-1", fixture.config.clone()).await;
+    fixture.server = fixture
+        .cluster
+        .replace_server(fixture.server, "vmc-1", fixture.config.clone())
+        .await;
     fixture.wait_for_job_success(&export).await;
     fixture.wait_for_job_success(&restore).await;
-    let state = wait_until_settled(&fixture.client, &fixture.project, "web").await.state;
+    let state = wait_until_settled(&fixture.client, &fixture.project, "web")
+        .await
+        .state;
     assert_eq!((state, fixture.agent.guests()[0].starts), (VmState::Running, 2));
-    fixture.wait_for_job_success(&fixture.restore(&export.id, json!({"name": "copy"})).await.unwrap())
+    fixture
+        .wait_for_job_success(
+            &fixture
+                .restore(&export.id, json!({"name": "copy"}))
+                .await
+                .unwrap(),
+        )
         .await;
     assert_eq!(
-        (fixture.root_fill_byte("web").await, fixture.root_fill_byte("copy").await),
+        (
+            fixture.root_fill_byte("web").await,
+            fixture.root_fill_byte("copy").await
+        ),
         (1, 2)
     );
 }
@@ -239,7 +307,11 @@ async fn a_restore_stops_its_vm_only_after_an_export() {
 async fn a_queued_export_reads_the_disks_before_a_later_restore() {
     let (fixture, old_backup, backup) = fixture_with_blocked_second_backup().await;
     let export = async {
-        let mut export = fixture.client.export_vm(&fixture.project, &name("web")).await.unwrap();
+        let mut export = fixture
+            .client
+            .export_vm(&fixture.project, &name("web"))
+            .await
+            .unwrap();
         let mut bytes = Vec::new();
         while let Some((_, extent)) = export.next().await.unwrap() {
             bytes.extend(extent);
@@ -260,8 +332,12 @@ async fn a_queued_export_reads_the_disks_before_a_later_restore() {
             details.find(|detail| detail.contains("waiting for"))
         })
         .await;
-        let restore = fixture.restore(&old_backup, json!({"overwrite": true})).await.unwrap();
-        fixture.client
+        let restore = fixture
+            .restore(&old_backup, json!({"overwrite": true}))
+            .await
+            .unwrap();
+        fixture
+            .client
             .cancel_operation(Some(&fixture.project), &backup.operation)
             .await
             .unwrap();
@@ -281,18 +357,29 @@ async fn forced_stop_unblocks_a_restore_and_leaves_the_vm_stopped() {
         let backup = fixture.back_up(vm).await;
         fixture.fill_disk(&format!("{id}/root"), 2);
         fixture.agent.state.lock().unwrap().hung_shutdown = Some(reported_state);
-        let restore = fixture.restore(&backup, json!({"overwrite": true})).await.unwrap();
+        let restore = fixture
+            .restore(&backup, json!({"overwrite": true}))
+            .await
+            .unwrap();
         wait_until("the restore waits for the shutdown", async || {
-            let steps = read_operation(&fixture, &Some(restore.operation.clone())).await.steps;
+            let steps = read_operation(&fixture, &Some(restore.operation.clone()))
+                .await
+                .steps;
             format!("{steps:?}").contains("waiting for the VM").then_some(())
         })
         .await;
 
         let force = body(json!({"force": true}));
-        let stop = fixture.client.stop_vm(&fixture.project, &name(vm), &force).await.unwrap();
+        let stop = fixture
+            .client
+            .stop_vm(&fixture.project, &name(vm), &force)
+            .await
+            .unwrap();
         fixture.wait_for_job_success(&restore).await;
         assert_eq!(wait_until_ended(&fixture, &stop.operation).await.state, Done);
-        let state = wait_until_settled(&fixture.client, &fixture.project, vm).await.state;
+        let state = wait_until_settled(&fixture.client, &fixture.project, vm)
+            .await
+            .state;
         assert_eq!((state, fixture.root_fill_byte(vm).await), (VmState::Stopped, 1));
     }
     assert!(fixture.agent.guests().iter().all(|guest| guest.starts == 1));
@@ -315,7 +402,8 @@ async fn a_restore_does_not_start_a_vm_that_was_stopped_during_the_import() {
             .await
             .unwrap();
         if is_cancelled {
-            fixture.client
+            fixture
+                .client
                 .cancel_operation(Some(&fixture.project), &restore.operation)
                 .await
                 .unwrap();
@@ -328,14 +416,24 @@ async fn a_restore_does_not_start_a_vm_that_was_stopped_during_the_import() {
             fixture.wait_for_job_success(&restore).await;
         }
         assert_eq!(wait_until_ended(&fixture, &stop.operation).await.state, Done);
-        let state = wait_until_settled(&fixture.client, &fixture.project, vm).await.state;
+        let state = wait_until_settled(&fixture.client, &fixture.project, vm)
+            .await
+            .state;
         assert_eq!(
             (state, fixture.root_fill_byte(vm).await),
             (VmState::Stopped, expected_fill),
             "{vm}"
         );
     }
-    assert_eq!(fixture.agent.guests().iter().map(|guest| guest.starts).sum::<u32>(), 2);
+    assert_eq!(
+        fixture
+            .agent
+            .guests()
+            .iter()
+            .map(|guest| guest.starts)
+            .sum::<u32>(),
+        2
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -343,15 +441,27 @@ async fn a_forced_stop_waits_for_the_export_before_a_restore() {
     let (mut fixture, old_backup, export) = fixture_with_blocked_second_backup().await;
     let web = name("web");
     fixture.agent.state.lock().unwrap().hung_shutdown = Some(GuestState::Stopping);
-    let restore = fixture.restore(&old_backup, json!({"overwrite": true})).await.unwrap();
+    let restore = fixture
+        .restore(&old_backup, json!({"overwrite": true}))
+        .await
+        .unwrap();
     let force = body(json!({"force": true}));
-    let stop = fixture.client.stop_vm(&fixture.project, &web, &force).await.unwrap();
+    let stop = fixture
+        .client
+        .stop_vm(&fixture.project, &web, &force)
+        .await
+        .unwrap();
     let detail = read_operation(&fixture, &stop.operation).await.detail;
     assert!(detail.unwrap().contains(&restore.operation));
 
-    fixture.server = fixture.cluster.replace_server(fixture.server, "vmc-1", fixture.config.clone()).await;
+    fixture.server = fixture
+        .cluster
+        .replace_server(fixture.server, "vmc-1", fixture.config.clone())
+        .await;
     fixture.wait_for_job_success(&export).await;
     fixture.wait_for_job_success(&restore).await;
-    let state = wait_until_settled(&fixture.client, &fixture.project, "web").await.state;
+    let state = wait_until_settled(&fixture.client, &fixture.project, "web")
+        .await
+        .state;
     assert_eq!((state, fixture.agent.guests()[0].starts), (VmState::Stopped, 1));
 }

@@ -4,7 +4,7 @@ use plasmavmc_client::types::{VmState, VolumeState};
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::{Fixture, MIB, default_locator, body, assert_refused};
+use super::{Fixture, MIB, assert_refused, body, default_locator};
 use crate::harness::{WAIT_TIMEOUT, name};
 use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 
@@ -35,7 +35,10 @@ async fn deleted_vm_is_restored_without_silently_widening_network_access() {
         .delete_security_group(project, &name("tight"))
         .await
         .unwrap();
-    assert_refused(fixture.restore(&backup, json!({})).await, "network `back` not found");
+    assert_refused(
+        fixture.restore(&backup, json!({})).await,
+        "network `back` not found",
+    );
     let options = json!({"shared_network": true, "start": true});
     assert_refused(
         fixture.restore(&backup, options.clone()).await,
@@ -43,7 +46,10 @@ async fn deleted_vm_is_restored_without_silently_widening_network_access() {
     );
     let permissive_group =
         json!({"name": "tight", "rules": [{"direction": "ingress", "traffic": "any", "peer": "anyone"}]});
-    client.create_security_group(project, &body(permissive_group)).await.unwrap();
+    client
+        .create_security_group(project, &body(permissive_group))
+        .await
+        .unwrap();
     client
         .set_quota(project, &body(json!({"vcpus": 1})))
         .await
@@ -71,12 +77,18 @@ async fn deleted_vm_is_restored_without_silently_widening_network_access() {
         (VmState::Running, 2, &original.labels)
     );
     assert_eq!(
-        (fixture.root_fill_byte("web").await, fixture.volume_fill_byte("web-data").await),
+        (
+            fixture.root_fill_byte("web").await,
+            fixture.volume_fill_byte("web-data").await
+        ),
         (1, 2)
     );
     assert_eq!(fixture.fill_byte(&format!("{}/state/uefi-vars", vm.id)), 3);
 
-    client.delete_backup(project, &backup, &default_locator()).await.unwrap();
+    client
+        .delete_backup(project, &backup, &default_locator())
+        .await
+        .unwrap();
     fixture.wait_for_chunk_count(0).await;
 }
 
@@ -97,7 +109,10 @@ async fn a_restore_in_place_replaces_everything_or_nothing() {
         .unwrap();
     fixture.attach_filled_volume("web", "later", 9).await;
 
-    let job = fixture.restore(&backup, json!({"overwrite": true})).await.unwrap();
+    let job = fixture
+        .restore(&backup, json!({"overwrite": true}))
+        .await
+        .unwrap();
     assert_eq!(
         job.warnings,
         ["volume `later` is not in the backup, and stays attached as it is"]
@@ -105,7 +120,10 @@ async fn a_restore_in_place_replaces_everything_or_nothing() {
     fixture.wait_for_job_success(&job).await;
     let vm = wait_until_settled(client, project, "web").await;
     assert_eq!((vm.id, vm.state, vm.vcpus), (original.id, VmState::Running, 1));
-    assert_eq!((fixture.fill_byte(&root), fixture.volume_fill_byte("later").await), (1, 9));
+    assert_eq!(
+        (fixture.fill_byte(&root), fixture.volume_fill_byte("later").await),
+        (1, 9)
+    );
 
     // Detach the volume, so that the next restore has to create one, and corrupt the backup, so that the
     // restore fails.
@@ -127,7 +145,10 @@ async fn a_restore_in_place_replaces_everything_or_nothing() {
         assert!(error.contains("the backup is corrupt"), "{error}");
         assert_eq!(client.get_quota(project).await.unwrap(), quota_before);
     }
-    assert_eq!(wait_until_settled(client, project, "web").await.state, VmState::Running);
+    assert_eq!(
+        wait_until_settled(client, project, "web").await.state,
+        VmState::Running
+    );
     assert_eq!(fixture.fill_byte(&root), 8);
     assert!(!fixture.backups().await[0].verification.clone().unwrap().intact);
     assert_eq!(fixture.backups().await[0].disks[0].size_bytes, MIB as u64);
@@ -166,10 +187,16 @@ async fn a_cancelled_restore_leaves_no_vm_and_no_volume() {
         client.delete_backup_target(&name("nas")).await,
         "uses target `nas`",
     );
-    let refusal = fixture.purge_as("service/aegis", fixture.project_id()).await.unwrap_err();
+    let refusal = fixture
+        .purge_as("service/aegis", fixture.project_id())
+        .await
+        .unwrap_err();
     assert!(refusal.contains("is still running"), "{refusal}");
     client.cancel_backup_job(project, &job.operation).await.unwrap();
-    assert_eq!(fixture.wait_for_job_end(&job).await.error.unwrap(), "cancelled by root");
+    assert_eq!(
+        fixture.wait_for_job_end(&job).await.error.unwrap(),
+        "cancelled by root"
+    );
     assert_eq!(client.get_quota(project).await.unwrap(), quota_before);
 
     let boot_test = body(json!({"boot": true}));
@@ -214,6 +241,8 @@ async fn restored_vm_keeps_its_nics_and_reuses_free_addresses() {
 
     client.delete_vm(project, &web).await.unwrap();
     wait_until_deleted(client, project, "web").await;
-    fixture.wait_for_job_success(&fixture.restore(&backup, json!({})).await.unwrap()).await;
+    fixture
+        .wait_for_job_success(&fixture.restore(&backup, json!({})).await.unwrap())
+        .await;
     assert_eq!(client.get_nic(project, &web, 3).await.unwrap(), original);
 }

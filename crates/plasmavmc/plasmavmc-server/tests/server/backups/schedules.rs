@@ -4,7 +4,7 @@ use plasmavmc_client::backups::BackupScheduleRun;
 use plasmavmc_client::types::PageQuery;
 use serde_json::{Value, json};
 
-use super::{Fixture, body, assert_refused};
+use super::{Fixture, assert_refused, body};
 use crate::harness::{name, wait_until};
 use crate::restore::mark_as_restored;
 
@@ -30,11 +30,12 @@ async fn schedule_catches_up_on_missed_runs_once_and_prunes_only_its_own_backups
     let web = fixture
         .create_filled_vm(json!({"name": "web", "labels": {"backup": "yes"}}), 1)
         .await;
-    fixture.create_filled_vm(
-        json!({"name": "db", "labels": {"backup": "yes"}, "start": false}),
-        2,
-    )
-    .await;
+    fixture
+        .create_filled_vm(
+            json!({"name": "db", "labels": {"backup": "yes"}, "start": false}),
+            2,
+        )
+        .await;
     fixture.create_filled_vm(json!({"name": "scratch"}), 3).await;
     let manual = fixture.back_up("web").await;
     let mut schedule = json!({
@@ -70,7 +71,8 @@ async fn schedule_catches_up_on_missed_runs_once_and_prunes_only_its_own_backups
     let mut record: Value = serde_json::from_slice(&stored.value).unwrap();
     record["handled_at_ms"] =
         (record["handled_at_ms"].as_i64().unwrap() - 1095 * 86_400_000 - 43_200_000).into();
-    fixture.cluster
+    fixture
+        .cluster
         .store
         .put(stored.key, record.to_string())
         .await
@@ -123,7 +125,8 @@ async fn schedule_catches_up_on_missed_runs_once_and_prunes_only_its_own_backups
 
 /// Runs the schedule, and returns the ids of the remaining backups and snapshots, oldest first.
 async fn run_and_list_remaining(fixture: &Fixture) -> Vec<String> {
-    fixture.client
+    fixture
+        .client
         .run_backup_schedule(&fixture.project, &name("nightly"))
         .await
         .unwrap();
@@ -135,7 +138,8 @@ async fn run_and_list_remaining(fixture: &Fixture) -> Vec<String> {
             .await
             .unwrap()
             .items;
-        operations.iter()
+        operations
+            .iter()
             .all(|operation| operation.ended_at.is_some())
             .then_some(())
     })
@@ -157,12 +161,14 @@ async fn check_restored_schedule(use_snapshots: bool) {
     let schedule = json!({
         "name": "nightly", "schedule": "yearly", "selection": {"all": true}, "retention": {"keep_last": 9}, "snapshot": use_snapshots,
     });
-    fixture.client
+    fixture
+        .client
         .create_backup_schedule(&fixture.project, &body(schedule))
         .await
         .unwrap();
     let update = async |fields| {
-        fixture.client
+        fixture
+            .client
             .update_backup_schedule(&fixture.project, &name("nightly"), &body(fields))
             .await
             .unwrap()

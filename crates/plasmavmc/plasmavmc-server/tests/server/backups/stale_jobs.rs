@@ -12,7 +12,7 @@ use crate::crash::retry_while_unavailable;
 use crate::harness::{WAIT_TIMEOUT, name, wait_until};
 use crate::lifecycle::wait_until_settled;
 use crate::restore::mark_as_restored;
-use crate::volumes::{wait_for_volume_state, volume_request};
+use crate::volumes::{volume_request, wait_for_volume_state};
 
 const NEW_DATA: u8 = 7;
 
@@ -20,7 +20,11 @@ const NEW_DATA: u8 = 7;
 /// writes newer data to the VM's root disk and the volume.
 async fn restore_chainfire(mut fixture: Fixture, vm: &str, volume: &str) -> Fixture {
     let vm = fixture.client.get_vm(&fixture.project, &name(vm)).await.unwrap();
-    let volume = fixture.client.get_volume(&fixture.project, &name(volume)).await.unwrap();
+    let volume = fixture
+        .client
+        .get_volume(&fixture.project, &name(volume))
+        .await
+        .unwrap();
     fixture.config.listen = fixture.server.address;
     fixture.server.kill();
     mark_as_restored(&fixture.cluster).await;
@@ -28,17 +32,32 @@ async fn restore_chainfire(mut fixture: Fixture, vm: &str, volume: &str) -> Fixt
         let mut memory = fixture.agent.state.lock().unwrap();
         memory.disks.insert(disk, vec![NEW_DATA; super::MIB]);
     }
-    fixture.server = fixture.cluster.start_server_with("vmc-1", fixture.config.clone()).await;
+    fixture.server = fixture
+        .cluster
+        .start_server_with("vmc-1", fixture.config.clone())
+        .await;
     fixture
 }
 
 async fn assert_data_is_kept(fixture: &Fixture, vm: &str, volume: &str) {
     assert_eq!(
-        (fixture.root_fill_byte(vm).await, fixture.volume_fill_byte(volume).await),
+        (
+            fixture.root_fill_byte(vm).await,
+            fixture.volume_fill_byte(volume).await
+        ),
         (NEW_DATA, NEW_DATA)
     );
-    fixture.client.start_vm(&fixture.project, &name(vm)).await.unwrap();
-    assert_eq!(wait_until_settled(&fixture.client, &fixture.project, vm).await.state, VmState::Running);
+    fixture
+        .client
+        .start_vm(&fixture.project, &name(vm))
+        .await
+        .unwrap();
+    assert_eq!(
+        wait_until_settled(&fixture.client, &fixture.project, vm)
+            .await
+            .state,
+        VmState::Running
+    );
 }
 
 /// Simulates a restore of Chainfire, and checks that `operation` fails and leaves the newer data intact.
@@ -46,7 +65,8 @@ async fn check_job_is_abandoned(fixture: Fixture, operation: &str, vm: &str, vol
     let fixture = restore_chainfire(fixture, vm, volume).await;
     let ended = wait_until("the job ends", async || {
         let read = async || fixture.client.get_operation(&fixture.project, operation).await;
-        Some(retry_while_unavailable("reading the operation", read).await).filter(|operation| operation.ended_at.is_some())
+        Some(retry_while_unavailable("reading the operation", read).await)
+            .filter(|operation| operation.ended_at.is_some())
     })
     .await;
     assert_data_is_kept(&fixture, vm, volume).await;
@@ -70,7 +90,13 @@ async fn a_restore_is_neither_repeated_nor_undone() {
         timeout(WAIT_TIMEOUT, reached).await.unwrap().unwrap();
         fixture = check_job_is_abandoned(fixture, &job.operation, vm, volume).await;
     }
-    fixture.wait_for_job_success(&fixture.restore(&backup, json!({"overwrite": true})).await.unwrap())
+    fixture
+        .wait_for_job_success(
+            &fixture
+                .restore(&backup, json!({"overwrite": true}))
+                .await
+                .unwrap(),
+        )
         .await;
     assert_eq!(fixture.root_fill_byte("web").await, 1);
 }
@@ -87,11 +113,21 @@ async fn a_cluster_restore_imports_no_further_disk() {
     let fixture = Fixture::start().await;
     let vm = fixture.create_filled_vm(json!({"name": "web"}), 1).await.id;
     let request = volume_request("data", "local", 1);
-    fixture.client.create_volume(&fixture.project, &request).await.unwrap();
+    fixture
+        .client
+        .create_volume(&fixture.project, &request)
+        .await
+        .unwrap();
     let volume = wait_for_volume_state(&fixture.client, &fixture.project, "data", VolumeState::Available)
         .await
         .id;
-    let project = fixture.cluster.iam.authorizer().project(&fixture.project).unwrap().id;
+    let project = fixture
+        .cluster
+        .iam
+        .authorizer()
+        .project(&fixture.project)
+        .unwrap()
+        .id;
     // The backup does not exist, so both items keep failing and stay pending.
     let restore =
         json!({"version": 1, "id": "restore", "target": "nas", "backup": Uuid::now_v7(), "not_restored": []});
@@ -123,7 +159,10 @@ async fn a_cluster_restore_imports_no_further_disk() {
 
     let fixture = restore_chainfire(fixture, "web", "data").await;
     let report = wait_until("nothing is pending", async || {
-        let report = retry_while_unavailable("reading the report", async || fixture.client.cluster_restore().await).await;
+        let report = retry_while_unavailable("reading the report", async || {
+            fixture.client.cluster_restore().await
+        })
+        .await;
         report.pending.is_empty().then_some(report)
     })
     .await;

@@ -5,7 +5,7 @@ use plasmavmc_client::backups::BackupFilter;
 use serde_json::json;
 
 use super::schedules::finished_run;
-use super::{Fixture, PASSPHRASE, default_locator, body, assert_refused};
+use super::{Fixture, PASSPHRASE, assert_refused, body, default_locator};
 use crate::harness::{name, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -27,9 +27,19 @@ async fn project_accesses_only_its_own_backups_and_another_clusters_admin_access
         &fixture.server,
         &fixture.cluster.user_token("eve", Role::Admin, Node::Project(id)),
     );
-    assert_eq!(eve.list_backups(&other_project, &no_filter).await.unwrap().items, []);
-    assert_refused(eve.get_backup(&other_project, &backup, &default_locator()).await, "not found");
-    assert_refused(eve.delete_backup(&other_project, &backup, &default_locator()).await, "not found");
+    assert_eq!(
+        eve.list_backups(&other_project, &no_filter).await.unwrap().items,
+        []
+    );
+    assert_refused(
+        eve.get_backup(&other_project, &backup, &default_locator()).await,
+        "not found",
+    );
+    assert_refused(
+        eve.delete_backup(&other_project, &backup, &default_locator())
+            .await,
+        "not found",
+    );
     assert_refused(
         eve.restore_backup(&other_project, &backup, &default_locator(), &body(json!({})))
             .await,
@@ -47,49 +57,97 @@ async fn project_accesses_only_its_own_backups_and_another_clusters_admin_access
     );
     let cluster_backup_locator = body(json!({"from_vm": "default/web"}));
     assert_refused(
-        eve.get_backup(&other_project, &backup, &cluster_backup_locator).await,
+        eve.get_backup(&other_project, &backup, &cluster_backup_locator)
+            .await,
         "permission denied",
     );
     assert_refused(
-        fixture.client.delete_backup(&fixture.project, &backup, &cluster_backup_locator).await,
+        fixture
+            .client
+            .delete_backup(&fixture.project, &backup, &cluster_backup_locator)
+            .await,
         "cannot delete one VM",
     );
-    assert_eq!(fixture.client.list_backups(&other_project, &no_filter).await.unwrap().items, []);
+    assert_eq!(
+        fixture
+            .client
+            .list_backups(&other_project, &no_filter)
+            .await
+            .unwrap()
+            .items,
+        []
+    );
     let nas_filter: BackupFilter = body(json!({"target": "nas"}));
     eve.list_backups(&other_project, &nas_filter).await.unwrap();
     assert_eq!(
-        eve.list_project_backup_targets(&other_project).await.unwrap().items[0].location,
+        eve.list_project_backup_targets(&other_project)
+            .await
+            .unwrap()
+            .items[0]
+            .location,
         None
     );
-    fixture.client
+    fixture
+        .client
         .update_backup_target(&name("nas"), &body(json!({"projects": ["default"]})))
         .await
         .unwrap();
-    assert_eq!(eve.list_project_backup_targets(&other_project).await.unwrap().items, []);
+    assert_eq!(
+        eve.list_project_backup_targets(&other_project)
+            .await
+            .unwrap()
+            .items,
+        []
+    );
     for update in [json!({"upload_limit": 0}), json!({"all_projects": false})] {
-        fixture.client
+        fixture
+            .client
             .update_backup_target(&name("nas"), &body(update))
             .await
             .unwrap();
-        assert_refused(eve.list_backups(&other_project, &nas_filter).await, "target `nas` not found");
+        assert_refused(
+            eve.list_backups(&other_project, &nas_filter).await,
+            "target `nas` not found",
+        );
     }
 
     // The project in the new cluster has the same name but a different id.
     let new_cluster = Fixture::with_repository(Some(&fixture.repository)).await;
-    let id = new_cluster.cluster.iam.authorizer().project(&new_cluster.project).unwrap().id;
+    let id = new_cluster
+        .cluster
+        .iam
+        .authorizer()
+        .project(&new_cluster.project)
+        .unwrap()
+        .id;
     let ada = new_cluster.cluster.client(
         &new_cluster.server,
-        &new_cluster.cluster.user_token("ada", Role::Admin, Node::Project(id)),
+        &new_cluster
+            .cluster
+            .user_token("ada", Role::Admin, Node::Project(id)),
     );
-    assert_eq!(ada.list_backups(&new_cluster.project, &no_filter).await.unwrap().items, []);
+    assert_eq!(
+        ada.list_backups(&new_cluster.project, &no_filter)
+            .await
+            .unwrap()
+            .items,
+        []
+    );
     assert_refused(
-        ada.restore_backup(&new_cluster.project, &backup, &default_locator(), &body(json!({})))
-            .await,
+        ada.restore_backup(
+            &new_cluster.project,
+            &backup,
+            &default_locator(),
+            &body(json!({})),
+        )
+        .await,
         "not found",
     );
     let listed = new_cluster.backups().await;
     assert_eq!((&listed[0].id, listed[0].foreign), (&backup, true));
-    new_cluster.wait_for_job_success(&new_cluster.restore(&backup, json!({})).await.unwrap()).await;
+    new_cluster
+        .wait_for_job_success(&new_cluster.restore(&backup, json!({})).await.unwrap())
+        .await;
     assert_eq!(new_cluster.root_fill_byte("web").await, 7);
 
     check_revoked_target(&fixture).await;
@@ -113,7 +171,10 @@ async fn check_revoked_target(fixture: &Fixture) {
 
     let not_found = "target `nas` not found in project";
     let explicit_target = body(json!({"vm": "web", "target": "nas"}));
-    assert_refused(client.create_backup(&fixture.project, &explicit_target).await, not_found);
+    assert_refused(
+        client.create_backup(&fixture.project, &explicit_target).await,
+        not_found,
+    );
     let default_target = body(json!({"vm": "web"}));
     assert_refused(
         client.create_backup(&fixture.project, &default_target).await,
@@ -121,7 +182,9 @@ async fn check_revoked_target(fixture: &Fixture) {
     );
     schedule["name"] = "second".into();
     assert_refused(
-        client.create_backup_schedule(&fixture.project, &body(schedule)).await,
+        client
+            .create_backup_schedule(&fixture.project, &body(schedule))
+            .await,
         not_found,
     );
     let update = body(json!({"target": "nas"}));
@@ -131,7 +194,10 @@ async fn check_revoked_target(fixture: &Fixture) {
             .await,
         not_found,
     );
-    client.run_backup_schedule(&fixture.project, &nightly).await.unwrap();
+    client
+        .run_backup_schedule(&fixture.project, &nightly)
+        .await
+        .unwrap();
     let run = finished_run(fixture).await;
     assert!(
         run.errors.iter().any(|error| error.contains(not_found)),
@@ -160,9 +226,13 @@ async fn a_target_is_checked_on_every_server() {
         "the passphrase must have",
     );
 
-    let _second = fixture.cluster.start_server_with("vmc-2", fixture.config.clone()).await;
+    let _second = fixture
+        .cluster
+        .start_server_with("vmc-2", fixture.config.clone())
+        .await;
     let count_servers = async || {
-        fixture.cluster
+        fixture
+            .cluster
             .store
             .list("/plasmavmc/v1/servers/")
             .await
@@ -197,8 +267,14 @@ async fn a_target_is_checked_on_every_server() {
                 .into_iter()
                 .next()
         };
-        let key = wait_until("a probe begins", first_probe).await.key_text().into_owned();
-        store.put(format!("{key}/{fake_server}"), "No such file").await.unwrap();
+        let key = wait_until("a probe begins", first_probe)
+            .await
+            .key_text()
+            .into_owned();
+        store
+            .put(format!("{key}/{fake_server}"), "No such file")
+            .await
+            .unwrap();
     };
     let (result, ()) = tokio::join!(client.check_backup_target(&nas), respond_to_probe);
     assert_refused(
@@ -206,9 +282,15 @@ async fn a_target_is_checked_on_every_server() {
         "is not the same directory on all control-plane machines: the server at 127.0.0.1:1",
     );
 
-    std::fs::rename(&fixture.repository, fixture.repository.with_extension("unmounted")).unwrap();
+    std::fs::rename(
+        &fixture.repository,
+        fixture.repository.with_extension("unmounted"),
+    )
+    .unwrap();
     assert_refused(
-        client.list_backups(&fixture.project, &BackupFilter::default()).await,
+        client
+            .list_backups(&fixture.project, &BackupFilter::default())
+            .await,
         "no backup repository",
     );
     client.delete_backup_target(&nas).await.unwrap();

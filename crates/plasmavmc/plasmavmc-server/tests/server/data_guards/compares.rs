@@ -11,11 +11,14 @@ use plasmavmc_store::records::{ImageRecord, MigrationRecord, QuotaRecord, Securi
 use plasmavmc_store::recovery::orphan::{create_record_writes, delete_orphan_writes};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::trash::TrashItemState;
-use plasmavmc_store::volume::{VolumeWrite, VolumeChange};
+use plasmavmc_store::volume::{VolumeChange, VolumeWrite};
 use plasmavmc_store::{Stored, keys};
 use serde_json::json;
 
-use super::{IMAGE, LEADER, PROJECT, StoreFixture, VM, VOLUME, healthy_node, leader_guard, lost_node, record, trash_item};
+use super::{
+    IMAGE, LEADER, PROJECT, StoreFixture, VM, VOLUME, healthy_node, leader_guard, lost_node, record,
+    trash_item,
+};
 use crate::harness::name;
 
 /// A write by another server between the read and the commit.
@@ -92,7 +95,11 @@ impl StoreFixture {
                 Some(Race::Delete(key)) => self.write(vec![Op::delete(key)]).await,
                 None => {}
             }
-            assert_eq!(commit(read_result).await, race.is_none(), "{case}, after {race:?}");
+            assert_eq!(
+                commit(read_result).await,
+                race.is_none(),
+                "{case}, after {race:?}"
+            );
         }
     }
 
@@ -125,8 +132,16 @@ async fn vm_moves_only_if_the_records_behind_the_decision_are_unchanged() {
     let store = &records.store;
 
     let mut races = lost_node_returns();
-    races.extend([Race::Write(guard::record_key(lost_node().as_str())), leader_changes()]);
-    let fence = async |revision| store.fence(&lost_node(), revision, 0, &leader_guard()).await.unwrap();
+    races.extend([
+        Race::Write(guard::record_key(lost_node().as_str())),
+        leader_changes(),
+    ]);
+    let fence = async |revision| {
+        store
+            .fence(&lost_node(), revision, 0, &leader_guard())
+            .await
+            .unwrap()
+    };
     records
         .check_races("fencing", &races, async || records.guard_revision().await, fence)
         .await;
@@ -320,7 +335,10 @@ async fn disk_changes_do_not_overwrite_concurrent_changes() {
                 .write(vec![item.put().unwrap(), Op::delete(keys::vm(PROJECT, VM))])
                 .await;
             let stored = store.trash_item(PROJECT, item.id).await.unwrap().unwrap();
-            store.set_trash_state_writes(&stored, TrashItemState::Purging).await.unwrap()
+            store
+                .set_trash_state_writes(&stored, TrashItemState::Purging)
+                .await
+                .unwrap()
         })
         .await;
 
@@ -439,7 +457,12 @@ async fn a_security_group_is_not_deleted_while_a_vm_joins_it() {
         records.put(&quota_key, &quota).await;
         records.vm().await
     };
-    let join = async |vm| store.set_vm_security_groups(&vm, &member, WriteSet::default()).await.unwrap();
+    let join = async |vm| {
+        store
+            .set_vm_security_groups(&vm, &member, WriteSet::default())
+            .await
+            .unwrap()
+    };
     let races = [Race::Delete(key.clone()), vm_changes()];
     records.check_races("joining", &races, read, join).await;
     let stored_quota: Stored<QuotaRecord> = store.get(&quota_key).await.unwrap().unwrap();

@@ -99,7 +99,11 @@ fn ha_does_not_restart_a_vm_elsewhere_if_data_would_be_left_behind() {
         ),
     ] {
         assert_eq!(vm.failover_blocker(false).is_some(), waits, "{case}");
-        assert_eq!(vm.failover_blocker(true).is_some(), waits_after_shutdown, "{case}");
+        assert_eq!(
+            vm.failover_blocker(true).is_some(),
+            waits_after_shutdown,
+            "{case}"
+        );
     }
 }
 
@@ -202,13 +206,19 @@ async fn a_failover_or_migration_keeps_the_old_disks_and_fences_their_holder() {
     records.put_vm_with_volume(StorageClass::Local, &complete).await;
     let mut superseded = plasmavmc_store::migration::migration_eviction_record(&vm(&json!({})), 1);
     superseded.trash_item = Some(Uuid::nil());
-    records.put(&keys::evicted(&healthy_node(), VM), &superseded).await;
+    records
+        .put(&keys::evicted(&healthy_node(), VM), &superseded)
+        .await;
     assert!(
         !records.fail_over().await,
         "the target has not yet moved its older copy to the trash"
     );
 
-    records.store.delete_eviction_record(&healthy_node(), VM).await.unwrap();
+    records
+        .store
+        .delete_eviction_record(&healthy_node(), VM)
+        .await
+        .unwrap();
     assert!(records.fail_over().await);
     assert_eq!(records.vm().await.value.placement.epoch, 4);
     let item = records.store.trash(None).await.unwrap().remove(0).value;
@@ -325,7 +335,10 @@ async fn only_the_receiver_of_the_current_task_confirms_a_copy() {
     let vm = vm(&json!({"disks": {"replication": current}}));
     records.put_vm(&vm).await;
     records
-        .write(vec![current.keep_replica_op(&vm).unwrap(), former.keep_replica_op(&vm).unwrap()])
+        .write(vec![
+            current.keep_replica_op(&vm).unwrap(),
+            former.keep_replica_op(&vm).unwrap(),
+        ])
         .await;
     for (node, replication, error, is_confirmed) in [
         (lost_node(), &current, "", false),
@@ -439,6 +452,9 @@ async fn node_report_removes_only_what_was_marked_for_deletion() {
         image_volume.image = vm(&json!({})).image;
         image_volume.volume.provisioned = is_created;
         records.put_volume(&image_volume).await;
-        assert_eq!(store.find_volume_awaiting_image(IMAGE).await.unwrap().is_some(), !is_created);
+        assert_eq!(
+            store.find_volume_awaiting_image(IMAGE).await.unwrap().is_some(),
+            !is_created
+        );
     }
 }

@@ -59,7 +59,11 @@ async fn orphan_is_recorded_and_removed_only_on_a_report_from_its_node() {
         (lost_node(), &empty, false),
     ] {
         records.report_inventory(&node, inventory).await;
-        assert_eq!(records.has_key(&vm_key(VM)).await, is_kept, "{node}, {inventory:?}");
+        assert_eq!(
+            records.has_key(&vm_key(VM)).await,
+            is_kept,
+            "{node}, {inventory:?}"
+        );
         assert_eq!(
             records.has_key(&volume_key(VOLUME)).await,
             is_kept,
@@ -87,9 +91,27 @@ async fn only_a_superseded_vm_copy_is_evicted_to_the_trash() {
     let mut arriving = inventory_with_vm(4);
     arriving.vms[0].migrate_in = Some(MigrateIn::default());
     for (case, node, mut inventory, is_restored, is_trashed) in [
-        ("an earlier epoch", healthy_node(), inventory_with_vm(2), false, true),
-        ("the same epoch", healthy_node(), inventory_with_vm(3), false, false),
-        ("an epoch that was reused", healthy_node(), inventory_with_vm(3), true, true),
+        (
+            "an earlier epoch",
+            healthy_node(),
+            inventory_with_vm(2),
+            false,
+            true,
+        ),
+        (
+            "the same epoch",
+            healthy_node(),
+            inventory_with_vm(3),
+            false,
+            false,
+        ),
+        (
+            "an epoch that was reused",
+            healthy_node(),
+            inventory_with_vm(3),
+            true,
+            true,
+        ),
         ("its own node", lost_node(), inventory_with_vm(2), false, false),
         ("being deleted", healthy_node(), deleted, false, false),
         ("being received", healthy_node(), arriving, false, false),

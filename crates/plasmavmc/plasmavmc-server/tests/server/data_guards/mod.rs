@@ -105,7 +105,11 @@ struct StoreFixture {
 impl StoreFixture {
     async fn start() -> Self {
         let cluster = Cluster::start().await;
-        let store = Store::new(cluster.store.clone(), FailPoints::in_process(), cluster.tasks.clone());
+        let store = Store::new(
+            cluster.store.clone(),
+            FailPoints::in_process(),
+            cluster.tasks.clone(),
+        );
         Self { store, cluster }
     }
 

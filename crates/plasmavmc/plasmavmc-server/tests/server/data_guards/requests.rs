@@ -68,7 +68,10 @@ async fn image_is_not_deleted_by_a_stale_marker_or_while_a_volume_is_created_fro
 async fn a_lost_node_is_not_removed_with_a_volume_and_its_trash_is_not_restored() {
     let records = StoreFixture::start().await;
     records.reset().await;
-    let liveness_keys = [keys::session(&healthy_node()), guard::lease_key(healthy_node().as_str())];
+    let liveness_keys = [
+        keys::session(&healthy_node()),
+        guard::lease_key(healthy_node().as_str()),
+    ];
     records
         .write(liveness_keys.iter().map(Op::delete).collect())
         .await;

@@ -15,7 +15,9 @@ use uuid::Uuid;
 
 use super::copies::{observed, replicated, with_snapshot};
 use super::trash::id_at;
-use super::{PROJECT, StoreFixture, VM, VOLUME, attached_volume, healthy_node, lost_node, trash_item, vm, volume};
+use super::{
+    PROJECT, StoreFixture, VM, VOLUME, attached_volume, healthy_node, lost_node, trash_item, vm, volume,
+};
 use crate::harness::{Cluster, name};
 
 const TRASHED_AT_MS: i64 = 3000;
@@ -47,7 +49,9 @@ fn assert_outcome<T>(outcome: Result<T, ApiError>, refusal: Option<&str>, case: 
 
 impl StoreFixture {
     async fn plan(&self) -> AdoptionPlan<'_> {
-        AdoptionPlan::new(&self.store, PROJECT, name("default")).await.unwrap()
+        AdoptionPlan::new(&self.store, PROJECT, name("default"))
+            .await
+            .unwrap()
     }
 
     async fn overwrite(&self, item: &TrashRecord) -> Result<(), ApiError> {
@@ -217,7 +221,8 @@ async fn a_restore_takes_no_id_volume_or_address_that_is_in_use() {
 
     records.reset().await;
     let mut trashed_vm = vm(&json!({}));
-    trashed_vm.volumes
+    trashed_vm
+        .volumes
         .push(attached_volume(StorageClass::Local).to_vm_volume(1, false));
     trashed_vm.volumes[0].boot = true;
     let item = trash_item(&json!({"parts": [], "vm": trashed_vm}));
@@ -246,7 +251,11 @@ async fn a_restore_takes_no_id_volume_or_address_that_is_in_use() {
         if matches!(case, "free" | "attached" | "deleting") {
             let mut plan = records.plan().await;
             let refusal = (case != "free").then_some("is not a free volume");
-            assert_outcome(plan.attach(&trashed_vm, &trashed_vm.volumes[0]).await, refusal, case);
+            assert_outcome(
+                plan.attach(&trashed_vm, &trashed_vm.volumes[0]).await,
+                refusal,
+                case,
+            );
         }
     }
 
@@ -265,6 +274,9 @@ async fn a_restore_takes_no_id_volume_or_address_that_is_in_use() {
         plan.delete_vm(&stored).await.unwrap();
         let (change, _) = plan.finish().unwrap();
         assert!(records.commit(change).await);
-        assert_eq!(records.vm().await.value.placement.address.is_unspecified(), conflict);
+        assert_eq!(
+            records.vm().await.value.placement.address.is_unspecified(),
+            conflict
+        );
     }
 }

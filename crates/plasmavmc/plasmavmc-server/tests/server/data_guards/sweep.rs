@@ -16,7 +16,9 @@ use serde_json::json;
 
 use super::compares::migration;
 use super::copies::observed;
-use super::{IMAGE, LEADER, PROJECT, StoreFixture, VM, VOLUME, healthy_node, leader_guard, lost_node, vm, volume};
+use super::{
+    IMAGE, LEADER, PROJECT, StoreFixture, VM, VOLUME, healthy_node, leader_guard, lost_node, vm, volume,
+};
 use crate::harness::name;
 
 const STUCK_TIMEOUT_MS: i64 = 60_000;
@@ -24,7 +26,10 @@ const FUTURE_VERSION_RECORD: &str = r#"{"version": 99}"#;
 
 impl StoreFixture {
     async fn sweep(&self) {
-        self.store.sweep(&leader_guard(), 0, STUCK_TIMEOUT_MS).await.unwrap();
+        self.store
+            .sweep(&leader_guard(), 0, STUCK_TIMEOUT_MS)
+            .await
+            .unwrap();
     }
 
     /// Reconciles the node's volume claims, and returns whether it has any. A claim prevents the node from
@@ -111,16 +116,24 @@ async fn sweep_frees_only_resources_known_to_have_no_owner() {
     let replica = Replication::new(lost_node(), 60);
     let obsolete = Replication::new(lost_node(), 60);
     records
-        .write(vec![replica.keep_replica_op(&web).unwrap(), obsolete.delete_replica_op().unwrap()])
+        .write(vec![
+            replica.keep_replica_op(&web).unwrap(),
+            obsolete.delete_replica_op().unwrap(),
+        ])
         .await;
     let unfinished = StorageReport {
         id: obsolete.id.clone(),
         ..StorageReport::default()
     };
-    store.apply_storage_report(&lost_node(), &unfinished).await.unwrap();
+    store
+        .apply_storage_report(&lost_node(), &unfinished)
+        .await
+        .unwrap();
     records.sweep().await;
     assert_eq!(records.tasks(&lost_node()).await.len(), 2);
-    records.write(vec![Op::delete(keys::node_info(&lost_node()))]).await;
+    records
+        .write(vec![Op::delete(keys::node_info(&lost_node()))])
+        .await;
     records.sweep().await;
     let tasks = records.tasks(&lost_node()).await;
     assert_eq!(tasks.len(), 1);
@@ -152,8 +165,14 @@ async fn every_copy_that_may_be_needed_has_a_claim_on_its_node() {
         sender: lost_node().to_string(),
     }));
     records.put_volume(&local).await;
-    assert!(records.has_volume_claim(&healthy_node()).await, "the target of a move");
-    assert!(records.has_volume_claim(&lost_node()).await, "the source of a move");
+    assert!(
+        records.has_volume_claim(&healthy_node()).await,
+        "the target of a move"
+    );
+    assert!(
+        records.has_volume_claim(&lost_node()).await,
+        "the source of a move"
+    );
 
     records.reset().await;
     records.put_vm(&vm(&json!({"migration": migrating}))).await;
@@ -211,21 +230,28 @@ async fn unreadable_record_is_not_treated_as_absent() {
         assert!(store.owners().await.unwrap().contains(&PROJECT), "{key}");
     }
 
-    records.put_text(&keys::vm(PROJECT, VM), FUTURE_VERSION_RECORD).await;
+    records
+        .put_text(&keys::vm(PROJECT, VM), FUTURE_VERSION_RECORD)
+        .await;
     assert!(store.find_vm_using_image(IMAGE).await.is_err());
     assert!(store.vms_of(PROJECT).await.is_err());
     records
         .put_text(&keys::volume(PROJECT, VOLUME), FUTURE_VERSION_RECORD)
         .await;
     assert!(store.find_volume_awaiting_image(IMAGE).await.is_err());
-    records.put_text(&keys::image(None, IMAGE), FUTURE_VERSION_RECORD).await;
+    records
+        .put_text(&keys::image(None, IMAGE), FUTURE_VERSION_RECORD)
+        .await;
     assert!(store.images().await.is_err());
 
     let key = guard::record_key(lost_node().as_str());
     for (version, is_readable) in [(99, false), (1, true)] {
         let record = json!({"version": version, "node": lost_node(), "boot_id": "", "incarnation": ""});
         records.put_text(&key, &record.to_string()).await;
-        assert_eq!(store.guards().await.unwrap()[&lost_node()].record.is_some(), is_readable);
+        assert_eq!(
+            store.guards().await.unwrap()[&lost_node()].record.is_some(),
+            is_readable
+        );
         let revision = store.client().get(&key).await.unwrap().unwrap().mod_revision;
         let is_fenced = store
             .fence(&lost_node(), revision, 0, &leader_guard())

@@ -22,7 +22,12 @@ pub(super) fn id_at(time_ms: i64) -> Uuid {
 impl StoreFixture {
     /// Reports `entries` as the node's trash for `class`, and returns whether the node is ordered to purge
     /// anything.
-    pub(super) async fn is_purge_ordered(&self, node: &Name, class: StorageClass, entries: &[String]) -> bool {
+    pub(super) async fn is_purge_ordered(
+        &self,
+        node: &Name,
+        class: StorageClass,
+        entries: &[String],
+    ) -> bool {
         let entries = entries.iter().map(|name| TrashEntry {
             name: name.clone(),
             used_bytes: 0,
@@ -71,35 +76,61 @@ async fn only_items_that_have_expired_or_were_purged_are_destroyed() {
         assert_eq!(is_purged, expires, "{changes}");
 
         records.write(vec![item.put().unwrap()]).await;
-        records.store.expire_trash(RETENTION_MS, &leader_guard()).await.unwrap();
-        let expected = if expires { TrashItemState::Purging } else { item.state };
+        records
+            .store
+            .expire_trash(RETENTION_MS, &leader_guard())
+            .await
+            .unwrap();
+        let expected = if expires {
+            TrashItemState::Purging
+        } else {
+            item.state
+        };
         assert_eq!(records.trash_states().await, [expected], "{changes}");
     }
 
     records
         .write(vec![trash_item(&json!({})).put().unwrap(), Op::delete(LEADER)])
         .await;
-    records.store.expire_trash(RETENTION_MS, &leader_guard()).await.unwrap();
-    assert_eq!(records.trash_states().await, [TrashItemState::Retained], "a former leader");
+    records
+        .store
+        .expire_trash(RETENTION_MS, &leader_guard())
+        .await
+        .unwrap();
+    assert_eq!(
+        records.trash_states().await,
+        [TrashItemState::Retained],
+        "a former leader"
+    );
 
     let item = trash_item(&json!({"state": "purging"}));
     let entry = [item.entry(VM.as_uuid())];
     records.write(vec![item.put().unwrap()]).await;
     assert!(
-        !records.is_purge_ordered(&healthy_node(), StorageClass::Local, &entry).await,
+        !records
+            .is_purge_ordered(&healthy_node(), StorageClass::Local, &entry)
+            .await,
         "another node's copy"
     );
     assert!(
-        !records.is_purge_ordered(&lost_node(), StorageClass::Shared, &entry).await,
+        !records
+            .is_purge_ordered(&lost_node(), StorageClass::Shared, &entry)
+            .await,
         "another class's copy"
     );
-    assert!(records.is_purge_ordered(&lost_node(), StorageClass::Local, &entry).await);
+    assert!(
+        records
+            .is_purge_ordered(&lost_node(), StorageClass::Local, &entry)
+            .await
+    );
 
     let mut evicted = plasmavmc_store::migration::migration_eviction_record(&vm(&json!({})), 1);
     evicted.trash_item = Some(item.id);
     records.put(&keys::evicted(&lost_node(), VM), &evicted).await;
     assert!(
-        !records.is_purge_ordered(&lost_node(), StorageClass::Local, &[]).await,
+        !records
+            .is_purge_ordered(&lost_node(), StorageClass::Local, &[])
+            .await,
         "the node has not moved the evicted VM to the trash yet"
     );
 }
@@ -110,13 +141,26 @@ async fn unrecorded_entry_is_destroyed_only_if_it_is_expired_and_unowned() {
     let entry = |item: Uuid, reason: &str| format!("{item}.{}.{reason}", VM.as_uuid());
     let expired_id = id_at(now_ms() - RETENTION_MS - 1000);
     let recent_id = id_at(now_ms() - RETENTION_MS + 300_000);
-    let restoring = json!({"disks": {"restore": {"entry": entry(expired_id, "deleted"), "replaced_item": ""}}});
+    let restoring =
+        json!({"disks": {"restore": {"entry": entry(expired_id, "deleted"), "replaced_item": ""}}});
     for (case, entry, owner, is_purged, item_count) in [
         ("old", entry(expired_id, "deleted"), None, true, 0),
         ("young", entry(recent_id, "deleted"), None, false, 0),
         ("superseded", entry(expired_id, "superseded"), None, false, 0),
-        ("of a known VM", entry(expired_id, "replaced"), Some(json!({})), false, 1),
-        ("being restored", entry(expired_id, "deleted"), Some(restoring), false, 0),
+        (
+            "of a known VM",
+            entry(expired_id, "replaced"),
+            Some(json!({})),
+            false,
+            1,
+        ),
+        (
+            "being restored",
+            entry(expired_id, "deleted"),
+            Some(restoring),
+            false,
+            0,
+        ),
         (
             "being deleted",
             entry(expired_id, "deleted"),
@@ -130,7 +174,9 @@ async fn unrecorded_entry_is_destroyed_only_if_it_is_expired_and_unowned() {
             records.put_vm(&vm(&changes)).await;
         }
         assert_eq!(
-            records.is_purge_ordered(&lost_node(), StorageClass::Local, &[entry]).await,
+            records
+                .is_purge_ordered(&lost_node(), StorageClass::Local, &[entry])
+                .await,
             is_purged,
             "{case}"
         );
@@ -146,7 +192,9 @@ async fn unrecorded_entry_is_destroyed_only_if_it_is_expired_and_unowned() {
     records.write(vec![item.put().unwrap()]).await;
     let sibling = format!("{expired_id}.{}.deleted", Uuid::max());
     assert!(
-        !records.is_purge_ordered(&lost_node(), StorageClass::Local, &[sibling]).await,
+        !records
+            .is_purge_ordered(&lost_node(), StorageClass::Local, &[sibling])
+            .await,
         "the entry belongs to an item that has not expired"
     );
 }

@@ -12,7 +12,10 @@ use uuid::Uuid;
 
 use super::copies::with_snapshot;
 use super::trash::{RETENTION_MS, id_at};
-use super::{OTHER_PROJECT, PROJECT, StoreFixture, VM, VOLUME, healthy_node, leader_guard, lost_node, trash_item, vm, volume};
+use super::{
+    OTHER_PROJECT, PROJECT, StoreFixture, VM, VOLUME, healthy_node, leader_guard, lost_node, trash_item, vm,
+    volume,
+};
 
 fn report_with_entry(entry: &str) -> TrashReport {
     let entry = TrashEntry {
@@ -113,7 +116,10 @@ async fn item_is_removed_only_after_its_node_has_purged_or_restored_it() {
         .write(vec![item.put().unwrap(), foreign.put().unwrap()])
         .await;
     store.purge_project(PROJECT).await.unwrap();
-    assert_eq!(records.trash_states().await, [TrashItemState::Purging, TrashItemState::Retained]);
+    assert_eq!(
+        records.trash_states().await,
+        [TrashItemState::Purging, TrashItemState::Retained]
+    );
 }
 
 /// What happened to a VM after its disk was moved to the trash.
@@ -156,7 +162,10 @@ async fn a_purge_spares_the_snapshots_of_a_vm_that_may_still_exist() {
         records.put_text(&snapshot_key, "{}").await;
 
         let stored = store.trash_item(PROJECT, item.id).await.unwrap().unwrap();
-        let purge = store.set_trash_state_writes(&stored, TrashItemState::Purging).await.unwrap();
+        let purge = store
+            .set_trash_state_writes(&stored, TrashItemState::Purging)
+            .await
+            .unwrap();
         assert!(records.commit(purge).await, "{outcome:?}");
         assert_eq!(
             records.has_key(&snapshot_key).await,

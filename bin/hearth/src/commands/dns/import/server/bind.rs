@@ -202,7 +202,8 @@ impl Bind {
                 secondary.key = find_key;
                 secondary.catalog = listed_in("catalog-zones").is_some();
                 notes.extend(
-                    secondary.catalog
+                    secondary
+                        .catalog
                         .then(|| "its members are transferred from the catalog's own primaries".to_owned()),
                 );
                 SourceContents::Secondary(Box::new(secondary))
@@ -310,7 +311,12 @@ impl Bind {
     }
 
     /// Reads the records of a primary zone, and its DNSSEC keys if it is signed.
-    fn read_primary(&self, zone: &Statement, name: &DnsName, notes: &mut Vec<String>) -> Result<SourceContents> {
+    fn read_primary(
+        &self,
+        zone: &Statement,
+        name: &DnsName,
+        notes: &mut Vec<String>,
+    ) -> Result<SourceContents> {
         let path = |statement: &Statement| self.paths.resolve(statement.word(1));
         let file = path(zone.get("file").context("it has no `file`")?);
         let mut records = ImportZone::default();
@@ -338,7 +344,8 @@ impl Bind {
             .setting(zone, "dnssec-policy")
             .is_some_and(|policy| policy.word(1) == "insecure");
         notes.extend(
-            is_being_unsigned.then(|| "BIND is unsigning it; check that the parent zone has no DS".to_owned()),
+            is_being_unsigned
+                .then(|| "BIND is unsigning it; check that the parent zone has no DS".to_owned()),
         );
         if (is_being_unsigned || !is_managed) && apex_rrset(Rtype::DNSKEY).is_none() {
             return Ok(SourceContents::Primary {

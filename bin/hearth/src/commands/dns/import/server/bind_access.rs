@@ -70,7 +70,10 @@ impl Acl {
 
 /// Returns the addresses in a `primaries` or `also-notify` list, and the key that they share. Fails if they
 /// use different keys.
-pub(super) fn read_server_list(config: &Statement, list: &Statement) -> Result<(Vec<String>, Option<String>)> {
+pub(super) fn read_server_list(
+    config: &Statement,
+    list: &Statement,
+) -> Result<(Vec<String>, Option<String>)> {
     let mut entries = Vec::<(String, Option<String>)>::new();
     let mut pending = vec![(list, "53", None)];
     for _ in 0..MAX_ELEMENTS {

@@ -40,7 +40,11 @@ fn is_published(public_key_file: &Path) -> Result<bool> {
     let state = public_key_file.with_extension("state");
     let text = text_file::read(
         "DNSSEC key file",
-        if state.try_exists()? { &state } else { public_key_file },
+        if state.try_exists()? {
+            &state
+        } else {
+            public_key_file
+        },
     )?;
     let field = |name| text.split_whitespace().skip_while(|word| *word != name).nth(1);
     // Key files store times as `YYYYMMDDHHMMSS`, so the current time in that form can be compared as a

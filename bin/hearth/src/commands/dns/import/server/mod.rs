@@ -84,7 +84,8 @@ fn normalize_network(text: &str) -> Option<String> {
     let Some((address, prefix)) = text.split_once('/') else {
         return Some(IpNet::from(text.parse::<std::net::IpAddr>().ok()?).to_string());
     };
-    let mut candidates = (0..4).map(|missing_octets| format!("{address}{}/{prefix}", ".0".repeat(missing_octets)));
+    let mut candidates =
+        (0..4).map(|missing_octets| format!("{address}{}/{prefix}", ".0".repeat(missing_octets)));
     Some(
         candidates
             .find_map(|text| text.parse::<IpNet>().ok())?
@@ -110,7 +111,10 @@ fn tsig_key(name: &str, algorithm: &str, secret: &str) -> CreateKey {
 }
 
 /// Returns the names of all TSIG keys that a zone refers to.
-fn referenced_key_names(contents: &SourceContents, options: &ZoneUpdate) -> std::collections::BTreeSet<String> {
+fn referenced_key_names(
+    contents: &SourceContents,
+    options: &ZoneUpdate,
+) -> std::collections::BTreeSet<String> {
     let primary_key = match contents {
         SourceContents::Secondary(zone) => zone.key.as_ref(),
         SourceContents::Primary { .. } => None,
@@ -130,7 +134,8 @@ pub(crate) async fn run(env: &Env, args: &ImportServerArgs) -> Result<()> {
             let names = Vec::from_iter(server.zones.keys().cloned());
             (SourceServer::PowerDns(server), names)
         } else {
-            let server = bind::Bind::open(args).map_err(|error| super::invalid_argument(format!("{error:#}"), ""))?;
+            let server =
+                bind::Bind::open(args).map_err(|error| super::invalid_argument(format!("{error:#}"), ""))?;
             let names = Vec::from_iter(server.zones.keys().cloned());
             (SourceServer::Bind(server), names)
         };
@@ -153,7 +158,11 @@ pub(crate) async fn run(env: &Env, args: &ImportServerArgs) -> Result<()> {
             SourceServer::Bind(server) => server.read_zone(name, &mut notes),
             SourceServer::PowerDns(server) => server.read_zone(name, &mut notes).await,
         };
-        let zone_kind = match source_zone.as_ref().ok().and_then(|zone| Some(&zone.as_ref()?.contents)) {
+        let zone_kind = match source_zone
+            .as_ref()
+            .ok()
+            .and_then(|zone| Some(&zone.as_ref()?.contents))
+        {
             Some(SourceContents::Primary { signing: None, .. }) => "primary",
             Some(SourceContents::Primary { .. }) => "signed primary",
             Some(SourceContents::Secondary(_)) => "secondary",

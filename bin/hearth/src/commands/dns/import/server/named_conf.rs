@@ -48,7 +48,9 @@ impl Statement {
 
     /// Returns the nested statements that start with one of `keywords`.
     pub(super) fn find_all(&self, keywords: &'static str) -> impl Iterator<Item = &Self> {
-        self.block.iter().filter(move |statement| statement.has_keyword(keywords))
+        self.block
+            .iter()
+            .filter(move |statement| statement.has_keyword(keywords))
     }
 
     pub(super) fn get(&self, keywords: &'static str) -> Option<&Self> {
@@ -104,7 +106,10 @@ fn next_token<'t>(rest: &mut &'t str) -> Result<Option<Token<'t>>> {
                     || "{};\"#!".contains(c)
                     || matches!(text.get(index..index + 2), Some("//" | "/*"))
             };
-            let word = &text[..text.char_indices().find(ends_word).map_or(text.len(), |(index, _)| index)];
+            let word = &text[..text
+                .char_indices()
+                .find(ends_word)
+                .map_or(text.len(), |(index, _)| index)];
             ensure!(
                 word.is_ascii(),
                 "a word has a typographic quote or another character that is not ASCII; type it again"
@@ -158,16 +163,17 @@ impl Reader {
         let text = text_file::read_lossy("configuration file", path, MAX_TOTAL_BYTES as u64)?;
         let text = text.replace("\r\n", "\n").replace('\r', "\n");
         let remaining = self.remaining_bytes.checked_sub(text.len().max(MIN_FILE_BYTES));
-        self.remaining_bytes =
-            remaining.with_context(|| format!("the configuration is larger than {} MiB", MAX_TOTAL_BYTES >> 20))?;
+        self.remaining_bytes = remaining
+            .with_context(|| format!("the configuration is larger than {} MiB", MAX_TOTAL_BYTES >> 20))?;
         let mut rest = text.as_str();
-        self.parse_block(&mut rest, depth, parent, false).with_context(|| {
-            format!(
-                "`{}`, line {}",
-                path.display(),
-                1 + text[..text.len() - rest.len()].matches('\n').count()
-            )
-        })
+        self.parse_block(&mut rest, depth, parent, false)
+            .with_context(|| {
+                format!(
+                    "`{}`, line {}",
+                    path.display(),
+                    1 + text[..text.len() - rest.len()].matches('\n').count()
+                )
+            })
     }
 
     fn read_include(&mut self, name: &str, depth: usize, parent: &str) -> Result<Vec<Statement>> {

@@ -15,7 +15,9 @@ use hearth_types::ErrorKind;
 use reqwest::{StatusCode, Url, redirect::Policy};
 use serde::{Deserialize, de::DeserializeOwned};
 
-use super::{SourceContents, SourceZone, normalize_key_name, referenced_key_names, normalize_network, tsig_key};
+use super::{
+    SourceContents, SourceZone, normalize_key_name, normalize_network, referenced_key_names, tsig_key,
+};
 use crate::commands::{backup::secret_file, fetch};
 use crate::failure::fail;
 
@@ -201,7 +203,11 @@ impl PowerDns {
     }
 
     /// Reads one zone. Returns `None` if the zone is skipped, and adds the reason to `notes`.
-    pub(super) async fn read_zone(&self, name: &DnsName, notes: &mut Vec<String>) -> Result<Option<SourceZone>> {
+    pub(super) async fn read_zone(
+        &self,
+        name: &DnsName,
+        notes: &mut Vec<String>,
+    ) -> Result<Option<SourceZone>> {
         let path = format!(
             "zones/{}",
             segment(self.zones.get(name).context("the zone is not listed")?)
@@ -266,9 +272,13 @@ impl PowerDns {
             }
             (other, _) => bail!("unknown zone kind `{other}`"),
         };
-        let mut options = self.zone_options(metadata, matches!(contents, SourceContents::Primary { .. }), notes)?;
-        let notifies =
-            (self.is_enabled("primary") || self.is_enabled("master")) && !self.setting("only-notify").is_empty();
+        let mut options = self.zone_options(
+            metadata,
+            matches!(contents, SourceContents::Primary { .. }),
+            notes,
+        )?;
+        let notifies = (self.is_enabled("primary") || self.is_enabled("master"))
+            && !self.setting("only-notify").is_empty();
         options.notify_nameservers = Some(notifies && matches!(kind.as_str(), "master" | "primary"));
         let mut tsig_keys = Vec::new();
         for name in referenced_key_names(&contents, &options) {
@@ -284,7 +294,10 @@ impl PowerDns {
 
     async fn signing_keys(&self, zone_path: &str) -> Result<Vec<ImportedKey>> {
         let mut keys = Vec::new();
-        for cryptokey in self.get::<Vec<Cryptokey>>(&format!("{zone_path}/cryptokeys")).await? {
+        for cryptokey in self
+            .get::<Vec<Cryptokey>>(&format!("{zone_path}/cryptokeys"))
+            .await?
+        {
             let mut key = ImportedKey::default();
             if cryptokey.active {
                 key.private_key = self
@@ -329,9 +342,16 @@ impl PowerDns {
         let (importable, omitted): (Vec<_>, Vec<_>) = sources
             .into_iter()
             .partition(|source| !has_negation && normalize_network(source).is_some());
-        notes.extend((!omitted.is_empty()).then(|| format!("not imported: transfers to {}", omitted.join(", "))));
+        notes.extend(
+            (!omitted.is_empty()).then(|| format!("not imported: transfers to {}", omitted.join(", "))),
+        );
         let mut options = ZoneUpdate::default();
-        options.allow_transfer = Some(importable.iter().filter_map(|source| normalize_network(source)).collect());
+        options.allow_transfer = Some(
+            importable
+                .iter()
+                .filter_map(|source| normalize_network(source))
+                .collect(),
+        );
         options.notify = Some(
             take_values("ALSO-NOTIFY", "also-notify")
                 .iter()
@@ -361,7 +381,9 @@ impl PowerDns {
                 .into_keys()
                 .filter(|kind| !AUTOMATIC_METADATA_KINDS.contains(&kind.as_str())),
         );
-        notes.extend((!unhandled_kinds.is_empty()).then(|| format!("not imported: {}", unhandled_kinds.join(", "))));
+        notes.extend(
+            (!unhandled_kinds.is_empty()).then(|| format!("not imported: {}", unhandled_kinds.join(", "))),
+        );
         Ok(options)
     }
 }
@@ -371,7 +393,8 @@ fn zone_file(rrsets: &[RrSet], notes: &mut Vec<String>) -> Result<ImportZone> {
     let mut import = ImportZone::default();
     let mut disabled = 0;
     let mut comments = 0;
-    let is_enabled_soa = |set: &RrSet| set.r#type == "SOA" && set.records.iter().any(|record| !record.disabled);
+    let is_enabled_soa =
+        |set: &RrSet| set.r#type == "SOA" && set.records.iter().any(|record| !record.disabled);
     ensure!(
         rrsets.iter().any(is_enabled_soa),
         "PowerDNS does not serve it, because its SOA is missing or disabled"

@@ -14,7 +14,7 @@ use flashdns_core::{serial, tsig::Algorithm};
 use hearth_types::Name;
 use serde_json::{Value, json};
 
-use super::{SourceContents, Outcome, SourceZone};
+use super::{Outcome, SourceContents, SourceZone};
 use crate::cli::ImportServerArgs;
 use crate::commands::Env;
 use crate::commands::dns::{import::describe_location, key};
@@ -131,7 +131,11 @@ impl<'a> Target<'a> {
     ///
     /// For a secondary zone, this also copies the primaries and key into `zone.options`, so that they are
     /// compared and later updated.
-    async fn find_difference(&self, existing: &ZoneDetails, zone: &mut SourceZone) -> Result<Option<&'static str>> {
+    async fn find_difference(
+        &self,
+        existing: &ZoneDetails,
+        zone: &mut SourceZone,
+    ) -> Result<Option<&'static str>> {
         match &mut zone.contents {
             SourceContents::Secondary(secondary) => {
                 ensure!(
@@ -142,7 +146,8 @@ impl<'a> Target<'a> {
                 zone.options.key = secondary.key.clone();
             }
             SourceContents::Primary { records, signing, .. } => {
-                let is_primary_in_project = existing.primary.is_some() && existing.project.as_ref() == Some(&self.project);
+                let is_primary_in_project =
+                    existing.primary.is_some() && existing.project.as_ref() == Some(&self.project);
                 ensure!(
                     is_primary_in_project && existing.id == existing.name,
                     "a zone of this name exists and is not a public primary zone of the project `{}`",
@@ -155,7 +160,11 @@ impl<'a> Target<'a> {
                 }
                 if let Some((keys, denial)) = signing
                     && !(existing.signed
-                        && has_same_signing_config(&self.client.dnssec_status(&existing.id).await?, keys, denial))
+                        && has_same_signing_config(
+                            &self.client.dnssec_status(&existing.id).await?,
+                            keys,
+                            denial,
+                        ))
                 {
                     return Ok(Some("DNSSEC keys"));
                 }

@@ -75,7 +75,9 @@ fn reachable_networks(node: &Node) -> Vec<u16> {
 
 #[test]
 fn host_faults_are_repaired_on_kernel_events_or_reported() {
-    let Some((lan, node1, node2)) = cluster() else { return };
+    let Some((lan, node1, node2)) = cluster() else {
+        return;
+    };
     let mut private = Vm::new("private", 1, 5, Some("fd00:1::a00:5"));
     let shared = Vm::new("shared", 0, 5, None);
     let far_private = Vm::new("far", 1, 6, None);
@@ -94,7 +96,9 @@ fn host_faults_are_repaired_on_kernel_events_or_reported() {
     node1.set_plan(&[attached(ADDRESS, &private)], &[]);
     let check_connectivity = || {
         private.namespace.wait_for_greeting("10.0.0.6:80", "far 10.0.0.5");
-        shared.namespace.wait_for_greeting("10.77.0.6:80", "far 10.77.0.5");
+        shared
+            .namespace
+            .wait_for_greeting("10.77.0.6:80", "far 10.77.0.5");
         lan.wait_for_greeting(WEB, &format!("private {CLIENT}"));
     };
     let tap = tap_name(&private.guest.id);
@@ -127,7 +131,8 @@ fn host_faults_are_repaired_on_kernel_events_or_reported() {
     set_overlay([&node1, &node2], true);
     check_repairs(&["ip link set hx0 down", "ip rule delete priority 999"]);
 
-    node2.namespace
+    node2
+        .namespace
         .sh("nft 'table ip wall { chain c { type filter hook input priority 0; udp dport 14789 drop; }; }'");
     assert_eq!(
         (
@@ -141,7 +146,8 @@ fn host_faults_are_repaired_on_kernel_events_or_reported() {
     let unreachable = || node1.routed.edge.status().borrow().unreachable.clone();
     lan.sh("ip link set lan1 down");
     node1.wait_for_findings(&["uplink-down", "address-unreachable"]);
-    node1.namespace
+    node1
+        .namespace
         .sh("ip -4 address flush dev eth0; ip route replace default via 198.51.100.2");
     node1.namespace.block_on(node1.routed.count_now());
     assert_eq!(unreachable(), [ADDRESS]);
@@ -152,7 +158,8 @@ fn host_faults_are_repaired_on_kernel_events_or_reported() {
 
     node1.namespace.sh(&format!("ip link delete {tap}"));
     node1.wait_for_findings(&["host-network-drift"]);
-    node1.namespace
+    node1
+        .namespace
         .block_on(node1.routed.detach(&private.guest.id))
         .unwrap();
     node1.wait_for_findings(&[]);
@@ -171,7 +178,8 @@ pub(super) fn check_docker_firewall_is_reported(lan: &Namespace, node: &Node) {
         .into_iter()
         .find(|finding| finding.check == "forward-drop")
         .unwrap();
-    node.namespace.sh(forward_drop.remedy.strip_prefix("run: ").unwrap());
+    node.namespace
+        .sh(forward_drop.remedy.strip_prefix("run: ").unwrap());
     lan.wait_for_greeting(WEB, "far 198.51.100.1");
     node.wait_for_findings(&[]);
 }
@@ -201,7 +209,9 @@ pub(super) fn check_filtering_bridge_is_reported(lan: &Namespace, node: &Node) {
 
 #[test]
 fn ports_of_a_nodes_own_address_are_forwarded_unless_the_node_listens() {
-    let Some((lan, node1, node2)) = cluster() else { return };
+    let Some((lan, node1, node2)) = cluster() else {
+        return;
+    };
     let near = Vm::new("near", 1, 5, None);
     let far = Vm::new("far", 0, 6, None);
     let closed = Vm::new("closed", 0, 7, None);
@@ -243,13 +253,21 @@ fn ports_of_a_nodes_own_address_are_forwarded_unless_the_node_listens() {
     for (port, name) in [(80, "near"), (81, "far"), (82, "closed")] {
         lan.wait_for_greeting(&format!("192.0.2.1:{port}"), &format!("{name} {CLIENT}"));
     }
-    assert!(echoes(&node1.namespace.wait_for_greeting("192.0.2.1:80", "near 192.0.2.1")));
+    assert!(echoes(
+        &node1
+            .namespace
+            .wait_for_greeting("192.0.2.1:80", "near 192.0.2.1")
+    ));
     for client in [&node1, &node2] {
         assert_eq!(client.namespace.greeting("192.0.2.1:82"), None);
     }
-    node1.namespace.wait_for_greeting("192.0.2.254:80", "client 192.0.2.1");
-    near.namespace.wait_for_greeting("192.0.2.254:80", "client 192.0.2.1");
-    node1.namespace
+    node1
+        .namespace
+        .wait_for_greeting("192.0.2.254:80", "client 192.0.2.1");
+    near.namespace
+        .wait_for_greeting("192.0.2.254:80", "client 192.0.2.1");
+    node1
+        .namespace
         .sh("(echo flush ruleset; nft list ruleset) | nft --check -f -");
 
     let _client = lan

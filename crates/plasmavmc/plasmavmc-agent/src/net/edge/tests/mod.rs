@@ -11,7 +11,7 @@ use plasmavmc_client::agent::{
     EdgeAddress, EdgeBackend, EdgeBalancer, EdgeCheck, EdgeForward, EdgeListener, EdgeNic, EdgeRelay,
 };
 
-use fixture::{CLIENT, Node, Vm, query_guest_name, cluster, echoes, eventually, read_line};
+use fixture::{CLIENT, Node, Vm, cluster, echoes, eventually, query_guest_name, read_line};
 
 const ADDRESS: &str = "192.0.2.100";
 const WEB: &str = "192.0.2.100:80";
@@ -81,7 +81,9 @@ fn connections_of_a_floating_ip_survive_migrations_and_a_restart_of_the_agent() 
 
 #[test]
 fn a_floating_ip_obeys_security_groups_and_moves_with_its_flows() {
-    let Some((lan, node1, node2)) = cluster() else { return };
+    let Some((lan, node1, node2)) = cluster() else {
+        return;
+    };
     // The same address in two private networks.
     let first = Vm::new("first", 1, 5, None);
     let second = Vm::new("second", 2, 5, None);
@@ -127,13 +129,17 @@ fn a_floating_ip_obeys_security_groups_and_moves_with_its_flows() {
             .iter()
             .all(|address| address.problem.contains("remove it from the pool"))
     );
-    node1.namespace.wait_for_greeting("192.0.2.254:80", "client 192.0.2.1");
+    node1
+        .namespace
+        .wait_for_greeting("192.0.2.254:80", "client 192.0.2.1");
     assert_eq!(query_guest_name(&flow), None);
 }
 
 #[test]
 fn an_ipv6_floating_ip_is_announced_and_survives_a_migration() {
-    let Some((lan, node1, node2)) = cluster() else { return };
+    let Some((lan, node1, node2)) = cluster() else {
+        return;
+    };
     let vm = Vm::new("web", 1, 5, Some("fd00:1::a00:5"));
     node1.run(&vm, "outside");
     vm.namespace
@@ -142,15 +148,20 @@ fn an_ipv6_floating_ip_is_announced_and_survives_a_migration() {
         node.set_plan(&[attached("2001:db8::100", &vm)], &[]);
     }
     let inbound = lan.wait_for_greeting("[2001:db8::100]:80", "web 2001:db8::254");
-    vm.namespace.wait_for_greeting("[2001:db8::254]:80", "client 2001:db8::100");
-    node1.namespace.wait_for_greeting("[2001:db8::100]:80", "web 2001:db8::100");
+    vm.namespace
+        .wait_for_greeting("[2001:db8::254]:80", "client 2001:db8::100");
+    node1
+        .namespace
+        .wait_for_greeting("[2001:db8::100]:80", "web 2001:db8::100");
     vm.migrate(&node1, &node2);
     assert!(echoes(&inbound));
 }
 
 #[test]
 fn a_node_without_its_lease_answers_until_another_node_announces_the_address() {
-    let Some((lan, node1, node2)) = cluster() else { return };
+    let Some((lan, node1, node2)) = cluster() else {
+        return;
+    };
     let old = Vm::new("old", 0, 5, None);
     let new = Vm::new("new", 0, 6, None);
     node1.run(&old, "outside");
@@ -171,7 +182,9 @@ fn a_node_without_its_lease_answers_until_another_node_announces_the_address() {
 
 #[test]
 fn port_forwards_reach_guests_on_both_nodes_with_the_clients_address() {
-    let Some((lan, node1, node2)) = cluster() else { return };
+    let Some((lan, node1, node2)) = cluster() else {
+        return;
+    };
     let near = Vm::new("near", 0, 5, None);
     let far = Vm::new("far", 1, 5, None);
     node1.run(&near, "outside");
@@ -205,9 +218,14 @@ fn port_forwards_reach_guests_on_both_nodes_with_the_clients_address() {
     plan(&node1, 1, [1, 2]);
     plan(&node2, 2, [1, 2]);
     lan.wait_for_greeting("192.0.2.100:8001", &format!("near {CLIENT}"));
-    near.namespace.wait_for_greeting("192.0.2.100:8002", "far 198.51.100.1");
-    far.namespace.wait_for_greeting("192.0.2.100:8001", "near 198.51.100.2");
-    assert_eq!(query_guest_name(&lan.udp("192.0.2.100:53")).as_deref(), Some("far"));
+    near.namespace
+        .wait_for_greeting("192.0.2.100:8002", "far 198.51.100.1");
+    far.namespace
+        .wait_for_greeting("192.0.2.100:8001", "near 198.51.100.2");
+    assert_eq!(
+        query_guest_name(&lan.udp("192.0.2.100:53")).as_deref(),
+        Some("far")
+    );
     assert_eq!(lan.greeting(WEB), None);
 
     let stream = lan.wait_for_greeting("192.0.2.100:8002", &format!("far {CLIENT}"));
@@ -219,7 +237,9 @@ fn port_forwards_reach_guests_on_both_nodes_with_the_clients_address() {
 
 #[test]
 fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
-    let Some((lan, node1, node2)) = cluster() else { return };
+    let Some((lan, node1, node2)) = cluster() else {
+        return;
+    };
     let near = Vm::new("near", 0, 5, None);
     let far = Vm::new("far", 1, 5, None);
     node1.run(&near, "outside");
@@ -282,7 +302,8 @@ fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
     }
     // Rewriting the rules deletes connections that they did not translate. Balanced connections keep their
     // backend.
-    let balanced = ["far 198.51.100.1", &format!("near {ADDRESS}")].map(|backend| lan.wait_for_greeting(WEB, backend));
+    let balanced =
+        ["far 198.51.100.1", &format!("near {ADDRESS}")].map(|backend| lan.wait_for_greeting(WEB, backend));
     node1.namespace.block_on(node1.routed.edge.restore_rules());
     assert!(balanced.iter().all(echoes));
     host::check_docker_firewall_is_reported(&lan, &node1);
@@ -295,7 +316,9 @@ fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
     }
 
     let mut flows = std::iter::repeat_with(|| lan.udp("192.0.2.100:53")).take(8);
-    let flow = flows.find(|flow| query_guest_name(flow).as_deref() == Some("far")).unwrap();
+    let flow = flows
+        .find(|flow| query_guest_name(flow).as_deref() == Some("far"))
+        .unwrap();
     let draining = lan.wait_for_greeting(WEB, "far 198.51.100.1");
     far.http_status.store(503, Ordering::Relaxed);
     wait_for_health(["", "HTTP status 503"]);
