@@ -32,7 +32,7 @@ pub mod leaks;
 pub mod machines;
 pub mod metal;
 mod platform;
-mod repeat;
+mod retry;
 mod sandbox;
 pub mod soak;
 pub mod store;
@@ -45,7 +45,7 @@ pub use image::{
     metal_image_for_updates, metal_image_with_guests, tiny_image,
 };
 pub use platform::Platform;
-pub use repeat::retry_transient;
+pub use retry::retry_transient;
 pub use sandbox::{Requirement, Sandbox, is_running, send_signal};
 
 use std::path::PathBuf;

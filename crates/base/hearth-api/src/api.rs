@@ -12,7 +12,7 @@ use crate::derived::{Conversion, DerivedField, TimeUnit};
 use crate::document::{self, Conventions};
 use crate::dry_run::{self, DryRunState, DryRunner};
 use crate::extract::DOCUMENT_HINT;
-use crate::frame::ApiMiddleware;
+use crate::middleware::ApiMiddleware;
 use crate::request_store::RequestStore;
 use crate::routes::Routes;
 use crate::rules::RuleOverrides;

@@ -14,7 +14,7 @@ use iam_client::access::RequestAccess;
 
 use crate::audit::{self, AuditedCall, RequestMetadata, RecordOnDrop, target};
 use crate::extract::{Json, invalid_input};
-use crate::frame::{ApiMiddleware, buffer_response};
+use crate::middleware::{ApiMiddleware, buffer_response};
 use crate::request_body::{AbortReason, GuardedBody, MAX_SMALL_BODY_BYTES, declared_length, too_large, too_large_message};
 use crate::routes::Route;
 

@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::extract::invalid_input;
-use crate::frame::buffer_response;
+use crate::middleware::buffer_response;
 use crate::record_budget::RecordBudget;
 use crate::request_store::RequestStore;
 

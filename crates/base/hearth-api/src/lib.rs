@@ -34,7 +34,7 @@ mod document;
 pub mod dry_run;
 mod etag;
 mod extract;
-mod frame;
+mod middleware;
 mod enforcement;
 mod handler;
 mod idempotency;

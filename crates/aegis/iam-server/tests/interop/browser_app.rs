@@ -9,7 +9,7 @@ use super::{EMAIL, Provider, USER};
 use crate::chromium::{Driver, fingerprint};
 use crate::common::PASSWORD;
 use crate::common::browser::form;
-use crate::common::program::CHALLENGE;
+use crate::common::relying_party::CHALLENGE;
 use crate::common::tls::serve_plain;
 
 const PAGE: &str = r#"<!doctype html><script src="/library.js"></script>

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::process::{Process, find_program};
 use super::{Provider, USER};
 use crate::common::browser::{Browser, encode, parameter, redirect_target};
-use crate::common::program::{RelyingParty, call};
+use crate::common::relying_party::{RelyingParty, call};
 use crate::common::tls;
 
 const GUIDE: &str = include_str!("../../../../../docs/guides/forward-auth.md");

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::Provider;
 use super::process::{Process, find_program};
-use crate::common::program::RelyingParty;
+use crate::common::relying_party::RelyingParty;
 
 async fn id_token(provider: &Provider, name: &'static str) -> String {
     provider

@@ -8,7 +8,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 
 use super::process::{PROCESS_TIMEOUT, Process, find_program};
 use super::{EMAIL, Provider, USER};
-use crate::common::program::{CALLBACK, call};
+use crate::common::relying_party::{CALLBACK, call};
 
 /// Returns the directory in which `./test` installed the npm packages, or `None` after reporting a skip.
 pub(super) fn npm_modules_dir() -> Option<PathBuf> {

@@ -3,7 +3,7 @@
 use super::Cluster;
 use super::filter::{RejectionReason, reasons};
 use super::node::Placement;
-use super::weigh::{NodeScore, score_node};
+use super::score::{NodeScore, score_node};
 
 /// The result of evaluating one node for a VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
