@@ -24,6 +24,7 @@ mod skips;
 mod sources;
 #[cfg(test)]
 mod tests;
+mod tuples;
 
 /// A rule violation, as the message that is printed.
 pub(crate) type Finding = String;
