@@ -617,11 +617,11 @@ impl VmTask {
         let (attachment, nics) = self.node.network.attach_all(&ports, false).await?;
         self.node.fail_points.reach("agent.start.network").await;
         self.report(assignment, VmState::Starting, String::new());
-        let all_disks = (
-            disk,
-            boot_volume.as_ref().map(|ready| ready.disk.clone()),
-            volumes.iter().map(|ready| ready.disk.clone()).collect(),
-        );
+        let all_disks = MachineDisks {
+            root: disk,
+            boot_volume: boot_volume.as_ref().map(|ready| ready.disk.clone()),
+            volumes: volumes.iter().map(|ready| ready.disk.clone()).collect(),
+        };
         let machine_spec = MachineSpec {
             rescue,
             hardware: Hardware {
@@ -629,7 +629,9 @@ impl VmTask {
                 ..hardware::from_spec(spec, &media)?
             },
             ..machine_spec(
-                (&self.id, assignment, spec),
+                &self.id,
+                assignment,
+                spec,
                 all_disks,
                 attachment,
                 hypervisor.accelerator().kind,
@@ -915,11 +917,21 @@ fn read_meter(node: &Node, port: &MachineId, info: &MachineInfo) -> Option<(Mete
     Some((meter, Instant::now()))
 }
 
-/// Builds the hypervisor's specification from the root disk, the boot volume that backs it (if any) and the
-/// other volumes.
+/// The disks that a machine starts with.
+struct MachineDisks {
+    root: DiskSpec,
+    /// The volume that backs the root disk, if any.
+    boot_volume: Option<VolumeDisk>,
+    /// The volumes other than the boot volume.
+    volumes: Vec<VolumeDisk>,
+}
+
+/// Builds the hypervisor's specification of a VM.
 fn machine_spec(
-    (id, assignment, spec): (&MachineId, &Assignment, &VmSpec),
-    (disk, boot_volume, volumes): (DiskSpec, Option<VolumeDisk>, Vec<VolumeDisk>),
+    id: &MachineId,
+    assignment: &Assignment,
+    spec: &VmSpec,
+    disks: MachineDisks,
     attachment: Attachment,
     accelerator: plasmavmc_hypervisor::AcceleratorKind,
 ) -> MachineSpec {
@@ -931,13 +943,13 @@ fn machine_spec(
         vcpus: spec.vcpus,
         memory_mib: spec.memory_bytes >> 20,
         hotplug: update::hotplug_limits(spec, accelerator),
-        disk,
+        disk: disks.root,
         seed: attachment.seed.filter(|_| hardware::has_cloud_init(spec)),
         seed_url: attachment.seed_url.filter(|_| hardware::has_cloud_init(spec)),
         nic: Some(attachment.nic),
         movable: spec.movable,
-        boot_volume,
-        volumes,
+        boot_volume: disks.boot_volume,
+        volumes: disks.volumes,
         rescue: None,
         platform: crate::host::platform(spec),
         hardware: Default::default(),

@@ -228,7 +228,8 @@ pub(crate) async fn kill(process: &ProcessIdentity, dir: &Path) -> Result<(), Hy
 pub(crate) async fn launch<T, F>(
     mut command: Command,
     program: &'static str,
-    (dir, stderr_log): (&Path, &Path),
+    dir: &Path,
+    stderr_log: &Path,
     intent: &mut Intent,
     connect: impl FnOnce(Intent) -> F,
 ) -> Result<T, HypervisorError>

@@ -283,16 +283,23 @@ fn use_tap(spec: &mut MachineSpec, name: &str) {
 }
 
 /// A command that crashes the guest, and the reason that must be reported.
-type Crash = (&'static str, &'static str);
-const PANIC: Crash = ("echo c >/proc/sysrq-trigger", "the guest's kernel panicked");
+struct Crash {
+    command: &'static str,
+    reason: &'static str,
+}
+
+const PANIC: Crash = Crash {
+    command: "echo c >/proc/sysrq-trigger",
+    reason: "the guest's kernel panicked",
+};
 /// The tiny guest has no driver, so this selects the fast clock and arms the timer in the device's configuration space.
-const WATCHDOG: Crash = (
-    r"cd /sys/bus/pci/devices/*:1a.0; printf '\7\0' | dd of=config bs=2 seek=48; printf '\2' | dd of=config bs=1 seek=104",
-    "the guest's watchdog expired",
-);
+const WATCHDOG: Crash = Crash {
+    command: r"cd /sys/bus/pci/devices/*:1a.0; printf '\7\0' | dd of=config bs=2 seek=48; printf '\2' | dd of=config bs=1 seek=104",
+    reason: "the guest's watchdog expired",
+};
 
 /// Boots on `first` with every feature, migrates to `second`, and crashes there.
-async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend, (command, reason): Crash) {
+async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend, crash: Crash) {
     let mut spec = with_boot_volume(node, "features").await;
     spec.vcpus = 2;
     spec.platform.cpu_model = Some("x86-64-v3".to_owned());
@@ -351,7 +358,7 @@ async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend,
     assert!(!can_read(pid, &extra.path));
     shell
         .console
-        .write_all(format!("{command}\n").as_bytes())
+        .write_all(format!("{}\n", crash.command).as_bytes())
         .await
         .unwrap();
     // Keep draining the console, because the guest blocks while its output is not read.
@@ -360,7 +367,7 @@ async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend,
         tokio::io::copy(&mut shell.console, &mut output),
         wait_for_crash(&mut *shell.machine)
     );
-    assert_eq!(reported, reason);
+    assert_eq!(reported, crash.reason);
     first.delete(&spec.id).await.unwrap();
     second.delete(&spec.id).await.unwrap();
 }

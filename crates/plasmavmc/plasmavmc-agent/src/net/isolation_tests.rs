@@ -110,7 +110,7 @@ pub(super) async fn check_project_isolation(node: &Node, bob: &TapEndpoint, eve:
         .await
         .unwrap();
     let sent = eve.udp_frame((eve.address, 5001), bob, 9, "eve again");
-    node.assert_dropped(eve, &sent, (bob, "ingress"), bob, b"eve again")
+    node.assert_dropped(eve, &sent, bob, "ingress", bob, b"eve again")
         .await;
 }
 
@@ -136,12 +136,12 @@ pub(super) async fn check_source_spoofing_is_dropped(
     eve.assert_arrives(&spoofed_mac, bob, b"a thief").await;
     node.routed.rewrite_rules().await;
     // With the rules restored, the forged packets are dropped.
-    node.assert_dropped(eve, &forged, (eve, "source"), bob, b"ann, honestly")
+    node.assert_dropped(eve, &forged, eve, "source", bob, b"ann, honestly")
         .await;
-    node.assert_dropped(eve, &spoofed_mac, (eve, "mac"), bob, b"a thief")
+    node.assert_dropped(eve, &spoofed_mac, eve, "mac", bob, b"a thief")
         .await;
     let rogue_offer = ann.udp_frame((ann.address, server), bob, client, "my offer");
-    node.assert_dropped(ann, &rogue_offer, (ann, "dhcp_server"), bob, b"my offer")
+    node.assert_dropped(ann, &rogue_offer, ann, "dhcp_server", bob, b"my offer")
         .await;
 }
 
@@ -153,25 +153,24 @@ async fn check_neighbor_spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve:
     let (request, reply, reason) = if ann.address.is_ipv6() {
         let reply = [packets::octets(ann.address), vec![136]].concat();
         (
-            eve.frame(&ndp(135, (mac, ann.address), gateway, gateway)),
+            eve.frame(&ndp(135, mac, ann.address, gateway, gateway)),
             reply,
             "ndp",
         )
     } else {
         let address = ann.guest.address;
         let gateway = eve.guest.gateway;
-        let request = frame([0xff; 6], mac, &arp(ARP_REQUEST, (mac, address), [0; 6], gateway));
+        let request = frame([0xff; 6], mac, &arp(ARP_REQUEST, mac, address, [0; 6], gateway));
         (
             request,
-            arp(ARP_REPLY, (eve.host_mac, gateway), mac, address),
+            arp(ARP_REPLY, eve.host_mac, gateway, mac, address),
             "arp",
         )
     };
     node.nft(node.flush_anti_spoofing, eve);
     eve.assert_arrives(&request, eve, &reply).await;
     node.routed.rewrite_rules().await;
-    node.assert_dropped(eve, &request, (eve, reason), eve, &reply)
-        .await;
+    node.assert_dropped(eve, &request, eve, reason, eve, &reply).await;
 }
 
 /// A guest reaches the metadata service only from its own address. The service has only an IPv4 address, even
@@ -187,14 +186,15 @@ async fn check_metadata_isolation(node: &Node, ann: &TapEndpoint, eve: &TapEndpo
     node.assert_dropped(
         eve,
         &syn_from(ann, 7001),
-        (eve, "metadata"),
+        eve,
+        "metadata",
         eve,
         &reply_ports(7001),
     )
     .await;
     // Nothing else is forwarded to that address.
     let other = eve.frame(&udp((eve.guest.address.into(), 7002), (METADATA, 53), "other"));
-    node.assert_dropped(eve, &other, (eve, "metadata"), ann, b"other")
+    node.assert_dropped(eve, &other, eve, "metadata", ann, b"other")
         .await;
 }
 
@@ -212,7 +212,7 @@ async fn check_ipv6_stays_disabled(node: &Node, ann: &TapEndpoint, bob: &TapEndp
         assert_eq!(node.drop_count(ann, "ipv6").await, before);
         let tap = super::routed::tap_name(&ann.guest.id);
         std::fs::write(format!("/proc/sys/net/ipv6/conf/{tap}/disable_ipv6"), "0").unwrap();
-        node.assert_dropped(ann, &ann.frame(&packet), (ann, "ipv6"), bob, b"over IPv6")
+        node.assert_dropped(ann, &ann.frame(&packet), ann, "ipv6", bob, b"over IPv6")
             .await;
         std::fs::write(format!("/proc/sys/net/ipv6/conf/{tap}/disable_ipv6"), "1").unwrap();
         assert_eq!(shell("cat /proc/sys/net/ipv6/conf/all/forwarding"), "0\n");
@@ -227,7 +227,7 @@ async fn check_per_nic_source_addresses(node: &Node, ann: &TapEndpoint, bob: &Ta
     let first = node.plug(&first, "p1/default").await;
     for (nic, other) in [(ann, &first), (&first, ann)] {
         let sent = nic.udp_frame((other.address, 6100), bob, 9, "crossed");
-        node.assert_dropped(nic, &sent, (nic, "source"), bob, b"crossed")
+        node.assert_dropped(nic, &sent, nic, "source", bob, b"crossed")
             .await;
     }
     node.routed.detach(&first.guest.id).await.unwrap();
@@ -246,7 +246,7 @@ pub(super) async fn check_live_rule_updates(node: &Node, ann: &TapEndpoint, bob:
     bob.assert_udp_arrives(9, ann, 8000, "yes").await;
     node.set_groups(allow_only(&[10])).await;
     let sent = ann.udp_frame((ann.address, 8000), bob, 9, "one more");
-    node.assert_dropped(ann, &sent, (bob, "ingress"), bob, b"one more")
+    node.assert_dropped(ann, &sent, bob, "ingress", bob, b"one more")
         .await;
     ann.assert_udp_arrives(8001, bob, 10, "two more").await;
     bob.assert_udp_arrives(10, ann, 8001, "yes, too").await;
@@ -309,17 +309,11 @@ async fn check_overlapping_networks(node: &Node, shared: &TapEndpoint) {
     }
     // Only the node may query the DNS servers of other hosts (port 9 in this test); its guests may not.
     let direct_query = red5.udp_frame((red5.address, 5003), &outside, 9, "past its node");
-    node.assert_dropped(
-        &red5,
-        &direct_query,
-        (&red5, "egress"),
-        &outside,
-        b"past its node",
-    )
-    .await;
+    node.assert_dropped(&red5, &direct_query, &red5, "egress", &outside, b"past its node")
+        .await;
     // A private network cannot reach the shared network either.
     let stray = red5.udp_frame((red5.address, 5002), shared, 10, "astray");
-    node.assert_dropped(&red5, &stray, (&red5, "egress"), shared, b"astray")
+    node.assert_dropped(&red5, &stray, &red5, "egress", shared, b"astray")
         .await;
     for wire in [red5, red6, blue5, blue6] {
         node.routed.detach(&wire.guest.id).await.unwrap();
@@ -339,7 +333,7 @@ async fn check_rules_survive_agent_restart(drop_count: u64, [ann, bob, eve]: [&T
         .unwrap();
     assert_eq!(node.drop_count(bob, "ingress").await, drop_count);
     let sent = eve.udp_frame((eve.address, 9000), bob, 10, "still eve");
-    node.assert_dropped(eve, &sent, (bob, "ingress"), bob, b"still eve")
+    node.assert_dropped(eve, &sent, bob, "ingress", bob, b"still eve")
         .await;
     ann.assert_udp_arrives(9001, bob, 10, "still ann").await;
     // If another program flushes the host's ruleset, the agent writes its rules again.
@@ -471,7 +465,7 @@ async fn two_machines_inside() {
     // A guest on another host does not count as `outside`.
     closed.assert_udp_arrives(5000, red6, 9, "from closed").await;
     let sent = red6.udp_frame((red6.address, 6000), closed, 10, "a neighbor");
-    node.assert_dropped(red6, &sent, (closed, "ingress"), closed, b"a neighbor")
+    node.assert_dropped(red6, &sent, closed, "ingress", closed, b"a neighbor")
         .await;
     let tunnel = run_on_second_host("ip -o link show hx2");
     check_private_network_isolation(&node, red5, [blue6, shared6], &tunnel).await;
@@ -532,12 +526,12 @@ async fn check_private_network_isolation(
     red.assert_arrives(&forged, blue, b"a red one").await;
     red.assert_arrives(&stray, shared, b"astray").await;
     node.routed.rewrite_rules().await;
-    node.assert_dropped(red, &forged, (red, "egress"), blue, b"a red one")
+    node.assert_dropped(red, &forged, red, "egress", blue, b"a red one")
         .await;
-    node.assert_dropped(red, &stray, (red, "egress"), shared, b"astray")
+    node.assert_dropped(red, &stray, red, "egress", shared, b"astray")
         .await;
     // Connection tracking ignores a truncated TCP segment.
     let invalid = red.frame(&packets::ip(6, red.address, shared.address, b"invalid"));
-    node.assert_dropped(red, &invalid, (red, "egress"), shared, b"invalid")
+    node.assert_dropped(red, &invalid, red, "egress", shared, b"invalid")
         .await;
 }

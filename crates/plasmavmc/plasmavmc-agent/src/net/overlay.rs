@@ -133,7 +133,8 @@ impl Transport {
 
     /// Routes traffic from shared-network guests to other nodes' own addresses through the tunnel too. The
     /// underlay may drop packets with guest addresses, and does not encrypt them.
-    pub(super) async fn route_replies(&self, (subnet_address, prefix): Subnet) -> Result<(), NetError> {
+    pub(super) async fn route_replies(&self, subnet: Subnet) -> Result<(), NetError> {
+        let (subnet_address, prefix) = subnet;
         let device = tunnel_device(0);
         let table = mark(0);
         let mut script = String::new();

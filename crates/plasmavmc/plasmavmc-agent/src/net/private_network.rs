@@ -20,9 +20,11 @@ use super::layout::{self, mark};
 const FIRST_PRIORITY: u32 = 1000;
 const PRIORITY_COUNT: u32 = 30_000;
 
-fn overlaps((address, prefix): layout::Subnet, (other, other_prefix): layout::Subnet) -> bool {
+fn overlaps(subnet: layout::Subnet, other: layout::Subnet) -> bool {
+    let (address, prefix) = subnet;
+    let (other_address, other_prefix) = other;
     let wider = prefix.min(other_prefix);
-    layout::network(address, wider) == layout::network(other, wider)
+    layout::network(address, wider) == layout::network(other_address, wider)
 }
 
 /// Fails if the subnet overlaps one of the host's subnets. The host's own addresses are local for every

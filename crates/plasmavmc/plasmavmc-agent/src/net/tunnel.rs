@@ -168,7 +168,8 @@ impl Tunnels {
         Ok(networks.map(|network| (network, None)).collect())
     }
 
-    async fn create(&self, network: u16, (first, prefix): Subnet) -> Result<(), NetError> {
+    async fn create(&self, network: u16, subnet: Subnet) -> Result<(), NetError> {
+        let (first, prefix) = subnet;
         let name = tunnel_device(network);
         self.transport.connect(network).await?;
         let index = if_nametoindex(name.as_str()).map_err(|error| NetError::Io {
@@ -196,7 +197,7 @@ impl Tunnels {
         let routed = self.netlink.route().add(route).replace().execute().await;
         routed.map_err(netlink_error("route to a network's guests on other machines"))?;
         if network == 0 {
-            self.transport.route_replies((first, prefix)).await?;
+            self.transport.route_replies(subnet).await?;
         }
         Ok(())
     }

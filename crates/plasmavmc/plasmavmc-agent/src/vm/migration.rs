@@ -23,7 +23,7 @@ use plasmavmc_hypervisor::{
 use tokio::sync::watch;
 
 use super::transfer::{self, Handshake, LocalDisks, SourceConnection};
-use super::{Next, VmTask, machine_spec, power_generation};
+use super::{MachineDisks, Next, VmTask, machine_spec, power_generation};
 use crate::command::StopOutcome;
 use crate::command::next_interruption;
 use crate::copy::files::Manifest;
@@ -582,7 +582,7 @@ impl MigrationReceiver<'_> {
     ) -> Result<ReceivedGuest, VmError> {
         let (stream, handshake) = listener.accept().await?;
         let mut source = SourceConnection(stream);
-        let loading = Box::pin(self.load((listener, from), &mut source, &handshake, ports));
+        let loading = Box::pin(self.load(listener, from, &mut source, &handshake, ports));
         match copies::within_reserve(self.node, &from.volumes, loading).await {
             Ok(machine) => Ok(ReceivedGuest {
                 machine,
@@ -610,7 +610,8 @@ impl MigrationReceiver<'_> {
     /// Receives the disk files and, in a live migration, the guest's state. Returns `None` for a stopped VM.
     async fn load(
         &self,
-        (mut listener, from): (Listener, &MigrateIn),
+        mut listener: Listener,
+        from: &MigrateIn,
         source: &mut SourceConnection,
         handshake: &Handshake,
         mut ports: Vec<Port>,
@@ -701,8 +702,14 @@ impl MigrationReceiver<'_> {
         Ok(MachineSpec {
             hardware: crate::hardware::from_spec(spec, &self.media)?,
             ..machine_spec(
-                (self.id, self.assignment, spec),
-                (disk, boot, data_volumes),
+                self.id,
+                self.assignment,
+                spec,
+                MachineDisks {
+                    root: disk,
+                    boot_volume: boot,
+                    volumes: data_volumes,
+                },
                 attachment,
                 self.hypervisor.accelerator().kind,
             )

@@ -234,7 +234,7 @@ async fn launch_machine(
         .stdin(stdin)
         .stdout(stdout)
         .stderr(stderr);
-    launch(command, NAME, (dir, &stderr_path), intent, async |intent| {
+    launch(command, NAME, dir, &stderr_path, intent, async |intent| {
         if let Some(jail) = &jail {
             wait_for_socket(&jail.socket()).await?;
             jail.move_socket_out()?;

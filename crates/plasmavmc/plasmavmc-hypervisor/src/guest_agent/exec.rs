@@ -82,9 +82,13 @@ impl GuestAgent {
             out_truncated: bool,
             err_truncated: bool,
         }
-        let limits = (STATUS_TIMEOUT, MAX_STATUS_BYTES);
         let reply: Reply = self
-            .call_with_limits("guest-exec-status", json!({ "pid": pid }), limits)
+            .call_with_limits(
+                "guest-exec-status",
+                json!({ "pid": pid }),
+                STATUS_TIMEOUT,
+                MAX_STATUS_BYTES,
+            )
             .await?;
         if !reply.exited {
             return Ok(None);

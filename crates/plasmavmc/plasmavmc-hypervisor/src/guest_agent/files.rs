@@ -30,10 +30,10 @@ impl GuestAgent {
             buf_b64: String,
         }
         let handle = self.open(path, "rb", offset).await?;
-        let limits = (COMMAND_TIMEOUT, length.div_ceil(3) * 4 + ENVELOPE_BYTES);
+        let max_bytes = length.div_ceil(3) * 4 + ENVELOPE_BYTES;
         let arguments = json!({ "handle": handle, "count": length });
         let read = self
-            .call_with_limits::<Reply>("guest-file-read", arguments, limits)
+            .call_with_limits::<Reply>("guest-file-read", arguments, COMMAND_TIMEOUT, max_bytes)
             .await;
         let data = decode_base64(&self.close(handle, read).await?.buf_b64)?;
         if data.len() > length {

@@ -157,9 +157,13 @@ impl GuestAgent {
     ///
     /// After a timeout, the guest may still freeze them.
     pub async fn freeze(&mut self) -> Result<u32, GuestAgentError> {
-        let limits = (FREEZE_TIMEOUT, MAX_REPLY_BYTES);
-        self.call_with_limits("guest-fsfreeze-freeze", json!({}), limits)
-            .await
+        self.call_with_limits(
+            "guest-fsfreeze-freeze",
+            json!({}),
+            FREEZE_TIMEOUT,
+            MAX_REPLY_BYTES,
+        )
+        .await
     }
 
     /// Thaws the file systems if the guest agent froze them, and returns how many were thawed.
@@ -187,7 +191,7 @@ impl GuestAgent {
         command: &str,
         arguments: Value,
     ) -> Result<T, GuestAgentError> {
-        self.call_with_limits(command, arguments, (COMMAND_TIMEOUT, MAX_REPLY_BYTES))
+        self.call_with_limits(command, arguments, COMMAND_TIMEOUT, MAX_REPLY_BYTES)
             .await
     }
 
@@ -195,7 +199,8 @@ impl GuestAgent {
         &mut self,
         command: &str,
         arguments: Value,
-        (timeout, max_bytes): (Duration, usize),
+        timeout: Duration,
+        max_bytes: usize,
     ) -> Result<T, GuestAgentError> {
         // Deserialize directly into a typed value. A tree of arbitrary JSON could take 30 times the reply's
         // size.

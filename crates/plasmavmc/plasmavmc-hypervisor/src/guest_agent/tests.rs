@@ -65,9 +65,9 @@ async fn an_unfinished_reply_times_out() {
         &[HOSTNAME_REPLY, b"{\"return\"", HOSTNAME_REPLY],
         async |mut agent| {
             agent.hostname().await.unwrap();
-            let limits = (Duration::from_millis(50), MAX_REPLY_BYTES);
+            let timeout = Duration::from_millis(50);
             let error = agent
-                .call_with_limits::<IgnoredAny>("guest-ping", json!({}), limits)
+                .call_with_limits::<IgnoredAny>("guest-ping", json!({}), timeout, MAX_REPLY_BYTES)
                 .await;
             assert!(matches!(error, Err(GuestAgentError::Timeout)));
             assert_eq!(agent.hostname().await.unwrap(), "web");

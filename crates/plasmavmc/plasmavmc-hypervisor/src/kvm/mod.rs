@@ -307,7 +307,7 @@ async fn spawn(
         locked_bytes: qemu.locked_bytes,
     };
     let command = sandbox.command_inheriting(program, &qemu.args, &qemu.grants, &stderr_path, inherited)?;
-    launch(command, PROGRAM, (dir, &stderr_path), intent, async |intent| {
+    launch(command, PROGRAM, dir, &stderr_path, intent, async |intent| {
         // The monitor socket is one of the last things that QEMU opens during startup.
         wait_for_socket(&crate::serial::socket_path(dir, MONITOR)).await?;
         KvmMachine::connect(dir.to_owned(), intent).await

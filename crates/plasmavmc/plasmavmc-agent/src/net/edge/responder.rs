@@ -129,9 +129,9 @@ fn reply(mac: [u8; 6], address: IpAddr, to: Option<Station>) -> Vec<u8> {
         }
         (IpAddr::V4(claimed), _) => arp_reply((mac, claimed), (mac, claimed), [0xff; 6]),
         (IpAddr::V6(claimed), Some((to_mac, IpAddr::V6(to)))) if !to.is_unspecified() => {
-            advertisement((mac, claimed), (to_mac, to))
+            advertisement(mac, claimed, to_mac, to)
         }
-        (IpAddr::V6(claimed), _) => advertisement((mac, claimed), ([0x33, 0x33, 0, 0, 0, 1], ALL_NODES)),
+        (IpAddr::V6(claimed), _) => advertisement(mac, claimed, [0x33, 0x33, 0, 0, 0, 1], ALL_NODES),
     }
 }
 
@@ -147,7 +147,7 @@ fn arp_reply(sender: ([u8; 6], Ipv4Addr), target: ([u8; 6], Ipv4Addr), to: [u8; 
     .concat()
 }
 
-fn advertisement((mac, claimed): ([u8; 6], Ipv6Addr), (to_mac, to): ([u8; 6], Ipv6Addr)) -> Vec<u8> {
+fn advertisement(mac: [u8; 6], claimed: Ipv6Addr, to_mac: [u8; 6], to: Ipv6Addr) -> Vec<u8> {
     // Set the override flag, and also the solicited flag unless the destination is multicast.
     let flags = if to.is_multicast() { 0x20 } else { 0x60 };
     let addresses = [claimed.octets(), to.octets()].concat();

@@ -39,7 +39,8 @@ pub(super) fn read(path: &Path) -> Result<Option<Contents>, NetError> {
 }
 
 /// Stores the contents, or removes the file if the plan is empty.
-pub(super) fn write(path: &Path, (plan, ports): &Contents) -> Result<(), NetError> {
+pub(super) fn write(path: &Path, contents: &Contents) -> Result<(), NetError> {
+    let (plan, ports) = contents;
     let record = (*plan != EdgePlan::default()).then(|| Record {
         version: VERSION,
         plan: hex::encode(plan.encode_to_vec()),

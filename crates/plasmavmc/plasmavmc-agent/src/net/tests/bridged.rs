@@ -154,11 +154,12 @@ pub(super) fn datagram(
 async fn assert_ingress_refused(
     node: &Node,
     from: &TapEndpoint,
-    (source_port, port): (u16, u16),
+    source_port: u16,
+    port: u16,
     to: &TapEndpoint,
 ) {
     let sent = from.udp_frame((from.address, source_port), to, port, "refused");
-    node.assert_dropped(from, &sent, (to, "ingress"), to, b"refused")
+    node.assert_dropped(from, &sent, to, "ingress", to, b"refused")
         .await;
 }
 
@@ -230,7 +231,7 @@ async fn kept_apart_inside() {
     assert_eq!(node.drop_count(&bob, "ingress").await, drops_before);
     ann.assert_udp_arrives(9001, &bob, 10, "still ann").await;
     shell("nft flush ruleset");
-    assert_ingress_refused(&node, &ann, (9002, 9), &bob).await;
+    assert_ingress_refused(&node, &ann, 9002, 9, &bob).await;
     // Reloading the host's network configuration removes unknown ports from the bridge.
     shell(
         "for port in $(ip -br link show master br0 | grep -o '^hbo[0-9a-f]*'); do ip link set $port nomaster; done
@@ -248,21 +249,21 @@ async fn kept_apart_inside() {
 }
 
 async fn only_the_lan_is_outside(node: &Node, [ann, bob, eve]: [&TapEndpoint; 3], lan: &TapEndpoint) {
-    assert_ingress_refused(node, lan, (5002, 7), bob).await;
+    assert_ingress_refused(node, lan, 5002, 7, bob).await;
     node.set_groups(vec![
         default_group("p1/default", &[&ann.guest, &bob.guest]),
         default_group("p2/default", &[&eve.guest]),
     ])
     .await;
     lan.assert_udp_arrives(5002, bob, 7, "from the LAN").await;
-    assert_ingress_refused(node, eve, (5002, 7), bob).await;
+    assert_ingress_refused(node, eve, 5002, 7, bob).await;
     // A packet that Bob's rules refused must not let him send in the opposite direction.
-    assert_ingress_refused(node, bob, (7, 5002), eve).await;
+    assert_ingress_refused(node, bob, 7, 5002, eve).await;
     // The LAN host is refused once its MAC address is listed as a VM on another node.
     let mut with_vm = network("br0");
     with_vm.macs.push(lan.guest.mac_text());
     set_networks(node, vec![with_vm]).await;
-    assert_ingress_refused(node, lan, (5003, 7), bob).await;
+    assert_ingress_refused(node, lan, 5003, 7, bob).await;
     set_networks(node, vec![network("br0")]).await;
 }
 
@@ -271,12 +272,12 @@ async fn only_the_lan_is_outside(node: &Node, [ann, bob, eve]: [&TapEndpoint; 3]
 async fn spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, lan: &TapEndpoint) {
     let ann_guest = &ann.guest;
     let eve_guest = &eve.guest;
-    let claim = |claim: ([u8; 6], Ipv4Addr)| {
+    let claim = |mac: [u8; 6], address: Ipv4Addr| {
         [
             &frame(
                 BROADCAST,
                 eve_guest.mac,
-                &arp(ARP_REPLY, claim, BROADCAST, claim.1),
+                &arp(ARP_REPLY, mac, address, BROADCAST, address),
             )[..],
             b"spoofed",
         ]
@@ -294,8 +295,8 @@ async fn spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, 
     tagged.splice(12..12, [0x81, 0, 0, 9]);
     let frames = [
         ("source", eve.udp_frame((ROUTER.into(), 6000), lan, 7, "spoofed")),
-        ("arp", claim((eve_guest.mac, ROUTER))),
-        ("arp", claim((ann_guest.mac, eve_guest.address))),
+        ("arp", claim(eve_guest.mac, ROUTER)),
+        ("arp", claim(ann_guest.mac, eve_guest.address)),
         ("ethertype", tagged),
         ("dhcp_server", to(ROUTER, (67, 68))),
         ("metadata", to(Ipv4Addr::new(169, 254, 169, 254), (7000, 80))),
@@ -311,8 +312,7 @@ async fn spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, 
     }
     node.routed.rewrite_rules().await;
     for (reason, sent) in &frames {
-        node.assert_dropped(eve, sent, (eve, reason), lan, b"spoofed")
-            .await;
+        node.assert_dropped(eve, sent, eve, reason, lan, b"spoofed").await;
     }
     // Eve cannot reach the host through the devices of her own port.
     let to_tap = datagram(
@@ -321,7 +321,7 @@ async fn spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, 
         (ROUTER, 7),
         "spoofed",
     );
-    node.assert_dropped(eve, &to_tap, (eve, "host"), lan, b"spoofed")
+    node.assert_dropped(eve, &to_tap, eve, "host", lan, b"spoofed")
         .await;
     // Eve does not receive frames for other MAC addresses that the bridge floods.
     lan.send_frame(&datagram(
@@ -379,7 +379,7 @@ async fn no_ipv6_passes(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, lan: 
     lan.assert_arrives(&inbound, eve, b"from the LAN's router").await;
     node.routed.rewrite_rules().await;
     for (reason, sent) in &frames {
-        node.assert_dropped(eve, sent, (eve, reason), lan, mark).await;
+        node.assert_dropped(eve, sent, eve, reason, lan, mark).await;
     }
     // Ann's own rules have blocked all of these frames.
     assert!(!ann.has_received(mark));
@@ -426,11 +426,11 @@ async fn only_the_lan_grants_leases(node: &Node, ann: &TapEndpoint, eve: &TapEnd
     let old = eve.guest.address;
     eve.assert_arrives(&dhcp(eve, mac, None), lan, b"DHCP").await;
     let starvation_request = dhcp(eve, ann.guest.mac, None);
-    node.assert_dropped(eve, &starvation_request, (eve, "dhcp_client"), lan, b"DHCP")
+    node.assert_dropped(eve, &starvation_request, eve, "dhcp_client", lan, b"DHCP")
         .await;
     for forger in [eve, ann] {
         let forged = dhcp(forger, mac, Some((leased(66), 3600)));
-        node.assert_dropped(forger, &forged, (forger, "dhcp_server"), eve, b"DHCP")
+        node.assert_dropped(forger, &forged, forger, "dhcp_server", eve, b"DHCP")
             .await;
     }
     assert_eq!(reported(), [""; 0]);
@@ -439,11 +439,11 @@ async fn only_the_lan_grants_leases(node: &Node, ann: &TapEndpoint, eve: &TapEnd
     until("the lease is reported", || reported() == ["192.0.2.50"]).await;
     let from = |address: Ipv4Addr| eve.udp_frame((address.into(), 1), lan, 7, "leased");
     eve.assert_arrives(&from(leased(50)), lan, b"leased").await;
-    node.assert_dropped(eve, &from(old), (eve, "source"), lan, b"leased")
+    node.assert_dropped(eve, &from(old), eve, "source", lan, b"leased")
         .await;
     lan.send_frame(&dhcp(lan, mac, Some((leased(50), 0))));
     until("the lease expires", || reported() == ["0.0.0.0"]).await;
-    node.assert_dropped(eve, &from(leased(50)), (eve, "source"), lan, b"leased")
+    node.assert_dropped(eve, &from(leased(50)), eve, "source", lan, b"leased")
         .await;
 }
 

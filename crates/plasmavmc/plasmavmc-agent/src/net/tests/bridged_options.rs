@@ -21,7 +21,8 @@ fn delivered_cases(from: &TapEndpoint, to: &TapEndpoint, cases: &[(&'static str,
         from.guest.mac,
         &packets::arp(
             packets::ARP_REQUEST,
-            (from.guest.mac, Ipv4Addr::UNSPECIFIED),
+            from.guest.mac,
+            Ipv4Addr::UNSPECIFIED,
             [0; 6],
             Ipv4Addr::new(192, 0, 2, 99),
         ),
@@ -74,7 +75,8 @@ fn delivered_outbound(guest: &TapEndpoint, lan: &TapEndpoint) -> String {
     let claim = |target: &str| {
         framed(ndp(
             136,
-            (guest.guest.mac, ip(LINK_LOCAL)),
+            guest.guest.mac,
+            ip(LINK_LOCAL),
             ALL_NODES.into(),
             ip(target),
         ))

@@ -60,8 +60,8 @@ async fn forgeries_inside() {
         ),
         ("router_advert", icmp(137, from, to, b"\0\0\0\0forged")),
         ("dhcp_server", with_header(&offer, DESTINATION_OPTIONS, PADDING)),
-        ("ndp", ndp(136, (*b"forged", from), to, address("fd77::a4d:d"))),
-        ("ndp", ndp(136, (*b"forged", from), to, from)),
+        ("ndp", ndp(136, *b"forged", from, to, address("fd77::a4d:d"))),
+        ("ndp", ndp(136, *b"forged", from, to, from)),
         (
             "ipv6",
             with_header(&udp((from, 1), (to, 9), "forged"), ROUTING, [0; 6]),
@@ -76,15 +76,15 @@ async fn forgeries_inside() {
     let router = address("fe80::1");
     let on_link = [
         ("router_advert", icmp(134, link_local, ALL_NODES.into(), &[0; 12])),
-        ("ndp", ndp(136, (mac, link_local), ALL_NODES.into(), to)),
-        ("ndp", ndp(136, (mac, link_local), ALL_NODES.into(), router)),
+        ("ndp", ndp(136, mac, link_local, ALL_NODES.into(), to)),
+        ("ndp", ndp(136, mac, link_local, ALL_NODES.into(), router)),
         ("source", udp((router, 1), (ALL_NODES.into(), 9), "forged")),
         ("source", udp((link_local, 1), (to, 9), "forged")),
         ("host", udp((link_local, 1), (router, 22), "forged")),
         ("host", udp((from, 1), (address("fd77::1"), 22), "forged")),
     ];
     for (reason, packet) in forgeries.iter().chain(&on_link) {
-        node.assert_dropped(&ann, &ann.frame(packet), (&ann, *reason), &bob, &packet[40..])
+        node.assert_dropped(&ann, &ann.frame(packet), &ann, reason, &bob, &packet[40..])
             .await;
     }
     ports_are_found_behind_headers(&node, &ann, &bob).await;
@@ -107,7 +107,8 @@ async fn ports_are_found_behind_headers(node: &Node, ann: &TapEndpoint, bob: &Ta
     node.assert_dropped(
         ann,
         &ann.frame(&hidden(11, "denied")),
-        (bob, "ingress"),
+        bob,
+        "ingress",
         bob,
         b"denied",
     )
@@ -118,11 +119,11 @@ async fn ports_are_found_behind_headers(node: &Node, ann: &TapEndpoint, bob: &Ta
     ann.assert_arrives(&ann.frame(&second), bob, b"in pieces").await;
     let [first, second] = fragments(&hidden(11, "no pieces"), 16, 2);
     ann.send_frame(&ann.frame(&first));
-    node.assert_dropped(ann, &ann.frame(&second), (bob, "ingress"), bob, b"no pieces")
+    node.assert_dropped(ann, &ann.frame(&second), bob, "ingress", bob, b"no pieces")
         .await;
     // The first fragment has no UDP header, so no rule could see the ports.
     let [first, _] = fragments(&hidden(11, "headless"), 8, 3);
-    node.assert_dropped(ann, &ann.frame(&first), (ann, "ipv6"), bob, &first[40..])
+    node.assert_dropped(ann, &ann.frame(&first), ann, "ipv6", bob, &first[40..])
         .await;
 }
 

@@ -323,7 +323,8 @@ impl Node {
         &self,
         from: &TapEndpoint,
         test_frame: &[u8],
-        (counted_on, reason): (&TapEndpoint, &str),
+        counted_on: &TapEndpoint,
+        reason: &str,
         victim: &TapEndpoint,
         marker: &[u8],
     ) {

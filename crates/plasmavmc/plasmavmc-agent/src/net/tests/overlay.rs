@@ -192,7 +192,7 @@ impl TestHost {
         let stale = "02:00:00:00:00:99";
         let neighbor = |verb: &str| format!("ip -n {} neighbor {verb} {VIRTUAL_IP} dev {device}", other.name);
         shell(&format!("{} lladdr {stale} nud stale", neighbor("replace")));
-        let claim = arp(ARP_REPLY, (endpoint.guest.mac, VIRTUAL_IP), [0xff; 6], VIRTUAL_IP);
+        let claim = arp(ARP_REPLY, endpoint.guest.mac, VIRTUAL_IP, [0xff; 6], VIRTUAL_IP);
         let started = Instant::now();
         while word_after(&shell(&neighbor("show")), "lladdr").unwrap() == stale {
             assert!(

@@ -24,7 +24,8 @@ pub(in crate::net) fn frame(to: [u8; 6], from: [u8; 6], packet: &[u8]) -> Vec<u8
 
 pub(in crate::net) fn arp(
     kind: u8,
-    (mac, address): ([u8; 6], Ipv4Addr),
+    mac: [u8; 6],
+    address: Ipv4Addr,
     to_mac: [u8; 6],
     to: Ipv4Addr,
 ) -> Vec<u8> {
@@ -125,7 +126,7 @@ pub(in crate::net) fn icmp(kind: u8, from: IpAddr, to: IpAddr, body: &[u8]) -> V
 }
 
 /// Builds a neighbor solicitation (135) or advertisement (136) with a link-layer address.
-pub(in crate::net) fn ndp(kind: u8, (mac, from): ([u8; 6], IpAddr), to: IpAddr, target: IpAddr) -> Vec<u8> {
+pub(in crate::net) fn ndp(kind: u8, mac: [u8; 6], from: IpAddr, to: IpAddr, target: IpAddr) -> Vec<u8> {
     let (flags, option) = match kind {
         135 => (0, 1),
         _ if to.is_multicast() => (0x20, 2),
@@ -185,14 +186,14 @@ pub(in crate::net) fn neighbor_reply(
 ) -> Option<Vec<u8>> {
     let requester_mac = *request[6..].first_chunk::<6>()?;
     let reply = if request[12..14] == ARP && request[21] == ARP_REQUEST && ipv4_at(request, 38) == ipv4 {
-        arp(ARP_REPLY, (mac, ipv4), requester_mac, ipv4_at(request, 28))
+        arp(ARP_REPLY, mac, ipv4, requester_mac, ipv4_at(request, 28))
     } else if request[12..14] == IPV6
         && request[20] == 58
         && request[54] == 135
         && ipv6_at(request, 62) == ipv6?
     {
         let target = ipv6_at(request, 62);
-        ndp(136, (mac, target), ipv6_at(request, 22), target)
+        ndp(136, mac, target, ipv6_at(request, 22), target)
     } else {
         return None;
     };

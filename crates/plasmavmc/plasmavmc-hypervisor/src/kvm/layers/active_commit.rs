@@ -52,7 +52,8 @@ impl KvmMachine {
         &mut self,
         disk: &LayeredDisk,
         parent: &LayerName,
-        (top, base): (&BlockNode, &BlockNode),
+        top: &BlockNode,
+        base: &BlockNode,
     ) -> Result<Option<ActiveCommit>, HypervisorError> {
         let disk_name = disk_name(disk.volume.as_ref());
         let mut base_node = base.name.clone();

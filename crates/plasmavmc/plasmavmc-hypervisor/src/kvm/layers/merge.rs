@@ -113,8 +113,9 @@ impl KvmMachine {
                 ("block-commit", [Some(parent), chain.frozen[..top - 1].last()])
             }
             (Direction::Commit(parent), None) => {
-                let pair = (&nodes[0], &nodes[node_index(parent)?]);
-                let Some(commit) = self.prepare_active_commit(disk, parent, pair).await? else {
+                let active = &nodes[0];
+                let base = &nodes[node_index(parent)?];
+                let Some(commit) = self.prepare_active_commit(disk, parent, active, base).await? else {
                     // The active node has the disk's first name, so no name is left for the parent. Freeze
                     // the active layer instead: the next step merges that layer, which frees the name.
                     self.freeze_with_depth_limit(std::slice::from_ref(disk), MAX_DEPTH + 1)

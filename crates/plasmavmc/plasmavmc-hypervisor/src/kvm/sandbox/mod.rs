@@ -267,7 +267,8 @@ pub(super) fn grant_running(
     result.map_err(HypervisorError::io("extend the sandbox of", folder))
 }
 
-fn grant_error((path, error): (PathBuf, io::Error)) -> HypervisorError {
+fn grant_error(failure: (PathBuf, io::Error)) -> HypervisorError {
+    let (path, error) = failure;
     HypervisorError::io("give QEMU access to", path)(error)
 }
 
