@@ -310,7 +310,8 @@ pub async fn get(
 pub async fn delete(
     app: &Backups,
     ctx: &OpContext,
-    (project, id): (&str, &str),
+    project: &str,
+    id: &str,
     locator: &BackupLocator,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {

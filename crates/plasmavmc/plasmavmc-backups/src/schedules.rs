@@ -365,7 +365,8 @@ pub async fn get(
 pub async fn update(
     app: &Backups,
     ctx: &OpContext,
-    (project, name): (&str, &str),
+    project: &str,
+    name: &str,
     update: &BackupScheduleUpdate,
     key: &IdempotencyKey,
 ) -> Result<BackupSchedule, ApiError> {

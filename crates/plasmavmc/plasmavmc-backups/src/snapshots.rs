@@ -85,7 +85,8 @@ pub(crate) async fn new_snapshot_job(
         scope,
         &schedule.actor(),
         vm.id,
-        ("create_snapshot", Activity::Snapshot),
+        "create_snapshot",
+        Activity::Snapshot,
         Change::CreateSnapshot(request),
     )
     .await
@@ -184,7 +185,8 @@ async fn prune(
             scope,
             &actor,
             vm.id,
-            ("delete_snapshot", Activity::DeleteSnapshot),
+            "delete_snapshot",
+            Activity::DeleteSnapshot,
             deletion,
         )
         .await?;

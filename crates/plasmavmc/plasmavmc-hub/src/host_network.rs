@@ -62,7 +62,7 @@ impl StoredLeases {
         let reported: BTreeSet<Lease> = status.leases.iter().filter_map(parse_lease).collect();
         self.0.retain(|lease| reported.contains(lease));
         for lease @ (number, mac, address) in reported {
-            if !self.0.contains(&lease) && store.record_dhcp_lease(node, (number, mac), address).await? {
+            if !self.0.contains(&lease) && store.record_dhcp_lease(node, number, mac, address).await? {
                 self.0.insert(lease);
             }
         }

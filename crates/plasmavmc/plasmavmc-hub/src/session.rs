@@ -641,7 +641,7 @@ impl Session {
         if let Some(report) = &observation.snapshots {
             let store = &self.hub.0.store;
             store
-                .apply_snapshot_report(&self.node, (vm, observation.epoch), report, now_ms())
+                .apply_snapshot_report(&self.node, vm, observation.epoch, report, now_ms())
                 .await?;
         }
         let record = convert::observed_record(observation, &self.incarnation)?;

@@ -55,7 +55,8 @@ pub(super) fn parse_secondary_ranges(
 pub async fn update(
     app: &App,
     ctx: &OpContext,
-    (project, network): (&str, &str),
+    project: &str,
+    network: &str,
     request: &NetworkUpdate,
     key: &IdempotencyKey,
 ) -> Result<NetworkDetails, ApiError> {

@@ -136,7 +136,8 @@ impl Store {
     pub async fn record_dhcp_lease(
         &self,
         node: &Name,
-        (number, mac): (u16, MacAddress),
+        number: u16,
+        mac: MacAddress,
         address: Ipv4Addr,
     ) -> Result<bool, StoreError> {
         let Some(owner) = self.get::<ClaimRecord>(&keys::mac(Some(number), mac)).await? else {

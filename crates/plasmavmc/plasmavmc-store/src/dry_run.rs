@@ -54,7 +54,7 @@ impl Store {
                 ..SnapshotReport::default()
             };
             return self
-                .apply_snapshot_report(node, (vm.id, vm.placement.epoch), &report, now_ms())
+                .apply_snapshot_report(node, vm.id, vm.placement.epoch, &report, now_ms())
                 .await;
         }
         let previous = self

@@ -80,7 +80,8 @@ impl Store {
                 self.store_observation(
                     &record,
                     previous.as_ref(),
-                    (observation, volumes),
+                    observation,
+                    volumes,
                     effects.publication,
                 )
                 .await?
@@ -125,7 +126,8 @@ impl Store {
         &self,
         vm: &Stored<VmRecord>,
         previous: Option<&Stored<ObservedRecord>>,
-        (observation, volumes): (&ObservedRecord, &ReportedVolumes),
+        observation: &ObservedRecord,
+        volumes: &ReportedVolumes,
         publication: Publication,
     ) -> Result<bool, StoreError> {
         let record = &vm.value;

@@ -61,7 +61,8 @@ impl NodeRecord {
 }
 
 /// Returns the network part of an address, left-aligned in 128 bits, and its prefix length.
-fn network_bits((address, prefix): (IpAddr, u8)) -> (u128, u8) {
+fn network_bits(subnet: (IpAddr, u8)) -> (u128, u8) {
+    let (address, prefix) = subnet;
     let bits = match address {
         IpAddr::V4(address) => u128::from(address.to_bits()) << 96,
         IpAddr::V6(address) => address.to_bits(),

@@ -198,7 +198,8 @@ impl Store {
     pub async fn apply_snapshot_report(
         &self,
         node: &Name,
-        (vm, epoch): (VmId, u64),
+        vm: VmId,
+        epoch: u64,
         report: &SnapshotReport,
         now_ms: i64,
     ) -> Result<(), StoreError> {

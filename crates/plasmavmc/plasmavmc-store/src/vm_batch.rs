@@ -62,7 +62,8 @@ impl Store {
         project: ProjectId,
         vms: Vec<NewVm<'_>>,
         nodes: &BTreeMap<Name, NodeSnapshot>,
-        (inputs, used): (&PlacementInputs, Usage),
+        inputs: &PlacementInputs,
+        used: Usage,
     ) -> Result<BatchOutcome, StoreError> {
         let Some(first) = vms.first().map(|new_vm| new_vm.vm) else {
             return Ok(BatchOutcome::Created(0));

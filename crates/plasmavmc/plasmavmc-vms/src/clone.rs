@@ -33,7 +33,7 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmClone) -> Resul
         cx.app
             .in_project(caller, "vmc.volume.create", cx.scope.project.name.as_str())?;
     }
-    Box::pin(place(cx, &before.record, (clone, volumes))).await
+    Box::pin(place(cx, &before.record, clone, volumes)).await
 }
 
 /// Builds the records of the clone and its volumes. The clone still has its source's address.
@@ -165,7 +165,8 @@ async fn cloned_volume(
 async fn place(
     cx: &Context<'_>,
     source: &Stored<VmRecord>,
-    (mut clone, volumes): (VmRecord, Vec<VolumeRecord>),
+    mut clone: VmRecord,
+    volumes: Vec<VolumeRecord>,
 ) -> Result<PlannedChange, ApiError> {
     let app = cx.app;
     let scope = cx.scope;
@@ -212,7 +213,9 @@ async fn place(
             node.claim_disk(
                 &app.config().policy(),
                 &mut alloc.alloc,
-                (record.volume.pool.as_deref(), record.id, record.volume.size_bytes),
+                record.volume.pool.as_deref(),
+                record.id,
+                record.volume.size_bytes,
             )
         })
     {

@@ -215,7 +215,7 @@ async fn attempt(
         let records = batch.iter().filter_map(|queued| queued.prepared.audit.as_ref());
         first.write_set.writes.extend(PendingRecord::writes(records));
     }
-    match store.create_vms(project, vms, &nodes, (&inputs, used)).await? {
+    match store.create_vms(project, vms, &nodes, &inputs, used).await? {
         BatchOutcome::Created(revision) => {
             for (name, node) in nodes {
                 let value = node.alloc.value;

@@ -296,7 +296,9 @@ impl Disk<'_> {
                 cx.app,
                 receiver,
                 &mut claims.alloc,
-                (to.pool.as_deref(), after.id, before.size_bytes),
+                to.pool.as_deref(),
+                after.id,
+                before.size_bytes,
             )?;
         }
         let volume = &mut after.volume;

@@ -37,7 +37,8 @@ pub struct EventStreamItem {
 /// Turns a project's change log into batches of events.
 struct EventProducer {
     store: Store,
-    project: (ProjectId, Name),
+    project_id: ProjectId,
+    project_name: Name,
     domain: String,
     changes: ChangeWatcher,
 }
@@ -77,7 +78,8 @@ pub async fn follow(
     };
     let producer = EventProducer {
         store: scope.store.clone(),
-        project: (scope.project.id, scope.project.name.clone()),
+        project_id: scope.project.id,
+        project_name: scope.project.name.clone(),
         domain: app.config().domain.clone(),
         changes: scope
             .store
@@ -112,12 +114,21 @@ impl EventProducer {
     async fn next(&mut self) -> Batch {
         let (position, events) = match self.changes.next().await? {
             ChangeFeedItem::Batch(revision, change) => {
-                let events = events(&self.store, &self.project, &self.domain, &change).await?;
+                let events = events(
+                    &self.store,
+                    self.project_id,
+                    &self.project_name,
+                    &self.domain,
+                    &change,
+                )
+                .await?;
                 (revision, events)
             }
             ChangeFeedItem::Compacted => {
-                let (current_revision, _) = self.store.revision(self.project.0).await?;
-                self.changes = self.store.watch_project_changes(self.project.0, current_revision);
+                let (current_revision, _) = self.store.revision(self.project_id).await?;
+                self.changes = self
+                    .store
+                    .watch_project_changes(self.project_id, current_revision);
                 (current_revision, vec![Event::Reset])
             }
         };
@@ -146,18 +157,22 @@ impl EventProducer {
 
 async fn events(
     store: &Store,
-    (id, name): &(ProjectId, Name),
+    project_id: ProjectId,
+    project_name: &Name,
     domain: &str,
     change: &ChangeRecord,
 ) -> Result<Vec<Event>, StoreError> {
     let mut events = Vec::new();
     for operation in &change.operations {
-        if let Some(stored) = store.operation(*id, *operation).await? {
-            events.push(Event::Operation(Box::new(wire::operation(&stored.value, name))));
+        if let Some(stored) = store.operation(project_id, *operation).await? {
+            events.push(Event::Operation(Box::new(wire::operation(
+                &stored.value,
+                project_name,
+            ))));
         }
     }
     for vm in &change.vms {
-        events.push(match store.vm(*id, *vm).await? {
+        events.push(match store.vm(project_id, *vm).await? {
             Some(view) => Event::Vm(Box::new(wire::vm(&view, domain).vm)),
             None => Event::Gone(*vm),
         });

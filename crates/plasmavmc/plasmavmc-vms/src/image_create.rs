@@ -94,7 +94,7 @@ pub async fn run(job: &Job, request: &ImageCreate, key: &str) -> Result<String, 
     }));
     let mut record = new_record(&name, project, &sha256, &inspected);
     record.defaults = crate::image_contents::defaults_of_vm(&vm.settings);
-    let image = register(job, &idempotent, (&name, record), inspected, project_image).await?;
+    let image = register(job, &idempotent, &name, record, inspected, project_image).await?;
     Ok(image_job::result_message(&image))
 }
 

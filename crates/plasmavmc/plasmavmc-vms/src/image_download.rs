@@ -103,7 +103,7 @@ pub async fn run(job: &Job, request: &ImageDownload, key: &str) -> Result<String
     let sha256 = received.sha256.clone();
     let inspected = app.images().inspect(received, None).await.map_err(import_error)?;
     let record = new_record(&name, project, &sha256, &inspected);
-    let image = register(job, &idempotent, (&name, record), inspected, project_image).await?;
+    let image = register(job, &idempotent, &name, record, inspected, project_image).await?;
     Ok(image_job::result_message(&image))
 }
 

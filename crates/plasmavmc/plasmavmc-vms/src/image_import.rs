@@ -177,7 +177,7 @@ impl Upload {
             transfer.job.step("converting", None).await?;
             let inspected = files.inspect(received, format).await.map_err(import_error)?;
             let record = new_record(&name, project, &sha256, &inspected);
-            register(&transfer.job, &idempotent, (&name, record), inspected, view).await
+            register(&transfer.job, &idempotent, &name, record, inspected, view).await
         };
         let image = transfer.run(Box::pin(work)).await?;
         transfer.end(Ok(format!("stored image `{name}`"))).await;
@@ -222,7 +222,8 @@ pub async fn drain(mut body: BodyDataStream) {
 pub async fn register<T: Serialize + DeserializeOwned>(
     job: &Job,
     idempotent: &IdempotentRequest<'_>,
-    (name, mut record): (&ImageName, ImageRecord),
+    name: &ImageName,
+    mut record: ImageRecord,
     inspected: InspectedImage,
     view: fn(&ImageRecord) -> T,
 ) -> Result<T, ApiError> {

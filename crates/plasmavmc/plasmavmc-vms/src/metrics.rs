@@ -28,7 +28,8 @@ const VM_PAGE_SIZE: u32 = 500;
 pub async fn vm_history(
     app: &App,
     ctx: &OpContext,
-    (project, vm): (&str, &str),
+    project: &str,
+    vm: &str,
     since_s: u64,
 ) -> Result<MetricHistory, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.get", project)?;

@@ -30,7 +30,7 @@ pub fn begin_with_id(
     };
     OperationRecord {
         goal,
-        ..new_pending(id, actor, kind, vm.project_id, (Some(vm.id), &vm.name), now_ms)
+        ..new_pending(id, actor, kind, vm.project_id, Some(vm.id), &vm.name, now_ms)
     }
 }
 
@@ -44,14 +44,15 @@ pub(crate) fn begin_on_volume(
     vm: Option<&VmRecord>,
 ) -> OperationRecord {
     record.operation = Some(OperationRef { id: cx.id, kind });
-    let subject = vm.map_or((None, &record.name), |vm| (Some(vm.id), &vm.name));
+    let vm_id = vm.map(|vm| vm.id);
+    let name = vm.map_or(&record.name, |vm| &vm.name);
     OperationRecord {
         volume: Some(VolumeTarget {
             id: record.id,
             name: record.name.clone(),
             goal,
         }),
-        ..new_pending(cx.id, cx.actor, kind, record.project_id, subject, now_ms())
+        ..new_pending(cx.id, cx.actor, kind, record.project_id, vm_id, name, now_ms())
     }
 }
 
@@ -61,7 +62,8 @@ pub fn new_pending(
     actor: &str,
     kind: OperationKind,
     project_id: ProjectId,
-    (vm, name): (Option<VmId>, &Name),
+    vm: Option<VmId>,
+    name: &Name,
     now_ms: i64,
 ) -> OperationRecord {
     OperationRecord {

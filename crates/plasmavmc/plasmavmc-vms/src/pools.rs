@@ -40,17 +40,18 @@ pub(crate) fn require(placement: &mut Placement, pool: Option<&str>, bytes: u64)
     }
 }
 
-/// Claims space for a disk in `alloc`, the allocations of `node`. `disk` is the pool, the volume id and the
-/// size in bytes.
+/// Claims space for a disk in `alloc`, the allocations of `node`.
 pub(crate) fn claim(
     app: &App,
     node: &NodeSnapshot,
     alloc: &mut Alloc,
-    disk: (Option<&str>, VolumeId, u64),
+    pool: Option<&str>,
+    id: VolumeId,
+    bytes: u64,
 ) -> Result<(), ApiError> {
     let name = &node.name;
-    let error = match disk.0 {
-        _ if node.claim_disk(&app.config().policy(), alloc, disk) => return Ok(()),
+    let error = match pool {
+        _ if node.claim_disk(&app.config().policy(), alloc, pool, id, bytes) => return Ok(()),
         Some(pool) if !node.info.value.pools.contains_key(pool) => {
             precondition(format!("node {name} has no storage pool `{pool}`"))
         }

@@ -292,7 +292,7 @@ pub async fn reset(
     vm: &str,
     key: &IdempotencyKey,
 ) -> Result<VmDetails, ApiError> {
-    crate::change::request(app, ctx, (project, vm), Change::Power(PowerAction::Reset), key).await
+    crate::change::request(app, ctx, project, vm, Change::Power(PowerAction::Reset), key).await
 }
 
 fn stop_timeout(timeout_s: Option<u32>, vm_settings: &VmSettings) -> Result<u32, ApiError> {

@@ -18,7 +18,8 @@ use crate::{App, volume};
 pub async fn update(
     app: &App,
     ctx: &OpContext,
-    (project, name): (&str, &str),
+    project: &str,
+    name: &str,
     request: &VolumeUpdate,
     key: &IdempotencyKey,
 ) -> Result<VolumeDetails, ApiError> {

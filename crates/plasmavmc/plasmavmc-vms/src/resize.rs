@@ -78,7 +78,9 @@ pub(crate) async fn charge(
             app,
             &node.clone(),
             &mut node.alloc.value.alloc,
-            (root.pool.as_deref(), root.id, root.size_bytes),
+            root.pool.as_deref(),
+            root.id,
+            root.size_bytes,
         )?;
     }
     let volume = grow_root_volume(scope, after, &mut charges, limits).await?;

@@ -133,7 +133,9 @@ pub async fn list(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result
 pub async fn get(
     app: &App,
     ctx: &OpContext,
-    (project, vm, name): (&str, &str, &str),
+    project: &str,
+    vm: &str,
+    name: &str,
 ) -> Result<VmSnapshot, ApiError> {
     let scope = app.in_project(ctx, "vmc.snapshot.list", project)?;
     let vm = find(&scope, vm).await?.record.value;

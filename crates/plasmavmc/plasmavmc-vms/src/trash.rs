@@ -180,7 +180,8 @@ pub async fn purge(
 pub async fn restore(
     app: &App,
     ctx: &OpContext,
-    (project, id): (&str, &str),
+    project: &str,
+    id: &str,
     request: &TrashRestore,
     key: &IdempotencyKey,
 ) -> Result<Adoption, ApiError> {
@@ -215,7 +216,7 @@ pub async fn restore(
                     request: request.clone(),
                     ids,
                 };
-                return crate::change::request(app, ctx, (project.name.as_str(), id), change, key)
+                return crate::change::request(app, ctx, project.name.as_str(), id, change, key)
                     .await
                     .map(Some);
             }
@@ -355,7 +356,8 @@ pub(crate) async fn plan_overwrite(
         cx.actor,
         OperationKind::Start,
         project.id,
-        (ids.vm, &name),
+        ids.vm,
+        &name,
         now,
     )
     .with_display_kind("restore_trash_item");

@@ -308,7 +308,9 @@ pub(crate) fn claim_on(
         app,
         node,
         &mut claims.alloc,
-        (record.volume.pool.as_deref(), record.id, record.volume.size_bytes),
+        record.volume.pool.as_deref(),
+        record.id,
+        record.volume.size_bytes,
     )?;
     Ok(claims)
 }

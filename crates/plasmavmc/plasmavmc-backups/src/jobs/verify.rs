@@ -23,8 +23,10 @@ const MAX_BOOT_TIMEOUT_S: u32 = 3600;
 pub async fn request(
     app: &Backups,
     ctx: &OpContext,
-    (project, id): (&str, &str),
-    (locator, options): (&BackupLocator, &BackupVerify),
+    project: &str,
+    id: &str,
+    locator: &BackupLocator,
+    options: &BackupVerify,
     key: &IdempotencyKey,
 ) -> Result<BackupJob, ApiError> {
     let scope = app.in_project(ctx, "vmc.backup.verify", project)?;

@@ -60,7 +60,7 @@ impl RestoreRequest<'_> {
         config.ha = false;
         config.restart = Some(RestartPolicy::Never);
         let mut volumes = self.plan_volumes(&name, &[], local, &mut Vec::new()).await?;
-        self.choose_pools(None, (None, Some(&mut config)), &mut volumes, &mut Vec::new())
+        self.choose_pools(None, None, Some(&mut config), &mut volumes, &mut Vec::new())
             .await?;
         // The guest needs its disk serials to boot. Its MAC address is new, and cloud-init configures that
         // only for a new instance id.

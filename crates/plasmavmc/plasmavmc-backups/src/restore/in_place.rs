@@ -96,7 +96,8 @@ impl RestoreRequest<'_> {
         .await?;
         self.choose_pools(
             options.pool.as_deref(),
-            (Some(&vm.placement.node), None),
+            Some(&vm.placement.node),
+            None,
             &mut volumes,
             &mut warnings,
         )

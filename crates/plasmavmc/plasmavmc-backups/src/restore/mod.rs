@@ -34,8 +34,10 @@ use crate::{Backups, jobs, parse_name, precondition};
 pub async fn request(
     app: &Backups,
     ctx: &OpContext,
-    (project, id): (&str, &str),
-    (locator, options): (&BackupLocator, &BackupRestore),
+    project: &str,
+    id: &str,
+    locator: &BackupLocator,
+    options: &BackupRestore,
     key: &IdempotencyKey,
 ) -> Result<BackupJob, ApiError> {
     let scope = app.in_project(ctx, "vmc.backup.restore", project)?;

@@ -54,7 +54,8 @@ impl RestoreRequest<'_> {
         let mut volumes = self.plan_volumes(name, &[], class, &mut warnings).await?;
         self.choose_pools(
             options.pool.as_deref(),
-            (None, Some(&mut config)),
+            None,
+            Some(&mut config),
             &mut volumes,
             &mut warnings,
         )

@@ -150,7 +150,8 @@ impl RestoreRequest<'_> {
     pub(super) async fn choose_pools(
         &self,
         requested: Option<&str>,
-        (node, config): (Option<&Name>, Option<&mut VmConfig>),
+        node: Option<&Name>,
+        config: Option<&mut VmConfig>,
         volumes: &mut [RestoredVolume],
         warnings: &mut Vec<String>,
     ) -> Result<(), ApiError> {
@@ -192,7 +193,7 @@ impl RestoreRequest<'_> {
             node.map_or(candidate.alive && candidate.info.value.schedulable, |node| {
                 candidate.name == *node
             }) && disks.iter().all(|(bytes, pool)| {
-                candidate.claim_disk(&policy, &mut alloc, (pool.as_deref(), new_volume_id(), *bytes))
+                candidate.claim_disk(&policy, &mut alloc, pool.as_deref(), new_volume_id(), *bytes)
             })
         });
         if has_capacity {

@@ -207,7 +207,8 @@ pub async fn get(app: &App, ctx: &OpContext, project: &str, name: &str) -> Resul
 pub async fn update(
     app: &App,
     ctx: &OpContext,
-    (project, name): (&str, &str),
+    project: &str,
+    name: &str,
     request: &FloatingIpUpdate,
     key: &IdempotencyKey,
 ) -> Result<FloatingIpView, ApiError> {
@@ -232,7 +233,8 @@ pub async fn update(
 pub async fn attach(
     app: &App,
     ctx: &OpContext,
-    (project, name): (&str, &str),
+    project: &str,
+    name: &str,
     request: &FloatingIpAttach,
     key: &IdempotencyKey,
 ) -> Result<FloatingIpView, ApiError> {
@@ -250,7 +252,8 @@ pub async fn attach(
 pub async fn detach(
     app: &App,
     ctx: &OpContext,
-    (project, name): (&str, &str),
+    project: &str,
+    name: &str,
     key: &IdempotencyKey,
 ) -> Result<FloatingIpView, ApiError> {
     let scope = app.in_project(ctx, "vmc.floatingip.update", project)?;
@@ -268,7 +271,8 @@ pub async fn detach(
 pub async fn delete(
     app: &App,
     ctx: &OpContext,
-    (project, name): (&str, &str),
+    project: &str,
+    name: &str,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let scope = app.in_project(ctx, "vmc.floatingip.delete", project)?;

@@ -35,7 +35,8 @@ fn validate_ports(request: &PortForwardCreate) -> Result<(u16, u16), ApiError> {
 pub async fn create(
     app: &App,
     ctx: &OpContext,
-    (project, name): (&str, &str),
+    project: &str,
+    name: &str,
     request: &PortForwardCreate,
     key: &IdempotencyKey,
 ) -> Result<PortForward, ApiError> {
@@ -115,8 +116,10 @@ pub async fn list(
 pub async fn delete(
     app: &App,
     ctx: &OpContext,
-    (project, name): (&str, &str),
-    (protocol, port): (TransportProtocol, u16),
+    project: &str,
+    name: &str,
+    protocol: TransportProtocol,
+    port: u16,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let scope = app.in_project(ctx, "vmc.portforward.delete", project)?;

@@ -170,7 +170,8 @@ pub async fn get(
 pub async fn update(
     app: &App,
     ctx: &OpContext,
-    (project, name): (&str, &str),
+    project: &str,
+    name: &str,
     request: &LoadBalancerUpdate,
     key: &IdempotencyKey,
 ) -> Result<LoadBalancerView, ApiError> {
@@ -199,7 +200,8 @@ pub async fn update(
 pub async fn delete(
     app: &App,
     ctx: &OpContext,
-    (project, name): (&str, &str),
+    project: &str,
+    name: &str,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let scope = app.in_project(ctx, "vmc.loadbalancer.delete", project)?;

@@ -22,7 +22,7 @@ const RESERVED_PORTS: [((u16, u16), &str); 3] = [
 /// port.
 const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 
-pub(super) fn format_range(&(first, last): &(u16, u16)) -> String {
+pub(super) fn format_range(first: u16, last: u16) -> String {
     if first == last {
         first.to_string()
     } else {
@@ -119,7 +119,7 @@ pub(super) fn check_pool(snapshot: &EdgeSnapshot, name: &Name, pool: &Pool) -> R
         {
             let message = format!(
                 "the ports omit {}, which project `{}` forwards",
-                format_range(&(forward.port, forward.last_port)),
+                format_range(forward.port, forward.last_port),
                 record.project
             );
             return Err(precondition(message).hint("keep it, or delete that forward first"));
@@ -132,7 +132,7 @@ impl ProjectAddresses {
     /// Validates a new forward on a node's address. The snapshot must include the addresses of all projects.
     pub(super) fn check_node_forward(&self, allocation: &Allocation, new: &Forward) -> Result<(), ApiError> {
         let name = &allocation.pool;
-        let ports = format_range(&(new.port, new.last_port));
+        let ports = format_range(new.port, new.last_port);
         let pool = self.snapshot.pools.value.pools.get(name);
         if !pool.is_some_and(|pool| pool.is_offered_to(self.id) && pool.allows_forward(new)) {
             return Err(invalid(format!(

@@ -175,7 +175,11 @@ fn pool_view(snapshot: &EdgeSnapshot, name: &Name, pool: &Pool) -> IpPool {
     view.all_projects = pool.all_projects;
     view.default = pool.default;
     view.node = pool.node.as_ref().map(Name::to_string);
-    view.ports = pool.ports.iter().map(node_ports::format_range).collect();
+    view.ports = pool
+        .ports
+        .iter()
+        .map(|&(first, last)| node_ports::format_range(first, last))
+        .collect();
     view.interface.clone_from(&pool.interface);
     view.size = pool
         .ranges
@@ -414,7 +418,8 @@ pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey
 pub async fn release(
     app: &App,
     ctx: &OpContext,
-    (name, address): (&str, &str),
+    name: &str,
+    address: &str,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, "vmc.ippool.delete")?;

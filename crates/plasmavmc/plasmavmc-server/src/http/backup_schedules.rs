@@ -101,7 +101,7 @@ async fn update(
     key: IdempotencyKey,
     Json(request): Json<BackupScheduleUpdate>,
 ) -> Result<Json<BackupSchedule>, ApiError> {
-    schedules::update(&app, &ctx, (&project, &schedule), &request, &key)
+    schedules::update(&app, &ctx, &project, &schedule, &request, &key)
         .await
         .map(Json)
 }

@@ -128,7 +128,7 @@ async fn delete(
     Query(locator): Query<BackupLocator>,
     key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
-    catalog::delete(&app, &ctx, (&project, &backup), &locator, &key)
+    catalog::delete(&app, &ctx, &project, &backup, &locator, &key)
         .await
         .map(|()| StatusCode::NO_CONTENT)
 }
@@ -152,7 +152,7 @@ async fn verify(
 ) -> Result<(StatusCode, Json<BackupJob>), ApiError> {
     Ok((
         StatusCode::ACCEPTED,
-        Json(jobs::verify::request(&app, &ctx, (&project, &backup), (&locator, &request), &key).await?),
+        Json(jobs::verify::request(&app, &ctx, &project, &backup, &locator, &request, &key).await?),
     ))
 }
 
@@ -176,7 +176,7 @@ async fn restore(
     Ok((
         StatusCode::ACCEPTED,
         Json(
-            plasmavmc_backups::restore::request(&app, &ctx, (&project, &backup), (&locator, &request), &key)
+            plasmavmc_backups::restore::request(&app, &ctx, &project, &backup, &locator, &request, &key)
                 .await?,
         ),
     ))

@@ -39,7 +39,7 @@ pub(super) async fn insert(
         drive: cdrom::parse_drive(&drive)?,
         image: Some(request.image),
     };
-    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
+    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -66,6 +66,6 @@ pub(super) async fn eject(
         drive: cdrom::parse_drive(&drive)?,
         image: None,
     };
-    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
+    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }

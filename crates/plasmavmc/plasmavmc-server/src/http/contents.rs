@@ -59,7 +59,7 @@ pub(super) async fn upload(
         }
     }
     let mut body = body.into_data_stream();
-    let outcome = volume_contents::upload(&app, &ctx, (&project, &volume), &query, &key, &mut body).await;
+    let outcome = volume_contents::upload(&app, &ctx, &project, &volume, &query, &key, &mut body).await;
     Ok(Json(outcome?).into_response())
 }
 
@@ -78,7 +78,7 @@ pub(super) async fn download(
     Path((project, volume)): Path<(String, String)>,
     Query(query): Query<VolumeDownloadQuery>,
 ) -> Result<Response, ApiError> {
-    let (size_bytes, body) = volume_contents::download(&app, &ctx, (&project, &volume), query.sparse).await?;
+    let (size_bytes, body) = volume_contents::download(&app, &ctx, &project, &volume, query.sparse).await?;
     let mut response = Response::new(body);
     let headers = response.headers_mut();
     headers.insert(

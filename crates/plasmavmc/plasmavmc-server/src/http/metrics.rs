@@ -35,7 +35,7 @@ pub(super) async fn vm_history(
     Query(query): Query<HistoryQuery>,
 ) -> Result<Json<MetricHistory>, ApiError> {
     let since_s = query.since_s.unwrap_or(DEFAULT_SINCE_S);
-    metrics::vm_history(&app, &ctx, (&project, &vm), since_s)
+    metrics::vm_history(&app, &ctx, &project, &vm, since_s)
         .await
         .map(Json)
 }

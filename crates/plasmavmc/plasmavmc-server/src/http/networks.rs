@@ -93,7 +93,7 @@ pub(super) async fn update(
     key: IdempotencyKey,
     Json(request): Json<NetworkUpdate>,
 ) -> Result<Json<NetworkDetails>, ApiError> {
-    network_update::update(&app, &ctx, (&project, &network), &request, &key)
+    network_update::update(&app, &ctx, &project, &network, &request, &key)
         .await
         .map(Json)
 }

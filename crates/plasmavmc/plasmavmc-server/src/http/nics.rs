@@ -59,7 +59,7 @@ pub(super) async fn add(
     Json(request): Json<NicCreate>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Nic(Box::new(NicChange::Add(request)));
-    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
+    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -78,7 +78,7 @@ pub(super) async fn get(
     State(app): State<App>,
     Path((project, vm, index)): Path<(String, String, String)>,
 ) -> Result<Json<Nic>, ApiError> {
-    nic::get(&app, &ctx, (&project, &vm, &index)).await.map(Json)
+    nic::get(&app, &ctx, &project, &vm, &index).await.map(Json)
 }
 
 /// Update NIC
@@ -103,7 +103,7 @@ pub(super) async fn update(
     Json(request): Json<NicUpdate>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Nic(Box::new(NicChange::Update(index, request)));
-    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
+    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -127,6 +127,6 @@ pub(super) async fn remove(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Nic(Box::new(NicChange::Remove(index)));
-    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
+    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }

@@ -33,7 +33,7 @@ pub(super) async fn create(
     Json(request): Json<VmSnapshotCreate>,
 ) -> Result<(StatusCode, Json<VmSnapshot>), ApiError> {
     let change = Change::CreateSnapshot(request);
-    let snapshot = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
+    let snapshot = change::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(snapshot)))
 }
 
@@ -68,7 +68,7 @@ pub(super) async fn get(
     State(app): State<App>,
     Path((project, vm, name)): Path<(String, String, String)>,
 ) -> Result<WithEtag<VmSnapshot>, ApiError> {
-    let snapshot = snapshot::get(&app, &ctx, (&project, &vm, &name)).await?;
+    let snapshot = snapshot::get(&app, &ctx, &project, &vm, &name).await?;
     Ok((etag(&snapshot.id), Json(snapshot)))
 }
 
@@ -87,7 +87,7 @@ pub(super) async fn delete(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmSnapshot>), ApiError> {
     let change = Change::DeleteSnapshot(name);
-    let snapshot = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
+    let snapshot = change::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(snapshot)))
 }
 
@@ -107,7 +107,7 @@ pub(super) async fn roll_back(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Rollback(name);
-    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
+    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -129,6 +129,6 @@ pub(super) async fn clone(
     Json(request): Json<VmClone>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Clone(request);
-    let clone = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
+    let clone = change::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(clone)))
 }

@@ -83,7 +83,7 @@ async fn move_volume(
     Json(request): Json<DiskMove>,
 ) -> Result<(StatusCode, Json<VolumeDetails>), ApiError> {
     let change = Change::MoveVolume(request);
-    let volume = change::request(&app, &ctx, (&project, &name), change, &key).await?;
+    let volume = change::request(&app, &ctx, &project, &name, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))
 }
 
@@ -103,7 +103,7 @@ async fn move_root(
     Json(request): Json<DiskMove>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::MoveRoot(request);
-    let vm = change::request(&app, &ctx, (&project, &name), change, &key).await?;
+    let vm = change::request(&app, &ctx, &project, &name, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -123,7 +123,7 @@ async fn set_replication(
     Json(request): Json<ReplicationSettings>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Replication(ReplicationAction::Set(request));
-    let vm = change::request(&app, &ctx, (&project, &name), change, &key).await?;
+    let vm = change::request(&app, &ctx, &project, &name, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -142,7 +142,7 @@ async fn delete_replication(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Replication(ReplicationAction::Delete);
-    let vm = change::request(&app, &ctx, (&project, &name), change, &key).await?;
+    let vm = change::request(&app, &ctx, &project, &name, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -161,7 +161,7 @@ async fn run_replication(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Replication(ReplicationAction::Run);
-    let vm = change::request(&app, &ctx, (&project, &name), change, &key).await?;
+    let vm = change::request(&app, &ctx, &project, &name, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -180,6 +180,6 @@ async fn fail_over(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Replication(ReplicationAction::Failover);
-    let vm = change::request(&app, &ctx, (&project, &name), change, &key).await?;
+    let vm = change::request(&app, &ctx, &project, &name, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }

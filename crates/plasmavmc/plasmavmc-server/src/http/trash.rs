@@ -73,7 +73,7 @@ async fn restore(
     key: IdempotencyKey,
     OptionalJson(request): OptionalJson<TrashRestore>,
 ) -> Result<Json<Adoption>, ApiError> {
-    trash::restore(&app, &ctx, (&project, &id), &request, &key)
+    trash::restore(&app, &ctx, &project, &id, &request, &key)
         .await
         .map(Json)
 }

@@ -44,7 +44,7 @@ pub(super) async fn update(
     let change = Change::Update(Box::new(request));
     let vm = chainfire_client::with_reserve(
         may_use_reserve,
-        change::request(&app, &ctx, (&project, &vm), change, &key),
+        change::request(&app, &ctx, &project, &vm, change, &key),
     )
     .await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
@@ -67,6 +67,6 @@ pub(super) async fn reboot(
     OptionalJson(options): OptionalJson<VmReboot>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Power(PowerAction::Reboot(options));
-    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
+    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }

@@ -99,7 +99,7 @@ pub(super) async fn delete(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Power(PowerAction::Delete { purge: query.purge });
-    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
+    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -118,7 +118,7 @@ pub(super) async fn start(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Power(PowerAction::Start);
-    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
+    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -139,7 +139,7 @@ pub(super) async fn stop(
     OptionalJson(options): OptionalJson<VmStop>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Power(PowerAction::Stop(options));
-    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
+    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -180,7 +180,7 @@ pub(super) async fn migrate(
     OptionalJson(options): OptionalJson<VmMigrate>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Migrate(options);
-    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
+    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -199,7 +199,7 @@ pub(super) async fn pause(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Power(PowerAction::Pause);
-    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
+    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -218,7 +218,7 @@ pub(super) async fn resume(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Power(PowerAction::Resume);
-    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
+    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -256,7 +256,7 @@ pub(super) async fn rescue(
     Json(options): Json<VmRescue>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Power(PowerAction::Rescue(Some(options)));
-    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
+    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -275,6 +275,6 @@ pub(super) async fn unrescue(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Power(PowerAction::Rescue(None));
-    let vm = change::request(&app, &ctx, (&project, &vm), change, &key).await?;
+    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }

@@ -62,10 +62,17 @@ async fn report_orphans(cluster: &Cluster, server: &Server, agent: &SimAgent, vo
 /// Stores the operation of a cluster backup, which this fixture cannot take, and returns its ID.
 async fn record_cluster_backup(cluster: &Cluster) -> uuid::Uuid {
     let id = uuid::Uuid::now_v7();
-    let subject = (None, &crate::harness::name("cluster"));
+    let subject = crate::harness::name("cluster");
     let now_ms = hearth_service::clock::now_ms().try_into().unwrap();
-    let operation =
-        plasmavmc_vms::operation::new_pending(id, "root", OperationKind::Backup, CLUSTER, subject, now_ms);
+    let operation = plasmavmc_vms::operation::new_pending(
+        id,
+        "root",
+        OperationKind::Backup,
+        CLUSTER,
+        None,
+        &subject,
+        now_ms,
+    );
     let record = serde_json::to_vec(&operation.with_display_kind("cluster_backup")).unwrap();
     cluster
         .store

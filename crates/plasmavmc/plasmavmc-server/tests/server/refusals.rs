@@ -310,7 +310,7 @@ async fn only_a_vms_own_node_reports_on_its_snapshots_and_storage_and_gets_its_t
         (&owner, epoch, true),
     ] {
         store
-            .apply_snapshot_report(node, (vm, epoch), &rollback_report, 0)
+            .apply_snapshot_report(node, vm, epoch, &rollback_report, 0)
             .await
             .unwrap();
         let has_ended = read_record().await.snapshots.rollback.is_none();

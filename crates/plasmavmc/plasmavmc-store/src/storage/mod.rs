@@ -123,7 +123,9 @@ impl NodeSnapshot {
         &self,
         policy: &Policy,
         alloc: &mut Alloc,
-        (pool, id, bytes): (Option<&str>, VolumeId, u64),
+        pool: Option<&str>,
+        id: VolumeId,
+        bytes: u64,
     ) -> bool {
         let before = alloc.pool_bytes(pool);
         alloc.set_volume(pool, id, bytes);

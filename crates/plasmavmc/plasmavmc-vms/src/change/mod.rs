@@ -38,7 +38,8 @@ use uuid::Uuid;
 pub async fn request<T: DeserializeOwned>(
     app: &App,
     ctx: &OpContext,
-    (project, name): (&str, &str),
+    project: &str,
+    name: &str,
     change: Change,
     key: &IdempotencyKey,
 ) -> Result<T, ApiError> {
@@ -98,7 +99,7 @@ async fn submit(
                 .filter(|_| !store.is_dry_run());
             let (mut write_set, is_queued) = match blocker {
                 Some(blocker) => (
-                    queue::enqueue(&cx, change, (ids, subject), &earlier_jobs, &mut planned, blocker).await?,
+                    queue::enqueue(&cx, change, ids, subject, &earlier_jobs, &mut planned, blocker).await?,
                     true,
                 ),
                 None => (admission.cancel_superseded(&jobs, operation)?, false),

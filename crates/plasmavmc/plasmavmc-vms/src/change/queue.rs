@@ -92,7 +92,8 @@ fn destroys_data(planned: &PlannedChange) -> bool {
 pub(super) async fn enqueue(
     cx: &Context<'_>,
     change: &Change,
-    (ids, subject): (SubjectIds, &Subject),
+    ids: SubjectIds,
+    subject: &Subject,
     jobs: &[&JobRecord],
     planned: &mut PlannedChange,
     blocker: &OngoingActivity,
@@ -162,7 +163,8 @@ pub async fn system_job(
     scope: &crate::Scope<'_>,
     actor: &str,
     vm: hearth_types::VmId,
-    (kind, activity): (&str, Activity),
+    kind: &str,
+    activity: Activity,
     change: Change,
 ) -> Result<JobRecord, ApiError> {
     let task = Task::Request {

@@ -63,11 +63,7 @@ pub async fn list(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result
     Ok(NicList { items })
 }
 
-pub async fn get(
-    app: &App,
-    ctx: &OpContext,
-    (project, vm, index): (&str, &str, &str),
-) -> Result<Nic, ApiError> {
+pub async fn get(app: &App, ctx: &OpContext, project: &str, vm: &str, index: &str) -> Result<Nic, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.get", project)?;
     let vm = find(&scope, vm).await?.record.value;
     Ok(wire::nic(&vm, &find_port(&vm, index)?))

@@ -40,7 +40,8 @@ struct Download {
 pub async fn download(
     app: &App,
     ctx: &OpContext,
-    (project, volume): (&str, &str),
+    project: &str,
+    volume: &str,
     sparse: bool,
 ) -> Result<(u64, Body), ApiError> {
     let scope = app.in_project(ctx, "vmc.volume.download", project)?;

@@ -43,7 +43,8 @@ struct Upload<'a> {
 pub async fn upload(
     app: &App,
     ctx: &OpContext,
-    (project, name): (&str, &str),
+    project: &str,
+    name: &str,
     query: &VolumeUploadQuery,
     key: &IdempotencyKey,
     body: &mut BodyDataStream,

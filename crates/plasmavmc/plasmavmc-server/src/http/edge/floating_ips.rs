@@ -101,7 +101,7 @@ pub(super) async fn update(
     key: IdempotencyKey,
     Json(request): Json<FloatingIpUpdate>,
 ) -> Result<Json<FloatingIp>, ApiError> {
-    floating_ip::update(&app, &ctx, (&project, &floating_ip), &request, &key)
+    floating_ip::update(&app, &ctx, &project, &floating_ip, &request, &key)
         .await
         .map(Json)
 }
@@ -124,7 +124,7 @@ pub(super) async fn delete(
     Path((project, floating_ip)): Path<(String, String)>,
     key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
-    floating_ip::delete(&app, &ctx, (&project, &floating_ip), &key).await?;
+    floating_ip::delete(&app, &ctx, &project, &floating_ip, &key).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -148,7 +148,7 @@ pub(super) async fn attach(
     key: IdempotencyKey,
     Json(request): Json<FloatingIpAttach>,
 ) -> Result<Json<FloatingIp>, ApiError> {
-    floating_ip::attach(&app, &ctx, (&project, &floating_ip), &request, &key)
+    floating_ip::attach(&app, &ctx, &project, &floating_ip, &request, &key)
         .await
         .map(Json)
 }
@@ -171,7 +171,7 @@ pub(super) async fn detach(
     Path((project, floating_ip)): Path<(String, String)>,
     key: IdempotencyKey,
 ) -> Result<Json<FloatingIp>, ApiError> {
-    floating_ip::detach(&app, &ctx, (&project, &floating_ip), &key)
+    floating_ip::detach(&app, &ctx, &project, &floating_ip, &key)
         .await
         .map(Json)
 }
@@ -196,7 +196,7 @@ pub(super) async fn create_forward(
     key: IdempotencyKey,
     Json(request): Json<PortForwardCreate>,
 ) -> Result<Json<PortForward>, ApiError> {
-    forward::create(&app, &ctx, (&project, &floating_ip), &request, &key)
+    forward::create(&app, &ctx, &project, &floating_ip, &request, &key)
         .await
         .map(Json)
 }
@@ -245,6 +245,6 @@ pub(super) async fn delete_forward(
     Path((project, floating_ip, protocol, port)): Path<(String, String, TransportProtocol, u16)>,
     key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
-    forward::delete(&app, &ctx, (&project, &floating_ip), (protocol, port), &key).await?;
+    forward::delete(&app, &ctx, &project, &floating_ip, protocol, port, &key).await?;
     Ok(StatusCode::NO_CONTENT)
 }

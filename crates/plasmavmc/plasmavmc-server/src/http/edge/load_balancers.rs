@@ -106,7 +106,7 @@ pub(super) async fn update(
     key: IdempotencyKey,
     Json(request): Json<LoadBalancerUpdate>,
 ) -> Result<Json<LoadBalancer>, ApiError> {
-    load_balancer::update(&app, &ctx, (&project, &load_balancer), &request, &key)
+    load_balancer::update(&app, &ctx, &project, &load_balancer, &request, &key)
         .await
         .map(Json)
 }
@@ -129,6 +129,6 @@ pub(super) async fn delete(
     Path((project, load_balancer)): Path<(String, String)>,
     key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
-    load_balancer::delete(&app, &ctx, (&project, &load_balancer), &key).await?;
+    load_balancer::delete(&app, &ctx, &project, &load_balancer, &key).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -164,7 +164,7 @@ pub(super) async fn release(
     Path((pool, address)): Path<(String, String)>,
     key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
-    pool::release(&app, &ctx, (&pool, &address), &key).await?;
+    pool::release(&app, &ctx, &pool, &address, &key).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -421,7 +421,7 @@ async fn node_report_removes_only_what_was_marked_for_deletion() {
     for (state, epoch, is_kept) in [("ready", 3, true), ("deleting", 2, true), ("deleting", 3, false)] {
         records.put_vm(&vm(&with_snapshot(state))).await;
         store
-            .apply_snapshot_report(&lost_node(), (VM, epoch), &report, 0)
+            .apply_snapshot_report(&lost_node(), VM, epoch, &report, 0)
             .await
             .unwrap();
         let after = records.vm().await.value;
