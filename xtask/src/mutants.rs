@@ -23,65 +23,71 @@ const DIFFERENCE_MARKER: &str = "unexplained differences";
 /// Text that the differential test prints when it has compared against at least one server.
 const COMPARISON_MARKER: &str = "answers of";
 
-/// An injected bug: its description, the file under `src`, the original text, and the replacement.
-type Bug = (&'static str, &'static str, &'static str, &'static str);
+/// An injected bug, which replaces the text `before` with `after`.
+struct Bug {
+    name: &'static str,
+    /// The path of the file, relative to `src`.
+    file: &'static str,
+    before: &'static str,
+    after: &'static str,
+}
 
 const BUGS: &[Bug] = &[
-    (
-        "the wildcard is looked for at the apex, not at the closest encloser",
-        "answer.rs",
-        "step.lower().get(step.walk.encloser..)?",
-        "step.lower().get(step.apex..)?",
-    ),
-    (
-        "an empty non-terminal does not exist",
-        "answer.rs",
-        "let node = step.walk.exact.or_else(|| self.wildcard(step));",
-        "let node = step.walk.exact.filter(|node| node.sets().next().is_some());\n        \
+    Bug {
+        name: "the wildcard is looked for at the apex, not at the closest encloser",
+        file: "answer.rs",
+        before: "step.lower().get(step.walk.encloser..)?",
+        after: "step.lower().get(step.apex..)?",
+    },
+    Bug {
+        name: "an empty non-terminal does not exist",
+        file: "answer.rs",
+        before: "let node = step.walk.exact.or_else(|| self.wildcard(step));",
+        after: "let node = step.walk.exact.filter(|node| node.sets().next().is_some());\n        \
          let node = node.or_else(|| self.wildcard(step));",
-    ),
-    (
-        "DS at the cut is answered with a referral",
-        "answer.rs",
-        "&& !(asks_ds && start == 0)",
-        "&& (start != 0 || !asks_ds || start == 0)",
-    ),
-    (
-        "a negative answer has the SOA's own time to live",
-        "answer.rs",
-        "negative_ttl(soa.ttl_s, rdata)",
-        "negative_ttl(soa.ttl_s, rdata).max(soa.ttl_s)",
-    ),
-    (
-        "a referral has no glue",
-        "answer.rs",
-        "self.addresses(step, servers, Some(start))",
-        "Ok(())",
-    ),
-    (
-        "a name that became too long is not reported",
-        "answer.rs",
-        "rcode::YXDOMAIN",
-        "rcode::NOERROR",
-    ),
-    (
-        "a question for CNAME goes on behind a DNAME",
-        "answer.rs",
-        "self.question.rtype == Rtype::CNAME;",
-        "self.question.rtype == Rtype::SOA;",
-    ),
-    (
-        "the deepest cut counts, not the topmost",
-        "tree.rs",
-        "} else if walk.zone.is_some()\n                && walk.cut.is_none()",
-        "} else if walk.zone.is_some()",
-    ),
-    (
-        "a DNAME redirects its own name",
-        "tree.rs",
-        "if node.redirects() && start > 0 &&",
-        "if node.redirects() &&",
-    ),
+    },
+    Bug {
+        name: "DS at the cut is answered with a referral",
+        file: "answer.rs",
+        before: "&& !(asks_ds && start == 0)",
+        after: "&& (start != 0 || !asks_ds || start == 0)",
+    },
+    Bug {
+        name: "a negative answer has the SOA's own time to live",
+        file: "answer.rs",
+        before: "negative_ttl(soa.ttl_s, rdata)",
+        after: "negative_ttl(soa.ttl_s, rdata).max(soa.ttl_s)",
+    },
+    Bug {
+        name: "a referral has no glue",
+        file: "answer.rs",
+        before: "self.addresses(step, servers, Some(start))",
+        after: "Ok(())",
+    },
+    Bug {
+        name: "a name that became too long is not reported",
+        file: "answer.rs",
+        before: "rcode::YXDOMAIN",
+        after: "rcode::NOERROR",
+    },
+    Bug {
+        name: "a question for CNAME goes on behind a DNAME",
+        file: "answer.rs",
+        before: "self.question.rtype == Rtype::CNAME;",
+        after: "self.question.rtype == Rtype::SOA;",
+    },
+    Bug {
+        name: "the deepest cut counts, not the topmost",
+        file: "tree.rs",
+        before: "} else if walk.zone.is_some()\n                && walk.cut.is_none()",
+        after: "} else if walk.zone.is_some()",
+    },
+    Bug {
+        name: "a DNAME redirects its own name",
+        file: "tree.rs",
+        before: "if node.redirects() && start > 0 &&",
+        after: "if node.redirects() &&",
+    },
 ];
 
 /// Runs the differential test on the original code, and then once with each bug.
@@ -97,11 +103,11 @@ pub(crate) fn run() -> Result<()> {
     for bug in BUGS {
         let (passed, output) = run_differential_test(&dir, Some(bug))?;
         if passed {
-            missed.push(bug.0);
+            missed.push(bug.name);
         } else if !output.contains(DIFFERENCE_MARKER) {
-            bail!("`{}` does not build or fails otherwise:\n{output}", bug.0);
+            bail!("`{}` does not build or fails otherwise:\n{output}", bug.name);
         }
-        println!("{} {}", if passed { "MISSED" } else { "found " }, bug.0);
+        println!("{} {}", if passed { "MISSED" } else { "found " }, bug.name);
     }
     ensure!(missed.is_empty(), "{} planted bugs were not found", missed.len());
     println!("{} planted bugs, all found", BUGS.len());
@@ -156,13 +162,22 @@ fn prepare_workspace(dir: &Path, bug: Option<&Bug>) -> Result<()> {
     fs::write(dir.join("Cargo.toml"), manifest)?;
     fs::copy(root().join("Cargo.lock"), dir.join("Cargo.lock"))?;
     if let Some(bug) = bug {
-        fs::write(dir.join(CRATE_DIR).join("src").join(bug.1), mutated_source(bug)?)?;
+        fs::write(
+            dir.join(CRATE_DIR).join("src").join(bug.file),
+            mutated_source(bug)?,
+        )?;
     }
     Ok(())
 }
 
 /// Returns the source file with the bug applied.
-fn mutated_source((name, file, before, after): &Bug) -> Result<String> {
+fn mutated_source(bug: &Bug) -> Result<String> {
+    let Bug {
+        name,
+        file,
+        before,
+        after,
+    } = bug;
     let code = fs::read_to_string(root().join(CRATE_DIR).join("src").join(file))?;
     let matches = code.matches(before).count();
     ensure!(

@@ -152,14 +152,15 @@ impl<'a> Values<'a> {
     }
 }
 
-/// Appends one row for each key of the struct `item`.
+/// Appends one row for each key of a struct that [`Sources::find`] returned.
 fn write_key_rows(
     sources: &Sources,
-    (file, item): (&Path, &Item),
+    definition: (&Path, &Item),
     prefix: &str,
     values: Values,
     page: &mut String,
 ) {
+    let (file, item) = definition;
     let Item::Struct(item) = item else { return };
     let all_optional = attribute_text(&item.attrs, "serde").contains("default");
     for field in &item.fields {

@@ -13,9 +13,14 @@ use serde_json::{Value, json};
 
 use super::{instantiate, object, text};
 
+struct Checkouts {
+    nixpkgs: String,
+    disko: String,
+}
+
 /// Returns the paths of the nixpkgs and disko checkouts. If they are missing, reports the test as unsupported
 /// and returns `None`.
-fn checkouts() -> Option<(String, String)> {
+fn checkouts() -> Option<Checkouts> {
     let paths = std::env::var("HEARTH_NIXPKGS")
         .ok()
         .zip(std::env::var("HEARTH_DISKO").ok());
@@ -23,10 +28,11 @@ fn checkouts() -> Option<(String, String)> {
     if paths.is_none() {
         test_env::unsupported("HEARTH_NIXPKGS and HEARTH_DISKO name no checkouts of nixpkgs and disko");
     }
-    paths
+    paths.map(|(nixpkgs, disko)| Checkouts { nixpkgs, disko })
 }
 
-fn evaluate((nixpkgs, disko): &(String, String), attribute: &str) -> Result<Value> {
+fn evaluate(checkouts: &Checkouts, attribute: &str) -> Result<Value> {
+    let Checkouts { nixpkgs, disko } = checkouts;
     let command = instantiate("--eval --strict --json tests/machines.nix --arg nixpkgs").arg(nixpkgs);
     command
         .words("--arg disko")
@@ -137,7 +143,7 @@ fn a_guest_behind_the_firewall_gets_its_address_metadata_and_dns() -> Result<()>
 
 /// Returns a disko script with the helper's path pointed at the disko checkout, because evaluation copies
 /// nothing to the Nix store.
-fn disko_script(checkouts: &(String, String), attribute: &str) -> Result<String> {
+fn disko_script(checkouts: &Checkouts, attribute: &str) -> Result<String> {
     let script = evaluate(checkouts, attribute)?;
     let script = script.as_str().unwrap_or_default();
     let helper = script
@@ -146,7 +152,7 @@ fn disko_script(checkouts: &(String, String), attribute: &str) -> Result<String>
         .unwrap_or("?");
     Ok(script.replace(
         helper,
-        &format!("{}/disk-deactivate/disk-deactivate", checkouts.1),
+        &format!("{}/disk-deactivate/disk-deactivate", checkouts.disko),
     ))
 }
 
@@ -216,7 +222,7 @@ fn disko_and_nixos_install_use_the_right_disk_and_an_erase_leaves_nothing() -> R
         .env("HEARTH_GUEST_DEVICES", devices)
         .arg(root().join("tests/functional/nixos/install-in-guest.sh"))
         .arg(root())
-        .arg(&checkouts.0)
+        .arg(&checkouts.nixpkgs)
         .arg(path("partition"));
     guest
         .timeout_s(2000)

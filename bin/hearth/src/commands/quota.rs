@@ -84,7 +84,10 @@ async fn apply_and_show_project(env: &Env, settings: &Settings) -> Result<()> {
     let (resources, warnings) = match quotas {
         Ok(quotas) => (quotas.resources, quotas.warnings),
         Err(error) => (
-            compute.iter().flat_map(quotas_from_plasmavmc).collect(),
+            compute
+                .iter()
+                .flat_map(|(quota, network)| quotas_from_plasmavmc(quota, network))
+                .collect(),
             vec![error.to_string()],
         ),
     };
@@ -186,7 +189,7 @@ async fn apply_in_plasmavmc(env: &Env, project: &Name, settings: &Settings) -> R
 }
 
 /// Builds the quota list from PlasmaVMC's data alone, for when the request to Aegis failed.
-fn quotas_from_plasmavmc((quota, network): &(Quota, NetworkQuota)) -> [ResourceQuota; 8] {
+fn quotas_from_plasmavmc(quota: &Quota, network: &NetworkQuota) -> [ResourceQuota; 8] {
     let size = |kind, used, limit| {
         let mut resource = ResourceQuota::new(kind, &Limits::default(), Some(used));
         resource.limit = limit;

@@ -409,7 +409,7 @@ pub(super) async fn wait_for_boot(
     let started = Instant::now();
     let vm = wait_for_operation(client, vm, wait).await?;
     let remaining = Duration::from_secs(wait.timeout).saturating_sub(started.elapsed());
-    super::guest::boot::wait(client, (&vm.project, &vm.name), boot.wait_for, remaining).await?;
+    super::guest::boot::wait(client, &vm.project, &vm.name, boot.wait_for, remaining).await?;
     Ok(vm)
 }
 

@@ -144,7 +144,7 @@ fn dnsperf_input(zone: &str, load: Load, round: usize) -> String {
     (0..3 * NAME_COUNT).map(line).collect()
 }
 
-fn measure((port, pid): (u16, u32), (zone, load): (&str, Load), input: &Path, seconds: u64) -> Result<f64> {
+fn measure(port: u16, pid: u32, zone: &str, load: Load, input: &Path, seconds: u64) -> Result<f64> {
     let (server_cores, client_cores) = if load == Load::Updates {
         ("0,1", "0,1")
     } else {
@@ -247,8 +247,8 @@ pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
             let mut rates = Vec::new();
             for round in 0..args.rounds() {
                 fs::write(&file, dnsperf_input(zone, load, round))?;
-                let [flashdns_value, knot_value] =
-                    servers.map(|server| measure(server, (zone, load), &file, args.seconds()).context(name));
+                let [flashdns_value, knot_value] = servers
+                    .map(|(port, pid)| measure(port, pid, zone, load, &file, args.seconds()).context(name));
                 rates.push((flashdns_value?, knot_value?));
             }
             print(name, median(&rates, |rate| rate.0), median(&rates, |rate| rate.1));

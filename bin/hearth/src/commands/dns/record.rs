@@ -107,7 +107,16 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsRecord) -> Re
             )
         }
         DnsRecord::Add { set, data, ttl } => {
-            apply_change(env, client, RecordAction::Add, set, data, ttl, (None, None)).await
+            apply_change(
+                env,
+                client,
+                RecordAction::Add,
+                set,
+                data,
+                ttl,
+                FollowedResource::default(),
+            )
+            .await
         }
         DnsRecord::Set {
             set,
@@ -115,11 +124,30 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsRecord) -> Re
             vm,
             floating_ip,
             ttl,
-        } => apply_change(env, client, RecordAction::Set, set, data, ttl, (vm, floating_ip)).await,
+        } => {
+            let followed = FollowedResource { vm, floating_ip };
+            apply_change(env, client, RecordAction::Set, set, data, ttl, followed).await
+        }
         DnsRecord::Delete { set, data } => {
-            apply_change(env, client, RecordAction::Delete, set, data, None, (None, None)).await
+            apply_change(
+                env,
+                client,
+                RecordAction::Delete,
+                set,
+                data,
+                None,
+                FollowedResource::default(),
+            )
+            .await
         }
     }
+}
+
+/// The VM or floating IP whose addresses a record set follows. A static record set has neither.
+#[derive(Default)]
+struct FollowedResource {
+    vm: Option<Name>,
+    floating_ip: Option<Name>,
 }
 
 async fn apply_change(
@@ -129,8 +157,9 @@ async fn apply_change(
     RecordSetName { zone, name, rtype }: RecordSetName,
     data: Vec<String>,
     ttl_s: Option<u32>,
-    (vm, floating_ip): (Option<Name>, Option<Name>),
+    followed: FollowedResource,
 ) -> Result<()> {
+    let FollowedResource { vm, floating_ip } = followed;
     let name = qualify(&name, &zone);
     let mut change = RecordChange::new(action, &name, &rtype);
     let data: Vec<String> = data

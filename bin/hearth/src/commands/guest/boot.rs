@@ -20,7 +20,8 @@ const FIRMWARE_TIMEOUT: Duration = Duration::from_secs(30);
 /// instead of an error.
 pub(crate) async fn wait(
     client: &PlasmaClient,
-    (project, name): (&Name, &Name),
+    project: &Name,
+    name: &Name,
     goal: Option<WaitFor>,
     timeout: Duration,
 ) -> Result<()> {

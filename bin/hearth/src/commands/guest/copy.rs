@@ -44,8 +44,8 @@ pub(super) async fn run(
     destination: &str,
 ) -> Result<()> {
     match (parse_guest_path(source), parse_guest_path(destination)) {
-        (None, Some((vm, path))) => upload(client, (project, &vm), source, path).await,
-        (Some((vm, path)), None) => download(client, (project, &vm), path, destination).await,
+        (None, Some((vm, path))) => upload(client, project, &vm, source, path).await,
+        (Some((vm, path)), None) => download(client, project, &vm, path, destination).await,
         _ => Err(invalid_argument(
             "exactly one of the two paths must be in a VM",
             "write it as VM:/PATH, such as `hearth vm cp notes.txt web:/root/`",
@@ -53,12 +53,7 @@ pub(super) async fn run(
     }
 }
 
-async fn upload(
-    client: &PlasmaClient,
-    (project, vm): (&Name, &Name),
-    source: &str,
-    path: &str,
-) -> Result<()> {
+async fn upload(client: &PlasmaClient, project: &Name, vm: &Name, source: &str, path: &str) -> Result<()> {
     let (contents, mode): (Box<dyn AsyncRead + Send + Unpin>, _) = if source == "-" {
         (Box::new(tokio::io::stdin()), PRIVATE_FILE_MODE)
     } else {
@@ -101,7 +96,8 @@ impl Drop for TempFileGuard {
 
 async fn download(
     client: &PlasmaClient,
-    (project, vm): (&Name, &Name),
+    project: &Name,
+    vm: &Name,
     path: &str,
     destination: &str,
 ) -> Result<()> {

@@ -39,7 +39,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     }
     let started = client.start_exec(project, &args.name, &request).await?;
     let timeout = Duration::from_secs(args.timeout.into());
-    let exec = wait_for_exit(client, (project, &args.name), started.pid, timeout).await?;
+    let exec = wait_for_exit(client, project, &args.name, started.pid, timeout).await?;
     if env.out.format == Format::Table {
         relay(
             &exec.stdout_base64,
@@ -74,7 +74,8 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
 
 async fn wait_for_exit(
     client: &PlasmaClient,
-    (project, name): (&Name, &Name),
+    project: &Name,
+    name: &Name,
     pid: u32,
     timeout: Duration,
 ) -> Result<Exec> {

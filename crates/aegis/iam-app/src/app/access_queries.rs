@@ -82,7 +82,8 @@ impl Aegis {
         context: &OpContext,
         snapshot: &Snapshot,
         subject: Option<&str>,
-        (node, scope_path): (Node, &str),
+        node: Node,
+        scope_path: &str,
         assumptions: &Given,
     ) -> Result<(Subject, Context), ApiError> {
         let actor = context.actor();
@@ -106,12 +107,12 @@ impl Aegis {
         self.authorizer().can_decide(action)?;
         let node = parse_scope(&snapshot, &request.on)?;
         let assumptions = request.given.clone().unwrap_or_default();
-        let scope = (node, request.on.as_str());
         let (subject, auth_context) = self.resolve_query_subject(
             context,
             &snapshot,
             request.subject.as_deref(),
-            scope,
+            node,
+            &request.on,
             &assumptions,
         )?;
         let resource = node.as_resource();
@@ -159,12 +160,12 @@ impl Aegis {
     pub fn what_can(&self, context: &OpContext, request: &WhatCan) -> Result<Found, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let node = parse_scope(&snapshot, &request.on)?;
-        let scope = (node, request.on.as_str());
         let (subject, auth_context) = self.resolve_query_subject(
             context,
             &snapshot,
             request.subject.as_deref(),
-            scope,
+            node,
+            &request.on,
             &request.given,
         )?;
         let attributes = assumed_attributes(&request.given);
@@ -317,7 +318,7 @@ fn resolve_proposal(context: &OpContext, snapshot: &Snapshot, proposal: &Trial) 
             let missing = || no_such("role", name.as_str());
             let (id, old) = world.role_by_name(&name).ok_or_else(missing)?;
             check_can_list_bindings(context, old.owner, "").map_err(|_| missing())?;
-            let role = super::roles::build_custom_role(world, (&old.name, old.owner), &actions)?;
+            let role = super::roles::build_custom_role(world, &old.name, old.owner, &actions)?;
             Ok(Change::PutRole(id, role))
         }
         Trial::MoveProject {

@@ -8,6 +8,7 @@ use iam_client::wire::{SignInKind, SignInView};
 use uuid::Uuid;
 
 use super::paths::no_such;
+use super::revocation::RevocationAudit;
 use super::signin::find_user;
 use super::{Aegis, AuditActor, now_ms};
 use crate::store::openid_records::{BROWSERS, BrowserRecord, CHAINS, ChainRecord, browser_key, chain_key};
@@ -142,13 +143,12 @@ impl Aegis {
         let commit = self
             .with_logout_of_chain(Commit::default().delete(key), id)
             .await?;
-        self.revoke_session(
-            (user_id, id),
-            commit,
-            actor,
-            ("session.end", &format!("session/{id}"), detail.trim_end()),
-        )
-        .await?;
+        let audit = RevocationAudit {
+            action: "session.end",
+            target: &format!("session/{id}"),
+            detail: detail.trim_end(),
+        };
+        self.revoke_session(user_id, id, commit, actor, audit).await?;
         self.notify_session_ended();
         self.inner.metrics.record_session_end("session.end");
         Ok(())

@@ -160,8 +160,10 @@ impl Aegis {
         change: &AuthorityChange,
     ) -> Result<WithRevision<TrustBundle>, ApiError> {
         context.check(ROTATE_ACTION, &ResourceRef::Root)?;
+        let (record, record_revision) = self.authorities_record().await?;
         self.step_authority(
-            self.authorities_record().await?,
+            record,
+            record_revision,
             change,
             Commit::default(),
             &AuditActor::from_context(context),
@@ -173,7 +175,8 @@ impl Aegis {
     /// record has changed since the given revision, so two servers cannot both take the step.
     pub(super) async fn step_authority(
         &self,
-        (mut record, record_revision): (AuthoritiesRecord, i64),
+        mut record: AuthoritiesRecord,
+        record_revision: i64,
         change: &AuthorityChange,
         commit: Commit,
         actor: &AuditActor,

@@ -118,7 +118,7 @@ impl Aegis {
         let commit = Commit::default().put(SMTP_KEY, &record);
         let detail = format!("{}:{}", record.host, record.port);
         let changed = self
-            .change_settings(context, commit, ("smtp.set", &detail), &|settings| {
+            .change_settings(context, commit, "smtp.set", &detail, &|settings| {
                 settings.sends_email = true
             })
             .await?;
@@ -131,7 +131,7 @@ impl Aegis {
     /// Deletes the SMTP settings.
     pub async fn delete_smtp(&self, context: &OpContext) -> Result<WithRevision<()>, ApiError> {
         let commit = Commit::default().delete(SMTP_KEY);
-        self.change_settings(context, commit, ("smtp.delete", ""), &|settings| {
+        self.change_settings(context, commit, "smtp.delete", "", &|settings| {
             settings.sends_email = false
         })
         .await

@@ -11,6 +11,14 @@ use super::mutate::Plan;
 use super::{Aegis, AuditActor};
 use crate::store::Commit;
 
+/// The fields of the audit record for a revoked session.
+#[derive(Clone, Copy)]
+pub(super) struct RevocationAudit<'a> {
+    pub(super) action: &'static str,
+    pub(super) target: &'a str,
+    pub(super) detail: &'a str,
+}
+
 /// Returns the ID by which tokens refer to their source: a session's handle, or the digest of a public key or
 /// a federated identity.
 pub(super) fn source_id(source: &str) -> Uuid {
@@ -50,10 +58,11 @@ impl Aegis {
     /// Commits the deletion of a session together with the revocation of its access tokens.
     pub(super) async fn revoke_session(
         &self,
-        (owner, handle): (PrincipalId, &str),
+        owner: PrincipalId,
+        handle: &str,
         deletion: Commit,
         actor: &AuditActor,
-        (action, target, detail): (&'static str, &str, &str),
+        audit: RevocationAudit<'_>,
     ) -> Result<(), ApiError> {
         let mutation = self.mutate_as(actor, |snapshot| {
             Ok(Plan {
@@ -61,9 +70,9 @@ impl Aegis {
                 commit: deletion
                     .clone()
                     .update_revocations(snapshot, owner, &[handle], &[]),
-                action,
-                target: target.to_owned(),
-                detail: detail.to_owned(),
+                action: audit.action,
+                target: audit.target.to_owned(),
+                detail: audit.detail.to_owned(),
             })
         });
         mutation.await.map(drop)

@@ -38,7 +38,8 @@ fn unknown_action(name: &str) -> ApiError {
 /// Builds a custom role with exactly these permissions, which must all exist.
 pub(super) fn build_custom_role(
     world: &World,
-    (name, owner): (&Name, Node),
+    name: &Name,
+    owner: Node,
     names: &[String],
 ) -> Result<CustomRole, ApiError> {
     if names.is_empty() {
@@ -191,7 +192,7 @@ impl Aegis {
             if !matches!(owner, Node::Root | Node::Organisation(_)) {
                 return Err(invalid("a role must be owned by the root or by an organisation"));
             }
-            let role = build_custom_role(snapshot.world(), (&new.name, owner), &new.actions)?;
+            let role = build_custom_role(snapshot.world(), &new.name, owner, &new.actions)?;
             let change = Change::PutRole(id, role.clone());
             authorize_change(context, snapshot, &change, scope_denied(scope))?;
             let world = snapshot.world();
@@ -253,7 +254,7 @@ impl Aegis {
     ) -> Result<WithRevision<RoleView>, ApiError> {
         self.mutate(context, |snapshot| {
             let (id, old) = Self::find_visible_custom_role(context, snapshot, name)?;
-            let role = build_custom_role(snapshot.world(), (&old.name, old.owner), &requested.actions)?;
+            let role = build_custom_role(snapshot.world(), &old.name, old.owner, &requested.actions)?;
             let change = Change::PutRole(id, role.clone());
             authorize_change(context, snapshot, &change, ApiError::from)?;
             Ok(Plan {

@@ -24,7 +24,7 @@ use uuid::Uuid;
 use super::openid::Browser;
 use super::paths::{no_such, parse_scope};
 use super::refresh::{RefreshOutcome, TokenFamily};
-use super::revocation::source_id;
+use super::revocation::{RevocationAudit, source_id};
 use super::{Aegis, AuditActor, Caller, duration_ms, now_ms, random_bytes};
 use crate::store::records::{
     AccountSecretRecord, SessionRecord, VERSION, account_secrets_prefix, session_key,
@@ -434,13 +434,13 @@ impl Aegis {
         let target = stored.key.trim_start_matches(crate::store::records::SESSIONS);
         // No revision guard: the session must end even if it was refreshed in the meantime.
         let commit = Commit::default().delete(&stored.key);
-        self.revoke_session(
-            (record.principal, target),
-            commit,
-            &actor,
-            (action, &format!("session/{target}"), ""),
-        )
-        .await?;
+        let audit = RevocationAudit {
+            action,
+            target: &format!("session/{target}"),
+            detail: "",
+        };
+        self.revoke_session(record.principal, target, commit, &actor, audit)
+            .await?;
         self.inner.metrics.record_session_end(action);
         tracing::warn!(session = target, act = action, "a session was revoked");
         Ok(())

@@ -106,7 +106,8 @@ impl Aegis {
         &self,
         context: &OpContext,
         commit: Commit,
-        (action, detail): (&'static str, &str),
+        action: &'static str,
+        detail: &str,
         edit: &(dyn Fn(&mut SignInSettingsRecord) + Sync),
     ) -> Result<WithRevision<()>, ApiError> {
         self.mutate(context, |snapshot| {
@@ -145,7 +146,7 @@ impl Aegis {
             settings.require_mfa = update.require_mfa.unwrap_or(settings.require_mfa);
         };
         let changed = self
-            .change_settings(context, Commit::default(), ("settings.update", ""), &edit)
+            .change_settings(context, Commit::default(), "settings.update", "", &edit)
             .await?;
         Ok(WithRevision {
             value: self.sign_in_settings(),
@@ -177,7 +178,7 @@ impl Aegis {
             .as_ref()
             .map(|record| SecretHash::of(&record.image).as_str().to_owned());
         let commit = Commit::default().replace(LOGO_KEY.to_owned(), None, record.as_ref());
-        self.change_settings(context, commit, ("settings.update", "logo"), &|settings| {
+        self.change_settings(context, commit, "settings.update", "logo", &|settings| {
             settings.logo_hash.clone_from(&hash)
         })
         .await

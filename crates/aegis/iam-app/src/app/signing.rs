@@ -134,7 +134,7 @@ impl Aegis {
             let message = "the token signing key is already being rotated";
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("that takes 18 minutes"));
         }
-        let (kid, commit) = self.plan_signing_key((stored, root), at_once)?;
+        let (kid, commit) = self.plan_signing_key(stored.mod_revision, root, at_once)?;
         let result = self
             .mutate(context, |_| {
                 context.check("iam.signingkey.rotate", &ResourceRef::Root)?;
@@ -154,7 +154,8 @@ impl Aegis {
     /// Creates a key. Returns its ID and the policy change that introduces it.
     pub(super) fn plan_signing_key(
         &self,
-        (stored, mut root): (StoredEntry, RootRecord),
+        root_revision: i64,
+        mut root: RootRecord,
         at_once: bool,
     ) -> Result<(String, Commit), ApiError> {
         let new = new_key(&self.inner.sealer)
@@ -176,7 +177,7 @@ impl Aegis {
             key: new.public,
         };
         let commit = Commit::default()
-            .guard(ROOT_KEY, stored.mod_revision)
+            .guard(ROOT_KEY, root_revision)
             .put(ROOT_KEY, &root)
             .put(signing_key_key(&new.kid), &public);
         Ok((

@@ -156,6 +156,14 @@ fn invalid_link() -> ApiError {
     .hint("ask for a new one")
 }
 
+/// The wording of the email that carries a link.
+#[derive(Clone, Copy)]
+struct LinkMessage {
+    subject: &'static str,
+    /// The first sentence of the body, which says why the email was sent.
+    reason: &'static str,
+}
+
 /// The queue of password reset requests. Each has the name that was entered and the caller.
 #[derive(Debug)]
 pub(super) struct ResetQueue {
@@ -255,8 +263,9 @@ impl Aegis {
             &link,
             id,
             Commit::default(),
-            (&AuditActor::from_context(context), action),
-            (subject, reason),
+            &AuditActor::from_context(context),
+            action,
+            LinkMessage { subject, reason },
         )
         .await?;
         Ok(link.view(self.link_origin(self.issuer())))
@@ -268,9 +277,11 @@ impl Aegis {
         link: &NewLink,
         user: PrincipalId,
         commit: Commit,
-        (actor, action): (&AuditActor, &str),
-        (subject, reason): (&str, &str),
+        actor: &AuditActor,
+        action: &str,
+        message: LinkMessage,
     ) -> Result<(), ApiError> {
+        let LinkMessage { subject, reason } = message;
         let recipient = match &link.record.email {
             Some(to) => Some((to, self.mailer().await?)),
             None => None,
@@ -360,15 +371,16 @@ impl Aegis {
             return Ok(());
         };
         let link = NewLink::new(id, user.epoch, Purpose::ForgottenPassword, Some(email), HOUR_S)?;
-        let message = (
-            "Reset your password",
-            "A password reset was requested for your account.",
-        );
+        let message = LinkMessage {
+            subject: "Reset your password",
+            reason: "A password reset was requested for your account.",
+        };
         self.issue_link(
             &link,
             id,
             commit,
-            (&AuditActor::anonymous(caller), "user.reset-link"),
+            &AuditActor::anonymous(caller),
+            "user.reset-link",
             message,
         )
         .await
@@ -391,11 +403,11 @@ impl Aegis {
                     .hint("wait two minutes")
             })?;
         let link = NewLink::new(user, epoch, Purpose::EmailChange, Some(email), RESET_LIFETIME_S)?;
-        let message = (
-            "Confirm your email address",
-            "This address was entered for an account.",
-        );
-        self.issue_link(&link, user, commit, (actor, "user.email-link"), message)
+        let message = LinkMessage {
+            subject: "Confirm your email address",
+            reason: "This address was entered for an account.",
+        };
+        self.issue_link(&link, user, commit, actor, "user.email-link", message)
             .await
     }
 

@@ -155,7 +155,7 @@ pub(super) async fn decide(
         "review" => None,
         _ => return retry_page(StatusCode::BAD_REQUEST, "choose Approve or Deny"),
     };
-    match submit(&aegis, &browser, (&code, is_reviewed), decision, &caller).await {
+    match submit(&aegis, &browser, &code, is_reviewed, decision, &caller).await {
         Ok(response) => response,
         Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => error_page(error),
         Err(error) if error.kind == ErrorKind::Unauthenticated => {
@@ -176,7 +176,8 @@ pub(super) async fn decide(
 async fn submit(
     aegis: &Aegis,
     browser: &Browser,
-    (code, is_reviewed): (&str, bool),
+    code: &str,
+    is_reviewed: bool,
     decision: Option<Decision>,
     caller: &Caller,
 ) -> Result<Response, ApiError> {

@@ -19,7 +19,7 @@ use super::CLIENT_SECRET_PURPOSE;
 use super::claims::Claims;
 use super::links::is_valid_sub;
 use super::upstream::{Endpoints, fetch};
-use crate::app::openid::{Browser, BrowserSignIn};
+use crate::app::openid::{AuthenticatedUser, Browser, BrowserSignIn};
 use crate::app::paths::no_such;
 use crate::app::signin::refuse_when_limited;
 use crate::app::{Aegis, Caller, now_ms, random_bytes};
@@ -222,25 +222,23 @@ impl Aegis {
         self.sync_user(&provider, principal, &claims, caller).await?;
         let audit_detail = format!("by the provider {}", provider.name);
         let signed_in = if provider.trust_mfa && claims.is_mfa(&provider.rules) {
-            let user = (principal, &person);
+            let user = AuthenticatedUser {
+                principal,
+                person: &person,
+            };
             let audit_detail = format!("{audit_detail}, with its second factor");
             let started = self.start_session(
                 user,
-                (&["fed", "mfa"], &audit_detail),
+                &["fed", "mfa"],
+                &audit_detail,
                 previous_session,
                 Commit::default(),
                 caller,
             );
             BrowserSignIn::Complete(started.await?)
         } else {
-            self.after_first_factor(
-                principal,
-                &person,
-                ("fed", &audit_detail),
-                previous_session,
-                caller,
-            )
-            .await?
+            self.after_first_factor(principal, &person, "fed", &audit_detail, previous_session, caller)
+                .await?
         };
         Ok((signed_in, login_state.return_to))
     }

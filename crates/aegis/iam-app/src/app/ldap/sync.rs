@@ -170,13 +170,10 @@ impl<'a> SyncRun<'a> {
     /// Applies a step. If the entry cannot be represented locally, it is recorded as skipped and `None` is
     /// returned.
     async fn apply(&mut self, dn: &str, step: SyncStep<'_>) -> Result<Option<Subject>, ApiError> {
-        let guard = (
-            format!("{DIRECTORIES}{}", self.directory_name()),
-            self.directory.revision,
-        );
+        let revision = self.directory.revision;
         match self
             .aegis
-            .apply_step(self.directory_name(), &AuditActor::system(), guard, step)
+            .apply_step(self.directory_name(), &AuditActor::system(), revision, step)
             .await
         {
             Ok((subject, changed)) => {
@@ -453,7 +450,7 @@ impl Aegis {
         &self,
         directory: &str,
         actor: &AuditActor,
-        (key, revision): (String, i64),
+        directory_revision: i64,
         step: SyncStep<'_>,
     ) -> Result<(Subject, bool), ApiError> {
         // Yield now and then, so that thousands of unchanged entries do not block the executor thread.
@@ -467,7 +464,7 @@ impl Aegis {
             Ok(Plan {
                 target: subject.to_string(),
                 value: subject,
-                commit: commit.guard(&key, revision),
+                commit: commit.guard(format!("{DIRECTORIES}{directory}"), directory_revision),
                 action: "directory.sync",
                 detail: directory.to_owned(),
             })
@@ -623,8 +620,7 @@ impl Aegis {
                     Commit::default().put_user(snapshot, id, &spec)?.0,
                 ))
             };
-            self.apply_step(directory, actor, (format!("{DIRECTORIES}{directory}"), 0), step)
-                .await?;
+            self.apply_step(directory, actor, 0, step).await?;
         }
         Ok(directory_principals.len())
     }

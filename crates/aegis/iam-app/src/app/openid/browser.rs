@@ -14,6 +14,7 @@ use iam_authn::{Secret, SecretKind};
 use iam_authz::{Principal, Subject};
 use uuid::Uuid;
 
+use crate::app::revocation::RevocationAudit;
 use crate::app::{Aegis, AuditActor, Caller, PasskeyAssertion, duration_ms, now_ms, random_bytes};
 use crate::store::openid_records::{
     AuthenticationEvent, BrowserRecord, Grant, browser_key, pending_mfa_browser_key,
@@ -166,6 +167,13 @@ struct Authentication {
     continued: Option<BrowserRecord>,
 }
 
+/// A user who has presented at least one factor.
+#[derive(Clone, Copy)]
+pub(in crate::app) struct AuthenticatedUser<'a> {
+    pub(in crate::app) principal: PrincipalId,
+    pub(in crate::app) person: &'a Principal,
+}
+
 impl Aegis {
     /// Returns the session for a cookie. A single-factor session is rejected if the user is now required to
     /// use MFA.
@@ -199,11 +207,12 @@ impl Aegis {
     /// continues; any other previous session is ended.
     async fn prepare_session(
         &self,
-        (principal, person): (PrincipalId, &Principal),
+        user: AuthenticatedUser<'_>,
         methods: &[&str],
         previous: Option<&Browser>,
         mut commit: Commit,
     ) -> Result<Authentication, ApiError> {
+        let AuthenticatedUser { principal, person } = user;
         let mut handle = Uuid::now_v7().to_string();
         let mut continued = None;
         if let Some(previous) = previous
@@ -247,8 +256,9 @@ impl Aegis {
     /// Starts a session for a user who has presented all required factors.
     pub(in crate::app) async fn start_session(
         &self,
-        user: (PrincipalId, &Principal),
-        (methods, audit_detail): (&[&str], &str),
+        user: AuthenticatedUser<'_>,
+        methods: &[&str],
+        audit_detail: &str,
         previous: Option<&Browser>,
         commit: Commit,
         caller: &Caller,
@@ -305,7 +315,7 @@ impl Aegis {
         caller: &Caller,
     ) -> Result<BrowserSignIn, ApiError> {
         let (principal, person) = self.verify_password(username, password, caller).await?;
-        self.after_first_factor(principal, &person, ("pwd", "by password"), previous, caller)
+        self.after_first_factor(principal, &person, "pwd", "by password", previous, caller)
             .await
     }
 
@@ -315,20 +325,16 @@ impl Aegis {
         &self,
         principal: PrincipalId,
         person: &Principal,
-        (method, audit_detail): (&str, &str),
+        method: &str,
+        audit_detail: &str,
         previous: Option<&Browser>,
         caller: &Caller,
     ) -> Result<BrowserSignIn, ApiError> {
-        let user = (principal, person);
+        let user = AuthenticatedUser { principal, person };
         let methods = [method];
         if !self.requires_mfa(principal) && !self.has_factor(principal).await? {
-            let started = self.start_session(
-                user,
-                (&methods, audit_detail),
-                previous,
-                Commit::default(),
-                caller,
-            );
+            let started =
+                self.start_session(user, &methods, audit_detail, previous, Commit::default(), caller);
             return Ok(BrowserSignIn::Complete(started.await?));
         }
         let Authentication {
@@ -375,14 +381,12 @@ impl Aegis {
         let methods = [pending.first_method(), method, "mfa"];
         let audit_detail = pending.describe_two_factors("code");
         let commit = commit.delete(pending_mfa_browser_key(&pending.handle));
-        self.start_session(
-            (pending.principal, &person),
-            (&methods, &audit_detail),
-            Some(pending),
-            commit,
-            caller,
-        )
-        .await
+        let user = AuthenticatedUser {
+            principal: pending.principal,
+            person: &person,
+        };
+        self.start_session(user, &methods, &audit_detail, Some(pending), commit, caller)
+            .await
     }
 
     /// Completes a pending sign-in with a one-time code.
@@ -444,13 +448,11 @@ impl Aegis {
                 audit_detail = pending.describe_two_factors("passkey");
             }
         }
-        let started = self.start_session(
-            (principal, &person),
-            (&methods, &audit_detail),
-            previous,
-            commit,
-            caller,
-        );
+        let user = AuthenticatedUser {
+            principal,
+            person: &person,
+        };
+        let started = self.start_session(user, &methods, &audit_detail, previous, commit, caller);
         let browser = started.await?;
         self.inner.metrics.record_sign_in(true);
         Ok(browser)
@@ -473,13 +475,12 @@ impl Aegis {
         let commit = Commit::default()
             .delete(browser_key(handle))
             .delete(pending_mfa_browser_key(handle));
-        self.revoke_session(
-            (user, handle),
-            commit,
-            actor,
-            ("browser.sign-out", &format!("browser/{handle}"), detail),
-        )
-        .await?;
+        let audit = RevocationAudit {
+            action: "browser.sign-out",
+            target: &format!("browser/{handle}"),
+            detail,
+        };
+        self.revoke_session(user, handle, commit, actor, audit).await?;
         self.notify_session_ended();
         Ok(())
     }

@@ -90,7 +90,7 @@ impl Aegis {
         let grant = record.grant.ok_or(DeviceError::Pending)?;
         let handle = Uuid::now_v7().to_string();
         match self
-            .start_chain(client, (&handle, &grant), None, delete_request, caller)
+            .start_chain(client, &handle, &grant, None, delete_request, caller)
             .await
         {
             Ok((tokens, commit)) => {

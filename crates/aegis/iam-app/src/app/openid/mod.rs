@@ -29,6 +29,7 @@ mod tokens;
 use std::fmt;
 
 pub use authorize::{AuthorizationOutcome, AuthorizationRequest, AuthorizationStage};
+pub(super) use browser::AuthenticatedUser;
 pub use browser::{Browser, BrowserSignIn};
 pub use claims::UserInfo;
 pub(super) use client_settings::{MAX_URIS, check_uri};

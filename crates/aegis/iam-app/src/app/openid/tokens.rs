@@ -128,7 +128,7 @@ impl Aegis {
                 .guard(&stored.key, stored.mod_revision)
                 .put(&stored.key, &used_code);
             let nonce = record.nonce.as_deref();
-            let started = self.start_chain(client, (&handle, &record.grant), nonce, commit, caller);
+            let started = self.start_chain(client, &handle, &record.grant, nonce, commit, caller);
             let (tokens, commit) = started.await?;
             match self.commit(commit).await {
                 Ok(_) => return Ok(tokens),
@@ -145,7 +145,8 @@ impl Aegis {
     pub(super) async fn start_chain(
         &self,
         client: &Client,
-        (handle, grant): (&str, &Grant),
+        handle: &str,
+        grant: &Grant,
         nonce: Option<&str>,
         mut commit: Commit,
         caller: &Caller,

@@ -179,7 +179,8 @@ pub(super) struct ImportedAccount<'a> {
 impl<'a> ImportedAccount<'a> {
     fn read(
         realm: &Realm,
-        (position, user): (u64, &'a User),
+        position: u64,
+        user: &'a User,
         id: PrincipalId,
         previous_import: Option<ImportRecord>,
         notes: &mut Vec<String>,
@@ -391,7 +392,7 @@ impl<'a> DryRun<'a> {
         let mut notes = Vec::new();
         let account = ImportedAccount {
             was_deleted,
-            ..ImportedAccount::read(self.realm, (position, user), id, previous_import, &mut notes)
+            ..ImportedAccount::read(self.realm, position, user, id, previous_import, &mut notes)
         };
         notes.extend(was_deleted.then(|| "was deleted here, so it returns disabled".to_owned()));
         if account.needs_write() {

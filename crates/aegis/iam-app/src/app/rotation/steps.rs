@@ -167,7 +167,8 @@ impl Aegis {
                     .all()
                     .map(|authority| authority.name.clone())
                     .collect();
-                let (_, commit) = self.plan_signing_key(self.root_record().await?, true)?;
+                let (stored, root) = self.root_record().await?;
+                let (_, commit) = self.plan_signing_key(stored.mod_revision, root, true)?;
                 (
                     RotationPhase::ReplacingCa,
                     commit,
@@ -221,8 +222,10 @@ impl Aegis {
             Some(AuthorityStep::Activate) if Duration::from_millis(waited_ms) < FIRST_REPORT => Ok(()),
             Some(step) => {
                 let commit = self.with_rotation(Commit::default(), &rotation, revision).await?;
+                let (record, record_revision) = authorities;
                 self.step_authority(
-                    authorities,
+                    record,
+                    record_revision,
                     &AuthorityChange { step, force },
                     commit,
                     &AuditActor::system(),

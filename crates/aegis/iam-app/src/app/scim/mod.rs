@@ -344,7 +344,7 @@ impl Aegis {
                     Write::Create | Write::Replace(_) => body.clone(),
                 };
                 return Err(self
-                    .apply_revocations(rejection, context, (kind, id), &valid_part)
+                    .apply_revocations(rejection, context, kind, id, &valid_part)
                     .await);
             }
             (result, _) => result?.value,
@@ -367,7 +367,7 @@ impl Aegis {
             Err(rejection) if rejection.kind == ErrorKind::FailedPrecondition => {
                 let without_access = |_: &Snapshot| json!({"active": false, "members": []});
                 Err(self
-                    .apply_revocations(rejection, context, (kind, id), &without_access)
+                    .apply_revocations(rejection, context, kind, id, &without_access)
                     .await)
             }
             result => result.map(drop),

@@ -35,7 +35,8 @@ impl Aegis {
         &self,
         mut rejection: ApiError,
         context: &OpContext,
-        (kind, id): (Kind, PrincipalId),
+        kind: Kind,
+        id: PrincipalId,
         desired_resource: &(dyn Fn(&Snapshot) -> Value + Sync),
     ) -> ApiError {
         let nothing_to_revoke = || ApiError::new(ErrorKind::FailedPrecondition, "nothing to revoke");
