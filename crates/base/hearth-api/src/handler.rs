@@ -33,11 +33,9 @@ impl<S: Clone + Send + Sync + 'static> BoxedHandler<S> {
 
     /// Adds the handler and its OpenAPI operation to the routes of one path; [`routes!`](crate::routes!) calls it.
     #[inline(never)]
-    pub fn add_to(
-        self,
-        (_, paths, router): &mut UtoipaMethodRouter<S>,
-        (path, operation, methods): (String, Operation, Vec<HttpMethod>),
-    ) {
+    pub fn add_to(self, routes: &mut UtoipaMethodRouter<S>, endpoint: (String, Operation, Vec<HttpMethod>)) {
+        let (_, paths, router) = routes;
+        let (path, operation, methods) = endpoint;
         for method in &methods {
             *router = std::mem::take(router).on(method.to_method_filter(), self.clone());
         }

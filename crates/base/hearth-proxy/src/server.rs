@@ -293,7 +293,9 @@ impl Proxy {
         session
             .authenticate(
                 aegis,
-                (&backend.name, &method, target.path()),
+                &backend.name,
+                &method,
+                target.path(),
                 client,
                 request.headers_mut(),
             )

@@ -63,7 +63,9 @@ impl Session {
     pub(crate) async fn authenticate(
         self,
         aegis: &Backend,
-        (service, method, path): (&str, &Method, &str),
+        service: &str,
+        method: &Method,
+        path: &str,
         client: IpAddr,
         headers: &mut HeaderMap,
     ) -> Result<(), ApiError> {

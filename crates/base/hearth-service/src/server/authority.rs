@@ -194,7 +194,8 @@ impl HeaderBlockReader<'_> {
     }
 }
 
-fn decode((huffman, bytes): (bool, &[u8])) -> Option<Vec<u8>> {
+fn decode(literal: (bool, &[u8])) -> Option<Vec<u8>> {
+    let (huffman, bytes) = literal;
     if huffman {
         HuffmanDecoder::new().decode(bytes).ok()
     } else {
