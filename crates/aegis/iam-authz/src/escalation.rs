@@ -74,14 +74,16 @@ pub fn permissions_for_change(world: &World, change: &Change) -> Vec<(&'static s
             world.folder(*id).map(|old| old.parent),
             folder.parent,
             Node::Folder(*id),
-            ("iam.folder.create", "iam.folder.update"),
+            "iam.folder.create",
+            "iam.folder.update",
         ),
         Change::RemoveFolder(id) => vec![("iam.folder.delete", Node::Folder(*id))],
         Change::PutProject(id, project) => permissions_for_scope(
             world.project(*id).map(project_parent),
             project_parent(project),
             Node::Project(*id),
-            ("iam.project.create", "iam.project.update"),
+            "iam.project.create",
+            "iam.project.update",
         ),
         Change::RemoveProject(id) => vec![("iam.project.delete", Node::Project(*id))],
         Change::PutRole(id, role) => match world.role(*id) {
@@ -151,7 +153,8 @@ fn permissions_for_scope(
     old_parent: Option<Node>,
     new_parent: Node,
     node: Node,
-    (create, update): (&'static str, &'static str),
+    create: &'static str,
+    update: &'static str,
 ) -> Vec<(&'static str, Node)> {
     match old_parent {
         None => vec![(create, new_parent)],

@@ -120,7 +120,8 @@ fn write_trusted_cas(files: &TlsConfig, certificates: &str) -> Result<(), RenewE
 
 /// Returns whether two thirds of the certificate's lifetime have passed.
 #[must_use]
-pub fn is_due((not_before, not_after): (SystemTime, SystemTime), now: SystemTime) -> bool {
+pub fn is_due(validity: (SystemTime, SystemTime), now: SystemTime) -> bool {
+    let (not_before, not_after) = validity;
     let lifetime = not_after.duration_since(not_before).unwrap_or_default();
     now >= not_before + lifetime * 2 / 3
 }
