@@ -177,14 +177,15 @@ impl PlasmaClient {
 
     /// Writes a volume's contents into an empty file, as a raw disk with holes for zeros, and returns their
     /// size. `progress` receives the position and the total. The file is valid only if the call succeeds.
-    /// `path` is used only in error messages. The call has no timeout.
+    /// The path in `destination` is used only in error messages. The call has no timeout.
     pub async fn download_volume(
         &self,
         project: &Name,
         volume: &Name,
-        (file, path): (&File, &Path),
+        destination: (&File, &Path),
         progress: &mut (dyn FnMut(u64, u64) + Send),
     ) -> Result<u64, ClientError> {
+        let (file, path) = destination;
         let write_error = |error| ClientError::Setup(format!("cannot write `{}`: {error}", path.display()));
         let decode_error = |error| {
             self.transport_error(format!(

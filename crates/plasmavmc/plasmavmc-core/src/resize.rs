@@ -40,7 +40,8 @@ impl Policy {
     #[must_use]
     pub fn shortage(
         &self,
-        (capacity, cells): (Resources, &[Cell]),
+        capacity: Resources,
+        cells: &[Cell],
         before: &Alloc,
         after: &Alloc,
     ) -> Option<&'static str> {

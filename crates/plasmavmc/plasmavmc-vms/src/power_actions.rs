@@ -100,11 +100,11 @@ pub async fn claim_for_start(app: &App, vm: &VmRecord) -> Result<WriteSet, ApiEr
     let mut claims = node.alloc.value.clone();
     if claims.alloc.set_idle(vm.id, false) {
         claims.alloc.resize(vm.id, vm.claim());
-        if let Some(resource) = app.config().policy().shortage(
-            (info.capacity, &info.cells),
-            &node.alloc.value.alloc,
-            &claims.alloc,
-        ) {
+        if let Some(resource) =
+            app.config()
+                .policy()
+                .shortage(info.capacity, &info.cells, &node.alloc.value.alloc, &claims.alloc)
+        {
             let message = format!(
                 "node {} does not have enough free {resource} to start VM `{}`",
                 node.name, vm.name

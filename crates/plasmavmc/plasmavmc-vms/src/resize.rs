@@ -63,7 +63,7 @@ pub(crate) async fn charge(
         if let Some(resource) = app
             .config()
             .policy()
-            .shortage((info.capacity, &info.cells), &previous, alloc)
+            .shortage(info.capacity, &info.cells, &previous, alloc)
         {
             let message = format!("node {} does not have enough free {resource}", node.name);
             return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint(
