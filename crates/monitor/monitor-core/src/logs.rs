@@ -104,7 +104,8 @@ pub fn split_time(line: &str) -> (Option<&str>, &str) {
 #[must_use]
 pub fn select(
     text: &str,
-    (node, process): (&str, &str),
+    node: &str,
+    process: &str,
     since: &str,
     contains: &str,
     limit: usize,
@@ -140,7 +141,7 @@ mod tests {
         let text =
             "2026-01-01T00:00:01.000000Z  INFO one\n2026-01-01T00:00:02.000000Z ERROR two\nerror: three\n";
         let check = |since, contains, limit| {
-            let (entries, needs_older_lines) = select(text, ("n", "p"), since, contains, limit);
+            let (entries, needs_older_lines) = select(text, "n", "p", since, contains, limit);
             let lines = entries
                 .iter()
                 .map(|entry| format!("{} {}", &entry.time[17..19], entry.message));
@@ -155,7 +156,7 @@ mod tests {
             check("2026-01-01T00:00:02", "o", 9),
             ("02 ERROR two|02 error: three".to_owned(), false)
         );
-        let long = select(&"€".repeat(5000), ("n", "p"), "", "", 1).0;
+        let long = select(&"€".repeat(5000), "n", "p", "", "", 1).0;
         assert_eq!(long[0].message.len(), 4095);
     }
 }

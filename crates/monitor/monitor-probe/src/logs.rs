@@ -28,8 +28,8 @@ const ERROR_LINES: usize = 10;
 
 /// Which lines of one log to return.
 struct Selection<'a> {
-    /// The node and the process.
-    source: (&'a str, &'a str),
+    node: &'a str,
+    process: &'a str,
     since: &'a str,
     contains: &'a str,
     limit: usize,
@@ -121,7 +121,8 @@ pub(crate) fn read(layout: &Layout, query: &LogQuery) -> LogPage {
     let mut merged = LogPage::default();
     for name in selected_logs(layout, query) {
         let selection = Selection {
-            source: (layout.spec.name.as_str(), &name),
+            node: layout.spec.name.as_str(),
+            process: &name,
             since: &since,
             contains: query.contains.as_deref().unwrap_or_default(),
             limit: query.limit(),
@@ -148,7 +149,8 @@ fn format_timestamp(ms: u64) -> String {
 /// Returns the error with which a process last exited: an `error: ` line after the last regular log event.
 pub(crate) fn last_error(layout: &Layout, name: &str) -> Option<String> {
     let selection = Selection {
-        source: ("", name),
+        node: "",
+        process: name,
         since: "",
         contains: "",
         limit: ERROR_LINES,
@@ -165,10 +167,10 @@ pub(crate) fn last_error(layout: &Layout, name: &str) -> Option<String> {
 }
 
 fn read_log(layout: &Layout, selection: &Selection<'_>) -> io::Result<Vec<LogEntry>> {
-    let current = layout.log(selection.source.1);
+    let current = layout.log(selection.process);
     // A log file may be left over from when the supervisor ran the process. If the process's stderr is not a
     // file (the link then reads like `socket:[N]`), its log is in the journal.
-    let stderr = ProcessHandle::from_file(&layout.pid_file(selection.source.1))
+    let stderr = ProcessHandle::from_file(&layout.pid_file(selection.process))
         .and_then(|handle| std::fs::read_link(format!("/proc/{}/fd/2", handle.pid)).ok());
     if !current.exists() || stderr.is_some_and(|target| target.is_relative()) {
         return Ok(read_journal(layout, selection));
@@ -206,8 +208,14 @@ fn read_file(path: &Path, selection: &Selection<'_>, limit: usize) -> io::Result
         } else {
             &text
         };
-        let (entries, needs_older_lines) =
-            select(text, selection.source, selection.since, selection.contains, limit);
+        let (entries, needs_older_lines) = select(
+            text,
+            selection.node,
+            selection.process,
+            selection.since,
+            selection.contains,
+            limit,
+        );
         if !needs_older_lines || start == 0 || window >= MAX_WINDOW_BYTES {
             return Ok((entries, needs_older_lines));
         }
@@ -218,7 +226,7 @@ fn read_file(path: &Path, selection: &Selection<'_>, limit: usize) -> io::Result
 /// Reads a process's log from the journal. A deployment with one systemd unit per process has no log files.
 fn read_journal(layout: &Layout, selection: &Selection<'_>) -> Vec<LogEntry> {
     let Some(process) = layout
-        .process(selection.source.1)
+        .process(selection.process)
         .filter(|_| Path::new("/run/systemd/system").exists())
     else {
         return vec![];
@@ -238,13 +246,15 @@ fn read_journal(layout: &Layout, selection: &Selection<'_>) -> Vec<LogEntry> {
         .arg(format!("_SYSTEMD_UNIT={unit}"))
         .output();
     let text = output.map(|output| output.stdout).unwrap_or_default();
-    let Selection {
-        source,
-        since,
-        contains,
-        limit,
-    } = *selection;
-    select(&String::from_utf8_lossy(&text), source, since, contains, limit).0
+    select(
+        &String::from_utf8_lossy(&text),
+        selection.node,
+        selection.process,
+        selection.since,
+        selection.contains,
+        selection.limit,
+    )
+    .0
 }
 
 #[cfg(test)]
