@@ -137,7 +137,8 @@ struct ReceivedEvents {
 
 /// Records the events of a stream until it ends. Each value begins with the time at which it was sent, in
 /// microseconds since `start`.
-async fn record_events((_requests, mut replies): WatchStream, received: Arc<ReceivedEvents>, start: Instant) {
+async fn record_events(watch: WatchStream, received: Arc<ReceivedEvents>, start: Instant) {
+    let (_requests, mut replies) = watch;
     while let Ok(Some(reply)) = replies.message().await {
         let now = start.elapsed();
         let count = reply.events.len();

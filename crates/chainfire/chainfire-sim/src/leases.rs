@@ -30,6 +30,15 @@ pub(crate) struct Lease {
     pub(crate) revoked: bool,
 }
 
+/// A lease expiry or checkpoint that a leader has proposed.
+#[derive(Debug)]
+pub(crate) struct LeaseProposal {
+    incarnation: u64,
+    term: u64,
+    command: Command,
+    ids: Vec<i64>,
+}
+
 /// One renewal of a lease.
 #[derive(Debug)]
 pub(crate) struct Renewal {
@@ -479,12 +488,13 @@ pub(crate) fn propose_lease_command(
         );
     }
     let Ok(data) = command.encode() else { return };
-    let pending = PendingRequest::Expire {
+    let proposal = LeaseProposal {
         incarnation,
         term,
         command,
         ids,
     };
+    let pending = PendingRequest::Expire { proposal };
     world.send_request(node, pending, |id| Input::Propose {
         group: GROUP,
         id,
@@ -496,11 +506,13 @@ pub(crate) fn propose_lease_command(
 pub(crate) fn on_lease_command_reply(
     world: &mut World<'_, Chainfire>,
     node: u64,
-    (incarnation, term): (u64, u64),
-    (command, ids): (&Command, &[i64]),
+    proposal: &LeaseProposal,
     reply: &Reply,
     at: u64,
 ) {
+    let LeaseProposal {
+        incarnation, term, ..
+    } = *proposal;
     // A task that has noticed a loss of leadership or a new term no longer waits for this reply.
     let is_waiting = world
         .view(node)
@@ -512,9 +524,9 @@ pub(crate) fn on_lease_command_reply(
     crate::set_clock(world, node);
     if let Some(view) = world.view(node) {
         if failed {
-            view.member.on_expiry_failed(ids);
+            view.member.on_expiry_failed(&proposal.ids);
         } else {
-            view.member.on_checkpoint_applied(command);
+            view.member.on_checkpoint_applied(&proposal.command);
         }
     }
     let pause = if failed { 500 * MS } else { 0 };

@@ -45,7 +45,7 @@ use testkit::sim::{self, BootContext, Fault, MS, Options, Report, Service, SimRn
 
 use audit::{AuditedMachine, SharedAudit};
 use clients::{Clients, Outcome};
-use leases::{Leases, RenewalAttempt};
+use leases::{LeaseProposal, Leases, RenewalAttempt};
 use watchers::Watchers;
 
 pub use bug::Bug;
@@ -147,12 +147,7 @@ pub enum PendingRequest {
     /// The read barrier after which a new leader starts its lease timers.
     LeaderBarrier { incarnation: u64, term: u64 },
     /// The proposal of a lease expiry or checkpoint.
-    Expire {
-        incarnation: u64,
-        term: u64,
-        command: Command,
-        ids: Vec<i64>,
-    },
+    Expire { proposal: LeaseProposal },
 }
 
 /// Updates the shared true time, and the local clock of `node`.
@@ -288,13 +283,8 @@ impl Service for Chainfire {
             PendingRequest::LeaderBarrier { incarnation, term } => {
                 leases::on_leader_barrier(world, node, incarnation, term, &reply, at)
             }
-            PendingRequest::Expire {
-                incarnation,
-                term,
-                command,
-                ids,
-            } => {
-                leases::on_lease_command_reply(world, node, (incarnation, term), (&command, &ids), &reply, at)
+            PendingRequest::Expire { proposal } => {
+                leases::on_lease_command_reply(world, node, &proposal, &reply, at)
             }
         }
     }

@@ -26,7 +26,9 @@ impl DirectKv {
     /// Decodes the request and starts `handler`. Returns `None` to fall back to the router.
     fn start<Request, Reply, Call>(
         &self,
-        (request, origin, message): (&mut Parts, &Extensions, Bytes),
+        request: &mut Parts,
+        origin: &Extensions,
+        message: Bytes,
         handler: fn(Node, Credential, Request) -> Call,
     ) -> Option<UnaryFuture>
     where
@@ -70,10 +72,10 @@ impl UnaryService for DirectKv {
             return None;
         }
         match request.uri.path().strip_prefix(SERVICE)? {
-            "Range" => self.start((request, origin, message), kv::range),
-            "Put" => self.start((request, origin, message), kv::put),
-            "DeleteRange" => self.start((request, origin, message), kv::delete_range),
-            "Txn" => self.start((request, origin, message), kv::txn),
+            "Range" => self.start(request, origin, message, kv::range),
+            "Put" => self.start(request, origin, message, kv::put),
+            "DeleteRange" => self.start(request, origin, message, kv::delete_range),
+            "Txn" => self.start(request, origin, message, kv::txn),
             _ => None,
         }
     }
