@@ -153,12 +153,12 @@ impl Recorder {
         metrics.sort_by_key(|(_, (_, samples))| samples.len());
         for (metric, (metadata, samples)) in metrics {
             for (labels, value) in samples {
-                self.add(metric, &metadata, &labels, (now_ms, value));
+                self.add(metric, &metadata, &labels, now_ms, value);
             }
         }
     }
 
-    fn add(&mut self, metric: &str, metadata: &Meaning, labels: &str, (at_ms, value): (u64, f64)) {
+    fn add(&mut self, metric: &str, metadata: &Meaning, labels: &str, at_ms: u64, value: f64) {
         if !self.budget.admit(metric, labels) {
             if !std::mem::replace(&mut self.over_budget, true) {
                 tracing::warn!(

@@ -164,7 +164,7 @@ fn store_to_wire(service: &PdService, store: &Store) -> metapb::Store {
     }
 }
 
-fn member_to_wire((member, url): (&Member, String)) -> pb::Member {
+fn member_to_wire(member: &Member, url: String) -> pb::Member {
     pb::Member {
         name: member.name.clone(),
         member_id: member.id(),
@@ -208,11 +208,11 @@ impl PdApi for PdService {
                 membership.leader.name
             )));
         };
-        let leader = member_to_wire((&membership.leader, url));
+        let leader = member_to_wire(&membership.leader, url);
         let members = membership
             .serving("http", self.api)
             .into_iter()
-            .map(member_to_wire)
+            .map(|(member, url)| member_to_wire(member, url))
             .collect();
         let mut header = self.header();
         if let Some(header) = header.as_mut().filter(|header| header.cluster_id == 0) {
