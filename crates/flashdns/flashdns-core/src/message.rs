@@ -366,7 +366,8 @@ impl<'o, 'a> Writer<'o, 'a> {
     pub(crate) fn put_prefixed(
         &mut self,
         section: Section,
-        (labels, name): (&[u8], &'a [u8]),
+        labels: &[u8],
+        name: &'a [u8],
         rtype: Rtype,
         ttl_s: u32,
         rdata: &[u8],

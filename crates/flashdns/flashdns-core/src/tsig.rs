@@ -493,7 +493,7 @@ impl Signer {
             message,
             &self.key.name,
             &self.key.algorithm.wire(),
-            (time_s, FUDGE_S),
+            encode_timers(time_s, FUDGE_S),
             &tag,
             error,
             other,
@@ -508,7 +508,7 @@ fn append_tsig_record(
     message: &mut Vec<u8>,
     key: &DnsName,
     algorithm: &[u8],
-    (time_s, fudge_s): (u64, u16),
+    timers: [u8; 8],
     mac: &[u8],
     error: u16,
     other: &[u8],
@@ -519,7 +519,7 @@ fn append_tsig_record(
     ];
     let length = |bytes: usize| u16::try_from(bytes).unwrap_or(u16::MAX).to_be_bytes();
     let mut data = algorithm.to_vec();
-    data.extend(encode_timers(time_s, fudge_s));
+    data.extend(timers);
     data.extend(length(mac.len()));
     data.extend_from_slice(mac);
     data.extend(id);
@@ -571,7 +571,7 @@ pub fn refuse(
             out,
             &request.key,
             request.algorithm.wire(),
-            (request.time_s, request.fudge_s),
+            encode_timers(request.time_s, request.fudge_s),
             &[],
             code,
             &[],

@@ -171,11 +171,9 @@ impl Forwarder {
     pub fn new(
         config: &FlashDnsConfig,
         own_addresses: &[SocketAddr],
-        (local_zones, secondaries, published): (
-            Vec<DnsName>,
-            Arc<ArcSwap<SecondaryZones>>,
-            Arc<ArcSwap<Snapshot>>,
-        ),
+        local_zones: Vec<DnsName>,
+        secondaries: Arc<ArcSwap<SecondaryZones>>,
+        published: Arc<ArcSwap<Snapshot>>,
         cookies: Arc<ArcSwap<Secrets>>,
         metrics: Metrics,
     ) -> Result<ForwarderAndJobs, SettingsError> {

@@ -188,11 +188,12 @@ impl Server {
         let process_secrets = Secrets::process_local().map_err(StartError::Randomness)?;
         let cookies = Arc::new(ArcSwap::from_pointee(process_secrets));
         let secondaries: Arc<ArcSwap<SecondaryZones>> = Arc::default();
-        let local_zones = (zones.all(), secondaries.clone(), published.clone());
         let (forwarder, forward_jobs) = Forwarder::new(
             &config.flashdns,
             &addresses,
-            local_zones,
+            zones.all(),
+            secondaries.clone(),
+            published.clone(),
             cookies.clone(),
             metrics.clone(),
         )?;

@@ -56,7 +56,7 @@ impl<'a> Responder<'_, 'a> {
             let hash = params.hash(name);
             let data = params.record(&nsec3::neighbour(hash, 1), &mut Vec::new());
             let label = nsec3::label(&nsec3::neighbour(hash, u8::MAX));
-            self.put_signed_denial_record(step, (&label, step.apex), Rtype::NSEC3, &data, zone)?;
+            self.put_signed_denial_record(step, &label, step.apex, Rtype::NSEC3, &data, zone)?;
         }
         Ok(())
     }
@@ -73,7 +73,7 @@ impl<'a> Responder<'_, 'a> {
         denial::convert_to_nsec3_types(&mut types);
         let hash = params.hash(name);
         let data = params.record(&nsec3::neighbour(hash, 1), &mut types);
-        self.put_signed_denial_record(step, (&nsec3::label(&hash), step.apex), Rtype::NSEC3, &data, zone)
+        self.put_signed_denial_record(step, &nsec3::label(&hash), step.apex, Rtype::NSEC3, &data, zone)
     }
 
     /// Returns the NSEC types of any lower-case name in the zone.
@@ -112,27 +112,28 @@ impl<'a> Responder<'_, 'a> {
         }
         let next = denial::successor_of_subtree(name, zone.apex().wire());
         let data = denial::nsec_rdata(&next, &mut self.types_of(step, &owner));
-        self.put_signed_denial_record(step, (&prefix, step.walk.encloser), Rtype::NSEC, &data, zone)
+        self.put_signed_denial_record(step, &prefix, step.walk.encloser, Rtype::NSEC, &data, zone)
     }
 
     /// Writes and signs a denial record. Its owner is `prefix` followed by the part of the step's name from
-    /// the given offset.
+    /// `suffix_offset`.
     fn put_signed_denial_record(
         &mut self,
         step: &ChainStep<'a>,
-        (prefix, suffix): (&[u8], usize),
+        prefix: &[u8],
+        suffix_offset: usize,
         rtype: Rtype,
         data: &[u8],
         zone: &Zone,
     ) -> Result<(), AnswerError> {
-        let suffix = step.suffix(suffix);
+        let suffix = step.suffix(suffix_offset);
         let ttl_s = self.denial_ttl(step);
         let owner = [prefix, suffix].concat();
         let signatures = zone.signatures(&owner, rtype, ttl_s, std::iter::once(data), self.now_s)?;
         let signatures = signatures.iter().map(|data| (Rtype::RRSIG, &data[..]));
         for (rtype, data) in std::iter::once((rtype, data)).chain(signatures) {
             self.writer
-                .put_prefixed(Section::Authority, (prefix, suffix), rtype, ttl_s, data)?;
+                .put_prefixed(Section::Authority, prefix, suffix, rtype, ttl_s, data)?;
         }
         Ok(())
     }

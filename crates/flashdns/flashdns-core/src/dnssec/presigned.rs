@@ -76,10 +76,11 @@ impl<'a> Responder<'_, 'a> {
     /// Writes the NSEC or NSEC3 record that matches or covers a name, unless it is already in the response.
     fn put_chain_record(
         &mut self,
-        (chain, tree): ChainWithTree<'a>,
+        chain_with_tree: ChainWithTree<'a>,
         step: &ChainStep<'a>,
         name: &[u8],
     ) -> Result<(), AnswerError> {
+        let (chain, tree) = chain_with_tree;
         let rtype = chain.rtype();
         let Some((position, row, _)) = chain.find(name) else {
             return Ok(());
@@ -100,7 +101,8 @@ impl<'a> Responder<'_, 'a> {
         for (rtype, data) in set.rdatas().map(|data| (rtype, data)).chain(signatures) {
             self.writer.put_prefixed(
                 Section::Authority,
-                (&label, step.suffix(step.apex)),
+                &label,
+                step.suffix(step.apex),
                 rtype,
                 set.ttl_s,
                 data,

@@ -128,12 +128,14 @@ fn is_loop(answer: &BTreeSet<Record>) -> bool {
 }
 
 /// Returns whether a record is a DNAME whose target is at or below its owner.
-fn is_self_referential_dname((owner, rtype, _, target): &Record) -> bool {
+fn is_self_referential_dname(record: &Record) -> bool {
+    let (owner, rtype, _, target) = record;
     *rtype == DNAME && target.ends_with(owner)
 }
 
 /// Returns whether a record is a DNAME that rewrote more than one name in the chain.
-fn is_revisited_dname<'r>((owner, rtype, ..): &Record, answers: impl Iterator<Item = &'r Record>) -> bool {
+fn is_revisited_dname<'r>(record: &Record, answers: impl Iterator<Item = &'r Record>) -> bool {
+    let (owner, rtype, ..) = record;
     let rewritten: BTreeSet<&Vec<u8>> = answers
         .filter(|(name, rtype, ..)| *rtype == CNAME && name.len() > owner.len() && name.ends_with(owner))
         .map(|(name, ..)| name)

@@ -83,7 +83,7 @@ pub async fn run(
             // Connection errors are caused by clients, so they are logged only at debug level.
             let result = tokio::select! {
                 () = stop.stopping() => Ok(()),
-                result = handle_connection(stream, tls.as_ref(), &shared, (remote, permit)) => result,
+                result = handle_connection(stream, tls.as_ref(), &shared, remote, permit) => result,
             };
             if let Err(error) = result {
                 tracing::debug!(%remote, %error, "a DNS connection ended");
@@ -99,7 +99,8 @@ async fn handle_connection(
     stream: TcpStream,
     tls: Option<&ServerTls>,
     shared: &ServerContext,
-    (peer, permit): (SocketAddr, ClientPermit),
+    peer: SocketAddr,
+    permit: ClientPermit,
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let Some(tls) = tls else {

@@ -109,7 +109,8 @@ impl Secrets {
 }
 
 /// The cookie parameters for answering one client.
-pub(crate) fn for_client((current, others): &(Secret, Vec<Secret>), client: IpAddr) -> Option<Cookies<'_>> {
+pub(crate) fn for_client(secrets: &(Secret, Vec<Secret>), client: IpAddr) -> Option<Cookies<'_>> {
+    let (current, others) = secrets;
     let [.., a, b, c, d] = now_s().to_be_bytes();
     Some(Cookies {
         current,

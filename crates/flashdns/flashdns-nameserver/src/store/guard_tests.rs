@@ -40,8 +40,12 @@ fn stored_key(key: &str, owner: &str) -> Vec<u8> {
         &name(key),
         Algorithm::Sha256,
         &SECRET,
-        (&subject(owner), owner),
-        (false, KeyScope::default()),
+        keys::KeyOwner {
+            subject: &subject(owner),
+            name: owner,
+        },
+        false,
+        KeyScope::default(),
     )
     .unwrap()
 }

@@ -124,22 +124,30 @@ pub(crate) fn parse_key(key: &[u8]) -> Result<DnsName, KeyError> {
     }
 }
 
+/// The subject that owns a new key, and the name under which that subject is shown.
+#[derive(Debug, Clone, Copy)]
+pub struct KeyOwner<'a> {
+    pub subject: &'a Subject,
+    pub name: &'a str,
+}
+
 /// Encodes a new key for storage. Returns `None` if the secret cannot be sealed.
 pub fn value(
     sealer: &Sealer,
     name: &DnsName,
     algorithm: tsig::Algorithm,
     secret: &[u8],
-    (owner, owner_name): (&Subject, &str),
-    (transfer, scope): (bool, KeyScope),
+    owner: KeyOwner<'_>,
+    transfer: bool,
+    scope: KeyScope,
 ) -> Option<Vec<u8>> {
     let sealed = sealer.seal(seal_purpose(name).as_bytes(), secret)?;
     serde_json::to_vec(&StoredKey {
         version: VERSION,
         algorithm: algorithm.name().to_owned(),
         secret: record::hex(&sealed),
-        owner: owner.clone(),
-        owner_name: owner_name.to_owned(),
+        owner: owner.subject.clone(),
+        owner_name: owner.name.to_owned(),
         transfer,
         scope,
     })

@@ -318,8 +318,11 @@ impl App {
             .hint("delete unused keys"));
         }
         let secret = decode_or_generate_secret(algorithm, spec.secret.as_deref())?;
-        let owner = (subject, ctx.actor().name());
-        let value = keys::value(sealer, &name, algorithm, &secret, owner, (spec.transfer, scope))
+        let owner = keys::KeyOwner {
+            subject,
+            name: ctx.actor().name(),
+        };
+        let value = keys::value(sealer, &name, algorithm, &secret, owner, spec.transfer, scope)
             .ok_or_else(|| ApiError::internal("sealing the key", std::io::Error::other("no randomness")))?;
         let source = KeySource {
             key: keys::id(&value),

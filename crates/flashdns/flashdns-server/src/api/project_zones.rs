@@ -221,7 +221,7 @@ impl App {
             let up_to = is_last_owner.then_some(response.revision);
             let is_in_use = successor.is_some() && owner.is_none();
             let moves = self
-                .archive_moves(zone, (former, deleted_ms), up_to, is_in_use)
+                .archive_moves(zone, former, deleted_ms, up_to, is_in_use)
                 .await?;
             let (name, mut guards) = current_name(&self.authorizer, former);
             if !moves.is_empty() && self.zones.project_of_zone(zone) == Some(name) {
@@ -252,7 +252,8 @@ impl App {
     async fn archive_moves(
         &self,
         zone: &DnsName,
-        (former, deleted_ms): (ProjectId, u64),
+        former: ProjectId,
+        deleted_ms: u64,
         up_to: Option<i64>,
         is_in_use: bool,
     ) -> Result<Vec<(Op, usize)>, ApiError> {

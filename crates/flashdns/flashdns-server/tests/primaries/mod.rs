@@ -44,9 +44,9 @@ impl Primary {
             std::fs::write(dir.join(format!("{zone}zone")), zone_file(1, times, &records)).unwrap();
         }
         let config = match kind {
-            ServerKind::Nsd => nsd_config(&dir, address, secondary, (key, secret), &zones),
-            ServerKind::Knot => knot_config(&dir, address, secondary, (key, secret), &zones),
-            ServerKind::Bind => bind_config(&dir, address, secondary, (key, secret), &zones),
+            ServerKind::Nsd => nsd_config(&dir, address, secondary, key, secret, &zones),
+            ServerKind::Knot => knot_config(&dir, address, secondary, key, secret, &zones),
+            ServerKind::Bind => bind_config(&dir, address, secondary, key, secret, &zones),
         };
         Self {
             server: PeerServer::start_with_config(kind, address, &dir, config),
@@ -111,7 +111,8 @@ fn nsd_config(
     dir: &Path,
     address: SocketAddr,
     secondary: SocketAddr,
-    (key, secret): (&str, &str),
+    key: &str,
+    secret: &str,
     zones: &[String],
 ) -> String {
     let dir = dir.display();
@@ -137,7 +138,8 @@ fn knot_config(
     dir: &Path,
     address: SocketAddr,
     secondary: SocketAddr,
-    (key, secret): (&str, &str),
+    key: &str,
+    secret: &str,
     zones: &[String],
 ) -> String {
     let dir = dir.display();
@@ -166,7 +168,8 @@ fn bind_config(
     dir: &Path,
     address: SocketAddr,
     secondary: SocketAddr,
-    (key, secret): (&str, &str),
+    key: &str,
+    secret: &str,
     zones: &[String],
 ) -> String {
     let mut config = format!(
