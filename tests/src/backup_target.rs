@@ -20,7 +20,10 @@ fn create_command(platform: &Platform, name: &str) -> Result<Cmd> {
 pub fn directory(platform: &Platform, name: &str) -> Result<PathBuf> {
     let path = platform.sandbox().path().join(name);
     fs::create_dir_all(&path)?;
-    create_command(platform, name)?.arg("--directory").arg(&path).ok()?;
+    create_command(platform, name)?
+        .arg("--directory")
+        .arg(&path)
+        .ok()?;
     Ok(path)
 }
 

@@ -28,7 +28,10 @@ impl SystemdMachine {
         let dir = sandbox.path().to_path_buf();
         let cgroup_root = dir.join("groups");
         fs::create_dir_all(&cgroup_root)?;
-        let mount_output = Cmd::new("mount").words("-t cgroup2 cgroup2").arg(&cgroup_root).run()?;
+        let mount_output = Cmd::new("mount")
+            .words("-t cgroup2 cgroup2")
+            .arg(&cgroup_root)
+            .run()?;
         if mount_output.code != Some(0) {
             println!(
                 "SKIPPED: not supported on this machine: needs control groups, version 2 ({})",

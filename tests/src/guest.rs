@@ -105,9 +105,14 @@ impl Console {
     fn expect_prompt(&mut self, prompt: &str) -> Result<()> {
         let result = wait::until_ok(&format!("`{prompt}` since the last boot"), 240, || {
             let text = self.text();
-            let last_boundary = BOOT_BOUNDARY_MARKERS.iter().filter_map(|end| text.rfind(end)).max();
+            let last_boundary = BOOT_BOUNDARY_MARKERS
+                .iter()
+                .filter_map(|end| text.rfind(end))
+                .max();
             ensure!(
-                text.get(last_boundary.unwrap_or(0)..).unwrap_or_default().contains(prompt),
+                text.get(last_boundary.unwrap_or(0)..)
+                    .unwrap_or_default()
+                    .contains(prompt),
                 "not yet"
             );
             Ok(())
@@ -180,7 +185,10 @@ pub fn wait_for_echo(address: IpAddr, seconds: u64) -> Result<()> {
         stream.write_all(b"from the test\n")?;
         let mut response = [0; 14];
         stream.read_exact(&mut response)?;
-        ensure!(&response == b"from the test\n", "unexpected response: {response:?}");
+        ensure!(
+            &response == b"from the test\n",
+            "unexpected response: {response:?}"
+        );
         Ok(())
     })
 }

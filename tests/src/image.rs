@@ -78,7 +78,10 @@ fn build_cached(name: &str, suite: &str) -> Result<PathBuf> {
         .ok()?;
     let dir = image_cache_dir()?;
     let extension = if name == "installer" { "iso" } else { "qcow2" };
-    let file = dir.join(format!("{name}{suite}-{}.{extension}", sources_hash.stdout.trim()));
+    let file = dir.join(format!(
+        "{name}{suite}-{}.{extension}",
+        sources_hash.stdout.trim()
+    ));
     let _lock = lock(&file)?;
     if !file.is_file() {
         // The script writes to a temporary name and then renames, so a killed build leaves no partial image.
@@ -188,7 +191,14 @@ fn build_metal_image_from(programs: &Path, name: &str, flags: &str, options: &[&
     for name in ["hearth", "hearthd", "kindling-installer"] {
         find_newer_inputs = find_newer_inputs.arg(programs.join(name));
     }
-    if !archive.is_file() || !find_newer_inputs.words("-newer").arg(&archive).ok()?.stdout.is_empty() {
+    if !archive.is_file()
+        || !find_newer_inputs
+            .words("-newer")
+            .arg(&archive)
+            .ok()?
+            .stdout
+            .is_empty()
+    {
         let build = Cmd::new(root().join("images/metal/build.sh"))
             .words(flags)
             .arg("--fast");

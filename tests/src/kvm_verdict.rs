@@ -16,7 +16,10 @@ pub(crate) fn load(data: &Path) -> Result<()> {
     let shared = image_cache_dir()?.join(VERDICT_FILE);
     let accelerator_dir = data.join("accelerator");
     if shared.exists() && !accelerator_dir.join(VERDICT_FILE).exists() {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&accelerator_dir)?;
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&accelerator_dir)?;
         fs::copy(shared, accelerator_dir.join(VERDICT_FILE))?;
     }
     Ok(())

@@ -85,5 +85,7 @@ fn target_dir() -> Result<PathBuf> {
 #[must_use]
 pub fn root() -> PathBuf {
     let manifest_dir = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
-    manifest_dir.parent().map_or_else(|| manifest_dir.clone(), PathBuf::from)
+    manifest_dir
+        .parent()
+        .map_or_else(|| manifest_dir.clone(), PathBuf::from)
 }

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, anyhow};
 use nix::sched::{CloneFlags, setns};
 
 use crate::sandbox::{QEMU, is_running, send_signal};
-use crate::{Cmd, Requirement, Output, Sandbox, kvm_verdict, program, tiny_image, wait};
+use crate::{Cmd, Output, Requirement, Sandbox, kvm_verdict, program, tiny_image, wait};
 
 /// Number of lines of each log that a failed test prints.
 const TAIL_LINES: usize = 12;
@@ -41,7 +41,11 @@ pub struct Machine {
 impl Machines {
     /// Runs `scenario` on `count` empty machines, and prints the tails of their logs if it fails. Prints
     /// `SKIPPED:` if this host cannot run the test.
-    pub fn scenario(count: u8, needs: &[Requirement], scenario: impl FnOnce(&Machines) -> Result<()>) -> Result<()> {
+    pub fn scenario(
+        count: u8,
+        needs: &[Requirement],
+        scenario: impl FnOnce(&Machines) -> Result<()>,
+    ) -> Result<()> {
         Self::run(count, needs, None, scenario)
     }
 
@@ -146,7 +150,11 @@ fn mount_storage(directory: &Path, mount_point: &Path) -> Result<()> {
         .code
         != Some(0)
     {
-        Cmd::new("mount").arg("--bind").arg(directory).arg(mount_point).ok()?;
+        Cmd::new("mount")
+            .arg("--bind")
+            .arg(directory)
+            .arg(mount_point)
+            .ok()?;
     }
     Ok(())
 }
@@ -178,7 +186,9 @@ impl Machine {
             namespace_holder,
         };
         let ready_marker = machine.home.join("anchor.up");
-        wait::until("the machine's namespaces", 30, || Ok(ready_marker.exists().then_some(())))?;
+        wait::until("the machine's namespaces", 30, || {
+            Ok(ready_marker.exists().then_some(()))
+        })?;
         let pid = machine.namespace_holder.id();
         Cmd::new("ip")
             .words(&format!(
@@ -198,7 +208,10 @@ impl Machine {
     #[must_use]
     pub fn run(&self, program: impl AsRef<Path>) -> Cmd {
         Cmd::new("nsenter")
-            .words(&format!("--target {} --net --mount --", self.namespace_holder.id()))
+            .words(&format!(
+                "--target {} --net --mount --",
+                self.namespace_holder.id()
+            ))
             .arg(program.as_ref())
     }
 

@@ -206,7 +206,9 @@ impl MetalMachine {
 
     /// Returns Kindling's record of this machine, queried from `client`.
     pub fn inventory_record(&self, client: &Machine) -> Result<Value> {
-        client.hearth_ok(&format!("-o json metal show {}", self.mac))?.json()
+        client
+            .hearth_ok(&format!("-o json metal show {}", self.mac))?
+            .json()
     }
 
     /// Returns the console output since the machine was powered on.

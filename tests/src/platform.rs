@@ -32,7 +32,10 @@ impl Platform {
     }
 
     /// Like [`Platform::scenario`], but registers [`light_image`] as `tiny`.
-    pub fn light_scenario(needs: &[Requirement], scenario: impl FnOnce(&Platform) -> Result<()>) -> Result<()> {
+    pub fn light_scenario(
+        needs: &[Requirement],
+        scenario: impl FnOnce(&Platform) -> Result<()>,
+    ) -> Result<()> {
         let Some(mut platform) = Platform::enter(needs)? else {
             return Ok(());
         };
@@ -44,7 +47,10 @@ impl Platform {
 
     /// Like [`Platform::scenario`], but uses another build of `hearth` and the `hearthd` in the same
     /// directory.
-    pub fn scenario_with_binary(hearth: PathBuf, scenario: impl FnOnce(&Platform) -> Result<()>) -> Result<()> {
+    pub fn scenario_with_binary(
+        hearth: PathBuf,
+        scenario: impl FnOnce(&Platform) -> Result<()>,
+    ) -> Result<()> {
         Platform::enter_with(hearth, &[])?.map_or(Ok(()), |platform| platform.run(scenario))
     }
 
@@ -191,7 +197,9 @@ impl Platform {
     pub fn wait_until_running_again(&self, name: &str) -> Result<()> {
         let vm = self.vm(name)?;
         let id = vm["id"].as_str().context("no id")?;
-        wait::until_ok("the guest has a QEMU process", 120, || self.guest_pid(id).map(drop))?;
+        wait::until_ok("the guest has a QEMU process", 120, || {
+            self.guest_pid(id).map(drop)
+        })?;
         self.wait_until_settled(name, "running", 120)
     }
 

@@ -207,7 +207,12 @@ impl Exchange {
 
     /// Waits for the next status line and its headers.
     pub(super) fn read_head(&mut self) -> Result<u16> {
-        self.status = self.read_line()?.split(' ').nth(1).context("no status")?.parse()?;
+        self.status = self
+            .read_line()?
+            .split(' ')
+            .nth(1)
+            .context("no status")?
+            .parse()?;
         self.length = Some(0);
         while let Some((name, value)) = self.read_line()?.to_ascii_lowercase().split_once(": ") {
             match name {

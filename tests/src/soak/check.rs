@@ -27,7 +27,10 @@ pub(super) struct Listing {
 }
 
 fn find_by_name<'a>(items: &'a [Value], name: &str) -> &'a Value {
-    items.iter().find(|item| item["name"] == name).unwrap_or(&Value::Null)
+    items
+        .iter()
+        .find(|item| item["name"] == name)
+        .unwrap_or(&Value::Null)
 }
 
 impl Listing {
@@ -82,9 +85,10 @@ impl Listing {
             ));
         }
         for volume in model.volumes() {
-            let attached_vm = model
-                .vms()
-                .find(|vm| vm.attached().any(|attached_volume| attached_volume.name == volume.name));
+            let attached_vm = model.vms().find(|vm| {
+                vm.attached()
+                    .any(|attached_volume| attached_volume.name == volume.name)
+            });
             let (state, vm) = attached_vm.map_or(("available", ""), |vm| ("attached", &vm.name));
             expected.insert(format!(
                 "volume {} {state} {vm} with {} bytes",
@@ -149,7 +153,9 @@ impl Project<'_> {
         let socket = self.cluster.machine_of(text(&actual["node"]))?.udp_socket()?;
         Guest::new(
             socket,
-            text(&actual["address"]).parse().context("the VM has no address")?,
+            text(&actual["address"])
+                .parse()
+                .context("the VM has no address")?,
         )
     }
 
@@ -266,11 +272,16 @@ impl Project<'_> {
     /// Checks the disks that no running guest can read, by reading their files.
     fn check_files(&self) -> Result<()> {
         let is_read_by_guest = |name: &String| {
-            self.model
-                .vms()
-                .any(|vm| vm.power == Power::Running && vm.attached().any(|attached_volume| attached_volume.name == *name))
+            self.model.vms().any(|vm| {
+                vm.power == Power::Running
+                    && vm.attached().any(|attached_volume| attached_volume.name == *name)
+            })
         };
-        for volume in self.model.volumes().filter(|volume| !is_read_by_guest(&volume.name)) {
+        for volume in self
+            .model
+            .volumes()
+            .filter(|volume| !is_read_by_guest(&volume.name))
+        {
             volume.disk.check(
                 &self.read_disk("volumes", self.listing.volume(&volume.name))?,
                 "a volume",

@@ -237,8 +237,9 @@ impl<'a> Cluster<'a> {
         } else {
             (0, "no problems found")
         };
-        let is_green =
-            output.code == Some(0) && findings.clone().count() == count && output.expect_text(&[expected]).is_ok();
+        let is_green = output.code == Some(0)
+            && findings.clone().count() == count
+            && output.expect_text(&[expected]).is_ok();
         ensure!(
             is_green,
             "status is not green: {} {}",

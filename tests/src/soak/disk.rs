@@ -38,7 +38,12 @@ impl Disk {
     }
 
     pub(super) fn to_bytes(&self) -> Vec<u8> {
-        Vec::from_iter(self.0.iter().map(|word| word.to_le_bytes().repeat(BLOCK_BYTES / 4))).concat()
+        Vec::from_iter(
+            self.0
+                .iter()
+                .map(|word| word.to_le_bytes().repeat(BLOCK_BYTES / 4)),
+        )
+        .concat()
     }
 
     pub(super) fn size(&self) -> usize {
@@ -88,7 +93,9 @@ impl Disk {
         let word = |disk: &Disk, block: usize| disk.0.get(block).copied().unwrap_or(0);
         let mut differing =
             (0..self.0.len().max(actual.0.len())).filter(|block| word(self, *block) != word(actual, *block));
-        let Some(first) = differing.next() else { return Ok(()) };
+        let Some(first) = differing.next() else {
+            return Ok(());
+        };
         bail!(
             "wrong bytes in {description}: {} blocks differ; offset {:#x} holds {:#010x} instead of {:#010x}",
             differing.count() + 1,

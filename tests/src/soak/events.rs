@@ -173,10 +173,12 @@ impl Runner<'_> {
             }
         }
         let observer = self.cluster.server_besides(number)?;
-        poll(TIMEOUT_S, || match (&probes, self.cluster.expect_green_status(observer)) {
-            (Err(error), Ok(())) => anyhow::bail!("status is green although a probe fails: {error:#}"),
-            (Err(_), Err(_)) => Ok(()),
-            (Ok(()), status) => status,
+        poll(TIMEOUT_S, || {
+            match (&probes, self.cluster.expect_green_status(observer)) {
+                (Err(error), Ok(())) => anyhow::bail!("status is green although a probe fails: {error:#}"),
+                (Err(_), Err(_)) => Ok(()),
+                (Ok(()), status) => status,
+            }
         })
     }
 
@@ -247,10 +249,11 @@ impl Runner<'_> {
             }
             for vm in project.model.vms() {
                 let vm_view = listing.vm(&vm.name);
-                let directory =
-                    spare
-                        .data()
-                        .join(format!("agent-{}/vms/{}", text(&vm_view["node"]), text(&vm_view["id"])));
+                let directory = spare.data().join(format!(
+                    "agent-{}/vms/{}",
+                    text(&vm_view["node"]),
+                    text(&vm_view["id"])
+                ));
                 let disk = match vm_view["boot_volume"].as_str() {
                     Some(volume) => download(&api, volume)?,
                     None => read_disk_file(spare, &directory)?,

@@ -15,7 +15,10 @@ const ALIGNMENT: usize = 1 << 20;
 /// 4-byte length, and the data. An extent of length zero ends the list. The decoded stream has NUL-terminated
 /// JSON metadata at offset 8, and then the disks, each aligned to `ALIGNMENT`.
 fn decode_disks(body: &[u8]) -> Result<Vec<Disk>> {
-    let bytes = |position: usize, length: usize| body.get(position..position + length).context("the export is truncated");
+    let bytes = |position: usize, length: usize| {
+        body.get(position..position + length)
+            .context("the export is truncated")
+    };
     let read_be_int = |position, length| {
         anyhow::Ok(
             bytes(position, length)?

@@ -113,7 +113,9 @@ impl Project<'_> {
                     candidates.extend(carried_out);
                     candidates.iter_mut().for_each(|model| model.vm.has_booted = None);
                 }
-                Outcome::Failed(_) if action == Action::Detach && may_be_aborted => self.may_drop_volume = true,
+                Outcome::Failed(_) if action == Action::Detach && may_be_aborted => {
+                    self.may_drop_volume = true
+                }
                 // An in-place restore shuts the guest down before it writes, and starts it again afterwards,
                 // so even a failed one may have restarted the guest.
                 Outcome::Failed(_) if action == Action::Overwrite => {
@@ -125,9 +127,9 @@ impl Project<'_> {
                 Outcome::Refused(_) | Outcome::Failed(_) => {}
                 Outcome::Done(body) => {
                     candidates.retain_mut(|model| model.apply(request).is_some());
-                    let model = candidates
-                        .first()
-                        .with_context(|| format!("`{action_name}` is reported as done, but was impossible"))?;
+                    let model = candidates.first().with_context(|| {
+                        format!("`{action_name}` is reported as done, but was impossible")
+                    })?;
                     if action == Action::Export {
                         super::export::check(&model.vm, body)?;
                     }

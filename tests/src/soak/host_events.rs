@@ -282,7 +282,11 @@ impl<'a> HostFaultFixture<'a> {
         ))?;
         let wait_for_balancer = || {
             poll(TIMEOUT_S, || {
-                Guest::new(std::net::UdpSocket::bind("10.91.0.254:0")?, BALANCER_ADDRESS.parse()?)?.info()
+                Guest::new(
+                    std::net::UdpSocket::bind("10.91.0.254:0")?,
+                    BALANCER_ADDRESS.parse()?,
+                )?
+                .info()
             })
         };
         wait_for_balancer()?;

@@ -263,7 +263,8 @@ impl Args {
             return Ok(failure.script.clone());
         }
         println!("shortening the script of: {}", failure.step);
-        let is_same_failure = |failures: Vec<Failure>| failures.iter().any(|other| other.kind() == failure.kind());
+        let is_same_failure =
+            |failures: Vec<Failure>| failures.iter().any(|other| other.kind() == failure.kind());
         let joins = failure
             .script
             .iter()
@@ -290,7 +291,10 @@ impl Args {
             })?;
         }
         if needs_events {
-            let attempt = |lines: &[Line]| self.execute(&[joins, lines].concat(), None).is_ok_and(is_same_failure);
+            let attempt = |lines: &[Line]| {
+                self.execute(&[joins, lines].concat(), None)
+                    .is_ok_and(is_same_failure)
+            };
             rest = shorten::shorten(rest, |lines| (!should_stop(deadline)).then(|| attempt(lines)));
         }
         Ok([joins, &rest].concat())

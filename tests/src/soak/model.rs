@@ -384,7 +384,8 @@ impl Model {
                     .iter()
                     .position(|current| current.is_attached && is_same(current))
             };
-            match position(&|current| current.name == old.name).or_else(|| position(&|current| current.origin == old.origin))
+            match position(&|current| current.name == old.name)
+                .or_else(|| position(&|current| current.origin == old.origin))
             {
                 Some(index) => self.vm.volumes[index].disk.replace(&old.disk),
                 None => self.vm.volumes.push(self.recreated(&self.vm.name, old)),

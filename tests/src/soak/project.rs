@@ -14,7 +14,7 @@ use super::disk::{Fill, MIB};
 use super::guest::{CONTROL_PORT, SERVICE_PORT};
 use super::model::{Model, Power, Storage};
 use super::script::{Item, Line, Step};
-use super::{TIMEOUT_S, Rng, poll};
+use super::{Rng, TIMEOUT_S, poll};
 
 pub(super) struct Project<'a> {
     pub(super) cluster: &'a Cluster<'a>,

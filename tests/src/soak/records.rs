@@ -35,9 +35,9 @@ impl Records {
     /// Waits until the databases accept requests. The gateway of an earlier release learns of a new database
     /// only after the create request has returned.
     pub(super) fn wait_until_served(api: &Api) -> Result<()> {
-        DATABASES
-            .iter()
-            .try_for_each(|name| poll(TIMEOUT_S, || api.delete(&format!("databases/{name}/keys/k0"))).map(drop))
+        DATABASES.iter().try_for_each(|name| {
+            poll(TIMEOUT_S, || api.delete(&format!("databases/{name}/keys/k0"))).map(drop)
+        })
     }
 
     /// Runs one round of changes that add, overwrite and delete keys and records.

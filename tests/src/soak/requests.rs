@@ -11,7 +11,7 @@ use super::api::{Response, text};
 use super::cluster::IMAGE;
 use super::model::{Request, Storage};
 use super::project::Project;
-use super::{TIMEOUT_S, MIN_POLL_INTERVAL, poll};
+use super::{MIN_POLL_INTERVAL, TIMEOUT_S, poll};
 
 /// How long an upload delays its body, so that the next request arrives while the upload is running.
 const UPLOAD_DELAY: Duration = Duration::from_millis(100);
@@ -155,7 +155,10 @@ impl Project<'_> {
                 ("{vm}", _) => &request.vm,
                 ("{volume}", _) => &request.volume,
                 ("{snapshot}", _) => &request.snapshot,
-                ("{backup}", _) => self.backup_ids.get(&request.backup).map_or(NONEXISTENT_ID, String::as_str),
+                ("{backup}", _) => self
+                    .backup_ids
+                    .get(&request.backup)
+                    .map_or(NONEXISTENT_ID, String::as_str),
                 ("{index}", _) => "1",
                 ("{item}", _) => return self.trash_item(request),
                 ("{operation}", Some(Pending::Operation(id))) => id,
@@ -172,7 +175,9 @@ impl Project<'_> {
         let unfinished = operations
             .iter()
             .find(|operation| operation["ended_at"].is_null());
-        Ok(unfinished.map_or(NONEXISTENT_ID, |operation| text(&operation["id"])).to_owned())
+        Ok(unfinished
+            .map_or(NONEXISTENT_ID, |operation| text(&operation["id"]))
+            .to_owned())
     }
 
     fn trash_item(&self, request: &Request) -> Result<String> {

@@ -10,7 +10,7 @@ use rand::SeedableRng;
 use super::api::text;
 use super::disk::{Disk, Fill, Write};
 use super::guest::{self, Guest};
-use super::{TIMEOUT_S, Rng, poll};
+use super::{Rng, TIMEOUT_S, poll};
 use crate::Platform;
 
 /// Maximum number of blocks in one write request to the guest.

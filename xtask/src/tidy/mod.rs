@@ -81,6 +81,7 @@ fn check_sources(
         let display_path = path.strip_prefix(root).unwrap_or(&path).display().to_string();
         findings.extend(sources::check_to_dos(&display_path, &text));
         findings.extend(durable::check(&display_path, &text));
+        findings.extend(tuples::check(&display_path, &text));
         findings.extend(programs::check(&display_path, &text, &host_programs));
         findings.extend(skips::check(&display_path, &text, &expected_skips));
         let in_src = path.starts_with(crate_dir.join("src"));

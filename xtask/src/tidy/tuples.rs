@@ -107,7 +107,10 @@ mod tests {
         for (source, problem) in cases {
             let findings = check("a.rs", source);
             assert_eq!(findings.len(), 1, "{source}");
-            assert!(findings[0].starts_with(&format!("a.rs: `f` {problem}")), "{findings:?}");
+            assert!(
+                findings[0].starts_with(&format!("a.rs: `f` {problem}")),
+                "{findings:?}"
+            );
         }
     }
 

@@ -79,7 +79,12 @@ pub(crate) fn plan(document: &mut Value, location: &str, fields: &[DerivedField]
 
 /// Implements [`plan`]. `ancestors` holds the pointers of the enclosing schemas, which stops the recursion
 /// for recursive types.
-fn plan_schema(document: &mut Value, location: &str, fields: &[DerivedField], ancestors: &mut Vec<String>) -> Vec<Step> {
+fn plan_schema(
+    document: &mut Value,
+    location: &str,
+    fields: &[DerivedField],
+    ancestors: &mut Vec<String>,
+) -> Vec<Step> {
     let schema = document.pointer_mut(location).filter(|schema| schema.is_object());
     let Some(schema) = schema.filter(|_| !ancestors.iter().any(|other| other == location)) else {
         return Vec::new();

@@ -29,8 +29,8 @@ use tracing::Instrument;
 use utoipa::ToSchema;
 
 use crate::audit::{AuditedCall, target};
+use crate::enforcement::{body_too_large_response, request_metadata};
 use crate::extract::invalid_input;
-use crate::enforcement::{request_metadata, body_too_large_response};
 use crate::request_store::RequestStore;
 use crate::routes::Routes;
 
@@ -188,7 +188,10 @@ impl<S: DryRunState> DryRunner<S> {
 async fn dispatch(handlers: &Router, routes: &Routes, caller: &Parts, request: Request<String>) -> Response {
     let method = request.method();
     let path = request.uri().path();
-    let Some(route) = routes.find(method, path).filter(|route| route.rules.supports_dry_run) else {
+    let Some(route) = routes
+        .find(method, path)
+        .filter(|route| route.rules.supports_dry_run)
+    else {
         return ApiError::new(
             ErrorKind::Unimplemented,
             format!("`{:.20} {path:.200}` has no dry run", method.as_str()),

@@ -12,10 +12,12 @@ use hearth_service::server::RequestId;
 use iam_client::ProjectRef;
 use iam_client::access::RequestAccess;
 
-use crate::audit::{self, AuditedCall, RequestMetadata, RecordOnDrop, target};
+use crate::audit::{self, AuditedCall, RecordOnDrop, RequestMetadata, target};
 use crate::extract::{Json, invalid_input};
 use crate::middleware::{ApiMiddleware, buffer_response};
-use crate::request_body::{AbortReason, GuardedBody, MAX_SMALL_BODY_BYTES, declared_length, too_large, too_large_message};
+use crate::request_body::{
+    AbortReason, GuardedBody, MAX_SMALL_BODY_BYTES, declared_length, too_large, too_large_message,
+};
 use crate::routes::Route;
 
 /// Returns the 413 response for `route`, in the error format of its protocol.
@@ -35,7 +37,11 @@ pub(crate) fn body_too_large_response(route: &Route) -> Response {
     )
 }
 
-pub(crate) fn request_metadata(route: &Route, request: &Request, project: Option<ProjectRef>) -> RequestMetadata {
+pub(crate) fn request_metadata(
+    route: &Route,
+    request: &Request,
+    project: Option<ProjectRef>,
+) -> RequestMetadata {
     let extensions = request.extensions();
     RequestMetadata {
         operation: route.rules.operation_id.clone(),
@@ -126,8 +132,13 @@ impl ApiMiddleware {
         let project = target::project(&route.template, request.uri().path())
             .and_then(|name| access.project_named(&name));
         let outbox = self.requests.outbox.as_ref().filter(|_| route.rules.is_audited);
-        let call = outbox
-            .map(|outbox| AuditedCall::new(outbox, access.clone(), request_metadata(route, &request, project.clone())));
+        let call = outbox.map(|outbox| {
+            AuditedCall::new(
+                outbox,
+                access.clone(),
+                request_metadata(route, &request, project.clone()),
+            )
+        });
         let work = Box::pin(async {
             let (request, abort_reason) =
                 GuardedBody::wrap(request, route.rules.body_limit, &access, &self.requests.tasks);

@@ -65,7 +65,9 @@ pub(crate) fn precondition_failure(request: &Parts, current: Response) -> Option
         .filter_map(|value| value.to_str().ok());
     let mut expected = lists.flat_map(|list| list.split(',')).map(str::trim);
     // A reverse proxy that compresses responses marks their ETags as weak.
-    if expected.any(|candidate| candidate == "*" || tag.is_some_and(|tag| tag == candidate.trim_start_matches("W/"))) {
+    if expected
+        .any(|candidate| candidate == "*" || tag.is_some_and(|tag| tag == candidate.trim_start_matches("W/")))
+    {
         return None;
     }
     mismatch("`If-Match` failed: the resource has changed")
@@ -118,7 +120,13 @@ impl ResourceLock {
                 Txn::new()
                     .when([Compare::absent(&key)])
                     .then([Op::put_with_lease(&key, "", lease.id())]);
-            if store.client.txn(create_if_absent).await.map_err(TableError::from)?.succeeded {
+            if store
+                .client
+                .txn(create_if_absent)
+                .await
+                .map_err(TableError::from)?
+                .succeeded
+            {
                 return Ok(Self { lease, resource });
             }
             tokio::time::sleep(LOCK_POLL_INTERVAL).await;
@@ -150,7 +158,12 @@ impl ResourceLock {
 mod tests {
     use super::*;
 
-    fn precondition_holds(method: Method, if_match: &str, status: StatusCode, etag: Option<&'static str>) -> bool {
+    fn precondition_holds(
+        method: Method,
+        if_match: &str,
+        status: StatusCode,
+        etag: Option<&'static str>,
+    ) -> bool {
         let request = Request::builder()
             .method(method)
             .header(header::IF_MATCH, if_match);
@@ -168,10 +181,16 @@ mod tests {
     fn a_precondition_holds_only_for_the_tag_of_a_readable_resource() {
         let tag = Some("\"a\"");
         for if_match in ["\"a\"", "W/\"a\"", "\"b\", \"a\"", "*"] {
-            assert!(precondition_holds(Method::PUT, if_match, StatusCode::OK, tag), "{if_match}");
+            assert!(
+                precondition_holds(Method::PUT, if_match, StatusCode::OK, tag),
+                "{if_match}"
+            );
         }
         for if_match in ["\"b\"", "\"ab\"", "a", ""] {
-            assert!(!precondition_holds(Method::PUT, if_match, StatusCode::OK, tag), "{if_match}");
+            assert!(
+                !precondition_holds(Method::PUT, if_match, StatusCode::OK, tag),
+                "{if_match}"
+            );
         }
         assert!(!precondition_holds(Method::PUT, "\"a\"", StatusCode::OK, None));
         for status in [

@@ -14,7 +14,11 @@ use serde::de::DeserializeOwned;
 pub(crate) const DOCUMENT_HINT: &str = "`GET /openapi.json` describes the API";
 
 pub(crate) fn invalid_input(subject: &str, reason: &str) -> ApiError {
-    ApiError::new(ErrorKind::InvalidArgument, format!("invalid {subject}: {reason:.500}")).hint(DOCUMENT_HINT)
+    ApiError::new(
+        ErrorKind::InvalidArgument,
+        format!("invalid {subject}: {reason:.500}"),
+    )
+    .hint(DOCUMENT_HINT)
 }
 
 /// A JSON request or response body.

@@ -84,7 +84,7 @@ struct Record {
     /// A keyed digest of the request's method, path, query and body, which detects reuse of the key for
     /// another request.
     #[serde(rename = "request")]
-request_digest: String,
+    request_digest: String,
     state: State,
 }
 
@@ -211,7 +211,11 @@ pub(crate) async fn begin(
     let mut claim = Box::new(Claim {
         table: Table::new(&store.client, &format!("{}keys/", store.prefix)).versioned(FORMAT, "version"),
         name: hex::encode(secret.derive(&[b"name"])),
-        request_digest: hex::encode(secret.derive(&[parts.method.as_str().as_bytes(), target.as_bytes(), &content])),
+        request_digest: hex::encode(secret.derive(&[
+            parts.method.as_str().as_bytes(),
+            target.as_bytes(),
+            &content,
+        ])),
         secret,
         lease: None,
         tenant: tenant.unwrap_or(caller),
@@ -266,7 +270,11 @@ impl Claim {
                 Some(record) => match record.state {
                     State::Running => tokio::time::sleep(POLL_INTERVAL).await,
                     State::Done(nonce, sealed) => {
-                        return self.secret.open(&nonce, &sealed).map(Some).ok_or_else(outcome_unknown);
+                        return self
+                            .secret
+                            .open(&nonce, &sealed)
+                            .map(Some)
+                            .ok_or_else(outcome_unknown);
                     }
                     State::Unknown => break,
                 },

@@ -17,8 +17,8 @@ use serde_json::Value;
 use tower::ServiceExt;
 use tracing::Instrument;
 
-use crate::extract::DOCUMENT_HINT;
 use crate::enforcement::body_too_large_response;
+use crate::extract::DOCUMENT_HINT;
 use crate::request_body::{MAX_SMALL_BODY_BYTES, declared_length, discard, too_large};
 use crate::request_store::RequestStore;
 use crate::routes::{Precondition, Route, Routes};
@@ -53,7 +53,8 @@ impl ApiMiddleware {
     async fn serve(self: Arc<Self>, mut request: Request) -> Response {
         let length = declared_length(&request);
         let Some(route) = self.find_route(&request) else {
-            let limit = find_override(&self.limit_overrides, "", request.uri().path()).unwrap_or(MAX_UNDOCUMENTED_BYTES);
+            let limit = find_override(&self.limit_overrides, "", request.uri().path())
+                .unwrap_or(MAX_UNDOCUMENTED_BYTES);
             if length.is_some_and(|bytes| bytes > limit) {
                 discard(request.into_body(), &self.requests.tasks);
                 return too_large(limit, DOCUMENT_HINT);
@@ -67,7 +68,9 @@ impl ApiMiddleware {
         if route.rules.is_dry_run_endpoint {
             request.extensions_mut().insert(self.requests.clone());
         }
-        if !has_idempotency_key(route, request.headers()) && resource_to_check(route, request.headers()).is_none() {
+        if !has_idempotency_key(route, request.headers())
+            && resource_to_check(route, request.headers()).is_none()
+        {
             let is_small = length.is_some_and(|bytes| bytes <= MAX_SMALL_BODY_BYTES);
             if is_small && !(route.rules.is_audited || route.rules.is_stream) {
                 let (access, request) = self.authenticate(route, request).await;
@@ -140,10 +143,11 @@ impl ApiMiddleware {
             Ok(lock) => lock,
             Err(error) => return error.into_response(),
         };
-        let response = match etag::precondition_failure(&parts, read_resource(lock.read_request(&parts)).await) {
-            Some(failure) => failure,
-            None => self.handle(route, Request::from_parts(parts, body)).await,
-        };
+        let response =
+            match etag::precondition_failure(&parts, read_resource(lock.read_request(&parts)).await) {
+                Some(failure) => failure,
+                None => self.handle(route, Request::from_parts(parts, body)).await,
+            };
         lock.release().await;
         response
     }

@@ -59,7 +59,10 @@ pub(crate) fn discard(body: Body, tasks: &Tasks) {
     tasks.spawn("refused body", Kind::Background, async move {
         tokio::time::sleep(DISCARD_DELAY).await;
         let mut chunks = body.into_data_stream();
-        let _ = tokio::time::timeout(DISCARD_TIMEOUT, async { while let Some(Ok(_)) = chunks.next().await {} }).await;
+        let _ = tokio::time::timeout(DISCARD_TIMEOUT, async {
+            while let Some(Ok(_)) = chunks.next().await {}
+        })
+        .await;
         Ok(())
     });
 }

@@ -49,7 +49,11 @@ fn selector_matches(selector: &str, id: &str, path: &str) -> bool {
 pub(crate) fn find_override<T: Copy>(entries: &[(Selectors, T)], id: &str, path: &str) -> Option<T> {
     entries
         .iter()
-        .rfind(|(selection, _)| selection.iter().any(|selector| selector_matches(selector, id, path)))
+        .rfind(|(selection, _)| {
+            selection
+                .iter()
+                .any(|selector| selector_matches(selector, id, path))
+        })
         .map(|(_, value)| *value)
 }
 
@@ -97,9 +101,13 @@ impl RuleOverrides {
         let id = operation["operationId"].as_str().unwrap_or_default().to_owned();
         let responses = &operation["responses"];
         let returns_media_type = |media: &str| responses["200"]["content"].get(media).is_some();
-        let is_download_or_websocket = responses.get("101").is_some() || returns_media_type("application/octet-stream");
+        let is_download_or_websocket =
+            responses.get("101").is_some() || returns_media_type("application/octet-stream");
         let body_limit = find_override(&self.limits, &id, path).unwrap_or_else(|| self.default_limit());
-        let is_long_lived = is_download_or_websocket || is_upload || returns_media_type("text/event-stream") || body_limit > MAX_NON_STREAM_BYTES;
+        let is_long_lived = is_download_or_websocket
+            || is_upload
+            || returns_media_type("text/event-stream")
+            || body_limit > MAX_NON_STREAM_BYTES;
         let is_stream = find_override(&self.streams, &id, path).unwrap_or(is_long_lived);
         let error = responses["4XX"]["content"]["application/json"]["schema"]["$ref"].as_str();
         let has_foreign_errors = error.is_some_and(|schema| !schema.ends_with("/ErrorBody"));

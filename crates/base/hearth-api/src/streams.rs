@@ -75,7 +75,11 @@ impl StreamLimiter {
             slots.push(self.acquire_slot(tenant, MAX_PER_TENANT, "you have")?);
             if let Some(project) = project.filter(|project| access.sees(project.id)) {
                 let holder = format!("project `{}` has", project.name);
-                slots.push(self.acquire_slot(format!("{}/{operation}", project.id), MAX_PER_PROJECT, &holder)?);
+                slots.push(self.acquire_slot(
+                    format!("{}/{operation}", project.id),
+                    MAX_PER_PROJECT,
+                    &holder,
+                )?);
             }
         }
         Ok(OpenStream {

@@ -66,7 +66,11 @@ pub fn current() -> Option<AuditedCall> {
 #[hearth_service::boxed]
 pub async fn admit() -> Result<(), ApiError> {
     let Some(call) = current() else { return Ok(()) };
-    let admitted = call.0.outbox.admit(&call.0.access, call.0.metadata.is_deletion).await;
+    let admitted = call
+        .0
+        .outbox
+        .admit(&call.0.access, call.0.metadata.is_deletion)
+        .await;
     admitted.inspect_err(|_| call.0.is_finished.store(true, Relaxed))
 }
 
@@ -75,8 +79,8 @@ pub async fn admit() -> Result<(), ApiError> {
 /// a separate write.
 #[must_use]
 pub fn in_transaction(operation: &str, status: StatusCode) -> Option<PendingRecord> {
-    let call =
-        current().filter(|call| call.0.metadata.operation == operation && call.0.created_name.get().is_some())?;
+    let call = current()
+        .filter(|call| call.0.metadata.operation == operation && call.0.created_name.get().is_some())?;
     let record = call.pending(status)?;
     call.mark_recorded();
     Some(record)

@@ -75,7 +75,10 @@ struct TenantUsage {
 
 impl TenantUsage {
     fn count_refusal(&mut self) -> u32 {
-        if self.first_refusal_at.is_none_or(|time| time.elapsed() > REFUSAL_PERIOD) {
+        if self
+            .first_refusal_at
+            .is_none_or(|time| time.elapsed() > REFUSAL_PERIOD)
+        {
             self.refusals = 0;
             self.first_refusal_at = Some(Instant::now());
         }

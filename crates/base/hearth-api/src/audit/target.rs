@@ -34,7 +34,8 @@ fn sanitize(name: &str) -> String {
         .trim_end_matches('.')
         .char_indices()
         .take_while(|(offset, _)| *offset < MAX_NAME_BYTES);
-    truncated.map(|(_, character)| if character.is_control() { '?' } else { character })
+    truncated
+        .map(|(_, character)| if character.is_control() { '?' } else { character })
         .collect()
 }
 

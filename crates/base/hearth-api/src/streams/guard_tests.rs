@@ -33,7 +33,9 @@ async fn idle_response_of_unknown_length_fails_when_access_is_revoked() {
     let user = world.user("ada").unwrap();
     let events = stream::iter([Ok::<_, std::io::Error>("event")]).chain(stream::pending());
     let response = Response::new(Body::from_stream(events));
-    let response = open_stream(&world, user).await.abort_on_revocation(response, &tasks);
+    let response = open_stream(&world, user)
+        .await
+        .abort_on_revocation(response, &tasks);
     let mut chunks = response.into_body().into_data_stream();
     tokio::task::yield_now().await;
     assert_eq!(chunks.next().await.unwrap().unwrap(), "event");
@@ -56,7 +58,9 @@ async fn large_body_is_sent_in_chunks_and_stops_when_access_is_revoked() {
     let tasks = Tasks::new();
     let user = world.user("ada").unwrap();
     let response = Response::new(Body::from(vec![0_u8; MAX_CHUNK_BYTES + 1]));
-    let response = open_stream(&world, user).await.abort_on_revocation(response, &tasks);
+    let response = open_stream(&world, user)
+        .await
+        .abort_on_revocation(response, &tasks);
     let mut chunks = response.into_body().into_data_stream();
     assert_eq!(chunks.next().await.unwrap().unwrap().len(), MAX_CHUNK_BYTES);
 
@@ -73,7 +77,10 @@ async fn a_websocket_is_refused_unless_its_handler_holds_the_stream() {
     let tasks = Tasks::new();
     let permit = open_stream(&world, world.user("ada").unwrap()).await;
     let upgrade = || StatusCode::SWITCHING_PROTOCOLS.into_response();
-    assert_eq!(permit.clone().abort_on_revocation(upgrade(), &tasks).status(), 101);
+    assert_eq!(
+        permit.clone().abort_on_revocation(upgrade(), &tasks).status(),
+        101
+    );
     assert_eq!(permit.abort_on_revocation(upgrade(), &tasks).status(), 500);
 }
 
