@@ -9,7 +9,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Platform, leaks, retry, store};
+use hearth_tests::{Platform, leaks, retry_transient, store};
 
 pub(super) const AGENT: &str = "agent-node01";
 pub(super) const SERVER: &str = "plasmavmc";

@@ -15,7 +15,7 @@ use std::sync::mpsc;
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::{self, Console};
 use hearth_tests::workload::Workload;
-use hearth_tests::{Cmd, Platform, is_running, leaks, retry, send_signal, store, wait};
+use hearth_tests::{Cmd, Platform, is_running, leaks, retry_transient, send_signal, store, wait};
 use nix::sys::signal::Signal;
 use test_env::size;
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::{Console, dig, wait_for_echo};
 use hearth_tests::workload::Workload;
-use hearth_tests::{Platform, is_running, leaks, retry, send_signal, store, wait};
+use hearth_tests::{Platform, is_running, leaks, retry_transient, send_signal, store, wait};
 use nix::sys::signal::Signal;
 use test_env::size;
 

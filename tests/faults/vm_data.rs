@@ -9,7 +9,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Platform, backup_target, exec, leaks, retry, send_signal, store, wait};
+use hearth_tests::{Cmd, Platform, backup_target, exec, leaks, retry_transient, send_signal, store, wait};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 

@@ -2,7 +2,7 @@
 //! are newer than the backup.
 //!
 //! Covers: chainfire-server::offline, plasmavmc-backups, flaredb-pd, plasmavmc-store::recovery, plasmavmc-vms::jobs,
-//! plasmavmc-vms::orphan, plasmavmc-vms::adopt, hearth::chainfire, hearth::orphan, hearth::backups
+//! plasmavmc-vms::orphan, plasmavmc-vms::adopt, hearth::chainfire, hearth::orphan, hearth::db_backup
 
 use std::fs;
 
@@ -59,7 +59,7 @@ fn create_tenant(platform: &Platform, project: &str) -> Result<String> {
     ))
 }
 
-/// Sends a request for the entry `request_salary` of `database` with the API key `key`, and returns the status and
+/// Sends a request for the entry `salary` of `database` with the API key `key`, and returns the status and
 /// body.
 fn request_salary(platform: &Platform, method: &str, database: &str, key: &str) -> Result<(u16, String)> {
     let url = format!("https://127.0.0.1:8448/v1/databases/{database}/keys/salary");

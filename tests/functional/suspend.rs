@@ -8,7 +8,7 @@ use hearth_tests::guest::Console;
 use hearth_tests::{Cmd, Platform};
 
 /// Boot sector that enters S3 at its first boot. It sets no waking vector, so the firmware boots it again on
-/// wake-up, and it then prints `UP_ARGS`.
+/// wake-up, and it then prints `UP`.
 #[rustfmt::skip]
 const BOOT_CODE: &[u8] = &[
     0xfa, 0xb0, 0x50, 0xe6, 0x70, 0xe4, 0x71, // cli; in CMOS[0x50]

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::Console;
-use hearth_tests::{Platform, leaks, retry, wait};
+use hearth_tests::{Platform, leaks, retry_transient, wait};
 
 const AGENT: &str = "agent-node01";
 const SERVER: &str = "plasmavmc";

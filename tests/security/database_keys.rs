@@ -1,4 +1,4 @@
-//! Tests `hearth db get`, `put`, `scan`, `delete` and `check_import`, both as the cluster operator, who connects to
+//! Tests `hearth db get`, `put`, `scan`, `delete` and `import`, both as the cluster operator, who connects to
 //! the stores directly, and as a tenant, who has only a token.
 
 use anyhow::{Result, ensure};

@@ -1,7 +1,8 @@
 //! Tests authorization by role and project, through the CLI and plain HTTPS.
 //!
 //! Covers: iam-app, iam-server, iam-authn, iam-authz, iam-client, flaredb-gateway, flaredb-server, flaredb-pd,
-//! kindling-server, plasmavmc-server::http, hearth::iam, hearth::rights, hearth::databases, hearth::db, hearth::audit
+//! kindling-server, plasmavmc-server::http, hearth::iam, hearth::authorization,
+//! hearth::databases, hearth::db, hearth::audit
 
 use std::time::Duration;
 use std::{fs, thread};

@@ -179,7 +179,7 @@ fn build_metal_image(name: &str, flags: &str, options: &[&OsStr]) -> Result<Path
     build_metal_image_from(&programs_dir()?, name, flags, options)
 }
 
-/// Builds a bare-metal image from the binaries in `programs_dir`, unless the existing image is newer than all its
+/// Builds a bare-metal image from the binaries in `programs`, unless the existing image is newer than all its
 /// inputs.
 fn build_metal_image_from(programs: &Path, name: &str, flags: &str, options: &[&OsStr]) -> Result<PathBuf> {
     let dir = programs.join(name);

@@ -30,7 +30,7 @@ pub struct Lan<'a> {
 }
 
 impl Lan<'_> {
-    /// Starts the LAN and the cluster, and runs `scenario`. `up_args` holds extra arguments for `hearth up_args`.
+    /// Starts the LAN and the cluster, and runs `scenario`. `up_args` holds extra arguments for `hearth up`.
     pub fn scenario(up_args: &str, scenario: impl FnOnce(&Lan<'_>) -> Result<()>) -> Result<()> {
         let needs = [
             Requirement::Program("dnsmasq", "dnsmasq-base"),

@@ -49,8 +49,8 @@ const BUGS: &[Bug] = &[
     Bug {
         name: "DS at the cut is answered with a referral",
         file: "answer.rs",
-        before: "&& !(asks_ds && start == 0)",
-        after: "&& (start != 0 || !asks_ds || start == 0)",
+        before: "&& !(is_ds_query && start == 0)",
+        after: "&& (start != 0 || !is_ds_query || start == 0)",
     },
     Bug {
         name: "a negative answer has the SOA's own time to live",
@@ -61,7 +61,7 @@ const BUGS: &[Bug] = &[
     Bug {
         name: "a referral has no glue",
         file: "answer.rs",
-        before: "self.addresses(step, servers, Some(start))",
+        before: "self.put_additional_addresses(step, servers, Some(start))",
         after: "Ok(())",
     },
     Bug {
@@ -79,14 +79,14 @@ const BUGS: &[Bug] = &[
     Bug {
         name: "the deepest cut counts, not the topmost",
         file: "tree.rs",
-        before: "} else if walk.zone.is_some()\n                && walk.cut.is_none()",
+        before: "} else if walk.zone.is_some() && walk.cut.is_none()",
         after: "} else if walk.zone.is_some()",
     },
     Bug {
         name: "a DNAME redirects its own name",
         file: "tree.rs",
-        before: "if node.redirects() && start > 0 &&",
-        after: "if node.redirects() &&",
+        before: "if node.has_dname() && start > 0 &&",
+        after: "if node.has_dname() &&",
     },
 ];
 

@@ -193,7 +193,7 @@ impl Context {
         }
     }
 
-    fn selected_name(&self, file: &Contexts) -> String {
+    fn selected_name_in(&self, file: &Contexts) -> String {
         let mut selected = self.selected.lock().unwrap_or_else(PoisonError::into_inner);
         selected
             .get_or_insert_with(|| {
@@ -210,7 +210,7 @@ impl Context {
 
     fn saved_settings(&self) -> Result<Settings> {
         let file = self.read()?;
-        let name = self.selected_name(&file);
+        let name = self.selected_name_in(&file);
         let mut settings = file.contexts.get(&name).cloned().ok_or_else(|| {
             fail(
                 ErrorKind::Unauthenticated,
@@ -255,7 +255,7 @@ impl Context {
     /// Writes the settings of the selected context. The caller must hold the file lock.
     fn store(&self, settings: &Settings) -> Result<()> {
         let mut file = self.read()?;
-        let name = self.selected_name(&file);
+        let name = self.selected_name_in(&file);
         let mut settings = settings.clone();
         // Neither HEARTH_CA_FILE nor the fallback copy replaces the context's CA file.
         if let Some(saved) = file.contexts.get(&name) {
@@ -431,7 +431,7 @@ impl Context {
     fn sibling_file(&self, kind: &str) -> Result<PathBuf> {
         let name = match &self.environment.url {
             Some(url) => url.clone(),
-            None => self.selected_name(&self.read()?),
+            None => self.selected_name_in(&self.read()?),
         };
         Ok(self.side_file(&name, kind))
     }

@@ -210,7 +210,6 @@ fn check_support_bundle(platform: &Platform, api_key: &str) -> Result<()> {
         .lines()
         .find_map(|line| line.strip_prefix("password: "));
     let password = password.context("no password")?;
-    let api_key = api_key;
     let ca_key = read("pki/ca.key")?;
     let mut log = File::options()
         .append(true)

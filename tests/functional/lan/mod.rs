@@ -3,7 +3,7 @@
 //! The steps share one cluster. `HEARTH_TEST_STEPS=bridged,overlay` runs only those.
 //!
 //! Covers: plasmavmc-networks, plasmavmc-agent::net, plasmavmc-store::bridge, plasmavmc-store::overlay, hearth::bridge,
-//! hearth::overlay, hearth::tunnels
+//! hearth::overlay, hearth::vnc
 
 mod bridged;
 mod edge;

@@ -1,7 +1,7 @@
 //! Tests a single node, which holds the only copy of all data.
 //!
 //! Covers: flaredb-pd, flaredb-server, hearth-node, hearthd::store_check, hearth::missing_data, hearth::db_recover,
-//! hearth::db, hearth::backups
+//! hearth::db, hearth::db_backup
 
 use std::fs::{self, File};
 use std::io::{self, Read};

@@ -35,7 +35,7 @@ pub(super) enum Lifetime {
 
 pub(super) struct CredentialKind {
     pub(super) name: &'static str,
-    /// The API routes that issue this kind, as `SERVICE_ADDRESS METHOD PATH`.
+    /// The API routes that issue this kind, as `SERVICE METHOD PATH`.
     pub(super) routes: &'static [&'static str],
     pub(super) lifetime: Lifetime,
     pub(super) sources: &'static [Source],

@@ -27,7 +27,7 @@ pub(crate) struct Pass {
     pub(crate) skipped: u64,
 }
 
-/// Returns the `run_parts` that have not passed with the current inputs. Prints a note for each other part that
+/// Returns the `parts` that have not passed with the current inputs. Prints a note for each other part that
 /// passed with skips.
 pub(crate) fn stale<'a>(parts: &[&'a Part]) -> Result<Vec<&'a Part>> {
     let passes = load()?;

@@ -1,5 +1,5 @@
 //! `cargo xtask bench`: benchmarks Hearth's services against comparable products on this host. This file
-//! holds the arguments and the `bench_chainfire` benchmark, which runs the same load against etcd and Chainfire.
+//! holds the arguments and the `chainfire` benchmark, which runs the same load against etcd and Chainfire.
 //!
 //! Both use the same disk (never a tmpfs, because fsync must be measured), plaintext client connections, and
 //! their own defaults. Chainfire's members use mutual TLS between themselves, while etcd's use plaintext.
@@ -251,7 +251,7 @@ fn bench_chainfire(args: &BenchArgs) -> Result<()> {
     Ok(())
 }
 
-/// Like `resolve_programs`, but also checks that etcd can be run.
+/// Like `programs`, but also checks that etcd can be run.
 fn programs_with_etcd(args: &BenchArgs) -> Result<Programs> {
     let programs = resolve_programs(args)?;
     if etcd_version(&programs).is_empty() {

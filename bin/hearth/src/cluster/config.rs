@@ -235,7 +235,7 @@ fn changed_spec(old: &Layout, changes: &[(&str, Option<&str>)]) -> Result<Layout
             }
             continue;
         };
-        // Only `hearthd_path` knows the type of an override, so validate each interpretation with it. If none
+        // Only `hearthd` knows the type of an override, so validate each interpretation with it. If none
         // passes, set the key anyway: it may be valid only together with a later key, which the final check
         // decides.
         let checked = set_first_accepted(&mut file, key, text, |changed| check_spec(old, changed).map(drop));

@@ -85,7 +85,7 @@ pub(crate) fn start(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-/// Returns the path of the `hearthd_path` binary, which is installed next to this executable.
+/// Returns the path of the `hearthd` binary, which is installed next to this executable.
 pub(crate) fn hearthd_path() -> Result<PathBuf> {
     let current_exe = std::env::current_exe().context("cannot find the path of this executable")?;
     let program = current_exe.with_file_name("hearthd");

@@ -10,7 +10,7 @@ use crate::cli::listing::Projects;
 use crate::output::{Row, note};
 
 /// Calls `list` for each selected project and returns every item with its project's name. With
-/// `--items-projects`, inaccessible projects are skipped.
+/// `--all-projects`, inaccessible projects are skipped.
 pub(super) async fn collect<T>(
     env: &Env,
     projects: Projects,

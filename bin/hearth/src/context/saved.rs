@@ -100,7 +100,7 @@ impl Context {
 
     /// Returns the name of the selected context, which need not exist.
     pub(crate) fn selected_name(&self) -> Result<String> {
-        Ok(self.selected_name(&self.read()?))
+        Ok(self.selected_name_in(&self.read()?))
     }
 
     pub(crate) fn list(&self) -> Result<Vec<(String, Settings)>> {
@@ -115,7 +115,7 @@ impl Context {
     /// context becomes the current one, and the context of another cluster is never replaced.
     pub(crate) fn save_cluster(&self, settings: &Settings) -> Result<()> {
         let (previous, name) = self.edit(|file| {
-            let previous = self.selected_name(file);
+            let previous = self.selected_name_in(file);
             let name = self
                 .name
                 .clone()
@@ -163,7 +163,7 @@ impl Context {
 
     pub(crate) fn set_project(&self, project: &Name) -> Result<()> {
         self.edit(|file| {
-            file.existing(&self.selected_name(file))?.project = project.to_string();
+            file.existing(&self.selected_name_in(file))?.project = project.to_string();
             Ok(())
         })
     }

@@ -205,7 +205,7 @@ impl Supervisor {
         Ok(since)
     }
 
-    /// Waits until a process is ready and, if it is in `connected_processes`, connected again. Fails if the instance
+    /// Waits until a process is ready and, if it is in `connected`, connected again. Fails if the instance
     /// that was started at `since` exits.
     async fn wait_ready(&mut self, name: &str, since: Instant, connected: &[String]) -> Result<()> {
         let wait_start = Instant::now();

@@ -62,7 +62,7 @@ enum Expiry {
     Size(u64),
 }
 
-/// Writes together with the audit records that describe them. Only a [`Trail`] can commit them.
+/// Writes together with the audit records that describe them. Only a [`AuditLog`] can commit them.
 #[derive(Clone, Debug)]
 pub struct Audited {
     commit: Commit,
@@ -197,7 +197,7 @@ fn diff_objects(before: Option<Value>, after: Option<Value>) -> (Option<Value>, 
 }
 
 impl Head {
-    /// Builds the transaction that appends the records of `set_audit_records` after this head, and returns it with the
+    /// Builds the transaction that appends the records of `audited` after this head, and returns it with the
     /// new head.
     fn append(&self, audited: &Audited, key: &SigningKey) -> (AuditHeadRecord, Commit) {
         let mut tree = self.record.tree.clone();

@@ -166,7 +166,7 @@ impl Network {
     }
 
     /// Returns a Cedar expression that tests whether the source address is in this network.
-    fn to_cedar(&self) -> String {
+    fn cedar_expression(&self) -> String {
         match self.0.addr() {
             IpAddr::V4(_) => format!(
                 "(context has ip4 && context.ip4 >= {} && context.ip4 <= {})",
@@ -309,7 +309,7 @@ impl Condition {
             ));
         }
         if !self.networks.is_empty() {
-            let alternatives: Vec<String> = self.networks.iter().map(Network::to_cedar).collect();
+            let alternatives: Vec<String> = self.networks.iter().map(Network::cedar_expression).collect();
             test(format!("({})", alternatives.join(" || ")));
         }
         if let Some(age) = self.mfa_within_s {

@@ -200,7 +200,7 @@ const GROUPS: [AttackGroup; 55] = [
     group(
         "23 certificates that are expired, self-issued, or of another CA or domain",
         &[
-            "iam-server/tests/processes.rs trust_is_checked",
+            "iam-server/tests/processes.rs untrusted_certificates_are_refused",
             "iam-client/tests/authorizer.rs certificates_authenticate_by_trust_domain_and_workload_kind",
         ],
         "",

@@ -120,7 +120,7 @@ impl FakeProvider {
         }
     }
 
-    /// Starts a provider and registers it with `server` under `signed_in_user`.
+    /// Starts a provider and registers it with `server` under `name`.
     async fn start_registered(name: &str, server: &Server, root: &str) -> Self {
         let fake = Self::start().await;
         let spec = json!({"issuer": fake.url, "ca": fake.ca, "client": {"id": "hearth", "secret": "s", "creates_users": true}});

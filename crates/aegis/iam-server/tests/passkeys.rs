@@ -79,7 +79,7 @@ impl Device {
         (device, response)
     }
 
-    /// Submits this device's credential to the account page in response to `fetch_challenge`.
+    /// Submits this device's credential to the account page in response to `challenge`.
     async fn submit_registration(
         &self,
         server: &Server,
@@ -115,7 +115,7 @@ impl Device {
         browser.submit(server, "/account", &fields).await
     }
 
-    /// Signs `fetch_challenge` and returns the form fields that the sign-in page's script would send.
+    /// Signs `challenge` and returns the form fields that the sign-in page's script would send.
     fn sign(&mut self, challenge: &str, flags: u8) -> Vec<(&'static str, String)> {
         self.counter += 1;
         let client_json = client_data("get", challenge);

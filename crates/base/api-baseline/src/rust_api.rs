@@ -73,7 +73,7 @@ pub(crate) fn tokens_to_string(tokens: &impl ToTokens) -> String {
     text.trim_end_matches(',').to_owned()
 }
 
-/// Returns the arguments of all attributes called `crate_name`, such as `Clone` and `Debug` for `#[derive(Clone,
+/// Returns the arguments of all attributes called `name`, such as `Clone` and `Debug` for `#[derive(Clone,
 /// Debug)]`.
 pub(crate) fn attribute_arguments(attributes: &[Attribute], name: &str) -> Vec<String> {
     let lists = attributes

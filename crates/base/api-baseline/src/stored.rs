@@ -78,8 +78,14 @@ impl SerializedType {
                 .ident
                 .as_ref()
                 .map_or_else(|| index.to_string(), Ident::to_string);
-            self.members
-                .insert(format!("{prefix}{}", stored_name(name, &field.attrs)));
+            // A `oneof` field has no tag of its own. Its tags are listed with its enum.
+            let is_oneof = attribute_arguments(&field.attrs, "prost")
+                .iter()
+                .any(|option| option.starts_with("oneof"));
+            if !is_oneof {
+                self.members
+                    .insert(format!("{prefix}{}", stored_name(name, &field.attrs)));
+            }
             let field_type = tokens_to_string(&field.ty);
             let words = field_type.split(|character: char| !character.is_alphanumeric());
             self.referenced_names.extend(words.map(str::to_owned));

@@ -138,7 +138,7 @@ fn precondition_for(paths: &Value, mut path: &str) -> Precondition {
         match path.rsplit_once('/') {
             Some((parent, last)) if !is_parameter(last) => {
                 path = parent;
-                trailing_segments = trailing_segments + 1;
+                trailing_segments += 1;
             }
             _ => return Precondition::Unsupported,
         }

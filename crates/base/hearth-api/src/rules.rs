@@ -96,7 +96,7 @@ impl RuleOverrides {
         selectors.find(|selector| !is_used(selector))
     }
 
-    /// Computes the rules for `operation_id`, and publishes them in its `x-` extension fields.
+    /// Computes the rules for `operation`, and publishes them in its `x-` extension fields.
     pub(crate) fn apply(&self, operation: &mut Value, method: &Method, path: &str, is_upload: bool) -> Rules {
         let id = operation["operationId"].as_str().unwrap_or_default().to_owned();
         let responses = &operation["responses"];

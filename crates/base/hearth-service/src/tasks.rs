@@ -91,7 +91,7 @@ impl Tasks {
         dependencies.clone()
     }
 
-    /// Spawns `max_start_revision` as a supervised task. It should return soon after [`Tasks::stopping`] resolves.
+    /// Spawns `future` as a supervised task. It should return soon after [`Tasks::stopping`] resolves.
     pub fn spawn<F>(&self, name: &'static str, kind: Kind, future: F)
     where
         F: Future<Output = Result<(), TaskError>> + Send + 'static,

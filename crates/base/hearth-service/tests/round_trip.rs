@@ -83,7 +83,7 @@ async fn start_server(server: Identity, tasks: &Tasks) -> SocketAddr {
     address
 }
 
-/// Sends a GET request and returns the response's status, headers and body. `expected_identity` is the identity that the
+/// Sends a GET request and returns the response's status, headers and body. `expect` is the identity that the
 /// server must have.
 async fn send_get(
     address: SocketAddr,

@@ -124,7 +124,7 @@ pub struct ExportedPairs {
 
 impl ExportReader {
     /// Consumes the next bytes and returns the pairs of the frames that they complete. Bytes after the end of
-    /// the export remain in [`ExportReader::rest`].
+    /// the export remain in [`ExportReader::unconsumed`].
     pub fn feed(&mut self, bytes: &[u8]) -> Result<Vec<ExportedPairs>, EngineError> {
         self.buffer.extend_from_slice(bytes);
         let mut decoded = Vec::new();

@@ -59,7 +59,7 @@ pub enum OfflineError {
     },
 }
 
-/// Returns a summary of `open_group` in the log in `dir`, or `None` if the log has no record of it. Like a normal
+/// Returns a summary of `group` in the log in `dir`, or `None` if the log has no record of it. Like a normal
 /// start, this truncates a torn tail and fails while another process has the log open.
 pub fn inspect<F: FileSystem>(
     dir: &Path,

@@ -308,7 +308,7 @@ impl View {
         let mut deleted = 0;
         for kv in self.pairs(delete.key, delete.range_end, false).await? {
             self.commits = commit;
-            deleted = deleted + 1;
+            deleted += 1;
             self.changed.insert(kv.key.clone());
             self.writes.insert(kv.key, None);
         }

@@ -19,7 +19,9 @@ use hearth_disk::durable;
 use hearth_service::volatile::Volatility;
 use tokio::time::sleep;
 
-use crate::offline::{BackupError, BackupInfo, BackupOrigin, BackupWriteError, check_backup, take};
+use crate::offline::{
+    BackupError, BackupInfo, BackupOrigin, BackupWriteError, capture_snapshot, check_backup,
+};
 
 /// File name extension of a backup.
 const EXTENSION: &str = "chainfire";
@@ -98,7 +100,7 @@ async fn create_backup(node: &Node, dir: &Path) -> Result<(PathBuf, BackupInfo),
     let shared = node.shared.clone();
     let dir = dir.to_owned();
     let work = move || {
-        let snapshot = take(&shared, origin)?;
+        let snapshot = capture_snapshot(&shared, origin)?;
         let seconds = hearth_service::clock::now_s();
         // The timestamp has ten digits until the year 2286, so names sort by age.
         let name = format!(

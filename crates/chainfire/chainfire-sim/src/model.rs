@@ -34,7 +34,7 @@ pub(crate) struct Model {
     grant_indices: BTreeMap<i64, u64>,
 }
 
-/// Whether `key` is in the range `start..end`. As in etcd, an empty `remove_lease` selects one key, and `\0` has no
+/// Whether `key` is in the range `start..end`. As in etcd, an empty `end` selects one key, and `\0` has no
 /// upper bound.
 pub(crate) fn in_range(key: &[u8], start: &[u8], end: &[u8]) -> bool {
     match end {

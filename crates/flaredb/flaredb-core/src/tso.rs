@@ -79,7 +79,7 @@ impl Oracle {
         (from + RENEW_MARGIN_MS >= self.window_end_ms).then_some(from + WINDOW_MS)
     }
 
-    /// Extends the window. Call this only after `expires_at_ms` is durable.
+    /// Extends the window. Call this only after `until_ms` is durable.
     pub fn on_window_persisted(&mut self, until_ms: u64) {
         self.window_end_ms = self.window_end_ms.max(until_ms);
     }
@@ -99,7 +99,7 @@ impl Oracle {
             if self.physical_ms >= now_ms + MAX_AHEAD_MS {
                 return Err(TsoError::Window);
             }
-            self.physical_ms = self.physical_ms + 1;
+            self.physical_ms += 1;
             self.next_logical = 0;
         }
         if self.physical_ms >= self.window_end_ms {

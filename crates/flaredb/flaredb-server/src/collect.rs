@@ -486,7 +486,7 @@ async fn remove_garbage(
         };
         *command_budget = remaining;
         let action = TxnAction::Collect(txn_record::Collect {
-            safe_point: safe_point,
+            safe_point,
             keys: batch,
             limit: u32::try_from(MAX_RECORDS_PER_COMMAND).unwrap_or(u32::MAX),
         });

@@ -40,7 +40,7 @@ macro_rules! fields {
             fn check(&self) -> Result<(), String> {
                 let Self { $($served: _,)* $($($part,)*)? $($($choice,)*)? $($($hint: _,)*)? $($($refused,)*)? } = self;
                 $($($part.iter().try_for_each(Fields::check)?;)*)?
-                $($(known::<kv::$of>(stringify!($choice), *$choice)?;)*)?
+                $($(check_enum_value::<kv::$of>(stringify!($choice), *$choice)?;)*)?
                 $($(if !is_default($refused) {
                     return Err(unsupported(concat!("`", stringify!($kind), ".", stringify!($refused), "`")));
                 })*)?

@@ -16,7 +16,7 @@ use prost::Message;
 use raft_host::{Committed, MachineError, Payload, StateMachine};
 
 use crate::machine::RegionMachine;
-use crate::record::{Action, Command, Expire, KeyRange, Outcome, Put, RawCas, RawWrite, Split};
+use crate::record::{Command, CommandAction, Expire, KeyRange, Outcome, Put, RawCas, RawWrite, Split};
 use crate::tables::Tables;
 use crate::txn_record::{Collect, Commit, Rollback, TxnAction, TxnCommand};
 
@@ -56,7 +56,11 @@ impl Replica {
         }
     }
 
-    fn apply_at_version(&mut self, version: u64, action: Option<Action>) -> Result<Outcome, MachineError> {
+    fn apply_at_version(
+        &mut self,
+        version: u64,
+        action: Option<CommandAction>,
+    ) -> Result<Outcome, MachineError> {
         let command = Command {
             version,
             now_s: NOW_S,
@@ -71,7 +75,7 @@ impl Replica {
         Ok(Outcome::decode(self.machine.apply(&[entry])?.remove(0))?)
     }
 
-    fn apply(&mut self, action: Action) -> Outcome {
+    fn apply(&mut self, action: CommandAction) -> Outcome {
         self.apply_at_version(VERSION, Some(action)).unwrap()
     }
 
@@ -109,13 +113,13 @@ impl Replica {
     }
 }
 
-fn put(key: &'static str, ends_at_s: u64) -> Action {
+fn put(key: &'static str, ends_at_s: u64) -> CommandAction {
     let value = RawValue {
         expires_at_s: ends_at_s,
         value: "value".into(),
     }
     .encode();
-    Action::Raw(RawWrite {
+    CommandAction::Raw(RawWrite {
         puts: vec![Put {
             key: key.into(),
             value,
@@ -124,12 +128,12 @@ fn put(key: &'static str, ends_at_s: u64) -> Action {
     })
 }
 
-fn txn(action: TxnAction) -> Action {
-    Action::Txn(TxnCommand { action: Some(action) })
+fn txn(action: TxnAction) -> CommandAction {
+    CommandAction::Txn(TxnCommand { action: Some(action) })
 }
 
 /// Returns one command of each kind that writes to `key`. Range commands cover `c..key`.
-fn writes(key: &'static str) -> Vec<Action> {
+fn writes(key: &'static str) -> Vec<CommandAction> {
     let keys = || vec![Bytes::from(key)];
     let range = || KeyRange {
         start: "c".into(),
@@ -148,15 +152,15 @@ fn writes(key: &'static str) -> Vec<Action> {
     };
     vec![
         put(key, 0),
-        Action::Raw(RawWrite {
+        CommandAction::Raw(RawWrite {
             deletes: keys(),
             ..RawWrite::default()
         }),
-        Action::Raw(RawWrite {
+        CommandAction::Raw(RawWrite {
             ranges: vec![range()],
             ..RawWrite::default()
         }),
-        Action::Cas(RawCas {
+        CommandAction::Cas(RawCas {
             key: key.into(),
             expected: None,
             value: None,
@@ -207,7 +211,7 @@ fn write_is_stale_unless_version_and_range_match_and_no_merge_is_pending() {
             );
         }
     }
-    for unknown in [None, Some(Action::Txn(TxnCommand { action: None }))] {
+    for unknown in [None, Some(CommandAction::Txn(TxnCommand { action: None }))] {
         Replica::new(&[region(1, "b", "m")])
             .apply_at_version(VERSION, unknown)
             .unwrap_err();
@@ -217,10 +221,10 @@ fn write_is_stale_unless_version_and_range_match_and_no_merge_is_pending() {
 #[test]
 fn transaction_at_or_before_safe_point_is_rejected() {
     for (safe_point, is_refused) in [(9, false), (10, true)] {
-        let starts_transaction = |action: &Action| {
+        let starts_transaction = |action: &CommandAction| {
             matches!(
                 action,
-                Action::Txn(TxnCommand {
+                CommandAction::Txn(TxnCommand {
                     action: Some(TxnAction::Prewrite(_) | TxnAction::Claim(_))
                 })
             )
@@ -252,7 +256,7 @@ fn expiry_skips_renewed_values_and_keys_outside_the_region() {
     for (key, ends_at_s) in keys {
         replica.apply(put(key, ends_at_s));
     }
-    replica.apply(Action::Split(Split {
+    replica.apply(CommandAction::Split(Split {
         split_key: "h".into(),
         new_region_id: 2,
     }));
@@ -260,7 +264,7 @@ fn expiry_skips_renewed_values_and_keys_outside_the_region() {
         keys: keys.iter().map(|(key, _)| Bytes::from(*key)).collect(),
     };
     replica
-        .apply_at_version(VERSION + 1, Some(Action::Expire(expire)))
+        .apply_at_version(VERSION + 1, Some(CommandAction::Expire(expire)))
         .unwrap();
     assert_eq!(
         keys.map(|(key, _)| replica.has_key(key)),
@@ -278,7 +282,7 @@ fn expiry_skips_renewed_values_and_keys_outside_the_region() {
 #[test]
 fn a_split_is_durable_before_the_new_region_starts() {
     let mut replica = Replica::new(&[region(1, "b", "m")]);
-    replica.apply(Action::Split(Split {
+    replica.apply(CommandAction::Split(Split {
         split_key: "h".into(),
         new_region_id: 2,
     }));
@@ -327,7 +331,7 @@ fn a_region_absorbs_only_a_neighbor_that_is_frozen_on_this_store() {
     };
     for (local, is_absorbed) in [(&frozen, true), (&source, false)] {
         let mut replica = Replica::new(&[target.clone(), local.clone()]);
-        let outcome = replica.apply_at_version(VERSION, Some(Action::Absorb(frozen.clone())));
+        let outcome = replica.apply_at_version(VERSION, Some(CommandAction::Absorb(frozen.clone())));
         assert_eq!(outcome.is_ok(), is_absorbed, "{outcome:?}");
         replica.machine.persist().unwrap();
         assert_eq!(replica.durable_regions() == [1], is_absorbed);
@@ -394,15 +398,15 @@ fn one_key_outside_the_region_rejects_the_whole_batch() {
             end,
         });
         for action in [
-            Action::Raw(RawWrite {
+            CommandAction::Raw(RawWrite {
                 puts: puts.to_vec(),
                 ..RawWrite::default()
             }),
-            Action::Raw(RawWrite {
+            CommandAction::Raw(RawWrite {
                 deletes: keys.to_vec(),
                 ..RawWrite::default()
             }),
-            Action::Raw(RawWrite {
+            CommandAction::Raw(RawWrite {
                 ranges: ranges.to_vec(),
                 ..RawWrite::default()
             }),
@@ -420,12 +424,12 @@ fn one_key_outside_the_region_rejects_the_whole_batch() {
 
 /// Returns two conditional deletions of the key `d`: one applies if the key has expired, the other if it is
 /// absent.
-fn conditional_removals() -> [Action; 2] {
+fn conditional_removals() -> [CommandAction; 2] {
     [
-        Action::Expire(Expire {
+        CommandAction::Expire(Expire {
             keys: vec!["d".into()],
         }),
-        Action::Cas(RawCas {
+        CommandAction::Cas(RawCas {
             key: "d".into(),
             expected: None,
             value: None,
@@ -463,7 +467,7 @@ fn conditional_removal_sees_a_renewal_in_the_same_apply_batch() {
 fn an_unreadable_value_is_neither_expired_nor_absent() {
     for removal in conditional_removals() {
         let mut replica = Replica::new(&[region(1, "b", "m")]);
-        replica.apply(Action::Raw(RawWrite {
+        replica.apply(CommandAction::Raw(RawWrite {
             puts: vec![Put {
                 key: "d".into(),
                 value: "short".into(),
@@ -482,7 +486,7 @@ fn a_region_with_a_learner_does_not_split() {
             replicas: vec![flaredb_core::region::Replica { store: 7, learner }],
             ..region(1, "b", "m")
         }]);
-        let outcome = replica.apply(Action::Split(Split {
+        let outcome = replica.apply(CommandAction::Split(Split {
             split_key: "h".into(),
             new_region_id: 2,
         }));
@@ -500,7 +504,7 @@ fn removing_an_absorbed_replica_leaves_its_keys_to_the_target() {
         }),
         ..region(2, "r\0\0\0m", "r\0\0\0z")
     };
-    let absorb = Some(Action::Absorb(frozen.clone()));
+    let absorb = Some(CommandAction::Absorb(frozen.clone()));
     let mut without_source = Replica::new(std::slice::from_ref(&target));
     without_source
         .apply_at_version(VERSION, absorb.clone())

@@ -216,7 +216,7 @@ impl HeartbeatTask {
     fn reports(&self, sent: &mut SentReports) -> Vec<RegionReport> {
         let now = Instant::now();
         let led = self.store.raft.led_groups();
-        // `led_groups` is sorted by region ID. Start after the last repeated region and wrap around.
+        // `led` is sorted by region ID. Start after the last repeated region and wrap around.
         let (before, after) = led.split_at(led.partition_point(|(id, _)| *id <= sent.last_repeated));
         let mut by_keyspace: BTreeMap<KeyspaceId, usize> = BTreeMap::new();
         let is_limited = self.store.rules.has_rate_limits();
@@ -339,7 +339,10 @@ impl HeartbeatTask {
             target: target.id,
             epoch: target.epoch,
         };
-        let result = self.store.write(region, record::Action::Freeze(merging)).await;
+        let result = self
+            .store
+            .write(region, record::CommandAction::Freeze(merging))
+            .await;
         result.map(drop).map_err(|refusal| format!("{refusal:?}"))
     }
 
@@ -357,7 +360,10 @@ impl HeartbeatTask {
                     split_key: at.clone(),
                     new_region_id: operator.id,
                 };
-                let result = self.store.write(&region, record::Action::Split(split)).await;
+                let result = self
+                    .store
+                    .write(&region, record::CommandAction::Split(split))
+                    .await;
                 return result.map(drop).map_err(|refusal| format!("{refusal:?}"));
             }
             Some(Act::MergeInto(target)) => return self.freeze(&region, target).await,

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::store::{Refusal, Store};
 use crate::txn_record::TxnAction;
 
-/// Below `flaredb_core::deadlock::REMEMBERED_MS`, so that the deadlock detector does not forget a waiter.
+/// Below `flaredb_core::deadlock::WAIT_TTL_MS`, so that the deadlock detector does not forget a waiter.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 /// Number of entries at which those without waiters are removed.
 const PRUNE_THRESHOLD: usize = 1_024;

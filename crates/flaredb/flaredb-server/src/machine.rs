@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 
 use crate::load::Load;
 use crate::mvcc::{self, Mvcc};
-use crate::record::{Action, Command, Expire, Outcome, RawCas, RawWrite, Split};
+use crate::record::{Command, CommandAction, Expire, Outcome, RawCas, RawWrite, Split};
 use crate::snapshot::{RegionSnapshotSink, RegionSnapshotSource};
 use crate::tables::{StorageError, Tables, as_slices};
 use crate::txn_apply::evaluate;
@@ -324,13 +324,13 @@ impl RegionMachine {
         };
         // A command proposed before a split or merge may name keys that the region no longer owns, so it
         // applies only at the version it was proposed for. A frozen region accepts nothing but a thaw.
-        let is_frozen = region.merging.is_some() && !matches!(command.action, Some(Action::Thaw(_)));
+        let is_frozen = region.merging.is_some() && !matches!(command.action, Some(CommandAction::Thaw(_)));
         if command.version != region.epoch.version || is_frozen {
             return Ok(Outcome::stale());
         }
         let outcome = match command.action {
-            Some(Action::Raw(write)) => self.apply_raw_write(write, pending),
-            Some(Action::Cas(cas)) => {
+            Some(CommandAction::Raw(write)) => self.apply_raw_write(write, pending),
+            Some(CommandAction::Cas(cas)) => {
                 // This command reads from the engine, so earlier entries of the same batch must be written
                 // first. The same holds for the commands below.
                 if !self.bug_cas_skips_flush() {
@@ -338,19 +338,24 @@ impl RegionMachine {
                 }
                 self.apply_cas(cas, command.now_s, pending)?
             }
-            Some(Action::Split(split)) => {
+            Some(CommandAction::Split(split)) => {
                 self.flush(pending, index - 1)?;
                 self.apply_split(&split, pending)
             }
-            Some(action @ (Action::Freeze(_) | Action::Absorb(_) | Action::Fence(_) | Action::Thaw(_))) => {
+            Some(
+                action @ (CommandAction::Freeze(_)
+                | CommandAction::Absorb(_)
+                | CommandAction::Fence(_)
+                | CommandAction::Thaw(_)),
+            ) => {
                 self.flush(pending, index - 1)?;
                 self.apply_merge_step(&action, pending)?
             }
-            Some(Action::Expire(expire)) => {
+            Some(CommandAction::Expire(expire)) => {
                 self.flush(pending, index - 1)?;
                 self.apply_expire(expire, command.now_s, pending)?
             }
-            Some(Action::Txn(command)) => {
+            Some(CommandAction::Txn(command)) => {
                 self.flush(pending, index - 1)?;
                 self.apply_txn(command, pending)?
             }
@@ -554,19 +559,19 @@ impl RegionMachine {
         }
     }
 
-    /// Applies one step of a merge (see `flaredb_core::apply_merge_step`). An absorbed region's description is deleted
+    /// Applies one step of a merge (see `flaredb_core::merge`). An absorbed region's description is deleted
     /// in the same batch as the entry's applied index.
     fn apply_merge_step(
         &mut self,
-        action: &Action,
+        action: &CommandAction,
         pending: &mut PendingChanges,
     ) -> Result<Outcome, StorageError> {
         let Some(region) = &self.region else {
             return Ok(Outcome::stale());
         };
         let next = match action {
-            Action::Freeze(merging) => region.freeze(*merging),
-            Action::Absorb(source) => region.absorb(source),
+            CommandAction::Freeze(merging) => region.freeze(*merging),
+            CommandAction::Absorb(source) => region.absorb(source),
             _ => Ok(region.thaw()),
         };
         let next = match next {
@@ -574,7 +579,7 @@ impl RegionMachine {
             Err(error) => return Ok(Outcome::refused(error)),
         };
         pending.region_event = Some(RegionEvent::Changed);
-        if let Action::Absorb(source) = action {
+        if let CommandAction::Absorb(source) = action {
             // A merge moves no data, so the source's local replica must have applied its whole log up to the
             // freeze.
             let local_source = self

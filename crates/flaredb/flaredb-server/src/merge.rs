@@ -19,7 +19,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use crate::outbox::{Addresses, STORE_IDENTITY};
-use crate::record::{Action, Empty};
+use crate::record::{CommandAction, Empty};
 use crate::store::Store;
 use crate::tables::StorageError;
 
@@ -185,9 +185,9 @@ impl Merger {
             let overdue = frozen_since.elapsed() >= FREEZE_TIMEOUT;
             let step = merge::next_action(source, target.as_ref(), &frozen, overdue);
             let (region, action) = match (step, &target) {
-                (MergeAction::Absorb, Some(target)) => (target, Action::Absorb(source.clone())),
-                (MergeAction::Fence, Some(target)) => (target, Action::Fence(Empty {})),
-                (MergeAction::Thaw, _) => (source, Action::Thaw(Empty {})),
+                (MergeAction::Absorb, Some(target)) => (target, CommandAction::Absorb(source.clone())),
+                (MergeAction::Fence, Some(target)) => (target, CommandAction::Fence(Empty {})),
+                (MergeAction::Thaw, _) => (source, CommandAction::Thaw(Empty {})),
                 _ => {
                     sleep(POLL_INTERVAL).await;
                     continue;

@@ -7,7 +7,7 @@ use flaredb_core::keys::Mode;
 use flaredb_core::raw::{RawValue, expiry_time};
 use hearth_service::clock::now_s;
 
-use crate::record::{Action, KeyRange, Put, RawCas, RawWrite};
+use crate::record::{CommandAction, KeyRange, Put, RawCas, RawWrite};
 use crate::response_size::{self, ResponseSize};
 use crate::store::{ReadView, Refusal, Store, check_write_size};
 use crate::tables::{StorageError, as_slices, key_bounds};
@@ -99,7 +99,7 @@ pub(crate) async fn write(
         deletes,
         puts: puts.into_iter().map(to_put).collect(),
     };
-    store.write(&region, Action::Raw(write)).await?;
+    store.write(&region, CommandAction::Raw(write)).await?;
     Ok(())
 }
 
@@ -117,7 +117,7 @@ pub(crate) async fn delete_range(
         ranges: vec![KeyRange { start, end }],
         ..RawWrite::default()
     };
-    store.write(&region, Action::Raw(write)).await?;
+    store.write(&region, CommandAction::Raw(write)).await?;
     Ok(())
 }
 
@@ -141,7 +141,7 @@ pub(crate) async fn compare_and_swap(
         expected: (!request.previous_not_exist).then_some(request.previous_value),
         value: (!request.delete).then(|| value.encode()),
     };
-    let outcome = store.write(&region, Action::Cas(cas)).await?;
+    let outcome = store.write(&region, CommandAction::Cas(cas)).await?;
     Ok((outcome.swapped, outcome.previous))
 }
 

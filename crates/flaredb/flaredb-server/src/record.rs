@@ -16,12 +16,12 @@ pub(crate) struct Command {
     /// The proposer's clock in Unix seconds. All replicas use this time to decide which values have expired.
     #[prost(uint64, tag = "2")]
     pub(crate) now_s: u64,
-    #[prost(oneof = "Act", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]
-    pub(crate) action: Option<Action>,
+    #[prost(oneof = "CommandAction", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    pub(crate) action: Option<CommandAction>,
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
-pub(crate) enum Action {
+pub(crate) enum CommandAction {
     #[prost(message, tag = "3")]
     Raw(RawWrite),
     #[prost(message, tag = "4")]

@@ -28,7 +28,7 @@ fn non_retryable_region_error(reason: String) -> errorpb::Error {
 macro_rules! refused {
     ($field:ident = $make:expr; $($kind:ident)*) => {
         $(impl Refused for kv::$kind {
-            fn count_denied(reason: String) -> Self {
+            fn refused(reason: String) -> Self {
                 let make: fn(String) -> _ = $make;
                 Self { $field: make(reason), ..Default::default() }
             }

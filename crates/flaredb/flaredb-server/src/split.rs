@@ -11,7 +11,7 @@ use hearth_service::tasks::Tasks;
 use tokio::time::sleep;
 
 use crate::machine::RegionEntry;
-use crate::record::{Action, Split};
+use crate::record::{CommandAction, Split};
 use crate::store::Store;
 use crate::tables::{StorageError, Tables, as_slices};
 
@@ -166,7 +166,7 @@ async fn split_at(store: &Store, pd: &Pd, region: &Region, split_keys: Vec<Bytes
         match store
             .write(
                 &current,
-                Action::Split(Split {
+                CommandAction::Split(Split {
                     split_key,
                     new_region_id: id,
                 }),

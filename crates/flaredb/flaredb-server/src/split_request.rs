@@ -8,7 +8,7 @@ use flaredb_core::region::Region;
 use tonic::Status;
 
 use crate::convert;
-use crate::record::{Action, Split};
+use crate::record::{CommandAction, Split};
 use crate::store::{Refusal, Store};
 
 /// Maximum number of regions per store into which clients can split a database. Even an idle region costs CPU
@@ -47,7 +47,7 @@ pub(crate) async fn split(
             store
                 .write(
                     &lower,
-                    Action::Split(Split {
+                    CommandAction::Split(Split {
                         split_key,
                         new_region_id: id,
                     }),

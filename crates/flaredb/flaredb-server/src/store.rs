@@ -23,7 +23,7 @@ use crate::handover::WriteGate;
 use crate::machine::RegionRegistry;
 use crate::metrics::Metrics;
 use crate::mvcc::Mvcc;
-use crate::record::{Action, Command, Outcome};
+use crate::record::{Command, CommandAction, Outcome};
 use crate::rules::Rules;
 use crate::tables::{StorageError, Tables};
 use crate::waiters::Waiters;
@@ -258,7 +258,7 @@ impl Store {
     }
 
     /// Proposes a command to the region's log and waits until it has been applied on this store.
-    pub(crate) async fn write(&self, region: &Region, action: Action) -> Result<Outcome, Refusal> {
+    pub(crate) async fn write(&self, region: &Region, action: CommandAction) -> Result<Outcome, Refusal> {
         let command = Command {
             version: region.epoch.version,
             now_s: now_s(),

@@ -14,7 +14,7 @@ use hearth_service::tasks::Tasks;
 use tokio::time::sleep;
 
 use crate::collect::Collector;
-use crate::record::{Action, Expire};
+use crate::record::{CommandAction, Expire};
 use crate::store::Store;
 use crate::tables::{StorageError, as_slices, key_bounds};
 
@@ -67,7 +67,7 @@ async fn delete_expired(store: &Store, region: &Region) -> Result<bool, StorageE
     let scan = tokio::task::spawn_blocking(move || find_expired(&scan_store, &scan_region)).await;
     let (expired_keys, has_ttl) = scan.map_err(|_| StorageError::Corrupt("look for ended values"))??;
     for keys in expired_keys.chunks(MAX_BATCH_KEYS) {
-        let action = Action::Expire(Expire { keys: keys.to_vec() });
+        let action = CommandAction::Expire(Expire { keys: keys.to_vec() });
         if let Err(refusal) = store.write(region, action).await {
             tracing::debug!(
                 region = region.id,

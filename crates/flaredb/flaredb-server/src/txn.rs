@@ -18,7 +18,7 @@ use futures::stream::{self, StreamExt};
 use tonic::Status;
 
 use crate::lock_wait;
-use crate::record::{Action, KeyRange};
+use crate::record::{CommandAction, KeyRange};
 use crate::store::{Refusal, Store};
 use crate::txn_record::{
     Cleanup, Commit, HeartBeat, Resolve, Rollback, TxnAction, TxnCommand, TxnDecision, TxnOutcome,
@@ -48,7 +48,7 @@ pub(crate) async fn propose_txn(
 ) -> Result<TxnOutcome, Refusal> {
     let holders = lock_wait::may_release(&action);
     let command = TxnCommand { action: Some(action) };
-    let outcome = store.write(region, Action::Txn(command)).await?;
+    let outcome = store.write(region, CommandAction::Txn(command)).await?;
     store.waiters.releases.notify(&holders);
     outcome
         .txn

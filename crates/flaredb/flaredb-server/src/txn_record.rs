@@ -7,7 +7,7 @@ use flaredb_core::txn::{CheckStatus, PessimisticLock, Prewrite};
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct TxnCommand {
-    #[prost(oneof = "TxnAct", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
+    #[prost(oneof = "TxnAction", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
     pub(crate) action: Option<TxnAction>,
 }
 

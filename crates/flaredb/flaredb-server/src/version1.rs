@@ -107,13 +107,13 @@ impl Keys for kv::RawChecksumRequest {
 macro_rules! keys {
     ($($kind:ty { $($field:ident)* } $(to $end:ident $(or $start:ident)?)?;)*) => {
         $(impl Keys for $kind {
-            fn each(&mut self, visit: KeyVisitor<'_>) {
+            fn for_each_key(&mut self, visit: KeyVisitor<'_>) {
                 // Some messages have no keys.
                 let _ = &visit;
                 $(self.$field.for_each_key(visit);)*
             }
 
-            $(fn ends(&mut self, visit: KeyVisitor<'_>) {
+            $(fn for_each_range_end(&mut self, visit: KeyVisitor<'_>) {
                 // A reverse scan covers `end_key..start_key`.
                 $(if self.reverse {
                     return self.$start.for_each_range_end(visit);

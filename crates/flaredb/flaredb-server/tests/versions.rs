@@ -83,7 +83,7 @@ async fn old_versions_are_collected_without_affecting_readers() {
     assert_eq!(db.commit("r", long_txn_ts, end).await, None);
 
     wait_for_keyspace(&cluster, |status| status.settled > end).await;
-    // At most one version of each key remains, plus those of `r`, `half_commit_ts-a` and `half_commit_ts-b`.
+    // At most one version of each key remains, plus those of `r`, `half-a` and `half-b`.
     wait_for_version_count(&cluster, |versions| versions <= KEYS as u64 + 3).await;
     let now = db.now().await;
     for (key, versions) in &history {

@@ -223,7 +223,7 @@ impl<'a> ChainStep<'a> {
         self.lower.get(..self.name.len()).unwrap_or(&[])
     }
 
-    /// Returns the suffix of the name that starts at byte offset `answer_step`.
+    /// Returns the suffix of the name that starts at byte offset `at`.
     pub(crate) fn suffix(&self, at: usize) -> &'a [u8] {
         self.name.get(at..).unwrap_or(&[0])
     }

@@ -330,7 +330,7 @@ impl Catalog {
         }
     }
 
-    /// Applies `add_diff` to a name's sources, then recomputes its records for each affected private network
+    /// Applies `change` to a name's sources, then recomputes its records for each affected private network
     /// and for the main tree.
     fn edit(&mut self, name: &DnsName, change: impl FnOnce(&mut RecordSources)) {
         let mut owner = self.owners.remove(name).unwrap_or_else(|| RecordSources {

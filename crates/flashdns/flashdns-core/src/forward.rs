@@ -330,7 +330,7 @@ impl UpstreamResponse {
         size_of::<Self>() + records.sum::<usize>()
     }
 
-    /// Writes the response to a client's `to_message`, with the TTLs reduced by `age_s`.
+    /// Writes the response to a client's `query`, with the TTLs reduced by `age_s`.
     pub fn write(
         &self,
         query: &[u8],

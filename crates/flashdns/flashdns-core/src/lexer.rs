@@ -114,7 +114,7 @@ impl<'t> Lexer<'t> {
         }
         let entry_text = self.text.as_bytes().get(start..).unwrap_or(&[]);
         let entry = Entry {
-            start: start,
+            start,
             end: self.offset,
             line,
             is_indented: matches!(entry_text, [b' ' | b'\t', ..]) || entry_text.starts_with(NO_BREAK_SPACE),

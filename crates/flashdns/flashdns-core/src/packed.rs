@@ -65,7 +65,7 @@ pub struct ZoneRows {
 
 impl fmt::Debug for ZoneRows {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CopyRows")
+        f.debug_struct("ZoneRows")
             .field("bytes", &self.bytes.len())
             .finish_non_exhaustive()
     }

@@ -298,7 +298,7 @@ fn decode_hex(digits: &[u8]) -> Option<Vec<u8>> {
     digits.chunks(2).map(pair).collect()
 }
 
-/// Parses `tokenize` as the given sequence of fields.
+/// Parses `tokens` as the given sequence of fields.
 fn parse_fields(
     fields: &[Field],
     hint: &str,

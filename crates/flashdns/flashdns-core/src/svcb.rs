@@ -142,7 +142,7 @@ fn hint(key: u16) -> &'static str {
     }
 }
 
-/// Parses the value of `parse_key` into wire format.
+/// Parses the value of `key` into wire format.
 fn parse_value(key: u16, text: Option<&[u8]>) -> Option<Vec<u8>> {
     if matches!(key, NO_DEFAULT_ALPN | OHTTP) {
         return text.is_none_or(<[u8]>::is_empty).then(Vec::new);
@@ -156,7 +156,7 @@ fn parse_value(key: u16, text: Option<&[u8]>) -> Option<Vec<u8>> {
     let mut wire = Vec::new();
     match key {
         MANDATORY => {
-            let keys: Option<Vec<u16>> = as_str()?.split(',').map(self::parse_key).collect();
+            let keys: Option<Vec<u16>> = as_str()?.split(',').map(parse_key).collect();
             let mut keys = keys?;
             let count = keys.len();
             keys.sort_unstable();

@@ -237,7 +237,7 @@ impl Transfer {
     }
 
     /// Writes the next message, of at most `limit` bytes, into `out`. Returns `false` if the transfer is
-    /// already complete. `ixfr` is the value that [`Transfer::start`] returned.
+    /// already complete. `changes` is the value that [`Transfer::start`] returned.
     pub fn next(&mut self, changes: &mut Option<Changes>, limit: usize, out: &mut Vec<u8>) -> bool {
         let Some((id, flags)) = message::header(&self.query) else {
             return false;

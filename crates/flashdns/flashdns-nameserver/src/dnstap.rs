@@ -55,7 +55,7 @@ struct Dnstap {
     version: Option<Vec<u8>>,
     #[prost(message, optional, tag = "14")]
     message: Option<Message>,
-    /// Always 1 (`DNS_MESSAGE_MEDIA_TYPE`).
+    /// Always 1 (`MESSAGE`).
     #[prost(int32, optional, tag = "15")]
     kind: Option<i32>,
 }

@@ -192,7 +192,7 @@ fn required_permissions(update: &Update) -> BTreeMap<DnsName, BTreeSet<&'static 
     required
 }
 
-/// Checks the prerequisites against the served records, which include the `generated_records` records of running VMs,
+/// Checks the prerequisites against the served records, which include the `generated` records of running VMs,
 /// and then applies the changes.
 fn apply(update: &Update, generated: &BTreeMap<DnsName, Vec<RrSet>>, names: &mut Names) -> Result<(), u16> {
     let mut sets: BTreeMap<DnsName, Vec<RrSet>> = names

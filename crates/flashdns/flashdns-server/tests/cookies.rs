@@ -75,7 +75,7 @@ async fn cookie_from_one_server_is_valid_at_another() {
     second.stop().await;
 }
 
-/// Sends `soa_query` repeatedly. Returns the number of complete replies, the number of truncated replies, and the
+/// Sends `query` repeatedly. Returns the number of complete replies, the number of truncated replies, and the
 /// total bytes received.
 fn flood(server: &RunningServer, query: &[u8], queries: usize) -> (usize, usize, usize) {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();

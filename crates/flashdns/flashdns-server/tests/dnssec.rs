@@ -525,7 +525,7 @@ impl DnssecFixture {
         assert_eq!(status, 200, "{signed_status}");
     }
 
-    /// Validates the zone with every validator at the server's shifted time, with `ksk_ds` as the parent zone's
+    /// Validates the zone with every validator at the server's shifted time, with `ds` as the parent zone's
     /// DS.
     fn assert_validates(&self, dir: &Path, ahead_s: i64, ds: &str) {
         let queries = [

@@ -95,7 +95,7 @@ fn contains_bytes(reply: &[u8], bytes: &[u8]) -> bool {
 }
 
 /// Starts a dnstap listener, and returns its socket path and thread. When the server disconnects, the thread
-/// returns the captured messages as `dnstap-output` prints them.
+/// returns the captured messages as `dnstap-read` prints them.
 fn start_dnstap_listener(dir: &Path) -> (PathBuf, JoinHandle<String>) {
     let socket = dir.join("tap.sock");
     let file = dir.join("tap");

@@ -181,7 +181,7 @@ async fn secondary_zones_follow_their_primaries_and_expire() {
     let SecondaryFixture {
         cluster,
         config,
-        iam: iam,
+        iam,
         server,
         root_token,
     } = fixture;
@@ -399,7 +399,7 @@ async fn catalog_members_are_transferred() {
     let SecondaryFixture {
         cluster,
         config,
-        iam: iam,
+        iam,
         server,
         root_token,
     } = fixture;

@@ -133,7 +133,7 @@ mod tests {
 
     use super::*;
 
-    /// Serves `signed_files` over HTTP and returns the base URL. Each connection is closed after `max_bytes` bytes
+    /// Serves `files` over HTTP and returns the base URL. Each connection is closed after `max_bytes` bytes
     /// of the body.
     fn serve(files: BTreeMap<String, Vec<u8>>, max_bytes: usize) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();

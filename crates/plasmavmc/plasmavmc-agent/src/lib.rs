@@ -12,7 +12,7 @@
 //!        └───────────── Observations <──observed─────────┘
 //! ```
 //!
-//! Layers, each importing only from those after it: `hub`, `control_request` (inputs); `supervisor`, `volume_reconciler`; `vm`;
+//! Layers, each importing only from those after it: `hub`, `control` (inputs); `supervisor`, `volume_reconciler`; `vm`;
 //! `storage`, `copy`, `disks`; `node` (shared resources); `vm_table`, `net`, `images`, `volumes`, `journal`.
 //!
 //! Invariants:

@@ -11,7 +11,7 @@
 //! ```
 //!
 //! Submodules implement the details: `power` pauses and resets, `hotplug` attaches volumes, `update` applies
-//! other live changes, and `migration` and `serve_transfer` migrate the VM.
+//! other live changes, and `migration` and `transfer` migrate the VM.
 //!
 //! The task is level-triggered: each step compares the desired state with the actual state and takes the next
 //! action. The agent may crash at any point; [`Hypervisor::adopt`] recovers the actual state.
@@ -696,7 +696,7 @@ impl VmTask {
         };
         let deadline = now + grace.min(MAX_SHUTDOWN_TIMEOUT);
         let stopping = self.stopping.get_or_insert(GracefulShutdown {
-            deadline: deadline,
+            deadline,
             press_at: now,
         });
         // A later request can only shorten the timeout.

@@ -6,7 +6,7 @@
 //! or until the QEMU process that was given the disk has opened it. From then on, QEMU's own image lock
 //! excludes other users.
 //!
-//! The shared directory is used only while it contains the marker file [`MARK`], so that an empty mount point
+//! The shared directory is used only while it contains the marker file [`SHARED_MARKER_FILE`], so that an empty mount point
 //! is not mistaken for it.
 
 pub(crate) mod pools;
@@ -49,7 +49,7 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(crate) enum VolumeError {
     #[error("this node has no storage class `{0}`")]
     Class(String),
-    #[error("the shared directory `{0}` has no marker file `{MARK}`; check that it is mounted")]
+    #[error("the shared directory `{0}` has no marker file `{SHARED_MARKER_FILE}`; check that it is mounted")]
     NotMounted(PathBuf),
     #[error("the storage pool `{0}` has no marker file `{mark}`; mount it, or create that file if the pool is new", mark = pools::POOL_MARKER)]
     PoolNotMounted(PathBuf),

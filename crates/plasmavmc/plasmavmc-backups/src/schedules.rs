@@ -133,7 +133,7 @@ async fn validate_excluded_volumes(
     Ok(names)
 }
 
-/// Applies the requested `--merge-*` options to a retention policy. Omitted options keep their value.
+/// Applies the requested `--keep-*` options to a retention policy. Omitted options keep their value.
 pub(super) fn merge_retention(requested: BackupRetention, current: Retention) -> Result<Retention, ApiError> {
     let merge = |requested: Option<u32>, current| match requested {
         Some(count) if count > MAX_KEEP => Err(invalid(format!(

@@ -224,7 +224,7 @@ impl PlasmaClient {
         })
     }
 
-    /// Returns a client that sends `idempotency_key` as the idempotency key of every mutation, so that even another
+    /// Returns a client that sends `key` as the idempotency key of every mutation, so that even another
     /// process can retry a mutation without repeating its effect. By default, each call generates a key that
     /// covers only its own retries.
     #[must_use]

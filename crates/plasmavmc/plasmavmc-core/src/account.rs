@@ -76,7 +76,7 @@ impl Account {
         }
     }
 
-    /// Records the time up to `received_at_ms` in the previous power state, then sets the new power state. No time is
+    /// Records the time up to `now_ms` in the previous power state, then sets the new power state. No time is
     /// added if the clock has gone backwards.
     pub fn advance(&mut self, now_ms: i64, running: bool) {
         while self.recorded_until_ms < now_ms {
@@ -102,7 +102,7 @@ impl Account {
         self.running || self.last_reading.is_some() || self.months.values().any(|usage| usage.running_ms > 0)
     }
 
-    /// Resumes the account at `received_at_ms` without charging for the time since the last update, during which the
+    /// Resumes the account at `now_ms` without charging for the time since the last update, during which the
     /// VM did not exist.
     pub fn reopen(&mut self, now_ms: i64) {
         self.recorded_until_ms = self.recorded_until_ms.max(now_ms);
@@ -137,7 +137,7 @@ impl Account {
         self.last_reading = Some(reading);
     }
 
-    /// Returns the monthly usage as of `received_at_ms`, without changing the account.
+    /// Returns the monthly usage as of `now_ms`, without changing the account.
     #[must_use]
     pub fn months_at(&self, now_ms: i64) -> BTreeMap<String, MonthlyUsage> {
         let mut account = self.clone();

@@ -141,7 +141,7 @@ pub struct Convergence {
 }
 
 impl Convergence {
-    /// Records a sample taken `received_at_ms` after the start of the copy. Returns an error if the copy should be
+    /// Records a sample taken `now_ms` after the start of the copy. Returns an error if the copy should be
     /// aborted.
     pub fn observe(&mut self, now_ms: u64, sent_bytes: u64, remaining_bytes: u64) -> Result<(), NoProgress> {
         if sent_bytes != self.sent.0 {

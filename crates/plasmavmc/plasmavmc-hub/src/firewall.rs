@@ -319,7 +319,7 @@ impl FirewallCache {
     }
 }
 
-/// Returns the id of the group that `rule_message` has as its peer, if any. The peer is always in the same project as
+/// Returns the id of the group that `rule` has as its peer, if any. The peer is always in the same project as
 /// `group`.
 fn peer_group(group: &GroupId, rule: &SecurityRule) -> Option<GroupId> {
     match &rule.peer {

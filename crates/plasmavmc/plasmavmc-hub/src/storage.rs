@@ -2,7 +2,7 @@
 
 use plasmavmc_client::agent::{self, storage_task::Kind};
 use plasmavmc_store::records::VmRecord;
-use plasmavmc_store::storage::{StorageTask, TaskRecord, VolumeCopy};
+use plasmavmc_store::storage::{Task, TaskRecord, VolumeCopy};
 
 pub(crate) fn volume_copy(copy: &VolumeCopy) -> agent::VolumeCopy {
     agent::VolumeCopy {
@@ -16,14 +16,14 @@ pub(crate) fn volume_copy(copy: &VolumeCopy) -> agent::VolumeCopy {
 
 pub(crate) fn task(record: TaskRecord) -> agent::StorageTask {
     let kind = match record.task {
-        StorageTask::Discard {
+        Task::Discard {
             copy: old,
             trash_item,
         } => Kind::Discard(agent::DiscardCopy {
             copy: Some(volume_copy(&old)),
             trash_item: trash_item.map(|item| item.to_string()).unwrap_or_default(),
         }),
-        StorageTask::Move {
+        Task::Move {
             from,
             to,
             peer,
@@ -35,10 +35,10 @@ pub(crate) fn task(record: TaskRecord) -> agent::StorageTask {
             peer,
             address,
         }),
-        StorageTask::KeepReplica { source, .. } => Kind::KeepReplica(agent::KeepReplica {
+        Task::KeepReplica { source, .. } => Kind::KeepReplica(agent::KeepReplica {
             source: source.into(),
         }),
-        StorageTask::DeleteReplica => Kind::DeleteReplica(true),
+        Task::DeleteReplica => Kind::DeleteReplica(true),
     };
     agent::StorageTask {
         id: record.id,

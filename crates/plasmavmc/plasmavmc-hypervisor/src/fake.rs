@@ -172,7 +172,7 @@ pub struct FakeHypervisor {
 }
 
 impl FakeHypervisor {
-    /// Creates a backend named `check_kvm`.
+    /// Creates a backend named `kvm`.
     #[must_use]
     pub fn new(host: FakeHost) -> Self {
         Self::named("kvm", host)

@@ -137,7 +137,7 @@ pub struct MachineInfo {
     pub pid: u32,
     /// The wall-clock time of the start.
     pub started_at_unix_ms: i64,
-    /// `check_kvm` or `tcg`.
+    /// `kvm` or `tcg`.
     pub accelerator: String,
 }
 
@@ -442,7 +442,7 @@ fn migration_unsupported() -> HypervisorError {
 
 /// A backend that runs machines.
 pub trait Hypervisor: Send + Sync + fmt::Debug {
-    /// Returns the name that selects this backend in specifications, such as `check_kvm`.
+    /// Returns the name that selects this backend in specifications, such as `kvm`.
     fn name(&self) -> &'static str;
     /// Returns the accelerator that guests run on, and the reason why it was chosen.
     fn accelerator(&self) -> &Accelerator;

@@ -46,7 +46,7 @@ impl HypervisorRegistry {
         Self::default()
     }
 
-    /// Opens the `check_kvm` backend and every backend that `settings` names, each with its own settings.
+    /// Opens the `kvm` backend and every backend that `settings` names, each with its own settings.
     ///
     /// # Errors
     /// Fails on an unknown backend name, on unknown settings, and if a backend cannot run on this host. No
@@ -72,7 +72,7 @@ impl HypervisorRegistry {
         self.backends.insert(backend.name(), backend);
     }
 
-    /// Returns the backend with this name. An empty name means `check_kvm`.
+    /// Returns the backend with this name. An empty name means `kvm`.
     ///
     /// # Errors
     /// Returns [`HypervisorError::Unknown`], which lists the registered names.
@@ -95,7 +95,7 @@ impl HypervisorRegistry {
     }
 }
 
-/// Opens one backend in its own directory. `microvm` also uses the QEMU settings of the `check_kvm` backend.
+/// Opens one backend in its own directory. `microvm` also uses the QEMU settings of the `kvm` backend.
 async fn open_backend(
     name: &str,
     host: &HostSettings,
@@ -150,7 +150,7 @@ fn parse_settings<T: DeserializeOwned>(name: &str, settings: &Value) -> Result<T
         .map_err(|e| HypervisorError::Invalid(format!("settings of hypervisor `{name}`: {e}")))
 }
 
-/// Returns a backend's directory. That of `check_kvm` has no suffix because it predates the other backends.
+/// Returns a backend's directory. That of `kvm` has no suffix because it predates the other backends.
 pub(crate) fn backend_dir(data_dir: &Path, name: &str) -> PathBuf {
     if name == DEFAULT_BACKEND {
         data_dir.join("vms")

@@ -39,7 +39,7 @@ pub(super) fn parse_subnet(app: &App, requested: Option<&str>) -> Result<Option<
     Ok(Some(subnet))
 }
 
-/// Returns the existing network's subnet if the request was `auto`, and `parse_subnet` otherwise. A repeated `auto`
+/// Returns the existing network's subnet if the request was `auto`, and `subnet` otherwise. A repeated `auto`
 /// request therefore matches the existing network.
 pub(super) fn reuse_existing_if_auto(
     subnet: Option<Subnet6>,

@@ -294,7 +294,8 @@ fn schedule_stop_during_start(world: &mut World, node: usize) {
     }
 }
 
-/// Stops the agent in the middle of a start and isolates its node, as [`stop_in_start`] has arranged.
+/// Stops the agent in the middle of a start and isolates its node, as [`schedule_stop_during_start`] has
+/// arranged.
 pub(crate) fn stop_agent_during_start(world: &mut World, node: usize) {
     world.record_event("AgentStopped");
     world.nodes[node].stop_during_start = false;

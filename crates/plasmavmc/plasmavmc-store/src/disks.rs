@@ -73,7 +73,7 @@ impl DiskState {
 
 /// The stored form of the agent protocol's `DiskReport`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ObservedDisks {
+pub struct DisksSeen {
     files: BTreeSet<String>,
     /// Human-readable messages about missing disks.
     pub missing: Vec<String>,
@@ -92,7 +92,7 @@ pub enum Disk {
     Volume(VolumeId),
 }
 
-impl ObservedDisks {
+impl DisksSeen {
     /// Returns the missing disks of a VM that has these `volumes`.
     fn resolve_missing(&self, volumes: &[VolumeId]) -> Vec<Disk> {
         if !self.missing_disks.is_empty() {
@@ -117,7 +117,7 @@ fn parse_missing_disks(missing: &MissingDisks) -> Vec<Disk> {
     vm_file.into_iter().chain(volumes).collect()
 }
 
-impl From<&DiskReport> for ObservedDisks {
+impl From<&DiskReport> for DisksSeen {
     fn from(report: &DiskReport) -> Self {
         Self {
             files: report.files.iter().take(MAX_REPORTED_ITEMS).cloned().collect(),
@@ -293,7 +293,7 @@ mod tests {
                 missing_disks,
                 ..DiskReport::default()
             };
-            ObservedDisks::from(&report).resolve_missing(&[volume])
+            DisksSeen::from(&report).resolve_missing(&[volume])
         };
         let root_missing = MissingDisks {
             own_files: true,

@@ -450,7 +450,7 @@ pub fn create_operation_writes(operation: &OperationRecord) -> Result<WriteSet, 
     })
 }
 
-/// Returns the guarded write that replaces `before` with `after_observation`. It is empty if they are equal.
+/// Returns the guarded write that replaces `before` with `after`. It is empty if they are equal.
 pub fn replace_operation_writes(
     before: &Stored<OperationRecord>,
     after: &OperationRecord,

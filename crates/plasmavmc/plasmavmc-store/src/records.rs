@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::disks::{DiskState, ObservedDisks};
+use crate::disks::{DiskState, DisksSeen};
 use crate::identity::InheritedIdentity;
 use crate::operation::OperationRef;
 use crate::port::Nics;
@@ -411,7 +411,7 @@ pub struct ObservedRecord {
     pub running: Option<RunningRecord>,
     /// `None` from an older agent, or before the disks were inspected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub disks: Option<ObservedDisks>,
+    pub disks: Option<DisksSeen>,
     /// When the report was accepted, by the server's clock. Used for display and to detect stuck VMs.
     pub accepted_at_ms: i64,
     /// The CPU model, machine type and QEMU of the running guest.

@@ -350,7 +350,7 @@ impl Store {
                 let is_root_disk = vm
                     .volumes
                     .iter()
-                    .any(|entry| entry.id == stored.value.id && entry.own);
+                    .any(|entry| entry.id == stored.value.id && entry.is_root_disk);
                 if is_root_disk
                     && !volume.protected
                     && let Ok(deleting) = volume.delete()

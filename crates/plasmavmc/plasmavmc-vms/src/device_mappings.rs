@@ -62,8 +62,8 @@ fn mapping_response(app: &App, inventory: &Inventory, name: &str, mapping: &Mapp
             Some(vm) => format!("used by {}/{}", vm.project, vm.name),
             None => inventory.verify(device).err().unwrap_or_else(|| FREE.to_owned()),
         };
-        response.total = response.total + 1;
-        response.free = response.free + u32::from(state == FREE);
+        response.total += 1;
+        response.free += u32::from(state == FREE);
         let mut entry = MappedDevice::default();
         entry.node = device.node.to_string();
         entry.addresses = device.functions.keys().cloned().collect();

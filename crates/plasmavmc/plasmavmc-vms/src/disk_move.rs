@@ -310,7 +310,7 @@ impl Disk<'_> {
         } else if self.vm.is_none() {
             // Two nodes must never open a shared volume in the same epoch.
             volume.holder = Holder::Nobody;
-            volume.epoch = volume.epoch + u64::from(volume.class.is_shared());
+            volume.epoch += u64::from(volume.class.is_shared());
         }
         let disk_move = Move {
             id: cx.id.to_string(),

@@ -95,7 +95,7 @@ pub async fn plan(
         (_, None) => return Err(not_replicated(old)),
         (ReplicationAction::Failover, _) => return fail_over(cx, before).await,
         (ReplicationAction::Run, Some(replication)) => {
-            replication.request = replication.request + 1;
+            replication.request += 1;
             replication.error = None;
             "request_replication"
         }

@@ -88,7 +88,7 @@ impl Limiter {
 }
 
 impl Limiter {
-    /// Like [`Self::wait`], for requests that are limited by address only.
+    /// Like [`Self::wait_time`], for requests that are limited by address only.
     pub(crate) fn address_wait_time(&self, address: IpAddr, now: Instant) -> Duration {
         let tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
         time_until_token(&tables.addresses, &address, now, ADDRESS_BURST, ADDRESS_REFILL)

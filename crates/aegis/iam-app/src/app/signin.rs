@@ -87,7 +87,7 @@ impl HashingPool {
     }
 }
 
-/// Returns a 429 error if `wait_time` is not zero.
+/// Returns a 429 error if `wait` is not zero.
 pub(crate) fn refuse_when_limited(wait: Duration) -> Result<(), ApiError> {
     if wait.is_zero() {
         return Ok(());

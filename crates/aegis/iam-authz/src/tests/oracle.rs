@@ -185,7 +185,7 @@ const MAX_CHANGES_PER_WORLD: u64 = 6;
 type InjectDefect = fn(&mut World, &World);
 const NO_DEFECT: InjectDefect = |_, _| {};
 
-/// Evaluates at least `case_count` random requests in random worlds. Returns the coverage and the first
+/// Evaluates at least `cases` random requests in random worlds. Returns the coverage and the first
 /// disagreement between the decision callback and the oracle. The callback receives the world and a copy with
 /// the injected defect.
 fn compare(

@@ -18,7 +18,7 @@ use super::sign_in;
 
 const ENROL_FORM: &str = "enrol";
 
-/// Renders `uri` as an SVG QR code. Returns `None` if it is too long to encode.
+/// Renders `address` as an SVG QR code. Returns `None` if it is too long to encode.
 fn qr_code(address: &str) -> Option<String> {
     let code = QrCode::encode_text(address, QrCodeEcc::Medium).ok()?;
     let size = code.size();
@@ -33,7 +33,7 @@ fn qr_code(address: &str) -> Option<String> {
     ))
 }
 
-/// Renders the page that shows a new TOTP key. `sign_in_page` is the form's opening tag with its hidden fields.
+/// Renders the page that shows a new TOTP key. `form` is the form's opening tag with its hidden fields.
 ///
 /// The form submits the key along with the code. After a mistyped code the page can then be shown again, but
 /// only to a client that already knows the key.

@@ -52,7 +52,7 @@ pub(crate) async fn serve_plain(router: axum::Router) -> String {
     url
 }
 
-/// Writes `ca.crt`, and a service's `NEW_ISSUER.crt` and `NEW_ISSUER.key`.
+/// Writes `ca.crt`, and a service's `NAME.crt` and `NAME.key`.
 pub(crate) fn issue(dir: &Path, authority: &Authority, service: &str) -> TlsConfig {
     let request = LeafRequest {
         trust_domain: DOMAIN.to_owned(),

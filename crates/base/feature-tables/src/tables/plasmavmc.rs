@@ -10,7 +10,7 @@ pub(super) const TABLE: &[Feature] = &[
         note: "",
         stored: &[
             "plasmavmc-store::Disk",
-            "plasmavmc-store::ObservedDisks.missing_disks",
+            "plasmavmc-store::DisksSeen.missing_disks",
             "plasmavmc-store::ObservedRecord.cause",
             "plasmavmc-store::StateCause",
         ],

@@ -44,7 +44,7 @@ struct ConfChangeSingleRecord {
 }
 
 impl<F: FileSystem> Group<F> {
-    /// Does the part of a `Ready` that precedes the fsync, and adds its writes to `new_batch`. Returns whether
+    /// Does the part of a `Ready` that precedes the fsync, and adds its writes to `batch`. Returns whether
     /// there was a `Ready`.
     pub(crate) fn begin_ready(
         &mut self,

@@ -212,7 +212,7 @@ impl<F: FileSystem> Log<F> {
             })
     }
 
-    /// Whether the log has a record of `open_group`.
+    /// Whether the log has a record of `group`.
     pub(crate) fn has_group(&self, group: u64) -> bool {
         self.engine.get(group, group::KEY_GROUP).is_some()
     }

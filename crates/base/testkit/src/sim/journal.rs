@@ -28,7 +28,7 @@ impl Journal {
         }
     }
 
-    /// Records that `node` applied the operation `record_op`. An operation must appear at only one index.
+    /// Records that `node` applied the operation `op`. An operation must appear at only one index.
     pub fn record_op(&mut self, node: u64, op: u64, index: u64) {
         let expected = *self.ops.entry(op).or_insert(index);
         if expected != index {
@@ -54,7 +54,7 @@ impl Journal {
         self.violation.get_or_insert(message);
     }
 
-    /// Returns whether any member has applied the operation `record_op`.
+    /// Returns whether any member has applied the operation `op`.
     pub fn is_applied(&self, op: u64) -> bool {
         self.ops.contains_key(&op)
     }

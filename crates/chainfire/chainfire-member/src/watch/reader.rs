@@ -74,8 +74,8 @@ impl Reader {
             if let Some(through) = changes.last().map(|change| change.revision) {
                 return Ok(Page { changes, through });
             }
-            events = events * 4;
-            bytes = bytes * 4;
+            events *= 4;
+            bytes *= 4;
         }
     }
 }

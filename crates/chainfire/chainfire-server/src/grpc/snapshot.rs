@@ -18,7 +18,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::{Stream, wrappers::ReceiverStream};
 use tonic::Status;
 
-use crate::offline::{BackupOrigin, BackupWriteError, Export, StateSnapshot, take};
+use crate::offline::{BackupOrigin, BackupWriteError, Export, StateSnapshot, capture_snapshot};
 
 /// Maximum number of concurrent snapshot streams per member. Each one pins old versions of the data, so their
 /// space cannot be reclaimed.
@@ -59,7 +59,7 @@ pub(crate) async fn stream(
     // The task ends when everything is sent, or when the client disconnects and thereby closes the channel.
     tokio::task::spawn_blocking(move || {
         let _permit = permit;
-        let snapshot = match take(&node.shared, origin) {
+        let snapshot = match capture_snapshot(&node.shared, origin) {
             Ok(snapshot) => snapshot,
             Err(error) => return drop(sender.blocking_send(Err(storage_status(&error)))),
         };

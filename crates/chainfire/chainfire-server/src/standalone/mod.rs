@@ -32,7 +32,7 @@ pub use self::error::StandaloneError;
 use self::{options::Options, settings::Settings};
 use crate::offline::{self, Checksum, RestoreOptions};
 
-/// Runs `hearthd etcd ARGUMENTS_ENV_VAR` and returns the text to print. `format` is the version of Chainfire's data
+/// Runs `hearthd etcd ARGUMENTS` and returns the text to print. `format` is the version of Chainfire's data
 /// directory format.
 ///
 /// # Errors

@@ -6,7 +6,7 @@
 //!   0 u8 | raw pairs u64 | transactional pairs u64
 //!   SHA-256 of everything before it
 //! ```
-//! Numbers are little-endian. `kind` is 1 for a raw pair and 2 for a transactional one. `verify_trailer` is the expiry
+//! Numbers are little-endian. `kind` is 1 for a raw pair and 2 for a transactional one. `end` is the expiry
 //! time of a raw value in Unix seconds, or 0 if it never expires. Keys have no keyspace prefix and are in
 //! ascending order, raw keys first.
 //!

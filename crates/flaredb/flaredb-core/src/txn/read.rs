@@ -55,7 +55,7 @@ pub fn get<R: Reader>(
 ) -> Result<Result<Option<Bytes>, KeyError>, R::Error> {
     let options = ReadOptions {
         ts,
-        resolved: resolved,
+        resolved,
         ..ReadOptions::default()
     };
     Ok(read(reader, key, &options)?.map(|version| version.map(|(value, _)| value)))

@@ -218,7 +218,7 @@ pub fn check_secondaries<R: Reader>(
             None => match find_txn_record(reader, key, start_ts)? {
                 TxnRecord::Committed(commit_ts) => {
                     return Ok(SecondariesStatus {
-                        commit_ts: commit_ts,
+                        commit_ts,
                         ..SecondariesStatus::default()
                     });
                 }

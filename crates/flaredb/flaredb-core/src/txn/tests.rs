@@ -369,7 +369,7 @@ fn account(number: usize) -> String {
     format!("acc{number}")
 }
 
-/// Resolves the lock reported in `locked_error` as a client would, from the status of its primary.
+/// Resolves the lock reported in `error` as a client would, from the status of its primary.
 fn resolve_blocking_lock(db: &mut MemoryStore, error: &KeyError, now: u64) {
     let KeyError::Locked(_, view) = error else { return };
     let primary = String::from_utf8(view.primary.to_vec()).unwrap();

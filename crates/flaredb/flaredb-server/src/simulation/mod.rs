@@ -17,7 +17,7 @@ use raft_host::{MachineError, StateMachine};
 use crate::groups::may_join;
 use crate::machine::{RegionMachine, RegionRegistry};
 pub use crate::planted::PlantedBug;
-use crate::record::{Action, Command, Empty, Outcome, Put, RawCas, RawWrite, Split};
+use crate::record::{Command, CommandAction, Empty, Outcome, Put, RawCas, RawWrite, Split};
 use crate::tables::{StorageError, Tables, as_slices};
 
 /// ID of the region in single-region simulations. It covers all keys.
@@ -206,26 +206,26 @@ impl RegionCommand {
             .encode()
         };
         let action = match self {
-            RegionCommand::Put(key, value) => Action::Raw(RawWrite {
+            RegionCommand::Put(key, value) => CommandAction::Raw(RawWrite {
                 puts: vec![Put {
                     key,
                     value: encode_value(value),
                 }],
                 ..RawWrite::default()
             }),
-            RegionCommand::Swap(key, old, new) => Action::Cas(RawCas {
+            RegionCommand::Swap(key, old, new) => CommandAction::Cas(RawCas {
                 key,
                 expected: Some(old),
                 value: Some(encode_value(new)),
             }),
-            RegionCommand::Split(split_key, id) => Action::Split(Split {
+            RegionCommand::Split(split_key, id) => CommandAction::Split(Split {
                 split_key,
                 new_region_id: id,
             }),
-            RegionCommand::Freeze(merging) => Action::Freeze(merging),
-            RegionCommand::Absorb(source) => Action::Absorb(source),
-            RegionCommand::Fence => Action::Fence(Empty {}),
-            RegionCommand::Thaw => Action::Thaw(Empty {}),
+            RegionCommand::Freeze(merging) => CommandAction::Freeze(merging),
+            RegionCommand::Absorb(source) => CommandAction::Absorb(source),
+            RegionCommand::Fence => CommandAction::Fence(Empty {}),
+            RegionCommand::Thaw => CommandAction::Thaw(Empty {}),
         };
         let command = Command {
             version,

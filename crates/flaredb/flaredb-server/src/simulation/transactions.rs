@@ -8,7 +8,7 @@ use prost::Message;
 use super::{PlantedBug, SimulatedStore};
 use crate::early_commit::EarlyCommit;
 use crate::mvcc::Mvcc;
-use crate::record::{Action, Command, Outcome};
+use crate::record::{Command, CommandAction, Outcome};
 use crate::txn_apply::error_to_wire;
 use crate::txn_record::{Commit, Resolve, Rollback, TxnAction, TxnCommand, TxnDecision, TxnOutcome};
 
@@ -107,7 +107,7 @@ impl<L: Leader> Request<L> {
         let command = Command {
             version: self.version,
             now_s: 1,
-            action: Some(Action::Txn(TxnCommand { action: Some(action) })),
+            action: Some(CommandAction::Txn(TxnCommand { action: Some(action) })),
         };
         let response = self.leader.propose(command.encode_to_vec().into()).await?;
         Outcome::decode(response).ok()?.txn

@@ -31,7 +31,7 @@ pub trait Database {
     fn pause(&self, ms: u64) -> impl Future<Output = ()>;
     /// Whether two keys are in the same region, according to routing information that may be stale.
     fn in_same_region(&self, a: &Bytes, b: &Bytes) -> impl Future<Output = bool>;
-    /// Sends `call` once to the region of `account_key`. Returns `None` if there is no response or a region error.
+    /// Sends `call` once to the region of `key`. Returns `None` if there is no response or a region error.
     /// The call may then have taken effect, or may still do so later.
     fn attempt(&self, key: &Bytes, call: &TxnCall) -> impl Future<Output = Option<TxnCallResponse>>;
 }

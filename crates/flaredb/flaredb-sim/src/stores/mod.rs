@@ -515,7 +515,7 @@ pub fn run(seed: u64, stores: u64, bug: Option<Bug>) -> std::io::Result<Report> 
     })
 }
 
-/// Runs `seeds` consecutive seeds, starting at `initial_region`. See [`testkit::sim::run_many`].
+/// Runs `seeds` consecutive seeds, starting at `first`. See [`testkit::sim::run_many`].
 pub fn run_many(
     first: u64,
     seeds: u64,

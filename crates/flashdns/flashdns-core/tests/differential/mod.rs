@@ -2,7 +2,7 @@
 //! FlashDNS.
 //!
 //! The response code, AA, TC and the three record sections (as sets) are compared with each reference server.
-//! A difference fails the test unless [`known`] explains it. `SEED=n` repeats a run, and `./test --full`
+//! A difference fails the test unless [`known_differences`] explains it. `SEED=n` repeats a run, and `./test --full`
 //! compares 10 000 zones.
 #![allow(
     clippy::unwrap_used,

@@ -266,7 +266,7 @@ impl State {
         std::mem::take(&mut self.unsettled)
     }
 
-    /// Restores the state that was saved before a restart. `to_parse_cache` is the catalog from the parse cache,
+    /// Restores the state that was saved before a restart. `parsed` is the catalog from the parse cache,
     /// which already has the entries' stored records.
     pub fn restore(&mut self, saved: SavedState, parsed: Option<Catalog>) {
         self.cluster_id = saved.cluster;

@@ -1,7 +1,7 @@
 //! The saved copies of secondary zones. All functions block.
 //!
 //! ```text
-//! DATA/copies/HASH          the zone's records (flashdns_core::CopyRows); the file's mtime is the last refresh.
+//! DATA/copies/HASH          the zone's records (flashdns_core::ZoneRows); the file's mtime is the last refresh.
 //!                           HASH covers the zone's name and the revision of the settings that it was transferred with
 //! DATA/copies/HASH.latest   a link to the zone's newest file, which is served until a transfer with changed settings
 //!                           succeeds. HASH covers the name alone
@@ -109,7 +109,7 @@ impl SavedZoneDir {
         File::open(self.link_path(zone))?.set_modified(UNIX_EPOCH + Duration::from_secs(refreshed_s))
     }
 
-    /// Points a zone's link to `file_path`, and deletes the previous target. The link is replaced atomically and
+    /// Points a zone's link to `file`, and deletes the previous target. The link is replaced atomically and
     /// durably before the deletion, so that a crash always leaves a readable copy.
     fn point_to(&self, zone: &DnsName, file: &Path) -> io::Result<()> {
         let link = self.link_path(zone);

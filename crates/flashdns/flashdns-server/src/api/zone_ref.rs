@@ -82,7 +82,7 @@ impl App {
         project.map_or(ResourceRef::Root, ResourceRef::Project)
     }
 
-    /// Returns the live project whose built-in zone is `parse_zone`.
+    /// Returns the live project whose built-in zone is `zone`.
     pub(super) fn project_at(&self, zone: &DnsName) -> Option<ProjectId> {
         let project = self.authorizer.project(&self.zones.project_of_zone(zone)?)?;
         Some(project.id)
@@ -188,7 +188,7 @@ impl App {
             })
     }
 
-    /// Returns whether the key's scope allows access to `parse_zone`.
+    /// Returns whether the key's scope allows access to `zone`.
     pub(crate) fn key_allows_zone(&self, key: &KnownKey, zone: &ZoneRef) -> bool {
         let scope = &key.scope;
         scope.allows_owner(self.owner(zone))
@@ -196,7 +196,7 @@ impl App {
             && scope.may_match_in_zone(zone.name())
     }
 
-    /// Checks that `name` is within `parse_zone`, and does not belong to another built-in zone below it.
+    /// Checks that `name` is within `zone`, and does not belong to another built-in zone below it.
     pub(super) fn check_name(&self, zone: &ZoneRef, name: &DnsName) -> Result<(), ApiError> {
         let apex = zone.name();
         check_within_zone(apex, name)?;
@@ -208,7 +208,7 @@ impl App {
         }
     }
 
-    /// Parses a fully qualified name, and checks that it belongs to `parse_zone`.
+    /// Parses a fully qualified name, and checks that it belongs to `zone`.
     pub(super) fn parse_name_in_zone(&self, zone: &ZoneRef, name: &str) -> Result<DnsName, ApiError> {
         let parsed = user_input::parse_owner(name, zone.name())
             .or_else(|_| name.parse())

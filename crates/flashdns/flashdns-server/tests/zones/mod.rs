@@ -152,7 +152,7 @@ impl ZoneFixture {
             .join(":")
     }
 
-    /// Runs `nsupdate` over TCP with `create_key`. Returns its output, which is empty on success.
+    /// Runs `nsupdate` over TCP with `key`. Returns its output, which is empty on success.
     fn update(&self, key: &str, lines: &str) -> String {
         nsupdate(self.server.dns, Some(key), true, lines)
     }

@@ -12,7 +12,7 @@ use crate::secondary::serve_zones;
 
 const REFUSED: &str = "update failed: REFUSED";
 
-/// Sends `METHOD PATH` to the PowerDNS API. `create_key` is `ALGORITHM:NAME:SECRET`.
+/// Sends `METHOD PATH` to the PowerDNS API. `key` is `ALGORITHM:NAME:SECRET`.
 async fn call_powerdns(fixture: &ZoneFixture, key: &str, request: &str, body: &Value) -> (u16, String) {
     let (method, path) = request.split_once(' ').unwrap();
     let url = format!("https://{}/api/v1/servers/localhost/{path}", fixture.server.api);

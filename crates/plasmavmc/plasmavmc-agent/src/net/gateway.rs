@@ -2,7 +2,7 @@
 //!
 //! A project chooses the addresses of its network, and they may collide with those of a real host. A private
 //! network's gateway is therefore a local address only in that network's routing table, and never in the
-//! kernel's table `local_route`, which is consulted first for every packet.
+//! kernel's table `local`, which is consulted first for every packet.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -14,7 +14,7 @@ use rtnetlink::{Error, Handle, RouteMessageBuilder};
 use super::kernel::{Fact, LOCAL_TABLE};
 use super::layout::mark;
 
-/// Returns the kernel state that [`assign`] establishes. The kernel adds the address to the table `local_route`
+/// Returns the kernel state that [`assign`] establishes. The kernel adds the address to the table `local`
 /// again whenever the tap comes up.
 pub(super) fn facts(tap: &str, network: u16, gateway: IpAddr) -> Vec<Fact> {
     let mut facts = vec![Fact::Address(tap.to_owned(), gateway)];
@@ -28,7 +28,7 @@ pub(super) fn facts(tap: &str, network: u16, gateway: IpAddr) -> Vec<Fact> {
 }
 
 /// Assigns the IPv4 gateway address to a tap. The network's routing rule must already exist, because without
-/// any rule the kernel treats `local_route` and `main` as one table.
+/// any rule the kernel treats `local` and `main` as one table.
 pub(super) async fn assign(netlink: &Handle, tap: u32, network: u16, gateway: Ipv4Addr) -> Result<(), Error> {
     let [mut host_address, mut address] =
         [32, 31].map(|prefix| netlink.address().add(tap, IpAddr::V4(gateway), prefix).replace());

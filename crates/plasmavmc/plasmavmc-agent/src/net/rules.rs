@@ -13,10 +13,10 @@
 //! - `speaks`: anti-spoofing for packets from the guest
 //! - `marks`: sets the connection mark of a private network
 //! - `answers`: sets the conntrack zone of the host's packets to the guest
-//! - `dns_redirect_rules`: redirects DNS and metadata requests to the agent's ports
+//! - `asks`: redirects DNS and metadata requests to the agent's ports
 //! - `leaves`: masquerades traffic that leaves the guest's network
 //! - `calls`: filters traffic from the guest to the host
-//! - `isolation_rules`: egress filter
+//! - `sends`: egress filter
 //! - `receives`: ingress filter
 
 use std::collections::BTreeSet;

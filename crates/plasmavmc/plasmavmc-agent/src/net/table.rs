@@ -142,7 +142,7 @@ impl Part {
         }
     }
 
-    /// Returns the nft commands that create this part, or replace its contents with `string_field`.
+    /// Returns the nft commands that create this part, or replace its contents with `text`.
     pub(super) fn write_script(&self, table: &str, text: &str) -> String {
         let mut script = String::new();
         for (family, chain) in self.chains() {

@@ -9,7 +9,7 @@ use plasmavmc_client::agent::{DiscardCopy, MoveVolume, TrashSource, Volume, Volu
 use plasmavmc_hypervisor::kvm::layers::LayerName;
 use tokio_util::sync::CancellationToken;
 
-use super::replica::{NEXT_LAYER_FILE, Replica, ReplicaRecord};
+use super::replica::{NEXT_LAYER_FILE, Record, Replica};
 use super::replica_stream::{Run, RunDisk, SyncMode};
 use super::{Reporter, copies, move_volume};
 use crate::node::Node;
@@ -204,7 +204,7 @@ async fn a_replica_applies_only_committed_runs_and_detects_damage() {
         request: 1,
         disks: disks.into(),
     };
-    let record = ReplicaRecord {
+    let record = Record {
         run,
         sent_bytes: 0,
         duration_ms: 0,
@@ -356,7 +356,7 @@ async fn a_repeated_move_keeps_the_copy_that_it_has_completed() {
 }
 
 /// Returns the record of an incremental replication run of these disks.
-fn record_of(names: &[&str]) -> ReplicaRecord {
+fn record_of(names: &[&str]) -> Record {
     let disks = names.iter().map(|name| RunDisk {
         name: (*name).to_owned(),
         pool: String::new(),
@@ -370,7 +370,7 @@ fn record_of(names: &[&str]) -> ReplicaRecord {
         request: 1,
         disks: disks.collect(),
     };
-    ReplicaRecord {
+    Record {
         run,
         sent_bytes: 0,
         duration_ms: 0,

@@ -39,7 +39,7 @@ pub(super) const NEXT_LAYER_FILE: &str = "next.qcow2";
 
 /// Contents of `replica.json`: the last committed replication run.
 #[derive(Serialize, Deserialize)]
-pub(super) struct ReplicaRecord {
+pub(super) struct Record {
     pub(super) run: Run,
     pub(super) sent_bytes: u64,
     pub(super) duration_ms: u64,
@@ -50,7 +50,7 @@ pub(super) struct ReplicaRecord {
     pub(super) staged: Option<LayerName>,
 }
 
-impl ReplicaRecord {
+impl Record {
     pub(super) fn state(&self) -> ReplicaState {
         ReplicaState {
             taken_at_ms: self.run.taken_at_ms,
@@ -147,12 +147,12 @@ impl<'a> Replica<'a> {
             .collect()
     }
 
-    pub(super) fn write(&self, record: &ReplicaRecord) -> Result<(), VolumeError> {
+    pub(super) fn write(&self, record: &Record) -> Result<(), VolumeError> {
         self.disk(ROOT_FILE, "")?.create_dir()?;
         write_json(&self.root_dir.join(RECORD_FILE), record)
     }
 
-    fn read(&self) -> Result<Option<ReplicaRecord>, VolumeError> {
+    fn read(&self) -> Result<Option<Record>, VolumeError> {
         let path = self.root_dir.join(RECORD_FILE);
         let result = fs::read(&path).and_then(|bytes| {
             Format::new("the replica's record", 1).check_json("", "version", &bytes)?;
@@ -166,7 +166,7 @@ impl<'a> Replica<'a> {
 
     /// Finishes applying the last committed run, and removes files left by uncommitted runs. Returns the
     /// committed run's record, if there is one. It is safe to repeat after a crash.
-    pub(super) async fn recover(&self) -> Result<Option<ReplicaRecord>, VolumeError> {
+    pub(super) async fn recover(&self) -> Result<Option<Record>, VolumeError> {
         let mut record = self.read()?;
         let mut recorded_directories = Vec::new();
         if let Some(record) = &mut record {
@@ -207,7 +207,7 @@ impl<'a> Replica<'a> {
     }
 
     /// Returns whether all layer files of the recorded disks exist.
-    pub(super) fn is_intact(&self, record: &ReplicaRecord) -> bool {
+    pub(super) fn is_intact(&self, record: &Record) -> bool {
         record.run.disks.iter().all(|disk| {
             self.disk(&disk.name, &disk.pool)
                 .and_then(|files| check_layers(&files.active))
@@ -216,7 +216,7 @@ impl<'a> Replica<'a> {
     }
 
     /// Merges the layers that the runs have added to each disk.
-    pub(super) async fn merge(&self, record: &ReplicaRecord) -> Result<(), VolumeError> {
+    pub(super) async fn merge(&self, record: &Record) -> Result<(), VolumeError> {
         for disk in &record.run.disks {
             let files = self.disk(&disk.name, &disk.pool)?;
             while let Some(step) = files.tree()?.next_step() {

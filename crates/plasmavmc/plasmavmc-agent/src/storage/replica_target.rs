@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, timeout};
 
 use super::Reporter;
-use super::replica::{NEXT_LAYER_FILE, Replica, ReplicaRecord};
+use super::replica::{NEXT_LAYER_FILE, Record, Replica};
 use super::replica_stream::{
     Greeting, Message, Reader, RunDisk, SyncMode, Writer, digest, unexpected_message,
 };
@@ -39,7 +39,7 @@ pub(super) async fn serve(node: &Node, source: &str, reporter: &Reporter) -> Res
         let last = replica.recover().await?.filter(|last| replica.is_intact(last));
         reporter.put(StorageReport {
             address: listener.address(),
-            replica: last.as_ref().map(ReplicaRecord::state),
+            replica: last.as_ref().map(Record::state),
             ..Default::default()
         });
         if let Some(last) = &last {
@@ -67,7 +67,7 @@ pub(super) async fn serve(node: &Node, source: &str, reporter: &Reporter) -> Res
 async fn receive(
     node: &Node,
     replica: &Replica<'_>,
-    last: Option<ReplicaRecord>,
+    last: Option<Record>,
     stream: &mut (impl AsyncRead + AsyncWrite + Send + Unpin),
 ) -> Result<(), VmError> {
     if let Some(last) = &last {
@@ -115,7 +115,7 @@ async fn receive(
         };
     }
     let duration_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-    replica.write(&ReplicaRecord {
+    replica.write(&Record {
         run,
         sent_bytes,
         duration_ms,
@@ -246,7 +246,7 @@ mod tests {
             request: 1,
             disks: disks.into(),
         };
-        let record = ReplicaRecord {
+        let record = Record {
             run,
             sent_bytes: 0,
             duration_ms: 0,

@@ -246,7 +246,7 @@ impl RestoreRequest<'_> {
             identity: plan.identity.as_ref(),
             hook: Some(&complete),
         };
-        // The inner request has no idempotency key: `hook` writes the restore's own idempotency record.
+        // The inner request has no idempotency key: `complete` writes the restore's own idempotency record.
         let unkeyed_request = IdempotentRequest::new(
             self.scope.store,
             None,

@@ -328,8 +328,8 @@ async fn stops_gracefully_then_rejects_commands(fixture: &BackendFixture) {
 async fn force_stops_after_grace_period(fixture: &BackendFixture) {
     (fixture.disable_power_button)();
     let mut spec = fixture.spec.clone();
-    spec.epoch = spec.epoch + 1;
-    spec.generation = spec.generation + 1;
+    spec.epoch += 1;
+    spec.generation += 1;
     let mut machine = (fixture.open)().start(&spec).await.unwrap();
     let pid = machine.info().pid;
     assert_eq!(machine.stop(Duration::ZERO).await.unwrap(), ExitReason::Forced);

@@ -230,7 +230,7 @@ impl Cron {
             })
     }
 
-    /// Returns the run that is due at `received_at_ms`, if any, given that every run up to `handled_ms` was started.
+    /// Returns the run that is due at `now_ms`, if any, given that every run up to `handled_ms` was started.
     #[must_use]
     pub fn due(&self, handled_ms: i64, now_ms: i64) -> Option<Due> {
         let runs = std::iter::successors(self.next_after(handled_ms), |run| self.next_after(*run));

@@ -103,7 +103,7 @@ impl Guard {
         }
     }
 
-    /// Applies a lease event that was received at `received_at_ms`.
+    /// Applies a lease event that was received at `now_ms`.
     pub fn handle_input(&mut self, input: GuardInput, now_ms: u64) {
         match input {
             GuardInput::Held { sent_ms } => {
@@ -168,7 +168,7 @@ impl Guard {
         }
     }
 
-    /// Returns the fencing level at `received_at_ms`.
+    /// Returns the fencing level at `now_ms`.
     #[must_use]
     pub fn level(&self, now_ms: u64) -> Level {
         let Some(proof_ms) = self.last_proof_ms else {

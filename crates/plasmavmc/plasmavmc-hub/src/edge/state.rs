@@ -49,7 +49,7 @@ impl VmSummary {
         })
     }
 
-    /// Whether the VM still has the NIC that `target_vm` names. The serial tells a NIC from a later one at the
+    /// Whether the VM still has the NIC that `target` names. The serial tells a NIC from a later one at the
     /// same index.
     pub fn has_nic(&self, target: Target) -> bool {
         self.nics

@@ -39,7 +39,7 @@ impl KvmMachine {
             .cloned())
     }
 
-    /// Creates the empty file that `query_job` will copy a disk into. Fails if there is not enough free space for
+    /// Creates the empty file that `job` will copy a disk into. Fails if there is not enough free space for
     /// `data_bytes`.
     pub(super) async fn prepare_copy(
         &mut self,

@@ -53,7 +53,7 @@ pub enum AcceleratorKind {
 }
 
 impl AcceleratorKind {
-    /// `check_kvm` or `tcg`.
+    /// `kvm` or `tcg`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {

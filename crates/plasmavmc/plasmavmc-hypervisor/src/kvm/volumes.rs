@@ -57,7 +57,7 @@ pub(super) fn device_name(id: &DiskId) -> String {
     node_name(id).replacen('v', "d", 1)
 }
 
-/// The block graph of a volume, for the QEMU of the VM in `dir`.
+/// The block graph of a volume, for the QEMU of the VM in `folder`.
 pub(super) fn blockdev(volume: &VolumeDisk, folder: &Path) -> Result<Value, HypervisorError> {
     if let Some(image) = &volume.rbd {
         return image.guest_blockdev(&node_name(&volume.id), folder);

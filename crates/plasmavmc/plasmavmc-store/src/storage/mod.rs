@@ -41,7 +41,7 @@ pub struct VolumeCopy {
 /// Storage work that a node performs outside any VM's assignment.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum StorageTask {
+pub enum Task {
     Discard {
         copy: VolumeCopy,
         trash_item: Option<Uuid>,
@@ -67,12 +67,12 @@ pub struct TaskRecord {
     version: u32,
     pub id: String,
     node: String,
-    pub task: StorageTask,
+    pub task: Task,
 }
 
 impl Record for TaskRecord {}
 
-fn put(node: &str, id: &str, task: StorageTask) -> Result<Op, StoreError> {
+fn put(node: &str, id: &str, task: Task) -> Result<Op, StoreError> {
     encode(
         &key(node, id),
         &TaskRecord {
@@ -90,7 +90,7 @@ impl VolumeCopy {
         put(
             node,
             &Uuid::now_v7().to_string(),
-            StorageTask::Discard {
+            Task::Discard {
                 copy: self,
                 trash_item,
             },
@@ -186,14 +186,12 @@ impl Store {
             return Ok(true);
         };
         match stored.value.task {
-            StorageTask::Move { project, volume, .. } => {
-                self.apply_move_report(node, project, volume, report).await
-            }
-            StorageTask::KeepReplica { project, vm, .. } => match self.get(&keys::vm(project, vm)).await? {
+            Task::Move { project, volume, .. } => self.apply_move_report(node, project, volume, report).await,
+            Task::KeepReplica { project, vm, .. } => match self.get(&keys::vm(project, vm)).await? {
                 Some(vm) => self.apply_replication_report(node, &vm, report).await,
                 None => Ok(true),
             },
-            StorageTask::Discard { .. } | StorageTask::DeleteReplica => Ok(!report.done
+            Task::Discard { .. } | Task::DeleteReplica => Ok(!report.done
                 || self
                     .commit(DOING, delete_orphan_writes(&key, stored.revision))
                     .await?),
@@ -210,7 +208,7 @@ impl Store {
         for task in tasks {
             // Keep replica tasks: a new host may join under the lost node's name and then receives the
             // replica.
-            if !matches!(task.value.task, StorageTask::KeepReplica { .. })
+            if !matches!(task.value.task, Task::KeepReplica { .. })
                 && nodes.iter().all(|node| node.name.as_str() != task.value.node)
             {
                 let mut change = delete_orphan_writes(&key(&task.value.node, &task.value.id), task.revision);

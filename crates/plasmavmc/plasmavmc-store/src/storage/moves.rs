@@ -13,7 +13,7 @@ use plasmavmc_core::OperationState;
 use plasmavmc_core::storage::{Location, Move};
 use serde::{Deserialize, Serialize};
 
-use super::{StorageTask, VolumeCopy, key, put};
+use super::{Task, VolumeCopy, key, put};
 use crate::operation::{OperationRecord, replace_operation_writes};
 use crate::power::DesiredState;
 use crate::records::{VmRecord, VmVolume, VolumeRecord};
@@ -48,7 +48,7 @@ impl VolumeRecord {
     /// gets its task once the receiver's `address` is known.
     pub fn move_task(&self, disk_move: &Move, node: &str, address: &str) -> Result<Op, StoreError> {
         let is_sender = node == disk_move.sender;
-        let task = StorageTask::Move {
+        let task = Task::Move {
             project: self.project_id,
             volume: self.id,
             from: is_sender.then(|| self.copy_at(self.volume.location(), self.volume.epoch)),

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::VolumeCopy;
-use super::{StorageTask, key, put};
+use super::{Task, key, put};
 use crate::disks::{DiskState, vm_rewrite};
 use crate::records::VmRecord;
 use crate::records::VmVolume;
@@ -129,7 +129,7 @@ impl Replication {
 
     /// Returns the operation that tells the replica's node to delete the replica.
     pub fn delete_replica_op(&self) -> Result<Op, StoreError> {
-        put(self.node.as_str(), &self.id, StorageTask::DeleteReplica)
+        put(self.node.as_str(), &self.id, Task::DeleteReplica)
     }
 
     /// Returns the operation that tells the replica's node to accept replication runs from the VM's node.
@@ -137,7 +137,7 @@ impl Replication {
         put(
             self.node.as_str(),
             &self.id,
-            StorageTask::KeepReplica {
+            Task::KeepReplica {
                 project: vm.project_id,
                 vm: vm.id,
                 source: vm.placement.node.clone(),

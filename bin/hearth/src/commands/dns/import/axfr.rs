@@ -26,7 +26,7 @@ const DNS_PORT: u16 = 53;
 /// Timeout for connecting, and for receiving each message.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Transfers `parse_zone` from `server` and returns it as the text of a zone file.
+/// Transfers `zone` from `server` and returns it as the text of a zone file.
 pub(super) async fn transfer(zone: &str, server: &str, key: Option<Key>) -> Result<String> {
     // A private zone is addressed as `NAME@PROJECT`.
     let name = zone.split_once('@').map_or(zone, |(name, _)| name);

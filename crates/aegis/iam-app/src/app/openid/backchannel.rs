@@ -161,7 +161,7 @@ impl Aegis {
                 record.retry_ms =
                     now + (duration_ms(INITIAL_RETRY_DELAY) << record.attempts.min(MAX_ATTEMPTS));
                 record.ended = true;
-                record.attempts = record.attempts + 1;
+                record.attempts += 1;
                 if let Some(revision) = self.replace_logout(&record, revision, Some(&record)).await? {
                     deliveries.push(Delivery {
                         uri,

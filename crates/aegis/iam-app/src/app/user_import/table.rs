@@ -6,7 +6,7 @@ use hearth_service::error::ApiError;
 
 use super::MAX_USERS;
 use super::cells::{self, Password};
-use super::status::{self, StatusColumn, has_legend, is_ambiguous, normalize};
+use super::status::{StatusColumn, has_legend, is_ambiguous, normalize};
 use crate::app::invalid;
 
 const MAX_CELLS: usize = 8_000_000;
@@ -131,7 +131,7 @@ fn read_records(text: &str, delimiter: u8, limit: usize) -> Vec<Record> {
             });
         }
         start = end;
-        line = line + raw.matches('\n').count() as u64;
+        line += raw.matches('\n').count() as u64;
     }
     parsed
 }
@@ -244,7 +244,7 @@ fn status_columns<'a>(
                 column,
                 has_marks,
             });
-        } else if !is_repeated && is_ambiguous(&status::normalize(header), values(rows, index)) {
+        } else if !is_repeated && is_ambiguous(&normalize(header), values(rows, index)) {
             let hint = if word == "accountexpirationdate" {
                 "its dates depend on the locale; export `accountExpires` too"
             } else {

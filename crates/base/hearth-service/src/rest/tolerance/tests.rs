@@ -57,7 +57,7 @@ const TOLERANCE: Tolerance = Tolerance {
     write_backs: &[WriteBack::body("/things/{thing}", "/config")],
 };
 
-/// A response from a newer release, with the string `newer_response` as an unknown field, enum value and map key, and
+/// A response from a newer release, with the string `later` as an unknown field, enum value and map key, and
 /// as ordinary text.
 fn newer_response() -> Value {
     json!({

@@ -136,7 +136,7 @@ impl RegisterMachine {
         Ok(())
     }
 
-    /// Executes `execute` against the stored registers and the batch's `pending` writes, and returns whether
+    /// Executes `command` against the stored registers and the batch's `pending` writes, and returns whether
     /// it took effect.
     fn execute(&self, command: Command, pending: &mut BTreeMap<u64, u64>) -> Result<bool, EngineError> {
         let key = match command {

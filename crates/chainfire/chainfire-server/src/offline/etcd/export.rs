@@ -147,7 +147,7 @@ impl<'a> Export<'a> {
     }
 }
 
-/// Builds the `meta_bucket` bucket. The Raft keys are placeholders that etcd replaces on restore. They must be
+/// Builds the `meta` bucket. The Raft keys are placeholders that etcd replaces on restore. They must be
 /// present, because etcd 3.6 infers the storage version from them.
 fn meta_bucket(compacted: i64) -> Bucket {
     let mut meta = Bucket::from([

@@ -28,7 +28,7 @@ fn items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-/// Returns ` SERVER_NAME VALUE` for each `(JSON key, SERVER_NAME)` pair whose key is present in the object.
+/// Returns ` NAME VALUE` for each `(JSON key, NAME)` pair whose key is present in the object.
 fn options(object: &Value, keys: &[(&str, &str)]) -> String {
     let present = keys
         .iter()

@@ -131,7 +131,7 @@ impl Fixture {
         }
     }
 
-    /// Creates a VM with the given fields, and fills its root disk with the byte `fill_disk`.
+    /// Creates a VM with the given fields, and fills its root disk with the byte `fill`.
     async fn create_filled_vm(&self, mut fields: Value, fill: u8) -> Vm {
         fields["disk_bytes"] = MIB.into();
         fields["image"] = "".into();
@@ -144,7 +144,7 @@ impl Fixture {
         wait_until_settled(&self.client, &self.project, vm.name.as_str()).await
     }
 
-    /// Creates a volume, attaches it to `create_filled_vm`, and fills it with the byte `fill_disk`.
+    /// Creates a volume, attaches it to `vm`, and fills it with the byte `fill`.
     async fn attach_filled_volume(&self, vm: &str, volume: &str, fill: u8) {
         let client = &self.client;
         let project = &self.project;

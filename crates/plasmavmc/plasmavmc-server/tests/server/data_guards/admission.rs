@@ -108,7 +108,7 @@ async fn disk_is_not_released_while_unfinished_work_needs_it() {
         records.put_vm(&holder).await;
         records.put_volume(&detaching).await;
         let volumes = ReportedVolumes {
-            is_complete: is_complete,
+            is_complete,
             ..ReportedVolumes::default()
         };
         let report = observed(&json!({"generation": generation}));

@@ -9,7 +9,7 @@ use plasmavmc_core::storage::{Location, Move};
 use plasmavmc_core::{MigrationReport, StorageClass};
 use plasmavmc_store::records::{ObservedRecord, VmRecord};
 use plasmavmc_store::storage::replication::Replication;
-use plasmavmc_store::storage::{StorageTask, TaskRecord, tasks_of};
+use plasmavmc_store::storage::{Task, TaskRecord, tasks_of};
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::volume::ReportedVolumes;
 use plasmavmc_store::{Stored, keys};
@@ -234,7 +234,7 @@ async fn a_failover_or_migration_keeps_the_old_disks_and_fences_their_holder() {
             .trash_item,
         Some(item.id)
     );
-    let is_trashed = |task: &TaskRecord| matches!(task.task, StorageTask::Discard { trash_item, .. } if trash_item == Some(item.id));
+    let is_trashed = |task: &TaskRecord| matches!(task.task, Task::Discard { trash_item, .. } if trash_item == Some(item.id));
     assert!(records.tasks(&lost_node()).await.iter().any(is_trashed));
 
     let report = MigrationReport {
@@ -318,7 +318,7 @@ async fn only_the_receiver_of_the_current_task_confirms_a_copy() {
             ..StorageReport::default()
         };
         store.apply_storage_report(&node, &report).await.unwrap();
-        let is_discarded = |task: &TaskRecord| matches!(task.task, StorageTask::Discard { .. });
+        let is_discarded = |task: &TaskRecord| matches!(task.task, Task::Discard { .. });
         assert_eq!(
             records.tasks(&lost_node()).await.iter().any(is_discarded),
             is_moved,

@@ -1,4 +1,4 @@
-//! Parser for named.conf that expands `read_include` statements. Errors never quote the file, because it contains
+//! Parser for named.conf that expands `include` statements. Errors never quote the file, because it contains
 //! secrets.
 
 use std::path::{Path, PathBuf};
