@@ -365,8 +365,10 @@ impl Node {
     }
 
     pub(super) fn wait_for_findings(&self, checks: &[&str]) {
-        eventually(&format!("the findings are {checks:?}"), || {
-            self.findings().iter().map(|finding| &finding.check).eq(checks)
+        wait::until(&format!("the findings are {checks:?}"), WAIT_TIMEOUT, || {
+            let findings = self.findings();
+            let are_expected = findings.iter().map(|finding| &finding.check).eq(checks);
+            wait::require(are_expected, || format!("{findings:#?}"))
         });
     }
 
