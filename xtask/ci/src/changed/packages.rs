@@ -36,10 +36,11 @@ impl Package {
         })
     }
 
-    /// Returns the service that the crate belongs to, or `None` for the base crates and the programs.
+    /// Returns the service that the crate belongs to, or `None` for the shared crates and the programs.
     fn service(&self) -> Option<&str> {
         let service = self.directory.strip_prefix("crates/")?.split('/').next()?;
-        (service != "base").then_some(service)
+        let is_shared = matches!(service, "base" | "platform");
+        (!is_shared).then_some(service)
     }
 
     /// Returns whether `other` belongs to another service, which this crate's tests then use only as a
