@@ -27,6 +27,7 @@ pub mod fail_points;
 pub mod format;
 pub mod grants;
 pub mod health;
+pub mod http_client;
 pub mod incarnation;
 pub mod machines;
 pub mod os;

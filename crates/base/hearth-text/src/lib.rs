@@ -1,5 +1,5 @@
 //! Decodes text files in the encodings that editors and shells produce: UTF-8 with or without a byte order
-//! mark, and UTF-16.
+//! mark, and UTF-16. The module [`mod@format`] formats sizes, durations and lists for output.
 //!
 //! This crate does not handle files, size limits or line endings, and does not interpret the text.
 //!
@@ -7,6 +7,8 @@
 //!
 //! Invariants: all user-supplied text is decoded here, and no byte is dropped or replaced unless the caller
 //! requests it.
+
+pub mod format;
 
 /// The byte order mark as a decoded character.
 pub const BOM: char = '\u{feff}';

@@ -1,13 +1,14 @@
-//! Names, identifiers and error kinds shared by every part of Hearth.
+//! Names, identifiers, error kinds and retry delays shared by every part of Hearth.
 //!
 //! This crate does not depend on any service, wire format, clock, randomness or I/O. It is meant to stay
-//! small: a type belongs here only if at least three services use it in their interfaces.
+//! small: a type belongs here only if at least three services use it.
 //!
-//! Entry points: [`Name`], the identifiers in [`id`], [`ErrorKind`], [`PageToken`], [`Labels`].
+//! Entry points: [`Name`], the identifiers in [`id`], [`ErrorKind`], [`PageToken`], [`Labels`], [`Backoff`].
 //!
 //! Invariants: values are validated on construction and are always valid afterwards; `Display` and `FromStr`
 //! are inverses; serde uses the same text as `Display`.
 
+mod backoff;
 mod error_kind;
 mod error_reason;
 pub mod id;
@@ -15,6 +16,7 @@ mod labels;
 mod name;
 mod page;
 
+pub use backoff::Backoff;
 pub use error_kind::ErrorKind;
 pub use error_reason::ErrorReason;
 pub use id::{
