@@ -3,7 +3,7 @@
 
 use hearth_ci::Subject;
 
-use super::Finding;
+use super::finding::Finding;
 use super::layers;
 
 /// A Rust file of the workspace.

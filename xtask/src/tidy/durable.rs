@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use super::Finding;
+use super::finding::Finding;
 use super::sources::{is_test_file, without_tests};
 
 const DURABLE_MODULE: &str = "crates/base/hearth-disk/src/durable.rs";

@@ -1,7 +1,7 @@
 //! Checks that `hearth-features` lists every dependency of the other crates, with all the features that they
 //! enable. If one is missing, building a subset of the workspace recompiles third-party crates.
 
-use super::Finding;
+use super::finding::Finding;
 use super::layers::Package;
 
 const FEATURES_CRATE: &str = "hearth-features";

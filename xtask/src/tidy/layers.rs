@@ -2,13 +2,13 @@
 //! cores are pure, and a service uses another service only through its client crate.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use serde::Deserialize;
 use test_env::is_support_crate;
 
-use super::Finding;
+use super::finding::Finding;
 
 /// Maximum length of a dependency chain of workspace crates.
 const MAX_CHAIN_LENGTH: usize = 7;
@@ -248,6 +248,26 @@ pub(crate) fn check(packages: &[Package]) -> Vec<Finding> {
         }
     }
     findings.extend(check_chain_length(packages));
+    findings
+}
+
+/// Checks that the crates in `crates/base` depend on no workspace crate outside that directory.
+pub(crate) fn check_base_directory(packages: &[Package], root: &Path) -> Vec<Finding> {
+    let base_dir = root.join("crates/base");
+    let (base, others): (Vec<_>, Vec<_>) = packages
+        .iter()
+        .partition(|package| package.manifest.starts_with(&base_dir));
+    let mut findings = vec![];
+    for package in base {
+        for dependency in package.non_dev_dependencies() {
+            if others.iter().any(|other| other.name == dependency) {
+                findings.push(format!(
+                    "`{}` -> `{dependency}` leaves crates/base: move the crate to crates/platform",
+                    package.name
+                ));
+            }
+        }
+    }
     findings
 }
 

@@ -4,7 +4,7 @@
 use anyhow::{Context, Result};
 use toml::Table;
 
-use super::Finding;
+use super::finding::Finding;
 
 /// Checks one crate's Cargo.toml.
 pub(crate) fn check(name: &str, manifest: &str) -> Result<Vec<Finding>> {

@@ -10,11 +10,14 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, bail};
 
+use self::finding::Finding;
 use crate::root;
 
 mod coverage;
+mod cycles;
 mod durable;
 mod features;
+mod finding;
 mod layers;
 mod manifests;
 mod profiles;
@@ -26,14 +29,12 @@ mod sources;
 mod tests;
 mod tuples;
 
-/// A rule violation, as the message that is printed.
-pub(crate) type Finding = String;
-
 pub(crate) fn run() -> Result<ExitCode> {
     let root = root();
     let mut findings = vec![];
     let packages = layers::parse(&metadata(&root)?)?;
     findings.extend(layers::check(&packages));
+    findings.extend(layers::check_base_directory(&packages, &root));
     let workspace = fs::read_to_string(root.join("Cargo.toml"))?;
     let dependencies = fs::read_to_string(root.join("docs/dependencies.md")).unwrap_or_default();
     findings.extend(manifests::check_dependencies_documented(
@@ -46,7 +47,9 @@ pub(crate) fn run() -> Result<ExitCode> {
     for package in &packages {
         let text = fs::read_to_string(&package.manifest)?;
         findings.extend(manifests::check(&package.name, &text)?);
-        sources.extend(check_sources(package, &text, &root, &mut findings)?);
+        let files = check_sources(package, &text, &root, &mut findings)?;
+        findings.extend(cycles::check(&files)?);
+        sources.extend(files);
     }
     findings.extend(coverage::check(&sources, |path| root.join(path).exists()));
     sizes::print(&rust_files(&root)?, &root)?;

@@ -4,7 +4,7 @@
 use anyhow::{Context, Result};
 use toml::{Table, Value};
 
-use super::Finding;
+use super::finding::Finding;
 
 const PROFILES: [&str; 4] = ["dev", "dist", "release", "test"];
 const FULL_OPTIMISATION: i64 = 3;

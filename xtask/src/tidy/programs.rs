@@ -1,7 +1,7 @@
 //! Checks that every external program that the product runs by a literal name is listed in
 //! `packaging/host-programs`.
 
-use super::Finding;
+use super::finding::Finding;
 
 /// Source text that precedes a program's name, with whitespace removed.
 const CALL_PREFIXES: [&str; 7] = [

@@ -1,7 +1,7 @@
 //! Checks that every test that runs only in `./test --full` is listed in the expected skips. Running the test
 //! itself would not reveal a missing entry.
 
-use super::Finding;
+use super::finding::Finding;
 
 pub(super) const EXPECTED_SKIPS_FILE: &str = ".config/expected-skips.txt";
 const CALL: &str = concat!("requires_full", "(");

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use super::Finding;
+use super::finding::Finding;
 
 /// Identifiers that a pure core must not use. Address types such as `std::net::Ipv4Addr` are allowed, because
 /// they are plain data.
@@ -58,19 +58,18 @@ pub(super) fn without_tests(text: &str) -> Vec<(usize, &str)> {
             product_lines.push((index + 1, line));
             continue;
         }
-        // In rustfmt's layout, the item ends with an unindented line that ends in `;`, or with a `}` at the
-        // attribute's indentation.
-        let indent = line.len() - line.trim_start().len();
-        let closing = format!("{}}}", " ".repeat(indent));
+        // In rustfmt's layout, the last line of an item, statement or field has the attribute's indentation.
         for (_, inner) in lines.by_ref() {
-            let attribute = inner.trim_start().starts_with("#[");
-            if inner == closing || (!attribute && inner.trim_end().ends_with(';') && !inner.starts_with(' '))
-            {
+            if indentation(inner) == indentation(line) && inner.ends_with([';', ',', '}']) {
                 break;
             }
         }
     }
     product_lines
+}
+
+fn indentation(line: &str) -> usize {
+    line.len() - line.trim_start().len()
 }
 
 pub(crate) fn is_test_file(path: &Path) -> bool {

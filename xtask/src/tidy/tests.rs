@@ -36,6 +36,27 @@ fn valid_fixture_has_no_findings() {
 }
 
 #[test]
+fn a_base_crate_depends_only_on_base_crates() {
+    let findings_with_base = |base_crates: &[&str]| {
+        let mut packages = layers::parse(&valid_metadata().to_string()).unwrap();
+        for package in &mut packages {
+            if base_crates.contains(&package.name.as_str()) {
+                package.manifest = format!("/x/crates/base/{}/Cargo.toml", package.name).into();
+            }
+        }
+        layers::check_base_directory(&packages, "/x".as_ref())
+    };
+    assert!(findings_with_base(&["iam-authn", "hearth-types"]).is_empty());
+    assert!(findings_with_base(&["iam-authn"])[0].contains("`iam-authn` -> `hearth-types`"));
+}
+
+#[test]
+fn code_after_a_test_only_statement_is_still_checked() {
+    let source = "fn f() {\n    #[cfg(test)]\n    trace();\n    Instant::now();\n}\n";
+    assert_eq!(sources::check_purity("a.rs", source).len(), 1);
+}
+
+#[test]
 fn invariant_1_rejects_upward_dependency() {
     assert_violation("hearth-types", "hearth-service", "points up");
     assert_violation("hearth-service", "chainfire-client", "points up");

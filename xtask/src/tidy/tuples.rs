@@ -6,7 +6,7 @@
 use syn::visit::{self, Visit};
 use syn::{Expr, ExprAssign, FnArg, Local, Pat, Signature};
 
-use super::Finding;
+use super::finding::Finding;
 
 pub(super) fn check(path: &str, source: &str) -> Vec<Finding> {
     // Parsing every file would take several times as long as all other checks.
