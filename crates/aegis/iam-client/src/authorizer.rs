@@ -7,10 +7,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
 use chainfire_client::Client;
-use hearth_service::SyncArc;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::Tasks;
 use hearth_service::tls::PeerIdentity;
+use hearth_service::{SyncArc, clock};
 use hearth_types::{Name, OrganisationId, PrincipalId, ProjectId};
 use iam_authn::token::{self, Expectation};
 use iam_authn::{Secret, SecretKind, WorkloadPath};
@@ -19,13 +19,15 @@ use iam_authz::{
     Subject, action, decide, is_scope_visible,
 };
 
-use crate::{Actor, AuthnError, Credential, DNS_KEYS_AUDIENCE, Delegation, Snapshot, TokenSource};
+use crate::{Actor, AuthnError, Credential, Snapshot, TokenSource};
 
 /// The default audience of access tokens, which all of the cluster's services accept.
 pub const DEFAULT_AUDIENCE: &str = "hearth";
 /// The audience of tokens that can create long-lived credentials. Only Aegis accepts them. Other servers
 /// therefore never receive such a token, and cannot turn a caller's token into a lasting credential.
 pub const CREDENTIALS_AUDIENCE: &str = "hearth-credentials";
+/// The audience of tokens that create TSIG keys. Aegis does not accept them, so FlashDNS cannot turn one into an API key.
+pub const DNS_KEYS_AUDIENCE: &str = "hearth-dns-keys";
 /// Maximum age of the snapshot for authorizing a write.
 pub const MAX_STALE_MUTATION: Duration = Duration::from_secs(5);
 /// Maximum age of the snapshot for authorizing a read, and for authentication.
@@ -405,15 +407,6 @@ impl Authorizer {
         })
     }
 
-    /// Returns an actor for a principal that the calling server has authenticated itself, with a credential
-    /// that it stores, such as a TSIG key.
-    ///
-    /// # Errors
-    /// [`AuthnError`] if the principal is deleted or disabled, or the snapshot is too old.
-    pub fn vouch(&self, subject: &Subject) -> Result<Actor, AuthnError> {
-        self.delegate(subject, &Delegation::default())
-    }
-
     /// Authenticates a service, node or operator by a client certificate that the listener has already
     /// verified.
     ///
@@ -437,6 +430,34 @@ impl Authorizer {
             credential: Credential::default(),
             source: None,
         })
+    }
+
+    /// Checks an authenticated caller's credential for revocation against the last known policy, however old.
+    /// An expired access token still passes; an expired API key does not.
+    ///
+    /// # Errors
+    /// [`AuthnError::Revoked`] or [`AuthnError::Key`].
+    pub fn revalidate(&self, actor: &Actor) -> Result<(), AuthnError> {
+        self.check_credential(&actor.credential)
+    }
+
+    /// Like [`Self::revalidate`], for a stored credential. An ended session is listed for only 15 minutes, so
+    /// call this at every policy change or at least that often.
+    ///
+    /// # Errors
+    /// [`AuthnError::Revoked`] or [`AuthnError::Key`].
+    pub fn check_credential(&self, credential: &Credential) -> Result<(), AuthnError> {
+        if credential.principal.is_none() {
+            return Ok(());
+        }
+        credential.owner(&self.snapshot(), clock::now_s()).map(drop)
+    }
+
+    /// Waits until the snapshot is newer than `revision`, which is a [`Snapshot::revision`].
+    pub async fn changed_since(&self, revision: i64) {
+        let mut progress = self.inner.progress.subscribe();
+        // The wait cannot fail, because `self` holds the sender.
+        drop(progress.wait_for(|progress| progress.applied > revision).await);
     }
 
     /// Looks up a project by name, without a permission check.

@@ -10,9 +10,6 @@ use uuid::Uuid;
 
 use crate::{Actor, AuthnError, Authorizer, Credential, Denied, MAX_STALE_READ, TokenSource};
 
-/// The audience of tokens that create TSIG keys. Aegis does not accept them, so FlashDNS cannot turn one into an API key.
-pub const DNS_KEYS_AUDIENCE: &str = "hearth-dns-keys";
-
 /// What a credential inherits from its creator. The default sets no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delegation {
@@ -94,6 +91,15 @@ impl Authorizer {
             },
             cap: actor.cap,
         }
+    }
+
+    /// Returns an actor for a principal that the calling server has authenticated itself, with a credential
+    /// that it stores, such as a TSIG key.
+    ///
+    /// # Errors
+    /// [`AuthnError`] if the principal is deleted or disabled, or the snapshot is too old.
+    pub fn vouch(&self, subject: &Subject) -> Result<Actor, AuthnError> {
+        self.delegate(subject, &Delegation::default())
     }
 
     /// Returns the actor for a delegated credential. The calling server must have verified its secret.

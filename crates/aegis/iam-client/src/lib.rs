@@ -61,10 +61,10 @@ pub mod wire;
 
 pub use actor::{Actor, AuthnError};
 pub use authorizer::{
-    Allowed, Authorizer, AuthorizerConfig, CREDENTIALS_AUDIENCE, DEFAULT_AUDIENCE, Denied, Explanation,
-    MAX_STALE_MUTATION, MAX_STALE_READ, ProjectRef, StartError,
+    Allowed, Authorizer, AuthorizerConfig, CREDENTIALS_AUDIENCE, DEFAULT_AUDIENCE, DNS_KEYS_AUDIENCE, Denied,
+    Explanation, MAX_STALE_MUTATION, MAX_STALE_READ, ProjectRef, StartError,
 };
-pub use delegation::{Creator, DNS_KEYS_AUDIENCE, Delegation};
+pub use delegation::{Creator, Delegation};
 pub use extract::{Authenticated, OpContext};
 pub use http_client::{AegisClient, CLI_CLIENT, ClientError, DeviceWait, Session};
 pub use iam_authn::names::client_label;

@@ -4,7 +4,6 @@
 //! reject tokens with unknown claims. Aegis publishes each ended session for as long as its tokens could
 //! still be valid.
 
-use hearth_service::clock::now_s;
 use hearth_types::PrincipalId;
 use iam_authn::token::MAX_LIFETIME_S;
 use iam_authz::Principal;
@@ -12,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::records::VERSION;
-use crate::{Actor, AuthnError, Authorizer, Snapshot};
+use crate::{AuthnError, Snapshot};
 
 /// One [`RevocationList`] for each principal with recently ended sessions. Older builds ignore this prefix.
 pub const REVOCATIONS: &str = "/aegis/v1/public/revocations/";
@@ -149,36 +148,6 @@ impl RevocationList {
 
     fn revokes(&self, session: Uuid, issued_s: u64) -> bool {
         issued_s < self.not_before_s || self.sessions.iter().any(|(id, _)| *id == session)
-    }
-}
-
-impl Authorizer {
-    /// Checks an authenticated caller's credential for revocation against the last known policy, however old.
-    /// An expired access token still passes; an expired API key does not.
-    ///
-    /// # Errors
-    /// [`AuthnError::Revoked`] or [`AuthnError::Key`].
-    pub fn revalidate(&self, actor: &Actor) -> Result<(), AuthnError> {
-        self.check_credential(&actor.credential)
-    }
-
-    /// Like [`Self::revalidate`], for a stored credential. An ended session is listed for only 15 minutes, so
-    /// call this at every policy change or at least that often.
-    ///
-    /// # Errors
-    /// [`AuthnError::Revoked`] or [`AuthnError::Key`].
-    pub fn check_credential(&self, credential: &Credential) -> Result<(), AuthnError> {
-        if credential.principal.is_none() {
-            return Ok(());
-        }
-        credential.owner(&self.snapshot(), now_s()).map(drop)
-    }
-
-    /// Waits until the snapshot is newer than `revision`, which is a [`Snapshot::revision`].
-    pub async fn changed_since(&self, revision: i64) {
-        let mut progress = self.inner.progress.subscribe();
-        // The wait cannot fail, because `self` holds the sender.
-        drop(progress.wait_for(|progress| progress.applied > revision).await);
     }
 }
 

@@ -4,6 +4,8 @@ use flaredb_core::quota::DATABASE_FULL_MESSAGE;
 use hearth_service::error::{ApiError, ErrorKind};
 use tonic::{Code, Status};
 
+use crate::wire::kvrpcpb as kv;
+
 /// An error from a call to FlareDB.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
@@ -74,6 +76,18 @@ impl From<Error> for ApiError {
             Error::Unknown(_) => api_error.hint("read the key before retrying the write"),
             _ => api_error,
         }
+    }
+}
+
+/// Formats a store's error about one key of a transaction.
+pub(crate) fn describe_key_error(error: &kv::KeyError) -> String {
+    match &error.conflict {
+        Some(conflict) => format!(
+            "another client is writing to the database; stop it and retry (key `{}`)",
+            conflict.key.escape_ascii()
+        ),
+        None if !error.abort.is_empty() => error.abort.clone(),
+        None => format!("{error:?}"),
     }
 }
 

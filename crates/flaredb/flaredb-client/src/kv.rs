@@ -7,7 +7,7 @@ use bytes::Bytes;
 use flaredb_core::keys::{KeyspaceId, Mode, prefixed};
 use tokio::time::{Instant, sleep};
 
-use crate::backup::bulk_writer::describe_key_error;
+use crate::error::describe_key_error;
 use crate::router::CALL_TIMEOUT;
 use crate::txn_status::Resolution;
 use crate::wire::kvrpcpb as kv;

@@ -49,11 +49,13 @@ mod orphan_types;
 pub mod overlay;
 pub mod replication;
 mod rest;
+mod rest_images;
 mod rest_networks;
 mod rest_operations;
 mod rest_orphans;
 mod rest_placement;
 mod rest_security;
+mod rest_vms;
 mod rest_volumes;
 mod security_types;
 pub mod settings;
@@ -72,7 +74,6 @@ mod volume_types;
 
 pub use console::Console;
 pub use plasmavmc_dns::{names, relay};
-pub use rest::{
-    ClientError, ImageUpload, KEY_HEADER, PlasmaClient, StaticToken, TokenProvider, digest_of, tls_from_ca,
-};
+pub use rest::{ClientError, KEY_HEADER, PlasmaClient, StaticToken, TokenProvider, tls_from_ca};
+pub use rest_images::{ImageUpload, digest_of};
 pub use tolerance::TOLERANCE;

@@ -1,35 +1,24 @@
-//! The typed client of the REST API.
+//! [`PlasmaClient`], the typed client of the REST API: its construction, authentication, idempotency keys and
+//! errors. The calls for each resource are in the other modules.
 
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
 use futures::future::BoxFuture;
 use hearth_service::rest::{Payload, RestClient, RestError, Server, refusal};
-use hearth_types::{ErrorKind, Name, PageToken};
+use hearth_types::ErrorKind;
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use sha2::{Digest, Sha256};
-use tokio::io::AsyncReadExt;
-use tokio_util::io::ReaderStream;
-
-use crate::images::{ImageImport, ImageImportQuery};
-use crate::types::{
-    Image, ImageFormat, ImageList, NodeList, PageQuery, Vm, VmCreate, VmList, VmMigrate, VmRescue, VmStop,
-    VmUsage, VmUsageList,
-};
 
 /// Timeout for every call except uploads.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of passes over the endpoint list for a call that is safe to retry.
 const MAX_RETRY_ROUNDS: u32 = 4;
-/// Buffer size for reading files.
-const CHUNK_BYTES: usize = 256 << 10;
 /// Error bodies are truncated to this size before parsing.
 const MAX_ERROR_BYTES: usize = 64 << 10;
 
@@ -158,17 +147,6 @@ pub fn tls_from_ca(ca_pem: &[u8]) -> Result<Arc<rustls::ClientConfig>, ClientErr
     Ok(Arc::new(config))
 }
 
-/// A file to import as an image.
-#[derive(Clone, Debug)]
-pub struct ImageUpload {
-    /// Name of the new image.
-    pub name: Name,
-    pub format: ImageFormat,
-    pub path: PathBuf,
-    /// Expected SHA-256 of the file. If `None`, the client computes it before uploading.
-    pub sha256: Option<String>,
-}
-
 /// A client of PlasmaVMC at one or more endpoints. Clones share connections and the current endpoint.
 #[derive(Clone)]
 pub struct PlasmaClient {
@@ -266,237 +244,6 @@ impl PlasmaClient {
         self.rest.url()
     }
 
-    /// Creates a VM. The client retries automatically if the connection breaks. With an `idempotency_key`,
-    /// the caller can also retry safely: the same key and request return the same VM.
-    pub async fn create_vm(
-        &self,
-        project: &Name,
-        request: &VmCreate,
-        idempotency_key: Option<&str>,
-    ) -> Result<Vm, ClientError> {
-        let path = format!("/v1/projects/{project}/vms");
-        let key = idempotency_key.map_or_else(|| self.mutation_key(), Arc::from);
-        self.call(
-            "creating a VM",
-            self.rest
-                .request(Method::POST, &path)
-                .json(request)
-                .header(KEY_HEADER, &*key),
-        )
-        .await
-    }
-
-    /// Lists one page of a project's VMs.
-    pub async fn list_vms(&self, project: &Name, page: &PageQuery) -> Result<VmList, ClientError> {
-        let path = format!("/v1/projects/{project}/vms");
-        self.call("listing VMs", self.rest.request(Method::GET, &path).query(page))
-            .await
-    }
-
-    /// Lists up to `limit` of a project's VMs, following pagination.
-    pub async fn all_vms(&self, project: &Name, limit: usize) -> Result<Vec<Vm>, ClientError> {
-        let mut vms = Vec::new();
-        let mut page_token: Option<PageToken> = None;
-        loop {
-            let page = self
-                .list_vms(
-                    project,
-                    &PageQuery {
-                        page_size: Some(500),
-                        page_token,
-                    },
-                )
-                .await?;
-            vms.extend(page.items);
-            page_token = page.next_page_token;
-            if page_token.is_none() || vms.len() >= limit {
-                vms.truncate(limit);
-                return Ok(vms);
-            }
-        }
-    }
-
-    /// Lists the resource usage of a project's VMs, including deleted VMs.
-    pub async fn vm_usage(&self, project: &Name) -> Result<Vec<VmUsage>, ClientError> {
-        let path = format!("/v1/projects/{project}/usage");
-        let mut usage = Vec::new();
-        let mut page = PageQuery {
-            page_size: Some(500),
-            page_token: None,
-        };
-        loop {
-            let request = self.rest.request(Method::GET, &path).query(&page);
-            let response: VmUsageList = self.call("listing usage", request).await?;
-            usage.extend(response.items);
-            page.page_token = response.next_page_token;
-            if page.page_token.is_none() {
-                return Ok(usage);
-            }
-        }
-    }
-
-    /// Gets a VM by name.
-    pub async fn get_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
-        let path = vm_path(project, vm, "");
-        self.call("reading a VM", self.rest.request(Method::GET, &path))
-            .await
-    }
-
-    /// Requests deletion of a VM and returns the VM in its deleting state. Deletion is complete when
-    /// [`Self::get_vm`] reports that the VM is not found.
-    pub async fn delete_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
-        let path = vm_path(project, vm, "");
-        self.mutate("deleting a VM", self.rest.request(Method::DELETE, &path))
-            .await
-    }
-
-    /// Requests that a VM be started.
-    pub async fn start_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
-        let path = vm_path(project, vm, "/start");
-        self.mutate("starting a VM", self.rest.request(Method::POST, &path))
-            .await
-    }
-
-    /// Requests that a VM be stopped.
-    pub async fn stop_vm(&self, project: &Name, vm: &Name, options: &VmStop) -> Result<Vm, ClientError> {
-        let path = vm_path(project, vm, "/stop");
-        self.mutate(
-            "stopping a VM",
-            self.rest.request(Method::POST, &path).json(options),
-        )
-        .await
-    }
-
-    /// Requests a hard reset of a running VM.
-    pub async fn reset_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
-        let path = vm_path(project, vm, "/reset");
-        self.mutate("resetting a VM", self.rest.request(Method::POST, &path))
-            .await
-    }
-
-    /// Requests live migration of a running VM to another node.
-    pub async fn migrate_vm(
-        &self,
-        project: &Name,
-        vm: &Name,
-        options: &VmMigrate,
-    ) -> Result<Vm, ClientError> {
-        let path = vm_path(project, vm, "/migrate");
-        self.mutate(
-            "migrating a VM",
-            self.rest.request(Method::POST, &path).json(options),
-        )
-        .await
-    }
-
-    /// Requests that a running VM be paused.
-    pub async fn pause_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
-        let path = vm_path(project, vm, "/pause");
-        self.mutate("pausing a VM", self.rest.request(Method::POST, &path))
-            .await
-    }
-
-    /// Requests that a paused VM be resumed.
-    pub async fn resume_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
-        let path = vm_path(project, vm, "/resume");
-        self.mutate("resuming a VM", self.rest.request(Method::POST, &path))
-            .await
-    }
-
-    /// Requests that a VM boot from a rescue image, with its root disk attached as a secondary disk.
-    pub async fn rescue_vm(&self, project: &Name, vm: &Name, options: &VmRescue) -> Result<Vm, ClientError> {
-        let path = vm_path(project, vm, "/rescue");
-        self.mutate(
-            "rescuing a VM",
-            self.rest.request(Method::POST, &path).json(options),
-        )
-        .await
-    }
-
-    /// Requests that a VM in rescue mode boot from its root disk again.
-    pub async fn unrescue_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
-        let path = vm_path(project, vm, "/unrescue");
-        self.mutate("ending a rescue", self.rest.request(Method::POST, &path))
-            .await
-    }
-
-    /// Lists the public images.
-    pub async fn list_images(&self) -> Result<ImageList, ClientError> {
-        self.call("listing images", self.rest.request(Method::GET, "/v1/images"))
-            .await
-    }
-
-    /// Gets a public image by name.
-    pub async fn get_image(&self, name: &Name) -> Result<Image, ClientError> {
-        let path = format!("/v1/images/{name}");
-        self.call("reading an image", self.rest.request(Method::GET, &path))
-            .await
-    }
-
-    /// Deletes a public image. Fails if a VM uses it.
-    pub async fn delete_image(&self, name: &Name) -> Result<(), ClientError> {
-        let path = format!("/v1/images/{name}");
-        self.send_delete(&path).await
-    }
-
-    /// Uploads a file as a public image. `progress` is called with the number of bytes sent and the total
-    /// size.
-    pub async fn upload_image(
-        &self,
-        upload: &ImageUpload,
-        progress: impl Fn(u64, u64) + Send + Sync + 'static,
-    ) -> Result<Image, ClientError> {
-        let import = ImageImport {
-            name: upload.name.clone().into(),
-            format: Some(upload.format),
-            path: upload.path.clone(),
-            sha256: upload.sha256.clone(),
-        };
-        self.import_public_image(&import, progress).await
-    }
-
-    /// Streams the file of `upload` to `path`, computing its SHA-256 first if the caller gave none.
-    pub(crate) async fn put_image<T: DeserializeOwned + Serialize>(
-        &self,
-        path: &str,
-        upload: &ImageImport,
-        progress: impl Fn(u64, u64) + Send + Sync + 'static,
-    ) -> Result<T, ClientError> {
-        let file_error = |source| ClientError::File {
-            path: upload.path.clone(),
-            source,
-        };
-        let sha256 = match &upload.sha256 {
-            Some(digest) => digest.to_ascii_lowercase(),
-            None => digest_of::<Sha256>(&upload.path).await.map_err(file_error)?,
-        };
-        let file = tokio::fs::File::open(&upload.path).await.map_err(file_error)?;
-        let total = file.metadata().await.map_err(file_error)?.len();
-        let mut sent = 0;
-        let body = ReaderStream::with_capacity(file, CHUNK_BYTES).inspect(move |chunk| {
-            sent += chunk.as_ref().map_or(0, |bytes| bytes.len() as u64);
-            progress(sent, total);
-        });
-        let query = ImageImportQuery {
-            format: upload.format,
-            sha256,
-        };
-        let request = self
-            .rest
-            .streaming_request(Method::PUT, path)
-            .query(&query)
-            .header(reqwest::header::CONTENT_LENGTH, total)
-            .header(reqwest::header::CONTENT_TYPE, "application/octet-stream")
-            .body(reqwest::Body::wrap_stream(body));
-        self.mutate("importing an image", request).await
-    }
-
-    /// Lists all nodes.
-    pub async fn list_nodes(&self) -> Result<NodeList, ClientError> {
-        self.call("listing nodes", self.rest.request(Method::GET, "/v1/nodes"))
-            .await
-    }
-
     /// Sends a request and decodes its JSON response. `action` describes the call in error messages.
     pub(crate) async fn call<T: DeserializeOwned + Serialize>(
         &self,
@@ -555,10 +302,6 @@ impl PlasmaClient {
     }
 }
 
-fn vm_path(project: &Name, vm: &Name, suffix: &str) -> String {
-    format!("/v1/projects/{project}/vms/{vm}{suffix}")
-}
-
 /// Converts an error response into a [`ClientError`]. If the body is not in Hearth's error format, for
 /// example because a proxy produced it, the error kind is derived from the status code.
 pub(crate) fn error_from_response(status: StatusCode, body: &[u8]) -> ClientError {
@@ -578,23 +321,6 @@ pub(crate) fn error_from_response(status: StatusCode, body: &[u8]) -> ClientErro
         },
     };
     ClientError::Api { status, detail }
-}
-
-/// Returns the hex-encoded digest of a file's contents.
-///
-/// # Errors
-/// Fails if the file cannot be opened or read.
-pub async fn digest_of<D: Digest>(path: &std::path::Path) -> std::io::Result<String> {
-    let mut file = tokio::fs::File::open(path).await?;
-    let mut hash = D::new();
-    let mut buffer = vec![0; CHUNK_BYTES];
-    loop {
-        let count = file.read(&mut buffer).await?;
-        let Some(chunk) = buffer.get(..count).filter(|chunk| !chunk.is_empty()) else {
-            return Ok(hex::encode(hash.finalize()));
-        };
-        hash.update(chunk);
-    }
 }
 
 #[cfg(test)]
@@ -626,15 +352,5 @@ mod tests {
         assert!(!format!("{token:?}").contains("secret"));
         let result = PlasmaClient::new("http://127.0.0.1:8444", Arc::new(tls), token);
         assert!(matches!(result, Err(ClientError::Setup(_))));
-    }
-
-    #[tokio::test]
-    async fn a_file_is_hashed_in_full() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(file.path(), b"abc").unwrap();
-        assert_eq!(
-            digest_of::<Sha256>(file.path()).await.unwrap(),
-            "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
-        );
     }
 }

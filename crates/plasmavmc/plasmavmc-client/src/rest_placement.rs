@@ -5,10 +5,17 @@ use reqwest::Method;
 
 use crate::rest::{ClientError, PlasmaClient};
 use crate::types::{
-    Explanation, Group, GroupCreate, GroupList, Node, NodeUpdate, NodeVmList, Quota, QuotaLimits, VmCreate,
+    Explanation, Group, GroupCreate, GroupList, Node, NodeList, NodeUpdate, NodeVmList, Quota, QuotaLimits,
+    VmCreate,
 };
 
 impl PlasmaClient {
+    /// Lists all nodes.
+    pub async fn list_nodes(&self) -> Result<NodeList, ClientError> {
+        self.call("listing nodes", self.rest.request(Method::GET, "/v1/nodes"))
+            .await
+    }
+
     /// Gets a node by name.
     pub async fn get_node(&self, node: &Name) -> Result<Node, ClientError> {
         let path = format!("/v1/nodes/{node}");

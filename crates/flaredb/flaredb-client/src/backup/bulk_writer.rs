@@ -10,6 +10,7 @@ use hearth_service::tls::Identity;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
+use crate::error::describe_key_error;
 use crate::router::{RequestTarget, Router};
 use crate::wire::kvrpcpb as kv;
 use crate::wire::tikvpb::tikv_client::TikvClient;
@@ -192,16 +193,5 @@ fn to_kv_pair(item: &Item) -> kv::KvPair {
         key: item.key.clone(),
         value: item.value.clone(),
         ..Default::default()
-    }
-}
-
-pub(crate) fn describe_key_error(error: &kv::KeyError) -> String {
-    match &error.conflict {
-        Some(conflict) => format!(
-            "another client is writing to the database; stop it and retry (key `{}`)",
-            conflict.key.escape_ascii()
-        ),
-        None if !error.abort.is_empty() => error.abort.clone(),
-        None => format!("{error:?}"),
     }
 }

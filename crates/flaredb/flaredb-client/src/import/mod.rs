@@ -3,67 +3,26 @@
 //! The source and the target are scanned side by side in key order, and only the differences are written. An
 //! interrupted import can therefore simply be run again.
 
+mod error;
 mod reader;
 
 use std::cmp::Ordering;
-use std::path::PathBuf;
 
 use bytes::Bytes;
 use flaredb_core::keys::{MAX_USER_KEY_BYTES, Mode, prefix_end};
 use flaredb_core::quota::MAX_WRITE_BYTES;
 
+pub use self::error::ImportError;
 use self::reader::Reader;
 use crate::backup::Subject;
 use crate::backup::bulk_writer::BulkWriter;
+pub use crate::remote::source::{ApiVersion, Source};
 pub use crate::remote::tls::SourceTls;
-use crate::{Content, Error, Item, Kv, Raw};
+use crate::{Content, Item, Kv, Raw};
 
 /// The source reports a TTL in whole seconds from now, so two reads of the same key give slightly different
 /// expiry times. Times this close count as equal.
 const EXPIRY_TOLERANCE_S: u64 = 5;
-
-/// The source's `storage.api-version`, and for version 1 its `storage.enable-ttl`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum ApiVersion {
-    /// Version 1, TiKV's default. TTLs are not read.
-    V1,
-    /// Version 1 with TTLs.
-    V1Ttl,
-    /// Version 2, with keyspaces.
-    V2,
-}
-
-/// The cluster and the keys to import.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct Source {
-    /// `host:port` of the source's placement drivers.
-    pub endpoints: Vec<String>,
-    /// Whether to import raw or transactional keys.
-    pub mode: Mode,
-    pub api: ApiVersion,
-    /// The source keyspace. Used only with API version 2.
-    pub keyspace: String,
-    /// Only keys with this prefix are imported, without stripping it. The target's other keys are left alone.
-    pub prefix: Bytes,
-    /// TLS settings. `None` connects in plain text.
-    pub tls: Option<SourceTls>,
-}
-
-impl Source {
-    /// Selects all keys of one mode in an API version 1 cluster, without TLS.
-    pub fn new(endpoints: Vec<String>, mode: Mode) -> Source {
-        Source {
-            endpoints,
-            mode,
-            api: ApiVersion::V1,
-            keyspace: "DEFAULT".to_owned(),
-            prefix: Bytes::new(),
-            tls: None,
-        }
-    }
-}
 
 /// What to do when the target has a key that is missing from the source or has a different value there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,41 +48,6 @@ pub struct Summary {
     pub bytes: u64,
     /// The source's timestamp at which transactional keys were read.
     pub timestamp: Option<u64>,
-}
-
-/// An error from an import.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum ImportError {
-    /// A certificate or key file is unusable.
-    #[error("cannot use `{path}`: {reason}")]
-    Tls { path: PathBuf, reason: String },
-    /// The source is unavailable or rejected a request.
-    #[error("cannot read the source: {}", cause(.0))]
-    Source(Error),
-    /// A request to the target failed.
-    #[error(transparent)]
-    Target(#[from] Error),
-    /// The target has a key that is missing from the source or has a different value there.
-    #[error("the database is not empty: the key `{0}` is not in the source, or has another value there")]
-    Conflict(String),
-    /// The source has a pair that FlareDB cannot store.
-    #[error(
-        "the key `{0}` is too large: a key may have {MAX_USER_KEY_BYTES} bytes, and with its value {MAX_WRITE_BYTES}"
-    )]
-    TooLarge(String),
-}
-
-/// Returns the error's message without the prefix that names FlareDB, because the source may be another
-/// database.
-fn cause(error: &Error) -> String {
-    match error {
-        Error::Unavailable(message)
-        | Error::Unknown(message)
-        | Error::Refused(message)
-        | Error::Invalid(message) => message.clone(),
-        Error::Address(_) | Error::NoKeyspace(_) => error.to_string(),
-    }
 }
 
 /// Returns the first 200 bytes of the key, escaped for an error message.

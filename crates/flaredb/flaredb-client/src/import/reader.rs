@@ -11,7 +11,7 @@ use hearth_service::clock::now_s;
 use tokio::time::{Instant, sleep};
 
 use super::{ApiVersion, Source};
-use crate::backup::bulk_writer::describe_key_error;
+use crate::error::describe_key_error;
 use crate::remote::RemoteCluster;
 use crate::txn_status::Resolution;
 use crate::wire::kvrpcpb as kv;

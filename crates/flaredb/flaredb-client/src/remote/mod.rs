@@ -3,6 +3,7 @@
 //! It uses only kvproto and makes no FlareDB-specific assumptions: requests carry the cluster ID, peers have
 //! their own IDs, and region boundaries are arbitrary keys.
 
+pub(crate) mod source;
 pub(crate) mod tls;
 
 use std::collections::BTreeMap;
@@ -15,8 +16,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 use tonic::transport::Channel;
 
+use self::source::{ApiVersion, Source};
 use self::tls::SourceTls;
-use crate::import::{ApiVersion, Source};
 use crate::pd::request_timestamp;
 use crate::router::AttemptResult;
 use crate::wire::keyspacepb::{self, keyspace_client::KeyspaceClient};
