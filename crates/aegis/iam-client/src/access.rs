@@ -29,7 +29,7 @@ pub struct RequestAccess(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
-    caller: Option<(Actor, Authorizer, Instant)>,
+    caller: Option<Caller>,
     /// The authorizer that rejected the credential as unknown or revoked. The two cases must be
     /// indistinguishable to the caller.
     rejected_by: Option<Authorizer>,
@@ -38,6 +38,14 @@ struct State {
     description: Option<Description>,
 }
 
+#[derive(Clone, Debug)]
+struct Caller {
+    actor: Actor,
+    authorizer: Authorizer,
+    authenticated_at: Instant,
+}
+
+/// The arguments of a permission check, stored so that it can be repeated.
 #[derive(Clone, Debug, PartialEq)]
 struct Check {
     action: &'static str,
@@ -73,25 +81,29 @@ impl Check {
     }
 
     fn is_allowed(&self, actor: &Actor, snapshot: &Snapshot) -> bool {
-        let mut question = AuthzRequest::new(actor.subject(), self.action, &self.resource, actor.context());
-        question.attributes = Attributes {
+        let mut request = AuthzRequest::new(actor.subject(), self.action, &self.resource, actor.context());
+        request.attributes = Attributes {
             name: self.name.as_deref(),
             tags: self.tags.as_ref(),
         };
         let world = snapshot.world();
-        self.project().is_none_or(|id| world.project(id).is_some()) && decide(world, &question).allowed
+        let scope_exists = self.project().is_none_or(|id| world.project(id).is_some());
+        scope_exists && decide(world, &request).allowed
     }
 }
 
+/// Applies `change` to the current request's state. Returns `None` outside [`RequestAccess::observe`].
 fn with_current<T>(change: impl FnOnce(&mut State) -> T) -> Option<T> {
     CURRENT.try_with(|access| change(&mut access.state())).ok()
 }
 
 pub(crate) fn record_caller(actor: &Actor, authorizer: &Authorizer) {
     with_current(|state| {
-        state
-            .caller
-            .get_or_insert_with(|| (actor.clone(), authorizer.clone(), Instant::now()));
+        state.caller.get_or_insert_with(|| Caller {
+            actor: actor.clone(),
+            authorizer: authorizer.clone(),
+            authenticated_at: Instant::now(),
+        });
     });
 }
 
@@ -104,8 +116,11 @@ pub(crate) fn record_rejection(error: &AuthnError, authorizer: &Authorizer) {
 /// Returns the current request's caller if it was authenticated less than `AUTHENTICATION_REUSE` ago.
 pub(crate) fn recently_authenticated_actor() -> Option<Actor> {
     with_current(|state| {
-        let (actor, _, authenticated_at) = state.caller.as_ref()?;
-        (authenticated_at.elapsed() < AUTHENTICATION_REUSE).then(|| actor.clone())
+        let caller = state.caller.as_ref()?;
+        if caller.authenticated_at.elapsed() >= AUTHENTICATION_REUSE {
+            return None;
+        }
+        Some(caller.actor.clone())
     })?
 }
 
@@ -119,11 +134,8 @@ pub(crate) fn record_check(
     allowed: bool,
 ) {
     with_current(|state| {
-        if state
-            .caller
-            .as_ref()
-            .is_none_or(|(caller, ..)| caller.subject() != actor.subject())
-        {
+        let Some(caller) = &state.caller else { return };
+        if caller.actor.subject() != actor.subject() {
             return;
         }
         let check = Check {
@@ -134,13 +146,16 @@ pub(crate) fn record_check(
         };
         if !allowed {
             state.last_denied = Some(check);
-        } else if !state
+            return;
+        }
+
+        let is_repeat = state
             .passed
             .iter()
             .rev()
             .take_while(|earlier| earlier.project() == check.project())
-            .any(|earlier| *earlier == check)
-        {
+            .any(|earlier| *earlier == check);
+        if !is_repeat {
             state.passed.truncate(MAX_CHECKS - 1);
             state.passed.push(check);
         }
@@ -178,11 +193,8 @@ impl RequestAccess {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn caller(&self) -> Option<(Actor, Authorizer)> {
-        self.state()
-            .caller
-            .clone()
-            .map(|(actor, authorizer, _)| (actor, authorizer))
+    fn caller(&self) -> Option<Caller> {
+        self.state().caller.clone()
     }
 
     /// Runs `work` and records its authentication and permission checks. Tasks that `work` spawns are not
@@ -194,62 +206,78 @@ impl RequestAccess {
     /// The caller, once authenticated.
     #[must_use]
     pub fn actor(&self) -> Option<Actor> {
-        self.caller().map(|(actor, _)| actor)
+        self.caller().map(|caller| caller.actor)
     }
 
     /// Returns the caller's tenant; see [`tenant_of`].
     #[must_use]
     pub fn tenant(&self) -> Option<String> {
-        let (actor, authorizer) = self.caller()?;
+        let Caller {
+            actor, authorizer, ..
+        } = self.caller()?;
         Some(tenant_of(&authorizer.snapshot(), &actor.subject().to_string()))
     }
 
     /// Whether the caller administers the cluster, or is one of its processes.
     #[must_use]
     pub fn is_administrator(&self) -> bool {
-        self.caller().is_some_and(|(actor, authorizer)| {
-            let question = AuthzRequest::new(
-                actor.subject(),
-                "iam.user.update",
-                &ResourceRef::Root,
-                actor.context(),
-            );
-            actor.workload().is_some() || decide(authorizer.snapshot().world(), &question).allowed
-        })
+        self.caller().is_some_and(
+            |Caller {
+                 actor, authorizer, ..
+             }| {
+                let request = AuthzRequest::new(
+                    actor.subject(),
+                    "iam.user.update",
+                    &ResourceRef::Root,
+                    actor.context(),
+                );
+                actor.workload().is_some() || decide(authorizer.snapshot().world(), &request).allowed
+            },
+        )
     }
 
     /// Looks up a project by name. Returns `None` until the caller is authenticated.
     #[must_use]
     pub fn project_named(&self, name: &str) -> Option<ProjectRef> {
-        self.caller()?.1.project(&name.parse().ok()?)
+        self.caller()?.authorizer.project(&name.parse().ok()?)
     }
 
     /// Whether the caller has any access to a project.
     #[must_use]
     pub fn sees(&self, project: ProjectId) -> bool {
-        self.caller().is_some_and(|(actor, authorizer)| {
-            is_scope_visible(
-                authorizer.snapshot().world(),
-                actor.subject(),
-                &ResourceRef::Project(project),
-                actor.context(),
-            )
-        })
+        self.caller().is_some_and(
+            |Caller {
+                 actor, authorizer, ..
+             }| {
+                is_scope_visible(
+                    authorizer.snapshot().world(),
+                    actor.subject(),
+                    &ResourceRef::Project(project),
+                    actor.context(),
+                )
+            },
+        )
     }
 
     /// Refreshes the policy snapshot if it lacks the credential or the caller's access to `project`, because
     /// either may be newer than the snapshot. A hidden project also triggers a refresh, so that timing does
     /// not distinguish it from a missing one. Returns whether the snapshot was refreshed.
     pub async fn refresh_if_unknown(&self, project: Option<&str>) -> bool {
-        let is_unknown = |name: &&str| {
+        let is_unknown = |name: &str| {
             self.project_named(name)
                 .is_none_or(|project_ref| !self.sees(project_ref.id))
         };
         let rejected_by = self.state().rejected_by.take();
-        match rejected_by.or_else(|| project.filter(is_unknown).and_then(|_| Some(self.caller()?.1))) {
-            Some(authorizer) => crate::watch::refresh(&authorizer).await,
-            None => false,
-        }
+        let authorizer = if let Some(authorizer) = rejected_by {
+            authorizer
+        } else if project.is_some_and(is_unknown)
+            && let Some(caller) = self.caller()
+        {
+            caller.authorizer
+        } else {
+            return false;
+        };
+        crate::watch::refresh(&authorizer).await
     }
 
     /// Returns the description that the handler set with [`describe`].
@@ -286,7 +314,10 @@ impl RequestAccess {
     #[hearth_service::boxed]
     pub async fn revoked(&self) -> ApiError {
         loop {
-            let Some((actor, authorizer)) = self.caller() else {
+            let Some(Caller {
+                actor, authorizer, ..
+            }) = self.caller()
+            else {
                 tokio::time::sleep(RECHECK_PERIOD).await;
                 continue;
             };

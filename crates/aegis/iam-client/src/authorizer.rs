@@ -1,4 +1,5 @@
-//! In-process authentication and authorization against the policy snapshot.
+//! In-process authentication and authorization against the policy snapshot, which is the local copy of
+//! Aegis's records in Chainfire. The tasks in `watch.rs` keep it current.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -312,6 +313,8 @@ impl Authorizer {
         }
     }
 
+    /// Returns whether the snapshot is at most `limit` old. Also marks it as used, which keeps the freshness
+    /// checks at their full rate.
     fn is_fresh(&self, limit: Duration) -> bool {
         // Load before storing: a write by every request would make the cores contend for the cache line.
         if !self.inner.used.load(Ordering::Relaxed) {
@@ -367,6 +370,8 @@ impl Authorizer {
         if let Ok(secret) = Secret::parse(SecretKind::ApiKey, bearer) {
             return authenticate_api_key(&snapshot, &secret, now_s);
         }
+
+        // Besides its normal audience, a service accepts one whose tokens may create credentials.
         let config = &self.inner.config;
         let issuer = snapshot.expected_issuer(bearer, &config.issuer, now_s);
         let verify =
@@ -380,6 +385,8 @@ impl Authorizer {
             }
             verified => (verified?, false),
         };
+
+        // The signature is valid, but the token may have been revoked since it was issued.
         let credential = Credential {
             principal: Some(claims.sub),
             epoch: claims.epoch,
@@ -570,7 +577,10 @@ impl Authorizer {
         } else {
             MAX_STALE_READ
         };
-        self.is_fresh(limit).then_some(()).ok_or(Denied::Stale)
+        if !self.is_fresh(limit) {
+            return Err(Denied::Stale);
+        }
+        Ok(())
     }
 
     /// Looks up a project by name and checks `action` on it, or on one of its resources.
@@ -613,8 +623,8 @@ impl Authorizer {
         context: Context,
     ) -> Explanation {
         let snapshot = self.inner.snapshot.load();
-        let question = AuthzRequest::new(subject, action, resource, context);
-        let iam_authz::Explanation { decision, overruled } = iam_authz::explain(snapshot.world(), &question);
+        let request = AuthzRequest::new(subject, action, resource, context);
+        let iam_authz::Explanation { decision, overruled } = iam_authz::explain(snapshot.world(), &request);
         Explanation {
             decision,
             overruled,
@@ -630,8 +640,8 @@ impl Authorizer {
         let snapshot = self.inner.snapshot.load();
         let context = actor.context();
         let is_allowed = |action: &str| {
-            let question = AuthzRequest::new(&actor.subject, action, resource, context);
-            decide(snapshot.world(), &question).allowed
+            let request = AuthzRequest::new(&actor.subject, action, resource, context);
+            decide(snapshot.world(), &request).allowed
         };
         iam_authz::ACTIONS
             .iter()

@@ -59,9 +59,15 @@ pub fn spawn_renewer(identity: Identity, process: &str, aegis_url: &str, tasks: 
     });
 }
 
+enum CaRotation {
+    Idle,
+    InProgress,
+}
+
 async fn renew_forever(identity: &Identity, process: &str, url: &str) {
     let mut has_failed = false;
     loop {
+        // The list of trusted CAs also carries this build's feature level.
         let mut trusted = identity.trusted_ca_names();
         trusted.push(feature_tables::FeatureLevel::NEWEST.label());
         let status = Standing {
@@ -74,19 +80,23 @@ async fn renew_forever(identity: &Identity, process: &str, url: &str) {
         tokio::time::sleep(RELOAD_CHECK_INTERVAL).await;
         let outcome = sync_with_aegis(identity, &status, url).await;
         match &outcome {
-            Ok(true) => tokio::time::sleep(POLL_INTERVAL).await,
+            Ok(CaRotation::Idle) => tokio::time::sleep(POLL_INTERVAL).await,
             Err(error) if !has_failed => {
                 tracing::warn!(error = %chain(error), "cannot check or renew the certificate; retrying")
             }
-            Ok(false) | Err(_) => {}
+            Ok(CaRotation::InProgress) | Err(_) => {}
         }
         has_failed = outcome.is_err();
     }
 }
 
 /// Reports the certificate status to Aegis, then updates the trusted CAs and renews the certificate as
-/// needed. Returns `true` if no CA rotation is in progress.
-async fn sync_with_aegis(identity: &Identity, status: &Standing, url: &str) -> Result<bool, RenewError> {
+/// needed.
+async fn sync_with_aegis(
+    identity: &Identity,
+    status: &Standing,
+    url: &str,
+) -> Result<CaRotation, RenewError> {
     let bundle = AegisClient::with_identity(url, identity)?
         .report_standing(status)
         .await?;
@@ -99,7 +109,11 @@ async fn sync_with_aegis(identity: &Identity, status: &Standing, url: &str) -> R
         renew(identity, url).await?;
         tracing::info!("the certificate was renewed");
     }
-    Ok(bundle.next.is_none() && bundle.previous.is_none())
+    if bundle.next.is_none() && bundle.previous.is_none() {
+        Ok(CaRotation::Idle)
+    } else {
+        Ok(CaRotation::InProgress)
+    }
 }
 
 /// Atomically replaces the CA file if it differs. All processes on a host share the file, so the temporary
@@ -209,14 +223,16 @@ mod tests {
             write("key", "old");
             staged.iter().for_each(|name| write(name, "new"));
             recover(&files).unwrap();
-            assert_eq!((read("cert"), read("key")), ("old".to_owned(), "old".to_owned()));
+            assert_eq!(read("cert"), "old");
+            assert_eq!(read("key"), "old");
             assert!(!path("key.next").exists() && !path("cert.next").exists());
         }
         // Crash after the key was renamed: the renewal is completed.
         write("key", "new");
         write("cert.next", "new");
         recover(&files).unwrap();
-        assert_eq!((read("cert"), read("key")), ("new".to_owned(), "new".to_owned()));
+        assert_eq!(read("cert"), "new");
+        assert_eq!(read("key"), "new");
         assert!(!path("cert.next").exists());
     }
 

@@ -56,7 +56,10 @@ impl Authorizer {
     /// Captures the caller as a creator. Returns `None` for a workload, which the policy cannot revoke.
     #[must_use]
     pub fn creator_of(&self, actor: &Actor) -> Option<Creator> {
-        actor.workload.is_none().then(|| Creator {
+        if actor.workload.is_some() {
+            return None;
+        }
+        Some(Creator {
             subject: actor.subject.clone(),
             delegation: self.delegation_of(actor),
             address: actor.source,
@@ -119,7 +122,10 @@ impl Authorizer {
     /// # Errors
     /// [`AuthnError`] if the credential is revoked or no snapshot has been loaded.
     pub fn last_known_delegate(&self, owner: &Subject, delegation: &Delegation) -> Result<Actor, AuthnError> {
-        self.staleness().ok_or(AuthnError::Stale)?;
+        let is_loaded = self.staleness().is_some();
+        if !is_loaded {
+            return Err(AuthnError::Stale);
+        }
         let snapshot = self.snapshot();
         let (Subject::User(id) | Subject::ServiceAccount(id)) = owner else {
             return Err(AuthnError::Peer);
@@ -129,6 +135,7 @@ impl Authorizer {
             principal: Some(*id),
             epoch: delegation.epoch.unwrap_or(current.epoch),
             source: delegation.api_key.map(TokenSource::ApiKey),
+            // The issue time matters only for tokens that come from a session.
             issued_s: 0,
         };
         let principal = credential.owner(&snapshot, now_s())?;

@@ -1,4 +1,5 @@
-//! The cluster's feature level, as Aegis publishes it for all services.
+//! The cluster's feature level, as Aegis publishes it for all services. The level decides which stored
+//! formats and internal protocols are in use. It rises when an administrator finalizes an upgrade.
 
 use chainfire_client::Client;
 use feature_tables::FeatureLevel;

@@ -250,9 +250,9 @@ impl AegisClient {
                 .iter()
                 .any(|prefix| path.starts_with(prefix));
         let request = self.rest.request(method, path);
-        match self.idempotency_key.as_ref().filter(|_| is_keyed) {
-            Some(key) => request.header(IDEMPOTENCY_KEY, key),
-            None => request,
+        match &self.idempotency_key {
+            Some(key) if is_keyed => request.header(IDEMPOTENCY_KEY, key),
+            _ => request,
         }
     }
 
@@ -262,7 +262,7 @@ impl AegisClient {
         let payload = Payload::read(response).await;
         let payload = payload.map_err(|source| self.rest.unreachable(source))?;
         if !status.is_success() {
-            return Err(refusal(status, &payload.bytes));
+            return Err(parse_error_response(status, &payload.bytes));
         }
         self.rest.decode(&payload).map_err(|_| ClientError::Unexpected {
             status: status.as_u16(),
@@ -568,7 +568,7 @@ impl AegisClient {
 }
 
 /// Parses an error response, which is in Hearth's format or in OAuth's.
-fn refusal(status: StatusCode, body: &[u8]) -> ClientError {
+fn parse_error_response(status: StatusCode, body: &[u8]) -> ClientError {
     if let Some(error) = refusal::parse(status, body) {
         return RestError::Refused(error).into();
     }

@@ -1,4 +1,5 @@
-//! [`AegisClient`] methods for OAuth clients (called programs in this API), public keys and users' sessions.
+//! [`AegisClient`] methods for OAuth clients without their settings, public keys and users' sessions.
+//! The methods that include a client's settings are in `http_applications.rs`.
 
 use hearth_service::rest::segment;
 use reqwest::Method;
@@ -8,10 +9,10 @@ use crate::http_client::Result;
 use crate::wire::{ClientSecret, ClientView, NewClient, NewClientSecret, PublicKeys, SignInView};
 
 fn sessions_path(user: Option<&str>) -> String {
-    user.map_or_else(
-        || "/v1/whoami/sessions".to_owned(),
-        |user| format!("/v1/users/{}/sessions", segment(user)),
-    )
+    match user {
+        Some(user) => format!("/v1/users/{}/sessions", segment(user)),
+        None => "/v1/whoami/sessions".to_owned(),
+    }
 }
 
 impl AegisClient {

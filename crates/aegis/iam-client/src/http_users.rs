@@ -34,10 +34,10 @@ fn directory_path(name: &str) -> String {
 }
 
 fn ssh_keys_path(user: Option<&str>) -> String {
-    user.map_or_else(
-        || "/v1/whoami/ssh-keys".to_owned(),
-        |user| user_path(user, "/ssh-keys"),
-    )
+    match user {
+        Some(user) => user_path(user, "/ssh-keys"),
+        None => "/v1/whoami/ssh-keys".to_owned(),
+    }
 }
 
 impl AegisClient {

@@ -13,9 +13,9 @@ use crate::Snapshot;
 #[derive(Clone, Copy, Debug, Hash)]
 #[non_exhaustive]
 pub enum IndexKey<'a> {
-    /// A label or a folded name.
+    /// A case-folded name, or the DNS label that is derived from the name.
     Name(&'a str),
-    /// One of a name's [`skeletons`].
+    /// One of a name's [`skeletons`], which are equal for names that look alike.
     Skeleton(&'a str),
     /// A verified email address, in ASCII lower case.
     Email(&'a str),
@@ -56,16 +56,17 @@ impl Index {
         ];
         key_hashes.extend(skeletons(name).map(|skeleton| hash(IndexKey::Skeleton(&skeleton))));
         if let Some(profile) = snapshot.profile(id) {
-            let email = profile.email.as_ref().filter(|_| profile.email_verified);
-            key_hashes.extend(email.map(|email| hash(IndexKey::Email(&email.to_ascii_lowercase()))));
-            key_hashes.extend(
-                profile
-                    .directory_id
-                    .as_deref()
-                    .map(IndexKey::DirectoryId)
-                    .map(hash),
-            );
-            key_hashes.extend(profile.external_id.as_deref().map(IndexKey::ExternalId).map(hash));
+            if profile.email_verified
+                && let Some(email) = &profile.email
+            {
+                key_hashes.push(hash(IndexKey::Email(&email.to_ascii_lowercase())));
+            }
+            if let Some(directory_id) = &profile.directory_id {
+                key_hashes.push(hash(IndexKey::DirectoryId(directory_id)));
+            }
+            if let Some(external_id) = &profile.external_id {
+                key_hashes.push(hash(IndexKey::ExternalId(external_id)));
+            }
         }
         key_hashes.dedup();
         key_hashes
@@ -84,7 +85,8 @@ impl Index {
 
     pub(crate) fn find(&self, key: IndexKey<'_>) -> Vec<PrincipalId> {
         let hash = self.hasher.hash_one(key);
-        let [first, last] = [Uuid::nil(), Uuid::max()].map(|id| (hash, PrincipalId::from_uuid(id)));
+        let first = (hash, PrincipalId::from_uuid(Uuid::nil()));
+        let last = (hash, PrincipalId::from_uuid(Uuid::max()));
         self.entries.range(first..=last).map(|(_, id)| *id).collect()
     }
 }

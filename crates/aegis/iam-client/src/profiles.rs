@@ -13,7 +13,8 @@ pub fn profile_key(id: PrincipalId) -> String {
     format!("/aegis/v1/public/profiles/{id}")
 }
 
-/// The attributes of a user or group besides its label. The record is not stored while every field is empty.
+/// The attributes of a user or group besides its label, which is the DNS-safe form of its name. The record is
+/// not stored while every field is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]

@@ -79,7 +79,10 @@ impl Snapshot {
         let published = self.issuers(now_s).map(|record| record.url.as_str());
         let mut others = published.filter(|url| *url != configured).peekable();
         // Usually there is no other issuer, so avoid parsing the token twice.
-        let claimed = others.peek().and_then(|_| claimed_issuer(token));
+        if others.peek().is_none() {
+            return configured;
+        }
+        let claimed = claimed_issuer(token);
         others
             .find(|url| Some(*url) == claimed.as_deref())
             .unwrap_or(configured)
@@ -170,9 +173,14 @@ impl Snapshot {
         };
         let version_check = value.map_or(Ok(()), |value| FORMAT.check_json(key, "v", value));
         // If the index is built, note the entry's old hashes, so that it can be updated after the change.
-        let index_entry = parse_id(id).filter(|_| matches!(kind, "principals" | "groups" | "profiles"));
-        let index_entry = index_entry.and_then(|id| Some((id, self.index.get()?.hashes(self, id))));
-        // Each `apply_*` method returns `None` if the record cannot be read.
+        let mut index_entry = None;
+        if matches!(kind, "principals" | "groups" | "profiles")
+            && let Ok(id) = parse_id(id)
+            && let Some(index) = self.index.get()
+        {
+            index_entry = Some((id, index.hashes(self, id)));
+        }
+
         let applied = match kind {
             "principals" => self.apply_principal(id, value),
             "groups" => self.apply_group(id, value),
@@ -180,8 +188,10 @@ impl Snapshot {
             "projects" => self.apply_project(id, value),
             "folders" => self.apply_folder(id, value),
             "roles" => self.apply_role(id, value),
-            "bindings" => self.apply_binding(id, value, false),
-            "conditional-bindings" => self.apply_binding(id, value, true),
+            "bindings" | "conditional-bindings" => {
+                let conditional = kind == "conditional-bindings";
+                self.apply_binding(id, value, conditional)
+            }
             "denies" => self.apply_deny(id, value),
             "keys" => self.apply_key(id, value),
             "api-keys" => self.apply_api_key(id, value),
@@ -190,14 +200,16 @@ impl Snapshot {
             "profiles" => self.apply_profile(id, value),
             "revocations" => self.apply_revocations(id, value),
             "settings" if id == "sign-in" => self.apply_sign_in_settings(value),
-            _ => Some(()),
+            _ => Ok(()),
         };
         // Deny policies apply to principals through groups, and to projects through folders and
         // organisations. Dropping an unreadable one could lift a deny policy, so deny everything until the
         // record is fixed.
-        if let ("groups" | "folders" | "organisations", Some(id)) = (kind, parse_id::<DenyId>(id)) {
+        if matches!(kind, "groups" | "folders" | "organisations")
+            && let Ok(id) = parse_id::<DenyId>(id)
+        {
             self.world.remove_deny(id);
-            if applied.is_none() {
+            if applied.is_err() {
                 self.deny_everything(id);
             }
         }
@@ -209,7 +221,7 @@ impl Snapshot {
         }
         if let Err(error) = version_check {
             tracing::error!(%error, "an Aegis record was rejected and grants nothing");
-        } else if applied.is_none() {
+        } else if applied.is_err() {
             tracing::error!(
                 key,
                 "an Aegis record cannot be read and grants nothing; is this server too old?"
@@ -217,10 +229,10 @@ impl Snapshot {
         }
     }
 
-    fn apply_principal(&mut self, id: &str, value: Option<&[u8]>) -> Option<()> {
+    fn apply_principal(&mut self, id: &str, value: Option<&[u8]>) -> Result<(), UnreadableRecord> {
         let id = parse_id(id)?;
         self.world.remove_principal(id);
-        let Some(value) = value else { return Some(()) };
+        let Some(value) = value else { return Ok(()) };
         let PrincipalRecord {
             kind,
             name,
@@ -241,60 +253,67 @@ impl Snapshot {
                 boundary,
             },
         );
-        Some(())
+        Ok(())
     }
 
-    fn apply_profile(&mut self, id: &str, value: Option<&[u8]>) -> Option<()> {
+    fn apply_profile(&mut self, id: &str, value: Option<&[u8]>) -> Result<(), UnreadableRecord> {
         let id = parse_id(id)?;
         self.profiles.remove(&id);
-        let Some(value) = value else { return Some(()) };
-        let record = read(value);
-        let is_readable = record.is_some();
-        self.profiles
-            .insert(id, Arc::new(record.unwrap_or_else(ProfileRecord::unreadable)));
-        is_readable.then_some(())
+        let Some(value) = value else { return Ok(()) };
+        let Ok(record) = read(value) else {
+            self.profiles.insert(id, Arc::new(ProfileRecord::unreadable()));
+            return Err(UnreadableRecord);
+        };
+        self.profiles.insert(id, Arc::new(record));
+        Ok(())
     }
 
-    fn apply_revocations(&mut self, id: &str, value: Option<&[u8]>) -> Option<()> {
+    fn apply_revocations(&mut self, id: &str, value: Option<&[u8]>) -> Result<(), UnreadableRecord> {
         let id = parse_id(id)?;
         self.revocations.remove(&id);
-        let Some(value) = value else { return Some(()) };
-        let list = read(value);
-        let is_readable = list.is_some();
-        self.revocations
-            .insert(id, Arc::new(list.unwrap_or_else(RevocationList::unreadable)));
-        is_readable.then_some(())
+        let Some(value) = value else { return Ok(()) };
+        let Ok(list) = read(value) else {
+            self.revocations
+                .insert(id, Arc::new(RevocationList::unreadable()));
+            return Err(UnreadableRecord);
+        };
+        self.revocations.insert(id, Arc::new(list));
+        Ok(())
     }
 
-    fn apply_sign_in_settings(&mut self, value: Option<&[u8]>) -> Option<()> {
-        let record = value.map_or_else(|| Some(SignInSettingsRecord::default()), read);
-        let is_readable = record.is_some();
-        self.sign_in_settings = record.unwrap_or_else(SignInSettingsRecord::unreadable);
-        is_readable.then_some(())
+    fn apply_sign_in_settings(&mut self, value: Option<&[u8]>) -> Result<(), UnreadableRecord> {
+        self.sign_in_settings = SignInSettingsRecord::default();
+        let Some(value) = value else { return Ok(()) };
+        let Ok(record) = read(value) else {
+            self.sign_in_settings = SignInSettingsRecord::unreadable();
+            return Err(UnreadableRecord);
+        };
+        self.sign_in_settings = record;
+        Ok(())
     }
 
-    fn apply_group(&mut self, id: &str, value: Option<&[u8]>) -> Option<()> {
+    fn apply_group(&mut self, id: &str, value: Option<&[u8]>) -> Result<(), UnreadableRecord> {
         let id = parse_id(id)?;
         self.world.remove_group(id);
-        let Some(value) = value else { return Some(()) };
+        let Some(value) = value else { return Ok(()) };
         let GroupRecord { name, members, .. } = read(value)?;
         self.world.put_group(id, Group { name, members });
-        Some(())
+        Ok(())
     }
 
-    fn apply_organisation(&mut self, id: &str, value: Option<&[u8]>) -> Option<()> {
+    fn apply_organisation(&mut self, id: &str, value: Option<&[u8]>) -> Result<(), UnreadableRecord> {
         let id = parse_id(id)?;
         self.world.remove_organisation(id);
-        let Some(value) = value else { return Some(()) };
+        let Some(value) = value else { return Ok(()) };
         let OrganisationRecord { name, .. } = read(value)?;
         self.world.put_organisation(id, Organisation { name });
-        Some(())
+        Ok(())
     }
 
-    fn apply_project(&mut self, id: &str, value: Option<&[u8]>) -> Option<()> {
+    fn apply_project(&mut self, id: &str, value: Option<&[u8]>) -> Result<(), UnreadableRecord> {
         let id = parse_id(id)?;
         self.world.remove_project(id);
-        let Some(value) = value else { return Some(()) };
+        let Some(value) = value else { return Ok(()) };
         let ProjectRecord {
             name,
             organisation,
@@ -309,22 +328,22 @@ impl Snapshot {
                 folder,
             },
         );
-        Some(())
+        Ok(())
     }
 
-    fn apply_folder(&mut self, id: &str, value: Option<&[u8]>) -> Option<()> {
+    fn apply_folder(&mut self, id: &str, value: Option<&[u8]>) -> Result<(), UnreadableRecord> {
         let id = parse_id(id)?;
         self.world.remove_folder(id);
-        let Some(value) = value else { return Some(()) };
+        let Some(value) = value else { return Ok(()) };
         let FolderRecord { name, parent, .. } = read(value)?;
         self.world.put_folder(id, Folder { name, parent });
-        Some(())
+        Ok(())
     }
 
-    fn apply_role(&mut self, id: &str, value: Option<&[u8]>) -> Option<()> {
+    fn apply_role(&mut self, id: &str, value: Option<&[u8]>) -> Result<(), UnreadableRecord> {
         let id = parse_id(id)?;
         self.world.remove_role(id);
-        let Some(value) = value else { return Some(()) };
+        let Some(value) = value else { return Ok(()) };
         let RoleRecord {
             name, owner, actions, ..
         } = read(value)?;
@@ -345,13 +364,18 @@ impl Snapshot {
                 application_actions,
             },
         );
-        Some(())
+        Ok(())
     }
 
-    fn apply_binding(&mut self, id: &str, value: Option<&[u8]>, conditional: bool) -> Option<()> {
+    fn apply_binding(
+        &mut self,
+        id: &str,
+        value: Option<&[u8]>,
+        conditional: bool,
+    ) -> Result<(), UnreadableRecord> {
         let id = parse_id(id)?;
         self.world.remove_binding(id);
-        let Some(value) = value else { return Some(()) };
+        let Some(value) = value else { return Ok(()) };
         let BindingRecord {
             subject,
             role,
@@ -360,7 +384,7 @@ impl Snapshot {
             ..
         } = read(value)?;
         if conditional != condition.is_some() {
-            return None;
+            return Err(UnreadableRecord);
         }
         self.world.put_binding(Binding {
             id,
@@ -369,18 +393,18 @@ impl Snapshot {
             node,
             condition,
         });
-        Some(())
+        Ok(())
     }
 
     /// A deny policy that cannot be read denies everything to everyone, because any narrower guess could
     /// allow too much.
-    fn apply_deny(&mut self, id: &str, value: Option<&[u8]>) -> Option<()> {
+    fn apply_deny(&mut self, id: &str, value: Option<&[u8]>) -> Result<(), UnreadableRecord> {
         let id: DenyId = parse_id(id)?;
         self.world.remove_deny(id);
-        let Some(value) = value else { return Some(()) };
-        let Some(record) = read::<DenyRecord>(value) else {
+        let Some(value) = value else { return Ok(()) };
+        let Ok(record) = read::<DenyRecord>(value) else {
             self.deny_everything(id);
-            return None;
+            return Err(UnreadableRecord);
         };
         let is_unconditional = record.unless.is_none();
         // An exemption that cannot be parsed is dropped, so the policy applies unconditionally.
@@ -394,7 +418,11 @@ impl Snapshot {
             except: record.except,
             unless,
         });
-        is_readable.then_some(())
+        if is_readable {
+            Ok(())
+        } else {
+            Err(UnreadableRecord)
+        }
     }
 
     fn deny_everything(&mut self, id: DenyId) {
@@ -408,49 +436,52 @@ impl Snapshot {
         });
     }
 
-    fn apply_api_key(&mut self, id: &str, value: Option<&[u8]>) -> Option<()> {
+    fn apply_api_key(&mut self, id: &str, value: Option<&[u8]>) -> Result<(), UnreadableRecord> {
         let id = parse_id(id)?;
         self.api_keys.remove(&id);
-        let Some(value) = value else { return Some(()) };
+        let Some(value) = value else { return Ok(()) };
         self.api_keys.insert(id, Arc::new(read(value)?));
-        Some(())
+        Ok(())
     }
 
-    fn apply_application(&mut self, name: &str, value: Option<&[u8]>) -> Option<()> {
+    fn apply_application(&mut self, name: &str, value: Option<&[u8]>) -> Result<(), UnreadableRecord> {
         self.applications.remove(name);
         self.world.put_application(name, []);
-        let Some(value) = value else { return Some(()) };
+        let Some(value) = value else { return Ok(()) };
         let record: ApplicationRecord = read(value)?;
         self.world.put_application(name, &record.actions);
         self.applications.insert(name.to_owned(), Arc::new(record));
-        Some(())
+        Ok(())
     }
 
-    fn apply_issuer(&mut self, id: &str, value: Option<&[u8]>) -> Option<()> {
+    fn apply_issuer(&mut self, id: &str, value: Option<&[u8]>) -> Result<(), UnreadableRecord> {
         self.issuers.remove(id);
-        let Some(value) = value else { return Some(()) };
+        let Some(value) = value else { return Ok(()) };
         self.issuers.insert(id.to_owned(), Arc::new(read(value)?));
-        Some(())
+        Ok(())
     }
 
-    fn apply_key(&mut self, kid: &str, value: Option<&[u8]>) -> Option<()> {
+    fn apply_key(&mut self, kid: &str, value: Option<&[u8]>) -> Result<(), UnreadableRecord> {
         self.keys.remove(kid);
-        let Some(value) = value else { return Some(()) };
+        let Some(value) = value else { return Ok(()) };
         let record: SigningKeyRecord = read(value)?;
         if record.key.kid != kid {
-            return None;
+            return Err(UnreadableRecord);
         }
-        self.keys.insert(record.key).ok()
+        self.keys.insert(record.key).map_err(|_| UnreadableRecord)
     }
 }
 
-fn parse_id<T: FromStr>(text: &str) -> Option<T> {
-    text.parse().ok()
+/// A record is malformed or has a newer format.
+struct UnreadableRecord;
+
+fn parse_id<T: FromStr>(text: &str) -> Result<T, UnreadableRecord> {
+    text.parse().map_err(|_| UnreadableRecord)
 }
 
-fn read<T: DeserializeOwned>(value: &[u8]) -> Option<T> {
-    FORMAT.check_json("", "v", value).ok()?;
-    serde_json::from_slice(value).ok()
+fn read<T: DeserializeOwned>(value: &[u8]) -> Result<T, UnreadableRecord> {
+    FORMAT.check_json("", "v", value).map_err(|_| UnreadableRecord)?;
+    serde_json::from_slice(value).map_err(|_| UnreadableRecord)
 }
 
 #[cfg(test)]
@@ -511,7 +542,8 @@ mod tests {
         let newer = br#"{"v":1,"node":{"kind":"root"},"actions":["vmc.*"],"unless":{"moon":"full"}}"#;
         snapshot.apply(&key, Some(newer));
         let deny = snapshot.world().deny(ID.parse().unwrap()).unwrap();
-        assert_eq!((deny.unless.as_ref(), deny.covers("vmc.vm.get")), (None, true));
+        assert_eq!(deny.unless, None);
+        assert!(deny.covers("vmc.vm.get"));
         snapshot.apply(&key, Some(b"junk"));
         assert!(
             snapshot

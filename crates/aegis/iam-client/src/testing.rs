@@ -38,6 +38,19 @@ fn parse_name(name: &str) -> Result<Name, TestWorldError> {
     name.parse().map_err(|error| TestWorldError(format!("{error}")))
 }
 
+/// Returns the record of an enabled user whose credentials have never been revoked.
+fn user_record(name: &str) -> Result<PrincipalRecord, TestWorldError> {
+    Ok(PrincipalRecord {
+        v: VERSION,
+        kind: PrincipalKind::User,
+        name: parse_name(name)?,
+        disabled: false,
+        epoch: 0,
+        project: None,
+        boundary: None,
+    })
+}
+
 impl TestWorld {
     /// Creates a policy with one organisation, `default`, and a signing key.
     ///
@@ -103,21 +116,8 @@ impl TestWorld {
     /// [`TestWorldError`] if `name` is not a valid name.
     pub fn user(&self, name: &str) -> Result<PrincipalId, TestWorldError> {
         let id = PrincipalId::from_uuid(Uuid::now_v7());
-        self.put(&principal_key(id), &self.user_record(name, false, 0)?);
+        self.put(&principal_key(id), &user_record(name)?);
         Ok(id)
-    }
-
-    #[expect(clippy::unused_self, reason = "reads better beside the others")]
-    fn user_record(&self, name: &str, disabled: bool, epoch: u64) -> Result<PrincipalRecord, TestWorldError> {
-        Ok(PrincipalRecord {
-            v: VERSION,
-            kind: PrincipalKind::User,
-            name: parse_name(name)?,
-            disabled,
-            epoch,
-            project: None,
-            boundary: None,
-        })
     }
 
     /// Disables a user.
@@ -125,7 +125,12 @@ impl TestWorld {
     /// # Errors
     /// [`TestWorldError`] if `name` is not a valid name.
     pub fn disable(&self, id: PrincipalId, name: &str) -> Result<(), TestWorldError> {
-        self.put(&principal_key(id), &self.user_record(name, true, 1)?);
+        let record = PrincipalRecord {
+            disabled: true,
+            epoch: 1,
+            ..user_record(name)?
+        };
+        self.put(&principal_key(id), &record);
         Ok(())
     }
 
@@ -168,10 +173,7 @@ impl TestWorld {
         let id = Uuid::now_v7();
         let mut bytes = [0; 32];
         // Tests do not need a random secret, so it is derived from the ID.
-        bytes
-            .iter_mut()
-            .zip(id.as_bytes())
-            .for_each(|(to, from)| *to = *from);
+        bytes[..id.as_bytes().len()].copy_from_slice(id.as_bytes());
         let secret = Secret::new(SecretKind::ApiKey, &id.to_string(), &bytes);
         let record = ApiKeyRecord {
             v: VERSION,
@@ -213,7 +215,11 @@ impl TestWorld {
     /// # Errors
     /// [`TestWorldError`] if `name` is not a valid name.
     pub fn revoke_credentials(&self, id: PrincipalId, name: &str) -> Result<(), TestWorldError> {
-        self.put(&principal_key(id), &self.user_record(name, false, 1)?);
+        let record = PrincipalRecord {
+            epoch: 1,
+            ..user_record(name)?
+        };
+        self.put(&principal_key(id), &record);
         Ok(())
     }
 

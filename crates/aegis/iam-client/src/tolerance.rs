@@ -3,7 +3,8 @@
 
 use hearth_service::rest::tolerance::{Tolerance, WriteBack};
 
-/// Public for the test that compares it with the OpenAPI document.
+/// The placeholders for unknown enum values, and the requests that send part of a response back, including
+/// its unknown fields. Public only for the test that compares it with the OpenAPI document.
 #[doc(hidden)]
 pub const TOLERANCE: Tolerance = Tolerance {
     fallback_values: &["unknown", "resealing"],

@@ -34,14 +34,17 @@ const MAX_LAG: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 pub(crate) fn spawn(client: Client, authorizer: Authorizer, tasks: &Tasks) {
-    let watch_handles = (client.clone(), authorizer.clone(), tasks.clone());
-    tasks.spawn("aegis-snapshot", Kind::Critical, async move {
-        let (client, authorizer, tasks) = watch_handles;
-        tokio::select! {
-            () = watch_policy(&client, &authorizer) => {}
-            () = tasks.stopping() => {}
+    tasks.spawn("aegis-snapshot", Kind::Critical, {
+        let client = client.clone();
+        let authorizer = authorizer.clone();
+        let tasks = tasks.clone();
+        async move {
+            tokio::select! {
+                () = watch_policy(&client, &authorizer) => {}
+                () = tasks.stopping() => {}
+            }
+            Ok(())
         }
-        Ok(())
     });
     let stop = tasks.clone();
     tasks.spawn("aegis-freshness", Kind::Critical, async move {
@@ -174,12 +177,14 @@ impl CheckSchedule {
         if used || is_late {
             self.busy_at = now;
         }
-        match (was_idle, is_late) {
+        if was_idle && is_late {
             // Retry immediately to make up for the skipped second, so that the retry is no later than a busy
             // service's.
-            (true, true) => Duration::ZERO,
-            (true, false) if !used => until_tick(wall_clock, IDLE_CHECK_PERIOD),
-            _ => MIN_CHECK_PAUSE + until_tick(wall_clock + MIN_CHECK_PAUSE, CHECK_PERIOD),
+            Duration::ZERO
+        } else if was_idle && !used {
+            until_tick(wall_clock, IDLE_CHECK_PERIOD)
+        } else {
+            MIN_CHECK_PAUSE + until_tick(wall_clock + MIN_CHECK_PAUSE, CHECK_PERIOD)
         }
     }
 }

@@ -39,16 +39,12 @@ fn setup() -> Fixture {
     world.bind(viewer, Role::Viewer, Node::Project(main_project));
     world.bind(operator, Role::Operator, Node::Project(main_project));
     world.bind(outsider, Role::Operator, Node::Project(other_project));
-    let token = |user| world.token(user).unwrap();
-    let viewer = token(viewer);
-    let operator = token(operator);
-    let outsider = token(outsider);
     Fixture {
+        viewer: world.token(viewer).unwrap(),
+        operator: world.token(operator).unwrap(),
+        outsider: world.token(outsider).unwrap(),
         authorizer: world.authorizer(),
         world,
-        viewer,
-        operator,
-        outsider,
     }
 }
 
@@ -148,18 +144,26 @@ fn an_api_key_honours_its_restriction_expiry_and_revocation() {
         assert_eq!(actor.name(), "otto");
         authorizer.check(&actor, action, &resource).is_ok()
     };
-    assert!(is_allowed(&key, "vmc.vm.start") && is_allowed(&key, "vmc.vm.get"));
-    assert!(!is_allowed(&restricted_key, "vmc.vm.start") && is_allowed(&restricted_key, "vmc.vm.get"));
+    assert!(is_allowed(&key, "vmc.vm.start"));
+    assert!(is_allowed(&key, "vmc.vm.get"));
+    assert!(!is_allowed(&restricted_key, "vmc.vm.start"));
+    assert!(is_allowed(&restricted_key, "vmc.vm.get"));
+
+    // The key expires at the end of its lifetime.
     let is_rejected = |key: &str, at| authorizer.authenticate(key, at) == Err(AuthnError::Key);
-    assert!(
-        !is_rejected(&key, start + lifetime - Duration::from_secs(1)) && is_rejected(&key, start + lifetime)
-    );
+    assert!(!is_rejected(&key, start + lifetime - Duration::from_secs(1)));
+    assert!(is_rejected(&key, start + lifetime));
+
+    // A wrong secret or ID is rejected.
     let last = key.chars().next_back().unwrap();
     let wrong_key = key[..key.len() - 2].to_owned() + if last == 'A' { "BA" } else { "AA" };
     assert!(is_rejected(&wrong_key, start) || authorizer.authenticate(&wrong_key, start).is_err());
     assert!(is_rejected(&key.replace(&id.to_string(), "nothing"), start));
+
+    // Revoking affects one key, and disabling the owner affects all.
     world.revoke_api_key(id);
-    assert!(is_rejected(&key, start) && !is_rejected(&restricted_key, start));
+    assert!(is_rejected(&key, start));
+    assert!(!is_rejected(&restricted_key, start));
     world.disable(user, "otto").unwrap();
     assert!(is_rejected(&restricted_key, start));
 }
@@ -277,14 +281,15 @@ fn app(fixture: &Fixture) -> Router {
         .with_state(fixture.authorizer.clone())
 }
 
-/// Sends a GET request, optionally with the client certificate of `peer`. Returns the status, the body, and
-/// whether the response has a `WWW-Authenticate` header.
-async fn send(
-    fixture: &Fixture,
-    path: &str,
-    headers: &[(&str, &str)],
-    peer: Option<&str>,
-) -> (StatusCode, String, bool) {
+struct TestResponse {
+    status: StatusCode,
+    body: String,
+    /// Whether the response has a `WWW-Authenticate` header.
+    has_challenge: bool,
+}
+
+/// Sends a GET request, optionally with the client certificate of `peer`.
+async fn send(fixture: &Fixture, path: &str, headers: &[(&str, &str)], peer: Option<&str>) -> TestResponse {
     let mut request = Request::get(path);
     for (key, value) in headers {
         request = request.header(*key, *value);
@@ -300,7 +305,11 @@ async fn send(
     let status = response.status();
     let has_challenge = response.headers().contains_key("www-authenticate");
     let body = to_bytes(response.into_body(), 10_000).await.unwrap();
-    (status, String::from_utf8(body.to_vec()).unwrap(), has_challenge)
+    TestResponse {
+        status,
+        body: String::from_utf8(body.to_vec()).unwrap(),
+        has_challenge,
+    }
 }
 
 #[tokio::test]
@@ -324,53 +333,32 @@ async fn invalid_credentials_are_rejected_with_401() {
         &[("authorization", &valid), ("authorization", &valid)],
     ];
     for headers in invalid_headers {
-        let (status, body, has_challenge) = send(&fixture, "/who", headers, None).await;
-        assert_eq!(
-            (status, has_challenge),
-            (StatusCode::UNAUTHORIZED, true),
-            "{headers:?}"
-        );
+        let TestResponse {
+            status,
+            body,
+            has_challenge,
+        } = send(&fixture, "/who", headers, None).await;
+        assert_eq!(status, StatusCode::UNAUTHORIZED, "{headers:?}");
+        assert!(has_challenge, "{headers:?}");
         assert!(body.contains("\"kind\":\"unauthenticated\""), "{body}");
     }
+
     // An invalid token is rejected even if the certificate is valid.
-    let (status, ..) = send(
-        &fixture,
-        "/who",
-        &[("authorization", "Bearer x.y.z")],
-        Some("service/flashdns"),
-    )
-    .await;
-    assert_eq!(status, StatusCode::UNAUTHORIZED);
-    assert_eq!(
-        send(&fixture, "/who", &[("authorization", &valid)], None).await.1,
-        "vera"
-    );
-    assert_eq!(
-        send(
-            &fixture,
-            "/who",
-            &[("authorization", &valid.replace("Bearer", "bearer"))],
-            None
-        )
-        .await
-        .1,
-        "vera"
-    );
-    assert_eq!(
-        send(&fixture, "/who", &[], Some("service/flashdns")).await.1,
-        "service/flashdns"
-    );
-    assert_eq!(
-        send(
-            &fixture,
-            "/who",
-            &[("authorization", &valid)],
-            Some("service/flashdns")
-        )
-        .await
-        .1,
-        "vera"
-    );
+    let peer = Some("service/flashdns");
+    let response = send(&fixture, "/who", &[("authorization", "Bearer x.y.z")], peer).await;
+    assert_eq!(response.status, StatusCode::UNAUTHORIZED);
+
+    // The scheme is case-insensitive.
+    for header in [&valid, &valid.replace("Bearer", "bearer")] {
+        let response = send(&fixture, "/who", &[("authorization", header)], None).await;
+        assert_eq!(response.body, "vera");
+    }
+
+    // The certificate identifies the caller only if there is no token.
+    let response = send(&fixture, "/who", &[], peer).await;
+    assert_eq!(response.body, "service/flashdns");
+    let response = send(&fixture, "/who", &[("authorization", &valid)], peer).await;
+    assert_eq!(response.body, "vera");
 }
 
 #[tokio::test]
@@ -382,7 +370,8 @@ async fn handler_returns_200_403_or_404_depending_on_access() {
         (&fixture.outsider, StatusCode::NOT_FOUND),
     ] {
         let header = format!("Bearer {token}");
-        let (status, body, _) = send(&fixture, "/create", &[("authorization", &header)], None).await;
+        let TestResponse { status, body, .. } =
+            send(&fixture, "/create", &[("authorization", &header)], None).await;
         assert_eq!(status, expected, "{body}");
     }
 }

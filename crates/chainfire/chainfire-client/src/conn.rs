@@ -16,6 +16,7 @@ use hearth_service::{
     external_tls::ExternalTls,
     tls::Identity,
 };
+use hearth_types::Backoff;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::{Request, Status, metadata::MetadataValue, transport::Channel};
 
@@ -39,10 +40,8 @@ const READ_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_SIGN_INS: u32 = 5;
 /// Time limit for a status request to one member.
 pub(crate) const STATUS_DEADLINE: Duration = Duration::from_secs(2);
-/// Backoff after every endpoint has failed once. It doubles each round, up to [`MAX_BACKOFF`].
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-/// Maximum backoff between rounds over the endpoints.
-const MAX_BACKOFF: Duration = Duration::from_secs(1);
+/// Delays between rounds. A round ends when every endpoint has failed once.
+const ROUND_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 /// The identity required in a member's certificate. Other servers signed by the cluster CA are rejected.
 const SERVER_IDENTITY: &str = "service/chainfire";
 /// Maximum response size. It is generous because a watch delivers a whole revision in one message.
@@ -240,7 +239,7 @@ impl Client {
             return Err(overlay::unsupported());
         }
         let deadline = Instant::now() + self.deadline;
-        let mut backoff = INITIAL_BACKOFF;
+        let mut backoff = ROUND_BACKOFF;
         let mut failures = 0;
         let mut sign_ins = 0;
         // The error that caused the last backoff. If the deadline expires during an attempt, it is more
@@ -253,9 +252,11 @@ impl Client {
                 // Abandoning a write leaves its outcome unknown, so it gets the whole deadline.
                 CallKind::Write | CallKind::Slow => deadline,
             };
+
+            // Sign in if necessary, then send the call. In both results, the outer error is a timeout.
             let signed_in = timeout_at(attempt_deadline, login::sign_in(self.login(), channel)).await;
             let failure = match signed_in {
-                Ok(Ok(link)) => match timeout_at(attempt_deadline, attempt(link)).await {
+                Ok(Ok(authenticated)) => match timeout_at(attempt_deadline, attempt(authenticated)).await {
                     Ok(Ok(reply)) => return Ok(reply),
                     Ok(Err(status)) if sign_ins < MAX_SIGN_INS && self.discard_rejected_token(&status) => {
                         sign_ins += 1;
@@ -280,6 +281,8 @@ impl Client {
             if !matches!(failure, AttemptFailure::Final(_)) {
                 self.rotate(index);
             }
+
+            // Return unless the call may be retried.
             let error = match (failure, kind) {
                 (AttemptFailure::Final(error), _) => return Err(error),
                 (AttemptFailure::NotApplied(error), _) => error,
@@ -292,14 +295,14 @@ impl Client {
                 (AttemptFailure::Unknown(detail), _) => Error::Unavailable { detail },
             };
             failures += 1;
-            if failures % self.shared.endpoints.len() == 0 {
-                let retry_at = Instant::now() + backoff;
+            let is_end_of_round = failures % self.shared.endpoints.len() == 0;
+            if is_end_of_round {
+                let retry_at = Instant::now() + backoff.next_delay();
                 if retry_at >= deadline {
                     return Err(error);
                 }
                 last_error = Some(error);
                 sleep_until(retry_at).await;
-                backoff = (backoff * 2).min(MAX_BACKOFF);
             }
         }
     }

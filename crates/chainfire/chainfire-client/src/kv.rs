@@ -187,7 +187,7 @@ impl Client {
             range_end,
             ..Default::default()
         };
-        let mut on_page = |remaining: &mut RangeRequest, page: RangeResponse| {
+        let mut deliver_and_advance = |remaining: &mut RangeRequest, page: RangeResponse| {
             if let Some(last) = page.kvs.last() {
                 // Continue at the smallest key after `last`.
                 remaining.key = [&last.key[..], &[0]].concat().into();
@@ -201,11 +201,12 @@ impl Client {
                     ..remaining.clone()
                 })
                 .await?;
+            // The first page fixes the revision of all later reads.
             if remaining.revision == 0 {
                 remaining.revision = revision_of(page.header.as_ref());
             }
             let more = page.more && !page.kvs.is_empty();
-            on_page(&mut remaining, page);
+            deliver_and_advance(&mut remaining, page);
             if !more {
                 return Ok(remaining.revision);
             }
@@ -215,7 +216,7 @@ impl Client {
             // Stream errors are ignored: the next page request either confirms the end of the range or
             // returns the error.
             while let Ok(Ok(Some(chunk))) = timeout(STREAM_MESSAGE_TIMEOUT, stream.message()).await {
-                on_page(&mut remaining, chunk.range_response.unwrap_or_default());
+                deliver_and_advance(&mut remaining, chunk.range_response.unwrap_or_default());
             }
         }
     }

@@ -45,19 +45,24 @@ impl ListWatch {
     /// Back off before calling again after an error. Cancel-safe.
     #[hearth_service::boxed]
     pub async fn next(&mut self) -> Result<ListWatchUpdate> {
-        if let Some(watcher) = &mut self.watcher {
-            let (revision, events) = match watcher.next().await {
-                Ok(WatchUpdate::Events { revision, events }) => (revision, events),
-                Ok(WatchUpdate::Progress { revision }) => (revision, Vec::new()),
-                ended => {
-                    self.reset();
-                    ended?;
-                    return self.list().await;
-                }
-            };
-            return Ok(ListWatchUpdate::Events { revision, events });
+        let Some(watcher) = &mut self.watcher else {
+            return self.list().await;
+        };
+        match watcher.next().await {
+            Ok(WatchUpdate::Events { revision, events }) => Ok(ListWatchUpdate::Events { revision, events }),
+            Ok(WatchUpdate::Progress { revision }) => Ok(ListWatchUpdate::Events {
+                revision,
+                events: Vec::new(),
+            }),
+            Ok(WatchUpdate::Compacted { .. }) => {
+                self.reset();
+                self.list().await
+            }
+            Err(error) => {
+                self.reset();
+                Err(error)
+            }
         }
-        self.list().await
     }
 
     /// Makes the next update a snapshot.

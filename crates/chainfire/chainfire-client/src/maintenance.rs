@@ -45,9 +45,9 @@ impl SnapshotPieces {
     #[hearth_service::boxed]
     pub async fn next(&mut self) -> Result<Option<(Bytes, u64)>> {
         match self.stream.message().await {
-            Ok(Some(piece)) => {
-                self.is_complete = piece.remaining_bytes == 0;
-                Ok(Some((piece.blob, piece.remaining_bytes)))
+            Ok(Some(chunk)) => {
+                self.is_complete = chunk.remaining_bytes == 0;
+                Ok(Some((chunk.blob, chunk.remaining_bytes)))
             }
             Ok(None) if self.is_complete => Ok(None),
             Ok(None) => Err(Error::Unavailable {

@@ -48,6 +48,13 @@ struct Branch {
     steps: Vec<Step>,
 }
 
+/// Whether a read needs the values, or only the keys and their revisions.
+#[derive(Clone, Copy, PartialEq)]
+enum Values {
+    Required,
+    Optional,
+}
+
 enum Step {
     Get(RangeRequest),
     Put(PutRequest),
@@ -94,6 +101,7 @@ impl Overlay {
     }
 }
 
+/// As in etcd, an empty range end selects a single key, and `\0` leaves the range unbounded.
 fn contains(range: &RangeRequest, key: &Bytes) -> bool {
     match &range.range_end[..] {
         b"" => *key == range.key,
@@ -107,6 +115,7 @@ impl View {
         self.base.map_or(0, |header| header.revision) + self.commits
     }
 
+    /// Counts `bytes` against [`MAX_BYTES`].
     fn charge(&mut self, bytes: usize) -> Result<()> {
         self.bytes += bytes;
         if self.bytes > MAX_BYTES {
@@ -118,7 +127,9 @@ impl View {
         Ok(())
     }
 
+    /// Reads from Chainfire at the view's base revision, without the view's writes.
     async fn read_store(&mut self, mut range: RangeRequest) -> Result<RangeResponse> {
+        // The cache key leaves out the revision, which is unknown until the first read returns.
         range.revision = 0;
         let id = range.encode_to_vec();
         if let Some(cached) = self.reads.get(&id) {
@@ -167,17 +178,30 @@ impl View {
             range.min_create_revision,
             range.max_create_revision,
         ];
-        if (range.sort_order, range.sort_target, filters) != (0, 0, [0; 4]) {
+        let is_sorted = range.sort_order != 0 || range.sort_target != 0;
+        let is_filtered = filters.iter().any(|revision| *revision != 0);
+        if is_sorted || is_filtered {
             return Err(unsupported());
         }
+        let has_limit = range.limit > 0;
+
         // Raise the limit by one per deleted key so that the page is still full after the merge, and compute
         // how the writes change the total count.
         let mut widened = range.clone();
         let mut count_delta = 0;
         for (key, kv) in &written {
-            count_delta += i64::from(kv.is_some()) - i64::from(!self.created.contains(key));
-            widened.limit += i64::from(range.limit > 0 && kv.is_none());
+            let is_in_store = !self.created.contains(key);
+            let is_deleted = kv.is_none();
+            if is_in_store && is_deleted {
+                count_delta -= 1;
+            } else if !is_in_store && !is_deleted {
+                count_delta += 1;
+            }
+            if has_limit && is_deleted {
+                widened.limit += 1;
+            }
         }
+
         let stored = self.read_store(widened).await?;
         let count = stored.count + count_delta;
         let mut merged: BTreeMap<_, _> = stored
@@ -187,7 +211,9 @@ impl View {
             .collect();
         merged.extend(written);
         let mut kvs: Vec<KeyValue> = merged.into_values().flatten().collect();
-        let more = !range.count_only && (1..count).contains(&range.limit);
+
+        // Apply the request's options to the merged result.
+        let more = !range.count_only && has_limit && range.limit < count;
         if range.count_only {
             kvs.clear();
         } else if more {
@@ -204,9 +230,10 @@ impl View {
         })
     }
 
-    async fn pairs(&mut self, key: Bytes, range_end: Bytes, needs_values: bool) -> Result<Vec<KeyValue>> {
-        // A single key has usually been read with its value already.
-        let keys_only = !(needs_values || range_end.is_empty());
+    async fn pairs(&mut self, key: Bytes, range_end: Bytes, values: Values) -> Result<Vec<KeyValue>> {
+        // A single key is always read with its value, because that response is usually cached already.
+        let is_single_key = range_end.is_empty();
+        let keys_only = values == Values::Optional && !is_single_key;
         Ok(self
             .range(RangeRequest {
                 key,
@@ -226,7 +253,8 @@ impl View {
         for compare in &txn.compare {
             succeeded = succeeded && self.holds(compare).await?;
         }
-        for op in if succeeded { txn.success } else { txn.failure } {
+        let ops = if succeeded { txn.success } else { txn.failure };
+        for op in ops {
             steps.push(match op.request.ok_or_else(unsupported)? {
                 Request::RequestRange(range) => Step::Get(range),
                 Request::RequestPut(put) => Step::Put(put),
@@ -237,6 +265,7 @@ impl View {
         Ok(Branch { succeeded, steps })
     }
 
+    /// Runs the steps. `commits` becomes `commit` only if a step writes, so reads create no revision.
     async fn apply(&mut self, branch: Branch, commit: i64) -> Result<TxnOutcome> {
         let mut responses = Vec::new();
         for step in branch.steps {
@@ -259,8 +288,13 @@ impl View {
     async fn holds(&mut self, compare: &Compare) -> Result<bool> {
         let target = compare.target_union.as_ref().ok_or_else(unsupported)?;
         let compares_value = matches!(target, TargetUnion::Value(_));
+        let values = if compares_value {
+            Values::Required
+        } else {
+            Values::Optional
+        };
         let kvs = self
-            .pairs(compare.key.clone(), compare.range_end.clone(), compares_value)
+            .pairs(compare.key.clone(), compare.range_end.clone(), values)
             .await?;
         let holds = |kv: &KeyValue| {
             let order = match target {
@@ -278,13 +312,17 @@ impl View {
             }
         };
         if kvs.is_empty() {
+            // A missing key fails every comparison of its value. Its other properties count as 0.
             return Ok(!compares_value && holds(&KeyValue::default()));
         }
         Ok(kvs.iter().all(holds))
     }
 
     async fn put(&mut self, put: PutRequest, commit: i64) -> Result<OpOutcome> {
-        let old = self.pairs(put.key.clone(), Bytes::new(), false).await?.pop();
+        let old = self
+            .pairs(put.key.clone(), Bytes::new(), Values::Optional)
+            .await?
+            .pop();
         self.charge(put.encoded_len())?;
         if old.is_none() && !self.writes.contains_key(&put.key) {
             self.created.insert(put.key.clone());
@@ -306,7 +344,7 @@ impl View {
 
     async fn delete(&mut self, delete: DeleteRangeRequest, commit: i64) -> Result<OpOutcome> {
         let mut deleted = 0;
-        for kv in self.pairs(delete.key, delete.range_end, false).await? {
+        for kv in self.pairs(delete.key, delete.range_end, Values::Optional).await? {
             self.commits = commit;
             deleted += 1;
             self.changed.insert(kv.key.clone());

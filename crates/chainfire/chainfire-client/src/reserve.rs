@@ -1,4 +1,5 @@
-//! Keeps writes out of the last fifth of Chainfire's quota, so that signing in and deleting still work in a full store.
+//! The reserve is the last fifth of Chainfire's storage quota. Services keep ordinary writes out of it, so
+//! that signing in and deleting still work when the rest is full.
 
 /// The gRPC metadata key of a call that must not use the reserve. Older members ignore it.
 pub const OUTSIDE_RESERVE_KEY: &str = "hearth-outside-reserve";

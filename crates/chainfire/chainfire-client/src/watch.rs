@@ -14,6 +14,7 @@ use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::StreamExt;
+use hearth_types::Backoff;
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep_until, timeout},
@@ -36,9 +37,8 @@ use crate::{
     },
 };
 
-/// Backoff before a broken stream is reopened. It doubles up to [`MAX_BACKOFF`].
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF: Duration = Duration::from_secs(1);
+/// Delays before a broken stream is reopened.
+const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 /// Time limit for a member to accept a watch.
 const OPEN_DEADLINE: Duration = Duration::from_secs(5);
 /// Capacity of a stream's request queue, which carries the create request and progress requests.
@@ -148,7 +148,7 @@ pub struct Watcher {
     /// current revision.
     next: i64,
     state: State,
-    backoff: Duration,
+    backoff: Backoff,
 }
 
 impl std::fmt::Debug for Watcher {
@@ -193,7 +193,7 @@ impl Client {
             options,
             next,
             state,
-            backoff: INITIAL_BACKOFF,
+            backoff: RECONNECT_BACKOFF,
         }
     }
 }
@@ -212,7 +212,7 @@ impl Watcher {
                     sleep_until(*until).await;
                     let (endpoint, channel) = self.client.current();
                     let login = self.client.login().cloned();
-                    let opening = Box::pin(open(channel, login, self.options.clone(), self.next));
+                    let opening = Box::pin(open_stream(channel, login, self.options.clone(), self.next));
                     self.state = State::Opening { endpoint, opening };
                 }
                 State::Opening { endpoint, opening } => {
@@ -273,11 +273,30 @@ impl Watcher {
             _ => {
                 tracing::debug!(%status, next = self.next, "watch stream broke; resuming");
                 self.client.rotate(endpoint);
-                let until = Instant::now() + self.backoff;
-                self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
+                let until = Instant::now() + self.backoff.next_delay();
                 State::Waiting { until }
             }
         };
+    }
+
+    /// Ends the watcher if the server refuses the watch, and otherwise schedules a reconnect.
+    fn handle_cancellation(&mut self, endpoint: usize, reply: WatchResponse) {
+        let reason = reply.cancel_reason;
+        // A rejected create request has both `created` and `canceled` set. With only `canceled`, the server
+        // dropped an established watch.
+        let is_rejected = reply.created && !reason.is_empty();
+        if login::discard_rejected_token(self.client.login(), &reason) {
+            self.handle_stream_error(endpoint, &Status::unavailable(reason));
+        } else if reason.contains("permission denied") {
+            self.state = State::Done(Error::PermissionDenied);
+        } else if is_rejected {
+            self.state = State::Done(Error::Etcd {
+                code: tonic::Code::InvalidArgument,
+                message: reason,
+            });
+        } else {
+            self.handle_stream_error(endpoint, &Status::unavailable(reason));
+        }
     }
 
     /// Processes one response. Returns `None` if it contains no update for the caller.
@@ -290,30 +309,11 @@ impl Watcher {
             });
         }
         if reply.canceled {
-            // A rejected create request has both `created` and `canceled` set. With only `canceled`, the
-            // server dropped an established watch.
-            if login::discard_rejected_token(self.client.login(), &reply.cancel_reason) {
-                self.handle_stream_error(endpoint, &Status::unavailable(reply.cancel_reason));
-                return None;
-            }
-            let denied = reply.cancel_reason.contains("permission denied");
-            let rejected = reply.created && !reply.cancel_reason.is_empty();
-            match (denied, rejected) {
-                (true, _) => self.state = State::Done(Error::PermissionDenied),
-                (false, true) => {
-                    let error = Error::Etcd {
-                        code: tonic::Code::InvalidArgument,
-                        message: reply.cancel_reason,
-                    };
-                    self.state = State::Done(error);
-                }
-                (false, false) => {
-                    self.handle_stream_error(endpoint, &Status::unavailable(reply.cancel_reason))
-                }
-            }
+            self.handle_cancellation(endpoint, reply);
             return None;
         }
-        self.backoff = INITIAL_BACKOFF;
+
+        self.backoff.reset();
         if reply.created {
             if self.next == 0 {
                 self.next = revision + 1;
@@ -327,6 +327,7 @@ impl Watcher {
             .map(|kv| kv.mod_revision)
             .max()
         else {
+            // A response without events is a progress notification.
             self.next = self.next.max(revision + 1);
             return Some(WatchUpdate::Progress { revision });
         };
@@ -338,7 +339,7 @@ impl Watcher {
     }
 }
 
-async fn open(
+async fn open_stream(
     channel: tonic::transport::Channel,
     login: Option<Arc<Login>>,
     options: WatchOptions,
@@ -360,8 +361,8 @@ async fn open(
         .try_send(create)
         .map_err(|_| Status::internal("the watch request queue is full"))?;
     let open = async move {
-        let link = login::sign_in(login.as_ref(), channel).await?;
-        let mut replies = watch_stub(link)
+        let authenticated = login::sign_in(login.as_ref(), channel).await?;
+        let mut replies = watch_stub(authenticated)
             .watch(request(ReceiverStream::new(queue)))
             .await?
             .into_inner();

@@ -106,10 +106,11 @@ async fn keys_lists_and_transactions() {
     assert_eq!(client.get("a").await.unwrap(), None);
     let put = client.put("a", "1").await.unwrap();
     let kv = client.get("a").await.unwrap().unwrap();
-    assert_eq!(
-        (kv.value.as_ref(), kv.mod_revision, kv.version),
-        (&b"1"[..], put.revision, 1)
-    );
+    assert_eq!(kv.value.as_ref(), b"1");
+    assert_eq!(kv.mod_revision, put.revision);
+    assert_eq!(kv.version, 1);
+
+    // A list spans several pages.
     for n in 0..1203 {
         client.put(format!("many/{n:05}"), "x").await.unwrap();
     }
@@ -149,6 +150,8 @@ async fn a_watcher_survives_a_restart_without_gap_or_duplicate() {
         client.put(format!("w/{n}"), "x").await.unwrap();
     }
     collect_keys(&mut watcher, &mut keys, 6).await;
+
+    // The watcher resumes after a restart.
     etcd.child.kill().unwrap();
     etcd.child.wait().unwrap();
     etcd.child = spawn(etcd.dir.path(), etcd.port, etcd.peer_port);
@@ -160,6 +163,7 @@ async fn a_watcher_survives_a_restart_without_gap_or_duplicate() {
     let expected: Vec<String> = (0..10).map(|n| format!("w/{n}")).collect();
     assert_eq!(keys, expected);
 
+    // A watch from a compacted revision reports that once, and then ends.
     let head = client.put("w/0", "y").await.unwrap().revision;
     client.compact(head).await.unwrap();
     let mut late = client.watch("w/", first);
@@ -194,6 +198,7 @@ async fn revoking_a_lease_deletes_its_keys_and_elects_the_next_candidate() {
     let leader = election.campaign(&first, "first").await.unwrap();
     assert_eq!(client.lease_time_to_live(first.id()).await.unwrap().keys.len(), 1);
 
+    // The second candidate waits while the first one leads.
     let second_campaign = election.campaign(&second, "second");
     tokio::pin!(second_campaign);
     assert!(
@@ -205,6 +210,7 @@ async fn revoking_a_lease_deletes_its_keys_and_elects_the_next_candidate() {
     let guarded = Txn::new().when([leader.guard()]).then([Op::put("act", "1")]);
     assert!(client.txn(guarded.clone()).await.unwrap().succeeded);
 
+    // Revoking the lease elects the second candidate and fences the first.
     first.clone().revoke().await.unwrap();
     let successor = timeout(WAIT_TIMEOUT, second_campaign).await.unwrap().unwrap();
     assert!(successor.token() > leader.token(), "tokens must grow");
@@ -230,6 +236,7 @@ async fn revoking_a_lease_deletes_its_keys_and_elects_the_next_candidate() {
         "a former leader must not depose its successor"
     );
 
+    // Resigning deletes the key. The delay lets the watch start first.
     let mut watcher = client.watch("leader", 0);
     let (update, ()) = tokio::join!(next_update(&mut watcher), async {
         tokio::time::sleep(Duration::from_millis(300)).await;
@@ -287,11 +294,11 @@ async fn a_dead_endpoint_is_skipped_and_calls_fail_when_all_are_dead() {
     failover_client.put("k", "v").await.unwrap();
     assert_eq!(failover_client.member_list().await.unwrap().len(), 1);
     let status = failover_client.status().await;
-    assert!(status[0].1.is_err());
-    assert_eq!(
-        status[1].1.as_ref().unwrap().leader,
-        status[1].1.as_ref().unwrap().id
-    );
+    let (_, dead_status) = &status[0];
+    assert!(dead_status.is_err());
+    let (_, live_status) = &status[1];
+    let member = live_status.as_ref().unwrap();
+    assert_eq!(member.leader, member.id);
 
     let dead = Client::connect(&ClientConfig::new([format!("127.0.0.1:{}", free_port())]), None).unwrap();
     let dead = dead.with_deadline(Duration::from_millis(500));
@@ -311,6 +318,8 @@ async fn a_dry_run_sees_what_etcd_would_and_writes_nothing() {
         let puts = (0..100).map(|key| Op::put(format!("/k/{batch:02}/{key:02}"), "old"));
         client.txn(Txn::new().then(puts)).await.unwrap();
     }
+
+    // Runs a fixed series of transactions, and records each outcome with the resulting keys.
     let run = async |client: &Client| {
         let nested = Txn::new()
             .when([Compare::absent("/k/new")])

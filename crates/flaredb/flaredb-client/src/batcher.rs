@@ -16,8 +16,8 @@ use tonic::{Status, Streaming};
 
 use crate::router::{ATTEMPT_TIMEOUT, stub};
 use crate::wire::tikvpb::batch_commands_request::Request;
-pub(crate) use crate::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-pub(crate) use crate::wire::tikvpb::batch_commands_response::response::Cmd as Answered;
+pub(crate) use crate::wire::tikvpb::batch_commands_request::request::Cmd as BatchedRequest;
+pub(crate) use crate::wire::tikvpb::batch_commands_response::response::Cmd as BatchedResponse;
 use crate::wire::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 
 /// Maximum number of requests in flight on one stream. It is also the capacity of the queue in front of the
@@ -29,12 +29,12 @@ const MAX_REQUEST_BYTES: usize = 16 << 10;
 /// just as a new request is sent on it.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(20);
 
-type ReplySender = oneshot::Sender<Result<Answered, Status>>;
+type ReplySender = oneshot::Sender<Result<BatchedResponse, Status>>;
 
 /// Handle to the shared stream to one store. The background task is aborted when the last clone is dropped.
 #[derive(Clone)]
 pub(crate) struct Batcher {
-    calls: mpsc::Sender<(Asked, ReplySender)>,
+    calls: mpsc::Sender<(BatchedRequest, ReplySender)>,
     _task: Arc<JoinSet<()>>,
 }
 
@@ -53,18 +53,22 @@ impl Batcher {
     ///
     /// `Ok(None)` means that the request was not sent, and the caller should make a unary call instead. After
     /// an error, the request may or may not have been applied.
-    pub(crate) async fn call(&self, request: Asked) -> Result<Option<Answered>, Status> {
+    pub(crate) async fn call(&self, request: BatchedRequest) -> Result<Option<BatchedResponse>, Status> {
         let (reply, response) = oneshot::channel();
         if request.encoded_len() > MAX_REQUEST_BYTES || self.calls.send((request, reply)).await.is_err() {
             return Ok(None);
         }
-        response.await.ok().transpose()
+        match response.await {
+            Ok(result) => result.map(Some),
+            // The background task dropped the request without sending it.
+            Err(_) => Ok(None),
+        }
     }
 }
 
 /// Opens a stream whenever requests are queued, and serves it until it ends. Dropping a request's reply
 /// sender tells the caller that the request was not sent.
-async fn run_streams(connection: Channel, mut queue: mpsc::Receiver<(Asked, ReplySender)>) {
+async fn run_streams(connection: Channel, mut queue: mpsc::Receiver<(BatchedRequest, ReplySender)>) {
     let mut calls = Vec::new();
     while queue.recv_many(&mut calls, MAX_IN_FLIGHT).await > 0 {
         if let Some(mut stream) = Stream::open(connection.clone()).await {
@@ -104,8 +108,8 @@ impl Stream {
     /// stream is idle.
     async fn serve(
         &mut self,
-        calls: &mut Vec<(Asked, ReplySender)>,
-        queue: &mut mpsc::Receiver<(Asked, ReplySender)>,
+        calls: &mut Vec<(BatchedRequest, ReplySender)>,
+        queue: &mut mpsc::Receiver<(BatchedRequest, ReplySender)>,
     ) {
         let mut last_response_at = Instant::now();
         while self.send(calls) {
@@ -122,6 +126,7 @@ impl Stream {
                     self.deliver(message);
                     last_response_at = Instant::now();
                 }
+                // `recv_many` returns 0 at once if there is no free slot, which disables this branch.
                 1.. = queue.recv_many(calls, free_slots) => {}
                 () = sleep_until(last_response_at + max_silence) => return,
             }
@@ -129,7 +134,7 @@ impl Stream {
     }
 
     /// Sends the queued calls as one message. Returns `false` if the stream has ended.
-    fn send(&mut self, calls: &mut Vec<(Asked, ReplySender)>) -> bool {
+    fn send(&mut self, calls: &mut Vec<(BatchedRequest, ReplySender)>) -> bool {
         // The channel cannot be full, because each message in it holds at least one in-flight request.
         let Ok(permit) = self.requests.try_reserve() else {
             return calls.is_empty();

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
 use crate::pd::next_start;
-use crate::router::Router;
+use crate::router::{CallKind, Router, StoreReply};
 use crate::txn_status::BlockingLock;
 use crate::wire::errorpb;
 use crate::wire::own::content_client::ContentClient;
@@ -141,16 +141,16 @@ impl Content {
 
     /// Reads a page. Returns a lock of a running transaction that has to be waited for.
     async fn read_page(&mut self, mode: Mode, from: &Bytes) -> Result<Option<BlockingLock>> {
-        let passed: Vec<u64> = self.bypassed_txns.iter().copied().collect();
+        let bypassed_txns: Vec<u64> = self.bypassed_txns.iter().copied().collect();
         let (reply, route) = self
             .router
-            .call_at(from, true, |target| {
+            .call_at(from, CallKind::Idempotent, |target| {
                 let request = ReadRequest {
                     region: target.region.id,
                     version: target.region.epoch.version,
                     start: from.clone(),
                     ts: self.ts,
-                    passed: passed.clone(),
+                    passed: bypassed_txns.clone(),
                     end: self.end.clone().unwrap_or_default(),
                 };
                 let stub = ContentClient::new(target.connection);
@@ -161,12 +161,17 @@ impl Content {
                         .await
                         .map_err(explain_unimplemented)?
                         .into_inner();
-                    Ok((region_error(&reply)?, String::new(), reply))
+                    Ok(StoreReply::new(region_error(&reply)?, reply))
                 }
             })
             .await?;
+
+        // Buffer the entries that are within the range.
         let key_prefix = prefix(mode, self.keyspace);
-        let end = self.end.clone().unwrap_or_else(|| bounds(mode, self.keyspace).1);
+        let end = self.end.clone().unwrap_or_else(|| {
+            let (_, keyspace_end) = bounds(mode, self.keyspace);
+            keyspace_end
+        });
         for entry in reply.entries {
             if !entry.key.starts_with(&key_prefix) {
                 return Err(Error::Invalid(
@@ -183,6 +188,8 @@ impl Content {
                 ends_at_s: entry.ends_at_s,
             });
         }
+
+        // Continue in this region, in the next one, or after the last raw key with the transactional keys.
         let resume_key = if reply.next.is_empty() {
             next_start(&route)
         } else {
@@ -191,7 +198,8 @@ impl Content {
         self.next = match resume_key.filter(|next| *next < end) {
             Some(next) => Some((mode, next)),
             None if mode == Mode::Raw && self.end.is_none() => {
-                Some((Mode::Txn, bounds(Mode::Txn, self.keyspace).0))
+                let (txn_start, _) = bounds(Mode::Txn, self.keyspace);
+                Some((Mode::Txn, txn_start))
             }
             None => None,
         };

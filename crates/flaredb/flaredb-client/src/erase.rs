@@ -3,9 +3,11 @@
 use bytes::Bytes;
 use flaredb_core::keys::{KeyspaceId, Mode, bounds};
 use hearth_service::tls::Identity;
+use tonic::transport::Channel;
 
-use crate::router::Router;
+use crate::router::{AttemptResult, CallKind, Router, StoreReply};
 use crate::wire::kvrpcpb as kv;
+use crate::wire::tikvpb::tikv_client::TikvClient;
 use crate::{Error, Pd, Result};
 
 /// Empties keyspaces, region by region.
@@ -33,31 +35,8 @@ impl Eraser {
                 // Deleting a range is idempotent, so the request may be retried.
                 let ((), route) = self
                     .0
-                    .call_routed(&from, true, |mut stub, context| {
-                        let start_key = from.clone();
-                        let end_key = end.clone();
-                        async move {
-                            let (region_error, error) = if mode == Mode::Raw {
-                                let request = kv::RawDeleteRangeRequest {
-                                    context,
-                                    start_key,
-                                    end_key,
-                                    ..Default::default()
-                                };
-                                let reply = stub.raw_delete_range(request).await?.into_inner();
-                                (reply.region_error, reply.error)
-                            } else {
-                                let request = kv::DeleteRangeRequest {
-                                    context,
-                                    start_key,
-                                    end_key,
-                                    ..Default::default()
-                                };
-                                let reply = stub.kv_delete_range(request).await?.into_inner();
-                                (reply.region_error, reply.error)
-                            };
-                            Ok((region_error, error, ()))
-                        }
+                    .call_routed(&from, CallKind::Idempotent, |stub, context| {
+                        delete_range(stub, context, mode, from.clone(), end.clone())
                     })
                     .await?;
                 let next: Bytes = route.region.end;
@@ -70,5 +49,45 @@ impl Eraser {
             }
         }
         Ok(())
+    }
+}
+
+/// Sends one request that deletes a range to the region in `context`.
+async fn delete_range(
+    mut stub: TikvClient<Channel>,
+    context: Option<kv::Context>,
+    mode: Mode,
+    start_key: Bytes,
+    end_key: Bytes,
+) -> AttemptResult<()> {
+    match mode {
+        Mode::Raw => {
+            let request = kv::RawDeleteRangeRequest {
+                context,
+                start_key,
+                end_key,
+                ..Default::default()
+            };
+            let reply = stub.raw_delete_range(request).await?.into_inner();
+            Ok(StoreReply {
+                region_error: reply.region_error,
+                error: reply.error,
+                value: (),
+            })
+        }
+        Mode::Txn => {
+            let request = kv::DeleteRangeRequest {
+                context,
+                start_key,
+                end_key,
+                ..Default::default()
+            };
+            let reply = stub.kv_delete_range(request).await?.into_inner();
+            Ok(StoreReply {
+                region_error: reply.region_error,
+                error: reply.error,
+                value: (),
+            })
+        }
     }
 }

@@ -128,10 +128,10 @@ impl DatabaseDescription {
         v1_raw_port: u32,
     ) -> DatabaseDescription {
         let endpoints_on_port = |port: u32| {
-            let hosts = pd
-                .iter()
-                .filter_map(|address| address.rsplit_once(':'))
-                .filter(|_| port != 0);
+            if port == 0 {
+                return Vec::new();
+            }
+            let hosts = pd.iter().filter_map(|address| address.rsplit_once(':'));
             hosts.map(|(host, _)| format!("{host}:{port}")).collect()
         };
         DatabaseDescription {

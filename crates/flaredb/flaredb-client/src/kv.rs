@@ -8,8 +8,8 @@ use flaredb_core::keys::{KeyspaceId, Mode, prefixed};
 use tokio::time::{Instant, sleep};
 
 use crate::error::describe_key_error;
-use crate::router::CALL_TIMEOUT;
-use crate::txn_status::Resolution;
+use crate::router::{CALL_TIMEOUT, CallKind, StoreReply};
+use crate::txn_status::{NO_READ_TS, Resolution};
 use crate::wire::kvrpcpb as kv;
 use crate::{Content, Error, Fates, Raw, Result};
 
@@ -17,6 +17,13 @@ use crate::{Content, Error, Fates, Raw, Result};
 const LOCK_TTL_MS: u64 = 5_000;
 /// Delay between attempts while another transaction holds the key.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The condition under which a write is applied.
+enum Precondition<'a> {
+    None,
+    /// The key has this value. `None` means that it is absent.
+    ValueIs(Option<&'a [u8]>),
+}
 
 /// The raw or the transactional keys of a keyspace. Clones share connections.
 #[derive(Clone, Debug)]
@@ -53,7 +60,7 @@ impl Kv {
         match (self.mode, value) {
             (Mode::Raw, Some(value)) => self.raw.put(key, value, ttl_s).await,
             (Mode::Raw, None) => self.raw.delete(key).await,
-            (Mode::Txn, _) => self.write(key, None, value, ttl_s).await.map(drop),
+            (Mode::Txn, _) => self.write(key, Precondition::None, value, ttl_s).await.map(drop),
         }
     }
 
@@ -73,7 +80,10 @@ impl Kv {
                 .compare_and_swap(key, expected, value, ttl_s)
                 .await?
                 .swapped),
-            Mode::Txn => self.write(key, Some(expected), value, ttl_s).await,
+            Mode::Txn => {
+                self.write(key, Precondition::ValueIs(expected), value, ttl_s)
+                    .await
+            }
         }
     }
 
@@ -82,6 +92,7 @@ impl Kv {
     #[hearth_service::boxed]
     pub async fn scan(&self, start: &[u8], end: &[u8]) -> Result<Content> {
         let ts = match self.mode {
+            // Raw keys have no versions, so the timestamp is unused.
             Mode::Raw => 0,
             Mode::Txn => self.raw.pd().timestamp().await?,
         };
@@ -101,41 +112,47 @@ impl Kv {
         let mut bypassed_txns = Vec::new();
         loop {
             let resolved = &bypassed_txns;
-            let reply = self.raw.router.call(key, true, |mut stub, context| async move {
-                let request = kv::GetRequest {
-                    context: context.map(|context| kv::Context {
-                        resolved_locks: resolved.clone(),
-                        ..context
-                    }),
-                    key: key.clone(),
-                    version: ts,
-                    ..Default::default()
-                };
-                let mut reply = stub.kv_get(request).await?.into_inner();
-                Ok((reply.region_error.take(), String::new(), reply))
-            });
+            let reply = self
+                .raw
+                .router
+                .call(key, CallKind::Idempotent, |mut stub, context| async move {
+                    let request = kv::GetRequest {
+                        context: context.map(|context| kv::Context {
+                            resolved_locks: resolved.clone(),
+                            ..context
+                        }),
+                        key: key.clone(),
+                        version: ts,
+                        ..Default::default()
+                    };
+                    let mut reply = stub.kv_get(request).await?.into_inner();
+                    Ok(StoreReply::new(reply.region_error.take(), reply))
+                });
             let reply = Box::pin(reply).await?;
             let Some(error) = reply.error else {
                 return Ok((!reply.not_found).then_some(reply.value));
             };
-            bypassed_txns.extend(self.back_off(&error, ts, deadline).await?);
+            if let Some(start_ts) = self.back_off(&error, ts, deadline).await? {
+                bypassed_txns.push(start_ts);
+            }
         }
     }
 
     /// Writes a key in a one-phase-commit transaction, restarting it after a conflict. Returns `false` if
-    /// `expected` is given and the current value differs.
+    /// the precondition does not hold.
     async fn write(
         &self,
         key: &[u8],
-        expected: Option<Option<&[u8]>>,
+        precondition: Precondition<'_>,
         value: Option<&[u8]>,
         ttl_s: u64,
     ) -> Result<bool> {
         if ttl_s != 0 {
             return Err(Error::Invalid("only raw keys can have a TTL".to_owned()));
         }
+        let op = if value.is_some() { kv::Op::Put } else { kv::Op::Del };
         let mutation = &kv::Mutation {
-            op: value.map_or(kv::Op::Del, |_| kv::Op::Put).into(),
+            op: op.into(),
             key: prefixed(Mode::Txn, self.keyspace(), key),
             value: Bytes::copy_from_slice(value.unwrap_or_default()),
             ..Default::default()
@@ -143,15 +160,16 @@ impl Kv {
         let deadline = Instant::now() + CALL_TIMEOUT;
         loop {
             let start_ts = self.raw.pd().timestamp().await?;
-            if let Some(expected) = expected
+            // If another transaction writes the key after this read, the prewrite at `start_ts` conflicts.
+            if let Precondition::ValueIs(expected) = precondition
                 && self.read(key, start_ts).await?.as_deref() != expected
             {
                 return Ok(false);
             }
-            let reply = self
-                .raw
-                .router
-                .call(&mutation.key, false, |mut stub, context| async move {
+            let reply = self.raw.router.call(
+                &mutation.key,
+                CallKind::AtMostOnce,
+                |mut stub, context| async move {
                     let request = kv::PrewriteRequest {
                         context,
                         mutations: vec![mutation.clone()],
@@ -163,12 +181,14 @@ impl Kv {
                         ..Default::default()
                     };
                     let reply = stub.kv_prewrite(request).await?.into_inner();
-                    Ok((reply.region_error, String::new(), reply.errors))
-                });
-            match Box::pin(reply).await?.first() {
-                None => return Ok(true),
-                Some(error) => drop(self.back_off(error, 0, deadline).await?),
-            }
+                    Ok(StoreReply::new(reply.region_error, reply.errors))
+                },
+            );
+            let errors = Box::pin(reply).await?;
+            let Some(error) = errors.first() else {
+                return Ok(true);
+            };
+            self.back_off(error, NO_READ_TS, deadline).await?;
         }
     }
 

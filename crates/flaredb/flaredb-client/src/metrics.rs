@@ -21,6 +21,9 @@ pub const BLOCK_MS: u64 = 300_000;
 /// Maximum number of blocks that one query reads: enough for three nodes and one month.
 const MAX_BLOCKS: usize = 30_000;
 
+/// The byte after a metric's name in a block's key, and before the name in the key of its metadata.
+const SEPARATOR: u8 = 0;
+
 const FORMAT: Format = Format::new("a stored metric", 1);
 
 /// Field 15 of every stored value is reserved for its format version. Version 1 leaves it out.
@@ -96,14 +99,14 @@ impl Meaning {
     /// Encodes the metadata as the key-value pair that is stored.
     pub fn pair(&self, metric: &str) -> Pair {
         Pair {
-            key: [[0].as_slice(), metric.as_bytes()].concat().into(),
+            key: [[SEPARATOR].as_slice(), metric.as_bytes()].concat().into(),
             value: self.encode_to_vec().into(),
         }
     }
 }
 
 fn block_key(metric: &str, begin_ms: u64) -> Vec<u8> {
-    [metric.as_bytes(), &[0], &begin_ms.to_be_bytes()].concat()
+    [metric.as_bytes(), &[SEPARATOR], &begin_ms.to_be_bytes()].concat()
 }
 
 fn decode<T: Message + Default>(value: Bytes) -> Result<T> {
@@ -117,7 +120,7 @@ fn decode<T: Message + Default>(value: Bytes) -> Result<T> {
 /// Returns the metadata of all recorded metrics, by name.
 #[hearth_service::boxed]
 pub async fn names(raw: &Raw) -> Result<BTreeMap<String, Meaning>> {
-    let pairs = raw.scan(&[0], &[1], MAX_BLOCKS).await?;
+    let pairs = raw.scan(&[SEPARATOR], &[SEPARATOR + 1], MAX_BLOCKS).await?;
     let decode_entry = |pair: Pair| -> Result<_> {
         let name = String::from_utf8_lossy(pair.key.get(1..).unwrap_or_default()).into_owned();
         Ok((name, decode(pair.value)?))
@@ -130,7 +133,7 @@ pub async fn names(raw: &Raw) -> Result<BTreeMap<String, Meaning>> {
 #[hearth_service::boxed]
 pub async fn course(raw: &Raw, metric: &str, since_ms: u64) -> Result<BTreeMap<String, Vec<(u64, f64)>>> {
     let begin = block_key(metric, since_ms.saturating_sub(BLOCK_MS));
-    let end = [metric.as_bytes(), &[1]].concat();
+    let end = [metric.as_bytes(), &[SEPARATOR + 1]].concat();
     let mut samples_by_labels: BTreeMap<String, Vec<(u64, f64)>> = BTreeMap::new();
     for pair in raw.scan(&begin, &end, MAX_BLOCKS).await? {
         let block: Block = decode(pair.value)?;

@@ -77,7 +77,7 @@ impl Pd {
     pub fn with_deadline(endpoints: &[String], identity: Option<Identity>, deadline: Duration) -> Result<Pd> {
         let endpoints = endpoints
             .iter()
-            .map(|e| Ok((e.clone(), connection(e, identity.as_ref())?)))
+            .map(|address| Ok((address.clone(), connection(address, identity.as_ref())?)))
             .collect::<Result<Vec<_>>>()?;
         if endpoints.is_empty() {
             return Err(Error::Address(String::new()));
@@ -114,7 +114,7 @@ impl Pd {
             let address = url.trim_start_matches("http://");
             let mut leader = self.0.leader.lock().unwrap_or_else(PoisonError::into_inner);
             let mut known = self.0.endpoints.iter().chain(leader.as_ref());
-            if known.any(|(known, _)| known == address) {
+            if known.any(|(known_address, _)| known_address == address) {
                 return false;
             }
             let Ok(channel) = connection(address, self.0.identity.as_ref()) else {
@@ -161,8 +161,12 @@ impl Pd {
             if Instant::now() + RETRY_INTERVAL >= deadline {
                 return Err(error);
             }
-            if failures % count == 0 && !timeout_at(deadline, self.find_leader()).await.unwrap_or(false) {
-                sleep(RETRY_INTERVAL).await;
+            // After a full round, pause unless there is a new leader to try.
+            if failures % count == 0 {
+                let found_new_leader = timeout_at(deadline, self.find_leader()).await.unwrap_or(false);
+                if !found_new_leader {
+                    sleep(RETRY_INTERVAL).await;
+                }
             }
         }
     }
@@ -335,10 +339,10 @@ impl Pd {
             })
             .await?
             .into_inner();
-        let store = reply.store.filter(|s| !s.address.is_empty());
-        store
-            .map(|s| s.address)
-            .ok_or_else(|| Error::Unavailable(format!("store {id} is not known")))
+        match reply.store {
+            Some(store) if !store.address.is_empty() => Ok(store.address),
+            _ => Err(Error::Unavailable(format!("store {id} is not known"))),
+        }
     }
 
     /// Allocates `count` consecutive cluster-unique IDs and returns the first.
@@ -355,6 +359,7 @@ impl Pd {
             })
             .await?
             .into_inner();
+        // The response holds the last of the IDs.
         Ok((reply.id + 1).saturating_sub(u64::from(count)))
     }
 

@@ -5,9 +5,9 @@ use flaredb_core::keys::{self, KeyspaceId, Mode, PREFIX_BYTES};
 use hearth_service::tls::Identity;
 use tonic::Status;
 
-use crate::batcher::{Answered, Asked};
+use crate::batcher::{BatchedRequest, BatchedResponse};
 use crate::pd::next_start;
-use crate::router::{RequestTarget, Router, stub};
+use crate::router::{CallKind, RequestTarget, Router, StoreReply, stub};
 use crate::wire::kvrpcpb as kv;
 use crate::{Error, Pd, Result};
 
@@ -84,17 +84,25 @@ impl Raw {
                 key: key.clone(),
                 ..Default::default()
             };
-            let mut reply = match target.batcher.call(Asked::RawGet(request.clone())).await? {
-                Some(Answered::RawGet(reply)) if reply.error.is_empty() => reply,
+            let mut reply = match target
+                .batcher
+                .call(BatchedRequest::RawGet(request.clone()))
+                .await?
+            {
+                Some(BatchedResponse::RawGet(reply)) if reply.error.is_empty() => reply,
                 // The request was not batched, or the store rejected it. A rejected request is sent again
                 // because only a unary call has a gRPC status that tells the kind of error.
                 _ => Box::pin(stub(target.connection).raw_get(request))
                     .await?
                     .into_inner(),
             };
-            Ok((reply.region_error.take(), reply.error.clone(), reply))
+            Ok(StoreReply {
+                region_error: reply.region_error.take(),
+                error: reply.error.clone(),
+                value: reply,
+            })
         };
-        let (reply, _) = self.router.call_at(key, true, get).await?;
+        let (reply, _) = self.router.call_at(key, CallKind::Idempotent, get).await?;
         Ok((!reply.not_found).then_some(reply.value))
     }
 
@@ -111,15 +119,26 @@ impl Raw {
                 ttl: ttl_s,
                 ..Default::default()
             };
-            let reply = match target.batcher.call(Asked::RawPut(request.clone())).await? {
-                Some(Answered::RawPut(reply)) if reply.error.is_empty() => reply,
+            let reply = match target
+                .batcher
+                .call(BatchedRequest::RawPut(request.clone()))
+                .await?
+            {
+                Some(BatchedResponse::RawPut(reply)) if reply.error.is_empty() => reply,
                 _ => Box::pin(stub(target.connection).raw_put(request))
                     .await?
                     .into_inner(),
             };
-            Ok((reply.region_error, reply.error, ()))
+            Ok(StoreReply {
+                region_error: reply.region_error,
+                error: reply.error,
+                value: (),
+            })
         };
-        self.router.call_at(key, false, put).await.map(drop)
+        self.router
+            .call_at(key, CallKind::AtMostOnce, put)
+            .await
+            .map(drop)
     }
 
     /// Sets many keys with a TTL of `ttl_s` seconds (0: no TTL). Sorted input is faster.
@@ -149,10 +168,14 @@ impl Raw {
                 let mut stub = stub(target.connection);
                 async move {
                     let reply = stub.raw_batch_put(request).await?.into_inner();
-                    Ok::<_, Status>((reply.region_error, reply.error, count))
+                    Ok::<_, Status>(StoreReply {
+                        region_error: reply.region_error,
+                        error: reply.error,
+                        value: count,
+                    })
                 }
             };
-            let (count, _) = self.router.call_at(&first.key, true, put).await?;
+            let (count, _) = self.router.call_at(&first.key, CallKind::Idempotent, put).await?;
             rest = rest.get(count.max(1)..).unwrap_or_default();
         }
         Ok(())
@@ -163,7 +186,7 @@ impl Raw {
     pub async fn delete(&self, key: &[u8]) -> Result<()> {
         let key = self.prefixed_key(key);
         self.router
-            .call(&key, false, |mut stub, context| {
+            .call(&key, CallKind::AtMostOnce, |mut stub, context| {
                 let key = key.clone();
                 async move {
                     let request = kv::RawDeleteRequest {
@@ -172,7 +195,11 @@ impl Raw {
                         ..Default::default()
                     };
                     let reply = stub.raw_delete(request).await?.into_inner();
-                    Ok((reply.region_error, reply.error, ()))
+                    Ok(StoreReply {
+                        region_error: reply.region_error,
+                        error: reply.error,
+                        value: (),
+                    })
                 }
             })
             .await
@@ -193,7 +220,7 @@ impl Raw {
         let expected = expected.map(Bytes::copy_from_slice);
         let reply = self
             .router
-            .call(&key, false, |mut stub, context| {
+            .call(&key, CallKind::AtMostOnce, |mut stub, context| {
                 let key = key.clone();
                 let value = value.clone();
                 let expected = expected.clone();
@@ -209,7 +236,11 @@ impl Raw {
                         ..Default::default()
                     };
                     let reply = stub.raw_compare_and_swap(request).await?.into_inner();
-                    Ok((reply.region_error.clone(), reply.error.clone(), reply))
+                    Ok(StoreReply {
+                        region_error: reply.region_error.clone(),
+                        error: reply.error.clone(),
+                        value: reply,
+                    })
                 }
             })
             .await?;
@@ -223,13 +254,15 @@ impl Raw {
     /// keyspace.
     #[hearth_service::boxed]
     pub async fn scan(&self, start: &[u8], end: &[u8], limit: usize) -> Result<Vec<Pair>> {
-        self.scan_regions(start, end, limit, false).await
+        let key_only = false;
+        self.scan_regions(start, end, limit, key_only).await
     }
 
     /// Like [`Raw::scan`], but returns only the keys.
     #[hearth_service::boxed]
     pub async fn keys(&self, start: &[u8], end: &[u8], limit: usize) -> Result<Vec<Bytes>> {
-        let pairs = self.scan_regions(start, end, limit, true).await?;
+        let key_only = true;
+        let pairs = self.scan_regions(start, end, limit, key_only).await?;
         Ok(pairs.into_iter().map(|pair| pair.key).collect())
     }
 
@@ -254,7 +287,7 @@ impl Raw {
                 .min(MAX_SCAN_PAIRS);
             let (reply, route) = self
                 .router
-                .call_routed(&from, true, |mut stub, context| {
+                .call_routed(&from, CallKind::Idempotent, |mut stub, context| {
                     let start_key = from.clone();
                     let end_key = to.clone();
                     async move {
@@ -267,10 +300,12 @@ impl Raw {
                             ..Default::default()
                         };
                         let reply = stub.raw_scan(request).await?.into_inner();
-                        Ok((reply.region_error.clone(), String::new(), reply))
+                        Ok(StoreReply::new(reply.region_error.clone(), reply))
                     }
                 })
                 .await?;
+
+            // After a full page, continue just past its last key. Otherwise the region is exhausted.
             let is_page_full = reply.kvs.len() >= page_size as usize;
             let next = match reply.kvs.last() {
                 Some(last) if is_page_full => Some(Bytes::from([last.key.as_ref(), &[0]].concat())),

@@ -10,6 +10,7 @@ use flaredb_core::region::Region;
 use hearth_service::SyncArc;
 use hearth_service::client::{ChannelOptions, channel, never_sent};
 use hearth_service::tls::Identity;
+use hearth_types::Backoff;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 use tonic::transport::Channel;
@@ -24,9 +25,7 @@ pub(crate) const STORE_IDENTITY: &str = "service/flaredb";
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout of one attempt. It is longer than a store waits for Raft.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
-/// Delay before the first retry. It doubles up to [`MAX_BACKOFF`].
-const INITIAL_BACKOFF: Duration = Duration::from_millis(2);
-const MAX_BACKOFF: Duration = Duration::from_millis(100);
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
 /// Maximum number of cached regions. The cache is cleared when it is full.
 const MAX_ROUTES: usize = 16_384;
 /// Maximum size of a store's response: 64 MiB of pairs plus encoding overhead.
@@ -63,9 +62,36 @@ pub(crate) struct RequestTarget {
     pub(crate) region: Region,
 }
 
-/// The result of one attempt: the region error, the request's error message (empty if none), and the
-/// response.
-pub(crate) type AttemptResult<T> = std::result::Result<(Option<errorpb::Error>, String, T), Status>;
+/// Determines whether a call is retried after an attempt with an unknown outcome.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CallKind {
+    /// A read, or a write that is safe to repeat.
+    Idempotent,
+    /// Retried only if it certainly was not applied.
+    AtMostOnce,
+}
+
+/// A store's response, with the errors that kvproto reports inside a successful gRPC call.
+pub(crate) struct StoreReply<T> {
+    /// Set if the region did not serve the request, for example because its leader has changed.
+    pub(crate) region_error: Option<errorpb::Error>,
+    /// Why the request was rejected. Empty if it was not.
+    pub(crate) error: String,
+    pub(crate) value: T,
+}
+
+impl<T> StoreReply<T> {
+    /// Wraps a response that has no field for an error message.
+    pub(crate) fn new(region_error: Option<errorpb::Error>, value: T) -> Self {
+        Self {
+            region_error,
+            error: String::new(),
+            value,
+        }
+    }
+}
+
+pub(crate) type AttemptResult<T> = std::result::Result<StoreReply<T>, Status>;
 
 pub(crate) fn stub(connection: Channel) -> TikvClient<Channel> {
     TikvClient::new(connection).max_decoding_message_size(MAX_RESPONSE_BYTES)
@@ -89,34 +115,31 @@ impl Router {
         &self.0.pd
     }
 
-    /// Sends a request to the region of `key`, with retries. An attempt with an unknown outcome is retried
-    /// only if `is_idempotent` is set.
+    /// Sends a request to the region of `key`, with the retries that `kind` allows.
     pub(crate) async fn call<T, F>(
         &self,
         key: &Bytes,
-        is_idempotent: bool,
+        kind: CallKind,
         attempt: impl Fn(TikvClient<Channel>, Option<kv::Context>) -> F,
     ) -> Result<T>
     where
         F: Future<Output = AttemptResult<T>>,
     {
-        self.call_routed(key, is_idempotent, attempt)
-            .await
-            .map(|(reply, _)| reply)
+        self.call_routed(key, kind, attempt).await.map(|(reply, _)| reply)
     }
 
     /// Like [`Router::call`], but also returns the route that served the request.
     pub(crate) async fn call_routed<T, F>(
         &self,
         key: &Bytes,
-        is_idempotent: bool,
+        kind: CallKind,
         attempt: impl Fn(TikvClient<Channel>, Option<kv::Context>) -> F,
     ) -> Result<(T, Route)>
     where
         F: Future<Output = AttemptResult<T>>,
     {
         let attempt = |target: RequestTarget| attempt(stub(target.connection), Some(target.context));
-        self.call_at(key, is_idempotent, attempt).await
+        self.call_at(key, kind, attempt).await
     }
 
     /// Like [`Router::call_routed`], for a request that depends on the region's boundaries or goes to another
@@ -124,28 +147,28 @@ impl Router {
     pub(crate) async fn call_at<T, F>(
         &self,
         key: &Bytes,
-        is_idempotent: bool,
+        kind: CallKind,
         attempt: impl Fn(RequestTarget) -> F,
     ) -> Result<(T, Route)>
     where
         F: Future<Output = AttemptResult<T>>,
     {
         let deadline = Instant::now() + CALL_TIMEOUT;
-        let mut backoff = INITIAL_BACKOFF;
+        let mut backoff = RETRY_BACKOFF;
         loop {
             let reason = match self.attempt(key, &attempt).await {
                 Ok(response) => return Ok(response),
                 Err(AttemptError::Permanent(error)) => return Err(error),
-                Err(AttemptError::OutcomeUnknown(reason)) if !is_idempotent => {
+                Err(AttemptError::OutcomeUnknown(reason)) if kind == CallKind::AtMostOnce => {
                     return Err(Error::Unknown(reason));
                 }
                 Err(AttemptError::OutcomeUnknown(reason) | AttemptError::NotApplied(reason)) => reason,
             };
-            if Instant::now() + backoff >= deadline {
+            let delay = backoff.next_delay();
+            if Instant::now() + delay >= deadline {
                 return Err(Error::Unavailable(reason));
             }
-            sleep(backoff).await;
-            backoff = (backoff * 2).min(MAX_BACKOFF);
+            sleep(delay).await;
         }
     }
 
@@ -192,15 +215,17 @@ impl Router {
         };
         let outcome = timeout(ATTEMPT_TIMEOUT, attempt(target)).await;
         match outcome {
-            Ok(Ok((None, error, reply))) if error.is_empty() => Ok((reply, route)),
-            Ok(Ok((None, error, _))) => Err(AttemptError::Permanent(Error::Invalid(error))),
-            Ok(Ok((Some(error), ..))) if error.raft_entry_too_large.is_some() => {
-                Err(AttemptError::Permanent(Error::Invalid(error.message)))
-            }
-            Ok(Ok((Some(error), ..))) => {
-                self.handle_region_error(&route, &error);
-                Err(AttemptError::NotApplied(error.message))
-            }
+            Ok(Ok(reply)) => match reply.region_error {
+                None if reply.error.is_empty() => Ok((reply.value, route)),
+                None => Err(AttemptError::Permanent(Error::Invalid(reply.error))),
+                Some(error) if error.raft_entry_too_large.is_some() => {
+                    Err(AttemptError::Permanent(Error::Invalid(error.message)))
+                }
+                Some(error) => {
+                    self.handle_region_error(&route, &error);
+                    Err(AttemptError::NotApplied(error.message))
+                }
+            },
             Ok(Err(status)) => {
                 self.invalidate(&route);
                 lock(&self.0.stores).remove(&store);
@@ -251,14 +276,16 @@ impl Router {
         let hint = error
             .not_leader
             .as_ref()
-            .and_then(|n| n.leader.as_ref())
-            .map(|l| l.store_id);
+            .and_then(|not_leader| not_leader.leader.as_ref())
+            .map(|leader| leader.store_id);
         let mut routes = lock(&self.0.routes);
-        match (hint, routes.get_mut(&route.region.start)) {
-            (Some(store), Some(cached)) if cached.region.replica(store).is_some() => {
-                cached.leader = Some(store)
-            }
-            _ => drop(routes.remove(&route.region.start)),
+        if let Some(store) = hint
+            && let Some(cached) = routes.get_mut(&route.region.start)
+            && cached.region.replica(store).is_some()
+        {
+            cached.leader = Some(store);
+        } else {
+            routes.remove(&route.region.start);
         }
     }
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use hearth_service::tls::Identity;
 
-use crate::router::{RequestTarget, Router, stub};
+use crate::router::{CallKind, RequestTarget, Router, StoreReply, stub};
 use crate::wire::kvrpcpb as kv;
 use crate::{Pd, Result};
 
@@ -46,10 +46,10 @@ impl Splitter {
                 async move {
                     let count = request.split_keys.len();
                     let reply = stub(target.connection).split_region(request).await?.into_inner();
-                    Ok((reply.region_error, String::new(), (count, reply.regions)))
+                    Ok(StoreReply::new(reply.region_error, (count, reply.regions)))
                 }
             };
-            let ((count, regions), route) = self.0.call_at(first, true, split).await?;
+            let ((count, regions), route) = self.0.call_at(first, CallKind::Idempotent, split).await?;
             new_region_ids.extend(
                 regions
                     .iter()

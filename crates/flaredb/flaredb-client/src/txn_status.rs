@@ -9,10 +9,15 @@ use hearth_service::tls::Identity;
 use tonic::transport::Channel;
 
 use crate::remote::RemoteCluster;
-use crate::router::{AttemptResult, Router};
+use crate::router::{AttemptResult, CallKind, Router, StoreReply};
 use crate::wire::kvrpcpb as kv;
 use crate::wire::tikvpb::tikv_client::TikvClient;
 use crate::{Error, Pd, Result};
+
+/// The read timestamp that a writer passes when it encounters a lock.
+pub(crate) const NO_READ_TS: u64 = 0;
+/// The commit timestamp that means a rollback in kvproto.
+const ROLLBACK_TS: u64 = 0;
 
 /// The status of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,8 +76,11 @@ impl Stores {
         F: Future<Output = AttemptResult<T>>,
     {
         match self {
-            Stores::Local(router) => router.call(key, true, attempt).await,
-            Stores::Remote(remote) => Ok(remote.call(key, attempt).await?.0),
+            Stores::Local(router) => router.call(key, CallKind::Idempotent, attempt).await,
+            Stores::Remote(remote) => {
+                let (reply, _region_end) = remote.call(key, attempt).await?;
+                Ok(reply)
+            }
         }
     }
 }
@@ -102,7 +110,7 @@ impl Fates {
     }
 
     /// Removes a lock if its transaction has finished. `ts` is the timestamp of the reader that encountered
-    /// the lock, or 0 for a writer.
+    /// the lock, or [`NO_READ_TS`] for a writer.
     pub(crate) async fn resolve(&self, lock: &kv::LockInfo, ts: u64, now: u64) -> Result<Resolution> {
         let lock = BlockingLock {
             key: lock.key.clone(),
@@ -112,7 +120,7 @@ impl Fates {
         };
         let commit_ts = match self.status_of_lock(&lock, ts, now).await? {
             Some(Fate::Committed(committed_at)) => committed_at,
-            Some(Fate::RolledBack) => 0,
+            Some(Fate::RolledBack) => ROLLBACK_TS,
             Some(Fate::Running) => return Ok(Resolution::Wait),
             None => return Ok(Resolution::Bypass),
         };
@@ -137,7 +145,7 @@ impl Fates {
     }
 
     /// Returns the status of the transaction that holds `lock`. `ts` is the timestamp of the reader that
-    /// encountered the lock, or 0 for a writer.
+    /// encountered the lock, or [`NO_READ_TS`] for a writer.
     ///
     /// `None` means that the transaction is running and will commit after `ts`. A transaction whose TTL has
     /// not expired is never rolled back.
@@ -173,7 +181,7 @@ impl Fates {
     }
 
     /// Resolves a transaction's remaining locks in the region of `key`: commits them at `commit_ts`, or rolls
-    /// them back if `commit_ts` is 0.
+    /// them back if `commit_ts` is [`ROLLBACK_TS`].
     pub(crate) async fn resolve_locks_in_region(
         &self,
         key: &Bytes,
@@ -190,10 +198,13 @@ impl Fates {
                     ..Default::default()
                 };
                 let reply = stub.kv_resolve_lock(request).await?.into_inner();
-                Ok((reply.region_error, String::new(), reply.error))
+                Ok(StoreReply::new(reply.region_error, reply.error))
             })
             .await?;
-        error.map_or(Ok(()), |error| Err(Error::Invalid(status_error_message(&error))))
+        match error {
+            Some(error) => Err(Error::Invalid(status_error_message(&error))),
+            None => Ok(()),
+        }
     }
 
     /// Derives a transaction's status from the response for its primary key. For an expired async-commit
@@ -249,7 +260,7 @@ impl Fates {
                     ..request.clone()
                 };
                 let reply = stub.kv_check_txn_status(request).await?.into_inner();
-                Ok((reply.region_error.clone(), String::new(), reply))
+                Ok(StoreReply::new(reply.region_error.clone(), reply))
             })
             .await
     }
@@ -268,7 +279,7 @@ impl Fates {
                     start_version: start_ts,
                 };
                 let reply = stub.kv_check_secondary_locks(request).await?.into_inner();
-                Ok((reply.region_error.clone(), String::new(), reply))
+                Ok(StoreReply::new(reply.region_error.clone(), reply))
             })
             .await?;
         match &reply.error {

@@ -105,13 +105,11 @@ impl DnsClient {
         before: Option<&str>,
     ) -> Result<ChangeList, RestError> {
         let path = format!("/v1/zones/{}/history", crate::zone_segment(zone));
-        let request = self.rest.request(Method::GET, &path).query(&[("limit", limit)]);
-        self.rest
-            .json(match before {
-                Some(before) => request.query(&[("before", before)]),
-                None => request,
-            })
-            .await
+        let mut request = self.rest.request(Method::GET, &path).query(&[("limit", limit)]);
+        if let Some(before) = before {
+            request = request.query(&[("before", before)]);
+        }
+        self.rest.json(request).await
     }
 
     /// Reverts the change `id` in a zone's history.

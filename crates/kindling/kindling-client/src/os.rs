@@ -127,6 +127,7 @@ pub struct TrialBoot {
 }
 
 impl KindlingClient {
+    /// Returns `/v1/os`, or `/v1/machines/NODE/os` after [`Self::for_node`].
     fn os_path(&self) -> String {
         format!("{}os", self.releases.strip_suffix("releases").unwrap_or_default())
     }

@@ -54,14 +54,14 @@ pub async fn reissue(urls: &str, identity: &Identity) -> Result<(), ReissueError
     let files = identity.files();
     let csr = rcgen::KeyPair::from_pem(&fs::read_to_string(&files.key)?)
         .and_then(|key| rcgen::CertificateParams::default().serialize_request(&key)?.pem());
-    let not_before = identity
-        .validity()
-        .0
+    let (not_before, _) = identity.validity();
+    let not_before_s = not_before
         .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
+        .unwrap_or_default()
+        .as_secs();
     let request = ReissueRequest {
         certificate: fs::read_to_string(&files.cert)?,
-        valid_at: not_before.as_secs() + 1,
+        valid_at: not_before_s + 1,
         csr: csr.map_err(std::io::Error::other)?,
     };
     let (not_before, not_after) = identity.validity();
@@ -73,13 +73,11 @@ pub async fn reissue(urls: &str, identity: &Identity) -> Result<(), ReissueError
             let authenticated = send(KindlingClient::with_identity(urls, identity)?, &request).await;
             // The server closes a removed machine's connection without a response. In that case the first
             // error is more informative.
-            authenticated.map_err(|retry_error| {
-                if matches!(retry_error, RestError::Refused(_)) {
-                    retry_error
-                } else {
-                    error
-                }
-            })?
+            match authenticated {
+                Ok(reissued) => reissued,
+                Err(refusal @ RestError::Refused(_)) => return Err(refusal.into()),
+                Err(_) => return Err(error.into()),
+            }
         }
         response => response?,
     };

@@ -48,19 +48,15 @@ pub fn url_file_name(url: &str) -> String {
     let mut rest = path.rsplit('/').next().unwrap_or(path).as_bytes();
     let mut name = Vec::new();
     while let Some((first, tail)) = rest.split_first() {
-        match tail
-            .get(..2)
-            .filter(|_| *first == b'%')
-            .and_then(|digits| hex::decode(digits).ok())
+        if *first == b'%'
+            && let Some((digits, after_escape)) = tail.split_at_checked(2)
+            && let Ok(byte) = hex::decode(digits)
         {
-            Some(byte) => {
-                name.extend(byte);
-                rest = &tail[2..];
-            }
-            None => {
-                name.push(*first);
-                rest = tail;
-            }
+            name.extend(byte);
+            rest = after_escape;
+        } else {
+            name.push(*first);
+            rest = tail;
         }
     }
     String::from_utf8_lossy(&name).into_owned()
@@ -109,6 +105,8 @@ fn parse_line(line: &str) -> Option<Line<'_>> {
     if line.starts_with('#') {
         return None;
     }
+
+    // The BSD format: `SHA256 (FILE) = HEX`.
     if let Some((head, digest)) = line.rsplit_once('=')
         && let Some((label, file)) = head
             .trim_end()
@@ -122,6 +120,8 @@ fn parse_line(line: &str) -> Option<Line<'_>> {
             file: Some(file),
         });
     }
+
+    // All other formats: an optional algorithm, the digest, and an optional file name.
     let is_separator = |c: char| matches!(c, ':' | '=') || c.is_whitespace();
     let is_label = |word: &str| {
         ["sha", "md5", "blake"]
@@ -153,10 +153,13 @@ pub fn select(text: &str, required: Option<Algorithm>, file_name: &str) -> Resul
             return Err(format!("lists several files, but not `{file_name}`"));
         }
     }
-    let mut problem = "contains no digest".to_owned();
-    if text.trim_start().starts_with('<') {
-        "is a web page".clone_into(&mut problem);
-    }
+
+    // Collect the usable checksums. If there is none, the last problem is reported.
+    let mut problem = if text.trim_start().starts_with('<') {
+        "is a web page".to_owned()
+    } else {
+        "contains no digest".to_owned()
+    };
     let mut usable = Vec::new();
     for line in lines {
         match (line.checksum(), required) {
@@ -170,6 +173,8 @@ pub fn select(text: &str, required: Option<Algorithm>, file_name: &str) -> Resul
             (Err(reason), _) => problem = reason,
         }
     }
+
+    // Take the strongest algorithm. All of its digests must agree.
     let best = usable
         .iter()
         .max_by_key(|checksum| checksum.algorithm)
@@ -214,11 +219,8 @@ mod tests {
             ),
         ] {
             let checksum = select(&text, None, "a.img").unwrap_or_else(|reason| panic!("{text}: {reason}"));
-            assert_eq!(
-                (checksum.algorithm, checksum.digest.as_str()),
-                (Algorithm::Sha256, ABC),
-                "{text}"
-            );
+            assert_eq!(checksum.algorithm, Algorithm::Sha256, "{text}");
+            assert_eq!(checksum.digest, ABC, "{text}");
         }
         let both = format!("SHA256 (a.img) = {ABC}\nSHA512 (a.img) = {ABC}{ABC}");
         assert_eq!(select(&both, None, "a.img").unwrap().algorithm, Algorithm::Sha512);

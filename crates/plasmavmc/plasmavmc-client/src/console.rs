@@ -20,6 +20,8 @@ use crate::rest::{ClientError, PlasmaClient, error_from_response};
 
 /// Timeout for opening a console. It includes the time that the server waits for the node.
 const OPEN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
+const HTTPS_PORT: u16 = 443;
+const MAX_REDIRECTS: u32 = 1;
 
 /// An open console.
 #[derive(Debug)]
@@ -71,28 +73,25 @@ impl PlasmaClient {
             .reachable_url()
             .await
             .map_err(|error| self.map_rest_error(error))?;
-        let open = self.open_console(format!("{base}{path}"), true);
+        let open = self.open_console(format!("{base}{path}"), MAX_REDIRECTS);
         tokio::time::timeout(OPEN_TIMEOUT, open)
             .await
             .map_err(|_| self.transport_error("the console did not open within 20 seconds"))?
     }
 
-    /// Connects to `url`. If `follow_redirect` is set, follows one redirect to the server that the VM's node is
-    /// connected to.
-    async fn open_console(&self, url: String, follow_redirect: bool) -> Result<Console, ClientError> {
+    /// Connects to `url`. A server may redirect to the one that the VM's node is connected to.
+    async fn open_console(&self, url: String, redirects_left: u32) -> Result<Console, ClientError> {
         let ws_url = format!("wss{}", url.strip_prefix("https").unwrap_or(&url));
         let mut request = ws_url
             .into_client_request()
             .map_err(|source| ClientError::Setup(format!("the address `{url}` cannot be used: {source}")))?;
-        let (host, port) = {
-            let host = request
-                .uri()
-                .host()
-                .unwrap_or_default()
-                .trim_matches(['[', ']'])
-                .to_owned();
-            (host, request.uri().port_u16().unwrap_or(443))
-        };
+        let host = request
+            .uri()
+            .host()
+            .unwrap_or_default()
+            .trim_matches(['[', ']'])
+            .to_owned();
+        let port = request.uri().port_u16().unwrap_or(HTTPS_PORT);
         let token = self.token.token().await.map_err(ClientError::Token)?;
         let bearer = format!("Bearer {token}").parse().map_err(|_| {
             ClientError::Token("the token has characters that a header cannot carry".to_owned())
@@ -114,12 +113,12 @@ impl PlasmaClient {
             .map_err(|source| self.transport_error(source))?;
         match tokio_tungstenite::client_async(request, stream).await {
             Ok((socket, _)) => Ok(Console { socket, url }),
-            Err(WsError::Http(response)) if follow_redirect && response.status().is_redirection() => {
+            Err(WsError::Http(response)) if redirects_left > 0 && response.status().is_redirection() => {
                 let location = response
                     .headers()
                     .get(http::header::LOCATION)
                     .and_then(|value| value.to_str().ok());
-                Box::pin(self.open_console(location.unwrap_or_default().to_owned(), false)).await
+                Box::pin(self.open_console(location.unwrap_or_default().to_owned(), redirects_left - 1)).await
             }
             Err(WsError::Http(response)) => Err(error_from_response(
                 response.status(),

@@ -70,6 +70,7 @@ struct FileEncoder {
     file: File,
     size_bytes: u64,
     offset: u64,
+    /// `None` once the end of the stream has been returned.
     encoder: Option<Encoder>,
 }
 
@@ -98,8 +99,11 @@ impl FileEncoder {
     fn next(&mut self) -> io::Result<Option<Bytes>> {
         self.offset = self.next_data();
         let length = READ_CHUNK_BYTES.min(self.size_bytes - self.offset);
-        let Some(encoder) = self.encoder.as_mut().filter(|_| length > 0) else {
+        if length == 0 {
             return Ok(self.encoder.take().map(Encoder::finish));
+        }
+        let Some(encoder) = &mut self.encoder else {
+            return Ok(None);
         };
         let mut data = vec![0; usize::try_from(length).map_err(io::Error::other)?];
         self.file.read_exact_at(&mut data, self.offset)?;
@@ -123,8 +127,11 @@ impl FileEncoder {
         let seek_result =
             i64::try_from(self.offset).map(|offset| lseek(&self.file, offset, Whence::SeekData));
         match seek_result {
-            Ok(Ok(data_offset)) => (data_offset.unsigned_abs() / READ_CHUNK_BYTES * READ_CHUNK_BYTES)
-                .clamp(self.offset, self.size_bytes),
+            Ok(Ok(data_offset)) => {
+                let chunk_start = data_offset.unsigned_abs() / READ_CHUNK_BYTES * READ_CHUNK_BYTES;
+                chunk_start.clamp(self.offset, self.size_bytes)
+            }
+            // The rest of the file is a hole.
             Ok(Err(nix::Error::ENXIO)) => self.size_bytes,
             // The file system cannot report holes, so read everything.
             _ => self.offset,

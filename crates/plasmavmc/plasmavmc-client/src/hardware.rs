@@ -173,6 +173,7 @@ impl VmSettings {
     /// Updates `volume_buses` when the volume at `index` is detached, so that the later volumes stay on their
     /// buses. Returns whether the list changed.
     pub fn remove_volume_bus(&mut self, index: usize) -> bool {
+        // The last entry applies to all further volumes, so a tail of equal entries needs no change.
         let rest = self.volume_buses.get(index..).unwrap_or_default();
         let would_shift = rest.iter().any(|bus| Some(bus) != rest.first());
         if would_shift {

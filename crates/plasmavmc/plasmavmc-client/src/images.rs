@@ -257,10 +257,8 @@ mod tests {
     #[test]
     fn image_names_may_have_dots() {
         let name: ImageName = "ubuntu-24.04".parse().unwrap();
-        assert_eq!(
-            (name.as_str(), name.label().as_str()),
-            ("ubuntu-24.04", "ubuntu-24-04")
-        );
+        assert_eq!(name.as_str(), "ubuntu-24.04");
+        assert_eq!(name.label().as_str(), "ubuntu-24-04");
         assert_eq!(serde_json::to_string(&name).unwrap(), "\"ubuntu-24.04\"");
         for bad in [
             "",

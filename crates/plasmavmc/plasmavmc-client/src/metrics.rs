@@ -28,36 +28,39 @@ pub struct Metric {
     pub is_counter: bool,
 }
 
-const fn metric(name: &'static str, is_counter: bool, help: &'static str) -> Metric {
+const fn counter(name: &'static str, help: &'static str) -> Metric {
     Metric {
         name,
         help,
-        is_counter,
+        is_counter: true,
+    }
+}
+
+const fn gauge(name: &'static str, help: &'static str) -> Metric {
+    Metric {
+        name,
+        help,
+        is_counter: false,
     }
 }
 
 /// The metrics, in the order of the agent protocol and of the agents' history files.
 pub const METRICS: [Metric; 12] = [
-    metric("cpu_seconds", true, "Host CPU time used"),
-    metric("cpus", false, "Number of CPUs"),
-    metric("memory_used_bytes", false, "Host memory in use"),
-    metric("memory_size_bytes", false, "Memory size"),
-    metric("disk_read_bytes", true, "Bytes read from disks"),
-    metric("disk_written_bytes", true, "Bytes written to disks"),
-    metric("disk_reads", true, "Disk read requests"),
-    metric("disk_writes", true, "Disk write requests"),
-    metric("network_receive_bytes", true, "Bytes received"),
-    metric("network_transmit_bytes", true, "Bytes sent"),
-    metric(
+    counter("cpu_seconds", "Host CPU time used"),
+    gauge("cpus", "Number of CPUs"),
+    gauge("memory_used_bytes", "Host memory in use"),
+    gauge("memory_size_bytes", "Memory size"),
+    counter("disk_read_bytes", "Bytes read from disks"),
+    counter("disk_written_bytes", "Bytes written to disks"),
+    counter("disk_reads", "Disk read requests"),
+    counter("disk_writes", "Disk write requests"),
+    counter("network_receive_bytes", "Bytes received"),
+    counter("network_transmit_bytes", "Bytes sent"),
+    gauge(
         "storage_used_bytes",
-        false,
         "Space used on the data directory's file system",
     ),
-    metric(
-        "storage_size_bytes",
-        false,
-        "Size of the data directory's file system",
-    ),
+    gauge("storage_size_bytes", "Size of the data directory's file system"),
 ];
 
 /// Returns the values of `counters` in the order of [`METRICS`].
@@ -78,6 +81,7 @@ pub fn values(counters: &UsageCounters) -> [Option<f64>; METRICS.len()] {
         counters.storage_total_bytes,
     ]
     .map(|value| value.map(|value| value as f64));
+    // CPU time is reported in milliseconds, but exposed in seconds.
     values[0] = values[0].map(|cpu_ms| cpu_ms / 1000.0);
     values
 }
@@ -98,10 +102,7 @@ impl Collector for Exposition {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
         for (prefix, is_node) in [("hearth_node", true), ("hearth_vm", false)] {
             for (index, metric) in METRICS.iter().enumerate() {
-                let subjects = self
-                    .0
-                    .iter()
-                    .filter(|(_, usage)| usage.vm_id.is_empty() == is_node);
+                let subjects = self.0.iter().filter(|(_, usage)| is_node_usage(usage) == is_node);
                 let mut samples = subjects
                     .filter_map(|(node, usage)| Some((node, usage, values(usage)[index]?)))
                     .peekable();
@@ -116,15 +117,7 @@ impl Collector for Exposition {
                 let name = format!("{prefix}_{}", metric.name);
                 let mut family = encoder.encode_descriptor(&name, metric.help, None, kind)?;
                 for (node, usage, value) in samples {
-                    let mut labels = vec![("node", sanitize_label(node))];
-                    if !is_node {
-                        let vm_labels = [
-                            ("project", &usage.project),
-                            ("name", &usage.name),
-                            ("vm", &usage.vm_id),
-                        ];
-                        labels.extend(vm_labels.map(|(key, value)| (key, sanitize_label(value))));
-                    }
+                    let labels = labels(node, usage);
                     let sample = family.encode_family(&labels)?;
                     if metric.is_counter {
                         ConstCounter::new(value).encode(sample)?;
@@ -136,6 +129,21 @@ impl Collector for Exposition {
         }
         Ok(())
     }
+}
+
+/// Returns whether the counters describe the node itself instead of one of its VMs.
+fn is_node_usage(usage: &UsageCounters) -> bool {
+    usage.vm_id.is_empty()
+}
+
+fn labels(node: &str, usage: &UsageCounters) -> Vec<(&'static str, String)> {
+    let mut labels = vec![("node", sanitize_label(node))];
+    if !is_node_usage(usage) {
+        labels.push(("project", sanitize_label(&usage.project)));
+        labels.push(("name", sanitize_label(&usage.name)));
+        labels.push(("vm", sanitize_label(&usage.vm_id)));
+    }
+    labels
 }
 
 /// Sanitizes a label value. Valid values are names and ids, so any other character that a node sends is
@@ -189,6 +197,7 @@ pub struct MetricPoint {
 impl From<UsageHistory> for MetricHistory {
     fn from(history: UsageHistory) -> Self {
         let points = history.points.into_iter().map(|point| {
+            // Returns the value of `METRICS[index]`, rounded to three decimals.
             let value = |index: usize| {
                 let value = point.values.get(index).filter(|value| value.is_finite())?;
                 Some((f64::from(*value) * 1000.0).round() / 1000.0)

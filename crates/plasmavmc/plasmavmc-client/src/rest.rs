@@ -19,6 +19,8 @@ use serde::de::DeserializeOwned;
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of passes over the endpoint list for a call that is safe to retry.
 const MAX_RETRY_ROUNDS: u32 = 4;
+/// Number of items requested per page by the calls that follow pagination.
+pub(crate) const PAGE_SIZE: u32 = 500;
 /// Error bodies are truncated to this size before parsing.
 const MAX_ERROR_BYTES: usize = 64 << 10;
 

@@ -112,10 +112,10 @@ pub async fn digest_of<D: Digest>(path: &std::path::Path) -> std::io::Result<Str
     let mut buffer = vec![0; CHUNK_BYTES];
     loop {
         let count = file.read(&mut buffer).await?;
-        let Some(chunk) = buffer.get(..count).filter(|chunk| !chunk.is_empty()) else {
+        if count == 0 {
             return Ok(hex::encode(hash.finalize()));
-        };
-        hash.update(chunk);
+        }
+        hash.update(&buffer[..count]);
     }
 }
 

@@ -3,10 +3,8 @@
 use hearth_types::{Name, PageToken};
 use reqwest::Method;
 
-use crate::rest::{ClientError, PlasmaClient};
+use crate::rest::{ClientError, PAGE_SIZE, PlasmaClient};
 use crate::types::{Operation, OperationList, PageQuery};
-
-const PAGE_SIZE: u32 = 500;
 
 fn operation_path(project: Option<&Name>, id: &str) -> String {
     // The id becomes a URL path segment, so replace any character that could change the path.

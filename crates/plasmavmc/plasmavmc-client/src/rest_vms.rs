@@ -5,7 +5,7 @@ use std::sync::Arc;
 use hearth_types::{Name, PageToken};
 use reqwest::Method;
 
-use crate::rest::{ClientError, KEY_HEADER, PlasmaClient};
+use crate::rest::{ClientError, KEY_HEADER, PAGE_SIZE, PlasmaClient};
 use crate::types::{PageQuery, Vm, VmCreate, VmList, VmMigrate, VmRescue, VmStop, VmUsage, VmUsageList};
 
 fn vm_path(project: &Name, vm: &Name, suffix: &str) -> String {
@@ -49,7 +49,7 @@ impl PlasmaClient {
                 .list_vms(
                     project,
                     &PageQuery {
-                        page_size: Some(500),
+                        page_size: Some(PAGE_SIZE),
                         page_token,
                     },
                 )
@@ -68,7 +68,7 @@ impl PlasmaClient {
         let path = format!("/v1/projects/{project}/usage");
         let mut usage = Vec::new();
         let mut page = PageQuery {
-            page_size: Some(500),
+            page_size: Some(PAGE_SIZE),
             page_token: None,
         };
         loop {

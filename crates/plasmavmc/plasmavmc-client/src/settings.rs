@@ -15,12 +15,12 @@ use utoipa::ToSchema;
 use crate::agent::VmSpec;
 use crate::hardware::{BootDevice, Cdrom, DataDisk, DiskBus, Firmware, GuestOs, NicModel};
 use crate::nics::{Nic, NicCreate};
+use crate::rest::{ClientError, PAGE_SIZE, PlasmaClient};
 use crate::types::{Explanation, PageQuery, Vm, VmCreate};
-use crate::{ClientError, PlasmaClient};
 
 /// Additional settings of a VM. Settings at their default value are omitted.
 // Every field needs `default` and `skip_serializing_if`. A changed setting stays pending until the next
-// restart, unless it is listed in `LIVE_SETTINGS`. The server validates the settings in `app/settings.rs`.
+// restart, unless it is listed in `LIVE_SETTINGS`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -216,12 +216,12 @@ impl VmConfig {
     /// Returns the JSON request body, without the fields that are left to server-side defaults.
     fn body(&self) -> Value {
         let mut body = serde_json::json!(self);
-        for (field, omitted) in [
-            ("vcpus", self.default_vcpus),
-            ("memory_bytes", self.default_memory),
-        ] {
-            if let Some(fields) = body.as_object_mut().filter(|_| omitted) {
-                fields.remove(field);
+        if let Some(fields) = body.as_object_mut() {
+            if self.default_vcpus {
+                fields.remove("vcpus");
+            }
+            if self.default_memory {
+                fields.remove("memory_bytes");
             }
         }
         body
@@ -432,7 +432,7 @@ impl PlasmaClient {
         let path = format!("/v1/projects/{project}/vms");
         let mut vms = Vec::new();
         let mut query = PageQuery {
-            page_size: Some(500),
+            page_size: Some(PAGE_SIZE),
             page_token: None,
         };
         loop {

@@ -127,28 +127,30 @@ impl Decoder {
         if self.checksum_verified && !self.input.is_empty() {
             return Err(InvalidStream("continues after its checksum"));
         }
-        let (Some(size_bytes), Some(mut header)) = (self.size_bytes, self.input.get(..EXTENT_HEADER_BYTES))
-        else {
+        let Some(size_bytes) = self.size_bytes else {
+            return Ok(None);
+        };
+
+        // Peek at the extent's header. Nothing is consumed until the whole extent has arrived.
+        let Some(mut header) = self.input.get(..EXTENT_HEADER_BYTES) else {
             return Ok(None);
         };
         let offset = header.get_u64();
         let length = header.get_u32() as usize;
-        // An extent must be within the volume, in order and not too long. Only the terminator, whose offset
-        // is the volume size, may be empty.
-        let end = offset.checked_add(length as u64).filter(|end| *end <= size_bytes);
-        let end = end.filter(|_| offset >= self.position && length <= MAX_EXTENT_BYTES);
-        let end = end.filter(|end| length > 0 || *end == size_bytes);
-        let end = end.ok_or(InvalidStream(
+        let end = self.checked_end(offset, length, size_bytes).ok_or(InvalidStream(
             "has an extent that is out of order, out of range or too long",
         ))?;
-        if self.input.len() < EXTENT_HEADER_BYTES + if length == 0 { DIGEST_BYTES } else { length } {
+        let is_terminator = length == 0;
+        let body_bytes = if is_terminator { DIGEST_BYTES } else { length };
+        if self.input.len() < EXTENT_HEADER_BYTES + body_bytes {
             return Ok(None);
         }
+
         let data = self
             .take(EXTENT_HEADER_BYTES + length)
             .split_off(EXTENT_HEADER_BYTES);
         self.position = end;
-        if length > 0 {
+        if !is_terminator {
             return Ok(Some((offset, data)));
         }
         // This is the terminator. The digest that follows covers everything up to this point.
@@ -162,14 +164,28 @@ impl Decoder {
         self.extent()
     }
 
+    /// Returns the end offset of an extent, or `None` if the extent is invalid.
+    fn checked_end(&self, offset: u64, length: usize, size_bytes: u64) -> Option<u64> {
+        let end = offset.checked_add(length as u64)?;
+        if offset < self.position || end > size_bytes || length > MAX_EXTENT_BYTES {
+            return None;
+        }
+        // Only the terminator, whose offset is the volume size, may be empty.
+        if length == 0 && offset != size_bytes {
+            return None;
+        }
+        Some(end)
+    }
+
     /// Checks that the stream was complete, and returns the volume size.
     ///
     /// # Errors
     /// Fails if the stream is truncated.
     pub fn finish(&self) -> Result<u64, InvalidStream> {
-        self.size_bytes
-            .filter(|_| self.checksum_verified)
-            .ok_or(InvalidStream("is truncated"))
+        match self.size_bytes {
+            Some(size_bytes) if self.checksum_verified => Ok(size_bytes),
+            _ => Err(InvalidStream("is truncated")),
+        }
     }
 
     /// Removes `length` bytes from the input and adds them to the running checksum.

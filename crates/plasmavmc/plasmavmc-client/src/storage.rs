@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use utoipa::ToSchema;
 
+use crate::rest::{ClientError, PAGE_SIZE, PlasmaClient};
 use crate::types::{PageQuery, Volume, VolumeCreate};
-use crate::{ClientError, PlasmaClient};
 
 /// Agent feature flag for storage pools, disk moves and replication.
 pub const FEATURE: &str = "disk_moves";
@@ -258,7 +258,7 @@ impl PlasmaClient {
         let path = format!("/v1/projects/{project}/volumes");
         let mut volumes = Vec::new();
         let mut query = PageQuery {
-            page_size: Some(500),
+            page_size: Some(PAGE_SIZE),
             page_token: None,
         };
         loop {

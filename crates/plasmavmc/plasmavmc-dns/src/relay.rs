@@ -29,6 +29,14 @@ const GUEST_TLV_TYPE: u8 = 0xe0;
 const FIXED_HEADER_BYTES: usize = 16;
 /// Maximum size of the variable part of a header: addresses, ports and TLVs.
 const MAX_PAYLOAD_BYTES: usize = 512;
+/// Size of the source and destination addresses and ports.
+const IPV4_BLOCK_BYTES: usize = 12;
+const IPV6_BLOCK_BYTES: usize = 36;
+/// Size of a TLV's type and length fields.
+const TLV_HEADER_BYTES: usize = 3;
+/// Size of the network number in the guest TLV.
+const NETWORK_BYTES: usize = 2;
+const DNS_PORT: u16 = 53;
 
 /// The guest that sent a relayed query, as identified by its node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,14 +67,15 @@ impl Origin {
     #[must_use]
     pub fn header(&self, is_connection: bool) -> Vec<u8> {
         let name = self.project.as_ref().map_or("", Name::as_str);
-        let mut payload = Vec::with_capacity(17 + name.len());
+        let tlv_length = NETWORK_BYTES + name.len();
+        let mut payload = Vec::with_capacity(IPV4_BLOCK_BYTES + TLV_HEADER_BYTES + tlv_length);
         payload.extend(self.guest.ip().octets());
         payload.extend(self.gateway.octets());
         payload.extend(self.guest.port().to_be_bytes());
-        payload.extend(53_u16.to_be_bytes());
+        payload.extend(DNS_PORT.to_be_bytes());
         payload.push(GUEST_TLV_TYPE);
         // A name is at most 63 bytes long, so the length always fits.
-        payload.extend(u16::try_from(2 + name.len()).unwrap_or(u16::MAX).to_be_bytes());
+        payload.extend(u16::try_from(tlv_length).unwrap_or(u16::MAX).to_be_bytes());
         payload.extend(self.network.to_be_bytes());
         payload.extend(name.as_bytes());
         let mut header = SIGNATURE.to_vec();
@@ -89,7 +98,12 @@ impl Origin {
     /// # Errors
     /// Fails if the header is incomplete or is not a node's guest header.
     pub fn read(bytes: &[u8]) -> Result<Option<(Self, usize)>, HeaderError> {
-        let Some((command, family, payload)) = split_header(bytes)? else {
+        let Some(HeaderParts {
+            command,
+            family,
+            payload,
+        }) = split_header(bytes)?
+        else {
             return Ok(None);
         };
         if command != COMMAND_PROXY || !matches!(family, TCP_OVER_IPV4 | UDP_OVER_IPV4) {
@@ -108,7 +122,7 @@ impl Origin {
         else {
             return None;
         };
-        if usize::from(length) != 2 + name.len() {
+        if usize::from(length) != NETWORK_BYTES + name.len() {
             return None;
         }
         let name = std::str::from_utf8(name).ok()?;
@@ -125,9 +139,13 @@ impl Origin {
     }
 }
 
-/// A header's command, address family and payload.
-type HeaderParts<'a> = (u8, u8, &'a [u8]);
+struct HeaderParts<'a> {
+    command: u8,
+    family: u8,
+    payload: &'a [u8],
+}
 
+/// Returns `None` if `bytes` differs from the signature. A prefix of the signature is an incomplete header.
 fn split_header(bytes: &[u8]) -> Result<Option<HeaderParts<'_>>, HeaderError> {
     if !bytes
         .iter()
@@ -144,11 +162,12 @@ fn split_header(bytes: &[u8]) -> Result<Option<HeaderParts<'_>>, HeaderError> {
     if length > MAX_PAYLOAD_BYTES {
         return Err(HeaderError::Foreign);
     }
-    Ok(Some((
+    let payload = remainder.get(..length).ok_or(HeaderError::Short)?;
+    Ok(Some(HeaderParts {
         command,
         family,
-        remainder.get(..length).ok_or(HeaderError::Short)?,
-    )))
+        payload,
+    }))
 }
 
 /// Parses a standard proxy's header and returns the client's address and the header's length. For the proxy's
@@ -157,13 +176,17 @@ fn split_header(bytes: &[u8]) -> Result<Option<HeaderParts<'_>>, HeaderError> {
 /// # Errors
 /// Fails if the header is missing, incomplete or malformed.
 pub fn read_proxied(bytes: &[u8]) -> Result<(IpAddr, usize), HeaderError> {
-    let (command, family, payload) = split_header(bytes)?.ok_or(HeaderError::Foreign)?;
+    let HeaderParts {
+        command,
+        family,
+        payload,
+    } = split_header(bytes)?.ok_or(HeaderError::Foreign)?;
     let client = match (command, family, payload.len()) {
         (COMMAND_LOCAL, ..) => Some(Ipv4Addr::UNSPECIFIED.into()),
-        (COMMAND_PROXY, TCP_OVER_IPV4 | UDP_OVER_IPV4, 12..) => {
+        (COMMAND_PROXY, TCP_OVER_IPV4 | UDP_OVER_IPV4, IPV4_BLOCK_BYTES..) => {
             payload.first_chunk::<4>().map(|octets| IpAddr::from(*octets))
         }
-        (COMMAND_PROXY, TCP_OVER_IPV6 | UDP_OVER_IPV6, 36..) => {
+        (COMMAND_PROXY, TCP_OVER_IPV6 | UDP_OVER_IPV6, IPV6_BLOCK_BYTES..) => {
             payload.first_chunk::<16>().map(|octets| IpAddr::from(*octets))
         }
         _ => None,
@@ -228,7 +251,8 @@ mod tests {
                 }
                 message.extend(b"a question");
                 assert_eq!(Origin::read(&message), Ok(Some((origin, length))));
-                message[13] = 0x21;
+                let family_offset = 13;
+                message[family_offset] = TCP_OVER_IPV6;
                 assert_eq!(Origin::read(&message), Err(HeaderError::Foreign));
             }
         }

@@ -62,6 +62,7 @@ impl QuotaRecord {
 pub struct Limits {
     defaults: QuotaRecord,
     overrides: QuotaRecord,
+    /// Whether the project is deleted or being deleted, and so accepts no new resources.
     is_closed: bool,
 }
 
@@ -137,13 +138,14 @@ impl Limits {
             .copied()
             .unwrap_or(info.default);
         let floor = self.overrides.floors.get(info.name).copied().unwrap_or(0);
-        let limit = self
-            .overrides
-            .limits
-            .get(info.name)
-            .copied()
-            .unwrap_or_else(|| Some(default?.max(floor)));
-        limit.into_iter().chain(info.maximum).min()
+        let limit = match self.overrides.limits.get(info.name) {
+            Some(overridden) => *overridden,
+            None => default.map(|default| default.max(floor)),
+        };
+        match (limit, info.maximum) {
+            (Some(limit), Some(maximum)) => Some(limit.min(maximum)),
+            _ => limit.or(info.maximum),
+        }
     }
 
     /// Checks that the project accepted new resources when [`Self::read`] ran.
@@ -163,12 +165,13 @@ impl Limits {
     /// # Errors
     /// 429 if that would exceed the quota.
     pub fn admit(&self, kind: ResourceKind, used: u64, requested: u64) -> Result<(), ApiError> {
-        let Some(limit) = self
-            .get(kind)
-            .filter(|limit| requested > 0 && used.saturating_add(requested) > *limit)
-        else {
+        let Some(limit) = self.get(kind) else {
             return Ok(());
         };
+        if requested == 0 || used.saturating_add(requested) <= limit {
+            return Ok(());
+        }
+
         let info = kind.info();
         let noun = info.noun;
         let unit = if kind.is_size() { "bytes of " } else { "" };

@@ -10,10 +10,10 @@ use crate::http_client::Result;
 use crate::wire::ProjectView;
 
 fn quotas_path(project: Option<&Name>) -> String {
-    project.map_or_else(
-        || "/v1/default-quotas".to_owned(),
-        |name| format!("/v1/projects/{name}/quotas"),
-    )
+    match project {
+        Some(name) => format!("/v1/projects/{name}/quotas"),
+        None => "/v1/default-quotas".to_owned(),
+    }
 }
 
 impl AegisClient {

@@ -1,4 +1,5 @@
-//! API types for rotating all keys that a control-plane node holds.
+//! API types for rotating all keys that a control-plane node holds. Among them are the seal keys, which
+//! encrypt stored secrets.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -1,4 +1,5 @@
-//! API types for listing a user's sessions.
+//! API types for listing a user's sessions. On the wire, a session is called a sign-in, and an OAuth client a
+//! program.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

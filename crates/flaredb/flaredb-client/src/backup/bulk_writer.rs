@@ -11,7 +11,8 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use crate::error::describe_key_error;
-use crate::router::{RequestTarget, Router};
+use crate::router::{CallKind, RequestTarget, Router, StoreReply};
+use crate::txn_status::NO_READ_TS;
 use crate::wire::kvrpcpb as kv;
 use crate::wire::tikvpb::tikv_client::TikvClient;
 use crate::{Error, Fates, Item, Pd, Result};
@@ -80,14 +81,14 @@ impl BulkWriter {
                 (Ok(now), Mode::Raw) => self.put_raw(first, rest, now).await,
                 (Ok(now), Mode::Txn) => self.put_txn(first, rest, now).await,
             };
+            let has_timed_out = last_progress_at.elapsed() >= RETRY_TIMEOUT;
             match result {
-                Ok(0) if last_progress_at.elapsed() >= RETRY_TIMEOUT => {
+                // No item was written, because a lock is in the way.
+                Ok(0) if has_timed_out => {
                     let message = format!("a transaction holds the key `{}`", first.key.escape_ascii());
                     return Err(Error::Unavailable(message));
                 }
-                Err(Error::Unavailable(_)) | Ok(0) if last_progress_at.elapsed() < RETRY_TIMEOUT => {
-                    sleep(RETRY_INTERVAL).await
-                }
+                Err(Error::Unavailable(_)) | Ok(0) if !has_timed_out => sleep(RETRY_INTERVAL).await,
                 Ok(count) => {
                     rest = rest.get(count..).unwrap_or_default();
                     last_progress_at = Instant::now();
@@ -121,13 +122,17 @@ impl BulkWriter {
             };
             async move {
                 if is_empty {
-                    return Ok((None, String::new(), count));
+                    return Ok(StoreReply::new(None, count));
                 }
                 let reply = stub.raw_batch_put(request).await?.into_inner();
-                Ok::<_, Status>((reply.region_error, reply.error, count))
+                Ok::<_, Status>(StoreReply {
+                    region_error: reply.region_error,
+                    error: reply.error,
+                    value: count,
+                })
             }
         };
-        let (count, _) = self.router.call_at(&first.key, true, put).await?;
+        let (count, _) = self.router.call_at(&first.key, CallKind::Idempotent, put).await?;
         Ok(count)
     }
 
@@ -157,10 +162,10 @@ impl BulkWriter {
             let count = batch.len();
             async move {
                 let reply = stub.kv_prewrite(request).await?.into_inner();
-                Ok::<_, Status>((reply.region_error, String::new(), (count, reply.errors)))
+                Ok::<_, Status>(StoreReply::new(reply.region_error, (count, reply.errors)))
             }
         };
-        let ((count, errors), _) = self.router.call_at(&first.key, true, put).await?;
+        let ((count, errors), _) = self.router.call_at(&first.key, CallKind::Idempotent, put).await?;
         if errors.is_empty() {
             return Ok(count);
         }
@@ -176,7 +181,7 @@ impl BulkWriter {
             let Some(lock) = &error.locked else {
                 return Err(Error::Invalid(describe_key_error(error)));
             };
-            self.resolver.resolve(lock, 0, now).await?;
+            self.resolver.resolve(lock, NO_READ_TS, now).await?;
         }
         Ok(())
     }

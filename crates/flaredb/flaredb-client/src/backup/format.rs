@@ -31,6 +31,8 @@ const MAX_HEADER_BYTES: usize = 1 << 20;
 const MAX_VALUE_BYTES: usize = 16 << 20;
 const DIGEST_BYTES: usize = 32;
 const END_MARKER: u8 = 0;
+const KIND_RAW: u8 = 1;
+const KIND_TXN: u8 = 2;
 
 /// Describes the database and the point in time that a backup was taken from.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -107,6 +109,7 @@ impl<W: Write> Writer<W> {
             totals: Totals::default(),
             last_key: None,
         };
+        // Concatenated protobuf messages form one message with the fields of both.
         let header = [header.encode_to_vec(), settings.encode_to_vec()].concat();
         writer.write_hashed(MAGIC)?;
         writer.write_hashed(&FORMAT.to_le_bytes())?;
@@ -129,8 +132,8 @@ impl<W: Write> Writer<W> {
         self.last_key = Some(sort_key);
         self.totals.record(item);
         let kind = match item.mode {
-            Mode::Raw => 1,
-            Mode::Txn => 2,
+            Mode::Raw => KIND_RAW,
+            Mode::Txn => KIND_TXN,
         };
         self.write_hashed(&[kind])?;
         self.write_hashed(&encode_length(&item.key)?)?;
@@ -239,8 +242,8 @@ impl<R: Read> Reader<R> {
     pub(super) fn next_item(&mut self) -> Result<Option<Item>, BackupError> {
         let mode = match self.read_array::<1>()? {
             [END_MARKER] => return self.verify_trailer().map(|()| None),
-            [1] => Mode::Raw,
-            [2] => Mode::Txn,
+            [KIND_RAW] => Mode::Raw,
+            [KIND_TXN] => Mode::Txn,
             _ => return Err(BackupError::Damaged),
         };
         let key_length = self.read_length()?;
@@ -263,14 +266,13 @@ impl<R: Read> Reader<R> {
 
     /// Checks the pair counts and the checksum, and that no data follows them.
     fn verify_trailer(&mut self) -> Result<(), BackupError> {
-        let stored_counts = (
-            u64::from_le_bytes(self.read_array()?),
-            u64::from_le_bytes(self.read_array()?),
-        );
+        let raw_count = u64::from_le_bytes(self.read_array()?);
+        let transactional_count = u64::from_le_bytes(self.read_array()?);
+        if raw_count != self.totals.raw || transactional_count != self.totals.transactional {
+            return Err(BackupError::Damaged);
+        }
         let digest: [u8; DIGEST_BYTES] = self.digest.clone().finalize().into();
-        if stored_counts != (self.totals.raw, self.totals.transactional)
-            || self.read_array::<DIGEST_BYTES>()? != digest
-        {
+        if self.read_array::<DIGEST_BYTES>()? != digest {
             return Err(BackupError::Damaged);
         }
         match self.input.read(&mut [0])? {

@@ -80,10 +80,15 @@ impl Subject {
             result = work => result,
             lost = self.renew_gc_hold(ts) => Err(lost.into()),
         };
+        self.release_gc_hold(ts).await;
+        result
+    }
+
+    /// Releases the hold. If that fails, the hold expires by its TTL.
+    async fn release_gc_hold(&self, ts: u64) {
         if let Err(error) = self.set_gc_hold(ts, 0).await {
             tracing::debug!(%error, "old versions are held for some minutes more");
         }
-        result
     }
 
     /// Protects the versions visible at `ts` from garbage collection for `ttl_s` seconds. A TTL of 0 releases
@@ -126,13 +131,13 @@ impl Subject {
 /// during the backup. The name and limits of `database` are recorded in the header. `progress` is called with
 /// the totals written so far.
 pub async fn save(
-    subject: &Subject,
+    handle: &Subject,
     database: &Database,
     out: impl Write,
     progress: impl FnMut(Totals),
 ) -> Result<(Header, Totals), BackupError> {
-    let ts = subject.pd.timestamp().await?;
-    subject.set_gc_hold(ts, GC_HOLD_TTL_S).await?;
+    let ts = handle.pd.timestamp().await?;
+    handle.set_gc_hold(ts, GC_HOLD_TTL_S).await?;
     let header = Header {
         name: database.name.clone(),
         ts,
@@ -144,12 +149,10 @@ pub async fn save(
         gc_life_time_s: database.gc_life_time_s,
     };
     let result = tokio::select! {
-        result = copy(subject.content(ts), &header, settings, out, progress) => result,
-        lost = subject.renew_gc_hold(ts) => Err(lost.into()),
+        result = copy(handle.content(ts), &header, settings, out, progress) => result,
+        lost = handle.renew_gc_hold(ts) => Err(lost.into()),
     };
-    if let Err(error) = subject.set_gc_hold(ts, 0).await {
-        tracing::debug!(%error, "old versions are held for some minutes more");
-    }
+    handle.release_gc_hold(ts).await;
     Ok((header, result?))
 }
 
@@ -215,32 +218,32 @@ impl<R: Read + Seek> Backup<R> {
     /// Expired raw values are skipped. Returns the number of pairs that were already present.
     pub async fn restore(
         &mut self,
-        subject: &Subject,
+        handle: &Subject,
         progress: impl FnMut(Totals),
     ) -> Result<u64, BackupError> {
-        // The pairs from an earlier attempt are also read at one timestamp, which can take long.
-        subject
-            .with_gc_hold(self.restore_missing(subject, progress))
-            .await
+        // The comparison with existing pairs reads a snapshot, which must survive a long restore.
+        handle.with_gc_hold(self.restore_missing(handle, progress)).await
     }
 
     async fn restore_missing(
         &mut self,
-        subject: &Subject,
+        handle: &Subject,
         mut progress: impl FnMut(Totals),
     ) -> Result<u64, BackupError> {
         // The first pass only compares, so that a database with other contents is left unchanged.
-        let mut existing = subject.content(subject.pd.timestamp().await?);
+        let mut existing = handle.content(handle.pd.timestamp().await?);
         let mut existing_count = 0;
         if let Some(first) = existing.next().await? {
             existing_count = self.merge(existing, Some(first), None, &mut |_| {}).await?;
         }
-        let mut existing = subject.content(subject.pd.timestamp().await?);
+
+        // The second pass writes the missing pairs.
+        let mut existing = handle.content(handle.pd.timestamp().await?);
         let first = existing.next().await?;
-        let mut fill = BulkWriter::new(&subject.pd, subject.identity.clone(), subject.keyspace);
-        self.merge(existing, first, Some(&mut fill), &mut progress)
+        let mut writer = BulkWriter::new(&handle.pd, handle.identity.clone(), handle.keyspace);
+        self.merge(existing, first, Some(&mut writer), &mut progress)
             .await?;
-        fill.flush().await?;
+        writer.flush().await?;
         Ok(existing_count)
     }
 
@@ -271,8 +274,8 @@ impl<R: Read + Seek> Backup<R> {
                 }
                 later => {
                     next = later;
-                    if let Some(fill) = missing.as_deref_mut() {
-                        fill.add(item).await?;
+                    if let Some(writer) = missing.as_deref_mut() {
+                        writer.add(item).await?;
                     }
                 }
             }

@@ -30,6 +30,25 @@ struct Page {
     more: bool,
 }
 
+impl Page {
+    /// Decodes the hexadecimal keys and the base64 values. Returns `None` if one is malformed or missing.
+    fn decode_pairs(&self, with_values: bool) -> Option<Vec<Pair>> {
+        let mut pairs = Vec::new();
+        for (index, key) in self.keys.iter().enumerate() {
+            let value = if with_values {
+                BASE64_STANDARD.decode(self.values.get(index)?).ok()?
+            } else {
+                Vec::new()
+            };
+            pairs.push(Pair {
+                key: hex::decode(key).ok()?.into(),
+                value: value.into(),
+            });
+        }
+        Some(pairs)
+    }
+}
+
 impl GatewayClient {
     /// Returns a handle to the keys of one mode in a database.
     pub fn keys(&self, database: &str, mode: Mode) -> GatewayKeys {
@@ -90,23 +109,19 @@ impl GatewayKeys {
             ("prefix", hex::encode(prefix)),
             ("limit", limit.clamp(1, MAX_PAGE_KEYS).to_string()),
         ];
-        query.extend(after.map(|after| ("after", hex::encode(after))));
-        query.extend(values.then(|| ("values", "true".to_owned())));
+        if let Some(after) = after {
+            query.push(("after", hex::encode(after)));
+        }
+        if values {
+            query.push(("values", "true".to_owned()));
+        }
         let page: Page = self
             .rest
             .json(self.request(Method::GET, &self.path).query(&query))
             .await?;
-        let decode_pair = |(index, key): (usize, &String)| {
-            let value = match values {
-                true => BASE64_STANDARD.decode(page.values.get(index)?).ok()?,
-                false => Vec::new(),
-            };
-            Some(Pair {
-                key: hex::decode(key).ok()?.into(),
-                value: value.into(),
-            })
+        let Some(pairs) = page.decode_pairs(values) else {
+            return Err(self.rest.unexpected(http::StatusCode::OK.as_u16()));
         };
-        let pairs: Option<Vec<Pair>> = page.keys.iter().enumerate().map(decode_pair).collect();
-        Ok((pairs.ok_or_else(|| self.rest.unexpected(200))?, page.more))
+        Ok((pairs, page.more))
     }
 }

@@ -1,5 +1,8 @@
 //! Reads the keys of a source cluster in order. Transactional keys are read at one timestamp; raw keys
 //! reflect the moment at which their page was read.
+//!
+//! A service safe point, which is TiKV's lease on old versions, keeps the source from garbage-collecting the
+//! snapshot meanwhile.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,6 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::{ApiVersion, Source};
 use crate::error::describe_key_error;
 use crate::remote::RemoteCluster;
+use crate::router::StoreReply;
 use crate::txn_status::Resolution;
 use crate::wire::kvrpcpb as kv;
 use crate::{Error, Fates, Item, Result};
@@ -24,6 +28,7 @@ const MAX_CONCURRENT_TTL_READS: usize = 32;
 /// TTL of the service safe point, which is how long it outlives an import that was killed.
 const SAFE_POINT_TTL_S: i64 = 600;
 const SAFE_POINT_RENEW_INTERVAL: Duration = Duration::from_secs(60);
+const SAFE_POINT_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a running transaction may block the read.
 const LOCK_WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -91,12 +96,11 @@ impl Reader {
     /// successful renewal is also the proof that everything read so far is complete.
     pub(super) async fn renew_safe_point(&mut self) -> Result<()> {
         let Some(ts) = self.timestamp() else { return Ok(()) };
-        if self
+        let readable_from = self
             .remote
             .update_service_safe_point(ts, SAFE_POINT_TTL_S)
-            .await?
-            > ts
-        {
+            .await?;
+        if readable_from > ts {
             return Err(Error::Invalid(
                 "the snapshot was garbage-collected during the import".to_owned(),
             ));
@@ -109,7 +113,7 @@ impl Reader {
     pub(super) async fn release_safe_point(&self) {
         if let Some(ts) = self.timestamp() {
             let released = tokio::time::timeout(
-                Duration::from_secs(5),
+                SAFE_POINT_RELEASE_TIMEOUT,
                 self.remote.update_service_safe_point(ts, 0),
             )
             .await;
@@ -143,6 +147,7 @@ impl Reader {
             let Some(lock) = Box::pin(self.read_page(&from)).await? else {
                 continue;
             };
+            // The items before the lock are returned first. The next page then starts at the lock.
             if self.page.is_empty() && !Box::pin(self.resolve(&lock)).await? {
                 if started_at.elapsed() >= LOCK_WAIT_TIMEOUT {
                     let message = format!("a transaction holds the key `{}`", lock.key.escape_ascii());
@@ -172,16 +177,42 @@ impl Reader {
             Some(ts) => self.scan(from, ts).await?,
             None => self.raw_scan(from).await?,
         };
-        let first_error_index = pairs.iter().position(|pair| pair.error.is_some());
-        let error = first_error_index.and_then(|index| pairs.split_off(index).into_iter().next()?.error);
+        // Drop the first pair that has an error, and all that follow it.
+        let mut error = None;
+        if let Some(index) = pairs.iter().position(|pair| pair.error.is_some()) {
+            error = pairs[index].error.take();
+            pairs.truncate(index);
+        }
+
+        // Decide where the next page starts. Appending a zero byte gives the smallest larger key.
         let after_last = pairs
             .last()
             .map(|last| Bytes::from([&last.key[..], &[0]].concat()));
-        let next = match (&error, pairs.len() >= MAX_SCAN_PAIRS as usize) {
-            (Some(_), _) => after_last.or_else(|| Some(from.clone())),
-            (None, true) => after_last,
-            (None, false) => Some(region_end).filter(|end| !end.is_empty()),
+        let is_page_full = pairs.len() >= MAX_SCAN_PAIRS as usize;
+        let is_last_region = region_end.is_empty();
+        let next = if error.is_some() {
+            after_last.or_else(|| Some(from.clone()))
+        } else if is_page_full {
+            after_last
+        } else if is_last_region {
+            None
+        } else {
+            Some(region_end)
         };
+
+        self.buffer_pairs(pairs, from).await?;
+        self.next = next.filter(|next| self.is_before_end(next));
+        match error {
+            None => Ok(None),
+            Some(kv::KeyError {
+                locked: Some(lock), ..
+            }) => Ok(Some(lock)),
+            Some(other) => Err(Error::Invalid(describe_key_error(&other))),
+        }
+    }
+
+    /// Reads the TTLs of the pairs that a scan from `from` returned, checks their order, and buffers them.
+    async fn buffer_pairs(&mut self, pairs: Vec<kv::KvPair>, from: &Bytes) -> Result<()> {
         let ttls: Vec<Option<u64>> = {
             let keys: Vec<Bytes> = pairs.iter().map(|pair| pair.key.clone()).collect();
             stream::iter(keys)
@@ -209,20 +240,14 @@ impl Reader {
                 ends_at_s: flaredb_core::raw::expiry_time(ttl_s, now_s()),
             });
         }
-        self.next = next.filter(|next| self.is_before_end(next));
-        match error {
-            None => Ok(None),
-            Some(kv::KeyError {
-                locked: Some(lock), ..
-            }) => Ok(Some(lock)),
-            Some(other) => Err(Error::Invalid(describe_key_error(&other))),
-        }
+        Ok(())
     }
 
     fn is_before_end(&self, key: &Bytes) -> bool {
         self.end.is_empty() || *key < self.end
     }
 
+    /// Scans transactional keys in the region of `from`. Also returns that region's end key.
     async fn scan(&self, from: &Bytes, ts: u64) -> Result<(Vec<kv::KvPair>, Bytes)> {
         let scan = self.remote.call(from, |mut stub, context| async move {
             let request = kv::ScanRequest {
@@ -245,7 +270,7 @@ impl Reader {
                     ..Default::default()
                 }],
             };
-            Ok((reply.region_error, String::new(), pairs))
+            Ok(StoreReply::new(reply.region_error, pairs))
         });
         scan.await
     }
@@ -260,7 +285,7 @@ impl Reader {
                 ..Default::default()
             };
             let reply = stub.raw_scan(request).await?.into_inner();
-            Ok((reply.region_error, String::new(), reply.kvs))
+            Ok(StoreReply::new(reply.region_error, reply.kvs))
         });
         scan.await
     }
@@ -279,12 +304,13 @@ impl Reader {
                 ..Default::default()
             };
             let reply = stub.raw_get_key_ttl(request).await?.into_inner();
-            Ok((
-                reply.region_error,
-                reply.error,
-                (!reply.not_found).then_some(reply.ttl),
-            ))
+            Ok(StoreReply {
+                region_error: reply.region_error,
+                error: reply.error,
+                value: (!reply.not_found).then_some(reply.ttl),
+            })
         });
-        Ok(Box::pin(ttl).await?.0)
+        let (ttl_s, _region_end) = Box::pin(ttl).await?;
+        Ok(ttl_s)
     }
 }

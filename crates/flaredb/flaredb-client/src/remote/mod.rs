@@ -54,6 +54,7 @@ struct State {
     region: Option<Location>,
 }
 
+/// A region's key range, and how to send requests to its leader.
 #[derive(Clone)]
 struct Location {
     start: Bytes,
@@ -238,6 +239,8 @@ impl RemoteCluster {
         if let Some(cached) = self.state().region.clone().filter(contains) {
             return Ok(cached);
         }
+
+        // Look up the region. The placement driver uses encoded keys, except for raw keys in API V1.
         let keys_are_encoded = self.0.mode == Mode::Txn || self.0.api == ApiVersion::V2;
         let (channel, header) = self.leader().await?;
         let mut stub = PdClient::new(channel);
@@ -257,6 +260,8 @@ impl RemoteCluster {
         let (Some(region), Some(leader)) = (response.region, leader) else {
             return Err(Error::Unavailable("a region has no leader".to_owned()));
         };
+
+        // Look up the address of the region's leader.
         let request = pdpb::GetStoreRequest {
             header,
             store_id: leader.store_id,
@@ -267,6 +272,8 @@ impl RemoteCluster {
             .store;
         let store =
             store.ok_or_else(|| Error::Unavailable(format!("store {} is not known", leader.store_id)))?;
+
+        // Decode the boundaries, and cache the region if it really contains the key.
         let mismatch =
             || Error::Invalid("its region boundaries do not fit this mode and API version".to_owned());
         let decode = |boundary: Bytes| match keys_are_encoded {
@@ -311,11 +318,14 @@ impl RemoteCluster {
         self.retry(|| async {
             let location = Box::pin(self.locate(key)).await?;
             let stub = TikvClient::new(location.store).max_decoding_message_size(usize::MAX);
-            match with_timeout(STORE_TIMEOUT, attempt(stub, Some(location.context))).await? {
-                (Some(error), ..) => Err(Error::Unavailable(error.message)),
-                (None, error, reply) if error.is_empty() => Ok((reply, location.end)),
-                (None, error, _) => Err(Error::Invalid(error)),
+            let reply = with_timeout(STORE_TIMEOUT, attempt(stub, Some(location.context))).await?;
+            if let Some(error) = reply.region_error {
+                return Err(Error::Unavailable(error.message));
             }
+            if !reply.error.is_empty() {
+                return Err(Error::Invalid(reply.error));
+            }
+            Ok((reply.value, location.end))
         })
         .await
     }

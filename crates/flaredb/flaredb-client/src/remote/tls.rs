@@ -92,6 +92,7 @@ pub(super) fn connect(url: &str, tls: Option<&SourceTls>) -> Result<Channel> {
         .map_or(url, |(_, rest)| rest)
         .trim_end_matches('/');
     let invalid = || Error::Address(url.to_owned());
+    // This also validates the address of a TLS connection.
     let plain = channel(address, None, &ChannelOptions::default()).map_err(|_| invalid())?;
     let Some(SourceTls(config)) = tls.cloned() else {
         return Ok(plain);
@@ -106,6 +107,7 @@ pub(super) fn connect(url: &str, tls: Option<&SourceTls>) -> Result<Channel> {
             Ok::<_, io::Error>(TokioIo::new(connector.connect(name, tcp).await?))
         }
     });
+    // The scheme is `http` because the connector above, not tonic, performs the TLS handshake.
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|_| invalid())?;
     Ok(endpoint
         .connect_timeout(CONNECT_TIMEOUT)

@@ -1,7 +1,7 @@
 //! Wire types and client methods for installations with a [`Layout`].
 //!
-//! An installer that can apply a layout registers with its [`Devices`]. Older installers call `hello` and
-//! never receive a layout.
+//! An installer that can apply a layout registers with its [`Devices`]. Older installers send a
+//! [`super::Hello`] and never receive a layout.
 
 use hearth_service::rest::RestError;
 use hearth_types::Name;
@@ -58,10 +58,13 @@ impl Devices {
         }
         let has_id = |ids: &&DiskIds| ids.wwid.as_deref() == Some(id) || ids.path.as_deref() == Some(id);
         let mut matching = self.disks.iter().filter(has_id);
-        let unique_match = matching.next().filter(|_| matching.next().is_none());
-        unique_match
-            .and_then(|ids| facts.disks.iter().find(|disk| disk.name == ids.name))
-            .map_or(id, |disk| disk.serial.as_str())
+        if let Some(ids) = matching.next()
+            && matching.next().is_none()
+            && let Some(disk) = facts.disks.iter().find(|disk| disk.name == ids.name)
+        {
+            return &disk.serial;
+        }
+        id
     }
 
     /// Returns the WWID and path of the disk with this kernel name, omitting those that it lacks.
@@ -139,12 +142,11 @@ impl Action {
         match self {
             Self::Wait => Some(Instruction::Wait),
             Self::Leave => Some(Instruction::Leave),
-            Self::Erase(disks) => <[String; 1]>::try_from(disks)
-                .ok()
-                .map(|[disk]| Instruction::Erase(disk)),
-            Self::Install(Installation { order, layout }) => {
-                layout.is_default().then_some(Instruction::Install(order))
+            Self::Erase(mut disks) if disks.len() == 1 => Some(Instruction::Erase(disks.remove(0))),
+            Self::Install(Installation { order, layout }) if layout.is_default() => {
+                Some(Instruction::Install(order))
             }
+            Self::Erase(_) | Self::Install(_) => None,
         }
     }
 }

@@ -142,6 +142,7 @@ fn require(condition: bool, message: impl Into<String>) -> Result<(), LayoutErro
 fn parse_address(text: &str) -> Option<(Ipv4Addr, u32)> {
     let (address, length) = text.split_once('/')?;
     let address: Ipv4Addr = address.parse().ok()?;
+    // Comparing the text rejects spellings that `parse` would accept, such as `+8` and `08`.
     let length = (1..=31_u32).find(|candidate| candidate.to_string() == length)?;
     let mask = u32::MAX << (32 - length);
     let host = address.to_bits() & !mask;
@@ -175,7 +176,8 @@ impl Layout {
     /// The static address, without its prefix length.
     #[must_use]
     pub fn ip(&self) -> Option<Ipv4Addr> {
-        Some(parse_address(self.address.as_deref()?)?.0)
+        let (address, _mask) = parse_address(self.address.as_deref()?)?;
+        Some(address)
     }
 
     /// The RAID level of the data disks, if there are several.
@@ -251,12 +253,14 @@ impl Layout {
                 "`{text}` is not a host address with a prefix length, such as `10.0.0.7/24`"
             ))
         })?;
-        self.gateway.map_or(Ok(()), |gateway| {
-            require(
-                gateway != address && gateway.to_bits() & mask == address.to_bits() & mask,
-                format!("gateway {gateway} is not another host in the network of {text}"),
-            )
-        })
+        let Some(gateway) = self.gateway else {
+            return Ok(());
+        };
+        let is_in_network = gateway.to_bits() & mask == address.to_bits() & mask;
+        require(
+            gateway != address && is_in_network,
+            format!("gateway {gateway} is not another host in the network of {text}"),
+        )
     }
 
     /// Validates the layout for a machine whose boot disk has the serial number `boot` and whose boot

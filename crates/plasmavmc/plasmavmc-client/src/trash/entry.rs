@@ -31,6 +31,9 @@ impl EntryName {
         let (item, rest) = text.split_once('.')?;
         let (disk, reason) = rest.split_once('.')?;
         let is_valid_id = !disk.is_empty() && disk.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
+        if !is_valid_id {
+            return None;
+        }
         let reasons = [
             TrashReason::Deleted,
             TrashReason::Replaced,
@@ -38,7 +41,7 @@ impl EntryName {
         ];
         Some(Self {
             item: item.parse().ok()?,
-            disk: is_valid_id.then(|| disk.to_owned())?,
+            disk: disk.to_owned(),
             reason: match reason {
                 PURGED => None,
                 _ => Some(reasons.into_iter().find(|known| known.as_str() == reason)?),
