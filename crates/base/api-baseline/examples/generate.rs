@@ -2,7 +2,7 @@
 //! SOURCES PROGRAMS`.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail, ensure};
 use api_baseline::{Facts, config, grpc, openapi, rust_api, stored, terraform, unlisted};
@@ -27,31 +27,42 @@ fn main() -> Result<()> {
     write("clients", rust_api::describe(sources, &rust_api::CLIENTS)?)?;
     write("stored", stored::describe(sources)?)?;
     for (name, paths) in unlisted::AREAS {
-        // In the first releases each server was a single crate, so fall back to the file's former path.
-        let former = |path: &&str| {
-            path.replace("-member/", "-server/")
-                .replace("-nameserver/", "-server/")
-        };
-        let former = Vec::from_iter(paths.iter().map(former));
-        let existing = |(path, former)| {
-            [path, former]
-                .into_iter()
-                .find(|path: &&str| sources.join(path).exists())
-        };
-        let paths = paths.iter().copied().zip(former.iter().map(String::as_str));
-        let paths = Vec::from_iter(paths.filter_map(existing));
+        let paths: Vec<String> = paths
+            .iter()
+            .filter_map(|path| path_in_release(sources, path))
+            .collect();
+        let paths: Vec<&str> = paths.iter().map(String::as_str).collect();
         write(name, unlisted::describe(sources, &paths)?)?;
     }
     let schemas = serde_json::from_slice(&fs::read(programs.join("terraform.json"))?)?;
     write("terraform", terraform::describe(&schemas))?;
     let keys = config::describe(release, programs)?;
-    // Fail if the samples omit a key. The two node samples complement each other, so a top-level key needs to
-    // be in only one of them.
+    check_all_keys_are_sampled(&keys)?;
+    write("config", keys)?;
+    Ok(())
+}
+
+/// Returns where the release in `sources` has the file that is now at `path`, if it has it at all.
+fn path_in_release(sources: &Path, path: &str) -> Option<String> {
+    // In the first releases, each server was a single crate.
+    let former = path
+        .replace("-member/", "-server/")
+        .replace("-nameserver/", "-server/");
+    [path.to_owned(), former]
+        .into_iter()
+        .find(|candidate| sources.join(candidate).exists())
+}
+
+/// Fails if the samples omit a key. The two node samples complement each other, so a top-level key needs to be
+/// in only one of them.
+fn check_all_keys_are_sampled(keys: &Facts) -> Result<()> {
     let text = keys.to_string();
     let is_sampled = |key: &str| text.lines().any(|line| line == key);
     let mut item = "";
     for line in text.lines() {
-        item = if line.starts_with(' ') { item } else { line };
+        if !line.starts_with(' ') {
+            item = line;
+        }
         if let Some(key) = line.strip_suffix(" unsampled") {
             ensure!(
                 item.ends_with("node []") && is_sampled(key),
@@ -59,5 +70,5 @@ fn main() -> Result<()> {
             );
         }
     }
-    Ok(write("config", keys)?)
+    Ok(())
 }

@@ -11,23 +11,55 @@ use crate::Facts;
 
 const UNKNOWN_NAME: &str = "no-such-name";
 
-/// The roles of `hearthd`, as (role, name of its TOML table, whether it also has `[chainfire_client]`).
-pub const ROLES: [(&str, &str, bool); 15] = [
-    ("chainfire", "chainfire", false),
-    ("aegis", "aegis", true),
-    ("flashdns", "flashdns", true),
-    ("flaredb-pd", "flaredb_pd", true),
-    ("flaredb-server", "flaredb", false),
-    ("flaredb-gateway", "flaredb_gateway", true),
-    ("metrics", "metrics", false),
-    ("kindling", "kindling", true),
-    ("plasmavmc", "plasmavmc", true),
-    ("agent", "agent", true),
-    ("guard", "guard", true),
-    ("relay", "relay", false),
-    ("api", "api", true),
-    ("monitor", "monitor", true),
-    ("node-monitor", "node_monitor", false),
+/// The exit code with which clap rejects a command line.
+const USAGE_EXIT_CODE: i32 = 2;
+
+/// A role of `hearthd`, and the tables of its configuration file.
+struct Role {
+    name: &'static str,
+    table: &'static str,
+    has_chainfire_client: bool,
+}
+
+impl Role {
+    const fn new(name: &'static str, table: &'static str) -> Self {
+        Self {
+            name,
+            table,
+            has_chainfire_client: false,
+        }
+    }
+
+    const fn with_chainfire_client(mut self) -> Self {
+        self.has_chainfire_client = true;
+        self
+    }
+
+    fn has_table(&self, table: &str) -> bool {
+        match table {
+            "service" | "tls" => true,
+            "chainfire_client" => self.has_chainfire_client,
+            _ => table == self.table,
+        }
+    }
+}
+
+const ROLES: [Role; 15] = [
+    Role::new("chainfire", "chainfire"),
+    Role::new("aegis", "aegis").with_chainfire_client(),
+    Role::new("flashdns", "flashdns").with_chainfire_client(),
+    Role::new("flaredb-pd", "flaredb_pd").with_chainfire_client(),
+    Role::new("flaredb-server", "flaredb"),
+    Role::new("flaredb-gateway", "flaredb_gateway").with_chainfire_client(),
+    Role::new("metrics", "metrics"),
+    Role::new("kindling", "kindling").with_chainfire_client(),
+    Role::new("plasmavmc", "plasmavmc").with_chainfire_client(),
+    Role::new("agent", "agent").with_chainfire_client(),
+    Role::new("guard", "guard").with_chainfire_client(),
+    Role::new("relay", "relay"),
+    Role::new("api", "api").with_chainfire_client(),
+    Role::new("monitor", "monitor").with_chainfire_client(),
+    Role::new("node-monitor", "node_monitor"),
 ];
 
 /// Describes the configuration that the `hearth` and `hearthd` binaries in `programs` accept, based on a
@@ -59,13 +91,13 @@ fn for_each_sample(
     mut visit: impl FnMut(&str, &Table, Parser) -> Result<()>,
 ) -> Result<()> {
     let samples: Table = crate::read(&crate::directory(release).join("config-samples.toml"))?.parse()?;
-    for (role, role_table, has_client) in ROLES.into_iter().filter(|role| samples.contains_key(role.1)) {
+    for role in ROLES.iter().filter(|role| samples.contains_key(role.table)) {
         let mut sample = samples.clone();
-        sample.retain(|table, _| {
-            ["service", "tls", role_table].contains(&table) || has_client && table == "chainfire_client"
-        });
-        let command = ["hearthd", role, "--check-config", "--config", "role.toml"];
-        visit(role, &sample, &|text| run(programs, &command, "role.toml", text))?;
+        sample.retain(|table, _| role.has_table(table));
+        let command = ["hearthd", role.name, "--check-config", "--config", "role.toml"];
+        visit(role.name, &sample, &|text| {
+            run(programs, &command, "role.toml", text)
+        })?;
     }
     // Each of these commands reads the file and then fails on its argument, before it does anything.
     let node_command = [
@@ -122,7 +154,7 @@ fn run(programs: &Path, command: &[&str], file: &str, text: &str) -> Result<Opti
         .with_context(|| format!("cannot run {program} in {}", programs.display()))?;
     let message = String::from_utf8_lossy(&output.stderr).into_owned();
     ensure!(
-        output.status.code().is_some_and(|code| code != 2),
+        output.status.code().is_some_and(|code| code != USAGE_EXIT_CODE),
         "{command:?}: {message}"
     );
     Ok(message.contains("is not valid").then_some(message))
@@ -154,6 +186,7 @@ struct Prober<'a> {
 impl Prober<'_> {
     fn describe_table(&self, path: &[&str], table: &Table, facts: &mut Facts) -> Result<()> {
         let item = format!("{} [{}]", self.name, path.join("."));
+        // Serde lists all valid keys when it rejects an unknown one.
         let known_keys = expected_names(
             self.try_with(path, UNKNOWN_NAME, Some(0.into()))?,
             "unknown field",
@@ -182,6 +215,7 @@ impl Prober<'_> {
                     facts.add(&item, format!("{key} = {variant}"));
                 }
             }
+            // Descend into a table, or into the first element of an array of tables.
             if let Some(inner) = value.get(0).unwrap_or(value).as_table() {
                 self.describe_table(&[path, &[key]].concat(), inner, facts)?;
             }

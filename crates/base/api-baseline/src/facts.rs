@@ -70,14 +70,15 @@ impl Facts {
     /// compared with the item of `current` that lacks the fewest of its facts.
     #[must_use]
     pub fn breaks_ignoring_names(&self, current: &Self) -> Vec<String> {
-        let missing = |(item, old): (&String, &BTreeSet<String>)| {
+        let mut breaks = vec![];
+        for (item, old) in &self.0 {
             let differences = current.0.values().map(|new| Vec::from_iter(old.difference(new)));
-            let fewest = differences
+            let missing = differences
                 .min_by_key(Vec::len)
                 .unwrap_or_else(|| Vec::from_iter(old));
-            Vec::from_iter(fewest.into_iter().map(|fact| format!("{item}: `{fact}` is gone")))
-        };
-        self.0.iter().flat_map(missing).collect()
+            breaks.extend(missing.iter().map(|fact| format!("{item}: `{fact}` is gone")));
+        }
+        breaks
     }
 
     /// Returns what `current` has added: `ITEM` for a new item, or `ITEM.FACT` for a new fact of an existing

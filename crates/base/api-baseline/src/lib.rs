@@ -9,6 +9,7 @@
 //! Invariants: additions pass; removals and new requirements fail; the baseline files are only ever generated from a
 //! released commit, never from the current tree.
 
+mod aliases;
 pub mod command_line;
 pub mod config;
 mod facts;
@@ -16,6 +17,7 @@ pub mod grpc;
 pub mod openapi;
 pub mod rust_api;
 pub mod stored;
+mod syntax;
 pub mod terraform;
 pub mod unlisted;
 
@@ -81,8 +83,10 @@ fn read(path: &Path) -> Result<String> {
 /// Returns the files with this extension at or below `path`, sorted.
 fn files(path: &Path, extension: &str) -> Result<Vec<PathBuf>> {
     if path.is_file() {
-        let matches = path.extension().is_some_and(|actual| actual == extension);
-        return Ok(matches.then(|| path.to_owned()).into_iter().collect());
+        if path.extension().is_some_and(|actual| actual == extension) {
+            return Ok(vec![path.to_owned()]);
+        }
+        return Ok(vec![]);
     }
     let mut paths = vec![];
     for entry in std::fs::read_dir(path).with_context(|| format!("cannot list {}", path.display()))? {

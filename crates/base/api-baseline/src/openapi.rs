@@ -94,6 +94,8 @@ impl Documents<'_> {
         if is_unique && old["operationId"] != new["operationId"] {
             breaks.push(format!("{location}: operation id {} is gone", old["operationId"]));
         }
+
+        // Every parameter must remain, and none may become required.
         for parameter in items(&old["parameters"]) {
             let location = format!("{location} parameter {}", parameter["name"]);
             match find_parameter(new, parameter) {
@@ -117,6 +119,8 @@ impl Documents<'_> {
                 ));
             }
         }
+
+        // Compare the request body, and then each response.
         let old_body = &old["requestBody"];
         let new_body = &new["requestBody"];
         if new_body["required"] == true && old_body["required"] != true {
@@ -241,7 +245,8 @@ fn compare_constraints(location: &str, old: &Value, new: &Value, direction: Dire
     };
     let accepted = types(reader);
     let is_null_variant = types(old) == ["null"] && types(new).contains(&"null");
-    if !accepted.is_empty() && !is_null_variant && !types(writer).iter().all(|kind| accepted.contains(kind)) {
+    let accepts_all = accepted.is_empty() || types(writer).iter().all(|kind| accepted.contains(kind));
+    if !accepts_all && !is_null_variant {
         breaks.push(format!(
             "{location} changed its type from {} to {}",
             old["type"], new["type"]

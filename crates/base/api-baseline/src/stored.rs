@@ -1,7 +1,8 @@
 //! Describes the types that services store or send between their processes, by parsing the sources.
 //!
 //! A type counts as stored if it derives both `Serialize` and `Deserialize` without being in an OpenAPI
-//! document, or if it derives a protobuf `Message`. The types of its fields count as stored too.
+//! document, or if it derives a protobuf `Message`. The types of its fields count as stored too. A renamed
+//! type that has a deprecated alias is described under its former name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -11,7 +12,8 @@ use syn::visit::{self, Visit};
 use syn::{Attribute, Fields, Ident, ItemEnum, ItemMod, ItemStruct, Visibility};
 
 use crate::Facts;
-use crate::rust_api::{attribute_arguments, is_test, parse_source, tokens_to_string};
+use crate::aliases::Aliases;
+use crate::syntax::{attribute_arguments, is_test, parse_source, tokens_to_string};
 use crate::unlisted::serde_option;
 
 /// Describes each stored type as `CRATE::Type`, with its fields and variants.
@@ -20,22 +22,18 @@ use crate::unlisted::serde_option;
 /// Fails if a source file cannot be read or parsed.
 pub fn describe(root: &Path) -> Result<Facts> {
     let mut scanner = Scanner::default();
-    for manifest in [
-        crate::files(&root.join("crates"), "toml")?,
-        vec![root.join("bin/hearthd/Cargo.toml")],
-    ]
-    .concat()
-    {
+    let mut manifests = crate::files(&root.join("crates"), "toml")?;
+    manifests.push(root.join("bin/hearthd/Cargo.toml"));
+    for manifest in manifests {
         let sources = manifest.with_file_name("src");
         let name = manifest.iter().nth_back(1).unwrap_or_default().to_string_lossy();
-        if !manifest.ends_with("Cargo.toml")
-            || !sources.is_dir()
-            || test_env::is_support_crate(&name)
-            || name.ends_with("-sim")
-        {
+        let is_crate = manifest.ends_with("Cargo.toml") && sources.is_dir();
+        let is_test_crate = test_env::is_support_crate(&name) || name.ends_with("-sim");
+        if !is_crate || is_test_crate {
             continue;
         }
         scanner.package = name.into_owned();
+        scanner.aliases = Aliases::read(&sources)?;
         for file in crate::files(&sources, "rs")? {
             if file.strip_prefix(&sources)?.to_string_lossy().contains("tests") {
                 continue;
@@ -58,6 +56,8 @@ pub fn describe(root: &Path) -> Result<Facts> {
 struct SerializedType {
     package: String,
     name: String,
+    /// The name in the baseline. It equals `name` unless the type was renamed.
+    former_name: String,
     /// Whether the type is stored in its own right, rather than only as a field of a stored type.
     is_root: bool,
     members: BTreeSet<String>,
@@ -117,6 +117,7 @@ fn stored_name(name: String, attributes: &[Attribute]) -> String {
 #[derive(Default)]
 struct Scanner {
     package: String,
+    aliases: Aliases,
     types: Vec<SerializedType>,
 }
 
@@ -129,10 +130,13 @@ impl Scanner {
         if !is_protobuf && !derives("Serialize") && !derives("Deserialize") {
             return None;
         }
+        let is_serde_record = derives("Serialize") && derives("Deserialize") && !derives("ToSchema");
+        let name = name.to_string();
         self.types.push(SerializedType {
             package: self.package.clone(),
-            name: name.to_string(),
-            is_root: is_protobuf || derives("Serialize") && derives("Deserialize") && !derives("ToSchema"),
+            former_name: self.aliases.former_name(&name).to_owned(),
+            name,
+            is_root: is_protobuf || is_serde_record,
             ..SerializedType::default()
         });
         self.types.last_mut()
@@ -143,13 +147,17 @@ impl Scanner {
         let mut by_name: BTreeMap<&str, Vec<&SerializedType>> = BTreeMap::new();
         for candidate in &self.types {
             by_name.entry(&candidate.name).or_default().push(candidate);
+            // A field may also refer to the type by its alias.
+            if candidate.former_name != candidate.name {
+                by_name.entry(&candidate.former_name).or_default().push(candidate);
+            }
         }
         let mut facts = Facts::default();
         let mut pending: Vec<&SerializedType> =
             self.types.iter().filter(|candidate| candidate.is_root).collect();
         while let Some(stored) = pending.pop() {
             for member in &stored.members {
-                facts.add(&format!("{}::{}", stored.package, stored.name), member);
+                facts.add(&format!("{}::{}", stored.package, stored.former_name), member);
             }
             // Paths are not resolved, so every type with a referenced name is included.
             let referenced = stored
@@ -175,7 +183,10 @@ impl Visit<'_> for Scanner {
             // A private struct in a client crate only wraps a REST response and is not stored, unless it has
             // a format version.
             let is_private = matches!(item.vis, Visibility::Inherited) && entry.package.ends_with("-client");
-            entry.is_root &= !is_private || ["v", "version"].iter().any(|name| entry.members.contains(*name));
+            let has_version = entry.members.contains("v") || entry.members.contains("version");
+            if is_private && !has_version {
+                entry.is_root = false;
+            }
         }
     }
 

@@ -11,7 +11,7 @@ use syn::visit::{self, Visit};
 use syn::{Attribute, Expr, ExprMethodCall, ItemEnum, ItemMod, ItemStruct, Macro};
 
 use crate::Facts;
-use crate::rust_api::{attribute_arguments, is_test, parse, tokens_to_string};
+use crate::syntax::{attribute_arguments, is_test, parse, tokens_to_string};
 
 /// The name of each baseline file, with the sources that it describes.
 pub const AREAS: [(&str, &[&str]); 5] = [
@@ -127,7 +127,10 @@ impl Visit<'_> for Scanner {
     }
 
     fn visit_item_struct(&mut self, item: &ItemStruct) {
-        for field in item.fields.iter().filter(|_| is_serde(&item.attrs)) {
+        if !is_serde(&item.attrs) {
+            return;
+        }
+        for field in &item.fields {
             if let Some(name) = &field.ident {
                 self.record_member(&item.ident, &item.attrs, name.to_string(), &field.attrs);
             }
@@ -135,7 +138,10 @@ impl Visit<'_> for Scanner {
     }
 
     fn visit_item_enum(&mut self, item: &ItemEnum) {
-        for variant in item.variants.iter().filter(|_| is_serde(&item.attrs)) {
+        if !is_serde(&item.attrs) {
+            return;
+        }
+        for variant in &item.variants {
             self.record_member(
                 &item.ident,
                 &item.attrs,
@@ -161,8 +167,9 @@ impl Visit<'_> for Scanner {
     }
 
     fn visit_expr_method_call(&mut self, call: &ExprMethodCall) {
-        if let (true, Some(Expr::Lit(path)), Some(handler)) =
-            (call.method == "route", call.args.get(0), call.args.get(1))
+        if call.method == "route"
+            && let Some(Expr::Lit(path)) = call.args.get(0)
+            && let Some(handler) = call.args.get(1)
         {
             for method in http_methods(handler) {
                 let route = format!(

@@ -242,6 +242,64 @@ fn client_crate_breaks_are_found() {
     check_edits("c/src/lib.rs", source, describe, Facts::breaks, &edits);
 }
 
+const RELEASED_CLIENT: &str = "
+    pub struct Hello { pub a: u8 }
+    pub enum Fate { Running }
+    pub struct Name(pub u8);
+    pub fn send(hello: &Hello) -> Fate {}";
+
+const RENAMED_CLIENT: &str = "
+    pub struct Request { pub a: u8 }
+    pub struct Lookalike { pub a: u8 }
+    pub enum Status { Running }
+    pub struct Label(pub u8);
+    pub fn send(request: &Request) -> Status {}
+    mod deprecated { #[deprecated] pub type Hello = crate::Request; }
+    pub use deprecated::Hello;
+    #[deprecated] pub use Status as Fate;
+    #[deprecated] pub use Label as Name;";
+
+#[test]
+fn a_renamed_type_needs_an_equivalent_alias_at_its_old_path() {
+    let describe = |source: &str| {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir_all(root.path().join("c/src")).unwrap();
+        fs::write(root.path().join("c/src/lib.rs"), source).unwrap();
+        rust_api::describe(root.path(), &["c"]).unwrap()
+    };
+    let released = describe(RELEASED_CLIENT);
+    assert_breaks(&released.breaks(&describe(RENAMED_CLIENT)), "");
+
+    for (from, to, expected) in [
+        // The alias is removed, or is not exported.
+        (
+            "#[deprecated] pub type Hello = crate::Request;",
+            "",
+            "`c Hello` is gone",
+        ),
+        ("#[deprecated] pub use Status as Fate;", "", "`enum Fate` is gone"),
+        ("pub use deprecated::Hello;", "", "mod c: `Hello` is gone"),
+        // The alias points to another type, or its target has changed.
+        (
+            "crate::Request",
+            "crate::Lookalike",
+            "`fn send(&Hello) -> Fate` is gone",
+        ),
+        ("Status as Fate", "Lookalike as Fate", "`enum Fate` is gone"),
+        (
+            "Request { pub a: u8 }",
+            "Request { pub a: u16 }",
+            "`a: u8` is gone",
+        ),
+        // A type alias would break `use Fate::*` and `Name(1)`.
+        ("use Status as Fate", "type Fate = Status", "`enum Fate` is gone"),
+        ("use Label as Name", "type Name = Label", "`struct Name` is gone"),
+    ] {
+        let changed = describe(&RENAMED_CLIENT.replace(from, to));
+        assert_breaks(&released.breaks(&changed), expected);
+    }
+}
+
 #[test]
 fn breaks_in_json_and_routes_without_a_schema_are_found() {
     let source = r#"#[derive(Serialize)] struct Row { id: u8, size: u8 }

@@ -66,6 +66,12 @@ fn added_fields_are_reported_and_renamed_ones_are_not() {
         ("text: String", "text: String, more: bool", ""),
         ("struct Record", "struct VmRecord", ""),
         ("index: u64", "position: u64", ""),
+        // `Record` still reaches the renamed type through its alias.
+        (
+            "struct Settings { bus: Bus }",
+            "struct Options { bus: Bus, cache: bool } #[deprecated] pub type Settings = Options;",
+            "a::Settings.cache",
+        ),
         ("VirtioBlock,", "#[serde(rename = \"virtio_block\")] Virtio,", ""),
     ];
     for (old, new, expected) in cases {
