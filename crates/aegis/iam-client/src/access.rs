@@ -244,7 +244,7 @@ impl RequestAccess {
 
     /// Whether the caller has any access to a project.
     #[must_use]
-    pub fn sees(&self, project: ProjectId) -> bool {
+    pub fn can_see_project(&self, project: ProjectId) -> bool {
         self.caller().is_some_and(
             |Caller {
                  actor, authorizer, ..
@@ -265,7 +265,7 @@ impl RequestAccess {
     pub async fn refresh_if_unknown(&self, project: Option<&str>) -> bool {
         let is_unknown = |name: &str| {
             self.project_named(name)
-                .is_none_or(|project_ref| !self.sees(project_ref.id))
+                .is_none_or(|project_ref| !self.can_see_project(project_ref.id))
         };
         let rejected_by = self.state().rejected_by.take();
         let authorizer = if let Some(authorizer) = rejected_by {

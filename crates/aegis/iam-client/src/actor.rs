@@ -86,7 +86,7 @@ impl Actor {
     /// Sets the source address, which network conditions are evaluated against. It must come from the
     /// connection, never from a header.
     #[must_use]
-    pub const fn from_address(mut self, source: IpAddr) -> Self {
+    pub const fn with_source_address(mut self, source: IpAddr) -> Self {
         self.source = Some(source);
         self
     }
@@ -113,7 +113,7 @@ impl Actor {
     /// dedicated audience, which other servers never see, or a credential that is itself long-lived: an API
     /// key or a certificate.
     #[must_use]
-    pub const fn can_make_credentials(&self) -> bool {
+    pub const fn can_create_credentials(&self) -> bool {
         self.for_credentials || self.api_key.is_some() || self.workload.is_some()
     }
 

@@ -62,7 +62,7 @@ impl AuthorizerConfig {
 
     /// Adapts the configuration for Aegis itself, which also accepts [`CREDENTIALS_AUDIENCE`].
     #[must_use]
-    pub fn of_aegis(self) -> Self {
+    pub fn for_aegis(self) -> Self {
         Self {
             takes_credentials_tokens: true,
             ..self
@@ -152,7 +152,7 @@ impl Allowed {
 
     /// The bindings and platform policies that allowed the action.
     #[must_use]
-    pub fn by(&self) -> &[PolicyRef] {
+    pub fn policies(&self) -> &[PolicyRef] {
         &self.by
     }
 }
@@ -342,7 +342,7 @@ impl Authorizer {
     /// # Errors
     /// [`Denied::Stale`] if that takes longer than `timeout`.
     #[hearth_service::boxed]
-    pub async fn at_least(&self, revision: i64, timeout: Duration) -> Result<(), Denied> {
+    pub async fn wait_for_revision(&self, revision: i64, timeout: Duration) -> Result<(), Denied> {
         let mut progress = self.inner.progress.subscribe();
         // Borrow only once: a second borrow would deadlock behind a writer that is waiting for the first.
         let current = *progress.borrow();
@@ -534,7 +534,7 @@ impl Authorizer {
             iam_authz::action(action).is_some(),
             "`{action}` is not in iam-authz's table of actions"
         );
-        self.can_decide(action)?;
+        self.check_freshness(action)?;
         let snapshot = self.inner.snapshot.load();
         let world = snapshot.world();
         let context = actor.context();
@@ -570,7 +570,7 @@ impl Authorizer {
     ///
     /// # Errors
     /// [`Denied::Stale`] if the snapshot is too old.
-    pub fn can_decide(&self, action: &str) -> Result<(), Denied> {
+    pub fn check_freshness(&self, action: &str) -> Result<(), Denied> {
         let mutates = iam_authz::action(action).is_none_or(|definition| definition.mutates);
         let limit = if mutates {
             MAX_STALE_MUTATION
@@ -665,7 +665,7 @@ fn authenticate_api_key(snapshot: &Snapshot, secret: &Secret, now_s: u64) -> Res
         .api_key(id)
         .filter(|key| key.digest.matches(&secret.hash()))
         .ok_or(AuthnError::Key)?;
-    let holder = snapshot.holder(key, now_s).ok_or(AuthnError::Key)?;
+    let holder = snapshot.api_key_owner(key, now_s).ok_or(AuthnError::Key)?;
     Ok(Actor {
         subject: subject(holder.kind, key.principal),
         name: holder.name.as_str().into(),

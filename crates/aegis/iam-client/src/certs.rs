@@ -16,13 +16,16 @@ use hearth_service::pki::{PkiError, signing_request, write_private};
 use hearth_service::tasks::{Kind, Tasks, chain};
 use hearth_service::tls::{Identity, RELOAD_CHECK_INTERVAL};
 
-use crate::wire::{RenewRequest, Standing};
+use crate::wire::{CertificateStatus, RenewRequest};
 use crate::{AegisClient, ClientError};
+
+#[expect(deprecated, reason = "former names stay at their paths")]
+pub use crate::deprecated::FIRST_REPORT;
 
 /// The pause between polls of Aegis while no CA rotation is in progress.
 const POLL_INTERVAL: Duration = Duration::from_secs(20);
 /// A process reports its certificate within this time of its first start. Until then, Aegis does not know it.
-pub const FIRST_REPORT: Duration = Duration::from_secs(15);
+pub const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A failed certificate renewal.
 #[derive(Debug, thiserror::Error)]
@@ -70,7 +73,7 @@ async fn renew_forever(identity: &Identity, process: &str, url: &str) {
         // The list of trusted CAs also carries this build's feature level.
         let mut trusted = identity.trusted_ca_names();
         trusted.push(feature_tables::FeatureLevel::NEWEST.label());
-        let status = Standing {
+        let status = CertificateStatus {
             process: process.to_owned(),
             issuer: identity.issuer(),
             trusted,
@@ -94,11 +97,11 @@ async fn renew_forever(identity: &Identity, process: &str, url: &str) {
 /// needed.
 async fn sync_with_aegis(
     identity: &Identity,
-    status: &Standing,
+    status: &CertificateStatus,
     url: &str,
 ) -> Result<CaRotation, RenewError> {
     let bundle = AegisClient::with_identity(url, identity)?
-        .report_standing(status)
+        .report_certificate_status(status)
         .await?;
     let issuer = identity.issuer();
     if issuer != bundle.signing && Some(&issuer) != bundle.previous.as_ref() {

@@ -72,7 +72,7 @@ impl Authorizer {
     /// # Errors
     /// [`Denied::Stale`] if the snapshot is too old.
     pub fn creator_may(&self, creator: &Creator, action: &str) -> Result<bool, Denied> {
-        self.can_decide(action)?;
+        self.check_freshness(action)?;
         let decision = self
             .explain(&creator.subject, action, &ResourceRef::Root, creator.context())
             .decision;
@@ -101,7 +101,7 @@ impl Authorizer {
     ///
     /// # Errors
     /// [`AuthnError`] if the principal is deleted or disabled, or the snapshot is too old.
-    pub fn vouch(&self, subject: &Subject) -> Result<Actor, AuthnError> {
+    pub fn actor_for(&self, subject: &Subject) -> Result<Actor, AuthnError> {
         self.delegate(subject, &Delegation::default())
     }
 

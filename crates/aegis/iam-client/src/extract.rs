@@ -80,7 +80,7 @@ impl OpContext {
         let allowed = self
             .authorizer
             .check_with(&self.actor, action, resource, attributes)?;
-        self.note(&allowed);
+        self.record_passed_check(&allowed);
         Ok(allowed)
     }
 
@@ -89,9 +89,9 @@ impl OpContext {
         self.check_with(action, resource, Attributes::default())
     }
 
-    /// Records a passed check for [`Self::passed`]. Checks made through this context are recorded
+    /// Records a passed check for [`Self::passed_checks`]. Checks made through this context are recorded
     /// automatically.
-    pub fn note(&self, allowed: &Allowed) {
+    pub fn record_passed_check(&self, allowed: &Allowed) {
         let mut passed = self.passed.lock().unwrap_or_else(PoisonError::into_inner);
         if passed.len() < MAX_RECORDED_CHECKS && !passed.contains(allowed) {
             passed.push(allowed.clone());
@@ -101,7 +101,7 @@ impl OpContext {
     /// Returns the checks that the caller has passed in this request, so that the audit log can show what
     /// allowed it.
     #[must_use]
-    pub fn passed(&self) -> Vec<Allowed> {
+    pub fn passed_checks(&self) -> Vec<Allowed> {
         self.passed.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
@@ -131,7 +131,7 @@ fn authenticate(parts: &Parts, authorizer: &Authorizer) -> Result<Actor, AuthnEr
         identify(parts, authorizer).inspect_err(|error| access::record_rejection(error, authorizer))?;
     // Use the connection's peer address. Forwarding headers are not trusted.
     let actor = match parts.extensions.get::<ConnectInfo<SocketAddr>>() {
-        Some(peer) => actor.from_address(peer.0.ip()),
+        Some(peer) => actor.with_source_address(peer.0.ip()),
         None => actor,
     };
     access::record_caller(&actor, authorizer);

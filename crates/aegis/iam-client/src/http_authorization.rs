@@ -6,8 +6,9 @@ use reqwest::Method;
 use crate::AegisClient;
 use crate::http_client::Result;
 use crate::wire::{
-    Boundary, DenyView, FolderMove, FolderView, Found, Limit, NewDeny, NewFolder, NewRole, OnWhich,
-    ProjectMove, ProjectView, RoleChange, RoleView, Simulate, Simulation, TokenResponse, WhatCan, WhoCan,
+    AccessLimit, Boundary, DenyView, FolderMove, FolderView, NewDeny, NewFolder, NewRole, PermissionSearch,
+    ProjectMove, ProjectView, RoleChange, RoleView, ScopeSearch, SearchResults, Simulation,
+    SimulationRequest, SubjectSearch, TokenResponse,
 };
 
 impl AegisClient {
@@ -86,27 +87,27 @@ impl AegisClient {
     }
 
     /// Gets a token that is restricted to a subset of the caller's permissions.
-    pub async fn narrow(&self, limit: &Limit) -> Result<TokenResponse> {
+    pub async fn create_restricted_token(&self, limit: &AccessLimit) -> Result<TokenResponse> {
         self.post("/v1/whoami/tokens", limit).await
     }
 
     /// Finds the subjects that have a permission on a scope.
-    pub async fn who_can(&self, request: &WhoCan) -> Result<Found> {
+    pub async fn search_subjects(&self, request: &SubjectSearch) -> Result<SearchResults> {
         self.post("/v1/search/who", request).await
     }
 
     /// Finds the permissions that a subject has on a scope.
-    pub async fn what_can(&self, request: &WhatCan) -> Result<Found> {
+    pub async fn search_permissions(&self, request: &PermissionSearch) -> Result<SearchResults> {
         self.post("/v1/search/what", request).await
     }
 
     /// Finds the scopes on which a subject has a permission.
-    pub async fn on_which(&self, request: &OnWhich) -> Result<Found> {
+    pub async fn search_scopes(&self, request: &ScopeSearch) -> Result<SearchResults> {
         self.post("/v1/search/where", request).await
     }
 
     /// Computes the effect of policy changes without applying them.
-    pub async fn simulate(&self, request: &Simulate) -> Result<Simulation> {
+    pub async fn simulate(&self, request: &SimulationRequest) -> Result<Simulation> {
         self.post("/v1/simulate", request).await
     }
 }

@@ -11,11 +11,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::wire::{
-    BindingView, BootstrapRequest, CheckAnswer, CheckRequest, DEVICE_GRANT, DeviceAuthorization,
+    BindingView, BootstrapRequest, CertificateResponse, CheckRequest, DEVICE_GRANT, DeviceAuthorization,
     DeviceRequest, GroupMembers, GroupView, IssueRequest, NewBinding, NewDatabaseCertificate,
     NewOrganisation, NewProject, NewSecret, NewServiceAccount, NewUser, OAuthError, OrganisationView, Page,
-    PasswordChange, ProjectView, RenewAnswer, RenewRequest, RevokeRequest, RoleView, ServiceAccountView,
-    SessionRequest, TokenRequest, TokenResponse, UserChange, UserView, WhoAmI,
+    PasswordChange, PermissionCheckResult, ProjectView, RenewRequest, RevokeRequest, RoleView,
+    ServiceAccountView, SessionRequest, TokenRequest, TokenResponse, UserChange, UserView, WhoAmI,
 };
 use crate::{CREDENTIALS_AUDIENCE, DEFAULT_AUDIENCE};
 
@@ -87,7 +87,7 @@ pub enum ClientError {
 
 /// The result of one poll in the device flow.
 #[derive(Debug)]
-pub enum DeviceWait {
+pub enum DevicePollResult {
     /// Not approved yet; poll again after this time.
     Pending(Duration),
     /// The user has approved, and these are the tokens.
@@ -131,7 +131,7 @@ impl Session {
     /// Creates a session that uses an API key as its bearer token. It is never refreshed; servers reject the
     /// key once it expires.
     #[must_use]
-    pub const fn of_api_key(key: String) -> Self {
+    pub const fn from_api_key(key: String) -> Self {
         Self {
             access_token: key,
             // The end of the year 9999, which every storage format can represent.
@@ -340,7 +340,7 @@ impl AegisClient {
     /// # Errors
     /// [`ClientError::DeviceExpired`] if the code has expired, or [`ClientError::OAuth`] if the user denied
     /// the request.
-    pub async fn device_poll(&self, device_code: &str, interval: Duration) -> Result<DeviceWait> {
+    pub async fn device_poll(&self, device_code: &str, interval: Duration) -> Result<DevicePollResult> {
         let form = TokenRequest {
             grant_type: DEVICE_GRANT.to_owned(),
             client_id: Some(CLI_CLIENT.to_owned()),
@@ -348,13 +348,13 @@ impl AegisClient {
             ..TokenRequest::default()
         };
         match self.token(&form).await {
-            Ok(tokens) => Ok(DeviceWait::Done(tokens)),
+            Ok(tokens) => Ok(DevicePollResult::Done(tokens)),
             Err(ClientError::OAuth { error, .. }) if error == "authorization_pending" => {
-                Ok(DeviceWait::Pending(interval))
+                Ok(DevicePollResult::Pending(interval))
             }
             // RFC 8628 section 3.5: increase the interval by five seconds for all further polls.
             Err(ClientError::OAuth { error, .. }) if error == "slow_down" => {
-                Ok(DeviceWait::Pending(interval + Duration::from_secs(5)))
+                Ok(DevicePollResult::Pending(interval + Duration::from_secs(5)))
             }
             Err(ClientError::OAuth { error, .. }) if error == "expired_token" => {
                 Err(ClientError::DeviceExpired)
@@ -547,22 +547,25 @@ impl AegisClient {
     }
 
     /// Checks a permission, and returns the decision with its reasons.
-    pub async fn check(&self, request: &CheckRequest) -> Result<CheckAnswer> {
+    pub async fn check(&self, request: &CheckRequest) -> Result<PermissionCheckResult> {
         self.post("/v1/check", request).await
     }
 
     /// Renews the certificate that this client presents.
-    pub async fn renew_certificate(&self, request: &RenewRequest) -> Result<RenewAnswer> {
+    pub async fn renew_certificate(&self, request: &RenewRequest) -> Result<CertificateResponse> {
         self.post("/v1/certificates/renew", request).await
     }
 
     /// Issues a certificate for a process on a joining node. Only Kindling may call this.
-    pub async fn issue_certificate(&self, request: &IssueRequest) -> Result<RenewAnswer> {
+    pub async fn issue_certificate(&self, request: &IssueRequest) -> Result<CertificateResponse> {
         self.post("/v1/certificates", request).await
     }
 
     /// Issues a client certificate for a database. Requires a token that can create long-lived credentials.
-    pub async fn create_database_certificate(&self, request: &NewDatabaseCertificate) -> Result<RenewAnswer> {
+    pub async fn create_database_certificate(
+        &self,
+        request: &NewDatabaseCertificate,
+    ) -> Result<CertificateResponse> {
         self.post("/v1/certificates/database", request).await
     }
 }

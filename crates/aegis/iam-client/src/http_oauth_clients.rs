@@ -6,7 +6,7 @@ use reqwest::Method;
 
 use crate::AegisClient;
 use crate::http_client::Result;
-use crate::wire::{ClientSecret, ClientView, NewClient, NewClientSecret, PublicKeys, SignInView};
+use crate::wire::{ClientSecretRequest, ClientView, NewClient, NewClientSecret, PublicKeys, SignInView};
 
 fn sessions_path(user: Option<&str>) -> String {
     match user {
@@ -17,27 +17,31 @@ fn sessions_path(user: Option<&str>) -> String {
 
 impl AegisClient {
     /// Lists the OAuth clients.
-    pub async fn programs(&self) -> Result<Vec<ClientView>> {
+    pub async fn basic_oauth_clients(&self) -> Result<Vec<ClientView>> {
         self.list("/v1/clients").await
     }
 
     /// Gets an OAuth client.
-    pub async fn program(&self, name: &str) -> Result<ClientView> {
+    pub async fn basic_oauth_client(&self, name: &str) -> Result<ClientView> {
         self.get(&format!("/v1/clients/{name}")).await
     }
 
     /// Creates an OAuth client. Its secret is returned only once.
-    pub async fn create_program(&self, request: &NewClient) -> Result<NewClientSecret> {
+    pub async fn create_basic_oauth_client(&self, request: &NewClient) -> Result<NewClientSecret> {
         self.post("/v1/clients", request).await
     }
 
     /// Creates a new secret for an OAuth client. It is returned only once.
-    pub async fn create_program_secret(&self, name: &str, request: &ClientSecret) -> Result<NewClientSecret> {
+    pub async fn create_oauth_client_secret(
+        &self,
+        name: &str,
+        request: &ClientSecretRequest,
+    ) -> Result<NewClientSecret> {
         self.post(&format!("/v1/clients/{name}/secrets"), request).await
     }
 
     /// Replaces the public keys of an OAuth client.
-    pub async fn set_program_keys(&self, name: &str, keys: &PublicKeys) -> Result<()> {
+    pub async fn set_oauth_client_keys(&self, name: &str, keys: &PublicKeys) -> Result<()> {
         let path = format!("/v1/clients/{name}/public-keys");
         self.json(self.request(Method::PUT, &path).json(keys)).await
     }
@@ -49,7 +53,7 @@ impl AegisClient {
     }
 
     /// Lists a user's sessions, by default the caller's.
-    pub async fn sign_ins(&self, user: Option<&str>) -> Result<Vec<SignInView>> {
+    pub async fn sessions(&self, user: Option<&str>) -> Result<Vec<SignInView>> {
         self.list(&sessions_path(user)).await
     }
 
@@ -59,12 +63,12 @@ impl AegisClient {
     }
 
     /// Ends one session of a user, by default of the caller.
-    pub async fn end_sign_in(&self, user: Option<&str>, id: &str) -> Result<()> {
+    pub async fn end_session(&self, user: Option<&str>, id: &str) -> Result<()> {
         self.delete(&format!("{}/{id}", sessions_path(user))).await
     }
 
     /// Deletes an OAuth client, which revokes its tokens.
-    pub async fn delete_program(&self, name: &str) -> Result<()> {
+    pub async fn delete_oauth_client(&self, name: &str) -> Result<()> {
         self.delete(&format!("/v1/clients/{name}")).await
     }
 }

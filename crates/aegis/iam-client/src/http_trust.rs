@@ -7,8 +7,8 @@ use crate::AegisClient;
 use crate::http_client::Result;
 use crate::wire::rotation::{RotationRequest, RotationStatus, SealKeyring};
 use crate::wire::{
-    Authorities, AuthorityChange, IssuerUrl, IssuerView, Link, NewProvider, NewVmToken, ProviderView,
-    Standing, TrustBundle, VmToken,
+    Authorities, AuthorityChange, CertificateStatus, IssuerUrl, IssuerView, Link, NewProvider, NewVmToken,
+    ProviderView, TrustBundle, VmToken,
 };
 
 impl AegisClient {
@@ -23,7 +23,7 @@ impl AegisClient {
     }
 
     /// Reports this process's certificate status, and returns the CAs that it should trust.
-    pub async fn report_standing(&self, status: &Standing) -> Result<TrustBundle> {
+    pub async fn report_certificate_status(&self, status: &CertificateStatus) -> Result<TrustBundle> {
         self.post("/v1/authorities/holders", status).await
     }
 

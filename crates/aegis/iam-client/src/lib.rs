@@ -38,6 +38,7 @@ mod actor;
 mod authorizer;
 pub mod certs;
 mod delegation;
+mod deprecated;
 mod extract;
 pub mod feature_level;
 mod http_applications;
@@ -66,7 +67,7 @@ pub use authorizer::{
 };
 pub use delegation::{Creator, Delegation};
 pub use extract::{Authenticated, OpContext};
-pub use http_client::{AegisClient, CLI_CLIENT, ClientError, DeviceWait, Session};
+pub use http_client::{AegisClient, CLI_CLIENT, ClientError, DevicePollResult, Session};
 pub use iam_authn::names::client_label;
 pub use iam_authn::{WorkloadKind, WorkloadPath, trail};
 pub use iam_authz::{
@@ -76,3 +77,5 @@ pub use index::IndexKey;
 pub use revocation::{Credential, REVOCATIONS, RevocationList, TokenSource};
 pub use snapshot::Snapshot;
 pub use tolerance::TOLERANCE;
+
+pub use deprecated::DeviceWait;

@@ -82,7 +82,9 @@ impl Credential {
         match self.source {
             None => Ok(owner),
             Some(TokenSource::ApiKey(key)) => {
-                let holder = snapshot.api_key(key).and_then(|key| snapshot.holder(key, now_s));
+                let holder = snapshot
+                    .api_key(key)
+                    .and_then(|key| snapshot.api_key_owner(key, now_s));
                 holder.ok_or(AuthnError::Key)
             }
             Some(TokenSource::Session(session)) => match snapshot.revocations(id) {

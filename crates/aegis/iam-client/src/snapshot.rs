@@ -145,7 +145,7 @@ impl Snapshot {
     /// Returns the principal that an API key authenticates as, or `None` if the key is not valid at `now_s`
     /// (Unix seconds).
     #[must_use]
-    pub fn holder(&self, key: &ApiKeyRecord, now_s: u64) -> Option<&Principal> {
+    pub fn api_key_owner(&self, key: &ApiKeyRecord, now_s: u64) -> Option<&Principal> {
         let holder = self.world.principal(key.principal)?;
         let is_valid = !holder.disabled && holder.epoch <= key.epoch && now_s < key.expires_s;
         is_valid.then_some(holder)

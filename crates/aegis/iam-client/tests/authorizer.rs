@@ -380,7 +380,9 @@ async fn handler_returns_200_403_or_404_depending_on_access() {
 async fn at_least_waits_for_the_revision_or_times_out() {
     let fixture = setup();
     let next = fixture.authorizer.revision() + 1;
-    let waiting = fixture.authorizer.at_least(next, Duration::from_secs(10));
+    let waiting = fixture
+        .authorizer
+        .wait_for_revision(next, Duration::from_secs(10));
     tokio::pin!(waiting);
     assert!(
         tokio::time::timeout(Duration::from_millis(20), waiting.as_mut())
@@ -392,7 +394,7 @@ async fn at_least_waits_for_the_revision_or_times_out() {
     assert_eq!(
         fixture
             .authorizer
-            .at_least(next + 1, Duration::from_millis(20))
+            .wait_for_revision(next + 1, Duration::from_millis(20))
             .await,
         Err(Denied::Stale)
     );

@@ -85,7 +85,7 @@ impl Fixture {
 fn each_service_accepts_only_its_audiences() {
     let fixture = Fixture::new();
     let service = AuthorizerConfig::new(ISSUER, DOMAIN);
-    let aegis = service.clone().of_aegis();
+    let aegis = service.clone().for_aegis();
     let mut application = service.clone();
     application.audience = "wiki".to_owned();
     let audience_error = || Err(AuthnError::Token(TokenError::Audience));
@@ -104,7 +104,7 @@ fn each_service_accepts_only_its_audiences() {
         let authorizer = Authorizer::from_snapshot(config.clone(), snapshot, Duration::ZERO);
         let token = fixture.token(|claims| audience.clone_into(&mut claims.aud));
         let actor = authorizer.authenticate(&token, at(NOW_S));
-        let outcome = actor.map(|actor| actor.can_make_credentials());
+        let outcome = actor.map(|actor| actor.can_create_credentials());
         assert_eq!(outcome, can_make_credentials, "{audience} at {config:?}");
     }
 }

@@ -28,7 +28,7 @@ const OPAQUE_TYPES: [(&str, &str); 10] = [
     ("Call", "a request"),
     ("Evaluations", "a request"),
     ("OsUpdate", "a request"),
-    ("Trial", "a request"),
+    ("SimulatedChange", "a request"),
     ("VmConfig", "a request"),
     ("VolumeConfig", "a request"),
     ("Event", "the stream skips an event of an unknown kind"),

@@ -20,7 +20,7 @@ const LEADERLESS_MS_KEY: &str = "hearth-leaderless-ms";
 
 /// The result of querying one member for its leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LeaderAnswer {
+pub enum LeaderProbeResult {
     /// The member did not respond in time.
     Nothing,
     /// The member's host refused the connection.
@@ -37,7 +37,7 @@ pub enum LeaderAnswer {
 impl Client {
     /// Queries all members concurrently for whether they have a leader. The results are in endpoint order.
     #[hearth_service::boxed]
-    pub async fn ask_leaders(&self, timeout: Duration) -> Vec<LeaderAnswer> {
+    pub async fn probe_leaders(&self, timeout: Duration) -> Vec<LeaderProbeResult> {
         let deadline = Instant::now() + timeout;
         join_all(self.endpoints().iter().map(|(endpoint, channel)| async move {
             let mut stub = maintenance_stub(auth_channel(self.login(), channel.clone()));
@@ -50,24 +50,24 @@ impl Client {
     }
 }
 
-fn parse_leader_status(reply: &tonic::Response<StatusResponse>) -> LeaderAnswer {
+fn parse_leader_status(reply: &tonic::Response<StatusResponse>) -> LeaderProbeResult {
     if reply.get_ref().leader != 0 {
-        return LeaderAnswer::Leader;
+        return LeaderProbeResult::Leader;
     }
     let for_ms = reply
         .metadata()
         .get(LEADERLESS_MS_KEY)
         .and_then(|v| v.to_str().ok()?.parse().ok());
-    LeaderAnswer::NoLeader {
+    LeaderProbeResult::NoLeader {
         for_ms: for_ms.unwrap_or(0),
     }
 }
 
 /// Opens a TCP connection after a failed status request, to distinguish a host that refuses connections from
 /// one that does not respond.
-async fn probe_tcp(endpoint: &str, deadline: Instant) -> LeaderAnswer {
+async fn probe_tcp(endpoint: &str, deadline: Instant) -> LeaderProbeResult {
     match timeout_at(deadline, TcpStream::connect(endpoint)).await {
-        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => LeaderAnswer::Refused,
-        _ => LeaderAnswer::Nothing,
+        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => LeaderProbeResult::Refused,
+        _ => LeaderProbeResult::Nothing,
     }
 }

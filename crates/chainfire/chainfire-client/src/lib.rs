@@ -18,6 +18,7 @@
 mod cluster;
 mod config;
 mod conn;
+mod deprecated;
 mod election;
 mod error;
 mod kv;
@@ -42,15 +43,18 @@ pub use error::Error;
 pub use kv::{
     DeleteOutcome, GetOutcome, KeyValue, Listing, MAX_LIST_RESTARTS, PAGE_KEYS, PutOutcome, prefix_end,
 };
-pub use leaders::LeaderAnswer;
+pub use leaders::LeaderProbeResult;
 pub use lease::{KeepAlive, Lease, LeaseState};
 pub use list_watch::{ListWatch, ListWatchUpdate, WatchCache};
-pub use maintenance::{Alarm, SnapshotPieces, StateHash};
+pub use maintenance::{Alarm, SnapshotChunks, StateHash};
 pub use reserve::{OUTSIDE_RESERVE_KEY, with_reserve};
 pub use retry::{ContendedError, Retry};
 pub use table::{Stored, Table, TableError, Update};
 pub use txn::{Compare, CompareTarget, Op, OpOutcome, Txn, TxnOutcome};
 pub use watch::{WatchEvent, WatchOptions, WatchUpdate, Watcher};
+
+#[expect(deprecated, reason = "former names stay at their paths")]
+pub use deprecated::{LeaderAnswer, SnapshotPieces};
 
 /// Result of this crate's calls.
 pub type Result<T> = std::result::Result<T, Error>;

@@ -35,12 +35,12 @@ pub struct Alarm {
 
 /// A stream of snapshot chunks, returned by [`Client::snapshot`].
 #[derive(Debug)]
-pub struct SnapshotPieces {
+pub struct SnapshotChunks {
     stream: Streaming<pb::SnapshotResponse>,
     is_complete: bool,
 }
 
-impl SnapshotPieces {
+impl SnapshotChunks {
     /// Returns the next chunk and the number of bytes that remain after it, or `None` after the last chunk.
     #[hearth_service::boxed]
     pub async fn next(&mut self) -> Result<Option<(Bytes, u64)>> {
@@ -69,7 +69,7 @@ impl Client {
     /// Starts streaming a snapshot of the serving member's state. The client's deadline applies only to
     /// opening the stream.
     #[hearth_service::boxed]
-    pub async fn snapshot(&self) -> Result<SnapshotPieces> {
+    pub async fn snapshot(&self) -> Result<SnapshotChunks> {
         let stream = self
             .call(CallKind::Idempotent, |channel| async move {
                 // Omit `hasleader`, so that a member without a leader can still be backed up.
@@ -77,7 +77,7 @@ impl Client {
                 Ok(stub.snapshot(pb::SnapshotRequest {}).await?.into_inner())
             })
             .await?;
-        Ok(SnapshotPieces {
+        Ok(SnapshotChunks {
             stream,
             is_complete: false,
         })

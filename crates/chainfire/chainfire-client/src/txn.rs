@@ -94,7 +94,7 @@ impl<V> CompareTarget<V> {
     /// Treats the key as a prefix: the condition must hold for every key under it. An empty range is compared
     /// like a missing key.
     #[must_use]
-    pub fn of_prefix(mut self) -> Self {
+    pub fn with_prefix(mut self) -> Self {
         (self.key, self.range_end) = prefix_range(&self.key);
         self
     }

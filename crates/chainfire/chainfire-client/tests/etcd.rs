@@ -338,7 +338,7 @@ async fn a_dry_run_sees_what_etcd_would_and_writes_nothing() {
                 .when([Compare::value("/k/05/00").equal("old")])
                 .then([Op::put("/k/05/00", "2"), Op::get("/k/05/00")]),
             Txn::new()
-                .when([Compare::mod_revision("/k/05/").of_prefix().less(13)])
+                .when([Compare::mod_revision("/k/05/").with_prefix().less(13)])
                 .then([Op::delete_prefix("/k/")]),
         ] {
             let outcome = client.txn(txn).await.unwrap();

@@ -19,7 +19,7 @@ use crate::txn_status::BlockingLock;
 use crate::wire::errorpb;
 use crate::wire::own::content_client::ContentClient;
 use crate::wire::own::{Obstacle, ReadReply, ReadRequest};
-use crate::{Error, Fate, Fates, Pd, Result};
+use crate::{Error, LockResolver, Pd, Result, TxnStatus};
 
 /// Maximum response size: a full page plus one value of the maximum size.
 const MAX_REPLY_BYTES: usize = 32 << 20;
@@ -43,9 +43,9 @@ pub struct Item {
 }
 
 /// A cursor that reads a keyspace from its first key to its last, raw keys first.
-pub struct Content {
+pub struct KeyspaceCursor {
     router: Router,
-    resolver: Fates,
+    resolver: LockResolver,
     keyspace: KeyspaceId,
     ts: u64,
     /// Start timestamps of the transactions whose locks a reader at `ts` can ignore.
@@ -58,23 +58,23 @@ pub struct Content {
     end: Option<Bytes>,
 }
 
-impl std::fmt::Debug for Content {
+impl std::fmt::Debug for KeyspaceCursor {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Content")
+        f.debug_struct("KeyspaceCursor")
             .field("keyspace", &self.keyspace)
             .field("ts", &self.ts)
             .finish_non_exhaustive()
     }
 }
 
-impl Content {
+impl KeyspaceCursor {
     /// Creates a cursor that authenticates with `identity`. `ts` must be a timestamp that the placement
     /// driver issued and that has not been garbage-collected.
-    pub fn new(pd: &Pd, identity: Option<Identity>, keyspace: KeyspaceId, ts: u64) -> Content {
+    pub fn new(pd: &Pd, identity: Option<Identity>, keyspace: KeyspaceId, ts: u64) -> KeyspaceCursor {
         let (start, _) = bounds(Mode::Raw, keyspace);
-        Content {
+        KeyspaceCursor {
             router: Router::new(pd.clone(), identity.clone()),
-            resolver: Fates::new(pd.clone(), identity),
+            resolver: LockResolver::new(pd.clone(), identity),
             keyspace,
             ts,
             bypassed_txns: BTreeSet::new(),
@@ -92,11 +92,11 @@ impl Content {
         start: &[u8],
         end: &[u8],
         ts: u64,
-    ) -> Content {
+    ) -> KeyspaceCursor {
         let start = prefixed(mode, keyspace, start);
         let end = prefixed_end(mode, keyspace, end);
-        Content {
-            resolver: Fates::with_router(router.clone()),
+        KeyspaceCursor {
+            resolver: LockResolver::with_router(router.clone()),
             router,
             keyspace,
             ts,
@@ -234,13 +234,13 @@ impl Content {
                 ttl_ms: obstacle.ttl_ms,
             };
             match self.resolver.status_of_lock(&lock, self.ts, now).await? {
-                Some(Fate::Running) => running = Some(lock),
-                Some(Fate::Committed(commit_ts)) if commit_ts <= self.ts => {
+                Some(TxnStatus::Running) => running = Some(lock),
+                Some(TxnStatus::Committed(commit_ts)) if commit_ts <= self.ts => {
                     self.resolver
                         .resolve_locks_in_region(&lock.key, lock.start_ts, commit_ts)
                         .await?;
                 }
-                Some(Fate::Committed(_) | Fate::RolledBack) | None => {
+                Some(TxnStatus::Committed(_) | TxnStatus::RolledBack) | None => {
                     self.bypassed_txns.insert(lock.start_ts);
                 }
             }

@@ -11,7 +11,7 @@ use crate::error::describe_key_error;
 use crate::router::{CALL_TIMEOUT, CallKind, StoreReply};
 use crate::txn_status::{NO_READ_TS, Resolution};
 use crate::wire::kvrpcpb as kv;
-use crate::{Content, Error, Fates, Raw, Result};
+use crate::{Error, KeyspaceCursor, LockResolver, Raw, Result};
 
 /// TTL of the lock that remains if the store fails between the two steps of a one-phase commit.
 const LOCK_TTL_MS: u64 = 5_000;
@@ -90,13 +90,13 @@ impl Kv {
     /// Scans the keys in `start..end` in ascending order. An empty `end` is unbounded. Transactional keys are
     /// read at one timestamp.
     #[hearth_service::boxed]
-    pub async fn scan(&self, start: &[u8], end: &[u8]) -> Result<Content> {
+    pub async fn scan(&self, start: &[u8], end: &[u8]) -> Result<KeyspaceCursor> {
         let ts = match self.mode {
             // Raw keys have no versions, so the timestamp is unused.
             Mode::Raw => 0,
             Mode::Txn => self.raw.pd().timestamp().await?,
         };
-        Ok(Content::range(
+        Ok(KeyspaceCursor::range(
             self.raw.router.clone(),
             self.keyspace(),
             self.mode,
@@ -204,7 +204,7 @@ impl Kv {
             return Err(Error::Unavailable("another transaction holds the key".to_owned()));
         }
         if let Some(lock) = &error.locked {
-            let resolver = Fates::with_router(self.raw.router.clone());
+            let resolver = LockResolver::with_router(self.raw.router.clone());
             let now = self.raw.pd().timestamp().await?;
             match Box::pin(resolver.resolve(lock, ts, now)).await? {
                 Resolution::Removed => return Ok(None),

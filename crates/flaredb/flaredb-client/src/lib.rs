@@ -4,9 +4,9 @@
 //! The crate does not know what the values mean, how regions are replicated, or who may access which
 //! keyspace.
 //!
-//! Entry points: [`Pd::connect`], [`Raw::open`], [`Raw::kv`], [`Fates::new`], [`backup::save`],
-//! [`backup::Backup`], [`import::Import`], [`metrics::course`], [`gateway::GatewayClient`]. The generated
-//! messages and stubs are in [`wire`].
+//! Entry points: [`Pd::connect`], [`Raw::open`], [`Raw::kv`], [`LockResolver::new`], [`backup::save`],
+//! [`backup::Backup`], [`import::Import`], [`metrics::read_samples`], [`gateway::GatewayClient`]. The
+//! generated messages and stubs are in [`wire`].
 //!
 //! Invariants:
 //! - Every call ends by its deadline.
@@ -17,6 +17,7 @@
 pub mod backup;
 mod batcher;
 mod content;
+mod deprecated;
 mod erase;
 mod error;
 pub mod gateway;
@@ -34,17 +35,20 @@ pub mod summary;
 mod txn_status;
 pub mod wire;
 
-pub use content::{Content, Item};
+pub use content::{Item, KeyspaceCursor};
 pub use erase::Eraser;
 pub use error::{Error, NamingError};
 pub use flaredb_core::keys::{DEFAULT, IAM, KeyspaceId, METRICS, Mode, prefix_end};
 pub use flaredb_core::tso::physical_ms;
 pub use kv::Kv;
 pub use pd::{Pd, Route};
-pub use raw::{Pair, Raw, Swap};
+pub use raw::{CasOutcome, Pair, Raw};
 pub use region::{from_wire, to_wire};
 pub use split::Splitter;
-pub use txn_status::{Fate, Fates};
+pub use txn_status::{LockResolver, TxnStatus};
+
+#[expect(deprecated, reason = "former names stay at their paths")]
+pub use deprecated::{Content, Fate, Fates, Swap};
 
 /// Result of this crate's calls.
 pub type Result<T> = std::result::Result<T, Error>;

@@ -14,6 +14,9 @@ use prost::Message;
 
 use crate::{Error, Pair, Raw, Result};
 
+#[expect(deprecated, reason = "former names stay at their paths")]
+pub use crate::deprecated::{Meaning, course, names};
+
 /// The keyspace's name.
 pub const KEYSPACE: &str = "metrics";
 /// Maximum time between the start of a block and its last sample.
@@ -35,7 +38,7 @@ struct Versioned {
 
 /// A metric's type and help text. This is a stored format: only add fields, with new tags.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Meaning {
+pub struct MetricMetadata {
     /// `counter`, `gauge`, `histogram` ...
     #[prost(string, tag = "1")]
     pub kind: String,
@@ -95,7 +98,7 @@ impl Block {
     }
 }
 
-impl Meaning {
+impl MetricMetadata {
     /// Encodes the metadata as the key-value pair that is stored.
     pub fn pair(&self, metric: &str) -> Pair {
         Pair {
@@ -119,7 +122,7 @@ fn decode<T: Message + Default>(value: Bytes) -> Result<T> {
 
 /// Returns the metadata of all recorded metrics, by name.
 #[hearth_service::boxed]
-pub async fn names(raw: &Raw) -> Result<BTreeMap<String, Meaning>> {
+pub async fn read_metadata(raw: &Raw) -> Result<BTreeMap<String, MetricMetadata>> {
     let pairs = raw.scan(&[SEPARATOR], &[SEPARATOR + 1], MAX_BLOCKS).await?;
     let decode_entry = |pair: Pair| -> Result<_> {
         let name = String::from_utf8_lossy(pair.key.get(1..).unwrap_or_default()).into_owned();
@@ -131,7 +134,11 @@ pub async fn names(raw: &Raw) -> Result<BTreeMap<String, Meaning>> {
 /// Returns a metric's samples since `since_ms`, grouped by labels. Each sample is a time in Unix milliseconds
 /// and a value.
 #[hearth_service::boxed]
-pub async fn course(raw: &Raw, metric: &str, since_ms: u64) -> Result<BTreeMap<String, Vec<(u64, f64)>>> {
+pub async fn read_samples(
+    raw: &Raw,
+    metric: &str,
+    since_ms: u64,
+) -> Result<BTreeMap<String, Vec<(u64, f64)>>> {
     let begin = block_key(metric, since_ms.saturating_sub(BLOCK_MS));
     let end = [metric.as_bytes(), &[SEPARATOR + 1]].concat();
     let mut samples_by_labels: BTreeMap<String, Vec<(u64, f64)>> = BTreeMap::new();

@@ -225,7 +225,7 @@ impl Pd {
     /// Protects a keyspace's old versions from garbage collection. Returns the earliest timestamp that is
     /// guaranteed to be readable. See `proto/flaredb`.
     #[hearth_service::boxed]
-    pub async fn hold(&self, request: &HoldRequest) -> Result<u64> {
+    pub async fn set_gc_hold(&self, request: &HoldRequest) -> Result<u64> {
         let reply = self
             .call(|channel| async move { DatabasesClient::new(channel).hold(request.clone()).await })
             .await?;
@@ -395,7 +395,7 @@ impl Pd {
     /// Reports the timestamps up to which a store's regions are free of locks, and returns the safe points
     /// for garbage collection. See `proto/flaredb`.
     #[hearth_service::boxed]
-    pub async fn settle(&self, request: &SettleRequest) -> Result<SettleReply> {
+    pub async fn sync_safe_points(&self, request: &SettleRequest) -> Result<SettleReply> {
         let reply = self
             .call(|channel| async move { PlacementClient::new(channel).settle(request.clone()).await })
             .await?;
@@ -404,7 +404,7 @@ impl Pd {
 
     /// Reports to the deadlock detector that a transaction waits for another one. See `proto/flaredb`.
     #[hearth_service::boxed]
-    pub async fn wait(&self, request: &WaitRequest) -> Result<WaitReply> {
+    pub async fn report_lock_wait(&self, request: &WaitRequest) -> Result<WaitReply> {
         let reply = self
             .call(|channel| async move { PlacementClient::new(channel).wait(request.clone()).await })
             .await?;

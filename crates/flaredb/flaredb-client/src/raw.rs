@@ -26,7 +26,7 @@ pub struct Pair {
 
 /// The result of a compare-and-swap.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Swap {
+pub struct CasOutcome {
     /// Whether the new value was written.
     pub swapped: bool,
     /// The value before the call.
@@ -214,7 +214,7 @@ impl Raw {
         expected: Option<&[u8]>,
         value: Option<&[u8]>,
         ttl_s: u64,
-    ) -> Result<Swap> {
+    ) -> Result<CasOutcome> {
         let key = self.prefixed_key(key);
         let value = value.map(Bytes::copy_from_slice);
         let expected = expected.map(Bytes::copy_from_slice);
@@ -244,7 +244,7 @@ impl Raw {
                 }
             })
             .await?;
-        Ok(Swap {
+        Ok(CasOutcome {
             swapped: reply.succeed,
             previous: (!reply.previous_not_exist).then_some(reply.previous_value),
         })

@@ -5,9 +5,12 @@ use prost::Message;
 
 use crate::wire::own::StatusReply;
 
+#[expect(deprecated, reason = "former names stay at their paths")]
+pub use crate::deprecated::ShownRegion;
+
 /// A region, prepared for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ShownRegion {
+pub struct RegionSummary {
     pub id: u64,
     /// ID of the keyspace that contains the region.
     pub keyspace: Option<u32>,
@@ -26,14 +29,14 @@ pub struct ShownRegion {
 }
 
 /// Returns all regions, and whether they cover the key space without gaps or overlaps.
-pub fn regions(reply: &StatusReply) -> (Vec<ShownRegion>, bool) {
+pub fn regions(reply: &StatusReply) -> (Vec<RegionSummary>, bool) {
     let decoded = reply.regions.iter().filter_map(|status| {
         let region = Region::decode(status.region.clone()).ok()?;
         Some((region, status))
     });
     let decoded: Vec<_> = decoded.collect();
     let is_covered = first_gap_or_overlap(decoded.iter().map(|(region, _)| region)).is_none();
-    let views = decoded.into_iter().map(|(region, status)| ShownRegion {
+    let views = decoded.into_iter().map(|(region, status)| RegionSummary {
         id: region.id,
         keyspace: region.keyspace().map(|(_, id)| id.0),
         start: region.start.escape_ascii().to_string(),

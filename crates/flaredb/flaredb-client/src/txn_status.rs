@@ -21,7 +21,7 @@ const ROLLBACK_TS: u64 = 0;
 
 /// The status of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum TxnStatus {
     /// The transaction may still commit.
     Running,
     /// The transaction committed at this timestamp.
@@ -42,7 +42,7 @@ pub(crate) struct BlockingLock {
     pub(crate) ttl_ms: u64,
 }
 
-/// What the caller should do after [`Fates::resolve`].
+/// What the caller should do after [`LockResolver::resolve`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Resolution {
     /// The lock was removed. Retry at once.
@@ -56,7 +56,7 @@ pub(crate) enum Resolution {
 /// Queries the status of transactions and resolves their locks. A query rolls back a transaction whose TTL
 /// has expired. Clones share connections.
 #[derive(Clone)]
-pub struct Fates(Stores);
+pub struct LockResolver(Stores);
 
 /// The cluster that holds the transactions: this FlareDB, or the source of an import.
 #[derive(Clone)]
@@ -85,9 +85,9 @@ impl Stores {
     }
 }
 
-impl std::fmt::Debug for Fates {
+impl std::fmt::Debug for LockResolver {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Fates").finish_non_exhaustive()
+        f.debug_struct("LockResolver").finish_non_exhaustive()
     }
 }
 
@@ -95,18 +95,18 @@ fn status_error_message(error: &kv::KeyError) -> String {
     format!("cannot determine the transaction's status: {error:?}")
 }
 
-impl Fates {
+impl LockResolver {
     /// Creates a resolver that authenticates with `identity`.
-    pub fn new(pd: Pd, identity: Option<Identity>) -> Fates {
-        Fates::with_router(Router::new(pd, identity))
+    pub fn new(pd: Pd, identity: Option<Identity>) -> LockResolver {
+        LockResolver::with_router(Router::new(pd, identity))
     }
 
-    pub(crate) fn with_router(router: Router) -> Fates {
-        Fates(Stores::Local(router))
+    pub(crate) fn with_router(router: Router) -> LockResolver {
+        LockResolver(Stores::Local(router))
     }
 
-    pub(crate) fn with_remote(remote: RemoteCluster) -> Fates {
-        Fates(Stores::Remote(remote))
+    pub(crate) fn with_remote(remote: RemoteCluster) -> LockResolver {
+        LockResolver(Stores::Remote(remote))
     }
 
     /// Removes a lock if its transaction has finished. `ts` is the timestamp of the reader that encountered
@@ -119,9 +119,9 @@ impl Fates {
             ttl_ms: lock.lock_ttl,
         };
         let commit_ts = match self.status_of_lock(&lock, ts, now).await? {
-            Some(Fate::Committed(committed_at)) => committed_at,
-            Some(Fate::RolledBack) => ROLLBACK_TS,
-            Some(Fate::Running) => return Ok(Resolution::Wait),
+            Some(TxnStatus::Committed(committed_at)) => committed_at,
+            Some(TxnStatus::RolledBack) => ROLLBACK_TS,
+            Some(TxnStatus::Running) => return Ok(Resolution::Wait),
             None => return Ok(Resolution::Bypass),
         };
         self.resolve_locks_in_region(&lock.key, lock.start_ts, commit_ts)
@@ -132,7 +132,7 @@ impl Fates {
     /// Returns the status of the transaction `start_ts` whose primary key is `primary`. `now` is a current
     /// timestamp.
     #[hearth_service::boxed]
-    pub async fn of(&self, primary: &Bytes, start_ts: u64, now: u64) -> Result<Fate> {
+    pub async fn txn_status(&self, primary: &Bytes, start_ts: u64, now: u64) -> Result<TxnStatus> {
         let request = kv::CheckTxnStatusRequest {
             primary_key: primary.clone(),
             lock_ts: start_ts,
@@ -154,7 +154,7 @@ impl Fates {
         lock: &BlockingLock,
         ts: u64,
         now: u64,
-    ) -> Result<Option<Fate>> {
+    ) -> Result<Option<TxnStatus>> {
         let expires_at_ms = physical_ms(lock.start_ts).saturating_add(lock.ttl_ms);
         let request = kv::CheckTxnStatusRequest {
             primary_key: lock.primary.clone(),
@@ -172,7 +172,7 @@ impl Fates {
             .as_ref()
             .is_some_and(|error| error.txn_not_found.is_some());
         if is_primary_missing {
-            return Ok(Some(Fate::Running));
+            return Ok(Some(TxnStatus::Running));
         }
         if status.action() == kv::Action::MinCommitTsPushed {
             return Ok(None);
@@ -214,21 +214,21 @@ impl Fates {
         status: kv::CheckTxnStatusResponse,
         start_ts: u64,
         now: u64,
-    ) -> Result<Fate> {
+    ) -> Result<TxnStatus> {
         if let Some(error) = &status.error {
             return Err(Error::Invalid(status_error_message(error)));
         }
         let Some(lock) = status.lock_info else {
             return Ok(match status.commit_version {
                 // Older TiKV releases report a running transaction only by its TTL.
-                0 if status.lock_ttl > 0 => Fate::Running,
-                0 => Fate::RolledBack,
-                committed_at => Fate::Committed(committed_at),
+                0 if status.lock_ttl > 0 => TxnStatus::Running,
+                0 => TxnStatus::RolledBack,
+                committed_at => TxnStatus::Committed(committed_at),
             });
         };
         let expires_at_ms = physical_ms(start_ts).saturating_add(lock.lock_ttl);
         if !lock.use_async_commit || expires_at_ms >= physical_ms(now) {
-            return Ok(Fate::Running);
+            return Ok(TxnStatus::Running);
         }
         // An async-commit transaction counts as committed once all its keys are prewritten. Its commit
         // timestamp is the largest `min_commit_ts` of their locks.
@@ -239,14 +239,14 @@ impl Fates {
                 // In TiKV, this means that the transaction fell back to two-phase commit, so its secondary
                 // keys do not determine its status.
                 (Some(lock), _) if !lock.use_async_commit && matches!(self.0, Stores::Remote(_)) => {
-                    return Ok(Fate::Running);
+                    return Ok(TxnStatus::Running);
                 }
                 (Some(secondary_lock), _) => commit_ts = commit_ts.max(secondary_lock.min_commit_ts),
-                (None, 0) => return Ok(Fate::RolledBack),
-                (None, committed_at) => return Ok(Fate::Committed(committed_at)),
+                (None, 0) => return Ok(TxnStatus::RolledBack),
+                (None, committed_at) => return Ok(TxnStatus::Committed(committed_at)),
             }
         }
-        Ok(Fate::Committed(commit_ts))
+        Ok(TxnStatus::Committed(commit_ts))
     }
 
     async fn check_txn_status(
@@ -320,7 +320,7 @@ mod tests {
         // No lock has secondary keys, so nothing connects to this listener.
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let pd = Pd::connect(&[listener.local_addr().unwrap().to_string()], None).unwrap();
-        let resolver = Fates::new(pd, None);
+        let resolver = LockResolver::new(pd, None);
         let start_ts = compose(1_000, 0);
         let now = compose(1_100, 0);
         let failed = kv::CheckTxnStatusResponse {
@@ -329,12 +329,12 @@ mod tests {
         };
         for (status, expected) in [
             (failed, None),
-            (unlocked(0, 0), Some(Fate::RolledBack)),
-            (unlocked(0, 1), Some(Fate::Running)),
-            (unlocked(7, 0), Some(Fate::Committed(7))),
-            (locked(false, 99), Some(Fate::Running)),
-            (locked(true, 100), Some(Fate::Running)),
-            (locked(true, 99), Some(Fate::Committed(9))),
+            (unlocked(0, 0), Some(TxnStatus::RolledBack)),
+            (unlocked(0, 1), Some(TxnStatus::Running)),
+            (unlocked(7, 0), Some(TxnStatus::Committed(7))),
+            (locked(false, 99), Some(TxnStatus::Running)),
+            (locked(true, 100), Some(TxnStatus::Running)),
+            (locked(true, 99), Some(TxnStatus::Committed(9))),
         ] {
             let txn_status = resolver.interpret_status(status.clone(), start_ts, now).await;
             assert_eq!(txn_status.ok(), expected, "{status:?}");

@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 
 use crate::{
     DnsClient,
-    types::{MadeKey, default_algorithm},
+    types::{CreatedTsigKey, default_algorithm},
 };
 
 /// A TSIG key, without its secret.
@@ -126,7 +126,7 @@ impl DnsClient {
     }
 
     /// Creates a TSIG key. The response includes the key's secret.
-    pub async fn create_key_with(&self, key: &CreateKey) -> Result<MadeKey, RestError> {
+    pub async fn create_key_with(&self, key: &CreateKey) -> Result<CreatedTsigKey, RestError> {
         let request = self.rest.request(Method::POST, "/v1/keys");
         self.rest.json(request.json(key)).await
     }

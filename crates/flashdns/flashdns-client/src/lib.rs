@@ -6,6 +6,7 @@
 //!
 //! Invariants: wire types only ever gain optional fields.
 
+mod deprecated;
 pub mod dnssec;
 pub mod import;
 pub mod keys;

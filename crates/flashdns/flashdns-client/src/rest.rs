@@ -8,8 +8,8 @@ use hearth_service::tls::anonymous_client_config;
 use reqwest::{Method, header::CONTENT_TYPE};
 
 use crate::types::{
-    ChangeList, DsSeen, KeyList, KeyRole, MadeKey, NewKey, NewRoll, NewZone, SignedZone, Undone, Zone,
-    ZoneImport, ZoneList,
+    ChangeList, CreatedTsigKey, DsSeen, KeyList, KeyRole, KeyRolloverRequest, NewKey, NewZone, SignedZone,
+    UndoResult, Zone, ZoneImport, ZoneList,
 };
 
 /// Timeout of one request. It is long because a large import takes a few hundred transactions.
@@ -81,7 +81,7 @@ impl DnsClient {
     }
 
     /// Creates a TSIG key. The response contains its secret.
-    pub async fn create_key(&self, key: &NewKey) -> Result<MadeKey, RestError> {
+    pub async fn create_key(&self, key: &NewKey) -> Result<CreatedTsigKey, RestError> {
         self.rest
             .json(self.rest.request(Method::POST, "/v1/keys").json(key))
             .await
@@ -113,7 +113,7 @@ impl DnsClient {
     }
 
     /// Reverts the change `id` in a zone's history.
-    pub async fn undo(&self, zone: &str, id: &str) -> Result<Undone, RestError> {
+    pub async fn undo(&self, zone: &str, id: &str) -> Result<UndoResult, RestError> {
         let path = format!(
             "/v1/zones/{}/history/{}/undo",
             crate::zone_segment(zone),
@@ -149,7 +149,11 @@ impl DnsClient {
     pub async fn roll_key(&self, zone: &str, role: KeyRole) -> Result<SignedZone, RestError> {
         let path = format!("{}/rolls", dnssec_path(zone));
         self.rest
-            .json(self.rest.request(Method::POST, &path).json(&NewRoll { role }))
+            .json(
+                self.rest
+                    .request(Method::POST, &path)
+                    .json(&KeyRolloverRequest { role }),
+            )
             .await
     }
 

@@ -1,8 +1,12 @@
-//! Request and response types of the REST API.
+//! Request and response types of the REST API. The field `copy` describes a secondary zone, `passed_over`
+//! means skipped, and `leaving` means that a zone is being unsigned.
 
 use hearth_types::Name;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
+
+#[expect(deprecated, reason = "former names stay at their paths")]
+pub use crate::deprecated::{MadeKey, NewRoll, Undone, ZoneCopy};
 
 /// The kind of a zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -34,12 +38,13 @@ pub struct Zone {
     pub serial: u32,
     /// Configuration and status of a secondary zone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub copy: Option<ZoneCopy>,
+    pub copy: Option<SecondaryZoneStatus>,
 }
 
 /// The configuration of a secondary zone, and its status on this server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct ZoneCopy {
+#[schema(as = ZoneCopy)]
+pub struct SecondaryZoneStatus {
     /// Addresses and ports of the primary servers.
     pub primaries: Vec<String>,
     /// Name of the TSIG key used for transfers.
@@ -140,7 +145,8 @@ pub(crate) fn default_algorithm() -> String {
 
 /// A new TSIG key with its secret, which cannot be retrieved later.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct MadeKey {
+#[schema(as = MadeKey)]
+pub struct CreatedTsigKey {
     /// Name of the key, with the trailing dot.
     pub name: String,
     /// The HMAC algorithm.
@@ -211,8 +217,9 @@ pub struct SignedZone {
 
 /// Parameters for starting a key rollover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = NewRoll)]
 #[serde(deny_unknown_fields)]
-pub struct NewRoll {
+pub struct KeyRolloverRequest {
     /// The key to roll.
     pub role: KeyRole,
 }
@@ -270,7 +277,8 @@ pub struct ChangeList {
 
 /// The result of undoing a change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Undone {
+#[schema(as = Undone)]
+pub struct UndoResult {
     /// ID of the new change.
     pub id: String,
 }

@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 use crate::{
     DnsClient,
     dnssec::ImportedKey,
-    types::{ZoneCopy, ZoneKind},
+    types::{SecondaryZoneStatus, ZoneKind},
 };
 
 /// Who gets answers from a primary zone.
@@ -61,7 +61,7 @@ pub struct ZoneDetails {
     pub signed: bool,
     /// Configuration and status of a secondary zone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub copy: Option<ZoneCopy>,
+    pub copy: Option<SecondaryZoneStatus>,
     /// Options of a primary zone that a project has created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]

@@ -21,7 +21,7 @@ use crate::rest::KindlingClient;
 /// # Errors
 /// [`RestError::Refused`] if the hash differs: either another server is listening at `url`, or the token
 /// belongs to another cluster.
-pub async fn authority(url: &str, hash: &[u8; 32]) -> Result<String, RestError> {
+pub async fn fetch_ca_certificate(url: &str, hash: &[u8; 32]) -> Result<String, RestError> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let tls = rustls::ClientConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
@@ -30,7 +30,7 @@ pub async fn authority(url: &str, hash: &[u8; 32]) -> Result<String, RestError> 
         .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(provider)))
         .with_no_client_auth();
     let pem = KindlingClient::with_tls(url, tls, None)?.authority().await?;
-    if pinned(&pem).is_none_or(|der| Sha256::digest(der).as_slice() != hash) {
+    if pinned_der(&pem).is_none_or(|der| Sha256::digest(der).as_slice() != hash) {
         return Err(wrong_cluster_error());
     }
     Ok(pem)
@@ -39,7 +39,7 @@ pub async fn authority(url: &str, hash: &[u8; 32]) -> Result<String, RestError> 
 /// Returns the bytes whose hash a join token pins: the concatenated DER of all certificates in `pem`. All are
 /// included because all will be trusted. Returns `None` if the PEM is malformed.
 #[must_use]
-pub fn pinned(pem: &str) -> Option<Vec<u8>> {
+pub fn pinned_der(pem: &str) -> Option<Vec<u8>> {
     let certificates = CertificateDer::pem_slice_iter(pem.as_bytes()).map(|der| Some(der.ok()?.to_vec()));
     Some(certificates.collect::<Option<Vec<_>>>()?.concat())
 }
@@ -104,9 +104,9 @@ mod tests {
         let [cluster_ca, other_ca] =
             [(); 2].map(|()| Authority::create("hearth.test", std::time::SystemTime::now()).unwrap());
         let der = CertificateDer::from_pem_slice(cluster_ca.cert_pem().as_bytes()).unwrap();
-        assert_eq!(pinned(cluster_ca.cert_pem()).unwrap(), *der);
+        assert_eq!(pinned_der(cluster_ca.cert_pem()).unwrap(), *der);
         assert_ne!(
-            pinned(&[cluster_ca.cert_pem(), other_ca.cert_pem()].concat()).unwrap(),
+            pinned_der(&[cluster_ca.cert_pem(), other_ca.cert_pem()].concat()).unwrap(),
             *der
         );
     }

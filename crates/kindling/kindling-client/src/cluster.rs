@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::KindlingClient;
-use crate::types::Neighbour;
+use crate::types::ControlPlaneNode;
 
 /// Short, so that the caller quickly notices a control-plane node that hangs.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -18,7 +18,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Membership {
     /// The control-plane nodes.
-    pub control_plane: Vec<Neighbour>,
+    pub control_plane: Vec<ControlPlaneNode>,
     /// Machine names whose certificates are revoked.
     pub revoked: Vec<String>,
 }

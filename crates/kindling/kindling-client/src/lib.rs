@@ -7,7 +7,7 @@
 //!
 //! Entry points:
 //! - [`KindlingClient`], and the wire types in [`types`]
-//! - [`Token`] and [`authority()`], with which a new machine establishes trust in the cluster
+//! - [`Token`] and [`fetch_ca_certificate()`], with which a new machine establishes trust in the cluster
 //! - [`metal`] and [`manifest`] for installing bare-metal machines
 //! - [`release`] for upgrades
 //! - [`cluster`] for compute-only nodes
@@ -20,6 +20,7 @@
 mod authority;
 pub mod bmc;
 pub mod cluster;
+mod deprecated;
 pub mod manifest;
 pub mod metal;
 pub mod os;
@@ -30,7 +31,10 @@ mod token;
 mod tolerance;
 pub mod types;
 
-pub use authority::{authority, pinned};
+pub use authority::{fetch_ca_certificate, pinned_der};
 pub use rest::KindlingClient;
 pub use token::{Token, TokenError};
 pub use tolerance::TOLERANCE;
+
+#[expect(deprecated, reason = "former names stay at their paths")]
+pub use deprecated::{authority, pinned};

@@ -93,7 +93,7 @@ impl Manifest {
     }
 
     /// Verifies the signature of `text` with the public key `key`, and only then parses `text`.
-    pub fn verified(text: &[u8], signature: &str, key: &str) -> Result<Self, ManifestError> {
+    pub fn verify_and_parse(text: &[u8], signature: &str, key: &str) -> Result<Self, ManifestError> {
         let key = URL_SAFE_NO_PAD.decode(key).map_err(|_| ManifestError::Key)?;
         let signature = URL_SAFE_NO_PAD
             .decode(signature.trim())
@@ -124,12 +124,15 @@ mod tests {
         }]);
         let text = serde_json::to_vec(&manifest).unwrap();
         let signature = key.sign(&text);
-        assert_eq!(Manifest::verified(&text, &signature, &key.public()), Ok(manifest));
+        assert_eq!(
+            Manifest::verify_and_parse(&text, &signature, &key.public()),
+            Ok(manifest)
+        );
         let mut changed = text.clone();
         for index in 0..changed.len() {
             changed[index] ^= 1;
             assert_eq!(
-                Manifest::verified(&changed, &signature, &key.public()),
+                Manifest::verify_and_parse(&changed, &signature, &key.public()),
                 Err(ManifestError::Signature)
             );
             changed[index] ^= 1;
@@ -141,12 +144,12 @@ mod tests {
             (String::new(), key.public()),
         ] {
             assert_eq!(
-                Manifest::verified(&text, &signature, &key),
+                Manifest::verify_and_parse(&text, &signature, &key),
                 Err(ManifestError::Signature)
             );
         }
         assert_eq!(
-            Manifest::verified(&text, &signature, "?"),
+            Manifest::verify_and_parse(&text, &signature, "?"),
             Err(ManifestError::Key)
         );
         assert!(ManifestKey::from_seed(&[7; 31]).is_err());
@@ -157,7 +160,7 @@ mod tests {
         let key = ManifestKey::from_seed(&[7; 32]).unwrap();
         let text = br#"{"v":2,"artifacts":[]}"#;
         assert_eq!(
-            Manifest::verified(text, &key.sign(text), &key.public()),
+            Manifest::verify_and_parse(text, &key.sign(text), &key.public()),
             Err(ManifestError::Form)
         );
     }

@@ -91,13 +91,14 @@ impl SignedImage {
     /// # Errors
     /// Fails if the manifest was not signed with `key`.
     pub fn files(&self) -> Result<Option<[ImageFile; 3]>, ManifestError> {
-        let manifest = Manifest::verified(self.manifest.as_bytes(), &self.signature, self.key.trim())?;
+        let manifest =
+            Manifest::verify_and_parse(self.manifest.as_bytes(), &self.signature, self.key.trim())?;
         let files = ARTIFACTS.into_iter().filter_map(|name| {
             let artifact = manifest.artifacts.iter().find(|file| file.name == name)?;
             let digest: [u8; 32] = hex::decode(&artifact.sha256).ok()?.try_into().ok()?;
             Some(ImageFile {
                 name,
-                release: Release::of(digest),
+                release: Release::from_sha256(digest),
                 sha256: hex::encode(digest),
             })
         });

@@ -1,9 +1,9 @@
 //! Releases: the builds of `hearthd` from which a machine's processes run.
 //!
 //! Kindling stores the binaries and forwards requests to the machine's supervisor, which starts the
-//! processes. The two exchange JSON over [`SOCKET`]. The request is an `Option<Trial>`, where `None` only
-//! reads the status, and the response is a `Result<Releases, String>`. The supervisor does not respond while
-//! it is trying a new release.
+//! processes. The two exchange JSON over [`SOCKET`]. The request is an `Option<UpgradeRequest>`, where
+//! `None` only reads the status, and the response is a `Result<UpgradeStatus, String>`. The supervisor does
+//! not respond while it is trying a new release.
 
 use std::fmt;
 use std::str::FromStr;
@@ -17,9 +17,12 @@ use utoipa::ToSchema;
 
 use crate::KindlingClient;
 
+#[expect(deprecated, reason = "former names stay at their paths")]
+pub use crate::deprecated::{FOLDER, Releases, Trial};
+
 /// Subdirectory of Kindling's data directory that holds one file for each release.
-pub const FOLDER: &str = "releases";
-/// File name of the supervisor's socket in [`FOLDER`].
+pub const RELEASES_DIR: &str = "releases";
+/// File name of the supervisor's socket in [`RELEASES_DIR`].
 pub const SOCKET: &str = "supervisor.sock";
 /// Number of hexadecimal digits in a release name.
 const NAME_DIGITS: usize = 16;
@@ -41,11 +44,11 @@ pub struct ReleaseError;
 impl Release {
     /// Returns the release of the binary with this SHA-256.
     #[must_use]
-    pub fn of(sha256: [u8; 32]) -> Self {
+    pub fn from_sha256(sha256: [u8; 32]) -> Self {
         Self(Some(hex::encode(&sha256[..NAME_DIGITS / 2])))
     }
 
-    /// Returns the release's file name in [`FOLDER`], or `None` for the installed binary.
+    /// Returns the release's file name in [`RELEASES_DIR`], or `None` for the installed binary.
     #[must_use]
     pub fn file_name(&self) -> Option<&str> {
         self.0.as_deref()
@@ -88,15 +91,17 @@ impl From<Release> for String {
 
 /// Request to restart a machine's processes with another release. The machine rolls back unless all become ready.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = Trial)]
 #[serde(deny_unknown_fields)]
-pub struct Trial {
+pub struct UpgradeRequest {
     /// The release to run.
     pub release: Release,
 }
 
 /// The upgrade status of a machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Releases {
+#[schema(as = Releases)]
+pub struct UpgradeStatus {
     /// The current release.
     pub running: Release,
     /// The previous release, which is kept for rollback.
@@ -171,7 +176,7 @@ impl KindlingClient {
     ///
     /// # Errors
     /// The status is unavailable while the machine is trying a new release.
-    pub async fn releases(&self) -> Result<Releases, RestError> {
+    pub async fn releases(&self) -> Result<UpgradeStatus, RestError> {
         self.rest
             .json(self.rest.request(Method::GET, &self.releases))
             .await
@@ -197,13 +202,13 @@ impl KindlingClient {
             .map(drop)
     }
 
-    /// Starts a trial of a release. The next successful call of [`Self::releases`] reports the outcome.
+    /// Starts an upgrade. The next successful call of [`Self::releases`] reports the outcome.
     ///
     /// # Errors
     /// The server refuses a release that has not been uploaded to the machine.
-    pub async fn try_release(&self, trial: &Trial) -> Result<(), RestError> {
+    pub async fn start_upgrade(&self, upgrade: &UpgradeRequest) -> Result<(), RestError> {
         self.rest
-            .body(self.rest.request(Method::POST, &self.releases).json(trial))
+            .body(self.rest.request(Method::POST, &self.releases).json(upgrade))
             .await
             .map(drop)
     }

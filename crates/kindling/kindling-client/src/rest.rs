@@ -9,8 +9,8 @@ use hearth_types::Name;
 use reqwest::Method;
 
 use crate::types::{
-    JoinAnswer, JoinPlan, JoinPlanRequest, JoinRequest, MachineDetails, MachineList, MachinePage, MadeToken,
-    NewToken, SealKey, TokenRequest,
+    CreatedJoinToken, JoinPlan, JoinPlanRequest, JoinRequest, JoinResponse, MachineDetails, MachineList,
+    MachinePage, NewToken, SealKey, TokenRequest,
 };
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -65,7 +65,7 @@ impl KindlingClient {
     }
 
     /// Returns the CA certificate in PEM format. A caller that does not trust the server yet must use
-    /// [`crate::authority()`], which checks the hash.
+    /// [`crate::fetch_ca_certificate()`], which checks the hash.
     pub(crate) async fn authority(&self) -> Result<String, RestError> {
         self.rest
             .text(self.rest.request(Method::GET, "/v1/authority"))
@@ -73,7 +73,7 @@ impl KindlingClient {
     }
 
     /// Creates a join token for one machine with all roles.
-    pub async fn create_token(&self, request: &NewToken) -> Result<MadeToken, RestError> {
+    pub async fn create_token(&self, request: &NewToken) -> Result<CreatedJoinToken, RestError> {
         self.rest
             .json(self.rest.request(Method::POST, "/v1/tokens").json(request))
             .await
@@ -83,7 +83,7 @@ impl KindlingClient {
     ///
     /// # Errors
     /// Servers of the first release refuse a request with roles.
-    pub async fn create_join_token(&self, request: &TokenRequest) -> Result<MadeToken, RestError> {
+    pub async fn create_join_token(&self, request: &TokenRequest) -> Result<CreatedJoinToken, RestError> {
         self.rest
             .json(self.rest.request(Method::POST, "/v1/tokens").json(request))
             .await
@@ -101,7 +101,7 @@ impl KindlingClient {
 
     /// Joins the cluster and returns this machine's certificates. Repeating the same request returns the same
     /// response.
-    pub async fn join(&self, request: &JoinRequest) -> Result<JoinAnswer, RestError> {
+    pub async fn join(&self, request: &JoinRequest) -> Result<JoinResponse, RestError> {
         self.rest
             .strict_json(self.rest.request(Method::POST, "/v1/join").json(request))
             .await

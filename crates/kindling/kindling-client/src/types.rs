@@ -61,11 +61,12 @@ pub struct TokenRequest {
 
 /// A new join token. It cannot be retrieved again.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
+#[schema(as = MadeToken)]
 #[expect(
     missing_debug_implementations,
     reason = "contains a secret that must not be logged"
 )]
-pub struct MadeToken {
+pub struct CreatedJoinToken {
     /// The token, for `hearth join --token`.
     pub token: String,
     /// Name of the new node.
@@ -172,7 +173,8 @@ pub struct SigningRequest {
 
 /// Certificates and cluster settings for a machine that has joined.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct JoinAnswer {
+#[schema(as = JoinAnswer)]
+pub struct JoinResponse {
     /// Unique machine name, as it appears in the certificates.
     pub machine: String,
     /// The cluster's domain.
@@ -182,7 +184,7 @@ pub struct JoinAnswer {
     /// One certificate for each signing request.
     pub certificates: Vec<Certificate>,
     /// The other control-plane nodes.
-    pub others: Vec<Neighbour>,
+    pub others: Vec<ControlPlaneNode>,
 }
 
 /// A process's certificate.
@@ -196,7 +198,8 @@ pub struct Certificate {
 
 /// A control-plane node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Neighbour {
+#[schema(as = Neighbour)]
+pub struct ControlPlaneNode {
     /// Node name.
     #[schema(value_type = String)]
     pub node: Name,
@@ -280,3 +283,12 @@ pub struct MachinePage {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_page_token: Option<String>,
 }
+
+#[deprecated(note = "use `CreatedJoinToken`")]
+pub type MadeToken = CreatedJoinToken;
+
+#[deprecated(note = "use `JoinResponse`")]
+pub type JoinAnswer = JoinResponse;
+
+#[deprecated(note = "use `ControlPlaneNode`")]
+pub type Neighbour = ControlPlaneNode;

@@ -15,8 +15,11 @@ use utoipa::{IntoParams, ToSchema};
 use crate::rest::{ClientError, PlasmaClient};
 use crate::types::{Operation, Vm};
 
+#[expect(deprecated, reason = "former names stay at their paths")]
+pub use crate::deprecated::LAST_EVENT;
+
 /// The request header with the id of the event after which the stream resumes.
-pub const LAST_EVENT: &str = "last-event-id";
+pub const LAST_EVENT_ID_HEADER: &str = "last-event-id";
 /// The connection is considered dead after this long without data. The server sends keep-alives more often.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay before reconnecting a stream that has ended.
@@ -124,7 +127,7 @@ impl Events {
         self.parser.discard_partial_event();
         let mut request = self.client.rest.streaming_request(Method::GET, &self.path);
         if let Some(position) = &self.parser.position {
-            request = request.header(LAST_EVENT, position);
+            request = request.header(LAST_EVENT_ID_HEADER, position);
         }
         // The streaming request has no overall timeout, but the response headers must arrive in time.
         let result = tokio::time::timeout(IDLE_TIMEOUT, self.client.send(request)).await;

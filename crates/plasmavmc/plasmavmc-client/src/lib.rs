@@ -31,6 +31,7 @@ pub mod bridges;
 pub mod checksum;
 mod console;
 pub mod contents;
+mod deprecated;
 pub mod devices;
 pub mod edge;
 pub mod events;
@@ -74,6 +75,9 @@ mod volume_types;
 
 pub use console::Console;
 pub use plasmavmc_dns::{names, relay};
-pub use rest::{ClientError, KEY_HEADER, PlasmaClient, StaticToken, TokenProvider, tls_from_ca};
+pub use rest::{ClientError, IDEMPOTENCY_KEY_HEADER, PlasmaClient, StaticToken, TokenProvider, tls_from_ca};
 pub use rest_images::{ImageUpload, digest_of};
 pub use tolerance::TOLERANCE;
+
+#[expect(deprecated, reason = "former names stay at their paths")]
+pub use deprecated::KEY_HEADER;

@@ -26,7 +26,7 @@ const MAX_ERROR_BYTES: usize = 64 << 10;
 
 /// The idempotency key header. The server executes a request once per key and returns the same response to
 /// retries.
-pub const KEY_HEADER: &str = "idempotency-key";
+pub const IDEMPOTENCY_KEY_HEADER: &str = "idempotency-key";
 
 /// Source of bearer tokens. It is called before every request, so it can renew an expiring token.
 pub trait TokenProvider: Send + Sync {
@@ -228,14 +228,17 @@ impl PlasmaClient {
         action: &'static str,
         request: RequestBuilder,
     ) -> Result<T, ClientError> {
-        self.call(action, request.header(KEY_HEADER, &*self.mutation_key()))
-            .await
+        self.call(
+            action,
+            request.header(IDEMPOTENCY_KEY_HEADER, &*self.mutation_key()),
+        )
+        .await
     }
 
     /// Sends a DELETE request with an idempotency key and ignores the response body.
     pub(crate) async fn send_delete(&self, path: &str) -> Result<(), ClientError> {
         let request = self.rest.request(Method::DELETE, path);
-        self.send(request.header(KEY_HEADER, &*self.mutation_key()))
+        self.send(request.header(IDEMPOTENCY_KEY_HEADER, &*self.mutation_key()))
             .await
             .map(drop)
     }

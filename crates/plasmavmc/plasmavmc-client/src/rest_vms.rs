@@ -5,7 +5,7 @@ use std::sync::Arc;
 use hearth_types::{Name, PageToken};
 use reqwest::Method;
 
-use crate::rest::{ClientError, KEY_HEADER, PAGE_SIZE, PlasmaClient};
+use crate::rest::{ClientError, IDEMPOTENCY_KEY_HEADER, PAGE_SIZE, PlasmaClient};
 use crate::types::{PageQuery, Vm, VmCreate, VmList, VmMigrate, VmRescue, VmStop, VmUsage, VmUsageList};
 
 fn vm_path(project: &Name, vm: &Name, suffix: &str) -> String {
@@ -28,7 +28,7 @@ impl PlasmaClient {
             self.rest
                 .request(Method::POST, &path)
                 .json(request)
-                .header(KEY_HEADER, &*key),
+                .header(IDEMPOTENCY_KEY_HEADER, &*key),
         )
         .await
     }

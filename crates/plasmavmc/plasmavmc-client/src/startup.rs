@@ -5,10 +5,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::settings::VmSettings;
 
+#[expect(deprecated, reason = "former names stay at their paths")]
+pub use crate::deprecated::WAITING;
+
 /// Agent feature flag for `start_order`, `start_delay_s` and `shutdown_timeout_s`.
 pub const FEATURE: &str = "start_order";
 /// Prefix of the state reason of a VM that is waiting in the start order.
-pub const WAITING: &str = "waiting for its turn in the start order";
+pub const WAITING_REASON_PREFIX: &str = "waiting for its turn in the start order";
 /// Prefix of the node session keys in Chainfire. Each key is attached to its agent's lease.
 pub const SESSIONS: &str = "/plasmavmc/v1/sessions/";
 

@@ -1,7 +1,8 @@
 //! JSON request and response types of the `/v1` REST API.
 //!
 //! Sizes are in bytes, and times are RFC 3339 strings in UTC. Fields are never removed, and readers must
-//! treat newly added fields as optional.
+//! treat newly added fields as optional. In field names, `claimed` means allocated, `weight` is a placement
+//! score, and `room` is the part of that score that comes from utilization.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -808,12 +809,13 @@ pub struct NodeExplanation {
     pub reasons: Vec<String>,
     /// The node's score, if the VM can be placed on it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub weight: Option<WeightShown>,
+    pub weight: Option<PlacementScore>,
 }
 
 /// A node's placement score, in millionths. The lowest wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct WeightShown {
+#[schema(as = WeightShown)]
+pub struct PlacementScore {
     /// Sum of the other fields.
     pub total: u64,
     /// Utilization of the node's scarcest resource after the placement (the free share, if the policy packs
@@ -847,6 +849,9 @@ pub struct ErrorDetail {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
 }
+
+#[deprecated(note = "use `PlacementScore`")]
+pub type WeightShown = PlacementScore;
 
 #[cfg(test)]
 mod tests {

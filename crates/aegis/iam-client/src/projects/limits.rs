@@ -106,7 +106,7 @@ impl Limits {
     }
 
     /// Overrides a limit with one that the service stores for the project itself. `None` changes nothing.
-    pub fn set_own(&mut self, kind: ResourceKind, limit: Option<u64>) {
+    pub fn set_override(&mut self, kind: ResourceKind, limit: Option<u64>) {
         if limit.is_some() {
             self.overrides.limits.insert(kind.info().name.to_owned(), limit);
         }
@@ -122,7 +122,7 @@ impl Limits {
 
     /// Whether an administrator has set this limit for the project itself.
     #[must_use]
-    pub fn is_own(&self, kind: ResourceKind) -> bool {
+    pub fn is_overridden(&self, kind: ResourceKind) -> bool {
         self.overrides.limits.contains_key(kind.info().name)
     }
 
@@ -207,7 +207,7 @@ mod tests {
     fn a_closed_project_admits_nothing_even_within_its_quota() {
         let kind = ResourceKind::ServiceAccounts;
         let mut limits = Limits::default();
-        limits.set_own(kind, Some(2));
+        limits.set_override(kind, Some(2));
         assert!(limits.admit_one(kind, 1).is_ok());
         assert!(limits.admit_one(kind, 2).is_err());
         assert!(limits.admit(kind, 1, u64::MAX).is_err());

@@ -116,7 +116,7 @@ async fn handle<S: ProjectResources>(
         ));
     }
     ctx.authorizer()
-        .at_least(request.revision, CATCH_UP_TIMEOUT)
+        .wait_for_revision(request.revision, CATCH_UP_TIMEOUT)
         .await?;
     let mut inventory = Inventory::new();
     match request.call {

@@ -38,7 +38,7 @@ impl ResourceQuota {
             description: info.noun.to_owned(),
             used,
             limit: limits.get(kind),
-            is_default: !limits.is_own(kind),
+            is_default: !limits.is_overridden(kind),
             blocks_deletion: info.blocks_deletion,
         }
     }

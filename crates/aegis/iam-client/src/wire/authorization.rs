@@ -132,8 +132,9 @@ pub struct NewDeny {
 
 /// An upper bound on the permissions of a principal, token or API key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = Limit)]
 #[serde(deny_unknown_fields)]
-pub struct Limit {
+pub struct AccessLimit {
     /// Allow only the permissions of this role.
     #[schema(pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub role: String,
@@ -151,13 +152,14 @@ pub struct Boundary {
     pub subject: String,
     /// The upper bound. Absent means no boundary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub limit: Option<Limit>,
+    pub limit: Option<AccessLimit>,
 }
 
 /// Attributes to assume in an authorization check. They affect only its result.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = Given)]
 #[serde(deny_unknown_fields)]
-pub struct Given {
+pub struct AssumedAttributes {
     /// The time, in Unix seconds. Default: now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time_s: Option<u64>,
@@ -178,8 +180,9 @@ pub struct Given {
 
 /// A search for the subjects that have a permission.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = WhoCan)]
 #[serde(deny_unknown_fields)]
-pub struct WhoCan {
+pub struct SubjectSearch {
     /// The permission.
     pub action: String,
     /// Path of the scope.
@@ -187,13 +190,14 @@ pub struct WhoCan {
     pub on: String,
     /// Attributes to assume.
     #[serde(default)]
-    pub given: Given,
+    pub given: AssumedAttributes,
 }
 
 /// A search for the permissions of a subject.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = WhatCan)]
 #[serde(deny_unknown_fields)]
-pub struct WhatCan {
+pub struct PermissionSearch {
     /// Path of the subject. Default: the caller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(pattern = "^(user|service-account|group|workload)/.+$")]
@@ -203,13 +207,14 @@ pub struct WhatCan {
     pub on: String,
     /// Attributes to assume.
     #[serde(default)]
-    pub given: Given,
+    pub given: AssumedAttributes,
 }
 
 /// A search for the scopes in which a subject has a permission.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = OnWhich)]
 #[serde(deny_unknown_fields)]
-pub struct OnWhich {
+pub struct ScopeSearch {
     /// Path of the subject. Default: the caller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(pattern = "^(user|service-account|group|workload)/.+$")]
@@ -218,12 +223,13 @@ pub struct OnWhich {
     pub action: String,
     /// Attributes to assume.
     #[serde(default)]
-    pub given: Given,
+    pub given: AssumedAttributes,
 }
 
 /// Search results. They are not paginated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Found {
+#[schema(as = Found)]
+pub struct SearchResults {
     /// Subject paths, scope paths or permissions.
     pub items: Vec<String>,
     /// The policy revision that was searched.
@@ -232,8 +238,9 @@ pub struct Found {
 
 /// A policy change to simulate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = Trial)]
 #[serde(deny_unknown_fields, rename_all = "snake_case", tag = "change")]
-pub enum Trial {
+pub enum SimulatedChange {
     /// Create a role binding.
     CreateBinding {
         /// Path of the subject.
@@ -316,21 +323,22 @@ pub enum Trial {
 
 /// Policy changes to simulate. Nothing is stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = Simulate)]
 #[serde(deny_unknown_fields)]
-pub struct Simulate {
+pub struct SimulationRequest {
     /// The changes, applied in order.
     #[schema(min_items = 1, max_items = 20)]
-    pub changes: Vec<Trial>,
+    pub changes: Vec<SimulatedChange>,
     /// Attributes to assume.
     #[serde(default)]
-    pub given: Given,
+    pub given: AssumedAttributes,
 }
 
 /// The effect of simulated changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Simulation {
     /// The decisions that would change.
-    pub differences: Vec<Difference>,
+    pub differences: Vec<DecisionChange>,
     /// Whether the list is complete. At most 1000 differences are returned.
     pub complete: bool,
     /// The policy revision that the simulation started from.
@@ -339,7 +347,8 @@ pub struct Simulation {
 
 /// A decision that would change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Difference {
+#[schema(as = Difference)]
+pub struct DecisionChange {
     /// Path of the subject.
     pub subject: String,
     /// The permission.

@@ -4,6 +4,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use utoipa::ToSchema;
 
+#[expect(deprecated, reason = "former names stay at their paths")]
+pub use crate::deprecated::{EvaluationsAnswer, Tuple, authzen::Found};
+
 /// An AuthZEN subject or resource. In a search, the entity being searched for has no ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Entity {
@@ -125,14 +128,16 @@ pub struct Decision {
 
 /// The results of a batch of evaluations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct EvaluationsAnswer {
+#[schema(as = EvaluationsAnswer)]
+pub struct EvaluationsResponse {
     /// The results, in the order of the request.
     pub evaluations: Vec<Decision>,
 }
 
 /// A subject or resource found by a search.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Tuple {
+#[schema(as = Tuple)]
+pub struct EntityRef {
     /// The type.
     #[serde(rename = "type")]
     pub kind: String,
@@ -142,12 +147,13 @@ pub struct Tuple {
 
 /// Search results. They are not paginated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Found<T> {
+#[schema(as = Found)]
+pub struct SearchResponse<T> {
     /// The matches.
     pub results: Vec<T>,
 }
 
-impl<T> Default for Found<T> {
+impl<T> Default for SearchResponse<T> {
     fn default() -> Self {
         Self { results: Vec::new() }
     }

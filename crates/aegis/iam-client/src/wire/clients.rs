@@ -51,8 +51,9 @@ pub struct PublicKeys {
 
 /// A request for a new client secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = ClientSecret)]
 #[serde(deny_unknown_fields)]
-pub struct ClientSecret {
+pub struct ClientSecretRequest {
     /// Keep the previous secret valid until the next rotation.
     #[serde(default)]
     pub keep_old: bool,

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use uuid::Uuid;
 
-use super::Limit;
+use super::AccessLimit;
 
 /// An active API key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -19,7 +19,7 @@ pub struct ApiKeyView {
     pub subject: String,
     /// The key's restriction. If absent, it has all of its owner's permissions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub limit: Option<Limit>,
+    pub limit: Option<AccessLimit>,
     /// Creation time, in Unix milliseconds.
     pub created_ms: u64,
     /// Expiry time, in Unix seconds.
@@ -43,7 +43,7 @@ pub struct NewApiKey {
     pub days: Option<u32>,
     /// Restrict the key to a built-in role on a scope.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub limit: Option<Limit>,
+    pub limit: Option<AccessLimit>,
 }
 
 /// An API key with its secret, which is shown only once.

@@ -39,10 +39,11 @@ pub use audit::{
     AuditChange, AuditEntry, AuditFilter, AuditQuery, AuditRecords, AuditResult, AuditState, AuditView,
 };
 pub use authorization::{
-    Boundary, DenyQuery, DenyView, Difference, FolderMove, FolderView, Found, Given, Limit, NewDeny,
-    NewFolder, NewRole, OnWhich, ProjectMove, RoleChange, Simulate, Simulation, Trial, WhatCan, WhoCan,
+    AccessLimit, AssumedAttributes, Boundary, DecisionChange, DenyQuery, DenyView, FolderMove, FolderView,
+    NewDeny, NewFolder, NewRole, PermissionSearch, ProjectMove, RoleChange, ScopeSearch, SearchResults,
+    SimulatedChange, Simulation, SimulationRequest, SubjectSearch,
 };
-pub use clients::{ClientSecret, ClientView, NewClient, NewClientSecret, PublicKeys};
+pub use clients::{ClientSecretRequest, ClientView, NewClient, NewClientSecret, PublicKeys};
 pub use keys::{ApiKeyQuery, ApiKeyView, KeyRotation, NewApiKey, NewApiKeySecret};
 pub use oauth_clients::{
     ClaimMapping, ClientSettings, IdTokenAlgorithm, OAuthClient, OAuthClientCreate, OAuthClientCredentials,
@@ -51,12 +52,19 @@ pub use oauth_clients::{
 pub use providers::{GroupMapping, IdentityProvider, IdentityProviderSpec, ProviderSettings};
 pub use sign_ins::{SignInKind, SignInView};
 pub use trust::{
-    Authorities, AuthorityChange, AuthorityStep, IssuerUrl, IssuerView, JWT_TOKEN_TYPE, Link, LinkQuery,
-    NewProvider, NewVmToken, ProviderClient, ProviderView, Standing, TrustBundle, VM_PROVIDER, VmToken,
+    Authorities, AuthorityChange, AuthorityStep, CertificateStatus, IssuerUrl, IssuerView, JWT_TOKEN_TYPE,
+    Link, LinkQuery, NewProvider, NewVmToken, ProviderClient, ProviderView, TrustBundle, VM_PROVIDER,
+    VmToken,
 };
 
-/// The response header with the revision that a change created. Pass it to `Authorizer::at_least` to wait for
-/// the change.
+#[expect(deprecated, reason = "former names stay at their paths")]
+pub use crate::deprecated::{
+    CheckAnswer, ClientSecret, Difference, Found, Given, Limit, OnWhich, RenewAnswer, Simulate, Standing,
+    Trial, WhatCan, WhoCan,
+};
+
+/// The response header with the revision that a change created. Pass it to `Authorizer::wait_for_revision`
+/// to wait for the change.
 pub const REVISION_HEADER: &str = "hearth-revision";
 /// The grant type of a device's poll (RFC 8628 section 3.4).
 pub const DEVICE_GRANT: &str = "urn:ietf:params:oauth:grant-type:device_code";
@@ -534,12 +542,13 @@ pub struct CheckRequest {
     pub on: String,
     /// Attributes to assume for another subject. For the caller, those of the request are used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub given: Option<Given>,
+    pub given: Option<AssumedAttributes>,
 }
 
 /// An authorization decision and its reasons.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct CheckAnswer {
+#[schema(as = CheckAnswer)]
+pub struct PermissionCheckResult {
     /// Whether the action is allowed.
     pub allowed: bool,
     /// The deciding policies: `binding/ID`, `deny/ID`, `boundary/ID`, `token-scope` or `platform/NAME`. Empty
@@ -600,7 +609,8 @@ pub struct NewDatabaseCertificate {
 
 /// An issued certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct RenewAnswer {
+#[schema(as = RenewAnswer)]
+pub struct CertificateResponse {
     /// The certificate, in PEM format.
     pub certificate: String,
     /// The trusted CA certificates, in PEM format.

@@ -57,8 +57,9 @@ pub struct AuthorityChange {
 
 /// A process's report of its certificate status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = Standing)]
 #[serde(deny_unknown_fields)]
-pub struct Standing {
+pub struct CertificateStatus {
     /// The process's name on its node.
     #[schema(min_length = 1, max_length = 128)]
     pub process: String,

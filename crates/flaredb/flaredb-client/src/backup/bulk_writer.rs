@@ -15,7 +15,7 @@ use crate::router::{CallKind, RequestTarget, Router, StoreReply};
 use crate::txn_status::NO_READ_TS;
 use crate::wire::kvrpcpb as kv;
 use crate::wire::tikvpb::tikv_client::TikvClient;
-use crate::{Error, Fates, Item, Pd, Result};
+use crate::{Error, Item, LockResolver, Pd, Result};
 
 /// Maximum number of keys per request.
 const MAX_BATCH_KEYS: usize = 1_024;
@@ -31,7 +31,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Buffers items and writes them in batches.
 pub(crate) struct BulkWriter {
     router: Router,
-    resolver: Fates,
+    resolver: LockResolver,
     keyspace: KeyspaceId,
     /// Items not yet written. All have the same mode, and their keys include the keyspace's prefix.
     pending: Vec<Item>,
@@ -42,7 +42,7 @@ impl BulkWriter {
     pub(crate) fn new(pd: &Pd, identity: Option<Identity>, keyspace: KeyspaceId) -> BulkWriter {
         BulkWriter {
             router: Router::new(pd.clone(), identity.clone()),
-            resolver: Fates::new(pd.clone(), identity),
+            resolver: LockResolver::new(pd.clone(), identity),
             keyspace,
             pending: Vec::new(),
             pending_bytes: 0,

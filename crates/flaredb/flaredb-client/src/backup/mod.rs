@@ -22,7 +22,10 @@ use self::bulk_writer::BulkWriter;
 pub use self::format::{Header, Totals};
 use self::format::{Reader, Settings, Writer};
 use crate::wire::own::{Database, HoldRequest};
-use crate::{Content, Error, Item, Pd};
+use crate::{Error, Item, KeyspaceCursor, Pd};
+
+#[expect(deprecated, reason = "former names stay at their paths")]
+pub use crate::deprecated::Subject;
 
 /// TTL of the GC hold. If a backup dies without releasing its hold, old versions are retained this much
 /// longer.
@@ -57,16 +60,16 @@ pub enum BackupError {
 
 /// The keyspace to back up or fill, and the means to access it.
 #[derive(Clone, Debug)]
-pub struct Subject {
+pub struct KeyspaceHandle {
     pub pd: Pd,
     /// The client certificate, which must grant access to the keyspace.
     pub identity: Option<Identity>,
     pub keyspace: KeyspaceId,
 }
 
-impl Subject {
-    fn content(&self, ts: u64) -> Content {
-        Content::new(&self.pd, self.identity.clone(), self.keyspace, ts)
+impl KeyspaceHandle {
+    fn content(&self, ts: u64) -> KeyspaceCursor {
+        KeyspaceCursor::new(&self.pd, self.identity.clone(), self.keyspace, ts)
     }
 
     /// Runs `work` while protecting all versions that are readable now from garbage collection.
@@ -100,7 +103,7 @@ impl Subject {
             service: format!("backup {ts}"),
             ttl_s,
         };
-        let readable_from = self.pd.hold(&request).await?;
+        let readable_from = self.pd.set_gc_hold(&request).await?;
         if ttl_s > 0 && readable_from > ts {
             let message =
                 "the required versions were garbage-collected; raise the placement driver's gc_life_time_s";
@@ -131,7 +134,7 @@ impl Subject {
 /// during the backup. The name and limits of `database` are recorded in the header. `progress` is called with
 /// the totals written so far.
 pub async fn save(
-    handle: &Subject,
+    handle: &KeyspaceHandle,
     database: &Database,
     out: impl Write,
     progress: impl FnMut(Totals),
@@ -157,7 +160,7 @@ pub async fn save(
 }
 
 async fn copy(
-    mut content: Content,
+    mut content: KeyspaceCursor,
     header: &Header,
     settings: Settings,
     out: impl Write,
@@ -218,7 +221,7 @@ impl<R: Read + Seek> Backup<R> {
     /// Expired raw values are skipped. Returns the number of pairs that were already present.
     pub async fn restore(
         &mut self,
-        handle: &Subject,
+        handle: &KeyspaceHandle,
         progress: impl FnMut(Totals),
     ) -> Result<u64, BackupError> {
         // The comparison with existing pairs reads a snapshot, which must survive a long restore.
@@ -227,7 +230,7 @@ impl<R: Read + Seek> Backup<R> {
 
     async fn restore_missing(
         &mut self,
-        handle: &Subject,
+        handle: &KeyspaceHandle,
         mut progress: impl FnMut(Totals),
     ) -> Result<u64, BackupError> {
         // The first pass only compares, so that a database with other contents is left unchanged.
@@ -252,7 +255,7 @@ impl<R: Read + Seek> Backup<R> {
     /// pairs that are in both.
     async fn merge(
         &mut self,
-        mut existing: Content,
+        mut existing: KeyspaceCursor,
         first: Option<Item>,
         mut missing: Option<&mut BulkWriter>,
         progress: &mut impl FnMut(Totals),

@@ -14,11 +14,11 @@ use flaredb_core::quota::MAX_WRITE_BYTES;
 
 pub use self::error::ImportError;
 use self::reader::Reader;
-use crate::backup::Subject;
+use crate::backup::KeyspaceHandle;
 use crate::backup::bulk_writer::BulkWriter;
 pub use crate::remote::source::{ApiVersion, Source};
 pub use crate::remote::tls::SourceTls;
-use crate::{Content, Item, Kv, Raw};
+use crate::{Item, KeyspaceCursor, Kv, Raw};
 
 /// The source reports a TTL in whole seconds from now, so two reads of the same key give slightly different
 /// expiry times. Times this close count as equal.
@@ -89,7 +89,7 @@ impl Import {
     /// meanwhile.
     pub async fn run(
         mut self,
-        target: &Subject,
+        target: &KeyspaceHandle,
         on_conflict: OnConflict,
         mut progress: impl FnMut(Summary) + Send,
     ) -> Result<Summary, ImportError> {
@@ -102,7 +102,7 @@ impl Import {
 
     async fn copy(
         &mut self,
-        target: &Subject,
+        target: &KeyspaceHandle,
         on_conflict: OnConflict,
         progress: &mut (dyn FnMut(Summary) + Send),
     ) -> Result<Summary, ImportError> {
@@ -209,7 +209,7 @@ async fn apply(
 struct DiffCursor<'a> {
     source: &'a mut Reader,
     desired: Option<Item>,
-    target: Content,
+    target: KeyspaceCursor,
     existing: Option<Item>,
 }
 

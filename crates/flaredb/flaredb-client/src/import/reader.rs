@@ -19,7 +19,7 @@ use crate::remote::RemoteCluster;
 use crate::router::StoreReply;
 use crate::txn_status::Resolution;
 use crate::wire::kvrpcpb as kv;
-use crate::{Error, Fates, Item, Result};
+use crate::{Error, Item, LockResolver, Result};
 
 /// Maximum number of pairs per scan. It is small because kvproto has no limit in bytes, and a value can be 8
 /// MiB.
@@ -162,7 +162,7 @@ impl Reader {
     async fn resolve(&mut self, lock: &kv::LockInfo) -> Result<bool> {
         let ts = self.timestamp().unwrap_or_default();
         let now = self.remote.timestamp().await?;
-        let resolution = Fates::with_remote(self.remote.clone())
+        let resolution = LockResolver::with_remote(self.remote.clone())
             .resolve(lock, ts, now)
             .await?;
         if resolution == Resolution::Bypass {

@@ -6,10 +6,11 @@ use hearth_service::rest::{RestClient, RestError};
 use reqwest::Method;
 
 use super::{
-    Approval, ApprovalRequest, Claim, Hello, Instruction, Mac, MetalList, MetalLog, MetalMachine, Report,
+    Approval, ApprovalRequest, BasicRegistration, InstallerCredentials, Instruction, Mac, MetalList,
+    MetalLog, MetalMachine, Report,
 };
 use crate::rest::KindlingClient;
-use crate::types::MadeToken;
+use crate::types::CreatedJoinToken;
 
 /// Timeout for one download request, including its body.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -27,17 +28,21 @@ impl Download {
     /// # Errors
     /// [`RestError::Unreachable`] if the connection breaks. The caller can resume with
     /// [`KindlingClient::download`].
-    pub async fn piece(&mut self) -> Result<Option<impl AsRef<[u8]>>, RestError> {
+    pub async fn next_chunk(&mut self) -> Result<Option<impl AsRef<[u8]>>, RestError> {
         let chunk = self.response.chunk().await;
         chunk.map_err(|source| self.rest.unreachable(source))
     }
 }
 
 impl KindlingClient {
-    /// Registers this machine and returns the installer's next action.
-    pub async fn hello(&self, hello: &Hello) -> Result<Instruction, RestError> {
+    /// Registers this machine without support for layouts, and returns the installer's next action.
+    pub async fn register_basic(&self, registration: &BasicRegistration) -> Result<Instruction, RestError> {
         self.rest
-            .strict_json(self.rest.request(Method::POST, "/v1/installer/hello").json(hello))
+            .strict_json(
+                self.rest
+                    .request(Method::POST, "/v1/installer/hello")
+                    .json(registration),
+            )
             .await
     }
 
@@ -55,7 +60,7 @@ impl KindlingClient {
     ///
     /// # Errors
     /// The server refuses the request unless this machine is being installed.
-    pub async fn claim_token(&self, claim: &Claim) -> Result<MadeToken, RestError> {
+    pub async fn claim_token(&self, claim: &InstallerCredentials) -> Result<CreatedJoinToken, RestError> {
         self.rest
             .strict_json(self.rest.request(Method::POST, "/v1/installer/token").json(claim))
             .await
@@ -133,7 +138,7 @@ impl KindlingClient {
     }
 
     /// Deletes a machine's record. The machine registers again at its next network boot.
-    pub async fn forget_metal(&self, machine: &Mac) -> Result<(), RestError> {
+    pub async fn delete_metal(&self, machine: &Mac) -> Result<(), RestError> {
         let path = format!("/v1/metal/{machine}");
         self.rest
             .body(self.rest.request(Method::DELETE, &path))

@@ -1,7 +1,7 @@
 //! Wire types and client methods for installations with a [`Layout`].
 //!
 //! An installer that can apply a layout registers with its [`Devices`]. Older installers send a
-//! [`super::Hello`] and never receive a layout.
+//! [`super::BasicRegistration`] and never receive a layout.
 
 use hearth_service::rest::RestError;
 use hearth_types::Name;
@@ -10,7 +10,9 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::layout::Layout;
-use super::{ApprovalRequest, Claim, Facts, Instruction, Mac, MetalMachine, Order};
+use super::{
+    ApprovalRequest, HardwareInventory, InstallPlan, InstallerCredentials, Instruction, Mac, MetalMachine,
+};
 use crate::rest::KindlingClient;
 
 /// The devices that a layout can refer to.
@@ -52,7 +54,7 @@ impl Devices {
     /// Resolves a disk identifier to a serial number. Returns `id` unchanged unless it is the WWID or path of
     /// exactly one disk.
     #[must_use]
-    pub fn serial_of<'a>(&self, id: &'a str, facts: &'a Facts) -> &'a str {
+    pub fn serial_of<'a>(&self, id: &'a str, facts: &'a HardwareInventory) -> &'a str {
         if facts.disks.iter().any(|disk| disk.serial == id) {
             return id;
         }
@@ -88,9 +90,9 @@ impl Devices {
 #[schema(as = InstallerRegistration)]
 pub struct Registration {
     /// The installer's credentials. The secret has 20 to 100 bytes.
-    pub claim: Claim,
+    pub claim: InstallerCredentials,
     /// Hardware inventory.
-    pub facts: Facts,
+    pub facts: HardwareInventory,
     /// The devices that a layout can refer to.
     pub devices: Devices,
 }
@@ -115,7 +117,7 @@ pub enum Action {
 #[schema(as = MetalInstallation)]
 pub struct Installation {
     /// What to install, and on which disk.
-    pub order: Order,
+    pub order: InstallPlan,
     /// Additional disks and the network configuration.
     pub layout: Box<Layout>,
 }
@@ -206,7 +208,7 @@ impl KindlingClient {
     /// Registers this machine and returns the installer's next action.
     ///
     /// # Errors
-    /// Older servers support only [`KindlingClient::hello`].
+    /// Older servers support only [`KindlingClient::register_basic`].
     pub async fn register(&self, registration: &Registration) -> Result<Action, RestError> {
         let request = self.rest.request(Method::POST, "/v1/installer/register");
         self.rest.strict_json(request.json(registration)).await

@@ -10,7 +10,7 @@ use serde::de::value::Error as ParseError;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Devices, Disk, Facts, Mac};
+use super::{Devices, Disk, HardwareInventory, Mac};
 
 /// Minimum size of a disk that an installation uses.
 pub const MIN_DISK_BYTES: u64 = 4 << 30;
@@ -272,7 +272,7 @@ impl Layout {
         &self,
         boot: &str,
         machine: &Mac,
-        facts: &Facts,
+        facts: &HardwareInventory,
         devices: &Devices,
     ) -> Result<Self, LayoutError> {
         self.validate()?;
@@ -310,7 +310,11 @@ impl Layout {
 ///
 /// # Errors
 /// Fails if there is no such disk of at least [`MIN_DISK_BYTES`]. The message lists the usable disks.
-pub fn usable_disk<'a>(id: &str, facts: &'a Facts, devices: &Devices) -> Result<&'a Disk, LayoutError> {
+pub fn usable_disk<'a>(
+    id: &str,
+    facts: &'a HardwareInventory,
+    devices: &Devices,
+) -> Result<&'a Disk, LayoutError> {
     let usable = || {
         let disks = facts.disks.iter();
         disks.filter(|disk| !disk.serial.is_empty() && disk.size_bytes >= MIN_DISK_BYTES)
@@ -360,7 +364,7 @@ mod tests {
             size_bytes: gib << 30,
             ..Disk::default()
         };
-        let facts = Facts {
+        let facts = HardwareInventory {
             disks: vec![
                 disk("a", 8),
                 disk("b", 8),
@@ -368,7 +372,7 @@ mod tests {
                 disk("d", 8),
                 disk("small", 1),
             ],
-            ..Facts::default()
+            ..HardwareInventory::default()
         };
         let devices = json!({
             "disks": [{"name": "b", "wwid": "naa.5b"}, {"name": "c", "path": "pci-0000:00:1f.2-3"}],

@@ -1,9 +1,9 @@
 //! Wire types for installing bare-metal machines.
 //!
-//! 1. A machine boots from the network and registers with a [`Hello`]. The response is an [`Instruction`]:
-//!    wait, boot from the local disk, erase a disk, or install according to an [`Order`].
+//! 1. A machine boots from the network and registers with a [`BasicRegistration`]. The response is an
+//!    [`Instruction`]: wait, boot from the local disk, erase a disk, or follow an [`InstallPlan`].
 //! 2. During an installation, the machine sends a [`Report`] for each step.
-//! 3. Near the end, it presents its [`Claim`] and receives a join token.
+//! 3. Near the end, it presents its [`InstallerCredentials`] and receives a join token.
 
 mod calls;
 mod install;
@@ -20,6 +20,9 @@ pub use calls::Download;
 pub use install::{
     Action, Devices, DiskIds, InstallRequest, Installation, Interface, MetalSetup, Registration,
 };
+
+#[expect(deprecated, reason = "former names stay at their paths")]
+pub use crate::deprecated::{Claim, Facts, Hello, Order};
 
 /// The MAC address of a machine's boot interface, which identifies the machine until it is a node. The
 /// canonical form is `52-54-00-12-34-56`.
@@ -80,7 +83,8 @@ impl From<Mac> for String {
 
 /// Hardware inventory, as reported by the machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Facts {
+#[schema(as = Facts)]
+pub struct HardwareInventory {
     /// Vendor and model.
     pub model: String,
     /// Chassis serial number. May be empty.
@@ -113,12 +117,13 @@ pub struct Disk {
 
 /// Registration of a network-booted machine. The installer repeats it until the machine is approved.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
+#[schema(as = Hello)]
 #[expect(
     missing_debug_implementations,
     reason = "contains a secret that must not be logged"
 )]
 #[serde(deny_unknown_fields)]
-pub struct Hello {
+pub struct BasicRegistration {
     /// MAC address.
     #[schema(value_type = String, pattern = "^[0-9a-fA-F]{2}([:-]?[0-9a-fA-F]{2}){5}$")]
     pub machine: Mac,
@@ -126,7 +131,7 @@ pub struct Hello {
     #[schema(min_length = 20, max_length = 100)]
     pub secret: String,
     /// Hardware inventory.
-    pub facts: Facts,
+    pub facts: HardwareInventory,
 }
 
 /// The installer's next action.
@@ -140,12 +145,13 @@ pub enum Instruction {
     /// Erase the disk with this serial number, then register again.
     Erase(String),
     /// Install the system.
-    Install(Order),
+    Install(InstallPlan),
 }
 
 /// An installation plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Order {
+#[schema(as = Order)]
+pub struct InstallPlan {
     /// Name of the new node.
     #[schema(value_type = String)]
     pub node: Name,
@@ -232,7 +238,7 @@ impl fmt::Display for Outcome {
 #[serde(deny_unknown_fields)]
 pub struct Report {
     /// The installer's credentials.
-    pub claim: Claim,
+    pub claim: InstallerCredentials,
     /// The installation step.
     pub step: Step,
     /// Status of the step.
@@ -243,12 +249,13 @@ pub struct Report {
 
 /// An installer's credentials.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
+#[schema(as = Claim)]
 #[expect(
     missing_debug_implementations,
     reason = "contains a secret that must not be logged"
 )]
 #[serde(deny_unknown_fields)]
-pub struct Claim {
+pub struct InstallerCredentials {
     /// MAC address.
     #[schema(value_type = String, pattern = "^[0-9a-fA-F]{2}([:-]?[0-9a-fA-F]{2}){5}$")]
     pub machine: Mac,
@@ -305,6 +312,7 @@ pub enum MetalState {
     /// Installation starts now if the machine is waiting, otherwise at its next network boot.
     Approved,
     /// The machine registered with a different secret after approval, and must be approved again.
+    // That is, the machine that registered may not be the one that was approved.
     Doubted,
     /// Installation is in progress.
     Installing,
@@ -340,7 +348,7 @@ pub struct MetalMachine {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last: Option<LogEntry>,
     /// Hardware inventory.
-    pub facts: Facts,
+    pub facts: HardwareInventory,
 }
 
 /// Bare-metal machines, sorted by MAC address.

@@ -8,7 +8,7 @@ use super::{
     BackupSchedule, BackupScheduleCreate, BackupScheduleList, BackupScheduleUpdate, BackupTarget,
     BackupTargetCheck, BackupTargetCreate, BackupTargetList, BackupTargetUpdate, BackupVerify,
 };
-use crate::rest::{ClientError, KEY_HEADER, PlasmaClient};
+use crate::rest::{ClientError, IDEMPOTENCY_KEY_HEADER, PlasmaClient};
 use crate::types::Operation;
 
 /// Makes `id` safe to use as a URL path segment by replacing characters that never occur in a valid id.
@@ -168,7 +168,7 @@ impl PlasmaClient {
         locator: &BackupLocator,
     ) -> Result<(), ClientError> {
         let request = self.backup_request(Method::DELETE, project, id, "", locator);
-        self.send(request.header(KEY_HEADER, &*self.mutation_key()))
+        self.send(request.header(IDEMPOTENCY_KEY_HEADER, &*self.mutation_key()))
             .await
             .map(drop)
     }
