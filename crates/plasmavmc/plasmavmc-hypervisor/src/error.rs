@@ -2,6 +2,7 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// Failure of an operation on a machine.
 #[derive(Debug, thiserror::Error)]
@@ -101,5 +102,12 @@ impl HypervisorError {
             Self::Program { message, .. } => message.contains("No space left on device"),
             _ => false,
         }
+    }
+}
+
+pub(crate) fn timed_out(operation: &'static str, limit: Duration) -> HypervisorError {
+    HypervisorError::Timeout {
+        operation,
+        limit_ms: u64::try_from(limit.as_millis()).unwrap_or(u64::MAX),
     }
 }

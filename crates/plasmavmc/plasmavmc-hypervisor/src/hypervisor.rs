@@ -13,15 +13,15 @@
 //!                            (files)
 //! ```
 
-use std::fmt;
-use std::io;
 use std::path::Path;
 use std::time::Duration;
+use std::{fmt, io};
 
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 use crate::intent::ExitReason;
+use crate::live_disks::{LiveLayers, Mirrors};
 use crate::serial::ConsoleStream;
 use crate::{Accelerator, DiskId, HypervisorError, MachineId, MachineSpec, Medium, PluggedDisk, VolumeDisk};
 
@@ -314,7 +314,7 @@ pub trait Machine: Send + Sync + fmt::Debug {
     }
 
     /// Returns the interface for disk snapshots and merges, if the backend supports them.
-    fn layers(&mut self) -> Option<&mut dyn crate::kvm::layers::LiveLayers> {
+    fn layers(&mut self) -> Option<&mut dyn LiveLayers> {
         None
     }
 
@@ -421,7 +421,7 @@ pub trait Machine: Send + Sync + fmt::Debug {
     }
 
     /// Returns the interface for mirroring the guest's disks, if the backend supports it.
-    fn mirrors(&mut self) -> Option<&mut dyn crate::kvm::mirror::Mirrors> {
+    fn mirrors(&mut self) -> Option<&mut dyn Mirrors> {
         None
     }
 }

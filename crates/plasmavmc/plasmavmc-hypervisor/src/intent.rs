@@ -1,13 +1,12 @@
 //! A machine's intent record. It is written and synced before the machine's process is spawned, so that the
 //! process can be found after a crash of its owner.
 
-use std::fs;
-use std::io::{self, Write};
 use std::path::Path;
+use std::{fs, io};
 
-use hearth_disk::durable;
 use serde::{Deserialize, Serialize};
 
+use crate::files::write_durably;
 use crate::kvm::Profile;
 use crate::{HypervisorError, MachineSpec, ProcessIdentity};
 
@@ -113,13 +112,6 @@ impl Intent {
             .map_err(|e| HypervisorError::io("encode", &path)(io::Error::other(e)))?;
         write_durably(dir, INTENT_FILE, &bytes).map_err(HypervisorError::io("write", path))
     }
-}
-
-/// Atomically replaces the file `name` in a machine's directory. The temporary file is `NAME.part`, which
-/// listings of a VM's files skip.
-pub(crate) fn write_durably(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let temp_path = dir.join(format!("{name}.part"));
-    durable::write_via(&temp_path, &dir.join(name), 0o666, |file| file.write_all(bytes))
 }
 
 #[cfg(test)]

@@ -21,11 +21,14 @@
 //! * A base image is only ever opened for reading; guests write to their own overlay.
 //! * The accelerator and every optional host feature are probed and reported; there is no silent fallback.
 
+mod accelerator;
 mod boot;
+mod disk_spec;
 mod error;
 pub mod export;
 #[cfg(feature = "fake")]
 pub mod fake;
+mod files;
 pub mod firecracker;
 mod guest_agent;
 mod guest_probe;
@@ -34,8 +37,11 @@ mod host_info;
 mod hypervisor;
 mod intent;
 pub mod kvm;
+mod live_disks;
 mod machine_dirs;
+mod machine_user;
 mod movable;
+mod nic_spec;
 #[cfg(test)]
 mod power_cut_tests;
 mod process;
@@ -48,7 +54,9 @@ mod spec;
 #[expect(unsafe_code, reason = "ioctls of the tun driver")]
 pub mod tap;
 
+pub use accelerator::{Accelerator, AcceleratorKind, AcceleratorPreference};
 pub use boot::DirectBoot;
+pub use disk_spec::{DiskId, DiskSpec, ImageFormat};
 pub use error::HypervisorError;
 pub use firecracker::FirecrackerBackend;
 pub use guest_agent::{ExecOutput, ExecSpec, GuestAgent, GuestAgentError, GuestInterface, GuestOs};
@@ -61,13 +69,10 @@ pub use hypervisor::{
 };
 pub use intent::ExitReason;
 pub use kvm::KvmBackend;
-pub use kvm::probe::{Accelerator, AcceleratorKind, AcceleratorPreference};
 pub use movable::{MovableMachine, movable_machines};
+pub use nic_spec::{Forward, NetBackend, NicId, NicSpec, SecondaryNic};
 pub use process::{ProcessIdentity, cpu_time_ms, host_boot_id};
 pub use registry::{HostSettings, HypervisorRegistry};
 pub use serial::ConsoleStream;
 pub use size::{HotplugLimits, MachineSize};
-pub use spec::{
-    DiskId, DiskSpec, Forward, ImageFormat, MachineId, MachineSpec, NetBackend, NicId, NicSpec, PluggedDisk,
-    SecondaryNic, VolumeDisk,
-};
+pub use spec::{MachineId, MachineSpec, PluggedDisk, VolumeDisk};

@@ -5,17 +5,19 @@
 //! claims. Everything else is the same for all backends: which processes are alive, how a machine exited, and
 //! what may be killed.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{fs, io};
 
 use hearth_disk::durable;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
+use crate::error::timed_out;
+use crate::files::remove_dir_tree;
 use crate::intent::{self, ExitReason, Intent, RunRecord};
+use crate::machine_user::machine_user_id;
 use crate::process::{self, ProcessIdentity};
 use crate::{HypervisorError, Inventory, MachineId, host_boot_id};
 
@@ -27,9 +29,6 @@ const SPAWN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to wait for a process to exit after connecting to it has failed, so that its error output can be
 /// reported.
 const FAILED_START_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The first user ID for machines. Neither accounts nor containers use IDs from here on (see systemd's
-/// `UIDS-GIDS.md`).
-pub(crate) const FIRST_MACHINE_UID: u32 = 0x7000_0000;
 
 /// Returns the machine directory named on the command line of process `pid`, if the process is one of this
 /// backend's.
@@ -279,47 +278,6 @@ pub(crate) async fn wait_for_socket(socket: &Path) -> Result<(), HypervisorError
     timeout(SPAWN_TIMEOUT, socket_created)
         .await
         .map_err(|_| timed_out("the start of the hypervisor", SPAWN_TIMEOUT))
-}
-
-pub(crate) fn timed_out(operation: &'static str, limit: Duration) -> HypervisorError {
-    HypervisorError::Timeout {
-        operation,
-        limit_ms: u64::try_from(limit.as_millis()).unwrap_or(u64::MAX),
-    }
-}
-
-pub(crate) fn remove_file(path: &Path) -> Result<(), HypervisorError> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(HypervisorError::io("remove", path)(error))
-        }
-        _ => Ok(()),
-    }
-}
-
-pub(crate) fn remove_dir_tree(path: &Path) -> Result<(), HypervisorError> {
-    match fs::remove_dir_all(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(HypervisorError::io("remove", path)(error))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Returns the user and group ID for a machine that does not run as its owner. The ID is a hash of the
-/// machine's name, so every owner computes the same one. Two machines collide with a probability of 1 in
-/// 2^27.
-pub(crate) fn machine_user_id(dir: &Path) -> u32 {
-    FIRST_MACHINE_UID + stable_hash(dir.file_name().unwrap_or_default()) % (1 << 27)
-}
-
-/// Computes the FNV-1a hash, which unlike the standard hasher is the same in every build.
-pub(crate) fn stable_hash(text: &std::ffi::OsStr) -> u32 {
-    text.as_encoded_bytes()
-        .iter()
-        .fold(0x811c_9dc5_u32, |hash, byte| {
-            (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193)
-        })
 }
 
 fn create_private_dir(dir: &Path) -> Result<(), HypervisorError> {

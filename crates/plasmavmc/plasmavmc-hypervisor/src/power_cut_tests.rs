@@ -7,6 +7,7 @@ use std::process::Command;
 use serde_json::json;
 use test_env::power_cut::{self, Scenario};
 
+use crate::files::rename_into_place;
 use crate::intent::Intent;
 use crate::kvm::layers::{LayeredDisk, Pin, Step};
 use crate::kvm::{state_files, volume_file};
@@ -128,7 +129,7 @@ async fn volume_files_are_durable() {
     volume_file::copy(&path("filled.qcow2"), &path("copy.part"))
         .await
         .unwrap();
-    volume_file::rename_into_place(&path("copy.part"), &path("copy.qcow2")).unwrap();
+    rename_into_place(&path("copy.part"), &path("copy.qcow2")).unwrap();
     scenario.acknowledge("copy");
 }
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{UnixListener, UnixStream};
 
-use crate::intent::write_durably;
+use crate::files::write_durably;
 
 /// The size above which the console log is rotated.
 const MAX_LOG_BYTES: u64 = 1 << 20;

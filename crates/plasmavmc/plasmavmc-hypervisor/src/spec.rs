@@ -1,11 +1,12 @@
 //! The specification of a machine, and its validation.
 
 use std::fmt;
-use std::net::SocketAddrV4;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+use crate::disk_spec::{DiskId, DiskSpec};
+use crate::nic_spec::{NetBackend, NicSpec, SecondaryNic, validate_nic};
 use crate::{Hardware, HypervisorError};
 
 /// The minimum memory of a guest. Kernels do not boot with less.
@@ -57,126 +58,6 @@ impl fmt::Display for MachineId {
     }
 }
 
-/// Format of a base image.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ImageFormat {
-    /// QEMU's copy-on-write format.
-    Qcow2,
-    /// Plain bytes.
-    Raw,
-}
-
-impl ImageFormat {
-    /// Returns QEMU's name for the format.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Qcow2 => "qcow2",
-            Self::Raw => "raw",
-        }
-    }
-}
-
-/// The root disk: an overlay over a base image.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DiskSpec {
-    /// The absolute path of the base image, which is only read. Empty if the disk has no base image.
-    pub image: PathBuf,
-    pub format: ImageFormat,
-    /// Size of the overlay. 0 means the image's virtual size.
-    pub size_bytes: u64,
-}
-
-impl DiskSpec {
-    /// Returns a zero-filled disk without a base image.
-    #[must_use]
-    pub fn empty(size_bytes: u64) -> Self {
-        Self {
-            image: PathBuf::new(),
-            format: ImageFormat::Raw,
-            size_bytes,
-        }
-    }
-
-    /// The base image, if the disk has one.
-    #[must_use]
-    pub fn base(&self) -> Option<&Path> {
-        Some(self.image.as_path()).filter(|image| !image.as_os_str().is_empty())
-    }
-}
-
-/// The ID of a volume: a lower-case, hyphenated UUID.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub struct DiskId(String);
-
-/// The maximum length of a virtio disk's serial number.
-const SERIAL_BYTES: usize = 20;
-
-impl DiskId {
-    #[must_use]
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-
-    /// Returns the serial number that the guest sees: the last 20 characters of the ID. The first ones encode
-    /// a timestamp and may be the same for several volumes.
-    #[must_use]
-    pub fn serial(&self) -> &str {
-        self.0
-            .get(self.0.len().saturating_sub(SERIAL_BYTES)..)
-            .unwrap_or(&self.0)
-    }
-
-    pub(crate) fn to_u128(&self) -> u128 {
-        let hex: String = self.0.chars().filter(|c| *c != '-').collect();
-        u128::from_str_radix(&hex, 16).unwrap_or_default()
-    }
-
-    pub(crate) fn from_u128(number: u128) -> Self {
-        let hex = format!("{number:032x}");
-        let part = |from: usize, to: usize| hex.get(from..to).unwrap_or_default();
-        Self(format!(
-            "{}-{}-{}-{}-{}",
-            part(0, 8),
-            part(8, 12),
-            part(12, 16),
-            part(16, 20),
-            part(20, 32)
-        ))
-    }
-}
-
-impl TryFrom<String> for DiskId {
-    type Error = HypervisorError;
-
-    fn try_from(text: String) -> Result<Self, HypervisorError> {
-        let is_valid = text.len() == 36
-            && text.bytes().enumerate().all(|(position, byte)| match position {
-                8 | 13 | 18 | 23 => byte == b'-',
-                _ => byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte),
-            });
-        if is_valid {
-            Ok(Self(text))
-        } else {
-            Err(HypervisorError::Invalid(format!("volume id `{text}`")))
-        }
-    }
-}
-
-impl From<DiskId> for String {
-    fn from(id: DiskId) -> Self {
-        id.0
-    }
-}
-
-impl fmt::Display for DiskId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
 /// A volume of a machine: an existing qcow2 file or RBD image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeDisk {
@@ -198,83 +79,6 @@ pub struct PluggedDisk {
     /// Whether the volume is attached to the guest. If not, only the process has its file open.
     pub in_guest: bool,
     pub size_bytes: u64,
-}
-
-/// A TCP port of the host that is forwarded to a port of the guest in the user-mode network.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Forward {
-    /// The address that the host listens on.
-    pub host: SocketAddrV4,
-    pub guest_port: u16,
-}
-
-/// The host side of a guest's network card.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum NetBackend {
-    /// An existing tap device.
-    Tap { ifname: String },
-    /// QEMU's user-mode network. It needs no privileges, and the guest is reachable only through the given
-    /// forwards.
-    User {
-        forwards: Vec<Forward>,
-        /// Whether the guest may open outbound connections. It can then also reach the host's loopback
-        /// services (at 10.0.2.2), so the agent disables this by default.
-        outbound: bool,
-    },
-}
-
-/// The primary network card.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NicSpec {
-    /// MAC address, six hexadecimal pairs.
-    pub mac: String,
-    pub backend: NetBackend,
-}
-
-/// Identifies a secondary NIC of a machine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NicId {
-    /// The NIC's position, starting at 1.
-    pub index: u8,
-    /// Distinguishes NICs that had the same index at different times.
-    pub serial: u64,
-}
-
-/// An additional network card, which can be hot-plugged.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SecondaryNic {
-    pub id: NicId,
-    /// MAC address, six hexadecimal pairs.
-    pub mac: String,
-    /// The name of an existing single-queue tap device.
-    pub tap: String,
-}
-
-impl SecondaryNic {
-    pub(crate) fn validate(&self) -> Result<(), HypervisorError> {
-        if self.id.index == 0 {
-            return Err(HypervisorError::Invalid(
-                "a secondary NIC with index 0".to_owned(),
-            ));
-        }
-        validate_nic(&self.mac, Some(&self.tap))
-    }
-}
-
-fn validate_nic(mac: &str, tap: Option<&str>) -> Result<(), HypervisorError> {
-    let pairs: Vec<&str> = mac.split(':').collect();
-    let is_hex_pair = |p: &&str| p.len() == 2 && p.bytes().all(|b| b.is_ascii_hexdigit());
-    if pairs.len() != 6 || !pairs.iter().all(is_hex_pair) {
-        return Err(HypervisorError::Invalid(format!("MAC address `{mac}`")));
-    }
-    let is_name_char = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
-    match tap {
-        Some(tap) if tap.is_empty() || tap.len() > 15 || !tap.bytes().all(is_name_char) => {
-            Err(HypervisorError::Invalid(format!("tap device `{tap}`")))
-        }
-        _ => Ok(()),
-    }
 }
 
 /// Everything that a backend needs to start a machine.

@@ -13,7 +13,7 @@ use futures::future::BoxFuture;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use crate::machine_dirs::timed_out;
+use crate::error::timed_out;
 use crate::{DiskId, HypervisorError};
 use nbd::Descriptor;
 

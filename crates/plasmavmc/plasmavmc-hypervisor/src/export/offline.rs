@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::DiskReader;
 use crate::HypervisorError;
-use crate::machine_dirs::remove_file;
+use crate::files::remove_file;
 
 /// Passes the listener on stdin to `qemu-nbd` by socket activation. `LISTEN_PID` must be the pid of
 /// `qemu-nbd`, which a shell knows before it calls `exec`.

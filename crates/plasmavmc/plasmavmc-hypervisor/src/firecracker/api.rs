@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::HypervisorError;
-use crate::machine_dirs::timed_out;
+use crate::error::timed_out;
 use crate::serial::connect;
 
 const PROGRAM: &str = "firecracker";

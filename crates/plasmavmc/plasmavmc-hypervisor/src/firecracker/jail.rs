@@ -15,7 +15,8 @@ use hearth_disk::durable;
 
 use super::api::SOCKET;
 use super::plan::{DISK, LOG};
-use crate::machine_dirs::{machine_user_id, remove_dir_tree};
+use crate::files::remove_dir_tree;
+use crate::machine_user::machine_user_id;
 use crate::{DirectBoot, HypervisorError, MachineSpec};
 
 /// The chroot base in the machine's directory. The jailer creates `PROGRAM/ID/root` below it.

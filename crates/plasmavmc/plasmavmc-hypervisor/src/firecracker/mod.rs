@@ -27,15 +27,17 @@ use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
 use crate::boot::check_file;
+use crate::files::remove_file;
 use crate::intent::Intent;
-use crate::machine_dirs::{MachineDirs, MachineLookup, launch, remove_file, wait_for_socket};
+use crate::machine_dirs::{MachineDirs, MachineLookup, launch, wait_for_socket};
 use crate::{
     Accelerator, AcceleratorKind, AdoptOutcome, Capabilities, DirectBoot, Hypervisor, HypervisorError,
     Inventory, Machine, MachineId, MachineSpec, RunState, host_boot_id, process,
 };
-pub use api::Request;
 use jail::Jail;
 use machine::FirecrackerMachine;
+
+pub use api::Request;
 
 const NAME: &str = "firecracker";
 /// The file that receives Firecracker's stderr, which has the messages from before its log is open.

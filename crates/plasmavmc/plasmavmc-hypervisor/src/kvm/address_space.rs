@@ -6,8 +6,9 @@
 //!
 //! The layout follows `pc_max_used_gpa` in QEMU's `hw/i386/pc.c`. All sizes are in MiB.
 
-use super::resize::MEMORY_SLOTS;
 use crate::{HypervisorError, MachineSpec};
+
+pub(super) const MEMORY_SLOTS: usize = 16;
 
 const GIB: u64 = 1 << 10;
 /// A guest with at least this much memory gets 2 GiB of it below 4 GiB, and the rest above.

@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
-use super::command::utf8;
 use super::machine::KvmMachine;
 use super::sandbox::Access;
+use crate::files::utf8;
 use crate::{HypervisorError, Medium};
 
 /// Returns the device ID of a drive.

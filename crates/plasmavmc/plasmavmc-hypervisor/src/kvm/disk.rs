@@ -9,6 +9,8 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 use tokio::time::timeout;
 
+use crate::error::timed_out;
+use crate::files::rename_into_place;
 use crate::{DiskSpec, HypervisorError, ImageFormat};
 
 /// The timeout for the `qemu-img` runs in this module, which only read or write headers.
@@ -52,7 +54,7 @@ pub(crate) async fn qemu_img_until(
             Ok((_, _, stderr)) => return Err(program_error(String::from_utf8_lossy(&stderr).trim().to_owned())),
             Err(error) => program_error(error.to_string()),
         },
-        () = tokio::time::sleep(limit) => crate::machine_dirs::timed_out("qemu-img", limit),
+        () = tokio::time::sleep(limit) => timed_out("qemu-img", limit),
         error = interrupt => error,
     };
     // A killed process stays alive only if the storage hangs. Its lock then keeps the next user out.
@@ -134,7 +136,7 @@ pub(crate) async fn ensure_overlay(disk: &DiskSpec, target: &Path) -> Result<(),
     }
     args.extend([temp_path.as_os_str(), size.as_ref()]);
     let result = match qemu_img(&args, QEMU_IMG_TIMEOUT).await {
-        Ok(_) => super::volume_file::rename_into_place(&temp_path, target),
+        Ok(_) => rename_into_place(&temp_path, target),
         Err(error) => Err(error),
     };
     if result.is_err() {

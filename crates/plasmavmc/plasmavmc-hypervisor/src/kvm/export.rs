@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::machine::KvmMachine;
 use super::volume_file;
 use crate::export::{Checkpoint, DiskReader, LiveExport};
-use crate::machine_dirs::remove_file;
+use crate::files::remove_file;
 use crate::{DiskId, HypervisorError, serial};
 
 /// Followed by a disk's index, this names the disk's scratch node, backup job and NBD export.

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
+use super::program::default_program;
 use super::state_files::{self, SECURE_BOOT_VARS, UEFI_VARS};
 use crate::{Firmware, HypervisorError};
 
@@ -48,7 +49,7 @@ fn which(program: &str) -> Option<PathBuf> {
 /// Returns the firmware descriptors, most preferred first.
 fn descriptors() -> Vec<Value> {
     // If QEMU is not installed under `/usr`, as on NixOS, its firmware is under its own prefix.
-    let bundled_dir = which(super::default_program())
+    let bundled_dir = which(default_program())
         .and_then(|qemu| Some(qemu.canonicalize().ok()?.parent()?.join("../share/qemu/firmware")));
     let directories = bundled_dir
         .into_iter()

@@ -9,7 +9,8 @@ use tokio::time::{sleep, timeout};
 use super::machine::KvmMachine;
 use super::volume_file;
 use crate::HypervisorError;
-use crate::machine_dirs::{remove_file, timed_out};
+use crate::error::timed_out;
+use crate::files::remove_file;
 use crate::space::Reserve;
 
 /// How long to wait for a cancelled job to stop.

@@ -5,12 +5,14 @@ use std::path::Path;
 use hearth_disk::durable;
 use serde_json::{Value, json};
 
-use super::command::{Board, utf8};
-use super::host::{self, cpu_model, query};
+use super::command::Board;
+use super::host::{cpu_model, features, query};
 use super::machine::KvmMachine;
+use super::names::STDERR_FILE;
 use super::profile::{GuestProfile, Profile};
 use super::sandbox::{self, Access, Cgroups, Grant};
 use super::{KvmBackend, address_space};
+use crate::files::utf8;
 use crate::intent::Intent;
 use crate::{
     AcceleratorKind, DiskId, ExitReason, Hypervisor, HypervisorError, Machine, MachineSpec, RunningPlatform,
@@ -25,7 +27,7 @@ const UNBOUNDED_CACHES_FACTOR: usize = 11;
 
 /// Saves the stderr of a crashed process, which the next process would overwrite.
 pub(super) fn save_crash_log(dir: &Path) -> Result<(), HypervisorError> {
-    let log = dir.join(super::STDERR_FILE);
+    let log = dir.join(STDERR_FILE);
     let crash_log = dir.join(CRASH_LOG);
     if log.exists()
         && Intent::read(dir)?.is_some_and(|last_intent| last_intent.ended == Some(ExitReason::Crashed))
@@ -62,7 +64,7 @@ impl KvmBackend {
             Board::Microvm(_) => GuestProfile::for_microvm(spec, &host),
         };
         let mut profile = Profile::new(guest, &host)?;
-        if host.has_feature(host::CGROUP) {
+        if host.has_feature(features::CGROUP) {
             let cgroups = Cgroups::new(&self.host.settings);
             profile.cgroup =
                 Some(cgroups.create(dir, spec.vcpus, spec.memory_mib, 1 + spec.volumes.len())?);

@@ -9,10 +9,11 @@ use futures::future::BoxFuture;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::command::{CONSOLE, MONITOR};
+use super::names::{CONSOLE, MONITOR};
 use super::profile::Profile;
 use super::qmp::Qmp;
 use crate::intent::{ExitReason, Intent};
+use crate::live_disks::{LiveLayers, Mirrors};
 use crate::machine_dirs::kill;
 use crate::process::ProcessIdentity;
 use crate::serial::{self, CONSOLE_LOG, ConsoleStream, connect};
@@ -390,7 +391,7 @@ impl Machine for KvmMachine {
         Some(self)
     }
 
-    fn layers(&mut self) -> Option<&mut dyn super::layers::LiveLayers> {
+    fn layers(&mut self) -> Option<&mut dyn LiveLayers> {
         Some(self)
     }
 
@@ -447,7 +448,7 @@ impl Machine for KvmMachine {
         Box::pin(self.activate())
     }
 
-    fn mirrors(&mut self) -> Option<&mut dyn super::mirror::Mirrors> {
+    fn mirrors(&mut self) -> Option<&mut dyn Mirrors> {
         Some(self)
     }
 

@@ -20,7 +20,7 @@ use super::cdrom;
 use super::machine::KvmMachine;
 use super::profile::GuestProfile;
 use super::resize::Topology;
-use crate::machine_dirs::timed_out;
+use crate::error::timed_out;
 use crate::serial::{connect, listen};
 use crate::{ConsoleStream, DiskId, HypervisorError, MachineSpec, MigrationProgress, MigrationSpec, NicId};
 

@@ -9,7 +9,6 @@
 use std::io;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use serde_json::{Value, json};
 use tokio::net::UnixListener;
 use tokio::time::{sleep, timeout};
@@ -17,7 +16,9 @@ use tokio::time::{sleep, timeout};
 use super::jobs::JOB_POLL_INTERVAL;
 use super::layers::{LayeredDisk, RELOCATE, disk_name};
 use super::machine::KvmMachine;
-use crate::machine_dirs::timed_out;
+use crate::error::timed_out;
+use crate::live_disks::MirrorFuture;
+pub use crate::live_disks::{MirrorProgress, Mirrors};
 use crate::serial::{connect, listen};
 use crate::{ConsoleStream, DiskId, HypervisorError, VolumeDisk};
 
@@ -28,54 +29,6 @@ pub(super) const MIRROR_IN_SOCKET: &str = "disk-in.sock";
 const MIRROR_PREFIX: &str = "mirror";
 /// How long the guest may stay paused while its last writes are copied.
 const FINAL_SYNC_TIMEOUT: Duration = Duration::from_secs(20);
-
-type MirrorFuture<'a, T = ()> = BoxFuture<'a, Result<T, HypervisorError>>;
-
-/// The progress of all mirrors of a guest.
-#[derive(Debug, Clone, Copy)]
-pub struct MirrorProgress {
-    pub sent_bytes: u64,
-    pub remaining_bytes: u64,
-    /// Whether every mirror has caught up with the guest at least once.
-    pub is_ready: bool,
-}
-
-/// Controls the disk mirrors of a guest. A disk is identified by its volume ID, or by `None` for a root disk
-/// that is not a volume.
-pub trait Mirrors: Send {
-    /// On the source: creates the socket that [`Self::start`] connects to, once for each disk. The owner
-    /// relays each connection to one of the streams that [`Self::open_incoming`] returns on the target.
-    fn listen_for_outgoing(&self) -> io::Result<UnixListener>;
-
-    /// On the target: exports the disks as writable over NBD, and opens one connection for each.
-    fn open_incoming<'a>(
-        &'a mut self,
-        disks: &'a [Option<DiskId>],
-    ) -> MirrorFuture<'a, Vec<Box<dyn ConsoleStream>>>;
-
-    /// On the target: stops the NBD server once the guest has arrived, so that nothing else can write to its
-    /// disks.
-    fn close_incoming(&mut self) -> MirrorFuture<'_>;
-
-    /// Starts mirroring disks to another host. Once the mirrors are ready, call [`crate::Machine::start_migration`]; the
-    /// migration completes them.
-    fn start<'a>(&'a mut self, disks: &'a [Option<DiskId>]) -> MirrorFuture<'a>;
-
-    /// Returns the combined progress, or an error if any mirror has failed.
-    fn progress(&mut self) -> MirrorFuture<'_, MirrorProgress>;
-
-    /// Starts mirroring a disk into a volume on this host. Nothing else may touch the disks until
-    /// [`Self::end_move`].
-    fn start_move<'a>(&'a mut self, from: &'a LayeredDisk, to: &'a VolumeDisk) -> MirrorFuture<'a>;
-
-    /// Makes both copies identical and durable, and suspends the guest's I/O to the disk. Call it once the
-    /// mirror is ready.
-    fn hold_move(&mut self) -> MirrorFuture<'_>;
-
-    /// Lets the guest continue on the new copy if `switch` is set, and on the old one otherwise. Does nothing
-    /// if no move is in progress, and a later owner may safely repeat it.
-    fn end_move(&mut self, switch: bool) -> MirrorFuture<'_>;
-}
 
 impl Mirrors for KvmMachine {
     fn listen_for_outgoing(&self) -> io::Result<UnixListener> {

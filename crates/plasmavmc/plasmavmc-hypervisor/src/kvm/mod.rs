@@ -23,11 +23,13 @@ pub mod layers;
 mod machine;
 mod migration;
 pub mod mirror;
+mod names;
 mod nics;
 mod passthrough;
 mod ports;
 pub mod probe;
 mod profile;
+mod program;
 mod qmp;
 mod resize;
 mod sandbox;
@@ -43,36 +45,27 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use futures::future::BoxFuture;
 use plasmavmc_core::device::HostDevice;
 
+use crate::files::remove_file;
 use crate::intent::Intent;
-use crate::machine_dirs::{MachineDirs, MachineLookup, launch, remove_file, wait_for_socket};
+use crate::machine_dirs::{MachineDirs, MachineLookup, launch, wait_for_socket};
 use crate::{
     Accelerator, AcceleratorKind, AcceleratorPreference, AdoptOutcome, Capabilities, ConsoleStream,
     DirectBoot, HostInfo, HostSettings, Hypervisor, HypervisorError, IncomingMigration, Inventory, Machine,
     MachineId, MachineSpec, MigrationSpec, host_boot_id, process,
 };
-pub(crate) use command::MONITOR;
-use command::{Board, DISK, Launch, PID, RESCUE_DISK, SCREEN};
+use command::{Board, Launch};
 use host::HostProbe;
 use machine::KvmMachine;
 use migration::MachineAbi;
-pub(crate) use profile::Profile;
+use names::{DISK, PID, RESCUE_DISK, SCREEN, STDERR_FILE};
+use program::PROGRAM;
 use sandbox::Sandbox;
+
+pub(crate) use names::MONITOR;
+pub(crate) use profile::Profile;
 pub use settings::{Confinement, Settings};
 
 const MICROVM: &str = "microvm";
-const PROGRAM: &str = "qemu-system-x86_64";
-/// The path of QEMU on RHEL and its rebuilds.
-const RHEL_PROGRAM: &str = "/usr/libexec/qemu-kvm";
-
-/// Returns the QEMU binary to run if the settings name none.
-fn default_program() -> &'static str {
-    [PROGRAM, RHEL_PROGRAM]
-        .into_iter()
-        .find(|program| sandbox::find_program(program).is_ok())
-        .unwrap_or(PROGRAM)
-}
-/// The file that receives QEMU's stderr, which explains a failed start.
-const STDERR_FILE: &str = "qemu.log";
 
 /// The QEMU backend.
 #[derive(Debug)]

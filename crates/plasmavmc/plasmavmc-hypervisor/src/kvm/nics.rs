@@ -6,11 +6,12 @@ use std::fs::File;
 
 use serde_json::{Value, json};
 
-use super::command::{ROOT_PORTS, VHOST_NET};
 use super::machine::KvmMachine;
-use super::ports;
+use super::ports::{self, ROOT_PORTS};
 use super::volumes::UNPLUG_PENDING_ERROR;
 use crate::{HypervisorError, NicId, SecondaryNic, tap};
+
+pub(super) const VHOST_NET: &str = "/dev/vhost-net";
 
 fn device_id(id: NicId) -> String {
     format!("nic{}-{}", id.index, id.serial)

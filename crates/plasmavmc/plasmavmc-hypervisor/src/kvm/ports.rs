@@ -5,9 +5,11 @@
 
 use serde_json::json;
 
-use super::command::ROOT_PORTS;
 use super::machine::KvmMachine;
 use crate::HypervisorError;
+
+/// Number of PCIe root ports. Those that are unused at start are available for hot-plug.
+pub(super) const ROOT_PORTS: usize = 16;
 
 const DEVICES_QOM_PATH: &str = "/machine/peripheral";
 

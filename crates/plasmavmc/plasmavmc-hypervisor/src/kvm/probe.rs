@@ -13,7 +13,9 @@ use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
-use crate::intent::write_durably;
+use super::program::default_program;
+use crate::accelerator::{Accelerator, AcceleratorKind, AcceleratorPreference};
+use crate::files::write_durably;
 use crate::{HypervisorError, host_boot_id};
 
 /// The first line that the tiny image prints on its serial console.
@@ -28,47 +30,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(6 * 3600);
 const RESULT_FILE: &str = "kvm-verdict.json";
-
-/// The accelerator that the operator has configured.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum AcceleratorPreference {
-    /// KVM if the probe succeeds, and TCG otherwise.
-    #[default]
-    Auto,
-    /// Always KVM, without a probe.
-    Kvm,
-    /// Always TCG.
-    Tcg,
-}
-
-/// The accelerator that guests run on.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum AcceleratorKind {
-    /// Hardware virtualisation.
-    Kvm,
-    /// QEMU's emulator. It runs on any host, at about a tenth of the speed.
-    Tcg,
-}
-
-impl AcceleratorKind {
-    /// `kvm` or `tcg`.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Kvm => "kvm",
-            Self::Tcg => "tcg",
-        }
-    }
-}
-
-/// The chosen accelerator, with a human-readable reason.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Accelerator {
-    pub kind: AcceleratorKind,
-    pub reason: String,
-}
 
 /// The cached result of a KVM probe.
 #[derive(Debug, Serialize, Deserialize)]
@@ -231,7 +192,7 @@ async fn try_kvm(image: &Path, cache_dir: &Path) -> Result<Accelerator, Hypervis
         "driver": "qcow2", "node-name": "root", "read-only": true,
         "file": { "driver": "file", "filename": image },
     });
-    let child = command_killed_with_parent(super::default_program())
+    let child = command_killed_with_parent(default_program())
         .args([
             "-nodefaults",
             "-no-user-config",

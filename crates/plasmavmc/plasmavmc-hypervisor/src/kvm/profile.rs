@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::address_space;
-use super::host::{self, cpu_model};
+use super::host::{cpu_model, features};
 use super::sandbox::Cgroup;
 use crate::{Firmware, HostInfo, HypervisorError, MachineSpec};
 
@@ -69,14 +69,14 @@ pub(crate) struct Profile {
 /// Only BIOS guests are padded, because OVMF with Secure Boot crashes with such a size.
 fn needs_padding(spec: &MachineSpec, host: &HostInfo) -> bool {
     let is_small = spec.memory_mib.saturating_mul(spec.vcpus.into()) <= MAX_PADDED_VCPU_MIB;
-    let is_affected = !host.has_feature(host::KVM) && !host::is_qemu_9_or_later(&host.qemu_version);
+    let is_affected = !host.has_feature(features::KVM) && !features::is_qemu_9_or_later(&host.qemu_version);
     is_affected && is_small && spec.hardware.firmware == Firmware::Bios
 }
 
 /// Returns the guest's address bits under KVM. A guest cannot migrate to a host with fewer bits, so a guest
 /// with a portable CPU model gets no more than it needs.
 fn address_bits(spec: &MachineSpec, host: &HostInfo) -> Option<u32> {
-    let host_bits = host.address_bits.filter(|_| host.has_feature(host::KVM))?;
+    let host_bits = host.address_bits.filter(|_| host.has_feature(features::KVM))?;
     let model = spec.platform.cpu_model.as_deref().unwrap_or(cpu_model::HOST);
     let needed_bits = address_space::fewest_bits(spec).filter(|_| model != cpu_model::HOST);
     Some(needed_bits.unwrap_or(host_bits).min(host_bits))
@@ -87,7 +87,7 @@ impl GuestProfile {
     /// host.
     pub(super) fn for_boot(spec: &MachineSpec, pinned: Option<String>, host: &HostInfo) -> Self {
         let machine_type = spec.platform.machine_type.clone().or(pinned);
-        let queues = if host.has_feature(host::MULTIQUEUE) {
+        let queues = if host.has_feature(features::MULTIQUEUE) {
             spec.vcpus
         } else {
             1
@@ -95,14 +95,14 @@ impl GuestProfile {
         Self {
             machine_type: machine_type.or_else(|| host.machine_types.last().cloned()),
             cpu_model: spec.platform.cpu_model.clone(),
-            balloon: host.has_feature(host::BALLOON),
-            watchdog: host.has_feature(host::WATCHDOG),
-            pvpanic: host.has_feature(host::PVPANIC),
+            balloon: host.has_feature(features::BALLOON),
+            watchdog: host.has_feature(features::WATCHDOG),
+            pvpanic: host.has_feature(features::PVPANIC),
             net_queues: queues.min(MAX_NET_QUEUES),
             vhost_net: true,
             padded_memory: needs_padding(spec, host),
             address_bits: address_bits(spec, host),
-            no_hyper_v: !host.has_feature(host::HYPER_V),
+            no_hyper_v: !host.has_feature(features::HYPER_V),
         }
     }
 
@@ -110,7 +110,7 @@ impl GuestProfile {
         Self {
             cpu_model: spec.platform.cpu_model.clone(),
             vhost_net: true,
-            address_bits: host.address_bits.filter(|_| host.has_feature(host::KVM)),
+            address_bits: host.address_bits.filter(|_| host.has_feature(features::KVM)),
             ..Self::default()
         }
     }
@@ -151,12 +151,12 @@ impl Profile {
     /// Combines `guest` with the host-side options. Fails if the host cannot run the guest.
     pub(super) fn new(mut guest: GuestProfile, host: &HostInfo) -> Result<Self, HypervisorError> {
         guest.check(host)?;
-        guest.vhost_net &= host.has_feature(host::VHOST_NET);
+        guest.vhost_net &= host.has_feature(features::VHOST_NET);
         Ok(Self {
             guest,
-            iothread: host.has_feature(host::IOTHREAD),
-            direct_io: host.has_feature(host::DIRECT_IO),
-            confined: host.has_feature(host::CONFINEMENT),
+            iothread: host.has_feature(features::IOTHREAD),
+            direct_io: host.has_feature(features::DIRECT_IO),
+            confined: host.has_feature(features::CONFINEMENT),
             cgroup: None,
             bounded_caches: true,
         })
@@ -204,7 +204,7 @@ mod tests {
             let host = HostInfo {
                 address_bits: Some(46),
                 features: vec![crate::HostFeature {
-                    name: host::KVM,
+                    name: features::KVM,
                     missing: None,
                 }],
                 ..HostInfo::default()
@@ -230,7 +230,7 @@ mod tests {
             let host = HostInfo {
                 qemu_version: version.to_owned(),
                 features: vec![crate::HostFeature {
-                    name: host::KVM,
+                    name: features::KVM,
                     missing: (!kvm).then(String::new),
                 }],
                 ..HostInfo::default()

@@ -19,6 +19,7 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use crate::HypervisorError;
+use crate::error::timed_out;
 
 /// The maximum number of unread events.
 const MAX_EVENTS: usize = 64;
@@ -194,13 +195,6 @@ fn parse_response(command: &'static str, message: &Value) -> Result<Value, Hyper
         .and_then(Value::as_str)
         .unwrap_or("no reason given");
     Err(monitor_error(format!("{command}: {text}")))
-}
-
-fn timed_out(operation: &'static str, limit: Duration) -> HypervisorError {
-    HypervisorError::Timeout {
-        operation,
-        limit_ms: u64::try_from(limit.as_millis()).unwrap_or(u64::MAX),
-    }
 }
 
 #[cfg(test)]

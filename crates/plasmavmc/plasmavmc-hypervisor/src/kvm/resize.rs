@@ -6,10 +6,10 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::address_space::MEMORY_SLOTS;
 use super::machine::KvmMachine;
 use crate::{HotplugLimits, HypervisorError, MachineSize, MachineSpec};
 
-pub(super) const MEMORY_SLOTS: usize = 16;
 /// Linux adds memory in blocks of this size, and ignores a module that does not fill them.
 const MEMORY_BLOCK_MIB: u64 = 128;
 

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 
 use serde::Deserialize;
 
+use super::program::default_program;
+
 /// Whether QEMU runs as its own user, in its own mount namespace.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -40,7 +42,7 @@ pub struct Settings {
 impl Default for Settings {
     fn default() -> Self {
         Self {
-            program: super::default_program().to_owned(),
+            program: default_program().to_owned(),
             confinement: Confinement::Auto,
             cgroup: "/sys/fs/cgroup/hearth".into(),
             disk_bytes_per_second: None,

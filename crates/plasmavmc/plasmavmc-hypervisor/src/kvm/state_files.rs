@@ -10,8 +10,7 @@ use std::path::{Path, PathBuf};
 use hearth_disk::durable;
 
 use crate::HypervisorError;
-use crate::intent::write_durably;
-use crate::machine_dirs::remove_file;
+use crate::files::{remove_file, write_durably};
 
 /// The maximum size of a state file.
 pub const MAX_BYTES: usize = 4 << 20;

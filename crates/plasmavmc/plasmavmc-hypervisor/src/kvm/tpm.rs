@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use super::command::utf8;
 use super::sandbox::{Access, Grant, Sandbox};
 use super::state_files::{self, TPM_DIRECTORY};
-use crate::machine_dirs::{exit_message, kill, remove_file, wait_for_socket};
+use crate::files::{remove_file, utf8};
+use crate::machine_dirs::{exit_message, kill, wait_for_socket};
 use crate::serial::socket_path;
 use crate::{HypervisorError, ProcessIdentity, process};
 

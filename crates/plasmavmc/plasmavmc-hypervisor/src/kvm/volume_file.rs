@@ -8,10 +8,11 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use hearth_disk::durable;
 use serde_json::Value;
 
 use super::disk::{MAX_VIRTUAL_BYTES, inspect, qemu_img, qemu_img_until};
+use crate::files::remove_file;
+pub use crate::files::rename_into_place;
 use crate::space::Reserve;
 use crate::{HypervisorError, ImageFormat};
 
@@ -88,7 +89,7 @@ pub async fn create_empty(file: &Path, size_bytes: u64) -> Result<(), Hypervisor
 /// # Errors
 /// Fails if another process has the volume open or the copy cannot be written.
 pub async fn copy(from: &Path, to: &Path) -> Result<(), HypervisorError> {
-    crate::machine_dirs::remove_file(to)?;
+    remove_file(to)?;
     Reserve::new(to).check(super::layers::largest_layer_bytes(from)?)?;
     // Open the source as an explicit block graph, because that limits the cache size of each layer.
     let mut source = super::layers::blockdev("source", from, None)?;
@@ -111,11 +112,6 @@ async fn convert(from: &Path, format: ImageFormat, to: &Path) -> Result<(), Hype
         let _ = fs::remove_file(to);
     }
     result.map(drop)
-}
-
-/// Syncs the completed file `part` and atomically renames it to `file`.
-pub fn rename_into_place(part: &Path, file: &Path) -> Result<(), HypervisorError> {
-    durable::rename(part, file).map_err(HypervisorError::io("make", file))
 }
 
 /// Writes a new volume to `part`: empty, or a copy of `image` that is grown to `size_bytes`.

@@ -1,12 +1,11 @@
 //! The machine type, its PCIe root ports and its display.
 
-use super::{Board, Launch, SCREEN};
+use super::builder::{Board, Launch};
 use crate::kvm::migration::MachineAbi;
+use crate::kvm::names::SCREEN;
+use crate::kvm::ports::ROOT_PORTS;
 use crate::kvm::sandbox::Access;
 use crate::{AcceleratorKind, DirectBoot, HypervisorError};
-
-/// Number of PCIe root ports. Those that are unused at start are available for hot-plug.
-pub(in crate::kvm) const ROOT_PORTS: usize = 16;
 
 pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     match launch.board {

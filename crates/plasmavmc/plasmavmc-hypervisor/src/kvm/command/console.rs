@@ -1,7 +1,8 @@
 //! The serial console and the QMP monitor.
 
-use super::{CONSOLE, Launch, MONITOR, escape};
+use super::builder::{Launch, escape};
 use crate::HypervisorError;
+use crate::kvm::names::{CONSOLE, MONITOR};
 use crate::kvm::sandbox::Access;
 use crate::serial::CONSOLE_LOG;
 

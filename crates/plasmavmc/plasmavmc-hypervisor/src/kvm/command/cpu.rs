@@ -1,6 +1,6 @@
 //! The accelerator and the CPU model.
 
-use super::Launch;
+use super::builder::Launch;
 use crate::AcceleratorKind;
 use crate::kvm::host::cpu_model;
 

@@ -4,8 +4,9 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::board::ROOT_PORTS;
-use super::{Board, DISK, Launch, RESCUE_DISK, ROOT};
+use super::builder::{Board, Launch};
+use crate::kvm::names::{DISK, RESCUE_DISK, ROOT};
+use crate::kvm::ports::ROOT_PORTS;
 use crate::kvm::{buses, layers, volumes};
 use crate::{DiskSpec, HypervisorError};
 

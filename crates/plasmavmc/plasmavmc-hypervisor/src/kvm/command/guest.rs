@@ -1,6 +1,6 @@
 //! The guest agent channel, and the port that SeaBIOS logs to.
 
-use super::{Board, Launch};
+use super::builder::{Board, Launch};
 use crate::guest_agent::SOCKET;
 use crate::kvm::guest::{AGENT_CHARDEV, BIOS_CHARDEV, FIRMWARE_LOG_BYTES};
 

@@ -6,7 +6,8 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::{Launch, utf8};
+use super::builder::Launch;
+use crate::files::utf8;
 use crate::kvm::host::hyper_v;
 use crate::kvm::{buses, cdrom, firmware, tpm};
 use crate::{AcceleratorKind, BootDevice, DiskBus, Firmware, Hardware, HypervisorError};

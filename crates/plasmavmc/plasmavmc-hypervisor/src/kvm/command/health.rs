@@ -1,6 +1,6 @@
 //! The balloon, the watchdog and the panic device.
 
-use super::Launch;
+use super::builder::Launch;
 
 pub(super) fn add(launch: &mut Launch<'_>) {
     let guest = launch.profile.guest.clone();

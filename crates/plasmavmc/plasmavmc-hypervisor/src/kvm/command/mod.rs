@@ -5,6 +5,7 @@
 //! be left out for an incoming guest that was started without it.
 
 mod board;
+mod builder;
 mod console;
 mod cpu;
 mod disks;
@@ -16,64 +17,15 @@ mod passthrough;
 mod resources;
 mod seed;
 
-use std::fs::File;
-use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 
-use serde_json::Value;
-
-pub(super) use self::board::ROOT_PORTS;
-pub(super) use self::net::VHOST_NET;
-use super::migration::MachineAbi;
+use super::names::PID;
 use super::profile::{IOTHREAD, Profile};
-use super::sandbox::{Access, Grant};
-use crate::{AcceleratorKind, DirectBoot, HypervisorError, MachineSpec};
+use super::sandbox::Access;
+use crate::{AcceleratorKind, HypervisorError, MachineSpec};
+use builder::escape;
 
-/// File names in a VM's directory.
-pub(crate) const DISK: &str = "disk.qcow2";
-pub(crate) const RESCUE_DISK: &str = "rescue.qcow2";
-pub(crate) const PID: &str = "qemu.pid";
-pub(crate) const MONITOR: &str = "qmp.sock";
-pub(crate) const CONSOLE: &str = "console.sock";
-pub(crate) const SCREEN: &str = "vnc.sock";
-/// The name of the root disk's block node.
-pub(super) const ROOT: &str = "root";
-
-/// The machine type.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Board<'a> {
-    /// Has firmware, a display and hot-plug ports. `Some` describes the source of an incoming migration,
-    /// which QEMU then waits for.
-    Q35(Option<&'a MachineAbi>),
-    /// Has no firmware, display or hot-plug ports, and boots a kernel that is stored on the host.
-    Microvm(&'a DirectBoot),
-}
-
-impl Board<'_> {
-    /// Returns the bus for the device with the given port number.
-    fn bus(self, port: usize) -> String {
-        match self {
-            Self::Q35(_) => format!("rp{port}"),
-            Self::Microvm(_) => "pcie.0".to_owned(),
-        }
-    }
-}
-
-/// A QEMU command line and the host files that it refers to.
-///
-/// Sockets are named relative to QEMU's working directory, because the path of a Unix socket has at most 107 bytes.
-#[derive(Debug)]
-pub(super) struct Launch<'a> {
-    pub(super) spec: &'a MachineSpec,
-    pub(super) accelerator: AcceleratorKind,
-    pub(super) folder: &'a Path,
-    pub(super) board: Board<'a>,
-    pub(super) profile: Profile,
-    pub(super) args: Vec<String>,
-    pub(super) grants: Vec<Grant>,
-    pub(super) inherited: Vec<OwnedFd>,
-    pub(super) locked_bytes: Option<u64>,
-}
+pub(super) use builder::{Board, Launch};
 
 impl<'a> Launch<'a> {
     /// The command line that starts `spec` in `folder`.
@@ -113,38 +65,6 @@ impl<'a> Launch<'a> {
         Ok(launch)
     }
 
-    pub(super) fn add(&mut self, args: &[&str]) {
-        self.args.extend(args.iter().map(|arg| (*arg).to_owned()));
-    }
-
-    /// Gives QEMU access to a host file and returns the name by which QEMU opens it.
-    pub(super) fn file(&mut self, path: &Path, access: Access) -> Result<String, HypervisorError> {
-        self.grants.push(Grant::new(path, access));
-        utf8(path).map(str::to_owned)
-    }
-
-    /// Adds a block graph and gives QEMU access to every file in it. The graph is passed as JSON, so that
-    /// paths need no escaping.
-    pub(super) fn blockdev(&mut self, node: &Value) {
-        self.grants.extend(Grant::for_blockdev(node));
-        let mut node = node.clone();
-        self.profile.tune_blockdev(&mut node);
-        self.add(&["-blockdev", &node.to_string()]);
-    }
-
-    /// Adds a disk's device. QEMU creates the devices that are given as JSON after all others.
-    pub(super) fn device(&mut self, mut device: Value) {
-        self.profile.tune_device(&mut device);
-        self.add(&["-device", &device.to_string()]);
-    }
-
-    /// Lets QEMU inherit open files and returns their descriptor numbers, separated by colons.
-    fn inherit(&mut self, files: Vec<File>) -> String {
-        let numbers: Vec<String> = files.iter().map(|file| file.as_raw_fd().to_string()).collect();
-        self.inherited.extend(files.into_iter().map(OwnedFd::from));
-        numbers.join(":")
-    }
-
     fn add_process(&mut self) -> Result<(), HypervisorError> {
         let spec = self.spec;
         self.add(&["-name", &format!("guest={},debug-threads=on", escape(&spec.name))]);
@@ -180,20 +100,10 @@ impl<'a> Launch<'a> {
     }
 }
 
-pub(super) fn utf8(path: &Path) -> Result<&str, HypervisorError> {
-    path.to_str()
-        .ok_or_else(|| HypervisorError::Invalid(format!("path `{}` is not UTF-8", path.display())))
-}
-
-/// Escapes a QEMU option value. Commas separate options, so a literal comma is doubled.
-pub(super) fn escape(value: &str) -> String {
-    value.replace(',', ",,")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{DiskSpec, Forward, ImageFormat, MachineId, NetBackend, NicSpec};
+    use crate::{DirectBoot, DiskSpec, Forward, ImageFormat, MachineId, NetBackend, NicSpec};
 
     fn arguments(spec: &MachineSpec, accelerator: AcceleratorKind, board: Board<'_>) -> Vec<String> {
         let launch = Launch::build(spec, accelerator, Path::new("/v/a"), board, Profile::default());

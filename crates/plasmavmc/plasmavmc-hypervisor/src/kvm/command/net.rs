@@ -3,12 +3,11 @@
 use std::fs::File;
 use std::io;
 
+use super::builder::{Board, Launch};
 use super::disks::FIRST_VOLUME_PORT;
-use super::{Board, Launch, ROOT_PORTS};
-use crate::kvm::nics;
+use crate::kvm::nics::{self, VHOST_NET};
+use crate::kvm::ports::ROOT_PORTS;
 use crate::{Forward, HypervisorError, NetBackend, tap};
-
-pub(in crate::kvm) const VHOST_NET: &str = "/dev/vhost-net";
 
 pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     let Some(nic) = &launch.spec.nic else {

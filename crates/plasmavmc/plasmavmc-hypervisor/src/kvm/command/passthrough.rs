@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::Launch;
+use super::builder::Launch;
 use crate::HypervisorError;
 use crate::kvm::passthrough::{PreparedDevice, locked_bytes};
 use crate::kvm::sandbox::Access;

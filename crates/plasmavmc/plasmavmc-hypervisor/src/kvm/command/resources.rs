@@ -1,7 +1,7 @@
 //! The number of vCPUs and the amount of memory, with room for hot-plugging more.
 
-use super::{Board, Launch};
-use crate::kvm::resize::MEMORY_SLOTS;
+use super::builder::{Board, Launch};
+use crate::kvm::address_space::MEMORY_SLOTS;
 
 /// The smallest increment of QEMU's memory size. See `needs_padding` in the `profile` module for why it is
 /// added.

@@ -6,8 +6,9 @@ use std::io::{self, Write};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use serde_json::json;
 
-use super::{Board, Launch, utf8};
+use super::builder::{Board, Launch};
 use crate::HypervisorError;
+use crate::files::utf8;
 
 pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     let spec = launch.spec;

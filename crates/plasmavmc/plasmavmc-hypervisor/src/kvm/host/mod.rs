@@ -1,6 +1,7 @@
 //! Probes which features this host can offer to QEMU guests, mostly by running QEMU.
 
 pub(super) mod cpu_model;
+pub(super) mod features;
 pub(super) mod hyper_v;
 pub(super) mod query;
 
@@ -12,27 +13,15 @@ use std::time::SystemTime;
 
 use tokio::process::Command;
 
+use super::program::{PROGRAM, find_program};
 use super::sandbox::{self, Cgroups};
 use super::settings::{Confinement, Settings};
 use crate::{Accelerator, AcceleratorKind, HostFeature, HostInfo, HypervisorError};
+use features::{
+    BALLOON, CGROUP, CONFINEMENT, DIRECT_IO, HYPER_V, IOTHREAD, KVM, MULTIQUEUE, OPTIONAL_FEATURES, PVPANIC,
+    QEMU, VHOST_NET, WATCHDOG, is_qemu_9_or_later,
+};
 use query::QemuCapabilities;
-
-const QEMU: &str = "qemu";
-pub(super) const KVM: &str = "kvm";
-pub(super) const CONFINEMENT: &str = "confinement";
-pub(super) const CGROUP: &str = "cgroup";
-pub(super) const VHOST_NET: &str = "vhost-net";
-pub(super) const MULTIQUEUE: &str = "multiqueue";
-pub(super) const IOTHREAD: &str = "iothread";
-pub(super) const DIRECT_IO: &str = "direct-io";
-pub(super) const BALLOON: &str = "balloon";
-pub(super) const WATCHDOG: &str = "watchdog";
-pub(super) const PVPANIC: &str = "pvpanic";
-pub(super) const HYPER_V: &str = "hyper-v";
-/// The features that [`Settings::disable`] accepts.
-const OPTIONAL_FEATURES: [&str; 9] = [
-    CGROUP, VHOST_NET, MULTIQUEUE, IOTHREAD, DIRECT_IO, BALLOON, WATCHDOG, PVPANIC, HYPER_V,
-];
 
 /// The physical address bits of an emulated CPU.
 const TCG_ADDRESS_BITS: u32 = 40;
@@ -90,7 +79,7 @@ impl HostProbe {
     /// Returns the host's capabilities. Probes again unless a conclusive result is cached for this QEMU
     /// binary and accelerator.
     pub(super) async fn current(&self, accelerator: &Accelerator) -> Arc<HostInfo> {
-        let program = sandbox::find_program(&self.settings.program).ok();
+        let program = find_program(&self.settings.program).ok();
         let binary = program.and_then(|path| Some((path.clone(), fs::metadata(path).ok()?.modified().ok()?)));
         let key = (binary, accelerator.kind);
         let previous = self.cached();
@@ -121,7 +110,7 @@ impl HostProbe {
         let info = self.current(accelerator).await;
         if let Some(reason) = info.missing_reason(QEMU) {
             return Err(HypervisorError::Program {
-                program: super::PROGRAM,
+                program: PROGRAM,
                 message: format!("{reason}; is the package qemu-system-x86 installed?"),
             });
         }
@@ -258,10 +247,6 @@ fn check_iothread_export(qemu_version: &str) -> Result<(), String> {
         return Ok(());
     }
     Err("it needs QEMU 9.0 or later; earlier versions abort when such a disk is backed up".to_owned())
-}
-
-pub(super) fn is_qemu_9_or_later(version: &str) -> bool {
-    matches!(version.split('.').next().map(str::parse::<u32>), Some(Ok(9..)))
 }
 
 /// Returns whether a probe result may be reused. A probe can fail just because the host was busy, and that

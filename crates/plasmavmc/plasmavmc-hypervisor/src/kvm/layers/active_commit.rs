@@ -18,10 +18,10 @@ use super::live::{bitmap_copy_actions, disk_name};
 use super::merge::JOB;
 use super::nodes::BlockNode;
 use super::{LayerName, LayeredDisk, alias, graph};
+use crate::error::timed_out;
+use crate::files::rename_into_place;
 use crate::kvm::jobs::JOB_POLL_INTERVAL;
 use crate::kvm::machine::KvmMachine;
-use crate::kvm::volume_file;
-use crate::machine_dirs::timed_out;
 use crate::{HypervisorError, Machine};
 
 /// How long the job may take, after `job-complete`, to catch up with the guest's latest writes.
@@ -109,7 +109,7 @@ impl KvmMachine {
         loop {
             match self.query_job(JOB).await?.unwrap_or_default()["status"].as_str() {
                 Some("pending") => {
-                    return volume_file::rename_into_place(&disk.path(&commit.parent), &disk.active);
+                    return rename_into_place(&disk.path(&commit.parent), &disk.active);
                 }
                 Some("concluded") | None => return Ok(()),
                 _ if Instant::now() > deadline => {

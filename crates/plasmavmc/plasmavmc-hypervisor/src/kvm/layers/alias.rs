@@ -3,18 +3,13 @@
 //! QEMU reopens a file by name whenever it becomes read-only or writable, and layers are renamed while it runs. So it is given
 //! `inode-N`, a symbolic link that follows the inode through renames.
 
-use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use hearth_disk::durable;
 
-use super::LayeredDisk;
-use super::directory::list_names;
 use crate::HypervisorError;
-use crate::machine_dirs::remove_file;
 
 pub(super) const PREFIX: &str = "inode-";
 
@@ -33,34 +28,4 @@ pub(super) fn ensure(file: &Path) -> Result<PathBuf, HypervisorError> {
         durable::rename_volatile(&part, &alias).map(|()| alias)
     };
     create().map_err(HypervisorError::io("link to", file))
-}
-
-impl LayeredDisk {
-    /// Points each alias at the current name of its inode, and removes the aliases of deleted files.
-    pub fn repair_aliases(&self) -> Result<(), HypervisorError> {
-        let mut files = BTreeMap::new();
-        // The active layer comes last, so that its name wins over a second hard link left by an interrupted
-        // snapshot.
-        for path in self
-            .layers()?
-            .iter()
-            .map(|layer| self.path(layer))
-            .chain([self.active.clone()])
-        {
-            let inode = fs::metadata(&path)
-                .map_err(HypervisorError::io("read", &path))?
-                .ino();
-            files.insert(format!("{PREFIX}{inode}"), path);
-        }
-        for name in list_names(self.dir())?
-            .iter()
-            .filter(|name| name.starts_with(PREFIX))
-        {
-            match files.get(name) {
-                Some(file) => drop(ensure(file)?),
-                None => remove_file(&self.dir().join(name))?,
-            }
-        }
-        Ok(())
-    }
 }

@@ -2,13 +2,12 @@
 //!
 //! The caller must have exclusive use of the disk: it is the VM's task, and it has claimed the volume.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
-use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{fs, io};
 
 use hearth_disk::durable;
 use serde::{Deserialize, Serialize};
@@ -17,10 +16,10 @@ use super::header::{Backing, Header};
 use super::pin::SNAPSHOTS;
 use super::plan::Direction;
 use super::tree::FrozenLayer;
-use super::{Chain, LayerName, MAX_DEPTH, Step, Tree};
+use super::{Chain, LayerName, MAX_DEPTH, Step, Tree, alias};
+use crate::files::{remove_file, rename_into_place};
 use crate::kvm::disk::{ensure_overlay, qemu_img, qemu_img_until};
 use crate::kvm::volume_file;
-use crate::machine_dirs::remove_file;
 use crate::{DiskId, DiskSpec, HypervisorError, ImageFormat};
 
 /// Timeout for operations that touch only qcow2 headers.
@@ -95,6 +94,34 @@ impl LayeredDisk {
         Ok(tree)
     }
 
+    /// Points each alias at the current name of its inode, and removes the aliases of deleted files.
+    pub fn repair_aliases(&self) -> Result<(), HypervisorError> {
+        let mut files = BTreeMap::new();
+        // The active layer comes last, so that its name wins over a second hard link left by an interrupted
+        // snapshot.
+        for path in self
+            .layers()?
+            .iter()
+            .map(|layer| self.path(layer))
+            .chain([self.active.clone()])
+        {
+            let inode = fs::metadata(&path)
+                .map_err(HypervisorError::io("read", &path))?
+                .ino();
+            files.insert(format!("{}{inode}", alias::PREFIX), path);
+        }
+        for name in list_names(self.dir())?
+            .iter()
+            .filter(|name| name.starts_with(alias::PREFIX))
+        {
+            match files.get(name) {
+                Some(file) => drop(alias::ensure(file)?),
+                None => remove_file(&self.dir().join(name))?,
+            }
+        }
+        Ok(())
+    }
+
     /// Creates a root disk, and the VM's directory, unless they exist.
     ///
     /// # Errors
@@ -158,7 +185,7 @@ impl LayeredDisk {
     pub(super) async fn rotate(&self, layer: &LayerName, size_bytes: u64) -> Result<(), HypervisorError> {
         let frozen = self.path(layer);
         durable::hard_link(&self.active, &frozen).map_err(HypervisorError::io("link", &frozen))?;
-        super::alias::ensure(&frozen)?;
+        alias::ensure(&frozen)?;
         self.create_active(layer, size_bytes).await
     }
 
@@ -184,7 +211,7 @@ impl LayeredDisk {
             HEADER_TIMEOUT,
         )
         .await;
-        let result = result.and_then(|_| volume_file::rename_into_place(&part, &self.active));
+        let result = result.and_then(|_| rename_into_place(&part, &self.active));
         if result.is_err() {
             // Ignore a cleanup failure so that the original error is reported.
             let _ = fs::remove_file(&part);
@@ -282,7 +309,7 @@ impl LayeredDisk {
                     interrupt,
                 )
                 .await?;
-                volume_file::rename_into_place(&self.path(parent), &child)?;
+                rename_into_place(&self.path(parent), &child)?;
                 self.repair_aliases()
             }
         }

@@ -7,7 +7,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::{Chain, alias, header};
-use crate::kvm::command::utf8;
+use crate::files::utf8;
 use crate::{HypervisorError, ImageFormat};
 
 /// A node name has at most 31 characters, of which a volume's name takes 27.

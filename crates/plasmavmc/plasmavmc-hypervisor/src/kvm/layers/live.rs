@@ -8,8 +8,7 @@
 //! the new empty one, so no write is lost if QEMU crashes. If the agent crashes or QEMU rejects the
 //! transaction, `snapshot.json` lists the renames to undo.
 
-use std::fs;
-use std::io;
+use std::{fs, io};
 
 use futures::future::BoxFuture;
 use hearth_disk::durable;
@@ -18,51 +17,15 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{Chain, LayerName, LayeredDisk, MAX_DEPTH, Step, alias, graph};
-use crate::intent::write_durably;
-use crate::kvm::command::ROOT;
+use crate::files::{remove_file, write_durably};
 use crate::kvm::machine::KvmMachine;
+use crate::kvm::names::ROOT;
 use crate::kvm::sandbox::Access;
 use crate::kvm::volumes::node_name;
-use crate::machine_dirs::remove_file;
+use crate::live_disks::LiveLayers;
 use crate::{DiskId, HypervisorError};
 
 const RECORD_FILE: &str = "snapshot.json";
-
-/// Snapshot and merge operations on the disks of a running guest.
-pub trait LiveLayers: Send {
-    /// Freezes the active layers of all `disks` at one point in time and returns their new names, in the same order.
-    ///
-    /// # Errors
-    /// Fails if a disk is busy or not open. In that case nothing has changed.
-    fn freeze<'a>(
-        &'a mut self,
-        disks: &'a [LayeredDisk],
-    ) -> BoxFuture<'a, Result<Vec<LayerName>, HypervisorError>>;
-
-    /// Starts a step on the active chain, or only prepares it, so the caller must compute the next step again
-    /// once the merge is done. Returns `false` if another job is running.
-    ///
-    /// # Errors
-    /// Fails if there is not enough space or QEMU rejects the job.
-    fn begin_merge<'a>(
-        &'a mut self,
-        disk: &'a LayeredDisk,
-        step: &'a Step,
-    ) -> BoxFuture<'a, Result<bool, HypervisorError>>;
-
-    /// Returns whether the merge has completed.
-    ///
-    /// # Errors
-    /// Returns the reason if the merge failed.
-    fn merge_is_done(&mut self) -> BoxFuture<'_, Result<bool, HypervisorError>>;
-
-    /// Cancels any merge and undoes an interrupted snapshot, so that QEMU's backing chains match the files.
-    /// Must be called after adopting a guest, before anything else touches its disks.
-    ///
-    /// # Errors
-    /// Fails if the QMP monitor does not respond.
-    fn reconcile_layers(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>>;
-}
 
 impl LiveLayers for KvmMachine {
     fn freeze<'a>(

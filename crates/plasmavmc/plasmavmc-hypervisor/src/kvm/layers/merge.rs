@@ -12,11 +12,10 @@ use super::live::expect_alias;
 use super::plan::{Direction, Plan};
 use super::{Chain, LayerName, LayeredDisk, MAX_DEPTH, Step};
 use crate::HypervisorError;
-use crate::kvm::command::utf8;
+use crate::error::timed_out;
+use crate::files::{remove_file, rename_into_place, utf8};
 use crate::kvm::machine::KvmMachine;
 use crate::kvm::sandbox::Access;
-use crate::kvm::volume_file;
-use crate::machine_dirs::{remove_file, timed_out};
 
 pub(super) const JOB: &str = "merge";
 const RECORD_FILE: &str = "merge.json";
@@ -227,7 +226,7 @@ impl KvmMachine {
             && self.chain_nodes(active).await?.len() + 1 == chain.file_count()
             && chain.frozen.contains(parent)
         {
-            volume_file::rename_into_place(&disk.path(parent), &disk.path(child))?;
+            rename_into_place(&disk.path(parent), &disk.path(child))?;
         }
         disk.repair_aliases()?;
         if merge.active_commit.is_some() {

@@ -3,16 +3,14 @@
 //! A pin is stored in the disk's own directory, so it stays with a shared volume when the VM moves. Only an
 //! explicit deletion removes it.
 
-use std::fs;
-use std::io;
 use std::path::PathBuf;
+use std::{fs, io};
 
 use hearth_disk::durable;
 use serde::{Deserialize, Serialize};
 
 use super::{LayerName, LayeredDisk};
-use crate::intent::write_durably;
-use crate::machine_dirs::remove_file;
+use crate::files::{remove_file, write_durably};
 use crate::{DiskId, HypervisorError, MachineId};
 
 pub(super) const SNAPSHOTS: &str = "snapshots";

@@ -1,9 +1,8 @@
 //! Chooses the direction of a merge, and checks that there is space for it.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
+use super::chain::allocated_bytes;
 use super::header::{Backing, Header};
 use super::{Chain, LayerName, LayeredDisk, Step, clusters};
 use crate::HypervisorError;
@@ -32,27 +31,6 @@ pub(super) struct Plan {
     pub(super) child: Option<LayerName>,
     pub(super) direction: Direction,
     pub(super) reserve: Reserve,
-}
-
-fn allocated_bytes(path: &Path) -> Result<u64, HypervisorError> {
-    Ok(fs::metadata(path)
-        .map_err(HypervisorError::io("read", path))?
-        .blocks()
-        * 512)
-}
-
-/// Returns the allocated size of a disk's largest layer. Layers may overlap, so this is a low estimate of the
-/// space that a copy of the disk needs.
-///
-/// # Errors
-/// Fails if a layer is missing or damaged.
-pub fn largest_layer_bytes(active: &Path) -> Result<u64, HypervisorError> {
-    Chain::read(active)?
-        .frozen
-        .iter()
-        .try_fold(allocated_bytes(active)?, |largest, layer| {
-            Ok(largest.max(allocated_bytes(&active.with_file_name(layer.as_str()))?))
-        })
 }
 
 impl LayeredDisk {
@@ -131,6 +109,7 @@ impl LayeredDisk {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::io::Write;
 
     use super::*;

@@ -16,10 +16,11 @@ use tokio::time::{Instant, sleep};
 
 use super::live::{bitmap_copy_actions, disk_name};
 use super::{Chain, LayeredDisk, graph};
+use crate::error::timed_out;
+use crate::files::remove_file;
 use crate::kvm::jobs::JOB_POLL_INTERVAL;
 use crate::kvm::machine::KvmMachine;
-use crate::kvm::mirror::Mirrors;
-use crate::machine_dirs::{remove_file, timed_out};
+use crate::live_disks::Mirrors;
 use crate::{DiskId, HypervisorError, Machine, VolumeDisk};
 
 pub(in crate::kvm) const RELOCATE: &str = "relocate";

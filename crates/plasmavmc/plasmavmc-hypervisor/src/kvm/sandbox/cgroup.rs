@@ -16,7 +16,7 @@ use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 use crate::HypervisorError;
 use crate::kvm::layers::DISK_CACHES_MIB;
 use crate::kvm::settings::Settings;
-use crate::machine_dirs::stable_hash;
+use crate::machine_user::stable_hash;
 
 const CONTROLLERS: [&str; 4] = ["cpu", "memory", "io", "pids"];
 const CPU_PERIOD_US: u64 = 100_000;

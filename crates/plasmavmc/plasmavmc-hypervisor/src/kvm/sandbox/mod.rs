@@ -22,15 +22,18 @@ use std::process::Stdio;
 use hearth_disk::durable;
 use tokio::process::Command;
 
-use super::command::{CONSOLE, MONITOR, SCREEN};
+use super::names::{CONSOLE, MONITOR, SCREEN};
 use super::profile::Profile;
-use crate::machine_dirs::{machine_user_id, remove_dir_tree, remove_file};
+use super::program::find_program;
+use crate::files::{remove_dir_tree, remove_file};
+use crate::machine_user::machine_user_id;
 use crate::serial::SOCKETS_DIR;
 use crate::{AcceleratorKind, HypervisorError};
+use pre_exec::{Confined, PreExecHook};
+
 pub(crate) use cgroup::{Cgroup, Cgroups};
 pub(crate) use grant::{Access, Grant};
 pub(super) use namespace::{release_deleted, release_volume};
-use pre_exec::{Confined, PreExecHook};
 
 /// The capabilities that the agent needs to start and manage a confined process, with their numbers from
 /// `capabilities(7)`.
@@ -230,15 +233,6 @@ fn confine(
         binds_low_ports: false,
         user,
     })
-}
-
-/// Looks up a program in `PATH` and resolves symbolic links.
-pub(super) fn find_program(program: &str) -> io::Result<PathBuf> {
-    let search_path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin".into());
-    let executable = std::env::split_paths(&search_path)
-        .map(|directory| directory.join(program))
-        .find(|path| path.is_file());
-    executable.ok_or(io::ErrorKind::NotFound)?.canonicalize()
 }
 
 /// Gives the running process `pid` of the VM in `folder` access to more files.

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use super::grant::{Access, Grant};
 use crate::DiskId;
-use crate::machine_dirs::FIRST_MACHINE_UID;
+use crate::machine_user::FIRST_MACHINE_UID;
 
 /// The supplementary group of all confined processes.
 pub(super) const READERS_GID: u32 = FIRST_MACHINE_UID - 1;

@@ -1,0 +1,88 @@
+//! A QEMU command line under construction. Each device module appends its arguments to it.
+
+use std::fs::File;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::Path;
+
+use serde_json::Value;
+
+use crate::files::utf8;
+use crate::kvm::migration::MachineAbi;
+use crate::kvm::profile::Profile;
+use crate::kvm::sandbox::{Access, Grant};
+use crate::{AcceleratorKind, DirectBoot, HypervisorError, MachineSpec};
+
+/// The machine type.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Board<'a> {
+    /// Has firmware, a display and hot-plug ports. `Some` describes the source of an incoming migration,
+    /// which QEMU then waits for.
+    Q35(Option<&'a MachineAbi>),
+    /// Has no firmware, display or hot-plug ports, and boots a kernel that is stored on the host.
+    Microvm(&'a DirectBoot),
+}
+
+impl Board<'_> {
+    /// Returns the bus for the device with the given port number.
+    pub(super) fn bus(self, port: usize) -> String {
+        match self {
+            Self::Q35(_) => format!("rp{port}"),
+            Self::Microvm(_) => "pcie.0".to_owned(),
+        }
+    }
+}
+
+/// A QEMU command line and the host files that it refers to.
+///
+/// Sockets are named relative to QEMU's working directory, because the path of a Unix socket has at most 107 bytes.
+#[derive(Debug)]
+pub(in crate::kvm) struct Launch<'a> {
+    pub(in crate::kvm) spec: &'a MachineSpec,
+    pub(in crate::kvm) accelerator: AcceleratorKind,
+    pub(in crate::kvm) folder: &'a Path,
+    pub(in crate::kvm) board: Board<'a>,
+    pub(in crate::kvm) profile: Profile,
+    pub(in crate::kvm) args: Vec<String>,
+    pub(in crate::kvm) grants: Vec<Grant>,
+    pub(in crate::kvm) inherited: Vec<OwnedFd>,
+    pub(in crate::kvm) locked_bytes: Option<u64>,
+}
+
+impl Launch<'_> {
+    pub(super) fn add(&mut self, args: &[&str]) {
+        self.args.extend(args.iter().map(|arg| (*arg).to_owned()));
+    }
+
+    /// Gives QEMU access to a host file and returns the name by which QEMU opens it.
+    pub(super) fn file(&mut self, path: &Path, access: Access) -> Result<String, HypervisorError> {
+        self.grants.push(Grant::new(path, access));
+        utf8(path).map(str::to_owned)
+    }
+
+    /// Adds a block graph and gives QEMU access to every file in it. The graph is passed as JSON, so that
+    /// paths need no escaping.
+    pub(super) fn blockdev(&mut self, node: &Value) {
+        self.grants.extend(Grant::for_blockdev(node));
+        let mut node = node.clone();
+        self.profile.tune_blockdev(&mut node);
+        self.add(&["-blockdev", &node.to_string()]);
+    }
+
+    /// Adds a disk's device. QEMU creates the devices that are given as JSON after all others.
+    pub(super) fn device(&mut self, mut device: Value) {
+        self.profile.tune_device(&mut device);
+        self.add(&["-device", &device.to_string()]);
+    }
+
+    /// Lets QEMU inherit open files and returns their descriptor numbers, separated by colons.
+    pub(super) fn inherit(&mut self, files: Vec<File>) -> String {
+        let numbers: Vec<String> = files.iter().map(|file| file.as_raw_fd().to_string()).collect();
+        self.inherited.extend(files.into_iter().map(OwnedFd::from));
+        numbers.join(":")
+    }
+}
+
+/// Escapes a QEMU option value. Commas separate options, so a literal comma is doubled.
+pub(super) fn escape(value: &str) -> String {
+    value.replace(',', ",,")
+}
