@@ -5,8 +5,8 @@
 
 use crate::nemesis::{Scenario, ScenarioKind};
 use crate::node::PendingStart;
-use crate::store::MEMBERS;
-use crate::world::{Guest, NODES, VMS, World};
+use crate::topology::{MEMBERS, NODES, VMS};
+use crate::world::{Guest, World};
 
 /// A guard must have run this long without interruption before pausing or killing a guest counts against it.
 const GUARD_SETTLE_MS: u64 = 7_000;

@@ -10,8 +10,8 @@ use testkit::sim::SimRng;
 
 use crate::bug::Bug;
 use crate::check;
-use crate::store::MEMBERS;
-use crate::world::{MessageBody, NODES, Requester, StoreObservation, World};
+use crate::topology::{MEMBERS, NODES};
+use crate::world::{MessageBody, Requester, StoreObservation, World};
 
 const OBSERVE_INTERVAL_MS: u64 = 700;
 const CAMPAIGN_INTERVAL_MS: u64 = 2_000;

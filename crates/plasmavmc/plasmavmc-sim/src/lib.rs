@@ -33,15 +33,17 @@ mod control;
 mod nemesis;
 mod node;
 mod store;
+mod topology;
 mod world;
 
 use testkit::sim::{self, Options, Report, Summary};
 
-pub use bug::Bug;
 use world::World;
 
+pub use bug::Bug;
+
 /// The number of Chainfire members, for the report format that all simulations share.
-const MEMBERS: u64 = store::MEMBERS as u64;
+const MEMBERS: u64 = topology::MEMBERS as u64;
 
 /// The kinds of events that a full set of runs must contain.
 pub const KINDS: &[&str] = &[

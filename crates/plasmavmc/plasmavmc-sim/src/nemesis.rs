@@ -2,9 +2,8 @@
 
 use testkit::sim::SimRng;
 
-use crate::node::may_be_stopped;
-use crate::store::MEMBERS;
-use crate::world::{CONTROLS, NODES, World};
+use crate::topology::{CONTROLS, MEMBERS, NODES};
+use crate::world::World;
 
 /// How long faults are injected.
 const FAULT_PHASE_MS: u64 = 150_000;
@@ -403,4 +402,9 @@ fn heal(world: &mut World) {
         node.control_links = [true; CONTROLS];
         node.heal(now);
     }
+}
+
+/// Returns whether the scenario may stop a guard or an agent.
+fn may_be_stopped(kind: ScenarioKind) -> bool {
+    kind == ScenarioKind::Chaos
 }

@@ -8,10 +8,9 @@ use plasmavmc_core::fence::{
 use testkit::sim::SimRng;
 
 use crate::bug::Bug;
-use crate::check;
-use crate::nemesis::{self, ScenarioKind};
-use crate::store::MEMBERS;
-use crate::world::{CONTROLS, MessageBody, Requester, STEP_MS, World};
+use crate::topology::{CONTROLS, MEMBERS};
+use crate::world::{MessageBody, Requester, STEP_MS, World};
+use crate::{check, nemesis};
 
 /// How long the guard waits for a response before it tries another member.
 const REQUEST_TIMEOUT_MS: u64 = 2_000;
@@ -659,9 +658,4 @@ fn finish_start(world: &mut World, index: usize, vm: usize, start: PendingStart)
     }
     world.record_event("GuestStarted");
     check::check_and_record_start(world, index, vm, start)
-}
-
-/// Returns whether the scenario may stop a guard or an agent.
-pub(crate) fn may_be_stopped(kind: ScenarioKind) -> bool {
-    kind == ScenarioKind::Chaos
 }

@@ -3,9 +3,8 @@
 
 use testkit::sim::{Faults, SimRng};
 
-use crate::world::{NODES, VMS};
+use crate::topology::{MEMBERS, NODES, VMS};
 
-pub(crate) const MEMBERS: usize = 3;
 /// A member that has not heard from the leader for this long considers itself leaderless.
 const ELECTION_TIMEOUT_MS: u64 = 1000;
 /// A leader that has not heard from a majority for this long steps down.

@@ -5,18 +5,13 @@ use plasmavmc_core::fence::Owner;
 use testkit::sim::{Faults, SimRng};
 
 use crate::bug::Bug;
-use crate::check::CheckerState;
-use crate::control::Control;
-use crate::nemesis::{Scenario, ScenarioKind};
-use crate::node::Node;
-use crate::store::{FencingRecord, MEMBERS, Store};
-use crate::{check, control, nemesis, node};
+use crate::check::{self, CheckerState};
+use crate::control::{self, Control};
+use crate::nemesis::{self, Scenario, ScenarioKind};
+use crate::node::{self, Node};
+use crate::store::{FencingRecord, Store};
+use crate::topology::{CONTROLS, MEMBERS, NODES, VMS};
 
-pub(crate) const NODES: usize = 3;
-/// One guest on a shared disk and one on a local disk for each node.
-pub(crate) const VMS: usize = 2 * NODES;
-/// Number of control planes.
-pub(crate) const CONTROLS: usize = 2;
 /// Simulated time per step.
 pub(crate) const STEP_MS: u64 = 50;
 /// Maximum time for which a member holds a request while it cannot reach a leader.
