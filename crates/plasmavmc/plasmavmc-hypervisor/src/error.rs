@@ -4,6 +4,8 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::qemu_errors::{self, QmpErrorKind};
+
 /// Failure of an operation on a machine.
 #[derive(Debug, thiserror::Error)]
 pub enum HypervisorError {
@@ -60,6 +62,16 @@ pub enum HypervisorError {
     /// The monitor of a running machine failed or sent an unexpected response.
     #[error("monitor of the machine: {0}")]
     Monitor(String),
+    /// QEMU's monitor rejected a command.
+    #[error("monitor of the machine: {command}: {description}")]
+    Qmp {
+        command: &'static str,
+        kind: QmpErrorKind,
+        description: String,
+    },
+    /// `qemu-img` cannot lock an image, because another process has it open.
+    #[error("qemu-img failed: {message}")]
+    ImageLocked { message: String },
     /// An operation timed out.
     #[error("{operation} took longer than {limit_ms} ms")]
     Timeout { operation: &'static str, limit_ms: u64 },
@@ -94,12 +106,17 @@ impl HypervisorError {
         move |source| Self::Io { action, path, source }
     }
 
+    /// Whether QEMU's monitor rejected a command for this reason.
+    pub(crate) fn is_qmp(&self, expected: QmpErrorKind) -> bool {
+        matches!(self, Self::Qmp { kind, .. } if *kind == expected)
+    }
+
     /// Whether the host's disk is full. Retrying will not help until an operator frees space.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
         match self {
             Self::Io { source, .. } => source.kind() == io::ErrorKind::StorageFull,
-            Self::Program { message, .. } => message.contains("No space left on device"),
+            Self::Program { message, .. } => qemu_errors::is_disk_full(message),
             _ => false,
         }
     }

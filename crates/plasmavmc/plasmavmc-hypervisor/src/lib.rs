@@ -45,6 +45,7 @@ mod nic_spec;
 #[cfg(test)]
 mod power_cut_tests;
 mod process;
+mod qemu_errors;
 pub mod rbd;
 mod registry;
 mod serial;
@@ -72,6 +73,7 @@ pub use kvm::KvmBackend;
 pub use movable::{MovableMachine, movable_machines};
 pub use nic_spec::{Forward, NetBackend, NicId, NicSpec, SecondaryNic};
 pub use process::{ProcessIdentity, cpu_time_ms, host_boot_id};
+pub use qemu_errors::QmpErrorKind;
 pub use registry::{HostSettings, HypervisorRegistry};
 pub use serial::ConsoleStream;
 pub use size::{HotplugLimits, MachineSize};

@@ -6,7 +6,7 @@
 use serde_json::json;
 
 use super::machine::KvmMachine;
-use crate::{HypervisorError, Machine, RunState};
+use crate::{HypervisorError, Machine, QmpErrorKind, RunState};
 
 impl KvmMachine {
     pub(super) async fn activate(&mut self) -> Result<(), HypervisorError> {
@@ -18,10 +18,9 @@ impl KvmMachine {
                 .qmp_command("blockdev-set-active", json!({ "active": true }))
                 .await
             {
-                Err(HypervisorError::Monitor(message)) if message.contains("has not been found") => {
-                    self.activate_by_export().await?
-                }
-                result => drop(result?),
+                Ok(_) => {}
+                Err(error) if error.is_qmp(QmpErrorKind::UnknownCommand) => self.activate_by_export().await?,
+                Err(error) => return Err(error),
             }
         }
         self.disks_active = true;

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use crate::error::timed_out;
 use crate::files::rename_into_place;
-use crate::{DiskSpec, HypervisorError, ImageFormat};
+use crate::{DiskSpec, HypervisorError, ImageFormat, qemu_errors};
 
 /// The timeout for the `qemu-img` runs in this module, which only read or write headers.
 const QEMU_IMG_TIMEOUT: Duration = Duration::from_secs(30);
@@ -51,7 +51,7 @@ pub(crate) async fn qemu_img_until(
     let error = tokio::select! {
         result = futures::future::try_join3(child.wait(), stdout, stderr) => match result {
             Ok((status, stdout, _)) if status.success() => return Ok(stdout),
-            Ok((_, _, stderr)) => return Err(program_error(String::from_utf8_lossy(&stderr).trim().to_owned())),
+            Ok((_, _, stderr)) => return Err(qemu_img_error(&stderr)),
             Err(error) => program_error(error.to_string()),
         },
         () = tokio::time::sleep(limit) => timed_out("qemu-img", limit),
@@ -60,6 +60,18 @@ pub(crate) async fn qemu_img_until(
     // A killed process stays alive only if the storage hangs. Its lock then keeps the next user out.
     let _ = timeout(QEMU_IMG_TIMEOUT, child.kill()).await;
     Err(error)
+}
+
+fn qemu_img_error(stderr: &[u8]) -> HypervisorError {
+    let message = String::from_utf8_lossy(stderr).trim().to_owned();
+    if qemu_errors::is_image_locked(&message) {
+        HypervisorError::ImageLocked { message }
+    } else {
+        HypervisorError::Program {
+            program: "qemu-img",
+            message,
+        }
+    }
 }
 
 async fn read_all(pipe: Option<impl AsyncRead + Unpin>) -> std::io::Result<Vec<u8>> {

@@ -8,8 +8,7 @@ use serde_json::{Value, json};
 
 use super::machine::KvmMachine;
 use super::ports::{self, ROOT_PORTS};
-use super::volumes::UNPLUG_PENDING_ERROR;
-use crate::{HypervisorError, NicId, SecondaryNic, tap};
+use crate::{HypervisorError, NicId, QmpErrorKind, SecondaryNic, tap};
 
 pub(super) const VHOST_NET: &str = "/dev/vhost-net";
 
@@ -119,18 +118,16 @@ impl KvmMachine {
             .qmp_command("netdev_del", json!({ "id": netdev_id(id) }))
             .await
         {
-            Err(HypervisorError::Monitor(message)) if message.contains("not found") => {}
-            result => drop(result?),
+            Ok(_) => {}
+            Err(error) if error.is_qmp(QmpErrorKind::NotFound) => {}
+            Err(error) => return Err(error),
         }
         match self
             .qmp_command("device_del", json!({ "id": device_id(id) }))
             .await
         {
-            Err(HypervisorError::Monitor(message))
-                if message.contains(UNPLUG_PENDING_ERROR) || message.contains("not found") =>
-            {
-                Ok(())
-            }
+            Err(error) if error.is_qmp(QmpErrorKind::UnplugPending) => Ok(()),
+            Err(error) if error.is_qmp(QmpErrorKind::NotFound) => Ok(()),
             unplug_result => unplug_result.map(drop),
         }
     }

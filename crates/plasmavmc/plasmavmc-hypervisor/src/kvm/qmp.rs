@@ -18,8 +18,8 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Interest};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use crate::HypervisorError;
 use crate::error::timed_out;
+use crate::{HypervisorError, QmpErrorKind};
 
 /// The maximum number of unread events.
 const MAX_EVENTS: usize = 64;
@@ -194,7 +194,11 @@ fn parse_response(command: &'static str, message: &Value) -> Result<Value, Hyper
         .pointer("/error/desc")
         .and_then(Value::as_str)
         .unwrap_or("no reason given");
-    Err(monitor_error(format!("{command}: {text}")))
+    Err(HypervisorError::Qmp {
+        command,
+        kind: QmpErrorKind::classify(text),
+        description: text.to_owned(),
+    })
 }
 
 #[cfg(test)]

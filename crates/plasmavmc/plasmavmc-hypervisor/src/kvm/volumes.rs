@@ -12,19 +12,12 @@ use serde_json::{Value, json};
 use super::machine::KvmMachine;
 use super::{buses, layers, ports};
 use crate::rbd::EraseKeyOnDrop;
-use crate::{DiskId, HypervisorError, PluggedDisk, VolumeDisk};
+use crate::{DiskId, HypervisorError, PluggedDisk, QmpErrorKind, VolumeDisk};
 
 /// Length of a volume's node name: one letter, then the UUID in base 32. QEMU requires a node name to start
 /// with a letter and to have at most 31 characters.
 const NAME_CHARS: usize = 27;
 const BASE_32: &[u8; 32] = b"0123456789abcdefghijklmnopqrstuv";
-/// QEMU's error text when an unplug was already requested and the guest has not released the device yet.
-pub(super) const UNPLUG_PENDING_ERROR: &str = "already in the process of unplug";
-/// QEMU's error text for unplugging a SATA disk. The disk stays attached, as if the guest had not released
-/// it.
-const NO_HOTPLUG_ERROR: &str = "does not support hotplugging";
-/// QEMU's error text for deleting a block node whose device was removed only a moment ago.
-const NODE_IN_USE_ERROR: &str = "is in use";
 
 /// The name of a volume's block node.
 pub(super) fn node_name(id: &DiskId) -> String {
@@ -185,11 +178,9 @@ impl KvmMachine {
                 .qmp_command("device_del", json!({ "id": device_name(id) }))
                 .await
             {
-                Err(HypervisorError::Monitor(message))
-                    if message.contains(UNPLUG_PENDING_ERROR) || message.contains(NO_HOTPLUG_ERROR) =>
-                {
-                    Ok(())
-                }
+                Err(error) if error.is_qmp(QmpErrorKind::UnplugPending) => Ok(()),
+                // A SATA disk stays attached, as if the guest had not released it.
+                Err(error) if error.is_qmp(QmpErrorKind::HotplugUnsupported) => Ok(()),
                 result => result.map(drop),
             };
         }
@@ -198,10 +189,10 @@ impl KvmMachine {
                 .qmp_command("blockdev-del", json!({ "node-name": node["node-name"] }))
                 .await
             {
-                Err(HypervisorError::Monitor(message)) if message.contains(NODE_IN_USE_ERROR) => {
-                    return Ok(());
-                }
-                delete_result => drop(delete_result?),
+                Ok(_) => {}
+                // The device was removed only a moment ago. A later call closes the node.
+                Err(error) if error.is_qmp(QmpErrorKind::NodeInUse) => return Ok(()),
+                Err(error) => return Err(error),
             }
         }
         self.revoke_volume(id)

@@ -1,6 +1,7 @@
 //! Hyper-V enlightenments for Windows guests. Not every KVM supports them.
 
 use super::{ProbeError, query};
+use crate::qemu_errors;
 
 /// See QEMU's `docs/system/i386/hyperv.rst`. These enlightenments depend only on the host's kernel, not on
 /// its CPU.
@@ -28,9 +29,7 @@ pub(crate) fn arguments() -> impl Iterator<Item = String> {
 pub(super) async fn probe(program: &str) -> Result<(), ProbeError> {
     let result = query::host_vcpu(program, arguments().collect()).await;
     result.map(drop).map_err(|reason| {
-        let message = reason.to_lowercase();
-        let unsupported_markers = ["hyper-v", "hyperv", "msr", "not implemented"];
-        if unsupported_markers.iter().any(|marker| message.contains(marker)) {
+        if qemu_errors::is_hyper_v_unsupported(&reason) {
             ProbeError::Unsupported(format!("KVM refuses the enlightenments: {reason}"))
         } else {
             ProbeError::Inconclusive(format!("the probe failed and will be repeated: {reason}"))

@@ -140,7 +140,8 @@ async fn query_capabilities(
             .await;
         match response {
             Ok(_) => devices.push(name.to_owned()),
-            Err(HypervisorError::Monitor(_)) if !qmp.is_closed() => {}
+            // QEMU rejects the query for a device that it lacks.
+            Err(HypervisorError::Qmp { .. } | HypervisorError::Monitor(_)) if !qmp.is_closed() => {}
             Err(error) => return Err(error),
         }
     }

@@ -228,7 +228,7 @@ impl LayeredDisk {
         // A damaged active layer must not prevent a rollback, because it may be the reason for one.
         let current_bytes = Header::read(&self.active).map_or(0, |header| header.size_bytes);
         if let Err(error) = self.expect_closed().await
-            && error.to_string().contains("Is another process using the image")
+            && matches!(error, HypervisorError::ImageLocked { .. })
         {
             return Err(error);
         }
