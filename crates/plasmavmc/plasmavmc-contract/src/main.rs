@@ -40,6 +40,7 @@ use wire::ApiResponse;
 
 /// Firecracker's limit on the size of a request body.
 const MAX_BODY_BYTES: usize = 51_200;
+const BAD_ARGUMENTS_EXIT_CODE: u8 = 153;
 const MAX_CONNECTIONS: usize = 32;
 /// Firecracker's limit on the length of an instance id.
 const MAX_ID_LEN: usize = 64;
@@ -75,7 +76,7 @@ async fn main() -> ExitCode {
         Ok(options) => options,
         Err(message) => {
             eprintln!("Arguments parsing error: {message}");
-            return ExitCode::from(153);
+            return ExitCode::from(BAD_ARGUMENTS_EXIT_CODE);
         }
     };
     let listener = match UnixListener::bind(&options.socket) {

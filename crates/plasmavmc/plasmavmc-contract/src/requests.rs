@@ -133,12 +133,13 @@ fn deferred<T: 'static>(
 }
 
 fn run_action(machine: &mut Machine, action: ActionType) -> Result<ApiResponse, String> {
-    match (action, machine.state == State::NotStarted) {
-        (ActionType::InstanceStart, true) => machine.boot()?,
-        (ActionType::InstanceStart, false) => return Err(POST_BOOT_ERROR.to_owned()),
-        (_, true) => return Err(PRE_BOOT_ERROR.to_owned()),
-        (ActionType::FlushMetrics, false) => machine.flush_metrics()?,
-        (ActionType::SendCtrlAltDel, false) => machine.ctrl_alt_del(),
+    let has_started = machine.state != State::NotStarted;
+    match action {
+        ActionType::InstanceStart if has_started => return Err(POST_BOOT_ERROR.to_owned()),
+        ActionType::InstanceStart => machine.boot()?,
+        _ if !has_started => return Err(PRE_BOOT_ERROR.to_owned()),
+        ActionType::FlushMetrics => machine.flush_metrics()?,
+        ActionType::SendCtrlAltDel => machine.ctrl_alt_del(),
     }
     Ok(ApiResponse::no_content())
 }

@@ -7,11 +7,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
-use crate::boot_sector;
-use crate::suite;
-use crate::suite::{BackendFixture, kill_process};
-use crate::tiny;
-use crate::toy;
 use plasmavmc_hypervisor::fake::{FakeHost, FakeHypervisor};
 use plasmavmc_hypervisor::firecracker::Settings;
 use plasmavmc_hypervisor::{
@@ -20,6 +15,9 @@ use plasmavmc_hypervisor::{
     MachineSpec, NetBackend, NicSpec,
 };
 use serde_json::json;
+
+use crate::suite::{self, BackendFixture, kill_process};
+use crate::{boot_sector, tiny, toy};
 
 fn spec(name: &str, image: &Path, format: ImageFormat) -> MachineSpec {
     MachineSpec {
@@ -86,7 +84,7 @@ async fn run_qemu_suite_with_boot_sector() {
     boot_sector::write_responsive_guest(&image);
     let root = long_root(dir.path());
     let backend_root = root.clone();
-    let subject = BackendFixture {
+    let fixture = BackendFixture {
         open: Box::new(move || Arc::new(KvmBackend::new(&backend_root, tcg_accelerator()).unwrap())),
         spec: spec("contract-qemu", &image, ImageFormat::Raw),
         root: Some(root),
@@ -99,7 +97,7 @@ async fn run_qemu_suite_with_boot_sector() {
         disable_power_button: Box::new(move || boot_sector::write_unresponsive_guest(&image)),
         crash: Box::new(kill_process),
     };
-    suite::run(&subject).await;
+    suite::run(&fixture).await;
 }
 
 fn tcg_accelerator() -> Accelerator {
@@ -137,7 +135,7 @@ async fn run_qemu_suite(name: &str, boot: fn(&Path, &Path) -> Option<DirectBoot>
     let root = long_root(dir.path());
     let backend_root = root.clone();
     let boot = boot(&image, dir.path());
-    let subject = BackendFixture {
+    let fixture = BackendFixture {
         open: Box::new(move || {
             Arc::new(match &boot {
                 Some(boot) => KvmBackend::microvm(&backend_root, tcg_accelerator(), boot.clone()).unwrap(),
@@ -153,7 +151,7 @@ async fn run_qemu_suite(name: &str, boot: fn(&Path, &Path) -> Option<DirectBoot>
         disable_power_button: Box::new(|| {}), // a guest that is still booting ignores the power button
         crash: Box::new(kill_process),
     };
-    suite::run(&subject).await;
+    suite::run(&fixture).await;
 }
 
 #[tokio::test]
@@ -166,7 +164,7 @@ async fn in_memory_backend_satisfies_contract() {
     let shutdown_host = host.clone();
     let crash_host = host;
     let id = spec.id.clone();
-    let subject = BackendFixture {
+    let fixture = BackendFixture {
         open: Box::new(move || Arc::new(FakeHypervisor::named("imitation", backend_host.clone()))),
         spec,
         root: None,
@@ -177,7 +175,7 @@ async fn in_memory_backend_satisfies_contract() {
         disable_power_button: Box::new(move || shutdown_host.set_ignore_power_button(true)),
         crash: Box::new(move |_| crash_host.crash(&id)),
     };
-    suite::run(&subject).await;
+    suite::run(&fixture).await;
 }
 
 #[tokio::test]
@@ -228,7 +226,7 @@ async fn run_mock_firecracker_suite(name: &str, jailer: Option<PathBuf>) {
     };
     let root = long_root(dir.path());
     let backend_root = root.clone();
-    let subject = BackendFixture {
+    let fixture = BackendFixture {
         open: Box::new(move || Arc::new(FirecrackerBackend::new(&backend_root, settings.clone()).unwrap())),
         spec,
         root: Some(root),
@@ -243,7 +241,7 @@ async fn run_mock_firecracker_suite(name: &str, jailer: Option<PathBuf>) {
             kill_process(pid);
         }),
     };
-    suite::run(&subject).await;
+    suite::run(&fixture).await;
 }
 
 /// Uses a toy kernel of a few instructions that prints ticks and resets on Ctrl+Alt+Del, because ordinary
@@ -271,7 +269,7 @@ async fn real_firecracker_satisfies_contract() {
     spec.seed = Some(raw_image(dir.path()));
     let root = long_root(dir.path());
     let backend_root = root.clone();
-    let subject = BackendFixture {
+    let fixture = BackendFixture {
         open: Box::new(move || Arc::new(FirecrackerBackend::new(&backend_root, settings.clone()).unwrap())),
         spec,
         root: Some(root),
@@ -282,7 +280,7 @@ async fn real_firecracker_satisfies_contract() {
         disable_power_button: Box::new(|| {}),
         crash: Box::new(kill_process),
     };
-    suite::run(&subject).await;
+    suite::run(&fixture).await;
 }
 
 /// Only the registry knows the set of backends. An additional backend that no code outside the hypervisor

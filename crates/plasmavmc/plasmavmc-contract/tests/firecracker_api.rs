@@ -7,12 +7,16 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use plasmavmc_hypervisor::DirectBoot;
 use plasmavmc_hypervisor::firecracker::Request;
 use plasmavmc_hypervisor::firecracker::plan::requests;
-use plasmavmc_hypervisor::{DiskSpec, ImageFormat, MachineId, MachineSpec, NetBackend, NicSpec};
+use plasmavmc_hypervisor::{DirectBoot, DiskSpec, ImageFormat, MachineId, MachineSpec, NetBackend, NicSpec};
 use serde_json::{Value, json};
 use test_env::wait;
+
+struct Response {
+    status: u16,
+    body: Value,
+}
 
 /// A mock Firecracker process, killed on drop.
 struct MockFirecracker {
@@ -46,7 +50,7 @@ impl MockFirecracker {
         self.dir.path().join("api.sock")
     }
 
-    fn send(&self, method: &str, path: &str, body: &str) -> (u16, Value) {
+    fn send(&self, method: &str, path: &str, body: &str) -> Response {
         let mut stream = UnixStream::connect(self.socket()).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
         let length = body.len();
@@ -59,17 +63,20 @@ impl MockFirecracker {
         stream.read_to_string(&mut response).unwrap();
         let status = response.split(' ').nth(1).unwrap().parse().unwrap();
         let (_, body) = response.split_once("\r\n\r\n").unwrap();
-        (status, serde_json::from_str(body).unwrap_or(Value::Null))
+        Response {
+            status,
+            body: serde_json::from_str(body).unwrap_or(Value::Null),
+        }
     }
 
     /// Sends the requests in order. Stops at the first rejection and returns its fault message.
     fn send_all(&self, sequence: &[Request]) -> Result<(), String> {
         for request in sequence {
             let body = request.body.as_ref().map_or_else(String::new, Value::to_string);
-            let (status, response) = self.send(request.method, request.path, &body);
-            match status {
+            let response = self.send(request.method, request.path, &body);
+            match response.status {
                 200 | 204 => {}
-                400 => return Err(response["fault_message"].as_str().unwrap().to_owned()),
+                400 => return Err(response.body["fault_message"].as_str().unwrap().to_owned()),
                 other => panic!("status {other}"),
             }
         }
@@ -128,16 +135,16 @@ fn backend_requests(dir: &Path) -> Vec<Request> {
 fn accepts_backend_requests_and_tracks_vm_state() {
     let mock = MockFirecracker::start();
     let sequence = backend_requests(mock.dir.path());
-    assert_eq!(mock.send("GET", "/", "").1["state"], "Not started");
+    assert_eq!(mock.send("GET", "/", "").body["state"], "Not started");
     mock.send_all(&sequence).unwrap();
-    assert_eq!(mock.send("GET", "/", "").1["state"], "Running");
+    assert_eq!(mock.send("GET", "/", "").body["state"], "Running");
     for (requested, state) in [("Paused", "Paused"), ("Paused", "Paused"), ("Resumed", "Running")] {
         assert_eq!(
             mock.send("PATCH", "/vm", &json!({"state": requested}).to_string())
-                .0,
+                .status,
             204
         );
-        assert_eq!(mock.send("GET", "/", "").1["state"], state);
+        assert_eq!(mock.send("GET", "/", "").body["state"], state);
     }
     // Every pre-boot request is rejected once the machine has started.
     for request in &sequence {
@@ -177,186 +184,186 @@ fn remove_field(sequence: &mut [Request], path: &str, name: &str) {
 const INVALID_REQUEST_CASES: &[InvalidRequestCase] = &[
     (
         "no boot source",
-        |a| remove_request(a, "/boot-source"),
+        |sequence| remove_request(sequence, "/boot-source"),
         "without kernel configuration",
     ),
     (
         "start first",
-        |a| a.rotate_right(1),
+        |sequence| sequence.rotate_right(1),
         "without kernel configuration",
     ),
     (
         "pause before the start",
-        |a| a.insert(0, patch_vm()),
+        |sequence| sequence.insert(0, patch_vm()),
         "not supported before starting",
     ),
     (
         "drive after the start",
-        |a| {
-            let d = a.remove(3);
-            a.push(d)
+        |sequence| {
+            let drive = sequence.remove(3);
+            sequence.push(drive)
         },
         "not supported after starting",
     ),
     (
         "network after the start",
-        |a| {
-            let n = a.remove(5);
-            a.push(n)
+        |sequence| {
+            let nic = sequence.remove(5);
+            sequence.push(nic)
         },
         "not supported after starting",
     ),
     (
         "start twice",
-        |a| {
-            let s = a.last().unwrap().clone();
-            a.push(s)
+        |sequence| {
+            let start = sequence.last().unwrap().clone();
+            sequence.push(start)
         },
         "not supported after starting",
     ),
     (
         "unknown machine config field",
-        |a| set_field(a, "/machine-config", "cpus", json!(1)),
+        |sequence| set_field(sequence, "/machine-config", "cpus", json!(1)),
         "unknown field `cpus`",
     ),
     (
         "unknown drive field",
-        |a| set_field(a, "/drives/root", "format", json!("raw")),
+        |sequence| set_field(sequence, "/drives/root", "format", json!("raw")),
         "unknown field `format`",
     ),
     (
         "unknown boot source field",
-        |a| set_field(a, "/boot-source", "cmdline", json!("")),
+        |sequence| set_field(sequence, "/boot-source", "cmdline", json!("")),
         "unknown field `cmdline`",
     ),
     (
         "unknown NIC field",
-        |a| set_field(a, "/network-interfaces/net0", "mac", json!("")),
+        |sequence| set_field(sequence, "/network-interfaces/net0", "mac", json!("")),
         "unknown field `mac`",
     ),
     (
         "unknown logger field",
-        |a| set_field(a, "/logger", "path", json!("")),
+        |sequence| set_field(sequence, "/logger", "path", json!("")),
         "unknown field `path`",
     ),
     (
         "unknown entropy field",
-        |a| set_field(a, "/entropy", "source", json!("")),
+        |sequence| set_field(sequence, "/entropy", "source", json!("")),
         "unknown field `source`",
     ),
     (
         "unknown action field",
-        |a| set_field(a, "/actions", "force", json!(true)),
+        |sequence| set_field(sequence, "/actions", "force", json!(true)),
         "unknown field `force`",
     ),
     (
         "unknown action",
-        |a| set_field(a, "/actions", "action_type", json!("Reset")),
+        |sequence| set_field(sequence, "/actions", "action_type", json!("Reset")),
         "unknown variant `Reset`",
     ),
     (
         "unknown log level",
-        |a| set_field(a, "/logger", "level", json!("Loud")),
+        |sequence| set_field(sequence, "/logger", "level", json!("Loud")),
         "Invalid LevelFilter",
     ),
     (
         "CPUs as text",
-        |a| set_field(a, "/machine-config", "vcpu_count", json!("2")),
+        |sequence| set_field(sequence, "/machine-config", "vcpu_count", json!("2")),
         "invalid type",
     ),
     (
         "no CPU",
-        |a| set_field(a, "/machine-config", "vcpu_count", json!(0)),
+        |sequence| set_field(sequence, "/machine-config", "vcpu_count", json!(0)),
         "number of vCPUs",
     ),
     (
         "33 CPUs",
-        |a| set_field(a, "/machine-config", "vcpu_count", json!(33)),
+        |sequence| set_field(sequence, "/machine-config", "vcpu_count", json!(33)),
         "number of vCPUs",
     ),
     (
         "no memory",
-        |a| set_field(a, "/machine-config", "mem_size_mib", json!(0)),
+        |sequence| set_field(sequence, "/machine-config", "mem_size_mib", json!(0)),
         "memory size",
     ),
     (
         "negative memory",
-        |a| set_field(a, "/machine-config", "mem_size_mib", json!(-1)),
+        |sequence| set_field(sequence, "/machine-config", "mem_size_mib", json!(-1)),
         "invalid value",
     ),
     (
         "memory missing",
-        |a| remove_field(a, "/machine-config", "mem_size_mib"),
+        |sequence| remove_field(sequence, "/machine-config", "mem_size_mib"),
         "missing field `mem_size_mib`",
     ),
     (
         "kernel missing",
-        |a| remove_field(a, "/boot-source", "kernel_image_path"),
+        |sequence| remove_field(sequence, "/boot-source", "kernel_image_path"),
         "missing field",
     ),
     (
         "no such kernel",
-        |a| set_field(a, "/boot-source", "kernel_image_path", json!("/no")),
+        |sequence| set_field(sequence, "/boot-source", "kernel_image_path", json!("/no")),
         "kernel file cannot be opened",
     ),
     (
         "no such initrd",
-        |a| set_field(a, "/boot-source", "initrd_path", json!("/no")),
+        |sequence| set_field(sequence, "/boot-source", "initrd_path", json!("/no")),
         "initrd file cannot be opened",
     ),
     (
         "boot arguments too long",
-        |a| set_field(a, "/boot-source", "boot_args", "x".repeat(4096).into()),
+        |sequence| set_field(sequence, "/boot-source", "boot_args", "x".repeat(4096).into()),
         "command line is invalid",
     ),
     (
         "no such disk",
-        |a| set_field(a, "/drives/root", "path_on_host", json!("/no")),
+        |sequence| set_field(sequence, "/drives/root", "path_on_host", json!("/no")),
         "backing file",
     ),
     (
         "no disk",
-        |a| remove_field(a, "/drives/root", "path_on_host"),
+        |sequence| remove_field(sequence, "/drives/root", "path_on_host"),
         "invalid combination",
     ),
     (
         "drive without is_read_only",
-        |a| remove_field(a, "/drives/root", "is_read_only"),
+        |sequence| remove_field(sequence, "/drives/root", "is_read_only"),
         "invalid combination",
     ),
     (
         "unknown cache",
-        |a| set_field(a, "/drives/root", "cache_type", json!("None")),
+        |sequence| set_field(sequence, "/drives/root", "cache_type", json!("None")),
         "unknown variant `None`",
     ),
     (
         "wrong id",
-        |a| set_field(a, "/drives/root", "drive_id", json!("other")),
+        |sequence| set_field(sequence, "/drives/root", "drive_id", json!("other")),
         "does not match the id from the body",
     ),
     (
         "NIC with a wrong id",
-        |a| set_field(a, "/network-interfaces/net0", "iface_id", json!("x")),
+        |sequence| set_field(sequence, "/network-interfaces/net0", "iface_id", json!("x")),
         "does not match",
     ),
     (
         "two root drives",
-        |a| {
-            set_field(a, "/drives/root", "is_root_device", json!(true));
-            set_field(a, "/drives/seed", "is_root_device", json!(true))
+        |sequence| {
+            set_field(sequence, "/drives/root", "is_root_device", json!(true));
+            set_field(sequence, "/drives/seed", "is_root_device", json!(true))
         },
         "already exists",
     ),
     (
         "bad MAC",
-        |a| set_field(a, "/network-interfaces/net0", "guest_mac", json!("02:00")),
+        |sequence| set_field(sequence, "/network-interfaces/net0", "guest_mac", json!("02:00")),
         "MAC",
     ),
     (
         "host device name too long",
-        |a| {
+        |sequence| {
             set_field(
-                a,
+                sequence,
                 "/network-interfaces/net0",
                 "host_dev_name",
                 json!("x".repeat(16)),
@@ -366,29 +373,33 @@ const INVALID_REQUEST_CASES: &[InvalidRequestCase] = &[
     ),
     (
         "MTU of 1",
-        |a| set_field(a, "/network-interfaces/net0", "mtu", json!(1)),
+        |sequence| set_field(sequence, "/network-interfaces/net0", "mtu", json!(1)),
         "MTU",
     ),
     (
         "bad character in an id",
-        |a| a.insert(0, put("/drives/ro-ot", json!({}))),
+        |sequence| sequence.insert(0, put("/drives/ro-ot", json!({}))),
         "alphanumeric",
     ),
     (
         "no id",
-        |a| a.insert(0, put("/drives", json!({}))),
+        |sequence| sequence.insert(0, put("/drives", json!({}))),
         "ID cannot be empty",
     ),
     (
         "unknown path",
-        |a| a.insert(0, put("/machine", json!({}))),
+        |sequence| sequence.insert(0, put("/machine", json!({}))),
         "Invalid request method and/or path",
     ),
-    ("no body", |a| a[0].body = None, "Empty PUT request."),
+    (
+        "no body",
+        |sequence| sequence[0].body = None,
+        "Empty PUT request.",
+    ),
     (
         "a body with GET",
-        |a| {
-            a[0] = Request {
+        |sequence| {
+            sequence[0] = Request {
                 method: "GET",
                 path: "/",
                 body: Some(json!({})),
@@ -398,7 +409,7 @@ const INVALID_REQUEST_CASES: &[InvalidRequestCase] = &[
     ),
     (
         "body is not an object",
-        |a| a[0].body = Some(json!("{")),
+        |sequence| sequence[0].body = Some(json!("{")),
         "invalid type",
     ),
 ];

@@ -1,4 +1,5 @@
-//! The thread that pauses, resumes or kills HA guests to match the current fencing level.
+//! The thread that pauses, resumes or kills HA guests to match the current fencing level. HA (highly available)
+//! guests are also called *movable*, because the control plane may restart them on another node.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -31,7 +32,8 @@ pub(crate) fn start(shared: Arc<Shared>, agent_data_dir: PathBuf) -> std::io::Re
             while !exit_sender.is_closed() {
                 enforcer.tick();
                 // Without guests, there is nothing to do between two scans.
-                let is_idle = enforcer.machines.is_empty() && enforcer.shared.level().0 == Level::Run;
+                let is_idle =
+                    enforcer.machines.is_empty() && matches!(enforcer.shared.level(), (Level::Run, _));
                 std::thread::sleep(if is_idle { SCAN_INTERVAL } else { TICK_INTERVAL });
             }
         })?;
@@ -147,14 +149,10 @@ mod tests {
         assert_eq!(enforce_level(Level::Run, &machines, &mut paused), 0);
         assert_eq!(enforce_level(Level::Pause, &machines, &mut paused), 0);
         wait_for_state(&child, 'T');
-        assert_eq!(
-            (enforce_level(Level::Pause, &machines, &mut paused), paused.len()),
-            (0, 1)
-        );
-        assert_eq!(
-            (enforce_level(Level::Run, &machines, &mut paused), paused.len()),
-            (0, 0)
-        );
+        assert_eq!(enforce_level(Level::Pause, &machines, &mut paused), 0);
+        assert_eq!(paused.len(), 1);
+        assert_eq!(enforce_level(Level::Run, &machines, &mut paused), 0);
+        assert_eq!(paused.len(), 0);
         wait_for_state(&child, 'S');
         enforce_level(Level::Pause, &machines, &mut paused);
         assert_eq!(enforce_level(Level::Kill, &machines, &mut paused), 1);

@@ -1,4 +1,5 @@
-//! Acquires and renews the guard's lease, and writes the guard's record to Chainfire.
+//! Acquires and renews the guard's lease, and writes the guard's record to Chainfire. The control plane
+//! *fences* a node by marking that record, and may then restart the node's highly available guests elsewhere.
 //!
 //! When Chainfire is out of space, it still renews leases, but it grants no new ones and accepts no writes. A
 //! restarted guard therefore resumes its predecessor's lease. This is safe even before the guard has written
@@ -40,9 +41,10 @@ enum Lease {
 /// Returns whether a serialized guard record marks the node as fenced. A record that cannot be read counts as
 /// a fence, so that no HA guest runs until the record is replaced.
 fn is_fence(record: &[u8]) -> bool {
-    serde_json::from_slice::<GuardRecord>(record).map_or(true, |record| {
-        record.version > guard::FORMAT || record.fenced_at_ms.is_some()
-    })
+    match serde_json::from_slice::<GuardRecord>(record) {
+        Ok(record) => record.version > guard::FORMAT || record.fenced_at_ms.is_some(),
+        Err(_) => true,
+    }
 }
 
 /// The task that acquires the node's lease and keeps it alive.
@@ -144,6 +146,7 @@ impl LeaseHolder {
     /// overwrite a fence that it has not seen. It clears a known fence only when no movable guest is alive.
     async fn acquire(&mut self) -> Duration {
         let agent_data_dir = self.agent_data_dir.clone();
+        // If the count fails, assume that a guest is alive.
         let live_guests = tokio::task::spawn_blocking(move || count_live_movable_guests(&agent_data_dir))
             .await
             .unwrap_or(1);
@@ -153,7 +156,8 @@ impl LeaseHolder {
         let sent_ms = now_ms();
         match self.try_acquire().await {
             Ok(Some(lease)) => {
-                if std::mem::take(&mut self.fenced) {
+                if self.fenced {
+                    self.fenced = false;
                     tracing::warn!(
                         node = self.node,
                         "no highly available guest is left; clearing the fence"
@@ -211,16 +215,17 @@ impl LeaseHolder {
             Some(lease) => lease,
             None => client.lease_grant(ttl_s).await?.id(),
         };
+
         let value = serde_json::to_vec(&self.record).unwrap_or_default();
-        let record = guard::record_key(&self.node);
+        let record_key = guard::record_key(&self.node);
         let lease_key_name = guard::lease_key(&self.node);
         let txn = Txn::new()
-            .when([Compare::mod_revision(&record).equal(self.record_revision)])
+            .when([Compare::mod_revision(&record_key).equal(self.record_revision)])
             .then([
-                Op::put(&record, &value),
+                Op::put(&record_key, &value),
                 Op::put_with_lease(&lease_key_name, &value, lease),
             ])
-            .otherwise([Op::get(&record)]);
+            .otherwise([Op::get(&record_key)]);
         let outcome = match client.txn(txn).await {
             Err(error) if resumed.is_some() && error.kind() == ErrorKind::ResourceExhausted => {
                 return Ok(Some(Lease::Unrecorded));
@@ -231,6 +236,8 @@ impl LeaseHolder {
             self.record_revision = outcome.revision;
             return Ok(Some(Lease::Recorded(lease)));
         }
+
+        // The record has changed, possibly because the node was fenced.
         let current_record = outcome.get(0);
         self.record_revision = current_record.map_or(0, |kv| kv.mod_revision);
         self.fenced = current_record.is_some_and(|kv| is_fence(&kv.value));

@@ -39,8 +39,9 @@ use std::sync::Arc;
 use hearth_service::tasks::{Kind, RoleFuture, Tasks};
 use hearth_service::tls::{Identity, TlsError};
 
-pub use config::{Config, GuardConfig};
 use shared::Shared;
+
+pub use config::{Config, GuardConfig};
 
 /// An error that prevents the guard from starting or continuing.
 #[derive(Debug, thiserror::Error)]
@@ -78,6 +79,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<GuardError> {
         if found != format!("node/{node}") {
             return Err(GuardError::WrongIdentity { found, node });
         }
+
         let data_dir = config.service.data_dir.clone();
         let data_dir_error = |source| GuardError::DataDir {
             path: data_dir.clone(),
@@ -103,37 +105,35 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<GuardError> {
                 () = shutdown.stopping() => Ok(()),
             }
         });
+
         let chainfire = chainfire_client::Client::connect(&config.chainfire_client, Some(identity.clone()))?;
         let holder = lease::LeaseHolder::new(chainfire.clone(), shared.clone(), &config.guard);
-        let shutdown = tasks.clone();
-        tasks.spawn("lease", Kind::Critical, async move {
-            tokio::select! { () = holder.run() => {}, () = shutdown.stopping() => {} }
-            Ok(())
-        });
-        let shutdown = tasks.clone();
+        spawn_until_shutdown(&tasks, "lease", holder.run());
         let member_watch = rounds::refresh_members(chainfire, shared.clone());
-        tasks.spawn("members", Kind::Critical, async move {
-            tokio::select! { () = member_watch => {}, () = shutdown.stopping() => {} }
-            Ok(())
-        });
-        let shutdown = tasks.clone();
+        spawn_until_shutdown(&tasks, "members", member_watch);
         let leader_polling = rounds::poll_leaders(identity, shared.clone());
-        tasks.spawn("rounds", Kind::Critical, async move {
-            tokio::select! { () = leader_polling => {}, () = shutdown.stopping() => {} }
-            Ok(())
-        });
-        let shutdown = tasks.clone();
+        spawn_until_shutdown(&tasks, "rounds", leader_polling);
         let state_writer = shared::persist_state(shared.clone(), data_dir.clone());
-        tasks.spawn("state file", Kind::Critical, async move {
-            tokio::select! { () = state_writer => {}, () = shutdown.stopping() => {} }
-            Ok(())
-        });
+        spawn_until_shutdown(&tasks, "state file", state_writer);
         let status_server = status::serve(socket, shared.clone(), node, memory, tasks.clone());
         tasks.spawn("status", Kind::Critical, async move { Ok(status_server.await?) });
+
         tasks.stopping().await;
         shared.watchdog.close();
         Ok(())
     })
+}
+
+/// Runs `work` as a critical task, and drops it when the guard shuts down.
+fn spawn_until_shutdown(tasks: &Tasks, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
+    let shutdown = tasks.clone();
+    tasks.spawn(name, Kind::Critical, async move {
+        tokio::select! {
+            () = work => {}
+            () = shutdown.stopping() => {}
+        }
+        Ok(())
+    });
 }
 
 /// Takes an exclusive lock on the data directory. Two guards on one node would keep each other's lease alive.

@@ -135,9 +135,7 @@ mod tests {
             member("", false),
             member("https://10.0.0.4:2379", true),
         ]);
-        assert_eq!(
-            (selection.count, selection.asked),
-            (4, vec!["10.0.0.1:2379".to_owned()])
-        );
+        assert_eq!(selection.count, 4);
+        assert_eq!(selection.asked, vec!["10.0.0.1:2379".to_owned()]);
     }
 }

@@ -1,5 +1,8 @@
 //! State shared by the guard's tasks and the enforcer thread, and the task that writes it to the state file.
 //! The agent reads that file before it starts an HA guest, and a restarted guard resumes from it.
+//!
+//! A *proof* is evidence that HA guests may keep running: a lease renewal, or a poll of Chainfire's members
+//! (a *round*) which shows that they have no quorum.
 
 use std::fs::File;
 use std::io::{self, Write};

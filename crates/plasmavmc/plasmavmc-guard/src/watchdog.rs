@@ -62,6 +62,7 @@ fn probe(path: &Path) -> io::Result<()> {
         .unwrap_or_default()
         .to_string_lossy()
         .into_owned();
+    // `/dev/watchdog` is another name for the first device.
     let name = if name == "watchdog" { "watchdog0" } else { &name };
     if fs::read_to_string(format!("/sys/class/watchdog/{name}/nowayout"))
         .is_ok_and(|value| value.trim() == "1")
@@ -79,14 +80,15 @@ fn disabled_state(path: &Path, error: &io::Error) -> State {
 impl Watchdog {
     /// Probes the device at `path`. An empty path disables the watchdog.
     pub(crate) fn open(path: &Path) -> Self {
-        Self(Mutex::new(if path.as_os_str().is_empty() {
+        let state = if path.as_os_str().is_empty() {
             State::Disabled("not configured".to_owned())
         } else {
-            probe(path).map_or_else(
-                |error| disabled_state(path, &error),
-                |()| State::Idle(path.to_owned()),
-            )
-        }))
+            match probe(path) {
+                Ok(()) => State::Idle(path.to_owned()),
+                Err(error) => disabled_state(path, &error),
+            }
+        };
+        Self(Mutex::new(state))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

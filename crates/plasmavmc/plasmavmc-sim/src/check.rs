@@ -2,6 +2,8 @@
 //!
 //! Checks that depend on timing skip guests whose agent was stopped in the middle of starting them, because
 //! the guard cannot bound that delay.
+//!
+//! The *guard* is a node's fencing agent. A guest is *movable* if its disk is shared, so that it can fail over.
 
 use crate::nemesis::{Scenario, ScenarioKind};
 use crate::node::PendingStart;
@@ -24,6 +26,8 @@ const ENFORCEMENT_DELAY_MS: u64 = 2_500;
 const START_DEADLINE_MS: u64 = 9_000;
 /// Maximum time from the expiry of a lease until the node's guests run elsewhere.
 const FAILOVER_DEADLINE_MS: u64 = 30_000;
+/// A guard that has run for this long when its node is fenced must have killed all movable guests.
+const GUARD_UPTIME_BEFORE_FENCE_MS: u64 = 14_000;
 
 /// The history that the checks need in addition to the current state.
 #[derive(Debug, Default)]
@@ -55,11 +59,12 @@ pub(crate) fn check_step(world: &mut World) -> Result<(), String> {
     let now = world.now;
     let is_serving = world.store.can_commit();
     let slow = now < world.slow_until + 1_000;
-    track_since(&mut world.judge.serving_since, is_serving, now);
+    track_since(&mut world.checker.serving_since, is_serving, now);
     let leaderless: Vec<bool> = (0..MEMBERS).map(|m| !world.store.has_leader(m, now)).collect();
     let members_running = std::array::from_fn(|m| world.store.members[m].is_running(now));
-    let members_unchanged =
-        std::mem::replace(&mut world.judge.members_running, members_running) == members_running;
+    let members_unchanged = world.checker.members_running == members_running;
+    world.checker.members_running = members_running;
+
     for node in 0..NODES {
         let links = world.nodes[node].links;
         let linked = links.iter().all(|link| *link) && !slow;
@@ -72,7 +77,7 @@ pub(crate) fn check_step(world: &mut World) -> Result<(), String> {
             leaderless[*m] && (world.store.members[*m].is_running(now) || !world.store.members[*m].up)
         });
         let majority_reports = running_members.count() > 0 && reporting_members.count() * 2 > MEMBERS;
-        let checker = &mut world.judge;
+        let checker = &mut world.checker;
         track_since(&mut checker.connected_since[node], linked, now);
         track_since(
             &mut checker.healthy_since[node],
@@ -101,7 +106,7 @@ fn check_kill_deadline(world: &World, node: usize) -> Result<(), String> {
     let dead_by_ms = KILL_DEADLINE_MS + on_slowest_clock(world.nodes[node].timings.grace_ms);
     let is_overdue = now.saturating_sub(world.store.renewed_ms[node]) >= dead_by_ms;
     if is_overdue
-        && has_lasted(world.judge.serving_since, KILL_DEADLINE_MS)
+        && has_lasted(world.checker.serving_since, KILL_DEADLINE_MS)
         && has_lasted(world.nodes[node].guard_running_since, ENFORCEMENT_DELAY_MS)
     {
         let survivor = movable_guests(world, node).find(|guest| !guest.start_interrupted);
@@ -138,8 +143,10 @@ pub(crate) fn check_pause_or_kill(world: &World, guest_index: usize, action: &st
     {
         return Ok(());
     }
+
+    // The node has its lease, so neither a healthy cluster nor a reported loss of quorum justifies the action.
     let renewed = world.store.renewed_ms[node];
-    let checker = &world.judge;
+    let checker = &world.checker;
     if checker.healthy_since[node].is_some_and(|since| now - since >= HEALTHY_MS) {
         return Err(format!(
             "{guest:?} was {action} although its node and the store were healthy and connected"
@@ -165,7 +172,7 @@ pub(crate) fn check_fence(world: &World, node: usize) -> Result<(), String> {
     let has_no_locks = world.scenario.kind == ScenarioKind::NoLocks;
     let guard_was_running = world.nodes[node]
         .guard_running_since
-        .is_some_and(|since| now - since >= 14_000);
+        .is_some_and(|since| now - since >= GUARD_UPTIME_BEFORE_FENCE_MS);
     match movable_guests(world, node).find(|guest| !guest.start_interrupted) {
         Some(guest) if has_no_locks || guard_was_running => {
             Err(format!("node {node} was fenced while {guest:?} lived"))
@@ -217,7 +224,7 @@ pub(crate) fn check_and_record_start(
     if let Some(other) = world.guests.iter().find(|other| other.vm == vm) {
         return Err(format!("two have one disk open: {other:?} and {guest:?}"));
     }
-    if let Some((epoch, last_node)) = world.judge.last_opened[vm]
+    if let Some((epoch, last_node)) = world.checker.last_opened[vm]
         && (epoch > guest.epoch || (epoch == guest.epoch && last_node != node))
     {
         return Err(format!(
@@ -236,7 +243,7 @@ pub(crate) fn check_and_record_start(
             return Err(format!("{guest:?} was started after it had been moved"));
         }
     }
-    world.judge.last_opened[vm] = Some((guest.epoch, node));
+    world.checker.last_opened[vm] = Some((guest.epoch, node));
     world.guests.push(guest);
     Ok(())
 }
@@ -256,7 +263,7 @@ fn check_partition_scenario(world: &World) -> Result<(), String> {
         world
             .guests
             .iter()
-            .any(|g| g.vm == vm && g.node == node && !g.paused)
+            .any(|guest| guest.vm == vm && guest.node == node && !guest.paused)
     };
     if now >= expired + FAILOVER_DEADLINE_MS {
         for (vm, record) in world.store.vms.iter().enumerate() {
@@ -277,13 +284,13 @@ fn check_partition_scenario(world: &World) -> Result<(), String> {
 pub(crate) fn check_final_state(world: &World) -> Result<(), String> {
     for (vm, record) in world.store.vms.iter().enumerate() {
         let copies: Vec<_> = world.guests.iter().filter(|guest| guest.vm == vm).collect();
-        let is_expected = |guest: &&&Guest| {
+        let is_expected = |guest: &Guest| {
             guest.node == record.node
                 && guest.epoch == record.epoch
                 && !guest.paused
                 && guest.dies_at.is_none()
         };
-        if copies.len() != 1 || copies.iter().filter(is_expected).count() != 1 {
+        if copies.len() != 1 || !is_expected(copies[0]) {
             return Err(format!(
                 "VM {vm} should run once, as {record:?}; there are {copies:?}"
             ));

@@ -91,25 +91,26 @@ pub(crate) fn step(world: &mut World, index: usize) {
     if control.trackers.is_empty() {
         control.trackers = vec![FencingTracker::new(timings); NODES];
     }
-    let party = Requester::Control {
+
+    let requester = Requester::Control {
         control: index,
-        life: control.incarnation,
+        incarnation: control.incarnation,
     };
     let clock = control.clock(now);
     let should_campaign = now >= control.next_campaign;
-    let should_observe = now >= control.next_observation;
+    let should_observe = now >= control.next_observation && control.token.is_some();
     if should_campaign {
         control.next_campaign = now + CAMPAIGN_INTERVAL_MS;
     }
-    let should_observe = should_observe && control.token.is_some();
+
     if should_observe {
         control.next_observation = now + OBSERVE_INTERVAL_MS;
     }
     if should_campaign {
-        world.send(party, member, clock, MessageBody::Campaign);
+        world.send(requester, member, clock, MessageBody::Campaign);
     }
     if should_observe {
-        world.send(party, member, clock, MessageBody::Observe);
+        world.send(requester, member, clock, MessageBody::Observe);
     }
 }
 
@@ -142,9 +143,9 @@ fn handle_observation(world: &mut World, index: usize, sent_at_ms: u64, snapshot
     let control = &mut world.controls[index];
     let now_ms = control.clock(world.now);
     let Some(token) = control.token else { return };
-    let party = Requester::Control {
+    let requester = Requester::Control {
         control: index,
-        life: control.incarnation,
+        incarnation: control.incarnation,
     };
     let states: Vec<FencingState> = control
         .trackers
@@ -162,6 +163,8 @@ fn handle_observation(world: &mut World, index: usize, sent_at_ms: u64, snapshot
             })
         })
         .collect();
+
+    // Fence the nodes whose trackers allow it.
     for (node, state) in states.iter().enumerate() {
         if let FencingState::MayFence { revision } = state {
             let member = world.random_member();
@@ -170,9 +173,11 @@ fn handle_observation(world: &mut World, index: usize, sent_at_ms: u64, snapshot
                 expected_revision: Some(*revision),
                 token,
             };
-            world.send(party, member, now_ms, body);
+            world.send(requester, member, now_ms, body);
         }
     }
+
+    // Move the VMs of fenced nodes to nodes that hold a lease.
     for (vm, record) in snapshot.vms.iter().enumerate() {
         let shared = record.shared || world.has_bug(Bug::MovesLocal);
         let candidate = Candidate {
@@ -199,7 +204,7 @@ fn handle_observation(world: &mut World, index: usize, sent_at_ms: u64, snapshot
                 fence: Some(fence),
                 token,
             };
-            world.send(party, member, now_ms, body);
+            world.send(requester, member, now_ms, body);
         }
     }
 }
@@ -225,7 +230,7 @@ pub(crate) fn apply_move(
         world.record_event("MoveRefused");
         return Ok(());
     }
-    let epoch_increment = u64::from(!world.has_bug(Bug::SameEpoch));
+    let epoch_increment = if world.has_bug(Bug::SameEpoch) { 0 } else { 1 };
     world.store.revision += 1;
     let new_revision = world.store.revision;
     let record = &mut world.store.vms[vm];

@@ -81,6 +81,7 @@ impl Scenario {
         };
         Self {
             kind,
+            // Every third group of six seeds, so that each kind gets both variants.
             varies_timeouts: seed / 6 % 3 == 2,
             victim: random_index(rng, NODES),
             next_fault_ms: match kind {
@@ -175,6 +176,7 @@ fn inject_random_fault(world: &mut World) {
     let control = random_index(&mut world.rng, CONTROLS);
     let duration_ms = world.rng.between(1_000, 45_000);
     let can_stop_processes = may_be_stopped(world.scenario.kind);
+    // Each number is equally likely. Renumbering the faults would change the run of every seed.
     match world.rng.below(20) {
         0 | 1 => isolate(world, node, duration_ms),
         2 => {

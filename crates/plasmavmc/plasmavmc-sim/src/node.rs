@@ -1,4 +1,8 @@
 //! A simulated node with its clock, guard and agent.
+//!
+//! The *guard* is the fencing agent. It pauses and then kills the *movable* guests, those on shared disks,
+//! unless it has a recent *proof*: a lease renewal, or a poll which shows that Chainfire has no quorum. The
+//! *agent* starts the guests that are assigned to the node.
 
 use std::collections::BTreeMap;
 
@@ -225,12 +229,13 @@ pub(crate) fn step(world: &mut World, index: usize) -> Result<(), String> {
     let now = world.now;
     let has_clock_bug = world.has_bug(Bug::ClockStands);
     let node = &mut world.nodes[index];
+
+    // Start the guard if it is due. It resumes from its state file.
     if node.is_up(now) && node.guard.is_none() && now >= node.guard_restart_at && node.is_unfrozen(now) {
-        let last_proof = node.state_file.last_proof;
         let last_proof = if world.bug == Some(Bug::ForgetsAtRestart) {
             Some(node.clock(now))
         } else {
-            last_proof
+            node.state_file.last_proof
         };
         if world.scenario.varies_timeouts {
             let timeout_s = world.rng.pick(&[20, 25, 35, 50]).copied();
@@ -241,6 +246,7 @@ pub(crate) fn step(world: &mut World, index: usize) -> Result<(), String> {
         node.guard = Some(Guard::new(node.timings, last_proof, node.state_file.held_since));
         node.next_request = 0;
     }
+
     let guard_is_running = node.is_guard_running(now);
     if !guard_is_running {
         node.guard_running_since = None;
@@ -250,6 +256,7 @@ pub(crate) fn step(world: &mut World, index: usize) -> Result<(), String> {
     } else {
         node.guard_running_since.get_or_insert(now);
     }
+
     if guard_is_running {
         enforce(world, index)?;
         poll_members(world, index);
@@ -334,6 +341,12 @@ fn poll_members(world: &mut World, index: usize) {
         world.nodes[index].round = Some(round);
         return;
     }
+    finish_round(world, index, round);
+}
+
+/// Passes the responses of a complete round to the guard, falsified if a bug is injected.
+fn finish_round(world: &mut World, index: usize, mut round: Round) {
+    let clock = guard_clock(world, index);
     let leaderless_count = round
         .responses
         .iter()
@@ -405,7 +418,9 @@ fn member_response(world: &World, member: usize) -> MemberResponse {
 
 fn deliver_to_guard(world: &mut World, index: usize, input: GuardInput) {
     let mut clock = guard_clock(world, index);
-    if let (GuardInput::Held { sent_ms }, true) = (input, world.has_bug(Bug::StopsCounting)) {
+    if let GuardInput::Held { sent_ms } = input
+        && world.has_bug(Bug::StopsCounting)
+    {
         clock = clock.max(sent_ms);
     }
     if let Some(guard) = &mut world.nodes[index].guard {
@@ -428,6 +443,7 @@ fn send_lease_request(world: &mut World, index: usize) {
     if node.pending.is_some() || clock < node.next_request {
         return;
     }
+
     let may_acquire_lease = node
         .guard
         .as_ref()
@@ -447,14 +463,15 @@ fn send_lease_request(world: &mut World, index: usize) {
     } else {
         return;
     };
+
     node.pending = Some(clock);
     node.next_request = clock + DEFAULT_TIMINGS.renew_ms;
-    let party = Requester::Guard {
+    let requester = Requester::Guard {
         node: index,
-        life: node.incarnation,
+        incarnation: node.incarnation,
     };
     let member = world.random_member();
-    world.send(party, member, clock, body);
+    world.send(requester, member, clock, body);
 }
 
 fn count_live_movable_guests(world: &World, index: usize) -> usize {
@@ -535,16 +552,10 @@ fn step_agent(world: &mut World, index: usize) -> Result<(), String> {
         sync_assignments(world, index);
     }
     begin_starts(world, index);
-    let due: Vec<(usize, PendingStart)> = {
-        let starting = &mut world.nodes[index].starting;
-        let due: Vec<_> = starting
-            .iter()
-            .filter(|(_, s)| s.opens_at <= now)
-            .map(|(vm, s)| (*vm, *s))
-            .collect();
-        starting.retain(|_, start| start.opens_at > now);
-        due
-    };
+    let starting = std::mem::take(&mut world.nodes[index].starting);
+    let (due, later): (BTreeMap<_, _>, _) =
+        starting.into_iter().partition(|(_, start)| start.opens_at <= now);
+    world.nodes[index].starting = later;
     for (vm, start) in due {
         finish_start(world, index, vm, start)?;
     }
@@ -566,6 +577,7 @@ fn sync_assignments(world: &mut World, index: usize) {
     if !is_reachable {
         return;
     }
+
     for vm in 0..world.store.vms.len() {
         let assigned_node = world.store.vms[vm].node;
         let epoch = world.store.vms[vm].epoch;
@@ -595,7 +607,10 @@ fn begin_starts(world: &mut World, index: usize) {
         .map(|(vm, e)| (*vm, *e))
         .collect();
     for (vm, epoch) in assignments {
-        let has_guest = world.guests.iter().any(|g| g.vm == vm && g.node == index);
+        let has_guest = world
+            .guests
+            .iter()
+            .any(|guest| guest.vm == vm && guest.node == index);
         let node = &world.nodes[index];
         let is_backing_off = node
             .tried_at

@@ -200,8 +200,8 @@ impl Store {
         self.elect(now, rng, faults);
         for member in 0..MEMBERS {
             let knows_leader = self.has_leader(member, now);
-            if let Some(state) = self.members.get_mut(member).filter(|_| knows_leader) {
-                state.leaderless_since_ms = now;
+            if knows_leader {
+                self.members[member].leaderless_since_ms = now;
             }
         }
         if self.can_commit() {
@@ -235,7 +235,7 @@ impl Store {
             leadership.last_quorum_ms = now;
         }
         let steps_down = now.saturating_sub(leadership.last_quorum_ms) >= STEP_DOWN_AFTER_MS;
-        self.leadership = (!steps_down).then_some(leadership);
+        self.leadership = if steps_down { None } else { Some(leadership) };
     }
 
     /// Elects a new leader after a random delay, if no leader can commit and a majority is free to vote.
@@ -273,7 +273,9 @@ impl Store {
             has_quorum: false,
         });
         if self.resets_leases_on_election {
-            self.lease_ages_ms = self.lease_ages_ms.map(|lease| lease.map(|_| 0));
+            for age_ms in self.lease_ages_ms.iter_mut().flatten() {
+                *age_ms = 0;
+            }
         }
         self.send_heartbeats(now);
         assert!(
@@ -352,10 +354,8 @@ impl Store {
                 fenced: false,
             });
         }
-        if let (Some(lease), Some(at)) = (self.lease_ages_ms.get_mut(node), self.renewed_ms.get_mut(node)) {
-            *lease = Some(0);
-            *at = now;
-        }
+        self.lease_ages_ms[node] = Some(0);
+        self.renewed_ms[node] = now;
         Ok(revision)
     }
 

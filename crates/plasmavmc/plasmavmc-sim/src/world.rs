@@ -35,17 +35,17 @@ pub(crate) struct Guest {
     pub(crate) paused: bool,
     /// When the process exits, once it has been killed.
     pub(crate) dies_at: Option<u64>,
-    /// Whether the agent was suspended between checking the start gate and starting the process, so that the
+    /// Whether the agent was suspended between checking the guard's lease and starting the process, so that the
     /// check may have been stale.
     pub(crate) start_interrupted: bool,
 }
 
-/// The sender of a request. `life` counts its restarts: a restarted process does not receive responses to
+/// The sender of a request. `incarnation` counts its restarts: a restarted process does not receive responses to
 /// requests from before the restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Requester {
-    Guard { node: usize, life: u64 },
-    Control { control: usize, life: u64 },
+    Guard { node: usize, incarnation: u64 },
+    Control { control: usize, incarnation: u64 },
 }
 
 /// A request to Chainfire (`Renew` to `Move`) or a response from it (`Renewed` to `Attempted`).
@@ -117,7 +117,7 @@ pub(crate) struct World {
     pub(crate) disk_owners: Vec<Option<Owner>>,
     /// Messages may be delayed by up to `MAX_SLOW_DELAY_MS` until this time.
     pub(crate) slow_until: u64,
-    pub(crate) judge: CheckerState,
+    pub(crate) checker: CheckerState,
     pub(crate) faults: Faults,
     pub(crate) counts: Counts,
     /// Checksum of the run's events, used to check that a seed is deterministic.
@@ -143,7 +143,7 @@ impl World {
             guests: Vec::new(),
             disk_owners: vec![None; VMS],
             slow_until: 0,
-            judge: CheckerState::default(),
+            checker: CheckerState::default(),
             faults: Faults::default(),
             counts: Counts::default(),
             trace: 0xcbf2_9ce4_8422_2325,
@@ -228,7 +228,7 @@ impl World {
         }
     }
 
-    fn is_mute(&self, requester: Requester) -> bool {
+    fn drops_requests_of(&self, requester: Requester) -> bool {
         matches!(requester, Requester::Guard { node, .. } if self.nodes[node].drops_lease_requests)
     }
 
@@ -242,7 +242,7 @@ impl World {
         self.messages = later;
         due.sort_by_key(|m| m.deliver_at);
         for mut message in due {
-            if !self.linked(message.requester, message.member) || self.is_mute(message.requester) {
+            if !self.linked(message.requester, message.member) || self.drops_requests_of(message.requester) {
                 self.counts.unanswered += 1;
                 continue;
             }
@@ -289,11 +289,11 @@ impl World {
             return Ok(());
         }
         match message.requester {
-            Requester::Guard { node, life } => {
-                node::handle_response(self, node, life, message.sent_at, &message.body)
+            Requester::Guard { node, incarnation } => {
+                node::handle_response(self, node, incarnation, message.sent_at, &message.body)
             }
-            Requester::Control { control, life } => {
-                control::handle_response(self, control, life, message.sent_at, message.body);
+            Requester::Control { control, incarnation } => {
+                control::handle_response(self, control, incarnation, message.sent_at, message.body);
             }
         }
         Ok(())

@@ -7,7 +7,8 @@ use plasmavmc_sim::{Bug, find_bug, run_many};
 #[test]
 fn no_disk_is_opened_twice_and_no_guest_is_stopped_needlessly() {
     let summary = run_many(0, 60, 2, |_| {}).unwrap_or_else(|e| panic!("{e}"));
-    assert_eq!((summary.seeds, summary.repeated), (60, 1));
+    assert_eq!(summary.seeds, 60);
+    assert_eq!(summary.repeated, 1);
 }
 
 #[test]

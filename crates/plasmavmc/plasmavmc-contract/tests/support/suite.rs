@@ -84,13 +84,25 @@ async fn adopt(fixture: &BackendFixture) -> Box<dyn Machine> {
     }
 }
 
-async fn adopt_ended(fixture: &BackendFixture) -> (u64, u64, ExitReason) {
+/// What a backend reports about a machine whose process has exited.
+#[derive(Debug, PartialEq)]
+struct EndedRun {
+    epoch: u64,
+    generation: u64,
+    reason: ExitReason,
+}
+
+async fn adopt_ended(fixture: &BackendFixture) -> EndedRun {
     match (fixture.open)().adopt(&fixture.spec.id).await.unwrap() {
         AdoptOutcome::Ended {
             epoch,
             generation,
-            reason: ended,
-        } => (epoch, generation, ended),
+            reason,
+        } => EndedRun {
+            epoch,
+            generation,
+            reason,
+        },
         other => panic!("not ended: {other:?}"),
     }
 }
@@ -166,15 +178,10 @@ async fn starts_once_and_is_adopted(fixture: &BackendFixture) {
     for _ in 0..2 {
         let mut machine = adopt(fixture).await;
         let info = machine.info().clone();
-        assert_eq!(
-            (info.id, info.pid, info.epoch, info.generation),
-            (
-                fixture.spec.id.clone(),
-                pid,
-                fixture.spec.epoch,
-                fixture.spec.generation
-            )
-        );
+        assert_eq!(info.id, fixture.spec.id.clone());
+        assert_eq!(info.pid, pid);
+        assert_eq!(info.epoch, fixture.spec.epoch);
+        assert_eq!(info.generation, fixture.spec.generation);
         assert_eq!(machine.status().await.unwrap(), RunState::Running);
     }
     let inventory = (fixture.open)().inventory().unwrap();
@@ -231,10 +238,8 @@ async fn reset_reboots_guest(fixture: &BackendFixture) {
     );
     drop(machine);
     let machine = adopt(fixture).await;
-    assert_eq!(
-        (machine.info().pid, machine.info().epoch),
-        (new_pid, fixture.spec.epoch)
-    );
+    assert_eq!(machine.info().pid, new_pid);
+    assert_eq!(machine.info().epoch, fixture.spec.epoch);
 }
 
 /// The agent may crash after a reset but before recording it, and then repeats the reset. The guest must
@@ -320,7 +325,11 @@ async fn stops_gracefully_then_rejects_commands(fixture: &BackendFixture) {
     for _ in 0..2 {
         assert_eq!(
             adopt_ended(fixture).await,
-            (epoch, generation, ExitReason::PoweredOff)
+            EndedRun {
+                epoch,
+                generation,
+                reason: ExitReason::PoweredOff
+            }
         );
     }
 }
@@ -336,7 +345,11 @@ async fn force_stops_after_grace_period(fixture: &BackendFixture) {
     assert!(!is_alive(pid));
     assert_eq!(
         adopt_ended(fixture).await,
-        (spec.epoch, spec.generation, ExitReason::Forced)
+        EndedRun {
+            epoch: spec.epoch,
+            generation: spec.generation,
+            reason: ExitReason::Forced
+        }
     );
 }
 
@@ -357,7 +370,7 @@ async fn killed_process_is_reported_as_crashed(fixture: &BackendFixture) {
         Err(HypervisorError::WrongState { .. })
     ));
     drop(machine);
-    assert_eq!(adopt_ended(fixture).await.2, ExitReason::Crashed);
+    assert_eq!(adopt_ended(fixture).await.reason, ExitReason::Crashed);
 }
 
 fn record_path(fixture: &BackendFixture) -> PathBuf {
@@ -398,7 +411,7 @@ async fn ignores_unrelated_process_with_reused_pid(fixture: &BackendFixture) {
             record["run"]["process"]["pid"] = unrelated.id().into();
             record["run"]["process"]["boot_id"] = boot_id;
         });
-        assert_eq!(adopt_ended(fixture).await.2, ExitReason::Crashed);
+        assert_eq!(adopt_ended(fixture).await.reason, ExitReason::Crashed);
     }
     (fixture.open)().delete(&fixture.spec.id).await.unwrap();
     assert!(
@@ -460,7 +473,8 @@ async fn assert_nothing_remains(fixture: &BackendFixture) {
         AdoptOutcome::Absent
     ));
     let inventory = backend.inventory().unwrap();
-    assert_eq!((inventory.machines.len(), inventory.orphans.len()), (0, 0));
+    assert_eq!(inventory.machines.len(), 0);
+    assert_eq!(inventory.orphans.len(), 0);
     let Some(root) = &fixture.root else { return };
     assert_eq!(fs::read_dir(root).unwrap().count(), 0);
     let own_pid = std::process::id().to_string();
