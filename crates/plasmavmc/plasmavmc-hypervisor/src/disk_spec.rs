@@ -52,7 +52,11 @@ impl DiskSpec {
     /// The base image, if the disk has one.
     #[must_use]
     pub fn base(&self) -> Option<&Path> {
-        Some(self.image.as_path()).filter(|image| !image.as_os_str().is_empty())
+        if self.image.as_os_str().is_empty() {
+            None
+        } else {
+            Some(&self.image)
+        }
     }
 }
 

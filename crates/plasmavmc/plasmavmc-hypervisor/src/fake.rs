@@ -4,6 +4,8 @@
 //! image). Its machines are stored in a [`FakeHost`], so a second backend on the same host can adopt them, as
 //! happens after an agent restart. It is never used as a fallback: it exists only with this crate's `fake`
 //! feature, which only tests enable.
+//!
+//! The *owner* of a VM is the process that manages it, normally the node agent.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,6 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The console output of a guest on each boot.
 const BOOT_BANNER: &[u8] = b"imitated console\r\n";
 const CONSOLE_BUFFER_BYTES: usize = 4096;
+/// A fake process's pid is this number plus the count of starts so far.
+const PID_BASE: u32 = 1_000_000;
 
 #[derive(Debug, Clone)]
 struct FakeMachine {
@@ -73,7 +77,7 @@ impl FakeHost {
     /// Returns the number of resets that the guest has experienced.
     #[must_use]
     pub fn resets(&self, id: &MachineId) -> u32 {
-        self.state().machines.get(id).map_or(0, |m| m.resets)
+        self.state().machines.get(id).map_or(0, |machine| machine.resets)
     }
 
     /// Returns the specification that the machine was started with, if it is still running.
@@ -82,8 +86,8 @@ impl FakeHost {
         self.state()
             .machines
             .get(id)
-            .filter(|m| m.exit_reason.is_none())
-            .map(|m| m.spec.clone())
+            .filter(|machine| machine.exit_reason.is_none())
+            .map(|machine| machine.spec.clone())
     }
 
     /// Makes the next `count` starts fail.
@@ -105,8 +109,11 @@ impl FakeHost {
     #[must_use]
     pub fn disks(&self, id: &MachineId) -> Vec<DiskId> {
         let state = self.state();
-        let machine = state.machines.get(id).filter(|m| m.exit_reason.is_none());
-        machine.map_or_else(Vec::new, |m| m.disks.keys().cloned().collect())
+        let machine = state
+            .machines
+            .get(id)
+            .filter(|machine| machine.exit_reason.is_none());
+        machine.map_or_else(Vec::new, |machine| machine.disks.keys().cloned().collect())
     }
 
     /// Sets whether a reset replaces the process with a new one, as it does with Firecracker.
@@ -118,7 +125,7 @@ impl FakeHost {
     pub fn replace_process(&self, id: &MachineId) {
         let mut state = self.state();
         state.starts += 1;
-        let pid = 1_000_000 + state.starts;
+        let pid = PID_BASE + state.starts;
         if let Some(machine) = state.machines.get_mut(id) {
             machine.pid = pid;
             machine.resets += 1;
@@ -265,23 +272,28 @@ impl Machine for FakeMachineHandle {
 
     fn press_power_button(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
         let ignores_button = self.host.state().ignore_power_button;
-        let result = self.with_guest("be asked to switch off", |m| {
+        let result = self.with_guest("be asked to switch off", |machine| {
             if !ignores_button {
-                m.state = RunState::PoweredOff;
+                machine.state = RunState::PoweredOff;
             }
         });
         Box::pin(async move { result })
     }
 
     fn pause(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
-        let result = self.with_guest("be paused", |m| m.state = RunState::Paused("paused".to_owned()));
+        let result = self.with_guest("be paused", |machine| {
+            machine.state = RunState::Paused("paused".to_owned())
+        });
         Box::pin(async move { result })
     }
 
     fn resume(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
-        let result = self.with_guest("go on", |m| {
-            m.state = RunState::Running;
-            m.resets += u32::from(std::mem::take(&mut m.reset_pending));
+        let result = self.with_guest("go on", |machine| {
+            machine.state = RunState::Running;
+            if machine.reset_pending {
+                machine.reset_pending = false;
+                machine.resets += 1;
+            }
         });
         Box::pin(async move { result })
     }
@@ -295,13 +307,18 @@ impl Machine for FakeMachineHandle {
                 .is_ok()
         {
             self.host.replace_process(&self.info.id);
-            let pid = self.host.state().machines.get(&self.info.id).map(|m| m.pid);
+            let pid = self
+                .host
+                .state()
+                .machines
+                .get(&self.info.id)
+                .map(|machine| machine.pid);
             self.info.pid = pid.unwrap_or(self.info.pid);
             return Box::pin(async { Ok(()) });
         }
-        let result = self.with_guest("be reset", |m| match m.state {
-            RunState::Paused(_) => m.reset_pending = true,
-            _ => m.resets += 1,
+        let result = self.with_guest("be reset", |machine| match machine.state {
+            RunState::Paused(_) => machine.reset_pending = true,
+            _ => machine.resets += 1,
         });
         Box::pin(async move { result })
     }
@@ -326,8 +343,8 @@ impl Machine for FakeMachineHandle {
 
     fn disks(&mut self) -> BoxFuture<'_, Result<Vec<PluggedDisk>, HypervisorError>> {
         let mut disks = Vec::new();
-        let result = self.with_guest("tell its disks", |m| {
-            disks.extend(m.disks.iter().map(|(id, size)| PluggedDisk {
+        let result = self.with_guest("tell its disks", |machine| {
+            disks.extend(machine.disks.iter().map(|(id, size)| PluggedDisk {
                 id: id.clone(),
                 in_guest: true,
                 size_bytes: *size,
@@ -342,16 +359,18 @@ impl Machine for FakeMachineHandle {
             let others = state
                 .machines
                 .values()
-                .filter(|m| m.exit_reason.is_none() && m.spec.id != self.info.id);
-            others.into_iter().any(|m| m.disks.contains_key(&disk.id))
+                .filter(|machine| machine.exit_reason.is_none() && machine.spec.id != self.info.id);
+            others
+                .into_iter()
+                .any(|machine| machine.disks.contains_key(&disk.id))
         };
         let result = if is_open_elsewhere {
             Err(HypervisorError::Monitor(
                 "Failed to get \"write\" lock".to_owned(),
             ))
         } else {
-            self.with_guest("be given a disk", |m| {
-                m.disks.entry(disk.id.clone()).or_insert(0);
+            self.with_guest("be given a disk", |machine| {
+                machine.disks.entry(disk.id.clone()).or_insert(0);
             })
         };
         Box::pin(async move { result })
@@ -359,17 +378,17 @@ impl Machine for FakeMachineHandle {
 
     fn unplug<'a>(&'a mut self, id: &'a DiskId) -> BoxFuture<'a, Result<(), HypervisorError>> {
         let ignores_unplug = self.host.state().ignore_unplug;
-        let result = self.with_guest("be asked for a disk", |m| {
+        let result = self.with_guest("be asked for a disk", |machine| {
             if !ignores_unplug {
-                m.disks.remove(id);
+                machine.disks.remove(id);
             }
         });
         Box::pin(async move { result })
     }
 
     fn grow<'a>(&'a mut self, id: &'a DiskId, size_bytes: u64) -> BoxFuture<'a, Result<(), HypervisorError>> {
-        let result = self.with_guest("have a larger disk", |m| {
-            if let Some(size) = m.disks.get_mut(id) {
+        let result = self.with_guest("have a larger disk", |machine| {
+            if let Some(size) = machine.disks.get_mut(id) {
                 *size = size_bytes;
             }
         });
@@ -382,7 +401,9 @@ impl Machine for FakeMachineHandle {
         to: &'a Path,
     ) -> BoxFuture<'a, Result<(), HypervisorError>> {
         let mut is_open = false;
-        let result = self.with_guest("have a volume copied", |m| is_open = m.disks.contains_key(id));
+        let result = self.with_guest("have a volume copied", |machine| {
+            is_open = machine.disks.contains_key(id)
+        });
         Box::pin(async move {
             result?;
             if !is_open {
@@ -454,7 +475,7 @@ impl Hypervisor for FakeHypervisor {
             if state
                 .machines
                 .get(&spec.id)
-                .is_some_and(|m| m.exit_reason.is_none())
+                .is_some_and(|machine| machine.exit_reason.is_none())
             {
                 return Err(HypervisorError::AlreadyRunning(spec.id.to_string()));
             }
@@ -467,7 +488,7 @@ impl Hypervisor for FakeHypervisor {
                 });
             }
             state.starts += 1;
-            let pid = 1_000_000 + state.starts;
+            let pid = PID_BASE + state.starts;
             let machine = FakeMachine {
                 spec: spec.clone(),
                 pid,

@@ -12,6 +12,8 @@
 //!                               v
 //!                            (files)
 //! ```
+//!
+//! The *owner* of a VM is the process that manages it, normally the node agent.
 
 use std::path::Path;
 use std::time::Duration;

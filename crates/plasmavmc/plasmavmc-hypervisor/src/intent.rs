@@ -1,5 +1,7 @@
 //! A machine's intent record. It is written and synced before the machine's process is spawned, so that the
 //! process can be found after a crash of its owner.
+//!
+//! The *owner* of a VM is the process that manages it, normally the node agent.
 
 use std::path::Path;
 use std::{fs, io};

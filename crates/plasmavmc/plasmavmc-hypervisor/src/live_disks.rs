@@ -2,6 +2,8 @@
 //!
 //! A disk is a chain of qcow2 *layers*, of which the guest writes only the top, *active* one. See
 //! [`crate::kvm::layers`].
+//!
+//! The *owner* of a VM is the process that manages it, normally the node agent.
 
 use std::io;
 

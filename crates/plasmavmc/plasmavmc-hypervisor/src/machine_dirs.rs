@@ -4,6 +4,9 @@
 //! Each backend provides a [`ClaimedDirFn`] that reads from a process's command line which directory the process
 //! claims. Everything else is the same for all backends: which processes are alive, how a machine exited, and
 //! what may be killed.
+//!
+//! The *owner* of a VM is the process that manages it, normally the node agent.
+//! The *intent record* is the file that describes a VM's latest start and identifies its process.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -190,6 +193,7 @@ impl MachineDirs {
             }
         }
         machines.sort();
+
         let mut orphans = Vec::new();
         for pid in process::all_pids() {
             let Some(dir) = (self.claimed_dir)(pid).filter(|f| f.starts_with(&self.root)) else {
@@ -242,6 +246,7 @@ where
         .map_err(|e| program_error(format!("cannot start it: {e}")))?;
     // The command holds descriptors that only the child may keep open.
     drop(command);
+
     let process = child.id().and_then(ProcessIdentity::of);
     let process = process.ok_or_else(|| program_error("it exited during startup".to_owned()))?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -250,6 +255,7 @@ where
         started_at_unix_ms: i64::try_from(now.as_millis()).unwrap_or(i64::MAX),
     });
     intent.write(dir)?;
+
     let connected = tokio::select! {
         status = child.wait() => {
             return Err(program_error(exit_message(stderr_log, status.map_err(|e| program_error(e.to_string()))?)));

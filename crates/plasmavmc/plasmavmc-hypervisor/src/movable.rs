@@ -4,10 +4,11 @@
 //! Machines are found the same way as by their owner: through their intent records. A process is identified
 //! by its pid, start time and boot ID or, if it was spawned but not yet recorded, by the directory on its
 //! command line. No process is ever matched by name.
+//!
+//! The *intent record* is the file that describes a VM's latest start and identifies its process.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use crate::intent::Intent;
 use crate::machine_dirs::ClaimedDirFn;
@@ -48,13 +49,13 @@ pub fn movable_machines(data_dir: &Path) -> Result<Vec<MovableMachine>, Hypervis
             let dir = entry.map_err(HypervisorError::io("list", &root))?.path();
             match Intent::read(&dir) {
                 Ok(Some(intent)) if intent.spec.movable && intent.boot_id == boot_id => {
-                    machines.extend(
-                        process_of(&dir, &intent, claimed_dir).map(|process| MovableMachine {
+                    if let Some(process) = process_of(&dir, &intent, claimed_dir) {
+                        machines.push(MovableMachine {
                             id: intent.spec.id.clone(),
                             epoch: intent.spec.epoch,
                             process,
-                        }),
-                    );
+                        });
+                    }
                 }
                 Ok(_) => {}
                 Err(error) => tracing::warn!(%error, "a machine's record cannot be read"),

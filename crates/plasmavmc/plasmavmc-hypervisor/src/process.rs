@@ -62,6 +62,7 @@ fn start_ticks_and_state(pid: u32) -> Option<(u64, char)> {
     let stat = read_stat_fields(pid)?;
     let mut fields = stat.split(' ');
     let state = fields.next()?.chars().next()?;
+    // The state is field 3, and the start time is field 22.
     let ticks = fields.nth(18)?.parse().ok()?;
     Some((ticks, state))
 }

@@ -27,6 +27,7 @@ async fn a_layer_is_merged_only_when_no_snapshot_or_clone_can_need_it() {
     let layer = disk.freeze().await.unwrap();
     let next_step = || disk.tree().map(|tree| tree.next_step());
 
+    // A snapshot's pin keeps the layer, and an unreadable pin is an error.
     let snapshot = DiskId::try_from("0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d".to_owned()).unwrap();
     disk.pin(
         &snapshot,
@@ -44,6 +45,7 @@ async fn a_layer_is_merged_only_when_no_snapshot_or_clone_can_need_it() {
     }
     disk.unpin(&snapshot).unwrap();
 
+    // A clone keeps the layer too.
     let clone = layered_disk(dir.path(), "clone");
     clone.clone_from(&disk, &layer).await.unwrap();
     assert_eq!(next_step().unwrap(), None);
@@ -65,6 +67,7 @@ async fn a_disk_is_not_replaced_while_it_is_open_or_by_a_second_creation() {
     disk.create_root(&DiskSpec::empty(MIB)).await.unwrap();
     assert!(fs::read(&disk.active).unwrap() == before);
 
+    // `qemu-io` holds the image lock from its first response until its input is closed.
     let mut qemu_io = Command::new("qemu-io")
         .arg(&disk.active)
         .stdin(Stdio::piped())

@@ -4,8 +4,6 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::sweep;
-use crate::tiny;
 use plasmavmc_hypervisor::kvm::probe::decide;
 use plasmavmc_hypervisor::{
     Accelerator, AcceleratorKind, AcceleratorPreference, AdoptOutcome, ConsoleStream, DiskSpec, ExitReason,
@@ -16,6 +14,8 @@ use test_env::wait;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
+
+use crate::{sweep, tiny};
 
 /// Long enough for a guest under TCG on a host that is also running builds.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(90);
@@ -145,6 +145,7 @@ async fn a_guest_is_started_adopted_stopped_and_deleted() {
     let image_hash = sha256_of(&image);
     let spec = spec(&image, address);
 
+    // Boot the guest, and use its console and network.
     let first = backend(&root);
     let started = Instant::now();
     let machine = first.start(&spec).await.unwrap();
@@ -165,9 +166,12 @@ async fn a_guest_is_started_adopted_stopped_and_deleted() {
     read_until(&mut console, "# ").await;
     console.write_all(b"echo 6 times 7 is $((6*7))\n").await.unwrap();
     read_until(&mut console, "6 times 7 is 42").await;
+
+    // QEMU has only devices, its own files and the image open.
     let unexpected_files: Vec<String> = open_files(pid)
         .into_iter()
         .filter(|f| {
+            // "/bbb" is part of the backend root.
             f.starts_with('/')
                 && !f.starts_with("/dev/")
                 && !f.contains("/bbb")
@@ -186,18 +190,17 @@ async fn a_guest_is_started_adopted_stopped_and_deleted() {
         panic!("not adopted")
     };
     let info = machine.info().clone();
-    assert_eq!(
-        (info.pid, info.epoch, info.generation, info.accelerator.as_str()),
-        (pid, 3, 7, "tcg")
-    );
+    assert_eq!(info.pid, pid);
+    assert_eq!(info.epoch, 3);
+    assert_eq!(info.generation, 7);
+    assert_eq!(info.accelerator.as_str(), "tcg");
     assert!(String::from_utf8_lossy(&machine.console_history(1 << 16).unwrap()).contains("6 times 7 is 42"));
     let inventory = second.inventory().unwrap();
-    assert_eq!(
-        (inventory.machines, inventory.orphans),
-        (vec![spec.id.clone()], vec![])
-    );
+    assert_eq!(inventory.machines, vec![spec.id.clone()]);
+    assert_eq!(inventory.orphans, Vec::<String>::new());
     pause_and_resume(&mut machine, address).await;
 
+    // A clean shutdown ends the process and is recorded.
     let stop_started = Instant::now();
     assert_eq!(
         machine.stop(Duration::from_secs(20)).await.unwrap(),
@@ -301,6 +304,8 @@ async fn a_failed_start_leaves_neither_process_nor_disk() {
             ..
         }
     ));
+
+    // A missing image leaves no disk.
     spec.disk.image = dir.path().join("missing.qcow2");
     backend.delete(&spec.id).await.unwrap();
     assert!(backend.start(&spec).await.is_err());

@@ -69,6 +69,8 @@ async fn no_write_is_lost_while_memory_is_copied() {
     spec.memory_mib = 64;
     spec.seed = None;
     spec.seed_url = None;
+
+    // Boot the counter on the first host.
     let mut sector = COUNTER_BOOT_SECTOR.concat();
     sector.resize(510, 0);
     sector.extend([0x55, 0xaa]);
@@ -81,6 +83,7 @@ async fn no_write_is_lost_while_memory_is_copied() {
     let mut source = first.backend.start(&spec).await.unwrap();
     assert_eq!(next_check_result(&*source).await, '+');
 
+    // Migrate it slowly.
     let migration_spec = source.migration_spec().await.unwrap();
     let (mut target, mut incoming) = second
         .backend
@@ -105,6 +108,7 @@ async fn no_write_is_lost_while_memory_is_copied() {
         )
     })
     .await;
+
     source.end().await.unwrap();
     target.resume().await.unwrap();
     // The first result may come from a round that began before the guest was paused.

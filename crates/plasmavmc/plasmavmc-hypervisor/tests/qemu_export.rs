@@ -104,6 +104,7 @@ async fn exports_are_point_in_time_and_incremental_only_when_safe() {
     let mut machine = backend.start(&spec).await.unwrap();
     machine = write(&backend, machine, &[(1, b'a'), (3, b'b')]).await;
 
+    // An export does not show the writes that follow its start.
     let mut reader = export(&mut *machine, &id, "first", "unknown").await;
     machine = write(&backend, machine, &[(1, b'c'), (6, b'd')]).await;
     assert_eq!(chunks(&mut reader).await, "0a0b000");
@@ -143,6 +144,7 @@ async fn exports_are_point_in_time_and_incremental_only_when_safe() {
     assert_eq!(chunks(&mut reader).await, "0c0be0d");
     finish(&mut *machine, true).await;
 
+    // An offline export is refused while QEMU runs, and then locks out writers itself.
     let open = || DiskReader::open(layers::blockdev("disk", &disk.path, None).unwrap(), dir.path());
     let error = open().await.unwrap_err().to_string();
     assert!(error.contains("lock"), "{error}");

@@ -85,6 +85,7 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
     let [source_disk, target_disk] =
         [&source_host, &target_host].map(|host| host.root_disk(&spec.id).unwrap());
 
+    // Run the migration until QEMU pauses before the switch-over.
     let mut source = source_host.start(&spec).await.unwrap();
     let migration_spec = source.migration_spec().await.unwrap();
     let (mut target, mut memory_in) = target_host
@@ -122,9 +123,12 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
     });
     with_network(&mut network, send).await;
 
+    // Nothing polls `network` now, so these writes pile up in the mirror.
     disk_io(source_disk.dir(), requests("write"));
     let job = &qmp(source_disk.dir(), "query-block-jobs", json!({}))[0];
     assert_eq!(job["offset"], 0, "the mirror was not stalled: {job}");
+
+    // Request the switch-over, and let the data flow only after a delay.
     let AdoptOutcome::Running(mut source) = source_host.adopt(&spec.id).await.unwrap() else {
         panic!("the source has exited");
     };

@@ -93,17 +93,20 @@ async fn secure_boot_refuses_an_unsigned_loader_that_plain_uefi_starts() {
     };
     let vm_directory = backend.machine_dir(&spec.id);
 
+    // Secure Boot refuses the loader.
     let mut machine = backend.start(&spec).await.unwrap();
     let output = wait_for_console(&*machine, "Access Denied").await;
     assert!(!output.contains("iPXE"), "{output}");
     assert_eq!(tpm_processes(&vm_directory), 1);
 
+    // Move the CD to the second drive.
     let name = Some("unsigned".to_owned());
     assert_eq!(machine.media().await.unwrap(), [name.clone(), None]);
     machine.change_medium(0, None).await.unwrap();
     machine.change_medium(1, Some(&cd)).await.unwrap();
     assert_eq!(machine.media().await.unwrap(), [None, name]);
 
+    // swtpm exits with the VM, and the firmware state remains.
     machine.end().await.unwrap();
     assert_eq!(tpm_processes(&vm_directory), 0);
     let names: Vec<_> = state_files::list(&vm_directory)
@@ -112,6 +115,7 @@ async fn secure_boot_refuses_an_unsigned_loader_that_plain_uefi_starts() {
         .collect();
     assert_eq!(names, ["efivars-secure.fd", "tpm2-00.permall"]);
 
+    // Plain UEFI starts the same loader.
     spec.hardware.firmware = Firmware::Uefi;
     let machine = backend.start(&spec).await.unwrap();
     wait_for_console(&*machine, "iPXE").await;

@@ -84,7 +84,7 @@ fn status_field(pid: u32, name: &str) -> String {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let value = status
         .lines()
-        .find_map(|cmdline| cmdline.strip_prefix(name)?.strip_prefix(':'));
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
     value.unwrap().split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
@@ -147,11 +147,13 @@ async fn the_qemu_user_can_read_no_key_and_no_foreign_disk() {
     let pid = own.info().pid;
     let other_pid = other.info().pid;
 
+    // Each QEMU has its own, unprivileged user.
     assert_ne!(status_field(pid, "Uid"), status_field(other_pid, "Uid"));
     assert!(!status_field(pid, "Uid").split(' ').any(|uid| uid == "0"));
     assert_eq!(status_field(pid, "CapPrm"), "0000000000000000");
     assert_eq!(status_field(pid, "NoNewPrivs"), "1");
 
+    // It reads only its own disks, and a volume only once that is attached.
     let own_dir = backend.machine_dir(&own_spec.id);
     let other_dir = backend.machine_dir(&other_spec.id);
     let own_disk = own_dir.join("disk.qcow2");
@@ -170,6 +172,7 @@ async fn the_qemu_user_can_read_no_key_and_no_foreign_disk() {
     own.plug(&own_volume).await.unwrap();
     assert!(can_read(pid, &own_volume.path) && !can_read(other_pid, &own_volume.path));
 
+    // It writes its disk, but not the image or the agent's files.
     let can_open_for_writing = |path: &Path| succeeds_as(pid, r#": >>"$0""#, path);
     assert!(can_open_for_writing(&own_disk));
     for protected in [&node.image, &own_dir.join("intent.json"), &own_dir.join("new")] {
@@ -230,6 +233,7 @@ async fn user_mode_networking_keeps_only_the_capability_for_its_low_ports() {
         .start(&spec)
         .await
         .unwrap();
+    // Bit 10 is CAP_NET_BIND_SERVICE.
     assert_eq!(status_field(machine.info().pid, "CapPrm"), "0000000000000400");
     machine.end().await.unwrap();
 }
@@ -264,7 +268,7 @@ async fn migrate(shell: Shell, to: &KvmBackend, spec: &MachineSpec) -> Shell {
     target.resume().await.unwrap();
     source.end().await.unwrap();
     let console = target.console().await.unwrap();
-    Shell::attach(target, console, 100)
+    Shell::attach(target, console)
 }
 
 async fn with_boot_volume(node: &Node, id: &str) -> MachineSpec {
@@ -322,6 +326,7 @@ async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend,
     let sleep_states = shell.run("dmesg | grep 'ACPI.*supports S'").await;
     assert!(sleep_states.contains("(supports S0 S5)"), "{sleep_states}");
 
+    // The guest still has every feature after the migration.
     use_tap(&mut spec, "second0");
     let mut shell = migrate(shell, second, &spec).await;
     assert_eq!(shell.machine.platform().unwrap().machine_type, machine_type);
@@ -333,10 +338,13 @@ async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend,
         .run("cut -c6 /sys/bus/virtio/drivers/virtio_balloon/virtio*/features")
         .await;
     assert_eq!(negotiated, "1");
+    // 0x25ab is the PCI device ID of the i6300esb watchdog.
     let watchdogs = shell
         .run("grep -l 0x25ab /sys/bus/pci/devices/*/device | wc -l")
         .await;
     assert_eq!(watchdogs, "1");
+
+    // QEMU can read a volume only while it is attached.
     let extra = node.volume(8).await;
     shell.machine.plug(&extra).await.unwrap();
     shell.run("until [ -b /dev/vdb ]; do sleep 0.1; done").await;
@@ -356,6 +364,8 @@ async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend,
         sleep(Duration::from_millis(200)).await;
     }
     assert!(!can_read(pid, &extra.path));
+
+    // Crash the guest.
     shell
         .console
         .write_all(format!("{}\n", crash.command).as_bytes())

@@ -37,12 +37,28 @@ fn inode(path: &Path) -> u64 {
     fs::metadata(path).unwrap().ino()
 }
 
+struct Snapshot {
+    id: DiskId,
+    layer: LayerName,
+    contents: Contents,
+}
+
+/// How far an active commit gets before the crash.
+#[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
+enum Stage {
+    Ready,
+    Pending,
+    Renamed,
+    Finalized,
+}
+
+/// A VM, with a model of its disk that has one byte for each block.
 struct Fixture {
     backend: KvmBackend,
     spec: MachineSpec,
     disk: LayeredDisk,
     expected: Contents,
-    snapshots: Vec<(DiskId, LayerName, Contents)>,
+    snapshots: Vec<Snapshot>,
     _sweep: ProcessCleanup,
     dir: tempfile::TempDir,
 }
@@ -90,7 +106,7 @@ impl Fixture {
         } else {
             DiskSpec::empty((BLOCKS * BLOCK) as u64)
         };
-        self.expected = [on_image.into(); BLOCKS];
+        self.expected = if on_image { [1; BLOCKS] } else { [0; BLOCKS] };
         self.snapshots.clear();
         self.boot().await;
     }
@@ -133,11 +149,15 @@ impl Fixture {
         self.disk
             .pin(&id(number), &Pin::new(layer.clone(), self.spec.id.clone()))
             .unwrap();
-        self.snapshots.push((id(number), layer, self.expected));
+        self.snapshots.push(Snapshot {
+            id: id(number),
+            layer,
+            contents: self.expected,
+        });
     }
 
     fn unpin(&mut self, index: usize) {
-        self.disk.unpin(&self.snapshots.remove(index).0).unwrap();
+        self.disk.unpin(&self.snapshots.remove(index).id).unwrap();
     }
 
     /// Starts the next merge and abandons it.
@@ -175,7 +195,7 @@ impl Fixture {
         let frozen = self
             .snapshots
             .iter()
-            .map(|(_, layer, contents)| (self.disk.dir().join(layer.as_str()), contents));
+            .map(|snapshot| (self.disk.dir().join(snapshot.layer.as_str()), &snapshot.contents));
         for (layer, contents) in frozen.chain([(self.disk.active.clone(), &self.expected)]) {
             let model = self.dir.path().join("model");
             fs::write(&model, contents.map(|byte| vec![byte; BLOCK]).concat()).unwrap();
@@ -229,9 +249,11 @@ async fn the_larger_layer_is_never_copied() {
             let mut merged = vm.disk.active.clone();
             if frozen_child {
                 vm.snapshot(2).await;
-                merged.set_file_name(vm.snapshots[1].1.as_str());
+                merged.set_file_name(vm.snapshots[1].layer.as_str());
             }
             vm.unpin(0);
+
+            // Merge the two layers. The file that remains must be the larger one.
             if mode != "live" {
                 vm.kill().await;
                 if mode == "offline" {
@@ -257,28 +279,31 @@ async fn a_crash_at_any_stage_of_an_active_commit_loses_no_write() {
     let mut vm = Fixture::start(true).await;
     vm.write(0, 40, 2);
     let mut byte = 2;
-    for stage in ["ready", "pending", "renamed", "finalized"].iter().enumerate() {
+    for stage in [Stage::Ready, Stage::Pending, Stage::Renamed, Stage::Finalized] {
         for qemu_dies in [false, true] {
             println!("{stage:?}, QEMU dies: {qemu_dies}");
             byte += 1;
             vm.snapshot(1).await;
-            let parent = vm.disk.dir().join(vm.snapshots[0].1.as_str());
+            let parent = vm.disk.dir().join(vm.snapshots[0].layer.as_str());
             vm.write(1, 1, byte);
             vm.unpin(0);
             vm.begin_merge().await;
             vm.wait_for_job_status("ready").await;
             vm.write(40 + usize::from(byte), 1, byte);
-            if stage.0 >= 1 {
+            // Perform the agent's steps by hand, up to the stage.
+            if stage >= Stage::Pending {
                 vm.qmp("job-complete", json!({ "id": "merge" }));
                 vm.wait_for_job_status("pending").await;
             }
-            if stage.0 >= 2 {
+            if stage >= Stage::Renamed {
                 fs::rename(parent, &vm.disk.active).unwrap();
             }
-            if stage.0 >= 3 {
+            if stage >= Stage::Finalized {
                 vm.disk.repair_aliases().unwrap();
                 vm.qmp("job-finalize", json!({ "id": "merge" }));
             }
+
+            // Recover as a restarted agent does.
             if qemu_dies {
                 vm.kill().await;
                 vm.boot().await;
@@ -349,6 +374,7 @@ async fn random_merges_keep_every_byte() {
             );
             match action {
                 0..=2 => vm.snapshot(step.into()).await,
+                // Delete a snapshot, and either abandon or complete the merge.
                 3..=6 if !vm.snapshots.is_empty() => {
                     vm.unpin(random(vm.snapshots.len()));
                     if action < 5 {
@@ -358,6 +384,7 @@ async fn random_merges_keep_every_byte() {
                         vm.check();
                     }
                 }
+                // Crash and restart QEMU.
                 7 => {
                     vm.kill().await;
                     if random(2) == 0 {
@@ -369,6 +396,8 @@ async fn random_merges_keep_every_byte() {
                 _ => {}
             }
         }
+
+        // Without snapshots, no frozen layer remains.
         while !vm.snapshots.is_empty() {
             vm.unpin(0);
         }

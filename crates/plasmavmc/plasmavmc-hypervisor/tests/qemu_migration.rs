@@ -6,15 +6,15 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::shell::{GUEST_TIMEOUT, Shell};
-use crate::sweep;
-use crate::tiny;
 use plasmavmc_hypervisor::kvm::volume_file;
 use plasmavmc_hypervisor::{
     Accelerator, AcceleratorKind, DiskId, DiskSpec, Hypervisor, ImageFormat, KvmBackend, Machine, MachineId,
     MachineSpec, MigrationProgress, RunState, VolumeDisk,
 };
 use test_env::wait;
+
+use crate::shell::{GUEST_TIMEOUT, Shell};
+use crate::{sweep, tiny};
 
 const MIB: u64 = 1 << 20;
 /// A guest command that increments a counter in memory and on disk, as fast as the disk allows.
@@ -79,17 +79,25 @@ fn writer_count(file: &Path) -> usize {
     let mut count = 0;
     for process in fs::read_dir("/proc").unwrap().flatten() {
         let handles = fs::read_dir(process.path().join("fd")).into_iter().flatten();
-        count += usize::from(handles.flatten().any(|handle| {
-            inode(&handle.path()).is_ok_and(|target| target == file) && {
-                let info = process.path().join("fdinfo").join(handle.file_name());
-                let info = fs::read_to_string(info).unwrap_or_default();
-                let flags = info.lines().find_map(|line| line.strip_prefix("flags:"));
-                let flags = flags.and_then(|flags| u32::from_str_radix(flags.trim(), 8).ok());
-                flags.is_some_and(|flags| flags & 3 != 0)
-            }
-        }));
+        let is_writer = handles.flatten().any(|handle| {
+            let fdinfo = process.path().join("fdinfo").join(handle.file_name());
+            inode(&handle.path()).is_ok_and(|target| target == file) && is_open_for_writing(&fdinfo)
+        });
+        if is_writer {
+            count += 1;
+        }
     }
     count
+}
+
+fn is_open_for_writing(fdinfo: &Path) -> bool {
+    const ACCESS_MODE_MASK: u32 = 0o3;
+    const READ_ONLY: u32 = 0;
+    let info = fs::read_to_string(fdinfo).unwrap_or_default();
+    let Some(octal_flags) = info.lines().find_map(|line| line.strip_prefix("flags:")) else {
+        return false;
+    };
+    u32::from_str_radix(octal_flags.trim(), 8).is_ok_and(|flags| flags & ACCESS_MODE_MASK != READ_ONLY)
 }
 
 /// Migrates the guest to `to` and returns when it is paused on both sides. Returns the target machine and the
@@ -166,38 +174,39 @@ async fn a_writing_guest_survives_completed_cancelled_and_failed_migrations() {
         rbd: None,
         serial: None,
     };
-    let first = spec(dir.path(), 1, &[]);
+    let first_spec = spec(dir.path(), 1, &[]);
     let boot = Some((image.as_path(), ImageFormat::Qcow2));
-    volume_file::create(&first.disk.image, 512 * MIB, boot)
+    volume_file::create(&first_spec.disk.image, 512 * MIB, boot)
         .await
         .unwrap();
     volume_file::create(&extra.path, 16 * MIB, None).await.unwrap();
     let hosts = ["a", "b"].map(|name| Host::new(dir.path(), name));
-    let [a, b] = &hosts;
+    let [host_a, host_b] = &hosts;
 
-    let mut shell = Shell::open(a.backend.start(&first).await.unwrap()).await;
+    let mut shell = Shell::open(host_a.backend.start(&first_spec).await.unwrap()).await;
     // A hot-plugged volume must migrate too, and keep its port.
     shell.machine.plug(&extra).await.unwrap();
     shell.run(WRITER).await;
     shell.run("until [ -e /tmp/count ]; do sleep 0.1; done").await;
     shell.run("x=carried").await;
     assert_counter_advances(&mut shell, 0).await;
-    assert_eq!(writer_count(&first.disk.image), 1);
+    assert_eq!(writer_count(&first_spec.disk.image), 1);
 
-    let second = spec(dir.path(), 2, std::slice::from_ref(&extra));
+    // A migration that completes.
+    let second_spec = spec(dir.path(), 2, std::slice::from_ref(&extra));
     let mut before = read_counter(&mut shell).await;
-    let (mut machine, progress) = migrate_until_paused(&mut *shell.machine, b, &second).await;
+    let (mut machine, progress) = migrate_until_paused(&mut *shell.machine, host_b, &second_spec).await;
     println!("to host b: {progress:?}");
     machine.resume().await.unwrap();
-    assert_eq!(writer_count(&first.disk.image), 1);
+    assert_eq!(writer_count(&first_spec.disk.image), 1);
     // The source cannot resume, because the target now holds the image lock.
     let error = shell.machine.resume().await.unwrap_err().to_string();
     assert!(error.contains("lock"), "{error}");
     shell.machine.end().await.unwrap();
-    a.backend.delete(&first.id).await.unwrap();
+    host_a.backend.delete(&first_spec.id).await.unwrap();
 
     let console = machine.console().await.unwrap();
-    let mut shell = Shell::attach(machine, console, 100);
+    let mut shell = Shell::attach(machine, console);
     assert_eq!(shell.run("echo $x").await, "carried");
     // The NoCloud drive has migrated too, and it does not shift the volume's device name.
     assert_eq!(shell.run("head -c 4 /dev/sr0").await, "seed");
@@ -212,14 +221,14 @@ async fn a_writing_guest_survives_completed_cancelled_and_failed_migrations() {
     // Cancel a migration after everything has been sent. The source resumes, and the target must not be able
     // to.
     before = read_counter(&mut shell).await;
-    let third = spec(dir.path(), 3, std::slice::from_ref(&extra));
-    let (mut machine, progress) = migrate_until_paused(&mut *shell.machine, a, &third).await;
+    let third_spec = spec(dir.path(), 3, std::slice::from_ref(&extra));
+    let (mut machine, progress) = migrate_until_paused(&mut *shell.machine, host_a, &third_spec).await;
     println!("to host a: {progress:?}");
     shell.machine.cancel_migration().await.unwrap();
     shell.machine.resume().await.unwrap();
     let error = machine.resume().await.unwrap_err().to_string();
     assert!(error.contains("lock"), "{error}");
-    a.backend.delete(&third.id).await.unwrap();
+    host_a.backend.delete(&third_spec.id).await.unwrap();
     assert_counter_advances(&mut shell, before).await;
 
     // A guest that an older build started has no guest agent channel, and must not get one on the target.
@@ -229,17 +238,21 @@ async fn a_writing_guest_survives_completed_cancelled_and_failed_migrations() {
         Some(true.into())
     );
     let older_spec = serde_json::from_value(older_spec).unwrap();
-    let (mut machine, _incoming) = a.backend.receive_migration(&third, &older_spec).await.unwrap();
+    let (mut machine, _incoming) = host_a
+        .backend
+        .receive_migration(&third_spec, &older_spec)
+        .await
+        .unwrap();
     let channel = machine.probe_guest().await.unwrap().channel;
     assert_eq!(channel, plasmavmc_hypervisor::AgentChannel::Absent);
     drop(machine);
-    a.backend.delete(&third.id).await.unwrap();
+    host_a.backend.delete(&third_spec.id).await.unwrap();
 
     // The connection to the target breaks during the migration. The guest keeps running on the source.
     let migration_spec = shell.machine.migration_spec().await.unwrap();
-    let (machine, incoming) = a
+    let (machine, incoming) = host_a
         .backend
-        .receive_migration(&third, &migration_spec)
+        .receive_migration(&third_spec, &migration_spec)
         .await
         .unwrap();
     let outgoing = shell.machine.start_migration().await.unwrap();
@@ -254,14 +267,15 @@ async fn a_writing_guest_survives_completed_cancelled_and_failed_migrations() {
     shell.machine.cancel_migration().await.unwrap();
     before = read_counter(&mut shell).await;
     assert_counter_advances(&mut shell, before).await;
-    a.backend.delete(&third.id).await.unwrap();
-    b.backend.delete(&third.id).await.unwrap();
-    assert_eq!(writer_count(&first.disk.image), 0);
+    host_a.backend.delete(&third_spec.id).await.unwrap();
+    host_b.backend.delete(&third_spec.id).await.unwrap();
+    assert_eq!(writer_count(&first_spec.disk.image), 0);
+
     // A process disappears shortly before its last thread releases the image lock.
     let output = wait::until_async("the image is unlocked", GUEST_TIMEOUT, async || {
         let output = Command::new("qemu-img")
             .arg("check")
-            .arg(&first.disk.image)
+            .arg(&first_spec.disk.image)
             .output()
             .unwrap();
         let is_locked = String::from_utf8_lossy(&output.stderr).contains("lock");

@@ -42,6 +42,8 @@ async fn hot_plugged_cpus_and_memory_survive_adoption_and_migration() {
     })
     .await;
     machine.pause().await.unwrap();
+
+    // A size is ignored if it is above the limits, smaller, or not in whole memory blocks.
     for (requested, expected) in [
         (size(2, 256), size(2, 256)),
         (size(5, 2048), size(2, 256)),
@@ -51,6 +53,8 @@ async fn hot_plugged_cpus_and_memory_survive_adoption_and_migration() {
         machine.resize(requested).await.unwrap();
         assert_eq!(machine.size().await.unwrap(), Some(expected), "{requested:?}");
     }
+
+    // A restarted agent sees the same size.
     drop(machine);
     let AdoptOutcome::Running(mut machine) = source.adopt(&first.id).await.unwrap() else {
         panic!("the guest is not running");

@@ -119,6 +119,84 @@ async fn flatten_at_depth_limit(guest: &mut Shell, disks: &[LayeredDisk], links:
     assert_eq!(Chain::read(&disks[0].active).unwrap().frozen, []);
 }
 
+/// Makes the snapshot fail on the second disk, after the first disk's layer has been renamed. The rename
+/// must be undone.
+async fn check_failed_snapshot_is_undone(guest: &mut Shell, disks: &[LayeredDisk]) {
+    let obstacle = disks[1].active.with_extension("part");
+    fs::create_dir(&obstacle).unwrap();
+    guest.machine.layers().unwrap().freeze(disks).await.unwrap_err();
+    fs::remove_dir(&obstacle).unwrap();
+    for disk in disks {
+        assert_eq!(Chain::read(&disk.active).unwrap().frozen.len(), 4);
+        assert_eq!(disk.tree().unwrap().next_step(), None);
+    }
+}
+
+/// Deletes snapshots from the middle, the bottom and the top of the chain.
+async fn check_deletion_keeps_other_snapshots(guest: &mut Shell, disks: &[LayeredDisk]) {
+    for (deleted, remaining) in [(2, &[1, 3, 4][..]), (1, &[3, 4]), (4, &[3])] {
+        guest.delete_snapshot(disks, deleted).await;
+        for disk in disks {
+            assert_eq!(Chain::read(&disk.active).unwrap().frozen.len(), remaining.len());
+            for snapshot in remaining {
+                assert_eq!(
+                    usize::from(snapshot_marker(disk, *snapshot) - b'a') + 1,
+                    *snapshot
+                );
+            }
+        }
+        assert_eq!(guest.read_markers().await, "ee");
+    }
+}
+
+/// The guest writes numbered blocks throughout commits of its active layer.
+async fn check_commits_keep_concurrent_writes(guest: &mut Shell, disks: &[LayeredDisk]) {
+    guest
+        .run("dd if=/dev/urandom of=/dev/vdb bs=1M count=8 conv=fsync 2>/dev/null")
+        .await;
+    guest.run("w() { printf '%4095d\\n' $i | dd of=/dev/vdb bs=4k seek=$i iflag=fullblock oflag=direct 2>/dev/null; }").await;
+    guest
+        .run("( (i=0; until [ -e /tmp/stop ]; do w; i=$((i+1)); done; echo $i >/tmp/count) & )")
+        .await;
+    for _ in 0..test_env::size(4, 10) {
+        guest.snapshot(&disks[1..], 9).await;
+        guest.delete_snapshot(&disks[1..], 9).await;
+    }
+    guest
+        .run("touch /tmp/stop; until [ -s /tmp/count ]; do sleep 0.1; done")
+        .await;
+    let numbers = "dd if=/dev/vdb bs=4k count=$(cat /tmp/count) iflag=direct 2>/dev/null";
+    // Prints 1 if any block was read, followed by the number of wrong blocks.
+    let summary = guest
+        .run(&format!(
+            "{numbers} | awk '$1 != NR - 1 {{ n++ }} END {{ print (NR > 0), n + 0 }}'"
+        ))
+        .await;
+    assert_eq!(summary, "1 0");
+}
+
+/// TRIM frees the active layer at once, and a frozen one when it is merged.
+async fn check_trim_frees_space(guest: &mut Shell, disks: &[LayeredDisk]) {
+    let root = &disks[0];
+    let fill = "dd if=/dev/urandom of=/data/bulk bs=1M count=8 conv=fsync 2>/dev/null";
+    let trim = "rm /data/bulk; sync; fstrim /data";
+    let empty = allocated_bytes(root);
+    guest.run(fill).await;
+    assert!(allocated_bytes(root) >= empty + 6 * MIB);
+    assert_eq!(guest.run(trim).await, "");
+    guest.snapshot(disks, 5).await;
+    assert!(allocated_bytes(root) < empty + 4 * MIB);
+    guest.run(fill).await;
+    guest.snapshot(disks, 6).await;
+    guest.run(trim).await;
+    // The marker was trimmed too, so write it again.
+    guest.write_markers('e').await;
+    guest.snapshot(disks, 7).await;
+    assert!(allocated_bytes(root) >= empty + 6 * MIB);
+    guest.delete_snapshot(disks, 6).await;
+    assert!(allocated_bytes(root) < empty + 4 * MIB);
+}
+
 #[tokio::test]
 async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
     let image = match tiny::image() {
@@ -149,6 +227,7 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
     let mut guest = Shell::open(backend.start(&spec).await.unwrap()).await;
     guest.run("until [ -e /data/boots ]; do sleep 1; done").await;
 
+    // Take four snapshots, each with its own marker.
     for (snapshot, marker) in [(1, 'a'), (2, 'b'), (3, 'c'), (4, 'd')] {
         guest.write_markers(marker).await;
         guest.snapshot(&disks, snapshot).await;
@@ -156,17 +235,9 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
     guest.write_markers('e').await;
     assert!(root.freeze().await.is_err(), "the guest has the disk open");
 
-    // Make the snapshot fail on the second disk, after the first disk's layer has been renamed. The rename
-    // must be undone.
-    let obstacle = disks[1].active.with_extension("part");
-    fs::create_dir(&obstacle).unwrap();
-    guest.machine.layers().unwrap().freeze(&disks).await.unwrap_err();
-    fs::remove_dir(&obstacle).unwrap();
-    for disk in &disks {
-        assert_eq!(Chain::read(&disk.active).unwrap().frozen.len(), 4);
-        assert_eq!(disk.tree().unwrap().next_step(), None);
-    }
+    check_failed_snapshot_is_undone(&mut guest, &disks).await;
 
+    // A copy of the volume has its current contents.
     let copy = dir.path().join("volume/copy");
     guest.machine.start_copy(&id(0), &copy).await.unwrap();
     while !guest.machine.poll_copy(&id(0)).await.unwrap() {
@@ -174,69 +245,15 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
     }
     assert_eq!(read_marker(&copy), b'e');
 
-    // Delete snapshots from the middle, the bottom and the top of the chain.
-    for (deleted, remaining) in [(2, &[1, 3, 4][..]), (1, &[3, 4]), (4, &[3])] {
-        guest.delete_snapshot(&disks, deleted).await;
-        for disk in &disks {
-            assert_eq!(Chain::read(&disk.active).unwrap().frozen.len(), remaining.len());
-            for snapshot in remaining {
-                assert_eq!(
-                    usize::from(snapshot_marker(disk, *snapshot) - b'a') + 1,
-                    *snapshot
-                );
-            }
-        }
-        assert_eq!(guest.read_markers().await, "ee");
-    }
-
-    // The guest writes numbered blocks throughout commits of its active layer.
-    guest
-        .run("dd if=/dev/urandom of=/dev/vdb bs=1M count=8 conv=fsync 2>/dev/null")
-        .await;
-    guest.run("w() { printf '%4095d\\n' $i | dd of=/dev/vdb bs=4k seek=$i iflag=fullblock oflag=direct 2>/dev/null; }").await;
-    guest
-        .run("( (i=0; until [ -e /tmp/stop ]; do w; i=$((i+1)); done; echo $i >/tmp/count) & )")
-        .await;
-    for _ in 0..test_env::size(4, 10) {
-        guest.snapshot(&disks[1..], 9).await;
-        guest.delete_snapshot(&disks[1..], 9).await;
-    }
-    guest
-        .run("touch /tmp/stop; until [ -s /tmp/count ]; do sleep 0.1; done")
-        .await;
-    let numbers = "dd if=/dev/vdb bs=4k count=$(cat /tmp/count) iflag=direct 2>/dev/null";
-    // Prints 1 if any block was read, followed by the number of wrong blocks.
-    let summary = guest
-        .run(&format!(
-            "{numbers} | awk '$1 != NR - 1 {{ n++ }} END {{ print (NR > 0), n + 0 }}'"
-        ))
-        .await;
-    assert_eq!(summary, "1 0");
-
-    // TRIM frees the active layer at once, and a frozen one when it is merged.
-    let fill = "dd if=/dev/urandom of=/data/bulk bs=1M count=8 conv=fsync 2>/dev/null";
-    let trim = "rm /data/bulk; sync; fstrim /data";
-    let empty = allocated_bytes(root);
-    guest.run(fill).await;
-    assert!(allocated_bytes(root) >= empty + 6 * MIB);
-    assert_eq!(guest.run(trim).await, "");
-    guest.snapshot(&disks, 5).await;
-    assert!(allocated_bytes(root) < empty + 4 * MIB);
-    guest.run(fill).await;
-    guest.snapshot(&disks, 6).await;
-    guest.run(trim).await;
-    // The marker was trimmed too, so write it again.
-    guest.write_markers('e').await;
-    guest.snapshot(&disks, 7).await;
-    assert!(allocated_bytes(root) >= empty + 6 * MIB);
-    guest.delete_snapshot(&disks, 6).await;
-    assert!(allocated_bytes(root) < empty + 4 * MIB);
-
+    check_deletion_keeps_other_snapshots(&mut guest, &disks).await;
+    check_commits_keep_concurrent_writes(&mut guest, &disks).await;
+    check_trim_frees_space(&mut guest, &disks).await;
     if !test_env::requires_full("a chain at its depth limit") {
         flatten_at_depth_limit(&mut guest, &disks[..1], &dir.path().join("links")).await;
         assert_eq!(guest.read_markers().await, "ee");
     }
 
+    // A volume with snapshots can still be grown and detached.
     guest.write_markers('f').await;
     guest.machine.grow(&id(0), 580 * MIB).await.unwrap();
     guest.unplug_and_wait(&id(0)).await;
@@ -244,6 +261,7 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
         volume_file::size(&disks[1].active).await.unwrap(),
         Some(580 * MIB)
     );
+
     // Merge the layer that holds the marker with the active layer, then kill QEMU before it or the guest
     // flushes again.
     guest.snapshot(&disks[..1], 8).await;
@@ -257,17 +275,13 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
             .success()
     );
     guest.machine.end().await.unwrap();
-    assert_eq!(
-        (read_marker(&root.active), read_marker(&disks[1].active)),
-        (b'f', b'f')
-    );
+    assert_eq!(read_marker(&root.active), b'f');
+    assert_eq!(read_marker(&disks[1].active), b'f');
 
     // A rollback keeps later snapshots, and a clone outlives its source.
     root.roll_back(&pinned_layer(root, 3)).await.unwrap();
-    assert_eq!(
-        (read_marker(&root.active), snapshot_marker(root, 7)),
-        (b'c', b'e')
-    );
+    assert_eq!(read_marker(&root.active), b'c');
+    assert_eq!(snapshot_marker(root, 7), b'e');
     let clone_id = MachineId::try_from(format!("{}-clone", spec.id)).unwrap();
     let clone = backend.root_disk(&clone_id).unwrap();
     clone.clone_from(root, &pinned_layer(root, 7)).await.unwrap();

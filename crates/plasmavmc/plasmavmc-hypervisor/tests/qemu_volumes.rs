@@ -5,9 +5,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::shell::{GUEST_TIMEOUT, Shell};
-use crate::sweep;
-use crate::tiny;
 use plasmavmc_hypervisor::kvm::{Confinement, Settings, volume_file};
 use plasmavmc_hypervisor::{
     Accelerator, AcceleratorKind, DiskId, DiskSpec, Hypervisor, ImageFormat, KvmBackend, MachineId,
@@ -15,6 +12,9 @@ use plasmavmc_hypervisor::{
 };
 use test_env::wait;
 use tokio::time::sleep;
+
+use crate::shell::{GUEST_TIMEOUT, Shell};
+use crate::{sweep, tiny};
 
 const MIB: u64 = 1 << 20;
 
@@ -109,23 +109,25 @@ async fn a_volume_is_plugged_resized_copied_and_moved_to_another_guest() {
     };
     volume_file::create(&disk.path, 16 * MIB, None).await.unwrap();
 
+    // Plug the volume, which is idempotent, then write to it and grow it.
     let first = spec("a", &image, Vec::new());
-    let mut a = Shell::open(backend.start(&first).await.unwrap()).await;
-    assert_eq!(a.machine.disks().await.unwrap(), []);
-    a.machine.plug(&disk).await.unwrap();
-    a.machine.plug(&disk).await.unwrap();
-    let name = a.wait_for_disk(&id).await;
+    let mut guest_a = Shell::open(backend.start(&first).await.unwrap()).await;
+    assert_eq!(guest_a.machine.disks().await.unwrap(), []);
+    guest_a.machine.plug(&disk).await.unwrap();
+    guest_a.machine.plug(&disk).await.unwrap();
+    let name = guest_a.wait_for_disk(&id).await;
     assert_eq!(
-        a.run(&format!("cat /sys/block/{name}/size")).await,
+        guest_a.run(&format!("cat /sys/block/{name}/size")).await,
         (16 * MIB / 512).to_string()
     );
-    a.run(&format!(
-        "echo written by a | dd of=/dev/{name} bs=512 seek=7 conv=sync,fsync 2>/dev/null"
-    ))
-    .await;
-    a.machine.grow(&id, 24 * MIB).await.unwrap();
+    guest_a
+        .run(&format!(
+            "echo written by a | dd of=/dev/{name} bs=512 seek=7 conv=sync,fsync 2>/dev/null"
+        ))
+        .await;
+    guest_a.machine.grow(&id, 24 * MIB).await.unwrap();
     wait::until_async("the guest sees the new size", GUEST_TIMEOUT, async || {
-        a.run(&format!("cat /sys/block/{name}/size")).await == (24 * MIB / 512).to_string()
+        guest_a.run(&format!("cat /sys/block/{name}/size")).await == (24 * MIB / 512).to_string()
     })
     .await;
 
@@ -145,61 +147,63 @@ async fn a_volume_is_plugged_resized_copied_and_moved_to_another_guest() {
         rbd: None,
         serial: None,
     };
-    a.machine.start_copy(&id, &copy.path).await.unwrap();
-    a.run(&format!(
-        "echo written after | dd of=/dev/{name} bs=512 seek=7 conv=sync,fsync 2>/dev/null"
-    ))
-    .await;
+    guest_a.machine.start_copy(&id, &copy.path).await.unwrap();
+    guest_a
+        .run(&format!(
+            "echo written after | dd of=/dev/{name} bs=512 seek=7 conv=sync,fsync 2>/dev/null"
+        ))
+        .await;
     let started = Instant::now();
     wait::until_async("the copy completes", GUEST_TIMEOUT, async || {
-        a.machine.poll_copy(&id).await.unwrap()
+        guest_a.machine.poll_copy(&id).await.unwrap()
     })
     .await;
     println!("copied after {:.2} s", started.elapsed().as_secs_f64());
-    a.machine.plug(&copy).await.unwrap();
-    let copy_device = a.wait_for_disk(&copy.id).await;
+    guest_a.machine.plug(&copy).await.unwrap();
+    let copy_device = guest_a.wait_for_disk(&copy.id).await;
     let command = format!("dd if=/dev/{copy_device} bs=512 skip=7 count=1 2>/dev/null | head -n 1");
-    assert_eq!(a.run(&command).await, "written by a");
-    a.run(&format!(
-        "echo written by a | dd of=/dev/{name} bs=512 seek=7 conv=sync,fsync 2>/dev/null"
-    ))
-    .await;
-    a.unplug_and_wait(&copy.id).await;
+    assert_eq!(guest_a.run(&command).await, "written by a");
+    guest_a
+        .run(&format!(
+            "echo written by a | dd of=/dev/{name} bs=512 seek=7 conv=sync,fsync 2>/dev/null"
+        ))
+        .await;
+    guest_a.unplug_and_wait(&copy.id).await;
 
     // Simulate an agent restart: the adopted machine still reports the attached volume.
-    let Shell { machine, console, .. } = a;
+    let Shell { machine, console, .. } = guest_a;
     drop((machine, console));
     let plasmavmc_hypervisor::AdoptOutcome::Running(machine) = backend.adopt(&first.id).await.unwrap() else {
         panic!("not adopted")
     };
     let console = machine.console().await.unwrap();
-    let mut a = Shell::attach(machine, console, 100);
-    let plugged = a.machine.disks().await.unwrap();
-    assert_eq!(
-        (plugged.len(), plugged[0].in_guest, plugged[0].size_bytes),
-        (1, true, 24 * MIB)
-    );
-    a.unplug_and_wait(&id).await;
-    assert_eq!(a.run("ls /sys/block | grep -c vd").await, "1");
+    let mut guest_a = Shell::attach(machine, console);
+    let plugged = guest_a.machine.disks().await.unwrap();
+    assert_eq!(plugged.len(), 1);
+    assert!(plugged[0].in_guest);
+    assert_eq!(plugged[0].size_bytes, 24 * MIB);
+    guest_a.unplug_and_wait(&id).await;
+    assert_eq!(guest_a.run("ls /sys/block | grep -c vd").await, "1");
 
-    let mut b = Shell::open(backend.start(&second).await.unwrap()).await;
-    let name = b.wait_for_disk(&id).await;
-    let read = b
+    // The second guest reads the data, and locks the first one out until it releases the volume.
+    let mut guest_b = Shell::open(backend.start(&second).await.unwrap()).await;
+    let name = guest_b.wait_for_disk(&id).await;
+    let read = guest_b
         .run(&format!(
             "dd if=/dev/{name} bs=512 skip=7 count=1 2>/dev/null | head -n 1"
         ))
         .await;
     assert_eq!(read, "written by a");
-    let plug_error = a.machine.plug(&disk).await.unwrap_err().to_string();
+    let plug_error = guest_a.machine.plug(&disk).await.unwrap_err().to_string();
     assert!(plug_error.contains("lock"), "{plug_error}");
     assert_eq!(
-        a.machine.disks().await.unwrap(),
+        guest_a.machine.disks().await.unwrap(),
         [],
         "a failed plug must not leave a block node open"
     );
-    b.unplug_and_wait(&id).await;
-    a.machine.plug(&disk).await.unwrap();
-    a.wait_for_disk(&id).await;
+    guest_b.unplug_and_wait(&id).await;
+    guest_a.machine.plug(&disk).await.unwrap();
+    guest_a.wait_for_disk(&id).await;
     for machine in [&first, &second] {
         backend.delete(&machine.id).await.unwrap();
     }

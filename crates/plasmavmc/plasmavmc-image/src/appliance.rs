@@ -69,18 +69,23 @@ pub(crate) fn assemble(
     if vm.disks.len() > MAX_DISKS {
         return Err(format!("it has more than {MAX_DISKS} disks"));
     }
+
+    // Check that each disk has a member of its own before removing any.
     for file in vm
         .disks
         .iter()
         .filter_map(|disk| definition.files.get(&disk.name))
     {
-        let member_index =
-            position(files, &file.location).filter(|member_index| !used_indices.contains(member_index));
-        used_indices.push(
-            member_index
-                .ok_or_else(|| format!("its disk `{}` is not in the archive", printable(&file.location)))?,
-        );
+        match position(files, &file.location) {
+            Some(index) if !used_indices.contains(&index) => used_indices.push(index),
+            _ => {
+                let location = printable(&file.location);
+                return Err(format!("its disk `{location}` is not in the archive"));
+            }
+        }
     }
+
+    // The first disk with contents is the root disk.
     let mut root = None;
     let mut data_disks = Vec::new();
     for disk in &vm.disks {
@@ -102,6 +107,7 @@ pub(crate) fn assemble(
             Some(_) => data_disks.push(ApplianceDisk::File(file)),
         }
     }
+
     let requirements = Requirements {
         vcpus: vm.vcpus,
         memory_bytes: vm.memory_bytes,

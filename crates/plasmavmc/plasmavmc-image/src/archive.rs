@@ -47,6 +47,7 @@ pub(crate) fn zip(job: &Job<'_>, source: BufReader<File>, depth: usize) -> Resul
     let damaged = |error| ImportError::damaged("zip", error);
     let allowance = &Cell::new(MAX_METADATA_BYTES);
     let mut archive = zip::ZipArchive::new(LimitedReader { source, allowance }).map_err(damaged)?;
+    // The directory has been read. The job limits the members' data.
     allowance.set(u64::MAX);
     let mut members = Vec::new();
     for index in 0..archive.len() {
@@ -97,6 +98,7 @@ pub(crate) fn tar(job: &Job<'_>, source: BufReader<File>, depth: usize) -> Resul
         let name = printable(&String::from_utf8_lossy(&entry.path_bytes()));
         let size = entry.size();
         let mut output = job.output("tar", depth)?;
+        // The allowance applies only to metadata. The job limits the member's data.
         allowance.set(u64::MAX);
         match sparse {
             Some(sparse) => sparse.extract(&mut entry, &mut output)?,
@@ -147,7 +149,10 @@ impl PaxSparse {
     }
 
     fn extract(self, data: &mut dyn Read, output: &mut SparseOutput<'_>) -> Result<(), ImportError> {
-        let map = self.map.map_or_else(|| read_sparse_map(data), Ok)?;
+        let map = match self.map {
+            Some(map) => map,
+            None => read_sparse_map(data)?,
+        };
         for [offset, length] in map.as_chunks().0 {
             output.skip_to(*offset)?;
             output.append_exact(data, *length)?;

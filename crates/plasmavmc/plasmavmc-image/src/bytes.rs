@@ -48,6 +48,5 @@ pub(crate) fn is_zero(bytes: &[u8]) -> bool {
 /// Sanitizes text from an upload for use in a message: replaces control characters and truncates it.
 pub(crate) fn printable(text: &str) -> String {
     const MAX_CHARS: usize = 200;
-    let replace_control = |c: char| if c.is_control() { ' ' } else { c };
-    text.trim().chars().take(MAX_CHARS).map(replace_control).collect()
+    hearth_text::format::truncate(text.trim(), MAX_CHARS).replace(char::is_control, " ")
 }

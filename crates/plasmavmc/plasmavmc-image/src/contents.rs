@@ -50,7 +50,9 @@ pub(crate) fn file_system(head: &[u8]) -> Option<(&'static str, Option<u64>)> {
         return Some(("ext2/3/4 file system", ext_size(head)));
     }
     if has_magic(head, 0, b"XFSB") {
-        return Some(("XFS file system", be32(head, 4)?.checked_mul(be64(head, 8)?)));
+        let block_bytes = be32(head, 4)?;
+        let blocks = be64(head, 8)?;
+        return Some(("XFS file system", block_bytes.checked_mul(blocks)));
     }
     if has_magic(head, 0, b"hsqs") {
         return Some(("SquashFS file system", le64(head, 40)));
@@ -76,7 +78,8 @@ fn ext_size(head: &[u8]) -> Option<u64> {
 
 fn iso_size(head: &[u8]) -> Option<u64> {
     let block_bytes = array(head, ISO_DESCRIPTOR_OFFSET + 128).map(u16::from_le_bytes)?;
-    Some(le32(head, ISO_DESCRIPTOR_OFFSET + 80)? * u64::from(block_bytes))
+    let blocks = le32(head, ISO_DESCRIPTOR_OFFSET + 80)?;
+    Some(blocks * u64::from(block_bytes))
 }
 
 fn mbr_partitions(head: &[u8]) -> Option<Vec<Partition>> {
@@ -89,8 +92,10 @@ fn mbr_partitions(head: &[u8]) -> Option<Vec<Partition>> {
             return None;
         }
         if kind != 0 && kind != MBR_PROTECTIVE {
+            let first_sector = le32(&entry, 8)?;
+            let sectors = le32(&entry, 12)?;
             partitions.push(Partition {
-                end_bytes: (le32(&entry, 8)? + le32(&entry, 12)?) * SECTOR,
+                end_bytes: (first_sector + sectors) * SECTOR,
                 is_efi_system: kind == MBR_EFI_SYSTEM,
             });
         }
@@ -113,8 +118,9 @@ fn gpt_partitions(head: &[u8]) -> Option<Vec<Partition>> {
         .filter(|entry| !has_magic(entry, 0, &[0; 16]));
     let mut partitions: Vec<_> = used
         .filter_map(|entry| {
+            let last_sector = le64(entry, 40)?;
             Some(Partition {
-                end_bytes: le64(entry, 40)?.saturating_add(1).saturating_mul(SECTOR),
+                end_bytes: last_sector.saturating_add(1).saturating_mul(SECTOR),
                 is_efi_system: entry.starts_with(GPT_EFI_SYSTEM),
             })
         })
@@ -173,11 +179,14 @@ pub(crate) fn boot_warning(head: &[u8], size: u64) -> Option<String> {
             "the disk has {size} bytes, but its {structure} needs {needed}: it was probably made from a truncated file"
         ));
     }
-    (!is_optical(head) && !has_boot_code(head) && !needs_uefi(head)).then(|| {
+    if is_optical(head) || has_boot_code(head) || needs_uefi(head) {
+        return None;
+    }
+    Some(
         "the disk has no BIOS boot code and no EFI system partition, so a QEMU VM will not boot from it; it can serve as a \
          volume, or as a root file system under Firecracker"
-            .to_owned()
-    })
+            .to_owned(),
+    )
 }
 
 fn has_boot_code(head: &[u8]) -> bool {

@@ -16,7 +16,8 @@ const IS_EXTENT: &str = "is only one part of a disk that is split over several f
 const MAX_DESCRIPTOR_BYTES: u64 = 1 << 20;
 /// Offset and length of the range in which QEMU looks for the parent's name, regardless of what the header
 /// says.
-const VMDK_DEFAULT_DESCRIPTOR_RANGE: (u64, u64) = (SECTOR, 20 * SECTOR);
+const VMDK_DEFAULT_DESCRIPTOR_OFFSET: u64 = SECTOR;
+const VMDK_DEFAULT_DESCRIPTOR_BYTES: u64 = 20 * SECTOR;
 const VHD_DIFFERENCING: u64 = 4;
 const VDI_DYNAMIC: u64 = 1;
 const VDI_STATIC: u64 = 2;
@@ -40,19 +41,25 @@ pub(crate) fn check(file: &File, format: DiskFormat) -> Result<(), ImportError> 
         DiskFormat::Vhd => vhd_has_parent(file, &head)?.then_some(HAS_PARENT),
         DiskFormat::Vhdx => vhdx_has_parent(file)?.then_some(HAS_PARENT),
         DiskFormat::Vdi => {
-            (!matches!(le32(&head, 0x4c), Some(VDI_DYNAMIC | VDI_STATIC))).then_some(HAS_PARENT)
+            let image_type = le32(&head, 0x4c);
+            match image_type {
+                Some(VDI_DYNAMIC | VDI_STATIC) => None,
+                _ => Some(HAS_PARENT),
+            }
         }
-        DiskFormat::Qed => le64(&head, 16)
-            .is_some_and(|features| features & QED_BACKING_FILE != 0)
-            .then_some("names a backing file"),
+        DiskFormat::Qed => match le64(&head, 16) {
+            Some(features) if features & QED_BACKING_FILE != 0 => Some("names a backing file"),
+            _ => None,
+        },
         DiskFormat::Qcow2 | DiskFormat::Raw => None,
     };
-    reference.map_or(Ok(()), |reference| {
-        Err(ImportError::NotSelfContained {
+    match reference {
+        Some(reference) => Err(ImportError::NotSelfContained {
             format: format.name(),
             reference,
-        })
-    })
+        }),
+        None => Ok(()),
+    }
 }
 
 /// Returns how a vmdk refers to other files, or `None` if it is self-contained. See VMware's "Virtual Disk
@@ -63,7 +70,8 @@ fn vmdk_reference(file: &File, head: &[u8]) -> Result<Option<&'static str>, Impo
     }
     let field = |offset| le64(head, offset).unwrap_or(0);
     // With a capacity of zero QEMU follows the extents that the embedded descriptor lists.
-    if field(12) == 0 {
+    let capacity = field(12);
+    if capacity == 0 {
         return Ok(Some("is a descriptor whose data is in other files"));
     }
     // The header has the descriptor's offset at byte 28 and its size at byte 36, both in sectors.
@@ -75,8 +83,8 @@ fn vmdk_reference(file: &File, head: &[u8]) -> Result<Option<&'static str>, Impo
     let descriptor = String::from_utf8_lossy(&descriptor);
     let default_descriptor = read_at(
         file,
-        VMDK_DEFAULT_DESCRIPTOR_RANGE.0,
-        VMDK_DEFAULT_DESCRIPTOR_RANGE.1,
+        VMDK_DEFAULT_DESCRIPTOR_OFFSET,
+        VMDK_DEFAULT_DESCRIPTOR_BYTES,
     )?;
     let names_parent = |text: &str| text.contains("parentFileNameHint");
     if names_parent(&descriptor) || names_parent(&String::from_utf8_lossy(&default_descriptor)) {

@@ -30,7 +30,8 @@ pub fn prepare(upload: &Path, options: &Options<'_>) -> Result<PreparedImage, Im
         prepared.data_disks.push(match disk {
             appliance::ApplianceDisk::File(file) => DataDisk::Image(prepare_disk(&job, file, None)?),
             appliance::ApplianceDisk::Empty(size) => {
-                job.check_disk_size(size).map(|()| DataDisk::Empty(size))?
+                job.check_disk_size(size)?;
+                DataDisk::Empty(size)
             }
         });
     }
@@ -52,6 +53,8 @@ fn prepare_disk(
     let format = disk_format(content, declared, &layers)?;
     let mut kind = Kind::Disk;
     let mut uefi = false;
+
+    // Check that the disk is complete and self-contained.
     let file = File::open(&path)?;
     let virtual_size_bytes = match format {
         DiskFormat::Qcow2 => qcow2::check(&file)?,
@@ -62,6 +65,8 @@ fn prepare_disk(
         }
     };
     job.check_disk_size(virtual_size_bytes)?;
+
+    // A raw disk's boot sectors can be read directly.
     if format == DiskFormat::Raw {
         let head = bytes::read_at(&file, 0, contents::HEAD_BYTES)?;
         warnings.extend(contents::check_raw(&head, virtual_size_bytes)?);
@@ -71,6 +76,7 @@ fn prepare_disk(
             Kind::Iso | Kind::HybridIso => iso::needs_uefi(&file)?,
         };
     }
+
     let (path, stored_format) = match format {
         // An unpacked qcow2 file above the size limit is converted instead. A preallocated file is longer
         // than its data, and images are copied with their holes.
@@ -83,6 +89,8 @@ fn prepare_disk(
         // An unpacked raw disk is mostly zeros, which would otherwise be copied to every server and node.
         _ => (convert::to_qcow2(job, &path, format)?, StoredFormat::Qcow2),
     };
+
+    // Those of any other disk are read through `qemu-img`, from the qcow2 file.
     if format != DiskFormat::Raw {
         match convert::qcow2_head(job, &path) {
             Ok(head) => {
@@ -97,6 +105,7 @@ fn prepare_disk(
             Err(error) => return Err(error),
         }
     }
+
     layers.push(format.name());
     Ok(PreparedImage {
         path,
@@ -119,10 +128,10 @@ fn disk_format(
     declared: Option<StoredFormat>,
     layers: &[&str],
 ) -> Result<DiskFormat, ImportError> {
-    let subject = layers.last().map_or_else(
-        || "the file".to_owned(),
-        |layer| format!("the content of the {layer} file"),
-    );
+    let subject = match layers.last() {
+        Some(layer) => format!("the content of the {layer} file"),
+        None => "the file".to_owned(),
+    };
     let mismatch = |declared, actual| ImportError::FormatMismatch {
         declared,
         detected: actual,

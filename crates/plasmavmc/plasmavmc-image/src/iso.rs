@@ -14,6 +14,10 @@ const ENTRY_BYTES: usize = 32;
 /// byte is the platform id.
 const HEADER_IDS: [u8; 3] = [0x01, 0x90, 0x91];
 const PLATFORM_EFI: u8 = 0xef;
+const BOOTABLE_ENTRY: u8 = 0x88;
+const NO_EMULATION: u8 = 0;
+/// Where the boot record has the sector number of the boot catalog.
+const CATALOG_POINTER_OFFSET: usize = 0x47;
 
 /// Whether a raw file is a CD or DVD image.
 #[must_use]
@@ -25,7 +29,10 @@ pub fn is_iso_file(path: &Path) -> bool {
 /// Whether the image has boot entries for UEFI and none for a BIOS.
 pub(crate) fn needs_uefi(file: &File) -> io::Result<bool> {
     let record = read_at(file, BOOT_RECORD_OFFSET, SECTOR)?;
-    let Some(sector) = le32(&record, 0x47).filter(|_| has_magic(&record, 0, b"\0CD001\x01EL TORITO")) else {
+    if !has_magic(&record, 0, b"\0CD001\x01EL TORITO") {
+        return Ok(false);
+    }
+    let Some(sector) = le32(&record, CATALOG_POINTER_OFFSET) else {
         return Ok(false);
     };
     let catalog = read_at(file, sector * SECTOR, SECTOR)?;
@@ -37,10 +44,11 @@ pub(crate) fn needs_uefi(file: &File) -> io::Result<bool> {
     for entry in entries {
         match *entry {
             [header, id, ..] if HEADER_IDS.contains(&header) => platform = id,
-            [0x88, emulation, ..] => {
-                let image = read_at(file, le32(entry, 8).unwrap_or(0) * SECTOR, 512)?;
-                let is_fat =
-                    emulation == 0 && (has_magic(&image, 54, b"FAT") || has_magic(&image, 82, b"FAT32"));
+            [BOOTABLE_ENTRY, emulation, ..] => {
+                let image_sector = le32(entry, 8).unwrap_or(0);
+                let image = read_at(file, image_sector * SECTOR, 512)?;
+                let is_fat = emulation == NO_EMULATION
+                    && (has_magic(&image, 54, b"FAT") || has_magic(&image, 82, b"FAT32"));
                 if platform != PLATFORM_EFI && !is_fat {
                     return Ok(false);
                 }

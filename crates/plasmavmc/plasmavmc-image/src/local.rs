@@ -56,23 +56,31 @@ struct MapEntry {
 /// it is very large and mostly holes.
 #[must_use]
 pub fn needs_flattening(path: &Path, compact: bool) -> bool {
-    let decide = || {
-        let file = File::open(path).ok()?;
-        let length = file.metadata().ok()?.len();
-        match detect(&file).ok()? {
-            Content::Disk(format)
-                if compact
-                    && length > LARGE_FILE_BYTES
-                    && (format == DiskFormat::Raw || qcow2::check(&file).is_ok()) =>
-            {
-                let sizes: Value =
-                    qemu_img_json(&["measure", "-O", "qcow2"], format, &path.canonicalize().ok()?).ok()?;
-                Some(sizes["required"].as_u64()? < LARGE_FILE_BYTES.max(length / 2))
-            }
-            content => Some(content == VMDK_DESCRIPTOR),
-        }
+    if !path.is_file() {
+        return false;
+    }
+    let Ok(file) = File::open(path) else {
+        return false;
     };
-    path.is_file() && decide() == Some(true)
+    match detect(&file) {
+        Ok(Content::Disk(format)) => compact && is_large_and_sparse(path, &file, format).unwrap_or(false),
+        Ok(content) => content == VMDK_DESCRIPTOR,
+        Err(_) => false,
+    }
+}
+
+/// Returns `None` if the disk cannot be measured.
+fn is_large_and_sparse(path: &Path, file: &File, format: DiskFormat) -> Option<bool> {
+    let length = file.metadata().ok()?.len();
+    if length <= LARGE_FILE_BYTES {
+        return Some(false);
+    }
+    if format != DiskFormat::Raw && qcow2::check(file).is_err() {
+        return None;
+    }
+    let path = path.canonicalize().ok()?;
+    let sizes: Value = qemu_img_json(&["measure", "-O", "qcow2"], format, &path).ok()?;
+    Some(sizes["required"].as_u64()? < LARGE_FILE_BYTES.max(length / 2))
 }
 
 /// Writes a disk whose files are all in one directory as one qcow2 file.
@@ -120,23 +128,13 @@ impl LocalDisk {
         } else {
             Content::Disk(DiskFormat::Raw)
         };
-        let format = match (declared, content) {
-            (Some(format), _) | (None, Content::Disk(format)) => format,
-            (None, VMDK_DESCRIPTOR) => DiskFormat::Vmdk,
-            // Trust the file extension, so that a disk with a damaged header is not mistaken for raw data.
-            (None, Content::Data(_) | Content::Iso) => format_from_extension(path).unwrap_or(DiskFormat::Raw),
-            (None, other) => {
-                return Err(ImportError::NotADisk {
-                    subject: "the file".to_owned(),
-                    detected: other.description(),
-                    hint: other.hint(),
-                });
-            }
-        };
+        let format = layer_format(path, declared, content)?;
         let damaged = |reason| ImportError::damaged(format.name(), reason);
         if self.layers.len() == MAX_LAYERS {
             return Err(damaged("its backing files form a loop"));
         }
+
+        // Run the checks that do not need `qemu-img`.
         let mut size = None;
         let mut flat = None;
         match format {
@@ -159,6 +157,8 @@ impl LocalDisk {
             DiskFormat::Qcow2 | DiskFormat::Vmdk => {}
             _ => foreign::check(&file, format)?,
         }
+
+        // Ask `qemu-img` for the backing file and, for a vmdk, its extent files.
         let info: Value = if flat.is_some() {
             Value::Null
         } else {
@@ -181,6 +181,8 @@ impl LocalDisk {
                     .all(|extent| extent["filename"].as_str() == path.to_str());
             check_vmdk_tables(path)?;
         }
+
+        // The top layer determines the disk's size and format.
         if self.layers.is_empty() {
             let size = size.or(info["virtual-size"].as_u64()).filter(|size| *size > 0);
             self.size_bytes = size.ok_or_else(|| damaged("it is empty"))?;
@@ -193,14 +195,11 @@ impl LocalDisk {
                 format: format.name(),
                 reference: "has a backing file that is not a local file",
             }),
-            backing => Ok(backing.map(|path| {
-                (
-                    path,
-                    info["backing-filename-format"]
-                        .as_str()
-                        .and_then(DiskFormat::from_name),
-                )
-            })),
+            Some(backing) => {
+                let format_name = info["backing-filename-format"].as_str();
+                Ok(Some((backing, format_name.and_then(DiskFormat::from_name))))
+            }
+            None => Ok(None),
         }
     }
 
@@ -209,11 +208,10 @@ impl LocalDisk {
     }
 
     pub(crate) fn extents(&self, job: &Job<'_>) -> Result<Vec<Extent>, ImportError> {
-        if let Some(extents) = self
-            .flat_extents
-            .clone()
-            .map_or_else(|| self.map(), |flat| Ok(Some(flat)))?
-        {
+        if let Some(extents) = &self.flat_extents {
+            return Ok(extents.clone());
+        }
+        if let Some(extents) = self.map()? {
             return Ok(extents);
         }
         let (target, _) = job.scratch_file()?;
@@ -268,6 +266,28 @@ impl LocalDisk {
     }
 }
 
+/// Decides the format of a layer. A declared format takes precedence over the detected content.
+fn layer_format(
+    path: &Path,
+    declared: Option<DiskFormat>,
+    content: Content,
+) -> Result<DiskFormat, ImportError> {
+    let format = match (declared, content) {
+        (Some(format), _) | (None, Content::Disk(format)) => format,
+        (None, VMDK_DESCRIPTOR) => DiskFormat::Vmdk,
+        // Trust the file extension, so that a disk with a damaged header is not mistaken for raw data.
+        (None, Content::Data(_) | Content::Iso) => format_from_extension(path).unwrap_or(DiskFormat::Raw),
+        (None, other) => {
+            return Err(ImportError::NotADisk {
+                subject: "the file".to_owned(),
+                detected: other.description(),
+                hint: other.hint(),
+            });
+        }
+    };
+    Ok(format)
+}
+
 /// Rejects a raw file that is shorter than its partitions. Block devices are not checked, because they cannot
 /// be truncated.
 pub(crate) fn check_raw(path: &Path) -> Result<(), ImportError> {
@@ -294,17 +314,16 @@ pub(crate) fn open_file(path: &Path, allowed_dirs: AllowedDirs<'_>) -> Result<(F
         )
     };
     let canonical = path.canonicalize().map_err(unreadable)?;
-    if allowed_dirs.is_some_and(|allowed_dirs| {
-        !allowed_dirs
-            .iter()
-            .filter_map(|root| root.canonicalize().ok())
-            .any(|root| canonical.starts_with(root))
-    }) {
+    let contains_file = |dir: &PathBuf| dir.canonicalize().is_ok_and(|dir| canonical.starts_with(dir));
+    if let Some(allowed_dirs) = allowed_dirs
+        && !allowed_dirs.iter().any(contains_file)
+    {
         return Err(read_error(
             &"it is outside the source's directory",
             "if it belongs to the VM, move it there, or give `vm import` its directory with --search-dir",
         ));
     }
+
     let kind = canonical.metadata().map_err(unreadable)?.file_type();
     #[cfg(unix)]
     let is_device = std::os::unix::fs::FileTypeExt::is_block_device(&kind);
@@ -357,6 +376,7 @@ fn vmdk_extents(
     {
         text.truncate(end);
     }
+
     let mut size = 0_u64;
     let mut flat = Vec::new();
     let mut is_flat = true;
@@ -382,11 +402,10 @@ fn vmdk_extents(
         };
         if kind != "ZERO" {
             let path = descriptor.with_file_name(parts.next().ok_or_else(invalid)?);
-            let offset = parts
-                .next()
-                .map(str::trim)
-                .filter(|offset| !offset.is_empty())
-                .map_or(Ok(0), sectors_to_bytes)?;
+            let offset = match parts.next().map(str::trim) {
+                None | Some("") => 0,
+                Some(sectors) => sectors_to_bytes(sectors)?,
+            };
             let (_, available) = open_file(&path, allowed_dirs)?;
             match kind {
                 "FLAT" | "VMFS" if available < offset + length => {
@@ -469,12 +488,13 @@ fn qemu_img(arguments: &[&str], format: DiskFormat, files: &[&OsStr]) -> Result<
         })?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     let message = stderr.lines().next().unwrap_or_default();
-    match output.status.success() {
-        true => Ok(output.stdout),
-        false if stderr.contains("error while writing") => Err(std::io::Error::other(message).into()),
-        false => Err(ImportError::damaged(
-            format.name(),
-            message.rsplit_once("': ").map_or(message, |(_, reason)| reason),
-        )),
+    if output.status.success() {
+        return Ok(output.stdout);
     }
+    if stderr.contains("error while writing") {
+        return Err(std::io::Error::other(message).into());
+    }
+    // The reason follows the quoted file name.
+    let reason = message.rsplit_once("': ").map_or(message, |(_, reason)| reason);
+    Err(ImportError::damaged(format.name(), reason))
 }

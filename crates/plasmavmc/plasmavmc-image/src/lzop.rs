@@ -63,7 +63,8 @@ fn read_header(source: &mut dyn BufRead) -> io::Result<usize> {
     if magic != MAGIC || !(1..=3).contains(&method) || flags & UNSUPPORTED_FLAGS != 0 {
         return Err(io::Error::other("its header has an unknown method or option"));
     }
-    header.extend(read_bytes(source, header[24].into())?);
+    let name_length = header[24];
+    header.extend(read_bytes(source, name_length.into())?);
     if read_be32(source)? != checksum(flags & FLAG_HEADER_CRC32 != 0, &header) {
         return Err(io::Error::other("the checksum of its header does not match"));
     }
@@ -97,13 +98,15 @@ fn read_block(source: &mut dyn BufRead, flags: usize) -> io::Result<Option<Vec<u
     } else {
         Some(read_bytes(source, size)?)
     };
-    let data = data.filter(|data| {
+    let is_intact = |data: &[u8]| {
         checksums
             .iter()
             .all(|(is_crc, sum)| checksum(*is_crc, data) == *sum)
-    });
-    data.map(Some)
-        .ok_or_else(|| io::Error::other("the checksum of a block does not match"))
+    };
+    match data {
+        Some(data) if is_intact(&data) => Ok(Some(data)),
+        _ => Err(io::Error::other("the checksum of a block does not match")),
+    }
 }
 
 fn next_byte(input: &mut &[u8]) -> Option<usize> {
@@ -126,6 +129,7 @@ fn decompress_lzo1x(mut input: &[u8], size: usize) -> Option<Vec<u8>> {
     const FAR_MATCH_BASE: usize = 16 << 10;
     let input = &mut input;
     let mut output = Vec::with_capacity(size);
+    // A first byte above 17 announces a run of literals.
     let mut literals = if *input.first()? > 17 {
         next_byte(input)? - 17
     } else {
@@ -137,12 +141,16 @@ fn decompress_lzo1x(mut input: &[u8], size: usize) -> Option<Vec<u8>> {
         // Decode a match: its length, its distance, and the value whose low two bits give the number of
         // literals that follow. The meaning of codes below 16 depends on how many literals were just copied.
         let (mut count, distance, low_bits) = match (code, literals) {
+            // A run of at least four literals, without a match.
             (0..16, 0) => {
                 literals = 3 + decode_length(input, code, 15)?;
                 continue;
             }
+            // Two bytes from the last 1 KiB.
             (0..16, 1..4) => (2, (next_byte(input)? << 2) + (code >> 2) + 1, code),
+            // Three bytes from 2 to 3 KiB back.
             (0..16, _) => (3, (next_byte(input)? << 2) + (code >> 2) + 2049, code),
+            // Any length: from 16 to 48 KiB back for codes below 32, and otherwise from the last 16 KiB.
             (16..64, _) => {
                 let (mask, base) = if code < 32 {
                     (7, FAR_MATCH_BASE + ((code & 8) << 11))
@@ -157,16 +165,17 @@ fn decompress_lzo1x(mut input: &[u8], size: usize) -> Option<Vec<u8>> {
                 }
                 (count, base + (word >> 2), word)
             }
+            // Three to eight bytes from the last 2 KiB.
             _ => (
                 (code >> 5) + 1,
                 (next_byte(input)? << 3) + (code >> 2 & 7) + 1,
                 code,
             ),
         };
-        let start = output
-            .len()
-            .checked_sub(distance)
-            .filter(|_| output.len() + count <= size)?;
+        let start = output.len().checked_sub(distance)?;
+        if output.len() + count > size {
+            return None;
+        }
         // A match may overlap its own output, so copy it in steps.
         while count > 0 {
             let step = count.min(output.len() - start);

@@ -39,20 +39,22 @@ pub(crate) fn verify_and_join(job: &Job<'_>, members: Vec<Member>) -> Result<Vec
         return Ok(members);
     };
     let manifest = read_member_text(".mf")?.unwrap_or_default();
+
+    // Verify each member, and group the chunks by their file.
     let mut files = Vec::new();
     let mut chunked = BTreeMap::<_, BTreeMap<_, _>>::new();
     for member in members {
         verify(job, &manifest, &member)?;
         match parse_chunk_name(&member.name) {
-            Some((file, number)) => drop(
-                chunked
-                    .entry(file.to_owned())
-                    .or_default()
-                    .insert(number, member.path),
-            ),
+            Some((file, number)) => {
+                let chunks = chunked.entry(file.to_owned()).or_default();
+                chunks.insert(number, member.path);
+            }
             None => files.push(member),
         }
     }
+
+    // Join each file's chunks.
     let references = ovf::references(&descriptor);
     for (name, chunks) in chunked {
         let (path, mut file) = job.scratch_file()?;
@@ -69,10 +71,13 @@ pub(crate) fn verify_and_join(job: &Job<'_>, members: Vec<Member>) -> Result<Vec
             job.check_file_size(size + fs::metadata(chunk)?.len())?;
             size += io::copy(&mut unpack::open_and_consume(job, chunk)?, &mut file)?;
         }
+
+        // Only the declared size or the manifest can reveal that the last chunk is missing.
         let is_short = references
             .iter()
             .any(|(href, declared)| matches_reference(&name, href) && *declared > size);
-        if is_short || manifest.contains(&format!("{}.{:09})", base_name(&name), chunks.len())) {
+        let next_chunk_entry = format!("{}.{:09})", base_name(&name), chunks.len());
+        if is_short || manifest.contains(&next_chunk_entry) {
             return Err(missing(chunks.len()));
         }
         let joined = Member { name, path };
@@ -104,10 +109,11 @@ fn verify(job: &Job<'_>, manifest: &str, member: &Member) -> Result<(), ImportEr
                 ));
             }
         };
-        if matches_reference(&member.name, name)
-            && !digest(job, &member.path, &mut *hash)?
-                .eq_ignore_ascii_case(expected.trim_start_matches(['=', ' ', '\t']))
-        {
+        if !matches_reference(&member.name, name) {
+            continue;
+        }
+        let actual = digest(job, &member.path, &mut *hash)?;
+        if !actual.eq_ignore_ascii_case(expected.trim_start_matches(['=', ' ', '\t'])) {
             return Err(ImportError::unusable(
                 format!("`{}` does not match its checksum in the manifest", member.name),
                 HINT,

@@ -45,9 +45,15 @@ struct Header {
     size: u64,
     cluster_bits: u64,
     extended_l2: bool,
-    /// Offset and length in bytes, as for `refcount_table`.
-    l1_table: (u64, u64),
-    refcount_table: (u64, u64),
+    l1_table: Table,
+    refcount_table: Table,
+}
+
+/// The location of a table in the file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Table {
+    offset: u64,
+    bytes: u64,
 }
 
 fn damaged(detail: impl ToString) -> ImportError {
@@ -71,6 +77,7 @@ pub(crate) fn check(file: &File) -> Result<u64, ImportError> {
 /// Like [`check`], but for a layer, which may have a backing file.
 pub(crate) fn check_layer(file: &File) -> Result<(), ImportError> {
     let mut head = read_at(file, 0, HEAD_BYTES)?;
+    // Hide the backing file from `parse_header`.
     head.iter_mut()
         .skip(BACKING_FILE_OFFSET_AT)
         .take(8)
@@ -118,13 +125,16 @@ fn parse_header(head: &[u8]) -> Result<Header, ImportError> {
         size: u64_at(SIZE_AT)?,
         cluster_bits,
         extended_l2: features & EXTENDED_L2 != 0,
-        l1_table: (u64_at(L1_OFFSET_AT)?, u32_at(L1_SIZE_AT)? * 8),
-        refcount_table: (
-            u64_at(REFCOUNT_TABLE_OFFSET_AT)?,
-            u32_at(REFCOUNT_TABLE_CLUSTERS_AT)? << cluster_bits,
-        ),
+        l1_table: Table {
+            offset: u64_at(L1_OFFSET_AT)?,
+            bytes: u32_at(L1_SIZE_AT)? * 8,
+        },
+        refcount_table: Table {
+            offset: u64_at(REFCOUNT_TABLE_OFFSET_AT)?,
+            bytes: u32_at(REFCOUNT_TABLE_CLUSTERS_AT)? << cluster_bits,
+        },
     };
-    if header.l1_table.1 > MAX_L1_BYTES || header.refcount_table.1 > MAX_REFCOUNT_TABLE_BYTES {
+    if header.l1_table.bytes > MAX_L1_BYTES || header.refcount_table.bytes > MAX_REFCOUNT_TABLE_BYTES {
         return Err(damaged("its tables are larger than QEMU allows"));
     }
     if header.size == 0 {
@@ -159,9 +169,9 @@ fn check_complete(file: &File, header: &Header) -> Result<(), ImportError> {
         }
         Ok(())
     };
-    let read_table = |(offset, length)| -> Result<Vec<u64>, ImportError> {
-        require_in_file(offset, length)?;
-        let bytes = read_at(file, offset, length)?;
+    let read_table = |table: Table| -> Result<Vec<u64>, ImportError> {
+        require_in_file(table.offset, table.bytes)?;
+        let bytes = read_at(file, table.offset, table.bytes)?;
         Ok(bytes
             .as_chunks()
             .0
@@ -170,10 +180,12 @@ fn check_complete(file: &File, header: &Header) -> Result<(), ImportError> {
             .map(u64::from_be_bytes)
             .collect())
     };
+
     let cluster = 1 << header.cluster_bits;
     for block in read_table(header.refcount_table)? {
         require_in_file(block & OFFSET_MASK, 1)?;
     }
+
     let words_per_entry = if header.extended_l2 { 2 } else { 1 };
     let entries_per_table = cluster / 8 / words_per_entry;
     let mut table_count = 0;
@@ -181,7 +193,10 @@ fn check_complete(file: &File, header: &Header) -> Result<(), ImportError> {
         if l1_entry & OFFSET_MASK == 0 {
             continue;
         }
-        let l2_table = read_table((l1_entry & OFFSET_MASK, cluster))?;
+        let l2_table = read_table(Table {
+            offset: l1_entry & OFFSET_MASK,
+            bytes: cluster,
+        })?;
         // Bound the work: otherwise a small file could refer to the same table millions of times.
         table_count += 1;
         if table_count > file_bytes / cluster {
@@ -210,6 +225,7 @@ fn stored_range(entry: &[u64], cluster_bits: u64) -> (u64, u64) {
         [descriptor] if descriptor & OFFSET_MASK != 0 && descriptor & READS_AS_ZEROS == 0 => {
             (descriptor & OFFSET_MASK, cluster)
         }
+        // An extended entry. The low half of its bitmap marks the allocated subclusters.
         [descriptor, bitmap] => {
             let allocated = SUBCLUSTERS - u64::from((bitmap as u32).leading_zeros());
             (descriptor & OFFSET_MASK, allocated * cluster / SUBCLUSTERS)

@@ -26,6 +26,7 @@ const REFCOUNTS_PER_CLUSTER: u64 = CLUSTER_BYTES / 2;
 const COPIED: u64 = 1 << 63;
 /// Marks a cluster that reads as zeros, whatever the backing file has.
 const ZERO: u64 = 1;
+const HEADER_BYTES: u64 = 104;
 /// Offset of the backing file's name, after the header and its extensions.
 const BACKING_NAME_OFFSET: u64 = 128;
 /// Maximum disk size. It bounds the L1 table, which is kept in memory.
@@ -96,7 +97,8 @@ impl Qcow2Writer {
     pub fn write(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.advance(offset, data.len() as u64)?;
         for (index, cluster) in (offset / CLUSTER_BYTES..).zip(data.chunks(CLUSTER_LEN)) {
-            self.write_cluster(index, Some(cluster).filter(|cluster| !is_zero(cluster)))?;
+            let contents = if is_zero(cluster) { None } else { Some(cluster) };
+            self.write_cluster(index, contents)?;
         }
         Ok(())
     }
@@ -144,6 +146,8 @@ impl Qcow2Writer {
         let l1_entries = self.size_bytes.div_ceil(CLUSTER_BYTES * ENTRIES_PER_CLUSTER);
         self.close_tables_before(l1_entries)?;
         let l1_offset = self.append(&big_endian(&self.l1))?;
+
+        // Every cluster of the file is used exactly once.
         let (blocks, table_clusters) = refcount_clusters(self.end / CLUSTER_BYTES);
         let total = self.end / CLUSTER_BYTES + blocks + table_clusters;
         let mut table = Vec::new();
@@ -153,10 +157,12 @@ impl Qcow2Writer {
             table.push(self.append(&ones)?);
         }
         let table_offset = self.append(&big_endian(&table))?;
+
         let backing_len = self.backing.len() as u64;
         if backing_len > 0 {
             // The header extension with the backing file's format.
-            self.file.write_all_at(b"\xe2\x79\x2a\xca\0\0\0\x05qcow2", 104)?;
+            self.file
+                .write_all_at(b"\xe2\x79\x2a\xca\0\0\0\x05qcow2", HEADER_BYTES)?;
             self.file
                 .write_all_at(self.backing.as_bytes(), BACKING_NAME_OFFSET)?;
         }
@@ -169,18 +175,19 @@ impl Qcow2Writer {
             l1_entries, // crypt_method, l1_size
             l1_offset,
             table_offset,
-            table_clusters << 32, // refcount_table_clusters, nb_snapshots
-            0,                    // snapshots_offset
-            0,                    // incompatible_features
-            0,                    // compatible_features
-            0,                    // autoclear_features
-            4 << 32 | 104,        // refcount_order, header_length
+            table_clusters << 32,   // refcount_table_clusters, nb_snapshots
+            0,                      // snapshots_offset
+            0,                      // incompatible_features
+            0,                      // compatible_features
+            0,                      // autoclear_features
+            4 << 32 | HEADER_BYTES, // refcount_order, header_length
         ];
         self.file.set_len(self.end)?;
         self.file.write_all_at(&big_endian(&header), 0)?;
         durable::sync_file(&self.file)
     }
 
+    /// Completes the L2 tables with an index below `table`, and enters them in the L1 table.
     fn close_tables_before(&mut self, table: u64) -> io::Result<()> {
         while (self.l1.len() as u64) < table {
             let entry = match std::mem::take(&mut self.l2) {

@@ -112,6 +112,7 @@ fn run(
             .stderr(Stdio::piped());
         Ok(command)
     };
+
     // Reopening through /proc checks the file's own mode. The work directory keeps other users out.
     input.set_permissions(Permissions::from_mode(0o644))?;
     output.set_permissions(Permissions::from_mode(0o666))?;
@@ -122,6 +123,7 @@ fn run(
         // exits.
         let launcher = scope.spawn(move || -> io::Result<String> {
             restrict_thread(programs, input, output).map_err(io::Error::other)?;
+            // A server that may not change its user runs the child as itself.
             let mut child = command()?
                 .uid(NOBODY)
                 .gid(NOBODY)
@@ -139,11 +141,15 @@ fn run(
         let status = receiver.recv().ok().map(|child| wait(job, child));
         (status, launcher.join())
     });
+
     input.set_permissions(Permissions::from_mode(0o600))?;
     output.set_permissions(Permissions::from_mode(0o600))?;
     let launcher_failed = || io::Error::other("the thread that starts qemu-img failed");
     let stderr = stderr.map_err(|_| launcher_failed())??;
-    Ok((status.ok_or_else(launcher_failed)??, stderr))
+    let Some(status) = status else {
+        return Err(launcher_failed().into());
+    };
+    Ok((status?, stderr))
 }
 
 /// Waits for the child, and kills it when the import is cancelled or out of time.

@@ -125,7 +125,8 @@ pub(crate) fn unpack_package(
 }
 
 fn xz(source: BufReader<File>, sink: &mut Sink<'_>) -> Result<(), ImportError> {
-    let mut decoder = lzma_rust2::XzReader::new_mem_limit(source, true, MAX_WINDOW_KIB);
+    let allow_multiple_streams = true;
+    let mut decoder = lzma_rust2::XzReader::new_mem_limit(source, allow_multiple_streams, MAX_WINDOW_KIB);
     sink(&mut decoder)
 }
 

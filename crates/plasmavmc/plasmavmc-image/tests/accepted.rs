@@ -13,17 +13,13 @@ fn every_disk_format_imports_as_the_same_disk() {
     for (format, script) in FORMATS {
         let prepared = fixture.assert_same_disk(script);
         assert_eq!(prepared.layers, [format], "`{script}`");
-        assert_eq!(
-            (prepared.format, prepared.warnings),
-            (StoredFormat::Qcow2, vec![])
-        );
+        assert_eq!(prepared.format, StoredFormat::Qcow2);
+        assert_eq!(prepared.warnings, Vec::<String>::new());
         assert_eq!(prepared.path == fixture.path("work/upload"), format == "qcow2");
     }
     let raw = fixture.assert_same_disk("cp disk.raw out");
-    assert_eq!(
-        (raw.format, raw.path),
-        (StoredFormat::Raw, fixture.path("work/upload"))
-    );
+    assert_eq!(raw.format, StoredFormat::Raw);
+    assert_eq!(raw.path, fixture.path("work/upload"));
 }
 
 #[test]
@@ -84,10 +80,8 @@ fn every_compression_and_archive_format_is_unpacked() {
     ] {
         let prepared = fixture.assert_same_disk(script);
         assert_eq!(prepared.layers.join(" "), layers, "`{script}`");
-        assert_eq!(
-            (prepared.format, prepared.warnings),
-            (StoredFormat::Qcow2, vec![])
-        );
+        assert_eq!(prepared.format, StoredFormat::Qcow2);
+        assert_eq!(prepared.warnings, Vec::<String>::new());
     }
 }
 
@@ -107,7 +101,8 @@ fn declaring_raw_accepts_unknown_data_but_known_formats_are_still_detected() {
     let mut fixture = Fixture::new();
     fixture.declared_format = Some(StoredFormat::Raw);
     let data = fixture.import("printf abc > out").unwrap();
-    assert_eq!((data.format, data.virtual_size_bytes), (StoredFormat::Raw, 512));
+    assert_eq!(data.format, StoredFormat::Raw);
+    assert_eq!(data.virtual_size_bytes, 512);
     let vmdk = fixture.assert_same_disk("qemu-img convert -O vmdk disk.raw out");
     assert_eq!(vmdk.layers, ["vmdk"]);
     fixture.assert_rejected("echo '<html>Not Found</html>' > out", "an HTML page");
@@ -149,6 +144,8 @@ fn unbootable_disks_import_with_a_warning() {
         );
     }
     fixture.assert_rejected("head -c 3000000 uefi > out", "its partition table needs 4096512");
+
+    // With boot code, the same disk no longer requires UEFI.
     fixture.patch("uefi", 0, b"\xeb\x63\x90");
     let bios_and_uefi = fixture.import("cp uefi out").unwrap();
     assert!(
@@ -156,6 +153,7 @@ fn unbootable_disks_import_with_a_warning() {
         "{bios_and_uefi:?}"
     );
 
+    // A bare file system, a disk made from a truncated file, and an archive with a large extra member.
     fixture.sh("truncate -s 4M ext4; PATH=$PATH:/usr/sbin mkfs.ext4 -q ext4");
     assert_warns("cp ext4 out", "no BIOS boot code");
     fixture.assert_rejected(

@@ -81,11 +81,13 @@ fn an_ova_imports_with_its_settings_and_all_disks() {
             tpm: true,
             windows: true,
         };
-        assert_eq!((prepared.requirements, prepared.warnings), (expected, vec![]));
+        assert_eq!(prepared.requirements, expected);
+        assert_eq!(prepared.warnings, Vec::<String>::new());
         let [DataDisk::Image(data), DataDisk::Empty(empty)] = &prepared.data_disks[..] else {
             panic!("{:?}", prepared.data_disks);
         };
-        assert_eq!((data.virtual_size_bytes, *empty), (8 << 20, 16 << 20));
+        assert_eq!(data.virtual_size_bytes, 8 << 20);
+        assert_eq!(*empty, 16 << 20);
     }
 
     fs::write(fixture.path("vm.ovf"), VIRTUALBOX_OVF).unwrap();
@@ -145,8 +147,9 @@ fn cd_images_are_recognised_with_their_firmware() {
         fixture.sh(&format!("genisoimage -quiet {options} -o cd.iso cd"));
         for script in ["cp cd.iso out", "gzip -1 < cd.iso > out"] {
             let prepared = fixture.import(script).unwrap();
-            let actual = (prepared.kind, prepared.requirements.uefi, prepared.warnings);
-            assert_eq!(actual, (Kind::Iso, uefi, vec![]), "{options}: {script}");
+            assert_eq!(prepared.kind, Kind::Iso, "{options}: {script}");
+            assert_eq!(prepared.requirements.uefi, uefi, "{options}: {script}");
+            assert_eq!(prepared.warnings, Vec::<String>::new(), "{options}: {script}");
         }
     }
     fixture.assert_rejected("head -c 3000000 cd.iso > out", "its ISO 9660 file system needs");

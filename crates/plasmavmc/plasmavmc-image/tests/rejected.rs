@@ -165,6 +165,7 @@ fn limits_and_cancellation_are_enforced() {
     ] {
         fixture.assert_rejected(script, "larger than 1073741824 bytes");
     }
+
     fixture.limits.max_file_bytes = 300_000;
     for script in [
         "gzip < disk.raw > out",
@@ -174,6 +175,7 @@ fn limits_and_cancellation_are_enforced() {
     ] {
         fixture.assert_rejected(script, "larger than 300000 bytes");
     }
+
     fixture.limits.timeout = Duration::ZERO;
     fixture.assert_rejected("gzip < disk.raw > out", "took longer than 0 seconds");
     fixture.cancelled.store(true, Ordering::Relaxed);

@@ -67,10 +67,14 @@ impl Fixture {
             cancelled: AtomicBool::new(false),
         };
         fs::write(fixture.path("disk.raw"), b"\xeb\x63\x90").unwrap();
+
+        // Write the MBR: one bootable Linux partition from sector 1, its length, and the boot signature.
         let sectors = u32::try_from(DISK_BYTES / 512).unwrap();
         fixture.patch("disk.raw", 446, b"\x80\0\0\0\x83\0\0\0\x01\0\0\0");
         fixture.patch("disk.raw", 458, &(sectors - 1).to_le_bytes());
         fixture.patch("disk.raw", 510, b"\x55\xaa");
+
+        // Add pseudo-random data, which does not compress.
         let mut state = 1_u32;
         for offset in [4096, DISK_BYTES / 2, DISK_BYTES - 20_000] {
             let mut random_byte = || {
@@ -166,12 +170,8 @@ impl Fixture {
             work_dir: &self.path("work"),
             cancelled: &self.cancelled,
         };
-        let (vm, mut stream) = Source::open(
-            &self.path(lookup.map_or("work/upload", |_| name)),
-            &options,
-            lookup,
-        )?
-        .load()?;
+        let path = self.path(if lookup.is_some() { name } else { "work/upload" });
+        let (vm, mut stream) = Source::open(&path, &options, lookup)?.load()?;
         let mut stream_data = vec![0; vm.stream_bytes() as usize];
         while let Some((offset, data)) = stream.read()? {
             stream_data[offset as usize..][..data.len()].copy_from_slice(&data);

@@ -15,49 +15,72 @@ fn write_at(bytes: &mut [u8], offset: usize, field: &[u8]) {
 /// Builds a VMA as `vma_spec.txt` describes it, and returns its header followed by its extents. The clusters
 /// are out of order, as in the backup of a running guest.
 fn build_vma(config: &str, disk: &[u8]) -> Vec<Vec<u8>> {
-    let mut header = vec![0; 12_289];
+    const CLUSTERS_PER_EXTENT: usize = 59;
+    let mut pieces = vec![build_header(config, disk)];
+    let clusters: Vec<_> = disk.chunks(64 << 10).enumerate().rev().collect();
+    pieces.extend(clusters.chunks(CLUSTERS_PER_EXTENT).map(build_extent));
+    pieces
+}
+
+fn build_header(config: &str, disk: &[u8]) -> Vec<u8> {
+    const BLOBS_START: u32 = 12_288;
+    const BLOBS_BYTES: u32 = 512;
+    const HEADER_BYTES: u32 = BLOBS_START + BLOBS_BYTES;
+    const CONFIG_NAME_AT: usize = 2044;
+    const CONFIG_DATA_AT: usize = 3068;
+    const DEVICE_NAME_AT: usize = 4096 + 32;
+    const DEVICE_SIZE_AT: usize = 4096 + 40;
+    const CHECKSUM_AT: usize = 32;
+    const LAYOUT_AT: usize = 48;
+
+    // The first blob starts at offset 1, because 0 marks an unused entry.
+    let mut header = vec![0; BLOBS_START as usize + 1];
     write_at(&mut header, 0, b"VMA\0\0\0\0\x01an archive's id!");
     for (pointer, blob) in [
-        (2044, "qemu-server.conf\0"),
-        (3068, config),
-        (4096 + 32, "drive-virtio0\0"),
+        (CONFIG_NAME_AT, "qemu-server.conf\0"),
+        (CONFIG_DATA_AT, config),
+        (DEVICE_NAME_AT, "drive-virtio0\0"),
     ] {
-        let offset = header.len() as u32 - 12_288;
+        let offset = header.len() as u32 - BLOBS_START;
         write_at(&mut header, pointer, &offset.to_be_bytes());
         header.extend((blob.len() as u16).to_le_bytes().into_iter().chain(blob.bytes()));
     }
-    header.resize(12_800, 0);
-    write_at(&mut header, 4096 + 40, &(disk.len() as u64).to_be_bytes());
+    header.resize(HEADER_BYTES as usize, 0);
+    write_at(&mut header, DEVICE_SIZE_AT, &(disk.len() as u64).to_be_bytes());
     write_at(
         &mut header,
-        48,
-        &[12_288, 512, 12_800].map(u32::to_be_bytes).concat(),
+        LAYOUT_AT,
+        &[BLOBS_START, BLOBS_BYTES, HEADER_BYTES]
+            .map(u32::to_be_bytes)
+            .concat(),
     );
     let digest = Md5::digest(&header);
-    write_at(&mut header, 32, &digest);
-    let mut pieces = vec![header];
-    for clusters in Vec::from_iter(disk.chunks(64 << 10).enumerate().rev()).chunks(59) {
-        let mut extent = vec![0; 512];
-        write_at(&mut extent, 0, b"VMAE\0\0\0\0an archive's id!");
-        for (slot, (number, cluster)) in clusters.iter().enumerate() {
-            let mut info = 1 << 32 | *number as u64;
-            for (bit, block) in cluster
-                .chunks(4096)
-                .enumerate()
-                .filter(|(_, block)| *block != [0; 4096])
-            {
-                info |= 1 << (48 + bit);
-                extent.extend(block);
-            }
-            write_at(&mut extent, 40 + 8 * slot, &info.to_be_bytes());
+    write_at(&mut header, CHECKSUM_AT, &digest);
+    header
+}
+
+/// Builds an extent from numbered clusters. Blocks of zeros are left out.
+fn build_extent(clusters: &[(usize, &[u8])]) -> Vec<u8> {
+    let mut extent = vec![0; 512];
+    write_at(&mut extent, 0, b"VMAE\0\0\0\0an archive's id!");
+    for (slot, (number, cluster)) in clusters.iter().enumerate() {
+        // An entry has the mask of stored blocks from bit 48, the device ID from bit 32, and the cluster number.
+        let mut info = 1 << 32 | *number as u64;
+        for (bit, block) in cluster
+            .chunks(4096)
+            .enumerate()
+            .filter(|(_, block)| *block != [0; 4096])
+        {
+            info |= 1 << (48 + bit);
+            extent.extend(block);
         }
-        let blocks = (extent.len() / 4096) as u16;
-        write_at(&mut extent, 6, &blocks.to_be_bytes());
-        let digest = Md5::digest(&extent[..512]);
-        write_at(&mut extent, 24, &digest);
-        pieces.push(extent);
+        write_at(&mut extent, 40 + 8 * slot, &info.to_be_bytes());
     }
-    pieces
+    let blocks = (extent.len() / 4096) as u16;
+    write_at(&mut extent, 6, &blocks.to_be_bytes());
+    let digest = Md5::digest(&extent[..512]);
+    write_at(&mut extent, 24, &digest);
+    extent
 }
 
 #[test]
@@ -87,6 +110,8 @@ fn a_proxmox_backup_is_extracted_completely_or_rejected() {
         fixture.sh("truncate -s -2 out");
         fixture.assert_vm_rejected("out", "truncated or damaged");
     }
+
+    // An extent is missing or repeated, or a header is damaged.
     let corrupted_at = |offset: usize| [&archive[..offset], b"?", &archive[offset + 1..]].concat();
     for (bytes, expected_message) in [
         (pieces[..2].concat(), "5 clusters of `drive-virtio0` are missing"),
@@ -123,12 +148,16 @@ fn an_exported_ova_is_read_by_other_tools_and_imports_as_the_same_vm() {
         "uefi_variables_bytes": contents[3].len(),
     }))
     .unwrap();
+
+    // Export the VM. The third disk receives no data.
     let mut writer = OvaWriter::new(File::create(fixture.path("web.ova")).unwrap(), vm.clone());
     for index in [0, 1, 3] {
         writer.write(vm.parts()[index].start, &contents[index]).unwrap();
     }
     writer.finish().unwrap();
     fixture.sh("[ $(tar -tf web.ova | head -n 1) = web.ovf ]; tar -xf web.ova; sha256sum --strict -c web.mf; qemu-img compare disk.raw web-disk1.vmdk");
+
+    // Import it as a server does, and as the CLI does.
     let cli_lookup = Some(&Lookup::default());
     for (file, lookup) in [
         ("web.ova", None),
@@ -139,6 +168,8 @@ fn an_exported_ova_is_read_by_other_tools_and_imports_as_the_same_vm() {
         assert_eq!(imported, vm);
         assert!(parts == contents, "{file}");
     }
+
+    // Replace a disk with one that refers to another file.
     fixture.sh("qemu-img create -f qcow2 -F raw -b $PWD/disk.raw web-disk1.vmdk; tar -cf out web.ovf web-*");
     fixture.assert_vm_rejected("web.ovf", "`web-disk1.vmdk` does not match its checksum");
     for lookup in [None, cli_lookup] {

@@ -99,12 +99,18 @@ fn a_proxmox_vm_keeps_its_disks_uefi_variables_and_tpm() {
             == ["disk.raw", "vm-100-disk-1", "/usr/share/OVMF/OVMF_VARS_4M.fd"]
                 .map(|name| fixture.read(name))
     );
+
+    // swtpm accepts the converted TPM state.
     assert!(parts[3].len() > 500);
     fs::write(fixture.path("tpm2-00.permall"), &parts[3]).unwrap();
     fixture.sh(": | swtpm chardev --tpm2 --tpmstate dir=. --fd 3 --flags not-need-init,startup-clear 3<&0");
 
+    // Secure Boot is detected from the keys in the variable store.
     fixture.sh("cp /usr/share/OVMF/OVMF_VARS_4M.ms.fd vm-100-disk-2");
-    assert!(fixture.load_vm("100.conf").0.secure_boot);
+    let (vm_with_keys, _) = fixture.load_vm("100.conf");
+    assert!(vm_with_keys.secure_boot);
+
+    // A server refuses a bare configuration, and the CLI refuses damaged or missing files.
     let server_error = fixture.read_vm("100.conf", None).map(drop).unwrap_err();
     assert!(server_error.to_string().contains("has no disks in it"));
     for (damage_script, expected_message) in [
@@ -139,6 +145,8 @@ fn a_vmware_vm_is_read_through_its_snapshots_and_extents() {
         "The \"DC\" 1 2048 02014d56-0403-0605-0708-090a0b0c0d0e; scsi0:0 Pvscsi -; nvme0:0 Sata -; \
          E1000e 00:0c:29:0c:0d:0e VM Network; disk nvme0:0 moves from nvme to sata"
     );
+
+    // The first disk includes the write to its snapshot.
     let mut disk = fixture.read("disk.raw");
     assert!(vm.windows && parts[1] == disk);
     disk[1 << 20..][..512].fill(7);
@@ -197,6 +205,8 @@ fn a_libvirt_disk_is_read_in_every_format_unless_truncated_or_in_use() {
             fixture.assert_vm_rejected("a.xml", "out`: ");
         }
     }
+
+    // A disk that another QEMU process has open for writing is refused.
     let lookup = Lookup {
         files: [("vda".to_owned(), fixture.path("disk.raw"))].into(),
         ..Lookup::default()
@@ -233,7 +243,8 @@ fn an_ambiguous_file_or_format_is_rejected_until_the_user_chooses() {
     lookup.skipped.insert("vdb".to_owned());
     assert_rejected(&lookup, "could be the VM's file");
     lookup.directories.push(fixture.path("copy"));
-    assert!(fixture.read_vm("copy/a.xml", Some(&lookup)).unwrap().1[0] == fixture.read("copy/disk.raw"));
+    let (_, parts) = fixture.read_vm("copy/a.xml", Some(&lookup)).unwrap();
+    assert!(parts[0] == fixture.read("copy/disk.raw"));
     lookup
         .files
         .insert("vda".to_owned(), fixture.path("converted.img"));

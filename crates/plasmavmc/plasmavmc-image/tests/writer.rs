@@ -18,6 +18,7 @@ fn an_overlay_hides_its_backing_file_with_data_and_with_zeros() {
             .collect::<Vec<_>>()
             .concat()
     };
+
     let mut base = create("base");
     base.write(0, &clusters(&[1; 5])).unwrap();
     base.finish().unwrap();
@@ -25,6 +26,7 @@ fn an_overlay_hides_its_backing_file_with_data_and_with_zeros() {
     overlay.write(CLUSTER_BYTES, &clusters(&[2, 0])).unwrap();
     overlay.write_zeros(4 * CLUSTER_BYTES, CLUSTER_BYTES).unwrap();
     overlay.finish().unwrap();
+
     std::fs::write(dir.path().join("expected"), clusters(&[1, 2, 0, 1, 0])).unwrap();
     for command in ["check overlay", "compare overlay expected"] {
         let output = Command::new("qemu-img")

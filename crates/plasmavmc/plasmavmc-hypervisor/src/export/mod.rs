@@ -105,7 +105,9 @@ impl DiskReader {
         bitmap: Option<(&str, u32)>,
     ) -> Result<Self, HypervisorError> {
         let mut contexts = vec!["base:allocation".to_owned()];
-        contexts.extend(bitmap.map(|(name, _)| format!("qemu:dirty-bitmap:{name}")));
+        if let Some((name, _)) = bitmap {
+            contexts.push(format!("qemu:dirty-bitmap:{name}"));
+        }
         let opened = timeout(IO_TIMEOUT, nbd::Client::open(stream, export, &contexts)).await;
         Ok(Self {
             nbd: opened
@@ -144,24 +146,30 @@ impl DiskReader {
         let offset = self.offset;
         let remaining = self.size_bytes() - self.offset;
         let chunk = u64::from(self.chunk_bytes);
-        let at_most = |limit: u32| u32::try_from(remaining).unwrap_or(limit).min(limit);
+        let clamp_to_remaining = |limit: u32| u32::try_from(remaining).unwrap_or(limit).min(limit);
         if self.upcoming_chunks.is_empty() && remaining > 0 {
             let first = self
                 .nbd
-                .block_status(offset, at_most(STATUS_WINDOW_BYTES))
+                .block_status(offset, clamp_to_remaining(STATUS_WINDOW_BYTES))
                 .await?;
             // Query twice, because a range that the guest zeroes during a request can be misreported once:
             // QEMU may check the copy-before-write file before the old data is saved there, and the disk
             // after the write.
             let second = self
                 .nbd
-                .block_status(offset, at_most(STATUS_WINDOW_BYTES))
+                .block_status(offset, clamp_to_remaining(STATUS_WINDOW_BYTES))
                 .await?;
-            self.upcoming_chunks = classify(&first, &second, at_most(STATUS_WINDOW_BYTES).into(), chunk);
+            self.upcoming_chunks = classify(
+                &first,
+                &second,
+                clamp_to_remaining(STATUS_WINDOW_BYTES).into(),
+                chunk,
+            );
         }
         let Some(state) = self.upcoming_chunks.pop_front() else {
             return Ok(None);
         };
+        // A run of zero or unchanged chunks becomes one extent.
         let mut length = chunk;
         while state != ChunkState::Data && self.upcoming_chunks.front() == Some(&state) {
             self.upcoming_chunks.pop_front();
@@ -171,7 +179,11 @@ impl DiskReader {
         let extent = match state {
             ChunkState::Zero => Extent::Zero(length),
             ChunkState::Unchanged => Extent::Unchanged(length),
-            ChunkState::Data => match self.nbd.read(offset, at_most(self.chunk_bytes)).await? {
+            ChunkState::Data => match self
+                .nbd
+                .read(offset, clamp_to_remaining(self.chunk_bytes))
+                .await?
+            {
                 data if is_zero(&data) => Extent::Zero(length),
                 data => Extent::Data(data),
             },
@@ -215,6 +227,8 @@ fn fully_covered_chunks(
 
 /// Classifies the chunks of a window from two block status replies. A chunk is zero only if both replies say
 /// so. Chunks that the replies do not describe are treated as data.
+///
+/// A reply has one list of descriptors for each context: first the allocation, then the dirty bitmap, if any.
 fn classify(
     first: &[Vec<Descriptor>],
     second: &[Vec<Descriptor>],
@@ -225,20 +239,26 @@ fn classify(
         fully_covered_chunks(reply.first(), window, chunk, |flags| flags & STATE_ZERO != 0)
     };
     let clean = fully_covered_chunks(first.get(1), window, chunk, |flags| flags & STATE_DIRTY == 0);
-    let state = |((first, second), clean)| match (first && second, clean) {
-        // A caller that tracks changes at a fine granularity stores only the changes. If clean zero chunks
-        // were reported as zero, it would have to store each of them.
-        (true, true) if chunk < CHUNK_BYTES_U64 => ChunkState::Unchanged,
-        (true, _) => ChunkState::Zero,
-        (false, true) => ChunkState::Unchanged,
-        (false, false) => ChunkState::Data,
-    };
-    zero(first)
-        .into_iter()
-        .zip(zero(second))
-        .zip(clean)
-        .map(state)
-        .collect()
+    let zero_in_first = zero(first);
+    let zero_in_second = zero(second);
+
+    let mut states = VecDeque::with_capacity(clean.len());
+    for (index, is_clean) in clean.into_iter().enumerate() {
+        let is_zero = zero_in_first[index] && zero_in_second[index];
+        let state = if is_clean && chunk < CHUNK_BYTES_U64 {
+            // A caller that tracks changes at a fine granularity stores only the changes. If clean zero chunks
+            // were reported as zero, it would have to store each of them.
+            ChunkState::Unchanged
+        } else if is_zero {
+            ChunkState::Zero
+        } else if is_clean {
+            ChunkState::Unchanged
+        } else {
+            ChunkState::Data
+        };
+        states.push_back(state);
+    }
+    states
 }
 
 #[cfg(test)]

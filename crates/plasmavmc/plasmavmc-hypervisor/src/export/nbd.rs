@@ -27,6 +27,8 @@ const REPLY_NONE: u16 = 0;
 const REPLY_DATA: u16 = 1;
 const REPLY_HOLE: u16 = 2;
 const REPLY_BLOCK_STATUS: u16 = 5;
+const REPLY_ERROR_BIT: u16 = 1 << 15;
+const MAX_OPTION_REPLIES: usize = 16;
 /// The largest accepted payload, enough for a million status descriptors.
 const MAX_PAYLOAD_BYTES: u32 = 9 << 20;
 
@@ -68,15 +70,18 @@ impl Client {
             contexts: Vec::new(),
         };
         let stream = &mut client.stream;
-        if (stream.read_u64().await?, stream.read_u64().await?) != (NBD_MAGIC, OPTION_MAGIC) {
+        let magic = stream.read_u64().await?;
+        let option_magic = stream.read_u64().await?;
+        if magic != NBD_MAGIC || option_magic != OPTION_MAGIC {
             return Err(protocol_error("not a newstyle server"));
         }
-        stream.read_u16().await?;
+        let _handshake_flags = stream.read_u16().await?;
         stream.write_u32(FLAG_FIXED_NEWSTYLE).await?;
         client
             .negotiate_option(OPT_STRUCTURED_REPLY, &[], REP_ACK)
             .await?;
 
+        // Select the metadata contexts. Each reply is a 4-byte ID followed by the context's name.
         let mut request = length_prefixed(export.as_bytes());
         request.extend(u32::try_from(contexts.len()).unwrap_or(0).to_be_bytes());
         request.extend(contexts.iter().flat_map(|name| length_prefixed(name.as_bytes())));
@@ -93,6 +98,7 @@ impl Client {
                 .push(u32::from_be_bytes(take(&mut reply.as_slice())?));
         }
 
+        // Open the export, without requesting any optional information.
         let request = [length_prefixed(export.as_bytes()), vec![0, 0]].concat();
         let infos = client.negotiate_option(OPT_GO, &request, REP_INFO).await?;
         // NBD_INFO_EXPORT has the type 0.
@@ -117,9 +123,10 @@ impl Client {
         .concat();
         self.stream.write_all(&request).await?;
         let mut replies = Vec::new();
-        while replies.len() < 16 {
-            if (self.stream.read_u64().await?, self.stream.read_u32().await?) != (OPTION_REPLY_MAGIC, option)
-            {
+        while replies.len() < MAX_OPTION_REPLIES {
+            let magic = self.stream.read_u64().await?;
+            let answered_option = self.stream.read_u32().await?;
+            if magic != OPTION_REPLY_MAGIC || answered_option != option {
                 return Err(protocol_error("unexpected option reply"));
             }
             let kind = self.stream.read_u32().await?;
@@ -149,9 +156,9 @@ impl Client {
     async fn send_request(&mut self, command: u16, offset: u64, length: u32) -> io::Result<()> {
         let request = [
             &REQUEST_MAGIC.to_be_bytes()[..],
-            &[0, 0],
+            &[0, 0], // command flags
             &command.to_be_bytes(),
-            &[0; 8],
+            &[0; 8], // cookie, which a single request in flight does not need
             &offset.to_be_bytes(),
             &length.to_be_bytes(),
         ];
@@ -166,9 +173,9 @@ impl Client {
         }
         let flags = self.stream.read_u16().await?;
         let kind = self.stream.read_u16().await?;
-        self.stream.read_u64().await?;
-        // Bit 15 marks the error types, whose payload starts with an errno.
-        if kind & 1 << 15 != 0 {
+        let _cookie = self.stream.read_u64().await?;
+        // The payload of an error starts with an errno.
+        if kind & REPLY_ERROR_BIT != 0 {
             let code = i32::from_be_bytes(take(&mut self.read_payload().await?.as_slice())?);
             return Err(io::Error::from_raw_os_error(code));
         }
@@ -200,10 +207,11 @@ impl Client {
                 }
                 _ => return Err(mismatch_error()),
             };
-            match (done, received_bytes == data.len()) {
-                (true, true) => return Ok(data),
-                (true, false) => return Err(protocol_error("a read was answered incompletely")),
-                (false, _) => {}
+            if done {
+                if received_bytes != data.len() {
+                    return Err(protocol_error("a read was answered incompletely"));
+                }
+                return Ok(data);
             }
         }
     }

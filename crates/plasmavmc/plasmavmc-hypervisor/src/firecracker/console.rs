@@ -3,6 +3,8 @@
 //! Output is appended to a file, so it needs no reader. Input comes from a named pipe that Firecracker also
 //! holds open for writing, so it never reaches end of file. Both therefore outlive the owner, and the next
 //! owner reopens them.
+//!
+//! The *owner* of a VM is the process that manages it, normally the node agent.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -11,6 +13,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use hearth_types::Backoff;
 use nix::errno::Errno;
 use nix::sys::stat::Mode;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -50,7 +53,7 @@ pub(super) fn create_stdio(machine_dir: &Path) -> Result<(File, File), Hyperviso
 pub(super) struct ConsoleConnection {
     file: File,
     offset: u64,
-    poll_interval: Duration,
+    backoff: Backoff,
     next_poll: Pin<Box<Sleep>>,
     input: pipe::Sender,
 }
@@ -62,7 +65,7 @@ impl ConsoleConnection {
         Ok(Self {
             file,
             offset,
-            poll_interval: MIN_POLL_INTERVAL,
+            backoff: Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL),
             next_poll: Box::pin(sleep(Duration::ZERO)),
             input: pipe::OpenOptions::new().open_sender(machine_dir.join(INPUT_PIPE))?,
         })
@@ -91,11 +94,10 @@ impl AsyncRead for ConsoleConnection {
         loop {
             ready!(self.next_poll.as_mut().poll(cx));
             if self.read_available(buffer)? > 0 {
-                self.poll_interval = MIN_POLL_INTERVAL;
+                self.backoff.reset();
                 return Poll::Ready(Ok(()));
             }
-            self.next_poll = Box::pin(sleep(self.poll_interval));
-            self.poll_interval = (self.poll_interval * 2).min(MAX_POLL_INTERVAL);
+            self.next_poll = Box::pin(sleep(self.backoff.next_delay()));
         }
     }
 }

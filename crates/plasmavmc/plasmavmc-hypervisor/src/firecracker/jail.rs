@@ -4,6 +4,8 @@
 //! The jail is recreated for every process. Once a guest runs, the owner no longer opens anything in the jail
 //! by name: the disk and log are hard links, and the socket is moved out first. A compromised process
 //! therefore cannot redirect its owner with a symbolic link.
+//!
+//! The *owner* of a VM is the process that manages it, normally the node agent.
 
 use std::ffi::OsString;
 use std::fs::{self, File};

@@ -1,4 +1,7 @@
 //! One running Firecracker process.
+//!
+//! The *owner* of a VM is the process that manages it, normally the node agent.
+//! The *intent record* is the file that describes a VM's latest start and identifies its process.
 
 use std::fs::{self, OpenOptions};
 use std::io;

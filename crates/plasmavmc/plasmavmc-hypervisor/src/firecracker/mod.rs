@@ -10,6 +10,9 @@
 //!
 //! As under QEMU, guests get metadata from the agent's metadata service and the seed drive. Firecracker's own
 //! metadata service stays disabled, because it would intercept those requests.
+//!
+//! The *owner* of a VM is the process that manages it, normally the node agent.
+//! The *intent record* is the file that describes a VM's latest start and identifies its process.
 
 mod api;
 mod console;
@@ -90,8 +93,10 @@ impl Settings {
                 ));
             }
             None => {
-                self.jailer =
-                    Some(self.program.with_file_name("jailer")).filter(|file| is_root && file.is_file())
+                let default_jailer = self.program.with_file_name("jailer");
+                if is_root && default_jailer.is_file() {
+                    self.jailer = Some(default_jailer);
+                }
             }
         }
         if self.jailer.is_none() {
@@ -214,6 +219,8 @@ async fn launch_machine(
     let stderr_path = dir.join(STDERR_FILE);
     let stderr = File::create(&stderr_path).map_err(HypervisorError::io("make", &stderr_path))?;
     let (stdin, stdout) = console::create_stdio(dir)?;
+
+    // The jail rewrites the paths in these copies.
     let mut spec = intent.spec.clone();
     let mut boot = settings.boot();
     let mut command = Command::new("setsid");
@@ -236,6 +243,7 @@ async fn launch_machine(
         .stdin(stdin)
         .stdout(stdout)
         .stderr(stderr);
+
     launch(command, NAME, dir, &stderr_path, intent, async |intent| {
         if let Some(jail) = &jail {
             wait_for_socket(&jail.socket()).await?;
@@ -256,7 +264,9 @@ async fn launch_machine(
 pub(crate) fn claimed_dir(pid: u32) -> Option<PathBuf> {
     let args = process::arguments(pid);
     let option_value = |name: &str| args.get(args.iter().position(|a| a == name)? + 1);
-    (option_value("--api-sock")? == api::SOCKET).then_some(())?;
+    if option_value("--api-sock")? != api::SOCKET {
+        return None;
+    }
     let dir = std::fs::read_link(format!("/proc/{pid}/fd/2"))
         .ok()?
         .parent()?

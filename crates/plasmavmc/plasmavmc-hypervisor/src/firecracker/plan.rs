@@ -1,11 +1,10 @@
 //! Builds the API requests that configure and start a Firecracker guest. The functions are pure, so that
 //! tests can inspect and modify the requests.
 
-use std::path::Path;
-
 use serde_json::{Value, json};
 
 use super::api::Request;
+use crate::files::utf8;
 use crate::{DirectBoot, HypervisorError, MachineSpec, NetBackend};
 
 /// The maximum number of vCPUs that Firecracker supports.
@@ -13,11 +12,6 @@ pub(super) const MAX_VCPUS: u32 = 32;
 /// File names in a machine's directory.
 pub(super) const DISK: &str = "disk.raw";
 pub(super) const LOG: &str = "firecracker.log";
-
-fn path_as_str(path: &Path) -> Result<&str, HypervisorError> {
-    path.to_str()
-        .ok_or_else(|| HypervisorError::Invalid(format!("path `{}` is not UTF-8", path.display())))
-}
 
 /// Rejects a specification that Firecracker cannot run. Call it before changing anything on the host.
 pub(super) fn check(spec: &MachineSpec) -> Result<(), HypervisorError> {
@@ -49,9 +43,9 @@ pub fn requests(spec: &MachineSpec, boot: &DirectBoot) -> Result<Vec<Request>, H
         json!({"vcpu_count": spec.vcpus, "mem_size_mib": spec.memory_mib}),
     ));
     let mut boot_source =
-        json!({"kernel_image_path": path_as_str(&boot.kernel)?, "boot_args": boot.command_line(spec)});
+        json!({"kernel_image_path": utf8(&boot.kernel)?, "boot_args": boot.command_line(spec)});
     if let (Some(initrd), Value::Object(members)) = (&boot.initrd, &mut boot_source) {
-        members.insert("initrd_path".to_owned(), path_as_str(initrd)?.into());
+        members.insert("initrd_path".to_owned(), utf8(initrd)?.into());
     }
     sequence.push(Request::put("/boot-source", boot_source));
     // The drive is not marked as the root device, because Firecracker would then append `root=/dev/vda` to
@@ -65,7 +59,7 @@ pub fn requests(spec: &MachineSpec, boot: &DirectBoot) -> Result<Vec<Request>, H
     if let Some(seed) = &spec.seed {
         sequence.push(Request::put(
             "/drives/seed",
-            json!({"drive_id": "seed", "path_on_host": path_as_str(seed)?, "is_root_device": false, "is_read_only": true}),
+            json!({"drive_id": "seed", "path_on_host": utf8(seed)?, "is_root_device": false, "is_read_only": true}),
         ));
     }
     if let Some(nic) = &spec.nic

@@ -33,6 +33,7 @@ impl Connection {
     pub(super) async fn open(directory: &Path) -> Result<Self, GuestAgentError> {
         let stream = crate::serial::connect(directory, SOCKET).await?;
         let mut connection = Self(BufReader::with_capacity(BUFFER_BYTES, stream));
+        // A random 31-bit ID, which the guest echoes. It tells our reply from those to earlier connections.
         let id = RandomState::new().hash_one(()) >> 33;
         connection.0.write_all(&[DELIMITER]).await?;
         let request = json!({ "execute": "guest-sync-delimited", "arguments": { "id": id } });
@@ -69,6 +70,8 @@ impl Connection {
         }
     }
 
+    /// Discards input up to and including the next delimiter. Fails once `budget`, in bytes, is used up, so a
+    /// guest cannot keep this task busy with an endless stream.
     async fn skip_to_delimiter(&mut self, budget: &mut usize) -> Result<(), GuestAgentError> {
         loop {
             let bytes = self.fill().await?;

@@ -224,12 +224,14 @@ impl GuestAgent {
             Ok(Reply {
                 error: Some(failure), ..
             }) => Err(GuestAgentError::Rejected(truncate(&failure.desc))),
-            other => {
+            // After a malformed reply, the next command reconnects and so resynchronizes.
+            Ok(_) => {
                 self.connection = None;
-                Err(other.map_or_else(
-                    |error| invalid(&error.to_string()),
-                    |_| invalid("it has no result"),
-                ))
+                Err(invalid("it has no result"))
+            }
+            Err(error) => {
+                self.connection = None;
+                Err(invalid(&error.to_string()))
             }
         }
     }
@@ -257,7 +259,7 @@ impl GuestAgent {
 }
 
 fn truncate(text: &str) -> String {
-    text.chars().take(MAX_TEXT_CHARS).collect()
+    hearth_text::format::truncate(text, MAX_TEXT_CHARS)
 }
 
 fn decode_base64(base64: &str) -> Result<Vec<u8>, GuestAgentError> {

@@ -10,10 +10,7 @@ use crate::{HypervisorError, Machine, QmpErrorKind, RunState};
 
 impl KvmMachine {
     pub(super) async fn activate(&mut self) -> Result<(), HypervisorError> {
-        if !self.disks_active
-            && matches!(self.status().await?, RunState::Paused(_))
-            && self.qmp_command("query-migrate", json!({})).await?["status"].is_string()
-        {
+        if !self.disks_active && self.is_paused_after_migration().await? {
             match self
                 .qmp_command("blockdev-set-active", json!({ "active": true }))
                 .await
@@ -25,6 +22,11 @@ impl KvmMachine {
         }
         self.disks_active = true;
         Ok(())
+    }
+
+    async fn is_paused_after_migration(&mut self) -> Result<bool, HypervisorError> {
+        let is_paused = matches!(self.status().await?, RunState::Paused(_));
+        Ok(is_paused && self.has_migration_status().await?)
     }
 
     /// Activates the disks by exporting them over NBD. QEMU before 10.0 has no command for activation, but

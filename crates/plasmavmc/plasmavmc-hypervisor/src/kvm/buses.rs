@@ -8,21 +8,40 @@ use super::machine::KvmMachine;
 use super::volumes::device_name;
 use crate::{DiskBus, DiskId, Hardware, HypervisorError};
 
-/// The SCSI controllers, each as its bus type, device ID, driver and PCI address.
-const SCSI_CONTROLLERS: [(DiskBus, &str, &str, &str); 2] = [
-    (DiskBus::Scsi, "scsi", "virtio-scsi-pci", "0x15"),
-    (DiskBus::Pvscsi, "pvscsi", "pvscsi", "0x16"),
+struct ScsiController {
+    bus: DiskBus,
+    id: &'static str,
+    driver: &'static str,
+    pci_address: &'static str,
+}
+
+const SCSI_CONTROLLERS: [ScsiController; 2] = [
+    ScsiController {
+        bus: DiskBus::Scsi,
+        id: "scsi",
+        driver: "virtio-scsi-pci",
+        pci_address: "0x15",
+    },
+    ScsiController {
+        bus: DiskBus::Pvscsi,
+        id: "pvscsi",
+        driver: "pvscsi",
+        pci_address: "0x16",
+    },
 ];
 const AHCI_PORTS: usize = 6;
 
 /// Returns the `-device` values for the controllers that a guest needs in addition to the board's own.
 pub(super) fn controllers(hardware: &Hardware) -> Vec<String> {
-    let scsi = SCSI_CONTROLLERS
-        .iter()
-        .filter(|(bus, ..)| hardware.root_bus == *bus || hardware.volume_buses.contains(bus));
-    let mut devices: Vec<_> = scsi
-        .map(|(_, id, driver, address)| format!("{driver},id={id},bus=pcie.0,addr={address}"))
-        .collect();
+    let mut devices = Vec::new();
+    for scsi in SCSI_CONTROLLERS {
+        if hardware.root_bus == scsi.bus || hardware.volume_buses.contains(&scsi.bus) {
+            devices.push(format!(
+                "{},id={},bus=pcie.0,addr={}",
+                scsi.driver, scsi.id, scsi.pci_address
+            ));
+        }
+    }
     if hardware.volume_buses.contains(&DiskBus::Sata) {
         // Place them after the board's controller at 0x1f.2, so that the root disk stays the guest's first
         // disk.
@@ -35,22 +54,24 @@ pub(super) fn controllers(hardware: &Hardware) -> Vec<String> {
 
 /// Returns the port of disk `number`, where 0 is the root disk. Returns `None` for virtio.
 pub(super) fn port(bus: DiskBus, number: usize) -> Option<String> {
-    match (bus, number.checked_sub(1)) {
-        (DiskBus::Sata, None) => Some("ide.0".to_owned()),
-        (DiskBus::Sata, Some(index)) => Some(format!("sata{}.{}", index / AHCI_PORTS, index % AHCI_PORTS)),
-        _ => SCSI_CONTROLLERS
-            .iter()
-            .find(|(controller_bus, ..)| *controller_bus == bus)
-            .map(|(_, id, ..)| format!("{id}.{number}")),
+    if bus != DiskBus::Sata {
+        let scsi = SCSI_CONTROLLERS.iter().find(|scsi| scsi.bus == bus)?;
+        return Some(format!("{}.{number}", scsi.id));
     }
+    if number == 0 {
+        return Some("ide.0".to_owned());
+    }
+    let index = number - 1;
+    Some(format!("sata{}.{}", index / AHCI_PORTS, index % AHCI_PORTS))
 }
 
+/// Splits a SCSI port into its controller and target. Returns `None` for any other port.
 fn scsi_target(port: &str) -> Option<(&str, u8)> {
     let (controller, target) = port.split_once('.')?;
-    SCSI_CONTROLLERS
-        .iter()
-        .any(|(_, id, ..)| *id == controller)
-        .then_some((controller, target.parse().ok()?))
+    if !SCSI_CONTROLLERS.iter().any(|scsi| scsi.id == controller) {
+        return None;
+    }
+    Some((controller, target.parse().ok()?))
 }
 
 fn is_sata(port: &str) -> bool {
@@ -90,9 +111,15 @@ impl KvmMachine {
     /// Whether the volume is a SCSI disk of a paused guest, and so must not be unplugged yet. QEMU removes a
     /// SCSI disk without asking the guest, and a paused guest cannot have unmounted it.
     pub(super) async fn must_keep_scsi_disk(&mut self, id: &DiskId) -> Result<bool, HypervisorError> {
-        Ok(!controllers(&self.spec().hardware).is_empty()
-            && self.qmp_command("query-status", json!({})).await?["running"] != true
-            && scsi_target(&self.port_of_volume(id).await?).is_some())
+        if controllers(&self.spec().hardware).is_empty() {
+            return Ok(false);
+        }
+        let status = self.qmp_command("query-status", json!({})).await?;
+        if status["running"] == true {
+            return Ok(false);
+        }
+        let port = self.port_of_volume(id).await?;
+        Ok(scsi_target(&port).is_some())
     }
 
     /// Returns a free SCSI target if the next volume is configured for SCSI. QEMU cannot hot-plug SATA, so a
@@ -101,7 +128,11 @@ impl KvmMachine {
         &mut self,
         plugged: &[DiskId],
     ) -> Result<Option<String>, HypervisorError> {
-        let index = plugged.len().saturating_sub(self.spec().boot_volume.iter().len());
+        // The list of volume buses has no entry for the boot volume.
+        let index = match self.spec().boot_volume {
+            Some(_) => plugged.len().saturating_sub(1),
+            None => plugged.len(),
+        };
         let bus = self.spec().hardware.volume_bus(index);
         if matches!(bus, DiskBus::Virtio | DiskBus::Sata) {
             return Ok(None);

@@ -7,6 +7,8 @@
 //!
 //! A job left by a dead owner cannot be told apart from one that is still needed, so any existing job is
 //! cancelled and the copy starts afresh.
+//!
+//! The *owner* of a VM is the process that manages it, normally the node agent.
 
 use std::path::Path;
 
@@ -14,8 +16,10 @@ use serde_json::json;
 
 use super::machine::KvmMachine;
 use super::volumes::node_name;
+use crate::files::utf8;
 use crate::{DiskId, HypervisorError};
 
+/// The job and its target node are named like the volume's node, with another first letter.
 fn job_name(id: &DiskId) -> String {
     node_name(id).replacen('v', "j", 1)
 }
@@ -27,9 +31,7 @@ fn target_name(id: &DiskId) -> String {
 impl KvmMachine {
     pub(super) async fn begin_copy(&mut self, id: &DiskId, to: &Path) -> Result<(), HypervisorError> {
         self.require_guest("copy a volume").await?;
-        let path = to
-            .to_str()
-            .ok_or_else(|| HypervisorError::Invalid(format!("path `{}` is not UTF-8", to.display())))?;
+        let path = utf8(to)?;
         self.clear_job(&job_name(id), &target_name(id)).await?;
         self.cancel_merges().await?;
         let disks = self.open_disks().await?;

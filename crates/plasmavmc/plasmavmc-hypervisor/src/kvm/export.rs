@@ -107,6 +107,7 @@ impl KvmMachine {
         {
             return Err(HypervisorError::Busy("a disk of the VM is being copied"));
         }
+
         self.refresh_limits().await?;
         let path = self.dir().join(SCRATCH_FILE);
         for (index, disk) in disks.iter().enumerate() {
@@ -151,6 +152,8 @@ impl KvmMachine {
         jobs.append(&mut bitmap_actions);
         self.qmp_command("transaction", json!({ "actions": jobs }))
             .await?;
+
+        // Export each scratch node, and connect a reader to it.
         self.start_nbd_server(SOCKET).await?;
         let mut readers = Vec::new();
         for (scratch, changes) in exports {
@@ -186,6 +189,7 @@ impl KvmMachine {
             .as_ref()
             .map(|since| checkpoint.bitmap_name(since, disk));
         let since = since.filter(|since| checkpoint_bitmaps(disk).any(|name| name == since));
+
         let prefix = checkpoint.series_prefix();
         let (same_series, other_series): (Vec<_>, Vec<_>) =
             checkpoint_bitmaps(disk).partition(|name| name.starts_with(&prefix));
@@ -199,17 +203,20 @@ impl KvmMachine {
                     .await?;
             }
         }
+
+        // The disk's bitmap records writes from now on. The scratch node's bitmap stays frozen.
         for (node, disabled) in [(node, false), (scratch, true)] {
             actions.push(json!({ "type": "block-dirty-bitmap-add", "data": {
                 "node": node, "name": new_bitmap, "granularity": checkpoint.granularity_bytes, "disabled": disabled,
             }}));
         }
-        Ok(since.map(|since| {
-            actions.push(json!({ "type": "block-dirty-bitmap-merge", "data": {
-                "node": scratch, "target": new_bitmap, "bitmaps": [{ "node": node, "name": since }],
-            }}));
-            new_bitmap
-        }))
+        let Some(since) = since else {
+            return Ok(None);
+        };
+        actions.push(json!({ "type": "block-dirty-bitmap-merge", "data": {
+            "node": scratch, "target": new_bitmap, "bitmaps": [{ "node": node, "name": since }],
+        }}));
+        Ok(Some(new_bitmap))
     }
 
     /// Removes all state of an export, however far it got. The new checkpoint is kept only if the export is
@@ -234,16 +241,21 @@ impl KvmMachine {
         // This fails if the export never started the server. If it fails for another reason, closing the
         // nodes below fails too.
         let _ = self.qmp_command("nbd-server-stop", json!({})).await;
+
         let new_checkpoints: Vec<&str> = scratches
             .iter()
             .flat_map(|node| checkpoint_bitmaps(node))
             .collect();
-        for disk in disks.into_iter().filter(|_| !complete) {
-            for name in checkpoint_bitmaps(disk).filter(|name| new_checkpoints.contains(name)) {
-                let bitmap = json!({ "node": node_name(disk), "name": name });
-                self.qmp_command("block-dirty-bitmap-remove", bitmap).await?;
+        if !complete {
+            for disk in disks {
+                for name in checkpoint_bitmaps(disk).filter(|name| new_checkpoints.contains(name)) {
+                    let bitmap = json!({ "node": node_name(disk), "name": name });
+                    self.qmp_command("block-dirty-bitmap-remove", bitmap).await?;
+                }
             }
         }
+
+        // A job that is no longer running may have let the guest overwrite data before it was exported.
         let mut intact = true;
         for name in scratches.iter().map(|node| node_name(node)) {
             intact &= self

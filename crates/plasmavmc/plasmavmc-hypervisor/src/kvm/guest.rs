@@ -15,6 +15,8 @@ pub(super) const AGENT_CHARDEV: &str = "qga";
 pub(super) const BIOS_CHARDEV: &str = "bioslog";
 /// How much of the firmware's output is buffered and read. Must be a power of two.
 pub(super) const FIRMWARE_LOG_BYTES: usize = 16 << 10;
+/// How much of an unfinished log line is kept, because the guest can write a line of any length.
+const MAX_PARTIAL_LINE_CHARS: usize = 80;
 /// If the firmware logs nothing conclusive for this long, its messages are assumed to be unrecognized, and
 /// the progress becomes unknown.
 const FIRMWARE_TIMEOUT: Duration = Duration::from_secs(180);
@@ -65,6 +67,7 @@ impl ProbeState {
                 .map(|key| device["stats"][key].as_u64().unwrap_or(0));
             let last = previous_counters.get(name).copied().unwrap_or_default();
             for ((total, current), last) in self.total.iter_mut().zip(current).zip(last) {
+                // A counter that fell has restarted from zero.
                 *total += current.checked_sub(last).unwrap_or(current);
             }
             self.by_device.insert(name.to_owned(), current);
@@ -111,6 +114,7 @@ impl KvmMachine {
             Some(false) => AgentChannel::Closed,
             Some(true) => AgentChannel::Open(self.dir().to_owned()),
         };
+
         let has_firmware = is_open(&chardevs, BIOS_CHARDEV).is_some();
         if has_firmware {
             self.read_bios_log().await?;
@@ -119,11 +123,11 @@ impl KvmMachine {
         if self.probe_state.boot == BootProgress::Firmware {
             let since = self.probe_state.booting_since.get_or_insert_with(Instant::now);
             let overdue = since.elapsed() > FIRMWARE_TIMEOUT;
+            let firmware_is_silent =
+                !self.probe_state.is_bios && self.probe_state.console_read == self.probe_state.console_start;
             // A guest that migrated to this host booted elsewhere, so no firmware messages will appear.
-            let migrated = !self.probe_state.is_bios
-                && self.probe_state.console_read == self.probe_state.console_start
-                && (status["status"] == "inmigrate"
-                    || self.qmp_command("query-migrate", json!({})).await?["status"].is_string());
+            let migrated = firmware_is_silent
+                && (status["status"] == "inmigrate" || self.has_migration_status().await?);
             if overdue || migrated || !has_firmware {
                 self.probe_state.boot = BootProgress::Unknown;
             }
@@ -148,26 +152,23 @@ impl KvmMachine {
         let mut log =
             std::mem::take(&mut self.probe_state.partial_line) + output.as_str().unwrap_or_default();
         let partial_line = log.split_off(log.rfind('\n').map_or(0, |index| index + 1));
-        self.probe_state.partial_line = partial_line.chars().take(80).collect();
-        let earlier_failure = FAILURE_MARKERS.iter().find(|(marker, _)| log.contains(marker));
-        let earlier_failure = earlier_failure.filter(|_| self.probe_state.boot == BootProgress::Unknown);
-        let progress =
-            boot_log::parse_seabios(&log).or(earlier_failure.map(|(_, reason)| BootProgress::Failed(reason)));
-        if let Some(mut progress) = progress {
-            // The BIOS has loaded the boot sector at 0x7c00. Check that it contains boot code.
-            if progress == BootProgress::Started {
-                let dump = json!({ "command-line": "xp /512xb 0x7c00" });
-                let dump = self
-                    .qmp_command("human-monitor-command", dump)
-                    .await
-                    .unwrap_or_default();
-                if boot_log::is_uefi_only_boot_sector(dump.as_str().unwrap_or_default()) {
-                    progress = BootProgress::Failed(boot_log::UEFI_ONLY_DISK);
-                }
-            }
+        self.probe_state.partial_line = hearth_text::format::truncate(&partial_line, MAX_PARTIAL_LINE_CHARS);
+
+        let mut progress = boot_log::parse_seabios(&log);
+        if progress.is_none() && self.probe_state.boot == BootProgress::Unknown {
+            // An earlier agent process may have left a marker.
+            let failure = FAILURE_MARKERS.iter().find(|(marker, _)| log.contains(marker));
+            progress = failure.map(|(_, reason)| BootProgress::Failed(reason));
+        }
+        if progress == Some(BootProgress::Started) && self.boot_sector_is_uefi_only().await {
+            progress = Some(BootProgress::Failed(boot_log::UEFI_ONLY_DISK));
+        }
+        if let Some(progress) = progress {
             self.probe_state.boot = progress;
             self.probe_state.is_bios = true;
         }
+
+        // Write a failure back into the log, which the read has emptied.
         let boot = self.probe_state.boot;
         if let Some((marker, _)) = FAILURE_MARKERS
             .iter()
@@ -177,6 +178,16 @@ impl KvmMachine {
                 .await?;
         }
         Ok(())
+    }
+
+    /// Inspects the boot sector, which the BIOS has loaded at 0x7c00.
+    async fn boot_sector_is_uefi_only(&mut self) -> bool {
+        let command = json!({ "command-line": "xp /512xb 0x7c00" });
+        let dump = self
+            .qmp_command("human-monitor-command", command)
+            .await
+            .unwrap_or_default();
+        boot_log::is_uefi_only_boot_sector(dump.as_str().unwrap_or_default())
     }
 
     fn read_uefi_log(&mut self) {

@@ -1,4 +1,5 @@
-//! Sets up a QEMU process's profile, cgroup and file access, at startup and while it runs.
+//! Sets up a QEMU process's profile, cgroup and file access, at startup and while it runs. The *profile* is
+//! the set of options that were chosen for the process, such as its CPU model and optional devices.
 
 use std::path::Path;
 
@@ -116,12 +117,17 @@ impl KvmMachine {
     /// Adjusts the guest's cgroup limits to the given size and its open disks. Call it before the guest
     /// grows.
     pub(super) async fn set_limits(&mut self, vcpus: u32, memory_mib: u64) -> Result<(), HypervisorError> {
-        let mut disks = self.query_volumes().await?.nodes.len() + usize::from(self.has_root_overlay());
+        let mut disks = self.query_volumes().await?.nodes.len();
+        if self.has_root_overlay() {
+            disks += 1;
+        }
         if !self.profile().bounded_caches {
             disks *= UNBOUNDED_CACHES_FACTOR;
         }
-        let cgroup = self.profile().cgroup.as_ref();
-        cgroup.map_or(Ok(()), |cgroup| cgroup.set_limits(vcpus, memory_mib, disks))
+        if let Some(cgroup) = &self.profile().cgroup {
+            cgroup.set_limits(vcpus, memory_mib, disks)?;
+        }
+        Ok(())
     }
 
     /// Like [`Self::set_limits`], but for the guest's current size.

@@ -1,4 +1,7 @@
-//! One running QEMU process.
+//! The handle to one running QEMU process: its monitor connection, its run state and its exit. Sibling modules
+//! add the methods for disks, devices and migration.
+//!
+//! The *intent record* is the file that describes a VM's latest start and identifies its process.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -37,6 +40,15 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often to check a process whose monitor has disconnected.
 const DISCONNECTED_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The period in which the guest's firmware initializes.
+#[derive(Debug, Clone, Copy)]
+struct FirmwareInit {
+    /// The time by which the firmware is assumed to have finished.
+    deadline: Instant,
+    /// The length of the console log when the firmware began.
+    console_length: u64,
+}
+
 /// A handle to a QEMU process, with the connection to its monitor.
 #[derive(Debug)]
 pub(super) struct KvmMachine {
@@ -47,9 +59,8 @@ pub(super) struct KvmMachine {
     platform: Option<RunningPlatform>,
     qmp: Qmp,
     pub(super) probe_state: super::guest::ProbeState,
-    /// Set after a start or reset: the time by which the firmware is assumed to have initialized, and the
-    /// length of the console log when it began.
-    firmware_init: Option<(Instant, u64)>,
+    /// Set after a start or reset.
+    firmware_init: Option<FirmwareInit>,
     /// Set once this handle has ended the machine.
     exit_reason: Option<ExitReason>,
     /// The free-space reserve of each block job that this owner started, by job ID.
@@ -91,9 +102,10 @@ impl KvmMachine {
             disks_active: false,
         };
         machine.begin_firmware_init(FIRMWARE_INIT_TIMEOUT.saturating_sub(age));
-        if let Some((_, console_length)) = machine.firmware_init {
+        if let Some(FirmwareInit { console_length, .. }) = machine.firmware_init {
             machine.probe_state.begin_boot(console_length);
         }
+
         machine.platform = machine.query_platform().await?;
         if let Some(platform) = &machine.platform {
             // A migration target must use the same address bits, even for a guest that an older build
@@ -135,7 +147,14 @@ impl KvmMachine {
     }
 
     fn begin_firmware_init(&mut self, limit: Duration) {
-        self.firmware_init = (!limit.is_zero()).then(|| (Instant::now() + limit, self.console_log_length()));
+        self.firmware_init = if limit.is_zero() {
+            None
+        } else {
+            Some(FirmwareInit {
+                deadline: Instant::now() + limit,
+                console_length: self.console_log_length(),
+            })
+        };
     }
 
     /// Waits until it is safe to reset the guest.
@@ -144,8 +163,8 @@ impl KvmMachine {
     /// four resets within the first 120 ms). So this waits until the guest has written to its console, which
     /// the BIOS does not do here, or until the firmware must have finished.
     async fn wait_for_firmware_init(&self) {
-        if let Some((deadline, length)) = self.firmware_init {
-            while Instant::now() < deadline && self.console_log_length() <= length {
+        if let Some(init) = self.firmware_init {
+            while Instant::now() < init.deadline && self.console_log_length() <= init.console_length {
                 tokio::time::sleep(FIRMWARE_POLL_INTERVAL).await;
             }
         }

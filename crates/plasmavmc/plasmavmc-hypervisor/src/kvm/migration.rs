@@ -9,6 +9,8 @@
 //!
 //! The side that is resumed first takes the image's lock, and resuming the other side then fails. QEMU itself
 //! therefore prevents both from writing to the disk. The owners decide which side is resumed.
+//!
+//! The *owner* of a VM is the process that manages it, normally the node agent.
 
 use std::time::Duration;
 
@@ -131,6 +133,7 @@ impl MachineAbi {
                 "the guest's NoCloud drive cannot be created on this node; install the package genisoimage";
             return Err(HypervisorError::Invalid(text.to_owned()));
         }
+
         let mut adapted = spec.clone();
         match &self.topology {
             Some(topology) => topology.apply_to(&mut adapted),
@@ -235,6 +238,12 @@ impl KvmMachine {
             self.dir().join(INCOMING_SOCKET),
         ))?;
         Ok(Box::new(stream))
+    }
+
+    /// Whether this process has taken part in a migration, as its source or its target.
+    pub(super) async fn has_migration_status(&mut self) -> Result<bool, HypervisorError> {
+        let migration = self.qmp_command("query-migrate", json!({})).await?;
+        Ok(migration["status"].is_string())
     }
 
     async fn set_capability(&mut self, capability: &str, state: bool) -> Result<(), HypervisorError> {

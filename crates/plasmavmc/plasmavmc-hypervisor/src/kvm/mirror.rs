@@ -67,9 +67,10 @@ impl Mirrors for KvmMachine {
             for (index, disk) in disks.iter().enumerate() {
                 // The root disk's job has no index, because an older agent cleans up only a job of exactly
                 // that name.
-                let name = disk
-                    .as_ref()
-                    .map_or_else(|| MIRROR_PREFIX.to_owned(), |_| format!("{MIRROR_PREFIX}{index}"));
+                let name = match disk {
+                    None => MIRROR_PREFIX.to_owned(),
+                    Some(_) => format!("{MIRROR_PREFIX}{index}"),
+                };
                 let source = self.active_name(disk.as_ref()).await?;
                 let export = disk_name(disk.as_ref());
                 let target = json!({ "driver": "nbd", "node-name": name, "export": export, "server": { "type": "unix", "path": MIRROR_OUT_SOCKET } });

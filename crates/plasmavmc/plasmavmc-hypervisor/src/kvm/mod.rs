@@ -4,6 +4,8 @@
 //! started confined (see `sandbox`), in its own session and with no pipe to its parent, so it outlives the
 //! process that started it. QEMU's `-daemonize` cannot be used for this, because it forks after the sandbox
 //! is active.
+//!
+//! The *intent record* is the file that describes a VM's latest start and identifies its process.
 
 mod activation;
 mod address_space;
@@ -141,10 +143,8 @@ impl KvmBackend {
     }
 
     async fn refresh_probes(&self) {
-        if let Some(host) = self
-            .probe_retry_settings
-            .as_ref()
-            .filter(|_| self.accelerator().kind == AcceleratorKind::Tcg)
+        if let Some(host) = &self.probe_retry_settings
+            && self.accelerator().kind == AcceleratorKind::Tcg
             && let Some(kvm) = probe::retry(host.probe_image.as_deref(), &host.probe_cache_dir).await
         {
             tracing::warn!(
@@ -165,9 +165,10 @@ impl KvmBackend {
     async fn start_machine(&self, spec: &MachineSpec) -> Result<Box<dyn Machine>, HypervisorError> {
         spec.validate()?;
         let board = match &self.microvm {
-            Some(boot) => spec
-                .require_root_disk_only(MICROVM)
-                .map(|()| Board::Microvm(boot))?,
+            Some(boot) => {
+                spec.require_root_disk_only(MICROVM)?;
+                Board::Microvm(boot)
+            }
             None => Board::Q35(None),
         };
         let dir = self.machine_dirs.create_for_start(&spec.id)?;
@@ -181,6 +182,7 @@ impl KvmBackend {
         dir: &Path,
         board: Board<'_>,
     ) -> Result<KvmMachine, HypervisorError> {
+        // Create the disks, and clear what the previous run left.
         if spec.boot_volume.is_none() {
             disk::ensure_overlay(&spec.disk, &dir.join(DISK)).await?;
         }
@@ -192,6 +194,8 @@ impl KvmBackend {
         }
         tpm::stop(dir).await?;
         launch::save_crash_log(dir)?;
+
+        // Build the sandbox and the command line.
         let accelerator = self.accelerator().kind;
         let devices = passthrough::prepare(&spec.hardware.devices).await?;
         let mut spec = spec.clone();
@@ -199,6 +203,7 @@ impl KvmBackend {
         let sandbox = Sandbox::prepare(dir, &profile, accelerator)?;
         let mut qemu = Launch::build(&spec, accelerator, dir, board, profile)?;
         qemu.add_passthrough(&devices)?;
+
         let mut intent = Intent::new(spec.clone(), accelerator.as_str(), host_boot_id());
         intent.profile = qemu.profile.clone();
         // Persist the intent before spawning QEMU, so that the process can be found if the owner crashes.
@@ -283,9 +288,9 @@ async fn spawn(
     intent: &mut Intent,
 ) -> Result<KvmMachine, HypervisorError> {
     if qemu.spec.hardware.tpm {
-        tpm::start(sandbox, qemu.folder).await?;
+        tpm::start(sandbox, qemu.vm_dir).await?;
     }
-    let dir = qemu.folder;
+    let dir = qemu.vm_dir;
     let stderr_path = dir.join(STDERR_FILE);
     // User-mode networking binds its forwarded ports itself and cannot be given descriptors for them.
     let binds_low_ports = match qemu.spec.nic.as_ref().map(|nic| &nic.backend) {
@@ -314,7 +319,10 @@ pub(crate) fn claimed_dir(pid: u32) -> Option<PathBuf> {
     let args = process::arguments(pid);
     let index = args.iter().position(|a| a == "-pidfile")?;
     let file = Path::new(args.get(index + 1)?);
-    (file.file_name()? == PID).then(|| file.parent().map(Path::to_owned))?
+    if file.file_name()? != PID {
+        return None;
+    }
+    file.parent().map(Path::to_owned)
 }
 
 impl Hypervisor for KvmBackend {

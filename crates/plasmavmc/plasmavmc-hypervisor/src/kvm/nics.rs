@@ -86,6 +86,8 @@ impl KvmMachine {
             )));
         }
         let port = self.port_for(nic.id).await?;
+
+        // Create the backend from descriptors, because a sandboxed QEMU cannot open the devices.
         let netdev = json!({ "id": netdev_id(nic.id) });
         // The netdev exists only if an earlier attempt was interrupted, so this normally fails.
         let _ = self.qmp_command("netdev_del", netdev.clone()).await;
@@ -104,6 +106,7 @@ impl KvmMachine {
             backend["vhostfd"] = "nic-vhost".into();
         }
         self.qmp_command("netdev_add", backend).await?;
+
         let added = self.qmp_command("device_add", device(nic, &port, emulated)).await;
         if added.is_err() {
             // Ignore a failure of the cleanup, and report the `device_add` error.

@@ -9,26 +9,27 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use hearth_types::Backoff;
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 
 use super::program::default_program;
 use crate::accelerator::{Accelerator, AcceleratorKind, AcceleratorPreference};
 use crate::files::write_durably;
 use crate::{HypervisorError, host_boot_id};
 
-/// The first line that the tiny image prints on its serial console.
+/// The first line that the tiny image (the minimal Linux guest in `images/tiny`) prints on its serial console.
 pub const MARKER: &str = "hearth-tiny: kernel is up";
 /// How long the kernel may take to print [`MARKER`]. With a working KVM it takes about a second.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long to wait for another process's probe before probing anyway.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The delay after the first failure. It doubles with each further failure, because a hanging probe occupies
+/// The delays between failed probes. They grow, because a hanging probe occupies
 /// a core for [`BOOT_TIMEOUT`].
-const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(6 * 3600);
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5 * 60), Duration::from_secs(6 * 3600));
+const RESULT_FORMAT: u32 = 1;
 const RESULT_FILE: &str = "kvm-verdict.json";
 
 /// The cached result of a KVM probe.
@@ -45,8 +46,7 @@ struct ProbeResult {
 impl ProbeResult {
     /// Whether this is a failure that is old enough to be retried.
     fn is_retry_due(&self, age: Duration) -> bool {
-        let delay = INITIAL_RETRY_DELAY.saturating_mul(2_u32.saturating_pow(self.retries));
-        self.accelerator.kind == AcceleratorKind::Tcg && age >= delay.min(MAX_RETRY_DELAY)
+        self.accelerator.kind == AcceleratorKind::Tcg && age >= RETRY_BACKOFF.delay(self.retries)
     }
 }
 
@@ -132,6 +132,7 @@ async fn probe_when_due(image: &Path, cache_dir: &Path) -> Result<Accelerator, H
         Some(last_failure) => last_failure.retries.saturating_add(1),
         None => 0,
     };
+
     let mut accelerator = try_kvm(image, cache_dir).await?;
     if accelerator.kind == AcceleratorKind::Tcg {
         accelerator.reason += "; the probe is repeated";
@@ -141,8 +142,9 @@ async fn probe_when_due(image: &Path, cache_dir: &Path) -> Result<Accelerator, H
             "the KVM probe failed; new guests are emulated and about ten times slower"
         );
     }
+
     let probe_result = ProbeResult {
-        format: 1,
+        format: RESULT_FORMAT,
         boot_id: host_boot_id(),
         accelerator: accelerator.clone(),
         retries,
@@ -159,8 +161,11 @@ fn read_cached_result(cache_dir: &Path) -> Option<ProbeResult> {
     let probe_result: ProbeResult =
         serde_json::from_slice(&fs::read(cache_dir.join(RESULT_FILE)).ok()?).ok()?;
     let boot_id = host_boot_id();
-    (probe_result.format == 1 && !boot_id.is_empty() && probe_result.boot_id == boot_id)
-        .then_some(probe_result)
+    let is_from_this_boot = !boot_id.is_empty() && probe_result.boot_id == boot_id;
+    if probe_result.format != RESULT_FORMAT || !is_from_this_boot {
+        return None;
+    }
+    Some(probe_result)
 }
 
 /// Waits for the lock that keeps several processes from probing at once. It only avoids duplicate work, so
@@ -188,6 +193,46 @@ async fn try_kvm(image: &Path, cache_dir: &Path) -> Result<Accelerator, Hypervis
     let serial_log = cache_dir.join(format!("kvm-try-{}.log", std::process::id()));
     let stderr_path = serial_log.with_extension("err");
     let stderr = File::create(&stderr_path).map_err(HypervisorError::io("make", &stderr_path))?;
+    let mut child = spawn_test_guest(image, &serial_log, stderr)?;
+
+    // Wait until the kernel boots, QEMU exits or the time is up.
+    let started = Instant::now();
+    let accelerator = loop {
+        let has_booted =
+            fs::read(&serial_log).is_ok_and(|t| t.windows(MARKER.len()).any(|w| w == MARKER.as_bytes()));
+        if has_booted {
+            let ms = started.elapsed().as_millis();
+            break Accelerator {
+                kind: AcceleratorKind::Kvm,
+                reason: format!("a test kernel booted under KVM in {ms} ms"),
+            };
+        }
+        if let Ok(Some(status)) = child.try_wait() {
+            let stderr_text = fs::read_to_string(&stderr_path).unwrap_or_default();
+            let last = stderr_text
+                .lines()
+                .rfind(|l| !l.trim().is_empty())
+                .unwrap_or("no message");
+            break tcg(format!(
+                "/dev/kvm opens, but QEMU exited under KVM: {last} ({status})"
+            ));
+        }
+        if started.elapsed() > BOOT_TIMEOUT {
+            let seconds = BOOT_TIMEOUT.as_secs();
+            break tcg(format!(
+                "/dev/kvm opens, but a test kernel did not boot within {seconds} s"
+            ));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    // QEMU may have exited already. Either way, this reaps it.
+    let _ = child.kill().await;
+    let _ = fs::remove_file(&serial_log);
+    let _ = fs::remove_file(&stderr_path);
+    Ok(accelerator)
+}
+
+fn spawn_test_guest(image: &Path, serial_log: &Path, stderr: File) -> Result<Child, HypervisorError> {
     let drive = serde_json::json!({
         "driver": "qcow2", "node-name": "root", "read-only": true,
         "file": { "driver": "file", "filename": image },
@@ -225,44 +270,10 @@ async fn try_kvm(image: &Path, cache_dir: &Path) -> Result<Accelerator, Hypervis
         .stderr(stderr)
         .kill_on_drop(true)
         .spawn();
-    let mut child = child.map_err(|e| HypervisorError::Program {
+    child.map_err(|e| HypervisorError::Program {
         program: "qemu-system-x86_64",
         message: format!("cannot start it ({e}); is the package qemu-system-x86 installed?"),
-    })?;
-    let started = Instant::now();
-    let accelerator = loop {
-        let has_booted =
-            fs::read(&serial_log).is_ok_and(|t| t.windows(MARKER.len()).any(|w| w == MARKER.as_bytes()));
-        if has_booted {
-            let ms = started.elapsed().as_millis();
-            break Accelerator {
-                kind: AcceleratorKind::Kvm,
-                reason: format!("a test kernel booted under KVM in {ms} ms"),
-            };
-        }
-        if let Ok(Some(status)) = child.try_wait() {
-            let stderr_text = fs::read_to_string(&stderr_path).unwrap_or_default();
-            let last = stderr_text
-                .lines()
-                .rfind(|l| !l.trim().is_empty())
-                .unwrap_or("no message");
-            break tcg(format!(
-                "/dev/kvm opens, but QEMU exited under KVM: {last} ({status})"
-            ));
-        }
-        if started.elapsed() > BOOT_TIMEOUT {
-            let seconds = BOOT_TIMEOUT.as_secs();
-            break tcg(format!(
-                "/dev/kvm opens, but a test kernel did not boot within {seconds} s"
-            ));
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    };
-    // QEMU may have exited already. Either way, this reaps it.
-    let _ = child.kill().await;
-    let _ = fs::remove_file(&serial_log);
-    let _ = fs::remove_file(&stderr_path);
-    Ok(accelerator)
+    })
 }
 
 /// Returns a command whose process is killed when its parent dies. A hanging probe occupies a core, so it

@@ -3,6 +3,8 @@
 //!
 //! They are stored in the intent record and sent to the target of a migration. The default values describe
 //! guests started by builds that predate the profile.
+//!
+//! The *intent record* is the file that describes a VM's latest start and identifies its process.
 
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
@@ -76,10 +78,21 @@ fn needs_padding(spec: &MachineSpec, host: &HostInfo) -> bool {
 /// Returns the guest's address bits under KVM. A guest cannot migrate to a host with fewer bits, so a guest
 /// with a portable CPU model gets no more than it needs.
 fn address_bits(spec: &MachineSpec, host: &HostInfo) -> Option<u32> {
-    let host_bits = host.address_bits.filter(|_| host.has_feature(features::KVM))?;
+    let host_bits = kvm_address_bits(host)?;
     let model = spec.platform.cpu_model.as_deref().unwrap_or(cpu_model::HOST);
-    let needed_bits = address_space::fewest_bits(spec).filter(|_| model != cpu_model::HOST);
+    if model == cpu_model::HOST {
+        return Some(host_bits);
+    }
+    let needed_bits = address_space::fewest_bits(spec);
     Some(needed_bits.unwrap_or(host_bits).min(host_bits))
+}
+
+fn kvm_address_bits(host: &HostInfo) -> Option<u32> {
+    if host.has_feature(features::KVM) {
+        host.address_bits
+    } else {
+        None
+    }
 }
 
 impl GuestProfile {
@@ -110,7 +123,7 @@ impl GuestProfile {
         Self {
             cpu_model: spec.platform.cpu_model.clone(),
             vhost_net: true,
-            address_bits: host.address_bits.filter(|_| host.has_feature(features::KVM)),
+            address_bits: kvm_address_bits(host),
             ..Self::default()
         }
     }

@@ -60,7 +60,11 @@ impl KvmMachine {
         let modules = self.qmp_command("query-memory-devices", json!({})).await?;
         let mut modules: Vec<&Value> = items(&modules).map(|module| &module["data"]).collect();
         modules.sort_by_key(|module| module["slot"].as_u64());
-        let root = self.active_node(None).await?.filter(|_| self.has_root_overlay());
+        let root = self.active_node(None).await?;
+        let disk_bytes = match root {
+            Some(node) if self.has_root_overlay() => node["image"]["virtual-size"].as_u64().unwrap_or(0),
+            _ => 0,
+        };
         let spec = self.spec();
         Ok(Topology {
             boot_vcpus: spec.vcpus,
@@ -71,9 +75,7 @@ impl KvmMachine {
                 .iter()
                 .map(|module| module["size"].as_u64().unwrap_or(0) >> 20)
                 .collect(),
-            disk_bytes: root
-                .and_then(|node| node["image"]["virtual-size"].as_u64())
-                .unwrap_or(0),
+            disk_bytes,
         })
     }
 
@@ -130,7 +132,7 @@ impl KvmMachine {
             .filter(|cpu| cpu.get("qom-path").is_none())
             .collect();
         free_sockets.sort_by_key(|cpu| cpu["props"]["core-id"].as_u64());
-        for (cpu, _) in free_sockets.into_iter().zip(0..count) {
+        for cpu in free_sockets.into_iter().take(count as usize) {
             let mut device = cpu["props"].clone();
             device["driver"] = cpu["type"].clone();
             device["id"] = format!("cpu{}", cpu["props"]["core-id"]).into();

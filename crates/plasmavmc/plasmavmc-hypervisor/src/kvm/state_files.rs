@@ -4,7 +4,7 @@
 //! stream. A file exists once the VM has started with the device that it belongs to.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use hearth_disk::durable;
@@ -59,11 +59,15 @@ pub fn list(vm_directory: &Path) -> Vec<StateFile> {
 #[must_use]
 pub fn required_files(vm_directory: &Path, uefi: bool, secure_boot: bool, tpm: bool) -> Vec<StateFile> {
     let variables = if secure_boot { SECURE_BOOT_VARS } else { UEFI_VARS };
-    let names = uefi
-        .then_some(variables)
-        .into_iter()
-        .chain(tpm.then_some(TPM_STATE));
+    let mut names = Vec::new();
+    if uefi {
+        names.push(variables);
+    }
+    if tpm {
+        names.push(TPM_STATE);
+    }
     names
+        .into_iter()
         .map(|name| StateFile {
             name,
             path: parent_dir(vm_directory, name).join(name),
@@ -92,7 +96,7 @@ fn open(path: &Path) -> io::Result<File> {
 
 fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    io::Read::read_to_end(&mut io::Read::take(open(path)?, MAX_BYTES as u64 + 1), &mut bytes)?;
+    open(path)?.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes)?;
     if bytes.len() > MAX_BYTES {
         return Err(io::ErrorKind::FileTooLarge.into());
     }

@@ -37,7 +37,10 @@ pub(super) fn node_name(id: &DiskId) -> String {
 /// Parses the volume id from a block node name (prefix `v`) or device name (prefix `d`). Returns `None` for
 /// any other name.
 pub(super) fn parse_volume_id(name: &str, prefix: char) -> Option<DiskId> {
-    let digits = name.strip_prefix(prefix).filter(|_| name.len() == NAME_CHARS)?;
+    if name.len() != NAME_CHARS {
+        return None;
+    }
+    let digits = name.strip_prefix(prefix)?;
     let mut number: u128 = 0;
     for byte in digits.bytes() {
         let digit = BASE_32.iter().position(|symbol| *symbol == byte)?;
@@ -50,10 +53,10 @@ pub(super) fn device_name(id: &DiskId) -> String {
     node_name(id).replacen('v', "d", 1)
 }
 
-/// The block graph of a volume, for the QEMU of the VM in `folder`.
-pub(super) fn blockdev(volume: &VolumeDisk, folder: &Path) -> Result<Value, HypervisorError> {
+/// The block graph of a volume, for the QEMU of the VM in `vm_dir`.
+pub(super) fn blockdev(volume: &VolumeDisk, vm_dir: &Path) -> Result<Value, HypervisorError> {
     if let Some(image) = &volume.rbd {
-        return image.guest_blockdev(&node_name(&volume.id), folder);
+        return image.guest_blockdev(&node_name(&volume.id), vm_dir);
     }
     layers::blockdev(&node_name(&volume.id), &volume.path, None)
 }
@@ -93,7 +96,7 @@ impl KvmMachine {
         // A volume has a node for each snapshot; the newest is the active one.
         let mut nodes: Vec<_> = nodes.collect();
         nodes.sort();
-        nodes.dedup_by(|later, first| later.0 == first.0);
+        nodes.dedup_by(|(id, ..), (previous_id, ..)| id == previous_id);
         let nodes = nodes.into_iter().map(|(id, _, size)| (id, size)).collect();
         let devices = self.device_ids().await?;
         let mut devices: Vec<_> = devices

@@ -36,6 +36,7 @@ pub struct CephConfig {
     pub keyring: PathBuf,
 }
 
+// `remote = "Self"` turns the derived code into inherent methods, so that deserialization can also validate.
 impl Serialize for CephConfig {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         Self::serialize(self, serializer)

@@ -1,4 +1,5 @@
-//! A Ceph pool, and the commands that are run against it.
+//! A Ceph pool, and the commands that are run against it. The pool also stores the *owner records*, from which
+//! node agents decide who may open a volume.
 //!
 //! Every command fails if Ceph is unreachable or rejects it.
 
@@ -190,6 +191,7 @@ impl RbdPool {
                 self.spec()
             ))
         };
+
         let mut command = Command::new(program);
         command.arg("--conf").arg(self.client_config()?);
         command.args(["--id", &self.config.user]).args(args);
@@ -203,6 +205,7 @@ impl RbdPool {
                     "cannot start it ({error}); install the package ceph-common"
                 ))
             })?;
+
         let stderr = String::from_utf8_lossy(&output.stderr);
         // `rbd` also exits with ENOENT when the pool or namespace is missing, which must not be mistaken for
         // a missing image.

@@ -42,11 +42,11 @@ impl RbdPool {
             program: "ceph",
             message: format!("it reports no usage of pool `{}`", self.config.pool),
         })?;
-        let quota = stat("quota_bytes").filter(|quota| *quota > 0.0);
-        Ok(stat("stored")
-            .zip(quota)
-            .map_or(0.0, |(stored, quota)| stored / quota)
-            .max(capacity_used))
+        let quota_used = match (stat("stored"), stat("quota_bytes")) {
+            (Some(stored), Some(quota)) if quota > 0.0 => stored / quota,
+            _ => 0.0,
+        };
+        Ok(quota_used.max(capacity_used))
     }
 }
 

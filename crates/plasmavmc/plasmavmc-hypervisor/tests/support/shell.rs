@@ -30,17 +30,14 @@ impl Shell {
         shell
     }
 
-    /// Attaches to a shell that is already logged in. `command_count` must exceed the number of commands run so
-    /// far, so that the markers stay unique.
-    pub(crate) fn attach(
-        machine: Box<dyn Machine>,
-        console: Box<dyn ConsoleStream>,
-        command_count: u32,
-    ) -> Self {
+    /// Attaches to a shell that is already logged in. Its commands are numbered above those of the earlier
+    /// session, so that the markers stay unique.
+    pub(crate) fn attach(machine: Box<dyn Machine>, console: Box<dyn ConsoleStream>) -> Self {
+        const MAX_EARLIER_COMMANDS: u32 = 100;
         Self {
             machine,
             console,
-            command_count,
+            command_count: MAX_EARLIER_COMMANDS,
         }
     }
 
@@ -69,10 +66,7 @@ impl Shell {
         self.console.write_all(input.as_bytes()).await.unwrap();
         let text = self.read_until(&format!("end-{}", number + 2)).await;
         let (_, text) = text.rsplit_once(&format!("begin-{}", number + 1)).unwrap();
-        text.rsplit_once(&format!("end-{}", number + 2))
-            .unwrap()
-            .0
-            .trim()
-            .to_owned()
+        let (output, _) = text.rsplit_once(&format!("end-{}", number + 2)).unwrap();
+        output.trim().to_owned()
     }
 }

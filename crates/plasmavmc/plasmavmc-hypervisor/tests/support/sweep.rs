@@ -15,7 +15,9 @@ impl Drop for ProcessCleanup {
     fn drop(&mut self) {
         for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
             let number = entry.file_name().to_str().and_then(|n| n.parse::<i32>().ok());
-            if let Some(pid) = number.filter(|_| uses_directory(&entry.path(), &self.0)) {
+            if let Some(pid) = number
+                && uses_directory(&entry.path(), &self.0)
+            {
                 let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
             }
         }

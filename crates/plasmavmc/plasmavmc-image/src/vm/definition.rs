@@ -12,6 +12,9 @@ use crate::detect::DiskFormat;
 
 const MAX_DEVICES: usize = 64;
 const MAX_WARNINGS: usize = 100;
+const MAX_DISK_NAME_BYTES: usize = 32;
+/// The size of a disk whose size will be taken from its file.
+pub(super) const UNKNOWN_SIZE: u64 = 0;
 
 /// A parsed VM configuration whose disk files have not been located yet.
 #[derive(Debug, Default)]
@@ -88,7 +91,7 @@ impl Definition {
         if self.vm.disks.iter().any(|disk| disk.name == name) {
             return Err(format!("it has two disks named `{name}`"));
         }
-        if self.vm.disks.len() == MAX_DEVICES || name.len() > 32 {
+        if self.vm.disks.len() == MAX_DEVICES || name.len() > MAX_DISK_NAME_BYTES {
             return Err(format!(
                 "it has more than {MAX_DEVICES} disks, or one with an invalid name"
             ));

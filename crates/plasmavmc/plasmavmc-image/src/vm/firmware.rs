@@ -40,9 +40,12 @@ pub(super) fn uefi_variables(bytes: &[u8]) -> Result<Vec<u8>, ImportError> {
         return Ok(Vec::new());
     }
     // The firmware volume header has the volume's length at 0x20 and its signature at 0x28.
-    let store = le64(bytes, 0x20)
-        .filter(|_| has_magic(bytes, 0x28, b"_FVH"))
-        .and_then(|size| bytes.get(..usize::try_from(size).ok()?));
+    let store = match le64(bytes, 0x20) {
+        Some(size) if has_magic(bytes, 0x28, b"_FVH") => {
+            usize::try_from(size).ok().and_then(|size| bytes.get(..size))
+        }
+        _ => None,
+    };
     match store {
         Some(store) if store.len() == LARGE.size => Ok(store.to_vec()),
         Some(store) if store.len() == SMALL.size => Ok(convert_to_large_layout(store)),
@@ -94,14 +97,15 @@ fn find_variable<'a>(store: &'a [u8], name: &str) -> Option<&'a [u8]> {
     // A variable is a header, a UTF-16 name and the data. The header has a start marker at offset 0, the
     // state at 2, the name's length at 36 and the data's length at 40.
     while has_magic(store, offset, b"\xaa\x55") {
-        let (name, rest) = store
-            .get(offset + VARIABLE_HEADER_BYTES..)?
-            .split_at_checked(le32(store, offset + 36)? as usize)?;
-        let data = rest.get(..le32(store, offset + 40)? as usize)?;
-        if name == encoded_name && has_magic(store, offset + 2, &[VARIABLE_ADDED]) {
+        let name_length = le32(store, offset + 36)? as usize;
+        let data_length = le32(store, offset + 40)? as usize;
+        let body = store.get(offset + VARIABLE_HEADER_BYTES..)?;
+        let (stored_name, rest) = body.split_at_checked(name_length)?;
+        let data = rest.get(..data_length)?;
+        if stored_name == encoded_name && has_magic(store, offset + 2, &[VARIABLE_ADDED]) {
             return Some(data);
         }
-        offset = (offset + VARIABLE_HEADER_BYTES + name.len() + data.len()).next_multiple_of(4);
+        offset = (offset + VARIABLE_HEADER_BYTES + name_length + data_length).next_multiple_of(4);
     }
     None
 }
@@ -112,15 +116,17 @@ fn find_variable<'a>(store: &'a [u8], name: &str) -> Option<&'a [u8]> {
 /// file as its first entry.
 pub(super) fn tpm_state(bytes: &[u8]) -> Result<Vec<u8>, ImportError> {
     let first_entry = || {
-        bytes
-            .get(le32(bytes, 12)? as usize..)?
-            .get(..le32(bytes, 16)? as usize)
+        let offset = le32(bytes, 12)? as usize;
+        let length = le32(bytes, 16)? as usize;
+        bytes.get(offset..)?.get(..length)
     };
-    match if has_magic(bytes, 0, b"nilmptws") {
+    let is_linear_format = has_magic(bytes, 0, b"nilmptws");
+    let state = if is_linear_format {
         first_entry()
     } else {
         Some(bytes)
-    } {
+    };
+    match state {
         Some(state) if is_zero(state) => Ok(Vec::new()),
         // The header of the state ends with the total length, which reveals a truncated copy.
         Some(state) if crate::bytes::be32(state, 6) == Some(state.len() as u64) => Ok(state.to_vec()),

@@ -2,6 +2,7 @@
 
 use roxmltree::Node;
 
+use super::definition::UNKNOWN_SIZE;
 use super::xml::{self, attribute, child, child_attribute, elements, field};
 use super::{Bus, Definition, TPM_STATE, UEFI_VARIABLES, text};
 use crate::detect::DiskFormat;
@@ -22,6 +23,7 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
             domain.tag_name().name()
         ));
     }
+
     let child_text = |name| child(domain, name).and_then(|node| node.text()).map(str::trim);
     definition.vm.name = child_text("name").unwrap_or_default().to_owned();
     let uuid = child_text("uuid").map(text::normalize_uuid).transpose()?;
@@ -45,7 +47,14 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
     if attribute(domain, "id").is_some_and(|id| id != "-1") {
         definition.warn("the domain was running when it was dumped; if it still is, the copy of its disks is inconsistent");
     }
+
     parse_firmware(&mut definition, child(domain, "os").ok_or("it has no <os>")?)?;
+    add_devices(&mut definition, domain, uuid.as_deref())?;
+    Ok(definition)
+}
+
+/// Adds the supported devices, and warns about other devices and settings.
+fn add_devices(definition: &mut Definition, domain: Node<'_, '_>, uuid: Option<&str>) -> Result<(), String> {
     let devices = child(domain, "devices").ok_or("it has no <devices>")?;
     let nodes: Vec<_> = domain
         .children()
@@ -55,6 +64,7 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
     if nodes.len() > MAX_DEVICES {
         return Err(format!("it has more than {MAX_DEVICES} devices"));
     }
+
     let mut disks = Vec::new();
     for node in nodes {
         match node.tag_name().name() {
@@ -62,16 +72,11 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
                 child_attribute(node, "target", "dev").ok_or("a <disk> has no <target dev>")?,
                 node,
             )),
-            "interface" if attribute(node, "type") != Some("hostdev") => add_nic(&mut definition, node)?,
-            "tpm"
-                if child_attribute(node, "backend", "type") == Some("emulator")
-                    && child_attribute(node, "backend", "version") != Some("1.2") =>
-            {
+            "interface" if attribute(node, "type") != Some("hostdev") => add_nic(definition, node)?,
+            "tpm" if is_emulated_tpm2(node) => {
                 definition.vm.tpm = true;
-                if let Some(uuid) = uuid
-                    .as_ref()
-                    .filter(|_| elements(node, "encryption").next().is_none())
-                {
+                let is_encrypted = elements(node, "encryption").next().is_some();
+                if !is_encrypted && let Some(uuid) = uuid {
                     definition.add_file(
                         TPM_STATE,
                         &format!("/var/lib/libvirt/swtpm/{uuid}/tpm2/tpm2-00.permall"),
@@ -89,51 +94,69 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
             "serial" if attribute(node, "type") == Some("pty") => {}
             "channel" if child_attribute(node, "target", "name") == Some("org.qemu.guest_agent.0") => {}
             name if IGNORED_ELEMENTS.split(' ').any(|ignored| ignored == name) => {}
-            name => definition.warn_dropped(
-                attribute(node, "type")
-                    .map_or_else(|| format!("<{name}>"), |kind| format!("<{name} type='{kind}'>")),
-            ),
+            name => match attribute(node, "type") {
+                Some(kind) => definition.warn_dropped(format!("<{name} type='{kind}'>")),
+                None => definition.warn_dropped(format!("<{name}>")),
+            },
         }
     }
+    add_drives(definition, devices, disks)
+}
+
+fn is_emulated_tpm2(tpm: Node<'_, '_>) -> bool {
+    child_attribute(tpm, "backend", "type") == Some("emulator")
+        && child_attribute(tpm, "backend", "version") != Some("1.2")
+}
+
+/// Adds the `<disk>` elements, each given with its target name, and applies their boot order.
+fn add_drives(
+    definition: &mut Definition,
+    devices: Node<'_, '_>,
+    mut disks: Vec<(&str, Node<'_, '_>)>,
+) -> Result<(), String> {
     // libvirt sorts the disks of a bus by their targets, and keeps the order of the buses.
     let buses: Vec<_> = disks
         .iter()
         .map(|(_, disk)| child_attribute(*disk, "target", "bus"))
         .collect();
     disks.sort_by_key(|(name, disk)| {
-        (
-            buses
-                .iter()
-                .position(|bus| *bus == child_attribute(*disk, "target", "bus")),
-            name.len(),
-            *name,
-        )
+        let bus = child_attribute(*disk, "target", "bus");
+        let bus_rank = buses.iter().position(|other| *other == bus);
+        // Shorter names come first, so that `vdz` precedes `vdaa`.
+        (bus_rank, name.len(), *name)
     });
+
     let mut boot_order = Vec::new();
     for (name, disk) in disks {
-        add_disk(&mut definition, devices, name, disk)?;
+        match attribute(disk, "device") {
+            Some("cdrom") => definition.add_cdrom(source_location(disk)),
+            Some("floppy") => definition.warn_dropped(format!("the floppy drive {name}")),
+            _ => add_disk(definition, devices, name, disk)?,
+        }
         if let Some(position_text) = child_attribute(disk, "boot", "order") {
             boot_order.push((text::parse_count(position_text, "a boot order")?, name));
         }
     }
     boot_order.sort_unstable();
     definition.apply_boot_order(boot_order.into_iter().map(|(_, name)| name));
-    Ok(definition)
+    Ok(())
 }
 
 /// Parses a memory size element into bytes. `KB` is 1000 bytes; `k` and `KiB` are 1024.
 fn parse_memory_bytes(node: Node<'_, '_>) -> Result<u64, String> {
     let number = node.text().unwrap_or_default().trim();
     let unit = attribute(node, "unit").unwrap_or("KiB");
-    let lower = unit.to_ascii_lowercase();
-    let factor = match ['k', 'm', 'g', 't']
-        .into_iter()
-        .zip(1..)
-        .find_map(|(prefix, power)| Some((lower.strip_prefix(prefix)?, power)))
-    {
-        Some(("" | "ib", power)) => Some(1024_u64.pow(power)),
-        Some(("b", power)) => Some(1000_u64.pow(power)),
-        _ => ["b", "byte", "bytes"].contains(&lower.as_str()).then_some(1),
+    let factor = match unit.to_ascii_lowercase().as_str() {
+        "b" | "byte" | "bytes" => Some(1),
+        "k" | "kib" => Some(1 << 10),
+        "m" | "mib" => Some(1 << 20),
+        "g" | "gib" => Some(1 << 30),
+        "t" | "tib" => Some(1 << 40),
+        "kb" => Some(1_000),
+        "mb" => Some(1_000_000),
+        "gb" => Some(1_000_000_000),
+        "tb" => Some(1_000_000_000_000),
+        _ => None,
     };
     factor
         .and_then(|factor| number.parse::<u64>().ok()?.checked_mul(factor))
@@ -157,7 +180,7 @@ fn parse_firmware(definition: &mut Definition, os: Node<'_, '_>) -> Result<(), S
     definition.vm.secure_boot = child_attribute(os, "nvram", "template")
         .is_some_and(|path| path.contains(".ms.") || path.contains(".secboot."))
         || elements(os, "feature").any(|node| {
-            (attribute(node, "name"), attribute(node, "enabled")) == (Some("enrolled-keys"), Some("yes"))
+            attribute(node, "name") == Some("enrolled-keys") && attribute(node, "enabled") == Some("yes")
         });
     if let Some(nvram) = child(os, "nvram")
         && let Some(path) = source_location(nvram)
@@ -186,61 +209,63 @@ fn add_disk(
     name: &str,
     disk: Node<'_, '_>,
 ) -> Result<(), String> {
-    match attribute(disk, "device").unwrap_or("disk") {
-        "cdrom" => definition.add_cdrom(source_location(disk)),
-        "floppy" => definition.warn_dropped(format!("the floppy drive {name}")),
-        _ => {
-            // Encrypted and sliced disks cannot be read directly, whatever their format.
-            let unsupported_layer = ["encryption", "slices"]
-                .into_iter()
-                .find(|unsupported_layer| elements(disk, unsupported_layer).next().is_some());
-            let kind = child_attribute(disk, "driver", "type");
-            let format = kind
-                .and_then(DiskFormat::from_name)
-                .filter(|_| unsupported_layer.is_none());
-            let unknown_format = kind
-                .filter(|_| format.is_none())
-                .map(|kind| format!("the unsupported format `{kind}`"));
-            let reason = unsupported_layer
-                .map(|unsupported_layer| format!("<{unsupported_layer}>"))
-                .or(unknown_format);
-            definition
-                .unreadable_disks
-                .extend(reason.map(|reason| (name.to_owned(), reason)));
-            definition.add_file(name, source_location(disk).unwrap_or(name), format);
-            for option in ["readonly", "shareable", "iotune", "wwn", "blockio"]
-                .into_iter()
-                .filter(|option| child(disk, option).is_some())
-            {
-                definition.warn_dropped(format!("<{option}> of {name}"));
-            }
-            let implied_bus = [("vd", "virtio"), ("sd", "scsi")]
-                .into_iter()
-                .find(|(prefix, _)| name.starts_with(prefix));
-            let mut controller =
-                child_attribute(disk, "target", "bus").unwrap_or(implied_bus.map_or("ide", |(_, bus)| bus));
-            let mut serial = field(disk, "serial").map(str::to_owned);
-            if controller == "scsi" {
-                let address = ["controller", "bus", "target", "unit"]
-                    .map(|part| child_attribute(disk, "address", part).unwrap_or("0"));
-                let is_disk_controller = |node: &Node<'_, '_>| {
-                    attribute(*node, "type") == Some("scsi")
-                        && attribute(*node, "index").unwrap_or("0") == address[0]
-                };
-                controller = elements(devices, "controller")
-                    .find(is_disk_controller)
-                    .and_then(|node| attribute(node, "model"))
-                    .unwrap_or("lsilogic");
-                // A disk without a serial number appears in the guest's `/dev/disk/by-id` under QEMU's drive
-                // name. Using that name as the serial number preserves the path.
-                serial = serial
-                    .or_else(|| child(disk, "address").map(|_| format!("drive-scsi{}", address.join("-"))));
-            }
-            let bus = definition.map_bus(name, controller, Bus::Scsi);
-            definition.add_disk(name, bus, serial.as_deref(), 0)?;
+    let format = match declared_format(disk) {
+        Ok(format) => format,
+        Err(reason) => {
+            definition.unreadable_disks.insert(name.to_owned(), reason);
+            None
+        }
+    };
+    definition.add_file(name, source_location(disk).unwrap_or(name), format);
+    for option in ["readonly", "shareable", "iotune", "wwn", "blockio"]
+        .into_iter()
+        .filter(|option| child(disk, option).is_some())
+    {
+        definition.warn_dropped(format!("<{option}> of {name}"));
+    }
+
+    let mut controller = match child_attribute(disk, "target", "bus") {
+        Some(bus) => bus,
+        None if name.starts_with("vd") => "virtio",
+        None if name.starts_with("sd") => "scsi",
+        None => "ide",
+    };
+    let mut serial = field(disk, "serial").map(str::to_owned);
+    if controller == "scsi" {
+        let address = ["controller", "bus", "target", "unit"]
+            .map(|part| child_attribute(disk, "address", part).unwrap_or("0"));
+        let is_disk_controller = |node: &Node<'_, '_>| {
+            attribute(*node, "type") == Some("scsi") && attribute(*node, "index").unwrap_or("0") == address[0]
+        };
+        controller = elements(devices, "controller")
+            .find(is_disk_controller)
+            .and_then(|node| attribute(node, "model"))
+            .unwrap_or("lsilogic");
+        // A disk without a serial number appears in the guest's `/dev/disk/by-id` under QEMU's drive
+        // name. Using that name as the serial number preserves the path.
+        if serial.is_none() && child(disk, "address").is_some() {
+            serial = Some(format!("drive-scsi{}", address.join("-")));
         }
     }
-    Ok(())
+    let bus = definition.map_bus(name, controller, Bus::Scsi);
+    definition.add_disk(name, bus, serial.as_deref(), UNKNOWN_SIZE)
+}
+
+/// Returns the format that a disk declares, if any. The error names what makes the disk unreadable.
+fn declared_format(disk: Node<'_, '_>) -> Result<Option<DiskFormat>, String> {
+    // Encrypted and sliced disks cannot be read directly, whatever their format.
+    for layer in ["encryption", "slices"] {
+        if elements(disk, layer).next().is_some() {
+            return Err(format!("<{layer}>"));
+        }
+    }
+    let Some(kind) = child_attribute(disk, "driver", "type") else {
+        return Ok(None);
+    };
+    match DiskFormat::from_name(kind) {
+        Some(format) => Ok(Some(format)),
+        None => Err(format!("the unsupported format `{kind}`")),
+    }
 }
 
 fn add_nic(definition: &mut Definition, nic: Node<'_, '_>) -> Result<(), String> {

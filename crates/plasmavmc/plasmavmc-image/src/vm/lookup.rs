@@ -58,12 +58,28 @@ impl Lookup {
                 .map(|candidate| root.join(candidate.trim_start_matches('/')))
                 .find(is_disk)
         };
-        self.directories
+
+        if let Some(path) = self
+            .directories
             .iter()
             .find_map(|directory| find_under(directory))
-            .or_else(|| source.starts_with("/etc/pve").then(|| proxmox_path(location))?)
-            .or_else(|| find_under(source.parent()?))
-            .or_else(|| Some(PathBuf::from(location)).filter(|path| path.is_absolute() && is_disk(path)))
+        {
+            return Some(path);
+        }
+        if source.starts_with("/etc/pve")
+            && let Some(path) = proxmox_path(location)
+        {
+            return Some(path);
+        }
+        if let Some(path) = source.parent().and_then(find_under) {
+            return Some(path);
+        }
+        let path = PathBuf::from(location);
+        if path.is_absolute() && is_disk(&path) {
+            Some(path)
+        } else {
+            None
+        }
     }
 
     /// Fails if `location` exists on this computer but is not the file that was found, unless that file is in
@@ -104,12 +120,12 @@ impl Lookup {
             .iter()
             .filter_map(|(href, _)| self.find(descriptor, href))
             .collect();
-        paths.extend(
-            roots
-                .iter()
-                .flat_map(|root| root.read_dir().into_iter().flatten().flatten())
-                .map(|entry| entry.path()),
-        );
+        // The descriptor lists neither itself, nor the manifest, nor the chunks of a split file.
+        for root in &roots {
+            if let Ok(entries) = root.read_dir() {
+                paths.extend(entries.flatten().map(|entry| entry.path()));
+            }
+        }
         for path in paths {
             let name = path
                 .file_name()
@@ -135,6 +151,10 @@ impl Lookup {
 /// Asks Proxmox's storage manager for the path of a volume.
 fn proxmox_path(volume: &str) -> Option<PathBuf> {
     let output = Command::new("pvesm").args(["path", volume]).output().ok()?;
-    Some(PathBuf::from(String::from_utf8(output.stdout).ok()?.trim()))
-        .filter(|path| path.is_absolute() && path.exists())
+    let path = PathBuf::from(String::from_utf8(output.stdout).ok()?.trim());
+    if path.is_absolute() && path.exists() {
+        Some(path)
+    } else {
+        None
+    }
 }

@@ -13,6 +13,7 @@ mod ova_descriptor;
 mod ova_writer;
 pub(crate) mod ovf;
 mod proxmox;
+mod resource_type;
 mod source;
 pub(crate) mod stream;
 pub(crate) mod text;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Bus, Description, Model};
+use super::{Bus, Description, Model, resource_type};
 
 const CIM_SCHEMA_PREFIX: &str = "http://schemas.dmtf.org/wbem/wscim/1/cim-schema/2/CIM";
 const VMDK_FORMAT_URI: &str = "http://www.vmware.com/interfaces/specifications/vmdk.html#streamOptimized";
@@ -34,6 +34,10 @@ fn hearth_attribute(name: &str, value: Option<&str>) -> String {
         .unwrap_or_default()
 }
 
+fn join_elements(elements: impl IntoIterator<Item = String>) -> String {
+    Vec::from_iter(elements).join("\n    ")
+}
+
 /// Returns the descriptor's XML. `sizes` holds the size of each member file, in the order of [`file_name`].
 pub(super) fn descriptor(vm: &Description, sizes: &[u64]) -> String {
     let file_element = |(index, size)| {
@@ -50,12 +54,10 @@ pub(super) fn descriptor(vm: &Description, sizes: &[u64]) -> String {
             .iter()
             .map(|nic| format!(r#"<Network ovf:name="{}"/>"#, escape(&nic.network))),
     );
-    let [files, disks, networks] = [
-        sizes.iter().enumerate().map(file_element).collect(),
-        disks.collect(),
-        Vec::from_iter(networks),
-    ]
-    .map(|lines| lines.join("\n    "));
+    let files = join_elements(sizes.iter().enumerate().map(file_element));
+    let disks = join_elements(disks);
+    let networks = join_elements(networks);
+
     let variables_file = (vm.uefi_variables_bytes > 0).then(|| file_name(vm, vm.disks.len()));
     let system_attributes = hearth_attribute("uuid", vm.uuid.as_deref())
         + &hearth_attribute("uefiVariables", variables_file.as_deref());
@@ -136,29 +138,28 @@ impl HardwareItems {
     }
 }
 
-/// Builds the VM's devices. The numeric strings are `ResourceType` values of
-/// `CIM_ResourceAllocationSettingData`.
 fn hardware_items(vm: &Description) -> HardwareItems {
     let mut items = HardwareItems(Vec::new());
     items.add(
         "CPUs",
-        "3",
+        resource_type::PROCESSOR,
         "",
         &[("VirtualQuantity", &vm.vcpus.unwrap_or(1).to_string())],
     );
     let mib = (vm.memory_bytes.unwrap_or(0) >> 20).to_string();
     items.add(
         "Memory",
-        "4",
+        resource_type::MEMORY,
         "",
         &[("AllocationUnits", "byte * 2^20"), ("VirtualQuantity", &mib)],
     );
+
     // All disks share one controller, which preserves their order. Windows gets SATA because it has no driver
     // for the LSI Logic controller.
     let (kind, subtype) = match vm.disks.first().map(|disk| disk.bus) {
-        Some(Bus::Pvscsi) => ("6", "VirtualSCSI"),
-        Some(Bus::Virtio | Bus::Scsi) if !vm.windows => ("6", "lsilogic"),
-        _ => ("20", "vmware.sata.ahci"),
+        Some(Bus::Pvscsi) => (resource_type::SCSI_CONTROLLER, "VirtualSCSI"),
+        Some(Bus::Virtio | Bus::Scsi) if !vm.windows => (resource_type::SCSI_CONTROLLER, "lsilogic"),
+        _ => (resource_type::OTHER_STORAGE, "vmware.sata.ahci"),
     };
     let controller = items.add(
         "Disk controller",
@@ -169,19 +170,20 @@ fn hardware_items(vm: &Description) -> HardwareItems {
     for (index, disk) in vm.disks.iter().enumerate() {
         let attributes = hearth_attribute("bus", Some(disk.bus.name()))
             + &hearth_attribute("serial", disk.serial.as_deref());
-        let unit = (index + usize::from(index >= SCSI_INITIATOR)).to_string();
+        let unit = if index < SCSI_INITIATOR { index } else { index + 1 };
         let resource = format!("ovf:/disk/disk{index}");
         items.add(
             &disk.name,
-            "17",
+            resource_type::DISK_DRIVE,
             &attributes,
             &[
-                ("AddressOnParent", &unit),
+                ("AddressOnParent", &unit.to_string()),
                 ("HostResource", &resource),
                 ("Parent", &controller),
             ],
         );
     }
+
     for nic in &vm.nics {
         let subtype = match nic.model {
             Model::Virtio | Model::E1000 => "E1000",
@@ -193,10 +195,12 @@ fn hardware_items(vm: &Description) -> HardwareItems {
             ("Connection", &nic.network),
             ("ResourceSubType", subtype),
         ];
-        fields.extend(nic.mac.as_deref().map(|mac| ("Address", mac)));
+        if let Some(mac) = &nic.mac {
+            fields.push(("Address", mac));
+        }
         items.add(
             &nic.name,
-            "10",
+            resource_type::ETHERNET,
             &hearth_attribute("model", (nic.model == Model::Virtio).then_some("virtio")),
             &fields,
         );
@@ -204,7 +208,7 @@ fn hardware_items(vm: &Description) -> HardwareItems {
     if vm.tpm {
         items.add(
             "TPM",
-            "1",
+            resource_type::OTHER,
             r#" ovf:required="false""#,
             &[("ResourceSubType", "vmware.vtpm")],
         );

@@ -2,18 +2,11 @@
 
 use roxmltree::Node;
 
+use super::definition::UNKNOWN_SIZE;
+use super::resource_type::{CD_DRIVES, CONTROLLERS, DISKS, ETHERNET, IDE_CONTROLLER, MEMORY, PROCESSOR};
 use super::xml::{self, attribute, elements, field};
 use super::{Bus, Definition, Description, UEFI_VARIABLES, text};
 
-/// Values of `ResourceType` in `CIM_ResourceAllocationSettingData`.
-const PROCESSOR: &str = "3";
-const MEMORY: &str = "4";
-const IDE_CONTROLLER: &str = "5";
-const ETHERNET: &str = "10";
-const DISKS: [&str; 2] = ["17", "31"];
-const CD_DRIVES: [&str; 2] = ["15", "16"];
-/// Disk, USB and graphics controllers.
-const CONTROLLERS: [&str; 5] = [IDE_CONTROLLER, "6", "20", "23", "24"];
 const MAX_ITEMS: usize = 256;
 
 pub(crate) fn is_descriptor(text: &str) -> bool {
@@ -47,6 +40,7 @@ pub(crate) fn parse(text: &str) -> Result<Definition, String> {
     if items.len() > MAX_ITEMS {
         return Err(format!("it has more than {MAX_ITEMS} devices"));
     }
+
     let mut definition = Definition {
         vm: parse_platform(system),
         ..Definition::default()
@@ -62,6 +56,7 @@ pub(crate) fn parse(text: &str) -> Result<Definition, String> {
     if let Some(file) = attribute(system, "uefiVariables") {
         definition.add_file(UEFI_VARIABLES, file, None);
     }
+
     for &item in &items {
         let quantity = field(item, "VirtualQuantity").unwrap_or_default();
         let subtype = field(item, "ResourceSubType").unwrap_or_default();
@@ -187,8 +182,10 @@ fn add_disk(
     let unknown_disk_error = || format!("it refers to an unknown disk `{reference}`");
     let find = |name, key, id| elements(root, name).find(|node| attribute(*node, key) == Some(id));
     let (kind, id) = reference.rsplit_once('/').ok_or_else(unknown_disk_error)?;
+
+    // A reference names either a file, or a `<Disk>` element that may name one.
     let mut file = Some(id);
-    let mut size_bytes = 0;
+    let mut size_bytes = UNKNOWN_SIZE;
     if !kind.ends_with("file") {
         let disk = find("Disk", "diskId", id).ok_or_else(unknown_disk_error)?;
         if attribute(disk, "parentRef").is_some_and(|parent| !parent.is_empty()) {
@@ -204,17 +201,18 @@ fn add_disk(
             attribute(disk, "capacityAllocationUnits").unwrap_or("byte"),
         );
         // The declared capacity matters only for a blank disk. Otherwise the size comes from the disk's file.
-        size_bytes = if file.is_some() { 0 } else { declared_bytes? };
+        size_bytes = if file.is_some() {
+            UNKNOWN_SIZE
+        } else {
+            declared_bytes?
+        };
     }
     if let Some(file) = file {
-        definition.add_file(
-            &name,
-            find("File", "id", file)
-                .and_then(|file| attribute(file, "href"))
-                .ok_or_else(unknown_disk_error)?,
-            None,
-        );
+        let href = find("File", "id", file).and_then(|element| attribute(element, "href"));
+        definition.add_file(&name, href.ok_or_else(unknown_disk_error)?, None);
     }
+
+    // The parent item is the disk's controller.
     let parent = field(item, "Parent").and_then(|parent| {
         items
             .iter()

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use super::definition::UNKNOWN_SIZE;
 use super::{Bus, Definition, TPM_STATE, UEFI_VARIABLES, text};
 use crate::detect::DiskFormat;
 
 /// Drive key prefixes, in Proxmox's default boot order.
 const DRIVE_KINDS: [&str; 4] = ["ide", "scsi", "virtio", "sata"];
+const DEFAULT_MEMORY_BYTES: u64 = 512 << 20;
 const NIC_MODELS: [&str; 7] = ["virtio", "e1000", "vmxnet3", "rtl8139", "pcnet", "ne2k_", "i8255"];
 /// Keys that cause no "not kept" warning. They are parsed together with other keys, only concern the source
 /// host, or request something that every Hearth VM has.
@@ -32,8 +34,11 @@ fn parse_properties<'a>(value: &'a str, default: &'a str) -> BTreeMap<&'a str, &
         .collect()
 }
 
-pub(super) fn parse(text: &str) -> Result<Definition, String> {
-    let mut definition = Definition::default();
+/// Returns the settings of the current configuration, and adds a warning for each snapshot or pending change.
+fn parse_settings<'a>(
+    definition: &mut Definition,
+    text: &'a str,
+) -> Result<BTreeMap<&'a str, &'a str>, String> {
     let mut settings = BTreeMap::new();
     // The current configuration ends at the first `[section]`. Sections hold snapshots and pending changes.
     let mut in_current_config = true;
@@ -58,30 +63,41 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
             settings.insert(key.trim(), value.trim());
         }
     }
+    Ok(settings)
+}
+
+pub(super) fn parse(text: &str) -> Result<Definition, String> {
+    let mut definition = Definition::default();
+    let settings = parse_settings(&mut definition, text)?;
     let get = |key| settings.get(key).copied();
     if get("rootfs").is_some() {
         return Err("it describes a container, not a VM".to_owned());
     }
+
     let parse_cpu_count = |value: Option<&str>| {
         value
             .map(|value| text::parse_count(value, "a number of CPUs"))
             .transpose()
     };
-    let total_cpus = parse_cpu_count(get("cores"))?
-        .unwrap_or(1)
-        .saturating_mul(parse_cpu_count(get("sockets").or(get("smp")))?.unwrap_or(1));
-    definition.vm.vcpus = parse_cpu_count(get("vcpus"))?.or(Some(total_cpus));
-    definition.vm.memory_bytes = Some(512 << 20);
+    let cores = parse_cpu_count(get("cores"))?.unwrap_or(1);
+    let sockets = parse_cpu_count(get("sockets").or(get("smp")))?.unwrap_or(1);
+    let vcpus = parse_cpu_count(get("vcpus"))?.unwrap_or(cores.saturating_mul(sockets));
+    definition.vm.vcpus = Some(vcpus);
+    definition.vm.memory_bytes = Some(DEFAULT_MEMORY_BYTES);
     definition.vm.windows = get("ostype").is_some_and(|kind| kind.starts_with('w'));
+
+    // Apply the general settings first and the drives last, in their default boot order.
     let mut sorted_settings = Vec::from_iter(&settings);
     sorted_settings.sort_by_key(|(key, _)| {
-        text::split_device_key(key)
-            .map(|(kind, number)| (DRIVE_KINDS.iter().position(|drive| *drive == kind), kind, number))
+        let (kind, number) = text::split_device_key(key)?;
+        let boot_rank = DRIVE_KINDS.iter().position(|drive| *drive == kind);
+        Some((boot_rank, kind, number))
     });
     for (key, value) in sorted_settings {
         apply_setting(&mut definition, key, value, get("scsihw").unwrap_or("lsi"))
             .map_err(|reason| format!("`{key}`: {reason}"))?;
     }
+
     let order = parse_properties(get("boot").unwrap_or_default(), "legacy")
         .get("order")
         .copied();
@@ -95,7 +111,8 @@ fn apply_setting(
     value: &str,
     scsi_controller: &str,
 ) -> Result<(), String> {
-    match (key, text::split_device_key(key).unwrap_or_default().0) {
+    let (device_kind, _) = text::split_device_key(key).unwrap_or_default();
+    match (key, device_kind) {
         ("name", _) => definition.vm.name = value.to_owned(),
         ("memory", _) => {
             let mib = if value.contains('=') {
@@ -119,9 +136,11 @@ fn apply_setting(
             }
         }
         ("efidisk0", _) => {
-            definition.vm.secure_boot = add_volume(definition, UEFI_VARIABLES, value)?
-                .get("pre-enrolled-keys")
-                .map_or(Ok(false), |flag| text::parse_bool(flag))?
+            let drive = add_volume(definition, UEFI_VARIABLES, value)?;
+            definition.vm.secure_boot = match drive.get("pre-enrolled-keys") {
+                Some(flag) => text::parse_bool(flag)?,
+                None => false,
+            };
         }
         ("tpmstate0", _) if value.contains("version=v2.0") => {
             add_volume(definition, TPM_STATE, value)?;
@@ -188,18 +207,24 @@ fn add_drive(definition: &mut Definition, key: &str, value: &str, controller: &s
     }
     // A SCSI disk without a serial number appears in the guest's `/dev/disk/by-id` under QEMU's drive name.
     // Using that name as the serial number preserves the path.
-    let serial = drive.get("serial").map(|serial| {
-        percent_encoding::percent_decode_str(serial)
-            .decode_utf8_lossy()
-            .into_owned()
-    });
-    let serial = serial.or_else(|| key.starts_with("scsi").then(|| format!("drive-{key}")));
+    let serial = match drive.get("serial") {
+        Some(encoded) => Some(
+            percent_encoding::percent_decode_str(encoded)
+                .decode_utf8_lossy()
+                .into_owned(),
+        ),
+        None if key.starts_with("scsi") => Some(format!("drive-{key}")),
+        None => None,
+    };
     let bus = definition.map_bus(key, controller, Bus::Scsi);
     definition.add_disk(
         key,
         bus,
         serial.as_deref(),
-        drive.get("size").and_then(|text| parse_size(text)).unwrap_or(0),
+        drive
+            .get("size")
+            .and_then(|text| parse_size(text))
+            .unwrap_or(UNKNOWN_SIZE),
     )
 }
 
@@ -225,12 +250,11 @@ fn add_nic(definition: &mut Definition, key: &str, value: &str) -> Result<(), St
         .or(shorthand_model)
         .ok_or("it names no model")?;
     let mac = nic.remove(model).or(nic.remove("macaddr"));
-    let network = Vec::from_iter(
-        [nic.remove("bridge").unwrap_or("user")]
-            .into_iter()
-            .chain(nic.remove("tag")),
-    )
-    .join(".");
+    let bridge = nic.remove("bridge").unwrap_or("user");
+    let network = match nic.remove("tag") {
+        Some(vlan) => format!("{bridge}.{vlan}"),
+        None => bridge.to_owned(),
+    };
     for (option, value) in nic
         .into_iter()
         .filter(|(option, value)| *option != "queues" && *value != "0")

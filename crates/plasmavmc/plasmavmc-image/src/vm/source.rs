@@ -99,7 +99,9 @@ impl<'a> Source<'a> {
         source.apply_lookup()?;
         for (name, reference) in source.definition.files.clone() {
             match source.find_input(&mut container, &name, &reference)? {
-                Some(input) => drop(source.inputs.insert(name, input)),
+                Some(input) => {
+                    source.inputs.insert(name, input);
+                }
                 None => source.handle_missing(&container, &name, &reference)?,
             }
         }
@@ -140,6 +142,8 @@ impl<'a> Source<'a> {
             }
             return Ok((definition, DiskContainer::Vma(header)));
         }
+
+        // Decompress until an archive or a plain file is left.
         let job = &self.job;
         let mut path = self.path.clone();
         let mut depth = 0;
@@ -168,52 +172,52 @@ impl<'a> Source<'a> {
             }
             depth += 1;
         };
-        let text = text::read(&path)?
-            .filter(|_| !matches!(content, Content::Disk(_)))
-            .unwrap_or_default();
-        let lookup = self.lookup.ok_or_else(|| {
-            ImportError::unusable(
-                "a configuration file has no disks in it",
-                "run `hearth vm import` where its disks are, or upload an OVA or VMA",
-            )
-        });
+        self.parse_configuration(&path, content)
+    }
+
+    /// Parses a configuration file whose disks are separate files.
+    fn parse_configuration(
+        &self,
+        path: &Path,
+        content: Content,
+    ) -> Result<(Definition, DiskContainer), ImportError> {
+        let text = match text::read(path)? {
+            Some(text) if !matches!(content, Content::Disk(_)) => text,
+            _ => String::new(),
+        };
         if ovf::is_descriptor(&text) {
             let definition = ovf::parse(&text).map_err(parse_error("OVF descriptor"))?;
-            Ok((
-                definition,
-                DiskContainer::Package(unpack::unpack_package(
-                    job,
-                    lookup?.package_members(&self.path, &text)?,
-                    0,
-                )?),
-            ))
+            let members = self.require_lookup()?.package_members(&self.path, &text)?;
+            let files = unpack::unpack_package(&self.job, members, 0)?;
+            Ok((definition, DiskContainer::Package(files)))
         } else if text.trim_start().starts_with('<') && text.contains("<domain") {
-            lookup.and_then(|_| {
-                Ok((
-                    libvirt::parse(&text).map_err(parse_error("libvirt domain"))?,
-                    DiskContainer::Host,
-                ))
-            })
+            self.require_lookup()?;
+            let definition = libvirt::parse(&text).map_err(parse_error("libvirt domain"))?;
+            Ok((definition, DiskContainer::Host))
         } else if vmx::is_configuration(&text) {
-            lookup.and_then(|_| {
-                Ok((
-                    vmx::parse(&text).map_err(parse_error("VMX file"))?,
-                    DiskContainer::Directory,
-                ))
-            })
+            self.require_lookup()?;
+            let definition = vmx::parse(&text).map_err(parse_error("VMX file"))?;
+            Ok((definition, DiskContainer::Directory))
         } else if proxmox::is_configuration(&text) {
-            lookup.and_then(|_| {
-                Ok((
-                    proxmox::parse(&text).map_err(parse_error("Proxmox configuration"))?,
-                    DiskContainer::Host,
-                ))
-            })
+            self.require_lookup()?;
+            let definition = proxmox::parse(&text).map_err(parse_error("Proxmox configuration"))?;
+            Ok((definition, DiskContainer::Host))
         } else {
             Err(ImportError::unusable(
                 format!("the file is {}, not a VM", content.description()),
                 SUPPORTED_FORMATS_HINT,
             ))
         }
+    }
+
+    /// Fails on a server, which must not open any file but the upload.
+    fn require_lookup(&self) -> Result<&'a Lookup, ImportError> {
+        self.lookup.ok_or_else(|| {
+            ImportError::unusable(
+                "a configuration file has no disks in it",
+                "run `hearth vm import` where its disks are, or upload an OVA or VMA",
+            )
+        })
     }
 
     /// Applies the user's replacement files and skipped disks to the definition. Fails if a disk that cannot
@@ -225,19 +229,19 @@ impl<'a> Source<'a> {
             definition.files.remove(UEFI_VARIABLES);
         }
         let Some(lookup) = self.lookup else { return Ok(()) };
-        let firmware_files = definition
-            .vm
-            .uefi
-            .then_some(UEFI_VARIABLES)
-            .into_iter()
-            .chain(definition.vm.tpm.then_some(TPM_STATE));
-        let names: Vec<_> = definition
+
+        let mut names: Vec<_> = definition
             .vm
             .disks
             .iter()
             .map(|disk| disk.name.as_str())
-            .chain(firmware_files)
             .collect();
+        if definition.vm.uefi {
+            names.push(UEFI_VARIABLES);
+        }
+        if definition.vm.tpm {
+            names.push(TPM_STATE);
+        }
         if let Some(unknown) = lookup
             .files
             .keys()
@@ -258,6 +262,7 @@ impl<'a> Source<'a> {
                 "convert it with `qemu-img` and give the result with --disk NAME=FILE, or leave it out with --skip-disk NAME",
             ));
         }
+
         for name in lookup.files.keys() {
             definition.files.entry(name.clone()).or_insert(FileReference {
                 location: String::new(),
@@ -287,7 +292,7 @@ impl<'a> Source<'a> {
         name: &str,
         reference: &FileReference,
     ) -> Result<Option<(DiskInput, u64)>, ImportError> {
-        let roots = self
+        let mut roots = self
             .lookup
             .map(|lookup| lookup.roots(&self.path))
             .unwrap_or_default();
@@ -330,10 +335,13 @@ impl<'a> Source<'a> {
                 // A disk may refer to other files, such as a backing file. Those may be outside `roots` only
                 // if the source host's configuration declares the format; a probed format could have been
                 // forged by the guest.
-                let is_trusted = matches!(container, DiskContainer::Host) && reference.format.is_some();
-                let disk_path = matches!(container, DiskContainer::Host).then(|| path.clone());
-                let roots = Vec::from_iter(roots.into_iter().chain(disk_path));
-                LocalDisk::open(&path, reference.format, (!is_trusted).then_some(&roots))?
+                let is_from_host = matches!(container, DiskContainer::Host);
+                if is_from_host {
+                    roots.push(path.clone());
+                }
+                let is_trusted = is_from_host && reference.format.is_some();
+                let allowed_dirs = if is_trusted { None } else { Some(roots.as_slice()) };
+                LocalDisk::open(&path, reference.format, allowed_dirs)?
             }
         };
         let size = disk.size_bytes;
@@ -347,13 +355,15 @@ impl<'a> Source<'a> {
         file: UnpackedFile,
         roots: &[PathBuf],
     ) -> Result<(DiskInput, u64), ImportError> {
-        if let (Content::Data(_), Some(format)) = (
-            file.content,
-            local::format_from_extension(Path::new(name)).filter(|format| *format != DiskFormat::Raw),
-        ) {
+        if matches!(file.content, Content::Data(_))
+            && let Some(format) = local::format_from_extension(Path::new(name))
+            && format != DiskFormat::Raw
+        {
             return Err(ImportError::damaged(format.name(), "its header is missing"));
         }
         let work_dir = self.job.options.work_dir;
+
+        // A server reads the member only through the sandbox.
         if self.lookup.is_none() {
             let disk = volume::map_unpacked(&self.job, file)?;
             let template = Extent::whole(&disk.path, 0);
@@ -365,13 +375,19 @@ impl<'a> Source<'a> {
             });
             return Ok((DiskInput::Mapped(extents.collect()), disk.size_bytes));
         }
+
+        // The user's own file may refer to others in the search directories.
         if !file.path.starts_with(work_dir) {
             let disk = LocalDisk::open(&file.path, None, Some(roots))?;
             let size = disk.size_bytes;
             return Ok((DiskInput::Local(disk), size));
         }
+
+        // An unpacked file must be self-contained.
         match file.content {
-            Content::Disk(DiskFormat::Qcow2) => drop(qcow2::check(&File::open(&file.path)?)?),
+            Content::Disk(DiskFormat::Qcow2) => {
+                qcow2::check(&File::open(&file.path)?)?;
+            }
             Content::Disk(format) => foreign::check(&File::open(&file.path)?, format)?,
             _ => {}
         }
@@ -471,6 +487,8 @@ impl<'a> Source<'a> {
         for (_, path) in self.files() {
             stream.watch(path);
         }
+
+        // Extract all disks of a VMA in one pass.
         let devices: Vec<u8> = self
             .inputs
             .values()
@@ -502,6 +520,8 @@ impl<'a> Source<'a> {
             Some((DiskInput::Mapped(extents), _)) => Ok(extents.clone()),
             None => Ok(Vec::new()),
         };
+
+        // Convert the firmware state, and complete the description with it.
         let load_state =
             |name| read_state(extents(name)?, self.inputs.get(name).map_or(0, |(_, size)| *size));
         let variables = firmware::uefi_variables(&load_state(UEFI_VARIABLES)?)?;
@@ -512,6 +532,8 @@ impl<'a> Source<'a> {
         }
         vm.uefi_variables_bytes = variables.len() as u64;
         vm.tpm_state_bytes = tpm.len() as u64;
+
+        // Queue the parts in stream order.
         let mut contents = vm
             .disks
             .iter()

@@ -20,6 +20,7 @@ use crate::ImportError;
 const MAGIC: &[u8] = b"HEARTHVM";
 const ALIGNMENT: u64 = 1 << 20;
 const MAX_DISK_BYTES: u64 = 1 << 50;
+const DESCRIPTION_LIMIT_BYTES: usize = 60 << 10;
 const MAX_ENTRIES: usize = 128;
 
 /// The location of a disk or firmware file in the stream.
@@ -49,7 +50,7 @@ impl Description {
             .and_then(|rest| rest.split(|byte| *byte == 0).next());
         let json = json.ok_or_else(|| damaged(&"it does not begin with `HEARTHVM`"))?;
         let vm: Self = serde_json::from_slice(json).map_err(|error| damaged(&error))?;
-        let is_within_limits = json.len() < 60 << 10
+        let is_within_limits = json.len() < DESCRIPTION_LIMIT_BYTES
             && (1..=MAX_ENTRIES).contains(&vm.disks.len())
             && vm.nics.len() <= MAX_ENTRIES
             && vm
@@ -57,9 +58,10 @@ impl Description {
                 .iter()
                 .all(|disk| (1..=MAX_DISK_BYTES).contains(&disk.size_bytes))
             && vm.uefi_variables_bytes.max(vm.tpm_state_bytes) <= firmware::MAX_STATE_BYTES;
-        is_within_limits
-            .then_some(vm)
-            .ok_or_else(|| damaged(&"it has no disk, or a part of an impossible size"))
+        if !is_within_limits {
+            return Err(damaged(&"it has no disk, or a part of an impossible size"));
+        }
+        Ok(vm)
     }
 
     /// Returns the parts in stream order: the disks, the UEFI variables, and the TPM state.
@@ -150,10 +152,12 @@ impl Stream {
                 io::Error::other(format!("cannot read `{}`: {error}", extent.file.display()))
             };
             let open_entry = match self.current_file.take() {
-                Some(open_entry) if open_entry.0 == extent.file => open_entry,
+                Some((path, file)) if path == extent.file => (path, file),
                 _ => (extent.file.clone(), File::open(&extent.file).map_err(with_path)?),
             };
             let (_, file) = self.current_file.insert(open_entry);
+
+            // Skip a leading hole in whole MiB, then read one chunk.
             let skipped_bytes = hole_bytes(file, extent.offset).min(extent.length) / ALIGNMENT * ALIGNMENT;
             let mut data = vec![0; (extent.length - skipped_bytes).min(ALIGNMENT) as usize];
             file.seek(SeekFrom::Start(extent.offset + skipped_bytes))
@@ -169,6 +173,8 @@ impl Stream {
             }
             self.extents.pop_front();
         }
+
+        // Everything has been read. The copy is consistent only if no file has changed meanwhile.
         for (path, initial_mtime) in &self.watched {
             crate::local::open_file(path, None).map_err(io::Error::other)?;
             if modification_time(path) != *initial_mtime {

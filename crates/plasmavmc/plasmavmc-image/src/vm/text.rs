@@ -12,9 +12,11 @@ const MAX_CONFIG_BYTES: u64 = 4 << 20;
 /// Reads a configuration file as text, or returns `None` if it is too large to be one.
 pub(crate) fn read(path: &Path) -> io::Result<Option<String>> {
     let file = File::open(path)?;
-    (file.metadata()?.len() <= MAX_CONFIG_BYTES)
-        .then(|| Ok(decode(&read_at(&file, 0, MAX_CONFIG_BYTES)?)))
-        .transpose()
+    if file.metadata()?.len() > MAX_CONFIG_BYTES {
+        return Ok(None);
+    }
+    let bytes = read_at(&file, 0, MAX_CONFIG_BYTES)?;
+    Ok(Some(decode(&bytes)))
 }
 
 /// Decodes UTF-8 or UTF-16, falling back to Latin-1. Strips trailing NUL and Ctrl-Z characters, and

@@ -19,10 +19,18 @@ use crate::{ImportError, unpack};
 
 const FIXED_HEADER_BYTES: u64 = 12_288;
 const MAX_HEADER_BYTES: u64 = 32 << 20;
+const VERSION_OFFSET: usize = 4;
+const UUID_OFFSET: usize = 8;
+const CHECKSUM_OFFSET: usize = 32;
+/// Where the header has the offset of its blob buffer, which holds names and configuration files.
+const BLOB_POINTER_OFFSET: usize = 48;
+const HEADER_SIZE_OFFSET: usize = 56;
 const CONFIG_NAMES_OFFSET: usize = 2044;
 const CONFIG_DATA_OFFSET: usize = 3068;
 const DEVICES_OFFSET: usize = 4096;
 const EXTENT_HEADER_BYTES: u64 = 512;
+const EXTENT_CHECKSUM_OFFSET: usize = 24;
+const EXTENT_ENTRIES_OFFSET: usize = 40;
 const CLUSTER_BYTES: u64 = 64 << 10;
 const BLOCK_BYTES: usize = 4096;
 
@@ -80,6 +88,7 @@ pub(super) fn extract(
                 },
             );
         }
+
         while read_extent(source, &header, &mut targets)? {
             job.check_running()?;
         }
@@ -154,17 +163,21 @@ fn read_header(source: &mut dyn Read) -> Result<Option<Header>, ImportError> {
     if !has_magic(&head, 0, b"VMA\0") {
         return Ok(None);
     }
-    let size = be32(&head, 56)
-        .filter(|size| (FIXED_HEADER_BYTES..=MAX_HEADER_BYTES).contains(size) && be32(&head, 4) == Some(1));
-    head.extend(read_up_to(
-        source,
-        size.ok_or_else(|| damaged("its header has an unknown version or size"))? - FIXED_HEADER_BYTES,
-    )?);
-    if !verify_checksum(&mut head, 32) {
+    let version = be32(&head, VERSION_OFFSET);
+    let size = be32(&head, HEADER_SIZE_OFFSET).unwrap_or(0);
+    if version != Some(1) || !(FIXED_HEADER_BYTES..=MAX_HEADER_BYTES).contains(&size) {
+        return Err(damaged("its header has an unknown version or size"));
+    }
+    head.extend(read_up_to(source, size - FIXED_HEADER_BYTES)?);
+    if !verify_checksum(&mut head, CHECKSUM_OFFSET) {
         return Err(damaged("the checksum of its header does not match"));
     }
+
     let read_blob = |pointer_offset| {
-        let start = (be32(&head, 48)? + be32(&head, pointer_offset).filter(|offset| *offset > 0)?) as usize;
+        let buffer_start = be32(&head, BLOB_POINTER_OFFSET)?;
+        // An unused entry has the offset 0.
+        let offset = be32(&head, pointer_offset).filter(|offset| *offset > 0)?;
+        let start = (buffer_start + offset) as usize;
         // The specification says that all numbers are big-endian, but Proxmox writes the blob length as
         // little-endian.
         let length = usize::from(array(&head, start).map(u16::from_le_bytes)?);
@@ -181,7 +194,7 @@ fn read_header(source: &mut dyn Read) -> Result<Option<Header>, ImportError> {
         Some((read_blob(start)?, (id, be64(&head, start + 8)?)))
     };
     Ok(Some(Header {
-        uuid: array(&head, 8).unwrap_or_default(),
+        uuid: array(&head, UUID_OFFSET).unwrap_or_default(),
         configs: (0..256).filter_map(config).collect(),
         devices: (1..=255).filter_map(device).collect(),
     }))
@@ -198,7 +211,9 @@ fn read_extent(
     if head.is_empty() {
         return Ok(false);
     }
-    if !has_magic(&head, 0, b"VMAE") || !has_magic(&head, 8, &header.uuid) || !verify_checksum(&mut head, 24)
+    if !has_magic(&head, 0, b"VMAE")
+        || !has_magic(&head, UUID_OFFSET, &header.uuid)
+        || !verify_checksum(&mut head, EXTENT_CHECKSUM_OFFSET)
     {
         return Err(damaged(
             "the header of an extent is incomplete or does not match its checksum",
@@ -207,37 +222,30 @@ fn read_extent(
     let mut cluster = vec![0; CLUSTER_BYTES as usize];
     // Each 8-byte entry describes one cluster: a 16-bit mask of the blocks that are stored, a reserved byte,
     // the device id (0 for an unused entry), and the 32-bit cluster number.
-    for &[high, low, _, id, a, b, c, d] in head[40..]
-        .as_chunks()
-        .0
-        .iter()
-        .filter(|entry: &&[u8; 8]| entry[3] != 0)
-    {
-        let mask = u16::from_be_bytes([high, low]);
-        let cluster_number = u32::from_be_bytes([a, b, c, d]);
-        for (bit, block) in cluster.chunks_mut(BLOCK_BYTES).enumerate().filter(|_| mask != 0) {
-            match mask >> bit & 1 {
-                0 => block.fill(0),
-                _ => source
-                    .read_exact(block)
-                    .map_err(|_| damaged("it ends inside an extent"))?,
-            }
+    let (entries, _) = head[EXTENT_ENTRIES_OFFSET..].as_chunks::<8>();
+    for &[mask_high, mask_low, _, id, ref number @ ..] in entries {
+        if id == 0 {
+            continue;
+        }
+        let mask = u16::from_be_bytes([mask_high, mask_low]);
+        let cluster_number = u32::from_be_bytes(*number);
+        if mask != 0 {
+            read_cluster(source, mask, &mut cluster)?;
         }
         let Some(target) = targets.get_mut(&id) else {
             continue;
         };
         let offset = u64::from(cluster_number) * CLUSTER_BYTES;
         let bit = 1 << (cluster_number % 8);
-        let seen = target
-            .seen_clusters
-            .get_mut(cluster_number as usize / 8)
-            .filter(|seen| **seen & bit == 0 && offset < target.size);
-        *seen.ok_or_else(|| {
-            damaged(format!(
-                "cluster {cluster_number} of `{}` is repeated or past its end",
-                target.name
-            ))
-        })? |= bit;
+        match target.seen_clusters.get_mut(cluster_number as usize / 8) {
+            Some(seen) if *seen & bit == 0 && offset < target.size => *seen |= bit,
+            _ => {
+                return Err(damaged(format!(
+                    "cluster {cluster_number} of `{}` is repeated or past its end",
+                    target.name
+                )));
+            }
+        }
         if mask != 0 {
             target.output.write_at(
                 offset,
@@ -246,4 +254,18 @@ fn read_extent(
         }
     }
     Ok(true)
+}
+
+/// Reads the blocks that `mask` marks as stored, and fills the others with zeros.
+fn read_cluster(source: &mut dyn Read, mask: u16, cluster: &mut [u8]) -> Result<(), ImportError> {
+    for (index, block) in cluster.chunks_mut(BLOCK_BYTES).enumerate() {
+        if mask & (1 << index) == 0 {
+            block.fill(0);
+        } else {
+            source
+                .read_exact(block)
+                .map_err(|_| damaged("it ends inside an extent"))?;
+        }
+    }
+    Ok(())
 }

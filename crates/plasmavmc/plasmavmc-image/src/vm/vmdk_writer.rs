@@ -1,4 +1,5 @@
-//! Encodes a stream-optimized vmdk ("Virtual Disk Format 5.0"), the disk format of OVA files.
+//! Encodes a stream-optimized vmdk ("Virtual Disk Format 5.0"), the disk format of OVA files. A *grain* is
+//! vmdk's unit of allocation.
 //!
 //! ```text
 //! header, descriptor | compressed grains, each table after its grains | directory | footer | end marker
@@ -66,18 +67,17 @@ impl VmdkWriter {
     }
 
     fn header(&self, directory_sector: u64) -> Vec<u8> {
-        let mut header = [*b"KDMV", 3_u32.to_le_bytes(), FLAGS.to_le_bytes()].concat();
-        header.extend(
-            [self.capacity_sectors, GRAIN_SECTORS, 1, DESCRIPTOR_SECTORS]
-                .map(u64::to_le_bytes)
-                .concat(),
-        );
+        let mut header = b"KDMV".to_vec();
+        header.extend(3_u32.to_le_bytes()); // version
+        header.extend(FLAGS.to_le_bytes());
+        header.extend(self.capacity_sectors.to_le_bytes());
+        header.extend(GRAIN_SECTORS.to_le_bytes());
+        header.extend(1_u64.to_le_bytes()); // the descriptor's first sector
+        header.extend(DESCRIPTOR_SECTORS.to_le_bytes());
         header.extend((TABLE_ENTRIES as u32).to_le_bytes());
-        header.extend(
-            [0, directory_sector, GRAIN_SECTORS]
-                .map(u64::to_le_bytes)
-                .concat(),
-        );
+        header.extend(0_u64.to_le_bytes()); // no redundant directory
+        header.extend(directory_sector.to_le_bytes());
+        header.extend(GRAIN_SECTORS.to_le_bytes()); // sectors before the first grain
         // The remaining fields: the unclean-shutdown flag (0), the newline test characters, and the
         // compression algorithm (deflate).
         header.extend(b"\0\n \r\n\x01\0");
@@ -98,11 +98,11 @@ impl VmdkWriter {
 
     /// Appends a marker followed by `bytes`, and returns the sector at which `bytes` starts.
     fn append_metadata(&mut self, marker: Marker, bytes: &[u8]) -> io::Result<u32> {
-        self.append(
-            &[(bytes.len() as u64).div_ceil(SECTOR), (marker as u64) << 32]
-                .map(u64::to_le_bytes)
-                .concat(),
-        );
+        let sectors = (bytes.len() as u64).div_ceil(SECTOR);
+        let mut marker_bytes = sectors.to_le_bytes().to_vec();
+        marker_bytes.extend(0_u32.to_le_bytes()); // a size of zero tells metadata from a grain
+        marker_bytes.extend((marker as u32).to_le_bytes());
+        self.append(&marker_bytes);
         let position = self.current_sector();
         self.append(bytes);
         position
@@ -143,6 +143,7 @@ impl VmdkWriter {
             encoder.write_all(grain)?;
             encoder.write_all(&vec![0; GRAIN_BYTES as usize - grain.len()])?;
             let compressed = encoder.finish()?;
+            // A grain is preceded by its sector in the disk and its compressed size.
             self.append(
                 &[
                     &(index as u64 * GRAIN_SECTORS).to_le_bytes()[..],

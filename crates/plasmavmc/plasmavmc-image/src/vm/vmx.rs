@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::definition::UNKNOWN_SIZE;
 use super::{Bus, Definition, text};
 
 const CONTROLLERS: [&str; 4] = ["scsi", "nvme", "sata", "ide"];
@@ -94,6 +95,7 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
     if guest_os.starts_with("arm-") {
         return Err("it is an Arm guest, and only x86 is supported".to_owned());
     }
+
     definition.vm.name = vmx.get("displayname").unwrap_or_default().to_owned();
     definition.vm.vcpus = vmx.count("numvcpus")?.or(Some(1));
     definition.vm.memory_bytes = vmx.count("memsize")?.map(|mib| u64::from(mib) << 20);
@@ -110,12 +112,13 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
     };
     definition.vm.secure_boot = vmx.flag("uefi.secureboot.enabled")? == Some(true);
     definition.vm.tpm = vmx.flag("vtpm.present")? == Some(true);
+
     if let Some(uuid) = vmx.get("uuid.bios") {
         let mut bytes: [u8; 16] = text::parse_hex_bytes(uuid, "a UUID")?;
         if vmx.count("virtualhw.version")? >= Some(LITTLE_ENDIAN_UUID_MIN_VERSION) {
-            [0..4, 4..6, 6..8]
-                .into_iter()
-                .for_each(|field| bytes[field].reverse());
+            for field in [0..4, 4..6, 6..8] {
+                bytes[field].reverse();
+            }
         }
         definition.vm.uuid = Some(text::normalize_uuid(&hex::encode(bytes))?);
     }
@@ -127,6 +130,19 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
     Ok(definition)
 }
 
+/// A device such as `scsi0:1`. Devices are added in the order of these fields.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Device<'a> {
+    /// The position of `kind` in [`CONTROLLERS`].
+    controller_rank: Option<usize>,
+    kind: &'a str,
+    number: u32,
+    unit: Option<u32>,
+    /// The name without the unit, such as `scsi0`.
+    parent: &'a str,
+    name: &'a str,
+}
+
 fn add_devices(definition: &mut Definition, vmx: &Settings) -> Result<(), String> {
     let mut devices = Vec::new();
     for device in vmx.0.keys().filter_map(|key| key.strip_suffix(".present")) {
@@ -135,56 +151,70 @@ fn add_devices(definition: &mut Definition, vmx: &Settings) -> Result<(), String
         if vmx.flag(&format!("{device}.present"))? == Some(true)
             && vmx.flag(&format!("{parent}.present"))? != Some(false)
         {
-            let rank = CONTROLLERS.iter().position(|known| *known == kind);
-            devices.push((rank, kind, number, unit.parse::<u32>().ok(), parent, device));
+            devices.push(Device {
+                controller_rank: CONTROLLERS.iter().position(|known| *known == kind),
+                kind,
+                number,
+                unit: unit.parse().ok(),
+                parent,
+                name: device,
+            });
         }
     }
     devices.sort_unstable();
-    for (rank, kind, _, unit, parent, device) in devices {
-        let setting = |key| vmx.device_setting(device, key);
-        if kind == "ethernet" {
-            let is_static = setting("addresstype").is_none_or(|kind| kind.eq_ignore_ascii_case("static"));
-            let mac = setting("address")
-                .filter(|_| is_static)
-                .or(setting("generatedaddress"));
-            let network = ["networkname", "dvs.portgroupid", "vnet", "connectiontype"]
-                .into_iter()
-                .find_map(setting);
-            if setting("startconnected").is_some_and(|flag| flag.eq_ignore_ascii_case("false")) {
-                definition.warn_dropped(format!("that {device} is disconnected"));
-            }
-            definition.add_nic(
-                device,
-                setting("virtualdev").unwrap_or("vlance"),
-                mac,
-                network.unwrap_or("bridged"),
-            )?;
-        } else if rank.is_some() && unit.is_some() {
-            match setting("devicetype")
-                .unwrap_or_default()
-                .to_ascii_lowercase()
-                .as_str()
-            {
-                "cdrom-image" => definition.add_cdrom(setting("filename")),
-                "cdrom-raw" | "atapi-cdrom" => definition.add_cdrom(None),
-                "scsi-passthru" => definition.warn_dropped(format!("the device {device}")),
-                _ => {
-                    definition.add_file(
-                        device,
-                        setting("filename").ok_or_else(|| format!("`{device}.fileName` is missing"))?,
-                        None,
-                    );
-                    let controller = if kind == "scsi" {
-                        vmx.device_setting(parent, "virtualdev").unwrap_or("buslogic")
-                    } else {
-                        kind
-                    };
-                    let bus = definition.map_bus(device, controller, Bus::Sata);
-                    definition.add_disk(device, bus, None, 0)?;
-                }
-            }
-        } else if UNSUPPORTED_DEVICES.contains(&kind) {
-            definition.warn_dropped(format!("the device {device}"));
+
+    for device in devices {
+        if device.kind == "ethernet" {
+            add_nic(definition, vmx, device.name)?;
+        } else if device.controller_rank.is_some() && device.unit.is_some() {
+            add_drive(definition, vmx, &device)?;
+        } else if UNSUPPORTED_DEVICES.contains(&device.kind) {
+            definition.warn_dropped(format!("the device {}", device.name));
+        }
+    }
+    Ok(())
+}
+
+fn add_nic(definition: &mut Definition, vmx: &Settings, device: &str) -> Result<(), String> {
+    let setting = |key| vmx.device_setting(device, key);
+    let is_static = setting("addresstype").is_none_or(|kind| kind.eq_ignore_ascii_case("static"));
+    let mac = match setting("address") {
+        Some(address) if is_static => Some(address),
+        _ => setting("generatedaddress"),
+    };
+    let network = ["networkname", "dvs.portgroupid", "vnet", "connectiontype"]
+        .into_iter()
+        .find_map(setting);
+    if setting("startconnected").is_some_and(|flag| flag.eq_ignore_ascii_case("false")) {
+        definition.warn_dropped(format!("that {device} is disconnected"));
+    }
+    definition.add_nic(
+        device,
+        setting("virtualdev").unwrap_or("vlance"),
+        mac,
+        network.unwrap_or("bridged"),
+    )
+}
+
+fn add_drive(definition: &mut Definition, vmx: &Settings, device: &Device<'_>) -> Result<(), String> {
+    let name = device.name;
+    let file = vmx.device_setting(name, "filename");
+    let device_type = vmx.device_setting(name, "devicetype").unwrap_or_default();
+    match device_type.to_ascii_lowercase().as_str() {
+        "cdrom-image" => definition.add_cdrom(file),
+        "cdrom-raw" | "atapi-cdrom" => definition.add_cdrom(None),
+        "scsi-passthru" => definition.warn_dropped(format!("the device {name}")),
+        _ => {
+            let file = file.ok_or_else(|| format!("`{name}.fileName` is missing"))?;
+            definition.add_file(name, file, None);
+            let controller = if device.kind == "scsi" {
+                vmx.device_setting(device.parent, "virtualdev")
+                    .unwrap_or("buslogic")
+            } else {
+                device.kind
+            };
+            let bus = definition.map_bus(name, controller, Bus::Sata);
+            definition.add_disk(name, bus, None, UNKNOWN_SIZE)?;
         }
     }
     Ok(())

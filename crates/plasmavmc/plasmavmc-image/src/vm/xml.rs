@@ -25,32 +25,47 @@ fn max_nesting_depth(text: &str) -> usize {
     let mut deepest = 0;
     let mut rest = text;
     while let Some((_, tag)) = rest.split_once('<') {
-        // Skip comments, CDATA sections and processing instructions, which may contain `<`.
-        let after_skipped = [("!--", "-->"), ("![CDATA[", "]]>"), ("?", "?>")]
-            .into_iter()
-            .find_map(|(open, close)| Some(tag.strip_prefix(open)?.split_once(close).unwrap_or_default().1));
-        rest = after_skipped.unwrap_or(tag);
+        if let Some(after) = skip_non_element(tag) {
+            rest = after;
+            continue;
+        }
+        rest = tag;
         if tag.starts_with('/') {
             depth = depth.saturating_sub(1);
-        } else if after_skipped.is_none() {
-            // Find the end of the tag, ignoring any `>` inside a quoted attribute value.
-            let mut quote = None;
-            let end = tag.find(|c| {
-                if quote == Some(c) {
-                    quote = None;
-                } else if quote.is_none() && matches!(c, '"' | '\'') {
-                    quote = Some(c);
-                }
-                c == '<' || (c == '>' && quote.is_none())
-            });
-            depth += usize::from(
-                !end.and_then(|end| tag.get(..end))
-                    .is_some_and(|tag| tag.ends_with('/')),
-            );
+        } else if !is_self_closing(tag) {
+            depth += 1;
             deepest = deepest.max(depth);
         }
     }
     deepest
+}
+
+/// Skips a comment, CDATA section or processing instruction, which may contain `<`, and returns the text
+/// after it. `tag` starts just after a `<`.
+fn skip_non_element(tag: &str) -> Option<&str> {
+    for (open, close) in [("!--", "-->"), ("![CDATA[", "]]>"), ("?", "?>")] {
+        if let Some(body) = tag.strip_prefix(open) {
+            let (_, after) = body.split_once(close).unwrap_or_default();
+            return Some(after);
+        }
+    }
+    None
+}
+
+/// Whether the tag ends with `/`. A `>` inside a quoted attribute value does not end the tag.
+fn is_self_closing(tag: &str) -> bool {
+    let mut quote = None;
+    for (index, c) in tag.char_indices() {
+        if quote == Some(c) {
+            quote = None;
+        } else if quote.is_none() && matches!(c, '"' | '\'') {
+            quote = Some(c);
+        }
+        if c == '<' || (c == '>' && quote.is_none()) {
+            return tag[..index].ends_with('/');
+        }
+    }
+    false
 }
 
 /// Returns the descendants called `name`. Only local names are compared, because exporters disagree

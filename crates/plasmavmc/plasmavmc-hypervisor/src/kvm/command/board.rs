@@ -26,7 +26,13 @@ fn add_q35(launch: &mut Launch<'_>, incoming: Option<&MachineAbi>) {
     // migration.
     launch.add(&["-global", "ICH9-LPC.disable_s3=1"]);
     launch.add(&["-global", "ICH9-LPC.disable_s4=1"]);
-    for port in 0..ROOT_PORTS + usize::from(launch.spec.rescue.is_some()) {
+    // In rescue mode, the usual root disk moves to an extra port.
+    let port_count = if launch.spec.rescue.is_some() {
+        ROOT_PORTS + 1
+    } else {
+        ROOT_PORTS
+    };
+    for port in 0..port_count {
         let device = format!(
             "pcie-root-port,id=rp{port},bus=pcie.0,chassis={},slot={port}",
             port + 1
@@ -49,10 +55,10 @@ fn add_microvm(launch: &mut Launch<'_>, boot: &DirectBoot) -> Result<(), Hypervi
         cmdline = format!("tsc_early_khz={} tsc=reliable {cmdline}", host_tsc_khz()?);
     }
     launch.add(&["-machine", "microvm,acpi=on,pcie=on,rtc=on"]);
-    let kernel = launch.file(&boot.kernel, Access::Read)?;
+    let kernel = launch.grant_file(&boot.kernel, Access::Read)?;
     launch.add(&["-kernel", &kernel, "-append", &cmdline]);
     if let Some(initrd) = &boot.initrd {
-        let initrd = launch.file(initrd, Access::Read)?;
+        let initrd = launch.grant_file(initrd, Access::Read)?;
         launch.add(&["-initrd", &initrd]);
     }
     Ok(())
@@ -66,6 +72,7 @@ fn host_tsc_khz() -> Result<u64, HypervisorError> {
         .lines()
         .find_map(|line| line.strip_prefix("bogomips")?.split_once(':'));
     let hundredths = value.and_then(|(_, value)| value.trim().replace('.', "").parse::<u64>().ok());
+    // A hundredth of a bogomips is 10 kHz, halved.
     hundredths
         .map(|value| value * 5)
         .ok_or_else(|| HypervisorError::Unsupported {

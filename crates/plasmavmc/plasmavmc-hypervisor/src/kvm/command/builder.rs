@@ -12,6 +12,12 @@ use crate::kvm::profile::Profile;
 use crate::kvm::sandbox::{Access, Grant};
 use crate::{AcceleratorKind, DirectBoot, HypervisorError, MachineSpec};
 
+/// The PCIe root ports of the fixed devices. Volumes and secondary NICs use the ports after them.
+pub(super) const BOOT_DISK_PORT: usize = 0;
+pub(super) const SEED_PORT: usize = 1;
+pub(super) const NIC_PORT: usize = 2;
+pub(super) const RNG_PORT: usize = 3;
+
 /// The machine type.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Board<'a> {
@@ -39,7 +45,7 @@ impl Board<'_> {
 pub(in crate::kvm) struct Launch<'a> {
     pub(in crate::kvm) spec: &'a MachineSpec,
     pub(in crate::kvm) accelerator: AcceleratorKind,
-    pub(in crate::kvm) folder: &'a Path,
+    pub(in crate::kvm) vm_dir: &'a Path,
     pub(in crate::kvm) board: Board<'a>,
     pub(in crate::kvm) profile: Profile,
     pub(in crate::kvm) args: Vec<String>,
@@ -54,7 +60,7 @@ impl Launch<'_> {
     }
 
     /// Gives QEMU access to a host file and returns the name by which QEMU opens it.
-    pub(super) fn file(&mut self, path: &Path, access: Access) -> Result<String, HypervisorError> {
+    pub(super) fn grant_file(&mut self, path: &Path, access: Access) -> Result<String, HypervisorError> {
         self.grants.push(Grant::new(path, access));
         utf8(path).map(str::to_owned)
     }

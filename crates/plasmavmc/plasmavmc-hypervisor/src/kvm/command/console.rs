@@ -8,7 +8,7 @@ use crate::serial::CONSOLE_LOG;
 
 pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     // `logappend` opens the log in append mode, so that another process can truncate it while QEMU writes.
-    let log = escape(&launch.file(&launch.folder.join(CONSOLE_LOG), Access::Create)?);
+    let log = escape(&launch.grant_file(&launch.vm_dir.join(CONSOLE_LOG), Access::Create)?);
     let console = format!("socket,id=console,path={CONSOLE},server=on,wait=off,logfile={log},logappend=on");
     launch.add(&["-chardev", &console, "-serial", "chardev:console"]);
     let monitor = format!("socket,id=monitor,path={MONITOR},server=on,wait=off");

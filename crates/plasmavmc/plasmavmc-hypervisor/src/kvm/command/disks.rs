@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::builder::{Board, Launch};
+use super::builder::{BOOT_DISK_PORT, Board, Launch};
 use crate::kvm::names::{DISK, RESCUE_DISK, ROOT};
 use crate::kvm::ports::ROOT_PORTS;
 use crate::kvm::{buses, layers, volumes};
@@ -18,14 +18,18 @@ pub(super) const FIRST_VOLUME_PORT: usize = 4;
 pub(super) fn add_root(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     let spec = launch.spec;
     let board = launch.board;
-    let port = board.bus(if spec.rescue.is_some() { ROOT_PORTS } else { 0 });
+    let port = board.bus(if spec.rescue.is_some() {
+        ROOT_PORTS
+    } else {
+        BOOT_DISK_PORT
+    });
     let (node, mut device) = match &spec.boot_volume {
         Some(volume) => (
-            volumes::blockdev(volume, launch.folder)?,
+            volumes::blockdev(volume, launch.vm_dir)?,
             volumes::device(volume, &port),
         ),
         None => (
-            overlay(ROOT, &launch.folder.join(DISK), &spec.disk)?,
+            overlay(ROOT, &launch.vm_dir.join(DISK), &spec.disk)?,
             json!({ "driver": "virtio-blk-pci", "drive": ROOT, "bus": port }),
         ),
     };
@@ -33,7 +37,7 @@ pub(super) fn add_root(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
         device["serial"] = serial.as_str().into();
     }
     if let Some(rescue) = &spec.rescue {
-        launch.blockdev(&overlay("rescue", &launch.folder.join(RESCUE_DISK), rescue)?);
+        launch.blockdev(&overlay("rescue", &launch.vm_dir.join(RESCUE_DISK), rescue)?);
         launch.add(&["-device", "virtio-blk-pci,drive=rescue,bus=rp0,bootindex=0"]);
         device["serial"] = "rescued".into();
     } else if matches!(board, Board::Q35(_)) {
@@ -53,7 +57,7 @@ pub(super) fn add_volumes(launch: &mut Launch<'_>) -> Result<(), HypervisorError
         launch.add(&["-S"]);
     }
     for (index, volume) in launch.spec.volumes.iter().enumerate() {
-        launch.blockdev(&volumes::blockdev(volume, launch.folder)?);
+        launch.blockdev(&volumes::blockdev(volume, launch.vm_dir)?);
         let port = match launch.board {
             Board::Q35(Some(source)) => source.port_of(&volume.id)?.to_owned(),
             board => buses::port(launch.spec.hardware.volume_bus(index), index + 1)

@@ -40,7 +40,7 @@ fn file_node(name: &str, path: &Path, format: &str, read_only: bool) -> Result<V
 
 fn add_firmware(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     let kind = launch.spec.hardware.firmware;
-    let Some(flash) = firmware::prepare(kind, launch.folder)? else {
+    let Some(flash) = firmware::prepare(kind, launch.vm_dir)? else {
         return Ok(());
     };
     launch.blockdev(&file_node("uefi-code", &flash.code, "raw", true)?);

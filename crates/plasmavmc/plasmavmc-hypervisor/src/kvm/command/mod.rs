@@ -23,23 +23,25 @@ use super::names::PID;
 use super::profile::{IOTHREAD, Profile};
 use super::sandbox::Access;
 use crate::{AcceleratorKind, HypervisorError, MachineSpec};
-use builder::escape;
+use builder::{RNG_PORT, escape};
 
 pub(super) use builder::{Board, Launch};
 
+const UUID_CHARS: usize = 36;
+
 impl<'a> Launch<'a> {
-    /// The command line that starts `spec` in `folder`.
+    /// The command line that starts `spec` in `vm_dir`.
     pub(super) fn build(
         spec: &'a MachineSpec,
         accelerator: AcceleratorKind,
-        folder: &'a Path,
+        vm_dir: &'a Path,
         board: Board<'a>,
         profile: Profile,
     ) -> Result<Self, HypervisorError> {
         let mut launch = Self {
             spec,
             accelerator,
-            folder,
+            vm_dir,
             board,
             profile,
             args: Vec::new(),
@@ -69,14 +71,15 @@ impl<'a> Launch<'a> {
         let spec = self.spec;
         self.add(&["-name", &format!("guest={},debug-threads=on", escape(&spec.name))]);
         let uuid = spec.uuid.as_deref().unwrap_or_else(|| spec.id.as_str());
-        if uuid.len() == 36 {
+        // A machine ID need not be a UUID.
+        if uuid.len() == UUID_CHARS {
             self.add(&["-uuid", uuid]);
         }
         if let Some(source) = spec.seed_source() {
             self.add(&["-smbios", &format!("type=1,serial={}", escape(&source))]);
         }
         self.add(&["-nodefaults", "-no-user-config", "-display", "none"]);
-        let pid_file = self.file(&self.folder.join(PID), Access::Create)?;
+        let pid_file = self.grant_file(&self.vm_dir.join(PID), Access::Create)?;
         self.add(&["-pidfile", &pid_file]);
         self.add(&[
             "-sandbox",
@@ -95,7 +98,7 @@ impl<'a> Launch<'a> {
         self.add(&["-object", "rng-random,id=rng0,filename=/dev/urandom"]);
         self.add(&[
             "-device",
-            &format!("virtio-rng-pci,rng=rng0,bus={}", self.board.bus(3)),
+            &format!("virtio-rng-pci,rng=rng0,bus={}", self.board.bus(RNG_PORT)),
         ]);
     }
 }
@@ -156,6 +159,7 @@ mod tests {
             16
         );
 
+        // Counts the seed drives that are CD-ROMs, and those that are virtio disks.
         let seed_devices = |spec: &MachineSpec, board| {
             let args = arguments(spec, AcceleratorKind::Kvm, board);
             let count = |driver| {

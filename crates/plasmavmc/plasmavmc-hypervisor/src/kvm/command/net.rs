@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io;
 
-use super::builder::{Board, Launch};
+use super::builder::{Board, Launch, NIC_PORT};
 use super::disks::FIRST_VOLUME_PORT;
 use crate::kvm::nics::{self, VHOST_NET};
 use crate::kvm::ports::ROOT_PORTS;
@@ -29,7 +29,7 @@ pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
         launch.add(&["-device", &super::hardware::e1000(&nic.mac)]);
         return Ok(());
     }
-    let bus = launch.board.bus(2);
+    let bus = launch.board.bus(NIC_PORT);
     let driver = emulated.unwrap_or("virtio-net-pci");
     let mut device = format!("{driver},netdev=net0,mac={},bus={bus},romfile=", nic.mac);
     if queues > 1 {
@@ -52,6 +52,8 @@ pub(super) fn add_secondary(launch: &mut Launch<'_>) -> Result<(), HypervisorErr
         .iter()
         .map(|nic| nics::preferred_port(nic.id))
         .collect();
+
+    // Of the ports that volumes leave free, those that no NIC prefers are spare.
     let free = (FIRST_VOLUME_PORT + spec.volumes.len()..ROOT_PORTS).map(|port| launch.board.bus(port));
     let (reserved, mut spare): (Vec<String>, Vec<String>) = free.partition(|port| preferred.contains(port));
     for (nic, preferred) in spec.hardware.nics.iter().zip(preferred) {

@@ -25,13 +25,15 @@ impl Launch<'_> {
                     next_port += 1;
                 }
                 PreparedDevice::Usb(node) => {
-                    if !std::mem::replace(&mut has_usb, true) {
+                    // All USB devices share one controller.
+                    if !has_usb {
+                        has_usb = true;
                         self.add(&[
                             "-device",
                             "qemu-xhci,id=host-usb,bus=pcie.0,addr=0x17,p2=15,p3=15",
                         ]);
                     }
-                    let node = self.file(node, Access::Device)?;
+                    let node = self.grant_file(node, Access::Device)?;
                     self.add(&["-device", &format!("usb-host,bus=host-usb.0,hostdevice={node}")]);
                 }
             }
@@ -43,9 +45,9 @@ impl Launch<'_> {
     fn add_pci(&mut self, port: usize, functions: &[(String, u32)]) -> Result<(), HypervisorError> {
         let chassis = FIRST_CHASSIS + port;
         self.add(&["-device", &format!("pcie-root-port,id=host{port},bus=pcie.0,addr=0x1b.{port},multifunction=on,hotplug=off,chassis={chassis}")]);
-        self.file(Path::new("/dev/vfio/vfio"), Access::Device)?;
+        self.grant_file(Path::new("/dev/vfio/vfio"), Access::Device)?;
         for (number, (address, group)) in functions.iter().enumerate() {
-            self.file(Path::new(&format!("/dev/vfio/{group}")), Access::Device)?;
+            self.grant_file(Path::new(&format!("/dev/vfio/{group}")), Access::Device)?;
             let multifunction = if functions.len() > 1 { "on" } else { "off" };
             self.add(&[
                 "-device",

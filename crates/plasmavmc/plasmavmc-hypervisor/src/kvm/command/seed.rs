@@ -1,4 +1,5 @@
-//! The NoCloud drive and the Ignition configuration.
+//! Passes first-boot settings to the guest: cloud-init's NoCloud drive (the *seed*), and Ignition's
+//! configuration.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -6,7 +7,7 @@ use std::io::{self, Write};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use serde_json::json;
 
-use super::builder::{Board, Launch};
+use super::builder::{Board, Launch, SEED_PORT};
 use crate::HypervisorError;
 use crate::files::utf8;
 
@@ -24,14 +25,14 @@ pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
         // Use SCSI, because Debian's cloud kernel has no driver for the board's SATA controller.
         launch.add(&[
             "-device",
-            &format!("virtio-scsi-pci,id=seed-scsi,bus={}", board.bus(1)),
+            &format!("virtio-scsi-pci,id=seed-scsi,bus={}", board.bus(SEED_PORT)),
             "-device",
             "scsi-cd,bus=seed-scsi.0,drive=seed",
         ]);
     } else {
         // This device must be created after the root disk. The root disk is given as JSON, and QEMU creates
         // JSON devices after all others, so this one is given as JSON too.
-        let disk = json!({ "driver": "virtio-blk-pci", "drive": "seed", "bus": board.bus(1) });
+        let disk = json!({ "driver": "virtio-blk-pci", "drive": "seed", "bus": board.bus(SEED_PORT) });
         launch.add(&["-device", &disk.to_string()]);
     }
     Ok(())
@@ -49,7 +50,7 @@ pub(super) fn add_ignition(launch: &mut Launch<'_>) -> Result<(), HypervisorErro
     };
     let file = write_memfd().map_err(HypervisorError::io(
         "write the Ignition configuration of",
-        launch.folder,
+        launch.vm_dir,
     ))?;
     let descriptor = launch.inherit(vec![file]);
     for name in ["com.coreos", "org.flatcar-linux"] {

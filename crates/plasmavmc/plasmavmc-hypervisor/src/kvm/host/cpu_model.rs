@@ -36,12 +36,10 @@ pub(super) fn levels(models: &[String], flags: &[String]) -> impl Iterator<Item 
 pub(crate) fn option(model: Option<&str>, accelerator: AcceleratorKind) -> String {
     let model = model.unwrap_or(HOST);
     if model == HOST {
-        return if accelerator == AcceleratorKind::Kvm {
-            HOST
-        } else {
-            TCG_HOST
-        }
-        .to_owned();
+        return match accelerator {
+            AcceleratorKind::Kvm => HOST.to_owned(),
+            AcceleratorKind::Tcg => TCG_HOST.to_owned(),
+        };
     }
     let Some(level) = LEVELS.iter().position(|(name, _)| *name == model) else {
         return format!("{model},enforce=on");

@@ -18,5 +18,6 @@ pub(crate) const OPTIONAL_FEATURES: [&str; 9] = [
 ];
 
 pub(crate) fn is_qemu_9_or_later(version: &str) -> bool {
-    matches!(version.split('.').next().map(str::parse::<u32>), Some(Ok(9..)))
+    let major = version.split('.').next().unwrap_or_default();
+    major.parse::<u32>().is_ok_and(|major| major >= 9)
 }

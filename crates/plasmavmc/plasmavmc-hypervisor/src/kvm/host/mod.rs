@@ -83,9 +83,9 @@ impl HostProbe {
         let binary = program.and_then(|path| Some((path.clone(), fs::metadata(path).ok()?.modified().ok()?)));
         let key = (binary, accelerator.kind);
         let previous = self.cached();
-        if let Some((_, info)) = previous
-            .as_ref()
-            .filter(|(cached_key, info)| *cached_key == key && is_conclusive(info))
+        if let Some((cached_key, info)) = &previous
+            && *cached_key == key
+            && is_conclusive(info)
         {
             return info.clone();
         }
@@ -127,6 +127,7 @@ impl HostProbe {
 
     async fn probe(&self, accelerator: &Accelerator) -> HostInfo {
         let kind = accelerator.kind;
+        // If QEMU does not run in the sandbox, query it without one.
         let (confinement, qemu) = match self.query_confined(kind).await {
             Ok(supported) => (Ok(()), Ok(supported)),
             Err(reason) => (
@@ -140,17 +141,23 @@ impl HostProbe {
             .map(drop)
             .map_err(|reason| format!("cannot run `{}`: {reason}", self.settings.program));
         let QemuCapabilities { mut info, devices } = qemu.unwrap_or_default();
+
         let check_device = |name: &str| {
-            let is_supported = devices.iter().any(|device_name| device_name == name);
-            is_supported
-                .then_some(())
-                .ok_or_else(|| format!("this QEMU has no device `{name}`"))
+            if devices.iter().any(|device_name| device_name == name) {
+                Ok(())
+            } else {
+                Err(format!("this QEMU has no device `{name}`"))
+            }
         };
-        let kvm = (kind == AcceleratorKind::Kvm).then_some(());
-        let vhost_net = kvm.ok_or_else(|| "it needs KVM".to_owned());
+        let require_kvm = |reason: &str| match kind {
+            AcceleratorKind::Kvm => Ok(()),
+            AcceleratorKind::Tcg => Err(reason.to_owned()),
+        };
+
+        // Each feature, with the reason why it is missing as the error.
         let checks = [
             (QEMU, qemu_check.clone()),
-            (KVM, kvm.ok_or_else(|| accelerator.reason.clone())),
+            (KVM, require_kvm(&accelerator.reason)),
             (CONFINEMENT, confinement.map_err(|reason| reason.to_string())),
             (
                 CGROUP,
@@ -158,7 +165,7 @@ impl HostProbe {
             ),
             (
                 VHOST_NET,
-                vhost_net.and_then(|()| check_can_open("/dev/vhost-net")),
+                require_kvm("it needs KVM").and_then(|()| check_can_open("/dev/vhost-net")),
             ),
             (MULTIQUEUE, check_can_open("/dev/net/tun")),
             (
@@ -170,6 +177,7 @@ impl HostProbe {
             (WATCHDOG, check_device("i6300esb")),
             (PVPANIC, check_device("pvpanic")),
         ];
+
         let features = checks.map(|(name, check)| HostFeature {
             name,
             missing: self.unless_disabled(name, || check).err(),

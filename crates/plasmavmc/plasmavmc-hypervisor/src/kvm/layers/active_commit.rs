@@ -14,10 +14,11 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
+use super::graph::{self, LayerRole};
 use super::live::{bitmap_copy_actions, disk_name};
 use super::merge::JOB;
 use super::nodes::BlockNode;
-use super::{LayerName, LayeredDisk, alias, graph};
+use super::{LayerName, LayeredDisk, alias};
 use crate::error::timed_out;
 use crate::files::rename_into_place;
 use crate::kvm::jobs::JOB_POLL_INTERVAL;
@@ -45,9 +46,9 @@ impl ActiveCommit {
 impl KvmMachine {
     /// Prepares the parent's node to become the active node.
     ///
-    /// The active node is identified by its name, so the parent is reopened under a suitable name if
-    /// necessary. That name must rank below the name of `top`. Returns `None` if `top` already has the disk's
-    /// first name.
+    /// Of the nodes that are named after a disk, the one with the highest counter is taken to be active (see
+    /// [`graph`]). If the parent has another name, it is reopened with the counter just below that of `top`.
+    /// Returns `None` if the counter of `top` is zero.
     pub(super) async fn prepare_active_commit(
         &mut self,
         disk: &LayeredDisk,
@@ -70,7 +71,7 @@ impl KvmMachine {
             self.qmp_command("blockdev-add", node).await?;
             let mut top = top.clone();
             top.backing = Some(name.clone());
-            self.reopen(&top, false).await?;
+            self.reopen(&top, LayerRole::Active).await?;
             base_node = name;
         }
         Ok(Some(ActiveCommit {
@@ -104,6 +105,7 @@ impl KvmMachine {
             json!({ "actions": bitmap_copy_actions(&top, &commit.base_node) }),
         )
         .await?;
+
         self.qmp_command("job-complete", json!({ "id": JOB })).await?;
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         loop {
@@ -152,7 +154,7 @@ impl KvmMachine {
                 .await?;
         }
         match self.chain_nodes(&commit.base_node).await?.first() {
-            Some(active) => self.reopen(active, false).await,
+            Some(active) => self.reopen(active, LayerRole::Active).await,
             None => Ok(()),
         }
     }

@@ -23,7 +23,8 @@ impl Chain {
     /// The number of files, including the top layer and the image.
     #[must_use]
     pub fn file_count(&self) -> usize {
-        1 + self.frozen.len() + usize::from(self.image.is_some())
+        let layers = 1 + self.frozen.len();
+        if self.image.is_some() { layers + 1 } else { layers }
     }
 
     /// Reads the chain below a layer. Works while QEMU has the files open.
@@ -69,10 +70,11 @@ pub(super) fn allocated_bytes(path: &Path) -> Result<u64, HypervisorError> {
 /// # Errors
 /// Fails if a layer is missing or damaged.
 pub fn largest_layer_bytes(active: &Path) -> Result<u64, HypervisorError> {
-    Chain::read(active)?
-        .frozen
-        .iter()
-        .try_fold(allocated_bytes(active)?, |largest, layer| {
-            Ok(largest.max(allocated_bytes(&active.with_file_name(layer.as_str()))?))
-        })
+    let chain = Chain::read(active)?;
+    let mut largest = allocated_bytes(active)?;
+    for layer in &chain.frozen {
+        let path = active.with_file_name(layer.as_str());
+        largest = largest.max(allocated_bytes(&path)?);
+    }
+    Ok(largest)
 }

@@ -16,6 +16,7 @@ const L2_ENTRIES: u64 = CLUSTER_BYTES / 8;
 const MAX_L2_TABLES: u64 = MAX_VIRTUAL_BYTES / CLUSTER_BYTES / L2_ENTRIES;
 const OFFSET_MASK: u64 = 0x00ff_ffff_ffff_fe00;
 const READS_AS_ZEROS: u64 = 1;
+const UNALLOCATED: u64 = 0;
 
 /// How much each layer grows if the other is merged into it.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -43,6 +44,7 @@ fn read_entries(file: &File, offset: u64, count: u64) -> io::Result<Vec<u64>> {
 impl ClusterTables {
     fn open(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
+        // The header is read as 64-bit words. Both 32-bit fields are the low half of their word.
         let header = read_entries(&file, 0, 6)?;
         let cluster_bits = header[2] & 0xffff_ffff;
         let l1_size = header[4] & 0xffff_ffff;
@@ -68,25 +70,27 @@ pub(super) fn growth(parent: &Path, child: &Path) -> io::Result<Growth> {
     let child = ClusterTables::open(child)?;
     let mut growth = Growth::default();
     let has_data = |entry: u64| entry & OFFSET_MASK != 0 && entry & READS_AS_ZEROS == 0;
-    let mut add_cluster = |parent_grows: bool, child_grows: bool| {
-        growth.parent_bytes += u64::from(parent_grows) * CLUSTER_BYTES;
-        growth.child_bytes += u64::from(child_grows) * CLUSTER_BYTES;
-    };
+
     for index in 0..parent.l1.len().max(child.l1.len()) {
         let parent_table = parent.read_l2(index)?;
         let child_table = child.read_l2(index)?;
         // An L2 table that only one layer has takes a cluster in the other.
-        add_cluster(
-            parent_table.len() < child_table.len(),
-            child_table.len() < parent_table.len(),
-        );
+        if parent_table.is_empty() && !child_table.is_empty() {
+            growth.parent_bytes += CLUSTER_BYTES;
+        }
+        if child_table.is_empty() && !parent_table.is_empty() {
+            growth.child_bytes += CLUSTER_BYTES;
+        }
         for slot in 0..parent_table.len().max(child_table.len()) {
-            let parent_entry = parent_table.get(slot).copied().unwrap_or(0);
-            let child_entry = child_table.get(slot).copied().unwrap_or(0);
-            add_cluster(
-                has_data(child_entry) && !has_data(parent_entry),
-                has_data(parent_entry) && child_entry == 0,
-            );
+            let parent_entry = parent_table.get(slot).copied().unwrap_or(UNALLOCATED);
+            let child_entry = child_table.get(slot).copied().unwrap_or(UNALLOCATED);
+            if has_data(child_entry) && !has_data(parent_entry) {
+                growth.parent_bytes += CLUSTER_BYTES;
+            }
+            // A cluster that the child has written or zeroed hides the parent's.
+            if has_data(parent_entry) && child_entry == UNALLOCATED {
+                growth.child_bytes += CLUSTER_BYTES;
+            }
         }
     }
     Ok(growth)

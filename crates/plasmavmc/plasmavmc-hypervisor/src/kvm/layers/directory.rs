@@ -1,4 +1,5 @@
-//! File operations on a layered disk.
+//! File operations on a layered disk: a chain of qcow2 files, of which the guest writes only the top,
+//! *active* layer. The others are *frozen*, and a *pin* marks one that a snapshot needs.
 //!
 //! The caller must have exclusive use of the disk: it is the VM's task, and it has claimed the volume.
 
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::header::{Backing, Header};
 use super::pin::SNAPSHOTS;
-use super::plan::Direction;
+use super::plan::{Direction, MergeMode};
 use super::tree::FrozenLayer;
 use super::{Chain, LayerName, MAX_DEPTH, Step, Tree, alias};
 use crate::files::{remove_file, rename_into_place};
@@ -284,7 +285,7 @@ impl LayeredDisk {
             durable::remove_file(&path).map_err(HypervisorError::io("remove", &path))?;
             return self.repair_aliases();
         }
-        let plan = self.plan(step, false).await?;
+        let plan = self.plan(step, MergeMode::Offline).await?;
         let child = self.path_or_active(plan.child.as_ref());
         let interrupt = async {
             tokio::select! {
@@ -318,7 +319,7 @@ impl LayeredDisk {
     /// Returns the backing file of the lowest layer in the active chain.
     pub(super) fn base(&self) -> Result<Backing, HypervisorError> {
         let lowest = Chain::read(&self.active)?.frozen.pop();
-        let lowest = lowest.map_or_else(|| self.active.clone(), |layer| self.path(&layer));
+        let lowest = self.path_or_active(lowest.as_ref());
         Ok(Header::read(&lowest)?.backing)
     }
 
@@ -370,8 +371,11 @@ impl LayeredDisk {
             path: image.to_owned(),
             format,
         };
-        let layers = self.layers()?.into_iter().map(|layer| self.path(&layer));
-        for path in layers.chain(self.active.exists().then(|| self.active.clone())) {
+        let mut paths: Vec<_> = self.layers()?.iter().map(|layer| self.path(layer)).collect();
+        if self.active.exists() {
+            paths.push(self.active.clone());
+        }
+        for path in paths {
             let backing = Header::read(&path)?.backing;
             if matches!(backing, Backing::Image { .. }) && backing != local_image {
                 qemu_img(

@@ -18,6 +18,13 @@ const FROZEN_CACHE_BYTES: u64 = 1 << 20;
 /// a backup or merge, plus 2 MiB per frozen layer for its L2 cache, L1 table and refcounts.
 pub(in crate::kvm) const DISK_CACHES_MIB: u64 = 2 * 32 + 2 * super::MAX_DEPTH as u64;
 
+/// Whether the guest writes to a node. A base image counts as frozen.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum LayerRole {
+    Active,
+    Frozen,
+}
+
 /// Returns the `blockdev-add` options for a disk and its whole backing chain.
 ///
 /// Every file is listed explicitly, so QEMU never follows a backing file name from a header, which the
@@ -37,14 +44,14 @@ pub fn blockdev(
     let chain = Chain::read(active)?;
     let mut backing = match (&chain.image, image) {
         (None, _) => Value::Null,
-        (Some(_), Some((path, format))) => node(path, format, true, Value::Null)?,
+        (Some(_), Some((path, format))) => node(path, format, LayerRole::Frozen, Value::Null)?,
         (Some(_), None) => return Err(header::damaged(active, "it names an unexpected backing file")),
     };
     for layer in chain.frozen.iter().rev() {
         backing = node(
             &alias::ensure(&active.with_file_name(layer.as_str()))?,
             ImageFormat::Qcow2,
-            true,
+            LayerRole::Frozen,
             backing,
         )?;
     }
@@ -52,17 +59,18 @@ pub fn blockdev(
 }
 
 pub(super) fn active_node(name: &str, path: &Path, backing: Value) -> Result<Value, HypervisorError> {
-    let mut top = node(path, ImageFormat::Qcow2, false, backing)?;
+    let mut top = node(path, ImageFormat::Qcow2, LayerRole::Active, backing)?;
     top["node-name"] = name.into();
     Ok(top)
 }
 
 /// The options of a layer's node, without its name and children.
-pub(super) fn layer_options(frozen: bool) -> Value {
-    options(ImageFormat::Qcow2, frozen)
+pub(super) fn layer_options(role: LayerRole) -> Value {
+    options(ImageFormat::Qcow2, role)
 }
 
-fn options(format: ImageFormat, read_only: bool) -> Value {
+fn options(format: ImageFormat, role: LayerRole) -> Value {
+    let read_only = role == LayerRole::Frozen;
     let mut node = json!({
         "driver": format.as_str(), "read-only": read_only,
         // QEMU's commit job writes trimmed ranges as plain zeroes; without detection a merge would allocate them.
@@ -74,8 +82,8 @@ fn options(format: ImageFormat, read_only: bool) -> Value {
     node
 }
 
-fn node(path: &Path, format: ImageFormat, read_only: bool, backing: Value) -> Result<Value, HypervisorError> {
-    let mut node = options(format, read_only);
+fn node(path: &Path, format: ImageFormat, role: LayerRole, backing: Value) -> Result<Value, HypervisorError> {
+    let mut node = options(format, role);
     // `auto-read-only` keeps the file read-only while this QEMU has it open but must not write: before and
     // after a migration.
     node["file"] =

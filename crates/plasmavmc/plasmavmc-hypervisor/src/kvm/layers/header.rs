@@ -12,7 +12,17 @@ use crate::{HypervisorError, ImageFormat};
 /// The qcow2 cluster size. The first cluster holds the header, its extensions and the backing file name.
 pub(super) const CLUSTER_BYTES: u64 = 64 << 10;
 const BACKING_FORMAT_EXTENSION: u64 = 0xe279_2aca;
+const END_OF_EXTENSIONS: u64 = 0;
 const EXTERNAL_DATA_FILE: u64 = 1 << 2;
+const V2_HEADER_BYTES: u64 = 72;
+
+/// The byte offsets of header fields.
+const VERSION_AT: u64 = 4;
+const BACKING_NAME_OFFSET_AT: u64 = 8;
+const BACKING_NAME_LENGTH_AT: u64 = 16;
+const SIZE_AT: u64 = 24;
+const INCOMPATIBLE_FEATURES_AT: u64 = 72;
+const HEADER_LENGTH_AT: u64 = 100;
 
 /// The backing file of a layer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,47 +66,49 @@ pub(super) fn damaged(path: &Path, reason: &str) -> HypervisorError {
     }
 }
 
+fn slice(bytes: &[u8], offset: u64, length: u64) -> Option<&[u8]> {
+    let start = usize::try_from(offset).ok()?;
+    let end = usize::try_from(offset.checked_add(length)?).ok()?;
+    bytes.get(start..end)
+}
+
+fn be32(bytes: &[u8], offset: u64) -> Option<u64> {
+    let field = slice(bytes, offset, 4)?.try_into().ok()?;
+    Some(u32::from_be_bytes(field).into())
+}
+
+fn be64(bytes: &[u8], offset: u64) -> Option<u64> {
+    let field = slice(bytes, offset, 8)?.try_into().ok()?;
+    Some(u64::from_be_bytes(field))
+}
+
 fn parse(bytes: &[u8]) -> Option<Header> {
-    let slice = |offset: u64, length: u64| {
-        bytes.get(usize::try_from(offset).ok()?..usize::try_from(offset.checked_add(length)?).ok()?)
-    };
-    let read_be = |offset, length| {
-        Some(
-            slice(offset, length)?
-                .iter()
-                .fold(0, |value, byte| value << 8 | u64::from(*byte)),
-        )
-    };
     if !bytes.starts_with(b"QFI\xfb") {
         return None;
     }
-    let mut extension_offset = match read_be(4, 4)? {
-        2 => 72,
-        3 if read_be(72, 8)? & EXTERNAL_DATA_FILE == 0 => read_be(100, 4)?,
+    let header_bytes = match be32(bytes, VERSION_AT)? {
+        2 => V2_HEADER_BYTES,
+        3 if be64(bytes, INCOMPATIBLE_FEATURES_AT)? & EXTERNAL_DATA_FILE == 0 => {
+            be32(bytes, HEADER_LENGTH_AT)?
+        }
         _ => return None,
     };
-    let size_bytes = read_be(24, 8)?;
-    let name = match read_be(8, 8)? {
+    let size_bytes = be64(bytes, SIZE_AT)?;
+    let name = match be64(bytes, BACKING_NAME_OFFSET_AT)? {
         0 => "",
-        offset => str::from_utf8(slice(offset, read_be(16, 4)?)?).ok()?,
+        offset => {
+            let length = be32(bytes, BACKING_NAME_LENGTH_AT)?;
+            str::from_utf8(slice(bytes, offset, length)?).ok()?
+        }
     };
+
+    // A base image has an absolute path, and a layer has a name in the same directory.
     let backing = if name.is_empty() {
         Backing::None
     } else if name.starts_with('/') {
-        let format = loop {
-            let length = read_be(extension_offset + 4, 4)?;
-            match read_be(extension_offset, 4)? {
-                0 => return None,
-                BACKING_FORMAT_EXTENSION => break slice(extension_offset + 8, length)?,
-                _ => extension_offset += 8 + length.next_multiple_of(8),
-            }
-        };
-        let formats = [ImageFormat::Qcow2, ImageFormat::Raw];
         Backing::Image {
             path: name.into(),
-            format: formats
-                .into_iter()
-                .find(|candidate| candidate.as_str().as_bytes() == format)?,
+            format: backing_format(bytes, header_bytes)?,
         }
     } else {
         Backing::Layer(LayerName::parse(name)?)
@@ -104,10 +116,30 @@ fn parse(bytes: &[u8]) -> Option<Header> {
     Some(Header { size_bytes, backing })
 }
 
+/// Finds the backing file's format in the extensions that start at `offset`. Each extension has a 4-byte type,
+/// a 4-byte length, and data that is padded to 8 bytes.
+fn backing_format(bytes: &[u8], mut offset: u64) -> Option<ImageFormat> {
+    let name = loop {
+        let length = be32(bytes, offset + 4)?;
+        match be32(bytes, offset)? {
+            END_OF_EXTENSIONS => return None,
+            BACKING_FORMAT_EXTENSION => break slice(bytes, offset + 8, length)?,
+            _ => offset += 8 + length.next_multiple_of(8),
+        }
+    };
+    match name {
+        b"qcow2" => Some(ImageFormat::Qcow2),
+        b"raw" => Some(ImageFormat::Raw),
+        _ => None,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// Builds a version 3 header of 104 bytes. An extension gives the backing format as raw, and the backing
+    /// file's name follows at byte 128.
     fn header(backing: &str) -> Vec<u8> {
         let mut bytes = vec![0; 128];
         bytes[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");

@@ -1,4 +1,5 @@
-//! Freezes the active layers of a running guest.
+//! Snapshots a running guest's disks. The *active* layer of each, which the guest writes, is *frozen* and gets
+//! a new, empty layer on top.
 //!
 //! ```text
 //!   write snapshot.json ─> rename each active layer, create an empty one ─> one QMP transaction ─> remove snapshot.json
@@ -141,7 +142,10 @@ impl KvmMachine {
             });
             nodes.push(node);
         }
+
         self.write_record(RECORD_FILE, &freezes)?;
+
+        // Rename each active layer, and open the new, empty one in QEMU.
         let mut actions = Vec::new();
         let mut bitmaps = Vec::new();
         for (freeze, node) in freezes.iter().zip(&nodes) {
@@ -153,6 +157,7 @@ impl KvmMachine {
             actions.push(json!({ "type": "blockdev-snapshot", "data": { "node": name_of(node), "overlay": freeze.node } }));
             bitmaps.extend(bitmap_copy_actions(node, &freeze.node));
         }
+
         // The bitmap actions come after the snapshot actions, which block guest writes until the transaction
         // ends.
         actions.extend(bitmaps);
@@ -164,22 +169,23 @@ impl KvmMachine {
     /// Resolves the recorded snapshot: keeps the renames of disks that QEMU has switched to the new layer,
     /// and undoes the others.
     async fn finish_freeze(&mut self) -> Result<(), HypervisorError> {
-        for PendingFreeze { disk, layer, node } in self
-            .read_record::<Vec<PendingFreeze>>(RECORD_FILE)?
-            .unwrap_or_default()
-        {
+        let freezes: Vec<PendingFreeze> = self.read_record(RECORD_FILE)?.unwrap_or_default();
+        for PendingFreeze { disk, layer, node } in freezes {
             match self.query_node(&node).await? {
+                // Only the transaction gives the new node a backing file.
                 Some(overlay) if overlay["backing_file"].is_string() => {
                     self.freeze_parent(&node).await?;
                     self.grant(&disk.path(&layer), Access::Read)?;
                     continue;
                 }
-                Some(_) => drop(
+                Some(_) => {
                     self.qmp_command("blockdev-del", json!({ "node-name": node }))
-                        .await?,
-                ),
+                        .await?;
+                }
                 None => {}
             }
+
+            // QEMU still writes to the old layer, so give that layer its name back.
             if Chain::read(&disk.active)?.frozen.first() == Some(&layer) {
                 // The guest flushes this file itself, and syncing it here could be slow or fail. Only the
                 // rename must be durable before the guest's next flush, so only the directory is synced.

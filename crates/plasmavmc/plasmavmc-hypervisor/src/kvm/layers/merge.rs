@@ -1,4 +1,8 @@
 //! Merges layers that a running QEMU has open, one job at a time.
+//!
+//! A *commit* copies a layer down into its parent, and a *stream* copies the parent up into the layer. Neither
+//! changes what the guest reads. `merge.json` is written before the job starts, and removed only when the
+//! files match QEMU's backing chain again, so an agent that restarts in between can clean up.
 
 use std::time::Duration;
 
@@ -9,7 +13,7 @@ use tokio::time::timeout;
 use super::active_commit::ActiveCommit;
 use super::header::{Backing, Header};
 use super::live::expect_alias;
-use super::plan::{Direction, Plan};
+use super::plan::{Direction, MergeMode, Plan};
 use super::{Chain, LayerName, LayeredDisk, MAX_DEPTH, Step};
 use crate::HypervisorError;
 use crate::error::timed_out;
@@ -50,6 +54,7 @@ impl KvmMachine {
             return Ok(false);
         }
         expect_alias(&self.active_node(disk.volume.as_ref()).await?.unwrap_or_default())?;
+
         let before = Chain::read(&disk.active)?;
         if let (Step::Flatten, Some(parent)) = (step, before.frozen.first())
             && Header::read(&disk.path(parent))?.size_bytes < before.size_bytes
@@ -59,12 +64,15 @@ impl KvmMachine {
             self.freeze_with_depth_limit(std::slice::from_ref(disk), MAX_DEPTH + 1)
                 .await?;
         }
+
+        // Match the layers with QEMU's nodes, and choose the direction.
         let active = self.active_name(disk.volume.as_ref()).await?;
         let chain = Chain::read(&disk.active)?;
         let nodes = self.chain_nodes(&active).await?;
         if nodes.len() != chain.file_count() {
             return Err(chain_mismatch());
         }
+        // `nodes` has the active layer at index 0, then the frozen layers, then the image.
         let node_index = |layer: &LayerName| {
             let position = chain.frozen.iter().position(|name| name == layer);
             position
@@ -75,8 +83,12 @@ impl KvmMachine {
             child,
             direction,
             reserve,
-        } = disk.plan(step, true).await?;
-        let top = child.as_ref().map_or(Ok(0), node_index)?;
+        } = disk.plan(step, MergeMode::Live).await?;
+        let top = match &child {
+            Some(layer) => node_index(layer)?,
+            None => 0,
+        };
+
         // QEMU 7.2 aborts if a commit finalizes itself while the guest is being paused.
         let mut job =
             json!({ "job-id": JOB, "device": active, "auto-finalize": false, "auto-dismiss": false });
@@ -87,6 +99,8 @@ impl KvmMachine {
             stream_node: None,
             depth: chain.frozen.len(),
         };
+
+        // Complete the job's arguments, and collect the frozen layers that it will write.
         let (command, written_layers) = match (&direction, &child) {
             (Direction::Stream(onto), _) => {
                 let base = match onto {
@@ -126,12 +140,14 @@ impl KvmMachine {
                 ("block-commit", [Some(parent), None])
             }
         };
+
         self.write_record(RECORD_FILE, &merge)?;
         for layer in written_layers.into_iter().flatten() {
             self.grant(&disk.path(layer), Access::Write)?;
         }
         self.reserves.insert(JOB.to_owned(), reserve);
-        self.qmp_command(command, job).await.map(|_| true)
+        self.qmp_command(command, job).await?;
+        Ok(true)
     }
 
     pub(super) async fn poll_merge_job(&mut self) -> Result<bool, HypervisorError> {
@@ -145,6 +161,7 @@ impl KvmMachine {
         // Clean up even after an error, because the job may be blocking the guest's I/O.
         self.cancel_merges().await?;
         let job = outcome?.unwrap_or_default();
+        // A stream job dismisses itself, so only a shorter chain shows that the merge succeeded.
         if Chain::read(&merge.disk.active)?.frozen.len() >= merge.depth {
             let reason = job["error"].as_str().unwrap_or("check the free space");
             return Err(HypervisorError::Monitor(format!("the merge failed: {reason}")));
@@ -175,7 +192,7 @@ impl KvmMachine {
                 self.qmp_command("job-finalize", json!({ "id": JOB })).await?;
             }
             (Some("pending"), None, None) => {
-                drop(self.qmp_command("job-finalize", json!({ "id": JOB })).await?)
+                self.qmp_command("job-finalize", json!({ "id": JOB })).await?;
             }
             _ => self.check_reserve(JOB)?,
         }
@@ -222,6 +239,8 @@ impl KvmMachine {
         let chain = Chain::read(&disk.active)?;
         let active = self.active_node(disk.volume.as_ref()).await?.unwrap_or_default();
         let active = active["node-name"].as_str().unwrap_or_default();
+        // After a successful commit, QEMU's chain is one shorter than the chain of files. The parent then holds
+        // the merged data, and takes the child's name.
         if let Some((parent, child)) = &merge.commit
             && self.chain_nodes(active).await?.len() + 1 == chain.file_count()
             && chain.frozen.contains(parent)

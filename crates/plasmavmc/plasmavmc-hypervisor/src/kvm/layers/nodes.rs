@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::graph;
+use super::graph::{self, LayerRole};
 use crate::HypervisorError;
 use crate::kvm::machine::KvmMachine;
 
@@ -31,6 +31,7 @@ impl KvmMachine {
                 });
             nodes.collect::<Vec<_>>()
         });
+        // The chain is empty for each device that does not use `active`.
         Ok(chains.max_by_key(Vec::len).unwrap_or_default())
     }
 
@@ -51,8 +52,8 @@ impl KvmMachine {
 
     /// Reopens a layer's node with the options of a frozen or an active layer, and with `node.backing` as its
     /// backing node.
-    pub(super) async fn reopen(&mut self, node: &BlockNode, frozen: bool) -> Result<(), HypervisorError> {
-        let mut options = graph::layer_options(frozen);
+    pub(super) async fn reopen(&mut self, node: &BlockNode, role: LayerRole) -> Result<(), HypervisorError> {
+        let mut options = graph::layer_options(role);
         options["node-name"] = node.name.as_str().into();
         options["file"] = node.file.as_str().into();
         options["backing"] = json!(node.backing);
@@ -67,7 +68,7 @@ impl KvmMachine {
         // Nodes with generated names were frozen from the start, and QEMU does not reopen them.
         if let Some(node) = self.chain_nodes(active).await?.get(1)
             && !node.name.starts_with('#')
-            && let Err(error) = self.reopen(node, true).await
+            && let Err(error) = self.reopen(node, LayerRole::Frozen).await
         {
             tracing::warn!(%error, node = node.name, "cannot shrink the cache of a frozen layer");
         }

@@ -15,6 +15,15 @@ const REBASE_SLOWDOWN: u64 = 4;
 /// than copying data.
 const HOLE_SPEEDUP: u64 = 32;
 
+/// Which program performs a merge.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum MergeMode {
+    /// The QEMU of the running guest.
+    Live,
+    /// `qemu-img`.
+    Offline,
+}
+
 /// The direction in which a merge copies data.
 #[derive(Debug)]
 pub(super) enum Direction {
@@ -39,8 +48,7 @@ impl LayeredDisk {
     }
 
     /// Chooses the cheaper merge direction or, if that may not fit, the direction that needs less new space.
-    /// `live` means that a running QEMU performs the merge.
-    pub(super) async fn plan(&self, step: &Step, live: bool) -> Result<Plan, HypervisorError> {
+    pub(super) async fn plan(&self, step: &Step, mode: MergeMode) -> Result<Plan, HypervisorError> {
         let reserve = Reserve::new(self.dir());
         let (parent, child) = match step {
             Step::Remove(_) => {
@@ -64,23 +72,24 @@ impl LayeredDisk {
             Step::Commit { parent, child } => (parent, Some(child.clone())),
             Step::MergeActive(parent) => (parent, None),
         };
+
+        // Estimate each direction's cost from the size of the layer that it copies.
         let parent_path = self.path(parent);
         let child_path = self.path_or_active(child.as_ref());
         let Header { backing, size_bytes } = Header::read(&parent_path)?;
         let stream_bytes = allocated_bytes(&parent_path)?;
         let commit_bytes = allocated_bytes(&child_path)?;
-        let stream_cost = match (live, &backing) {
-            (true, _) => stream_bytes,
-            (false, Backing::None) => stream_bytes * REBASE_SLOWDOWN + size_bytes / HOLE_SPEEDUP,
-            (false, _) => stream_bytes * REBASE_SLOWDOWN,
+        let stream_cost = match (mode, &backing) {
+            (MergeMode::Live, _) => stream_bytes,
+            (MergeMode::Offline, Backing::None) => stream_bytes * REBASE_SLOWDOWN + size_bytes / HOLE_SPEEDUP,
+            (MergeMode::Offline, _) => stream_bytes * REBASE_SLOWDOWN,
         };
         // While QEMU streams, a read beyond the end of a shorter parent succeeds without filling the guest's buffer.
-        let can_stream = !live || size_bytes >= Header::read(&child_path)?.size_bytes;
+        let can_stream = mode == MergeMode::Offline || size_bytes >= Header::read(&child_path)?.size_bytes;
         let mut stream = can_stream && stream_cost < commit_bytes;
-        if reserve
-            .check(if stream { stream_bytes } else { commit_bytes })
-            .is_err()
-        {
+
+        let estimated_bytes = if stream { stream_bytes } else { commit_bytes };
+        if reserve.check(estimated_bytes).is_err() {
             // Compute the exact growth. Clusters that both layers have need no new space, and merges with
             // many such clusters free the most.
             let growth =
@@ -94,6 +103,7 @@ impl LayeredDisk {
                 growth.parent_bytes
             })?;
         }
+
         let direction = if stream {
             Direction::Stream(backing)
         } else {
@@ -131,7 +141,10 @@ mod tests {
             // Enlarge the active layer so that the parent is cheaper to copy.
             let mut active = fs::File::options().append(true).open(&disk.active).unwrap();
             active.write_all(&vec![1; 1 << 20]).unwrap();
-            let plan = disk.plan(&Step::MergeActive(parent.clone()), true).await.unwrap();
+            let plan = disk
+                .plan(&Step::MergeActive(parent.clone()), MergeMode::Live)
+                .await
+                .unwrap();
             assert_eq!(matches!(plan.direction, Direction::Stream(_)), streams);
         }
     }

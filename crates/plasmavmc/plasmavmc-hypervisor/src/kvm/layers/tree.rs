@@ -103,25 +103,34 @@ impl Tree {
         let mut merge = None;
         for (name, layer) in self.frozen.iter().filter(|(_, layer)| !layer.pinned) {
             let children: Vec<_> = self.children(name).collect();
-            match (children.as_slice(), self.head.as_ref() == Some(name)) {
-                ([], false) => return Some(Step::Remove(name.clone())),
-                _ if layer.shared => {}
+            let backs_active_layer = self.head.as_ref() == Some(name);
+            if children.is_empty() && !backs_active_layer {
+                return Some(Step::Remove(name.clone()));
+            }
+            if layer.shared {
+                continue;
+            }
+            if backs_active_layer {
                 // This step has the lowest priority, because it is the most expensive while the guest runs.
-                ([], true) => merge = merge.or_else(|| Some(Step::MergeActive(name.clone()))),
+                if children.is_empty() && merge.is_none() {
+                    merge = Some(Step::MergeActive(name.clone()));
+                }
+            } else if let [(child, child_layer)] = children[..] {
                 // QEMU also rewrites the header of the layer above the child, so that layer must not be
                 // shared either.
-                ([(child, frozen)], false)
-                    if !frozen.shared && self.children(child).all(|(_, grandchild)| !grandchild.shared) =>
-                {
+                let has_shared_grandchild = self.children(child).any(|(_, grandchild)| grandchild.shared);
+                if !child_layer.shared && !has_shared_grandchild {
                     merge = Some(Step::Commit {
                         parent: name.clone(),
-                        child: (*child).clone(),
+                        child: child.clone(),
                     });
                 }
-                _ => {}
             }
         }
-        merge.or_else(|| (self.chain().len() > FLATTEN_DEPTH).then_some(Step::Flatten))
+        if merge.is_none() && self.chain().len() > FLATTEN_DEPTH {
+            return Some(Step::Flatten);
+        }
+        merge
     }
 
     fn children<'a>(&'a self, name: &'a LayerName) -> impl Iterator<Item = (&'a LayerName, &'a FrozenLayer)> {

@@ -121,14 +121,18 @@ impl Disk {
                 assert!(self.tree().chain().len() <= FLATTEN_DEPTH);
                 return flatten_count;
             };
-            flatten_count += usize::from(step == Step::Flatten);
+            if step == Step::Flatten {
+                flatten_count += 1;
+            }
             self.apply(step, false);
         }
         panic!("the steps do not terminate");
     }
 }
 
+/// Runs one random history, and returns how often a disk was flattened.
 fn run(seed: u64) -> usize {
+    // An xorshift generator.
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut random = move |bound: usize| {
         state ^= state << 13;
@@ -146,12 +150,15 @@ fn run(seed: u64) -> usize {
         let block = random(BLOCKS);
         disk.active.blocks.insert(block, number);
         disk.expected[block] = number;
+
         let snapshot_index = (!disk.snapshots.is_empty()).then(|| random(disk.snapshots.len()));
         match (random(9), snapshot_index) {
+            // Take a snapshot.
             (0..=2, _) if disk.snapshots.len() < MAX_SNAPSHOTS => {
                 let name = disk.freeze(number);
                 disk.snapshots.push((name, disk.expected));
             }
+            // Roll back to a snapshot.
             (3, Some(snapshot)) if !is_template => {
                 let (name, contents) = disk.snapshots[snapshot].clone();
                 disk.active = File {
@@ -160,11 +167,15 @@ fn run(seed: u64) -> usize {
                 };
                 disk.expected = contents;
             }
+            // Delete a snapshot.
             (4 | 5, Some(snapshot)) => drop(disk.snapshots.remove(snapshot)),
+            // Clone a snapshot.
             (6, Some(snapshot)) => {
-                let clone = disk.linked_clone(&disk.snapshots[snapshot].0, disk.snapshots[snapshot].1);
+                let (layer, contents) = &disk.snapshots[snapshot];
+                let clone = disk.linked_clone(layer, *contents);
                 disks.push(clone);
             }
+            // Clone the current contents.
             (7, _) => {
                 let name = disk.freeze(number);
                 let clone = disk.linked_clone(&name, disk.expected);
@@ -173,8 +184,12 @@ fn run(seed: u64) -> usize {
             _ => {}
         }
         if disks.len() > 5 {
-            disks.remove(random(4) + usize::from(is_template));
+            // Delete a disk, but never the template at index 0.
+            let victim = random(4);
+            disks.remove(if is_template { victim + 1 } else { victim });
         }
+
+        // Collect garbage, or in one case of three, crash during the first step.
         let index = index.min(disks.len() - 1);
         match (random(3), disks[index].tree().next_step()) {
             (0, Some(step)) => disks[index].apply(step, true),

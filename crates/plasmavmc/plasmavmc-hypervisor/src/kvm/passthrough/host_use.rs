@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use super::{list, read};
+use super::{list_dir, read_text};
 
 const BLOCK: &str = "sys/class/block";
 const NET: &str = "sys/class/net";
@@ -26,26 +26,29 @@ impl HostUse {
         let mut interfaces = Vec::new();
         let canonical_path = |class, name: &str| root.join(class).join(name).canonicalize().ok();
         let mounted = mounted_devices(root);
-        let disks = list(root.join(BLOCK));
+        let disks = list_dir(root.join(BLOCK));
         for name in disks.iter().filter(|name| is_disk_used(root, name, &mounted)) {
-            let paths = disks
-                .iter()
-                .filter(|other| *other == name || is_nvme_path(other, name));
-            used.extend(paths.filter_map(|other| {
-                Some((
-                    canonical_path(BLOCK, other)?,
-                    format!("the host uses its disk {name}"),
-                ))
-            }));
+            for other in &disks {
+                let is_same_disk = other == name || is_nvme_path(other, name);
+                if is_same_disk && let Some(path) = canonical_path(BLOCK, other) {
+                    used.push((path, format!("the host uses its disk {name}")));
+                }
+            }
         }
-        for name in list(root.join(NET)) {
+
+        for name in list_dir(root.join(NET)) {
             let Some(path) = canonical_path(NET, &name).filter(|path| path.join("device").exists()) else {
                 continue;
             };
-            let flags =
-                u32::from_str_radix(read(path.join("flags")).trim_start_matches("0x"), 16).unwrap_or(IFF_UP);
+            let flags = u32::from_str_radix(read_text(path.join("flags")).trim_start_matches("0x"), 16)
+                .unwrap_or(IFF_UP);
             // An upper device is a bridge, bond or VLAN.
-            if flags & IFF_UP != 0 || list(path.clone()).iter().any(|entry| entry.starts_with("upper_")) {
+            let has_upper_device = || {
+                list_dir(path.clone())
+                    .iter()
+                    .any(|entry| entry.starts_with("upper_"))
+            };
+            if flags & IFF_UP != 0 || has_upper_device() {
                 used.push((path.clone(), format!("the host uses its interface {name}")));
             }
             interfaces.push(path);
@@ -72,7 +75,8 @@ impl HostUse {
 /// Returns the names and device numbers of the block devices that hold a mounted file system or swap.
 /// `/sys/fs` is read too, because it covers all mount namespaces.
 fn mounted_devices(root: &Path) -> BTreeSet<String> {
-    let tables = ["proc/self/mountinfo", "proc/1/mountinfo", "proc/swaps"].map(|path| read(root.join(path)));
+    let tables =
+        ["proc/self/mountinfo", "proc/1/mountinfo", "proc/swaps"].map(|path| read_text(root.join(path)));
     // bcachefs separates its devices with colons.
     let words = tables
         .iter()
@@ -84,29 +88,33 @@ fn mounted_devices(root: &Path) -> BTreeSet<String> {
     devices.extend(
         ["ext4", "xfs", "f2fs"]
             .iter()
-            .flat_map(|kind| list(root.join("sys/fs").join(kind))),
+            .flat_map(|kind| list_dir(root.join("sys/fs").join(kind))),
     );
     let btrfs = root.join("sys/fs/btrfs");
     devices.extend(
-        list(btrfs.clone())
+        list_dir(btrfs.clone())
             .iter()
-            .flat_map(|id| list(btrfs.join(id).join("devices"))),
+            .flat_map(|id| list_dir(btrfs.join(id).join("devices"))),
     );
     devices
 }
 
 fn is_disk_used(root: &Path, name: &str, mounted: &BTreeSet<String>) -> bool {
     let path = root.join(BLOCK).join(name);
-    let number = read(path.join("dev"));
+    let number = read_text(path.join("dev"));
     // Holders are LVM, RAID, dm-crypt and the like.
-    if mounted.contains(name) || mounted.contains(&number) || !list(path.join("holders")).is_empty() {
+    if mounted.contains(name) || mounted.contains(&number) || !list_dir(path.join("holders")).is_empty() {
         return true;
     }
     // ZFS and Ceph leave no trace in sysfs. Without udev, any disk may belong to an imported pool.
-    let udev = read(root.join(format!("run/udev/data/b{number}")));
+    let udev = read_text(root.join(format!("run/udev/data/b{number}")));
     let property = |prefix| udev.lines().find_map(|line| line.strip_prefix(prefix));
     let pools = root.join("proc/spl/kstat/zfs");
-    let has_pools = || list(pools.clone()).iter().any(|name| pools.join(name).is_dir());
+    let has_pools = || {
+        list_dir(pools.clone())
+            .iter()
+            .any(|name| pools.join(name).is_dir())
+    };
     match (property("E:ID_FS_TYPE="), property("E:ID_FS_LABEL=")) {
         (Some("ceph_bluestore"), _) => true,
         (Some("zfs_member"), Some(pool)) => pools.join(pool).is_dir(),

@@ -82,7 +82,7 @@ fn check(root: &Path, requested: &[Functions]) -> Result<Vec<PreparedDevice>, St
         Ok(match matching.clone().find(|device| device.is_usb()) {
             Some(usb) => {
                 let [bus, number] =
-                    ["busnum", "devnum"].map(|name| read(root.join(USB).join(&usb.address).join(name)));
+                    ["busnum", "devnum"].map(|name| read_text(root.join(USB).join(&usb.address).join(name)));
                 PreparedDevice::Usb(format!("/dev/bus/usb/{bus:0>3}/{number:0>3}").into())
             }
             None => PreparedDevice::Pci(
@@ -117,23 +117,30 @@ fn bind(address: &str) -> Result<(), String> {
                 .to_owned(),
         );
     }
+
     let write = |path: PathBuf, text| {
         fs::write(&path, text).map_err(|error| format!("cannot write `{}`: {error}", path.display()))
     };
     let probe = || write("/sys/bus/pci/drivers_probe".into(), address);
     write(device.join("driver_override"), VFIO)?;
-    let bind_result = driver()
-        .map_or(Ok(()), |_| write(device.join("driver/unbind"), address))
-        .and_then(|()| probe());
+    let bind_result = if driver().is_some() {
+        write(device.join("driver/unbind"), address).and_then(|()| probe())
+    } else {
+        probe()
+    };
     if driver().as_deref() == Some(VFIO) {
         return Ok(());
     }
-    write(device.join("driver_override"), "\n").and_then(|()| probe())?;
-    bind_result.and(Err(format!("vfio-pci does not accept {address}; see `dmesg`")))
+
+    // Clear the override, so that the default driver takes the function back.
+    write(device.join("driver_override"), "\n")?;
+    probe()?;
+    bind_result?;
+    Err(format!("vfio-pci does not accept {address}; see `dmesg`"))
 }
 
 /// Returns the trimmed contents of a file, or an empty string if it cannot be read.
-fn read(path: PathBuf) -> String {
+fn read_text(path: PathBuf) -> String {
     String::from_utf8_lossy(&fs::read(path).unwrap_or_default())
         .trim()
         .to_owned()
@@ -144,7 +151,7 @@ fn link_name(path: PathBuf) -> Option<String> {
 }
 
 /// Returns the sorted file names in a directory.
-fn list(directory: PathBuf) -> Vec<String> {
+fn list_dir(directory: PathBuf) -> Vec<String> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let mut names: Vec<_> = entries
         .filter_map(|entry| entry.file_name().into_string().ok())

@@ -32,17 +32,19 @@ const REMOVE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The parent of the guests' cgroups.
 #[derive(Debug)]
-pub(crate) struct Cgroups<'a>(&'a Settings);
+pub(crate) struct Cgroups<'a> {
+    settings: &'a Settings,
+}
 
 impl<'a> Cgroups<'a> {
     pub(crate) const fn new(settings: &'a Settings) -> Self {
-        Self(settings)
+        Self { settings }
     }
 
     /// Creates the parent cgroup and enables its controllers. The error explains why that is impossible.
     /// `vms_dir` is the directory of the VMs.
     pub(crate) fn enable(&self, vms_dir: &Path) -> Result<(), String> {
-        let parent = &self.0.cgroup;
+        let parent = &self.settings.cgroup;
         let grandparent = parent.parent().unwrap_or(parent);
         if !statfs(grandparent).is_ok_and(|stat| stat.filesystem_type() == CGROUP2_SUPER_MAGIC) {
             return Err(format!(
@@ -70,47 +72,47 @@ impl<'a> Cgroups<'a> {
         Ok(())
     }
 
-    /// Returns the cgroup of the VM in `folder`. The name includes a hash of the path, so that agents on the
+    /// Returns the cgroup of the VM in `vm_dir`. The name includes a hash of the path, so that agents on the
     /// same host do not collide.
-    pub(crate) fn for_vm(&self, folder: &Path) -> Cgroup {
-        let id = folder.file_name().unwrap_or_default().to_string_lossy();
+    pub(crate) fn for_vm(&self, vm_dir: &Path) -> Cgroup {
+        let id = vm_dir.file_name().unwrap_or_default().to_string_lossy();
         Cgroup(
-            self.0
+            self.settings
                 .cgroup
-                .join(format!("{id}-{:08x}", stable_hash(folder.as_os_str()))),
+                .join(format!("{id}-{:08x}", stable_hash(vm_dir.as_os_str()))),
         )
     }
 
-    /// Creates the cgroup of the VM in `folder`.
+    /// Creates the cgroup of the VM in `vm_dir`.
     pub(crate) fn create(
         &self,
-        folder: &Path,
+        vm_dir: &Path,
         vcpus: u32,
         memory_mib: u64,
         disks: usize,
     ) -> Result<Cgroup, HypervisorError> {
-        let group = self.for_vm(folder);
+        let group = self.for_vm(vm_dir);
         fs::create_dir_all(&group.0).map_err(HypervisorError::io("make", &group.0))?;
         group.set_limits(vcpus, memory_mib, disks)?;
-        if let (Some(limits), Some(disk)) = (self.io_limits(), disk_of(folder)) {
+        if let (Some(limits), Some(disk)) = (self.io_limits(), disk_of(vm_dir)) {
             group.write("io.max", &format!("{disk} {limits}"))?;
         }
         Ok(group)
     }
 
     fn io_limits(&self) -> Option<String> {
-        let bytes = self
-            .0
-            .disk_bytes_per_second
-            .map(|limit| format!("rbps={limit} wbps={limit}"));
-        let operations = self
-            .0
-            .disk_iops
-            .map(|limit| format!("riops={limit} wiops={limit}"));
-        bytes
-            .into_iter()
-            .chain(operations)
-            .reduce(|bytes, operations| format!("{bytes} {operations}"))
+        let mut limits = Vec::new();
+        if let Some(limit) = self.settings.disk_bytes_per_second {
+            limits.push(format!("rbps={limit} wbps={limit}"));
+        }
+        if let Some(limit) = self.settings.disk_iops {
+            limits.push(format!("riops={limit} wiops={limit}"));
+        }
+        if limits.is_empty() {
+            None
+        } else {
+            Some(limits.join(" "))
+        }
     }
 }
 
@@ -129,6 +131,7 @@ impl Cgroup {
     ) -> Result<(), HypervisorError> {
         let quota_us = (u64::from(vcpus) + 1) * CPU_PERIOD_US;
         self.write("cpu.max", &format!("{quota_us} {CPU_PERIOD_US}"))?;
+        // The kernel's default weight is 100, and its range is 1 to 10 000.
         self.write("cpu.weight", &(vcpus * 100).clamp(1, 10_000).to_string())?;
         let limit_mib =
             memory_mib + memory_mib / OVERHEAD_DIVISOR + OVERHEAD_MIB + disks as u64 * DISK_CACHES_MIB;

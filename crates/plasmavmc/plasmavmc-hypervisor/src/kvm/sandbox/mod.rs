@@ -12,6 +12,7 @@ mod namespace;
 mod permissions;
 mod pre_exec;
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -64,7 +65,7 @@ pub(super) struct Inherited {
 /// The directory, user and cgroup in which one VM's processes run.
 #[derive(Debug)]
 pub(crate) struct Sandbox {
-    folder: PathBuf,
+    vm_dir: PathBuf,
     /// The VM's uid, or `None` if its processes are not confined.
     user: Option<u32>,
     cgroup: Option<Cgroup>,
@@ -74,17 +75,17 @@ pub(crate) struct Sandbox {
 impl Sandbox {
     /// Prepares the directory of a VM that has no running process.
     pub(super) fn prepare(
-        folder: &Path,
+        vm_dir: &Path,
         profile: &Profile,
         accelerator: AcceleratorKind,
     ) -> Result<Self, HypervisorError> {
-        let sockets = folder.join(SOCKETS_DIR);
+        let sockets = vm_dir.join(SOCKETS_DIR);
         remove_dir_tree(&sockets)?;
         let socket_names = [MONITOR, CONSOLE, SCREEN];
         socket_names
             .iter()
-            .try_for_each(|name| remove_file(&folder.join(name)))?;
-        let user = profile.confined.then(|| machine_user_id(folder));
+            .try_for_each(|name| remove_file(&vm_dir.join(name)))?;
+        let user = profile.confined.then(|| machine_user_id(vm_dir));
         if user.is_some() {
             let create = || {
                 DirBuilder::new().mode(0o700).create(&sockets)?;
@@ -92,12 +93,12 @@ impl Sandbox {
                 // After a rollback to an older release, the agent finds the sockets through these links.
                 socket_names
                     .iter()
-                    .try_for_each(|name| symlink(Path::new(SOCKETS_DIR).join(name), folder.join(name)))
+                    .try_for_each(|name| symlink(Path::new(SOCKETS_DIR).join(name), vm_dir.join(name)))
             };
             create().map_err(HypervisorError::io("make", &sockets))?;
         }
         Ok(Self {
-            folder: folder.to_owned(),
+            vm_dir: vm_dir.to_owned(),
             user,
             cgroup: profile.cgroup.clone(),
             accelerator,
@@ -127,18 +128,18 @@ impl Sandbox {
         create_missing(grants)?;
         let executable = find_program(program).map_err(HypervisorError::io("find the program", program))?;
         let mut hook = PreExecHook::new(self.cgroup.as_ref())
-            .map_err(HypervisorError::io("join the cgroup of", &self.folder))?;
+            .map_err(HypervisorError::io("join the cgroup of", &self.vm_dir))?;
         hook.inherited = inherited.descriptors;
         hook.locked_bytes = inherited.locked_bytes;
         let mut command = Command::new(&executable);
-        command.arg0(program).args(args).current_dir(&self.folder);
+        command.arg0(program).args(args).current_dir(&self.vm_dir);
         if let Some(user) = self.user {
-            let paths = permissions::apply(&self.folder, user, grants).map_err(grant_error)?;
-            let directory = self.folder.join(SOCKETS_DIR);
+            let paths = permissions::apply(&self.vm_dir, user, grants).map_err(grant_error)?;
+            let directory = self.vm_dir.join(SOCKETS_DIR);
             let confined = confine(&executable, paths, grants, &directory, user, self.accelerator);
             hook.confined = Some(Confined {
                 binds_low_ports: inherited.binds_low_ports,
-                ..confined.map_err(HypervisorError::io("create the sandbox of", &self.folder))?
+                ..confined.map_err(HypervisorError::io("create the sandbox of", &self.vm_dir))?
             });
             command.env_clear();
         }
@@ -192,6 +193,7 @@ fn check_privileges(user: u32) -> Result<(), String> {
     if !missing.is_empty() {
         return Err(format!("the agent lacks {}", missing.join(", ")));
     }
+    // A line of `uid_map` has the first ID inside the namespace, the first ID outside, and a count.
     let maps_user = |line: &str| {
         let numbers: Vec<u64> = line
             .split_whitespace()
@@ -207,6 +209,7 @@ fn check_privileges(user: u32) -> Result<(), String> {
     }
 }
 
+/// Creates the mount namespace in which `executable` sees `paths` and the granted devices.
 fn confine(
     executable: &Path,
     mut paths: Vec<PathBuf>,
@@ -222,22 +225,25 @@ fn confine(
         .and_then(Path::parent);
     let prefix = prefix.filter(|prefix| !directory.starts_with(prefix));
     paths.insert(0, prefix.unwrap_or(executable).to_owned());
-    let devices = grants
+    let mut devices: BTreeSet<&Path> = grants
         .iter()
         .filter(|grant| grant.access == Access::Device)
-        .map(|grant| grant.path.as_path());
-    let kvm = (accelerator == AcceleratorKind::Kvm).then_some(Path::new("/dev/kvm"));
+        .map(|grant| grant.path.as_path())
+        .collect();
+    if accelerator == AcceleratorKind::Kvm {
+        devices.insert(Path::new("/dev/kvm"));
+    }
     Ok(Confined {
-        namespace: namespace::create(&paths, &devices.chain(kvm).collect(), user)?,
+        namespace: namespace::create(&paths, &devices, user)?,
         directory: namespace::c_path(directory)?,
         binds_low_ports: false,
         user,
     })
 }
 
-/// Gives the running process `pid` of the VM in `folder` access to more files.
+/// Gives the running process `pid` of the VM in `vm_dir` access to more files.
 pub(super) fn grant_running(
-    folder: &Path,
+    vm_dir: &Path,
     profile: &Profile,
     pid: u32,
     grants: &[Grant],
@@ -246,7 +252,7 @@ pub(super) fn grant_running(
     if !profile.confined || grants.is_empty() {
         return Ok(());
     }
-    let mut paths = permissions::apply(folder, machine_user_id(folder), grants).map_err(grant_error)?;
+    let mut paths = permissions::apply(vm_dir, machine_user_id(vm_dir), grants).map_err(grant_error)?;
     let inode = |path: &Path| {
         fs::metadata(path)
             .ok()
@@ -258,7 +264,7 @@ pub(super) fn grant_running(
         return Ok(());
     }
     let result = namespace::of_process(pid).and_then(|namespace| namespace::extend(&namespace, &paths));
-    result.map_err(HypervisorError::io("extend the sandbox of", folder))
+    result.map_err(HypervisorError::io("extend the sandbox of", vm_dir))
 }
 
 fn grant_error(failure: (PathBuf, io::Error)) -> HypervisorError {

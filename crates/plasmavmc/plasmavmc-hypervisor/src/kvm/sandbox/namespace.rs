@@ -112,6 +112,8 @@ impl DetachedMount {
 pub(super) fn create(paths: &[PathBuf], devices: &BTreeSet<&Path>, user: u32) -> io::Result<File> {
     in_private_namespace(|| {
         let namespace = File::open("/proc/thread-self/ns/mnt")?;
+
+        // Open everything while the host's file system is still visible.
         let mut mounts = Vec::new();
         let mut links = Vec::new();
         for path in SYSTEM_PATHS
@@ -132,6 +134,8 @@ pub(super) fn create(paths: &[PathBuf], devices: &BTreeSet<&Path>, user: u32) ->
         let granted = open_all(paths)?;
         let device_numbers = devices.iter().map(|path| Ok(fs::metadata(path)?.rdev()));
         let device_numbers = device_numbers.collect::<io::Result<Vec<_>>>()?;
+
+        // Switch to the empty root, and populate it.
         replace_root()?;
         links
             .iter()

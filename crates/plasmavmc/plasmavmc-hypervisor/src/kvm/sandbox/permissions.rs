@@ -17,23 +17,29 @@ use crate::machine_user::FIRST_MACHINE_UID;
 pub(super) const READERS_GID: u32 = FIRST_MACHINE_UID - 1;
 const OTHERS_READ: u32 = 0o004;
 const OTHERS_SEARCH: u32 = 0o001;
+/// The permission bits of one class of users, before they are shifted to the group's position.
+const READ: u32 = 0o4;
+const READ_SEARCH: u32 = 0o5;
+const READ_WRITE: u32 = 0o6;
 
 /// Sets the permissions for `grants` and returns the paths to mount, directories first.
 pub(super) fn apply(
-    folder: &Path,
+    vm_dir: &Path,
     user: u32,
     grants: &[Grant],
 ) -> Result<Vec<PathBuf>, (PathBuf, io::Error)> {
-    let mut directories = vec![folder.to_owned()];
+    let mut directories = vec![vm_dir.to_owned()];
     let writable = grants.iter().filter(|grant| grant.access != Access::Read);
-    directories.extend(writable.filter_map(|grant| volume_directory(&grant.path, folder)));
+    directories.extend(writable.filter_map(|grant| volume_directory(&grant.path, vm_dir)));
     let mut files = Vec::new();
     for directory in &directories {
-        grant_to_group(directory, user, 0o5).map_err(|error| (directory.clone(), error))?;
+        grant_to_group(directory, user, READ_SEARCH).map_err(|error| (directory.clone(), error))?;
     }
     for grant in grants.iter().filter(|grant| grant.access != Access::Device) {
         let with_path = |error| (grant.path.clone(), error);
         allow(grant, user).map_err(with_path)?;
+
+        // A file inside a mounted directory only has to be reachable. Any other is mounted by itself.
         match directories
             .iter()
             .find(|directory| grant.path.starts_with(directory))
@@ -45,7 +51,7 @@ pub(super) fn apply(
                     .skip(1)
                     .take_while(|directory| directory != mounted_dir);
                 intermediate_dirs
-                    .try_for_each(|directory| grant_to_group(directory, user, 0o5))
+                    .try_for_each(|directory| grant_to_group(directory, user, READ_SEARCH))
                     .map_err(with_path)?;
             }
             None => files.push(grant.path.clone()),
@@ -57,8 +63,8 @@ pub(super) fn apply(
 
 /// Returns the directory of `file` if that is a volume's directory, which is named after the volume's id. The
 /// whole directory is mounted, because layers are added and removed while the guest runs.
-fn volume_directory(file: &Path, folder: &Path) -> Option<PathBuf> {
-    let directory = file.parent().filter(|directory| !directory.starts_with(folder))?;
+fn volume_directory(file: &Path, vm_dir: &Path) -> Option<PathBuf> {
+    let directory = file.parent().filter(|directory| !directory.starts_with(vm_dir))?;
     DiskId::try_from(directory.file_name()?.to_str()?.to_owned()).ok()?;
     Some(directory.to_owned())
 }
@@ -66,15 +72,15 @@ fn volume_directory(file: &Path, folder: &Path) -> Option<PathBuf> {
 fn allow(grant: &Grant, user: u32) -> io::Result<()> {
     let path = &grant.path;
     match grant.access {
-        Access::Write | Access::Create => grant_to_group(path, user, 0o6),
+        Access::Write | Access::Create => grant_to_group(path, user, READ_WRITE),
         Access::Device => Ok(()),
         Access::Directory => chown_directory(path, user),
         Access::Read => {
             let metadata = fs::metadata(path)?;
             if metadata.gid() == user {
-                grant_to_group(path, user, 0o4)
+                grant_to_group(path, user, READ)
             } else if metadata.mode() & OTHERS_READ == 0 {
-                grant_to_group(path, READERS_GID, 0o4)
+                grant_to_group(path, READERS_GID, READ)
             } else {
                 // The file is already world-readable, like firmware and kernels, which Hearth does not own.
                 // Leave it unchanged.
@@ -142,20 +148,20 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             // An unprivileged user may `chown` a file to its current group, so the test does not need root.
             let group = fs::metadata(dir.path()).unwrap().gid();
-            let folder = dir.path().join("vm");
+            let vm_dir = dir.path().join("vm");
             let directory = dir.path().join(parent);
             let file = directory.join("disk.qcow2");
-            fs::create_dir(&folder).unwrap();
+            fs::create_dir(&vm_dir).unwrap();
             fs::create_dir(&directory).unwrap();
             fs::write(&file, "").unwrap();
-            fs::set_permissions(&folder, Permissions::from_mode(0o755)).unwrap();
+            fs::set_permissions(&vm_dir, Permissions::from_mode(0o755)).unwrap();
             fs::set_permissions(&file, Permissions::from_mode(0o666)).unwrap();
 
-            let mounts = apply(&folder, group, &[Grant::new(&file, access)]).unwrap();
-            assert_eq!(mode(&folder), 0o750);
+            let mounts = apply(&vm_dir, group, &[Grant::new(&file, access)]).unwrap();
+            assert_eq!(mode(&vm_dir), 0o750);
             assert_eq!(mode(&file), file_mode, "{parent}, {access:?}");
             let mounted = if is_mounted_whole { directory } else { file };
-            assert_eq!(mounts, [folder, mounted]);
+            assert_eq!(mounts, [vm_dir, mounted]);
         }
     }
 
