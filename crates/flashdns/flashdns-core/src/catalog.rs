@@ -22,7 +22,7 @@ use crate::{
     packed::NameRows,
     render::RenderInputs,
     reverse,
-    rr::{RrSet, RrSetError, Rtype},
+    rr::{RrSet, RrSetError, Rtype, address_sets},
     serial,
     tree::Snapshot,
 };
@@ -83,23 +83,10 @@ pub struct Host {
 }
 
 impl Host {
-    /// Returns the host's A and AAAA sets. A set is omitted if it would be empty or too large, or if the TTL
-    /// is out of range.
+    /// Returns the host's A and AAAA sets, omitting those that would be empty or invalid.
     #[must_use]
     pub fn records(&self) -> Vec<RrSet> {
-        let mut v4 = Vec::new();
-        let mut v6 = Vec::new();
-        for address in &self.addresses {
-            match address {
-                IpAddr::V4(address) => v4.push(Box::from(address.octets())),
-                IpAddr::V6(address) => v6.push(Box::from(address.octets())),
-            }
-        }
-        let sets = [
-            RrSet::new(Rtype::A, self.ttl_s, v4),
-            RrSet::new(Rtype::AAAA, self.ttl_s, v6),
-        ];
-        sets.into_iter().flatten().collect()
+        address_sets(&self.addresses, self.ttl_s)
     }
 }
 

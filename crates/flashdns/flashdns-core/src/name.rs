@@ -150,6 +150,14 @@ pub(crate) fn parent(wire: &[u8]) -> Option<&[u8]> {
     }
 }
 
+/// Returns the "next closer" name (RFC 5155, 1.3): the ancestor of `name` that is one label longer than the
+/// closest encloser, which starts at byte offset `encloser`.
+pub(crate) fn next_closer(name: &[u8], encloser: usize) -> &[u8] {
+    let ancestors = std::iter::successors(Some(name), |name| parent(name));
+    let below = ancestors.take_while(|ancestor| ancestor.len() > name.len() - encloser);
+    below.last().unwrap_or(name)
+}
+
 fn push_label(wire: &mut Vec<u8>, label: &[u8]) {
     debug_assert!(label.len() <= MAX_LABEL);
     wire.push(u8::try_from(label.len()).unwrap_or(0));

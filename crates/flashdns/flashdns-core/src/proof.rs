@@ -3,7 +3,7 @@
 use super::answer::{AnswerError, ChainStep, Responder};
 use crate::{
     alias,
-    dnssec::{Denial, Unsignable, Zone, denial, denial::negative_ttl, presigned::Chain},
+    dnssec::{Denial, Unsignable, Zone, chain::Chain, denial, denial::negative_ttl},
     message::{MessageFull, Section},
     node::{Node, Set},
     rr::Rtype,

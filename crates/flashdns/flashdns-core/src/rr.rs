@@ -1,6 +1,6 @@
 //! Record sets in wire form.
 
-use std::{collections::BTreeSet, fmt};
+use std::{collections::BTreeSet, fmt, net::IpAddr};
 
 use crate::{dnssec::canonical, limits::MAX_RRSET_BYTES, name};
 
@@ -243,12 +243,30 @@ fn is_string_sequence(mut rdata: &[u8]) -> bool {
 
 /// The address in an A or AAAA record.
 #[must_use]
-pub fn ip_address(rtype: Rtype, rdata: &[u8]) -> Option<std::net::IpAddr> {
+pub fn ip_address(rtype: Rtype, rdata: &[u8]) -> Option<IpAddr> {
     match rtype {
         Rtype::A => <[u8; 4]>::try_from(rdata).ok().map(Into::into),
         Rtype::AAAA => <[u8; 16]>::try_from(rdata).ok().map(Into::into),
         _ => None,
     }
+}
+
+/// Groups addresses into A and AAAA sets. A set is omitted if it would be empty or too large, or if the TTL
+/// is out of range.
+pub(crate) fn address_sets(addresses: &[IpAddr], ttl_s: u32) -> Vec<RrSet> {
+    let mut v4 = Vec::new();
+    let mut v6 = Vec::new();
+    for address in addresses {
+        match address {
+            IpAddr::V4(address) => v4.push(Box::from(address.octets())),
+            IpAddr::V6(address) => v6.push(Box::from(address.octets())),
+        }
+    }
+    let sets = [
+        RrSet::new(Rtype::A, ttl_s, v4),
+        RrSet::new(Rtype::AAAA, ttl_s, v6),
+    ];
+    sets.into_iter().flatten().collect()
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::{collections::VecDeque, sync::Arc};
 
 use crate::{
     catalog::merge_records,
-    dnssec::presigned::Chain,
+    dnssec::chain::Chain,
     incoming::ZoneDelta,
     journal::JournalStep,
     limits::MAX_IXFR_RECORDS,

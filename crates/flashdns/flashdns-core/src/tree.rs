@@ -11,7 +11,7 @@
 use std::{collections::HashMap, fmt, hash::BuildHasher, hash::RandomState, sync::Arc};
 
 use crate::{
-    dnssec::{self, presigned::Chain},
+    dnssec::{self, chain::Chain},
     guest::{Guest, NameVisibility},
     limits::MAX_LABELS,
     name::{DnsName, parent},
@@ -139,6 +139,12 @@ impl Snapshot {
         for row in old.iter().flat_map(|shard| shard.nodes()) {
             self.edit(row.name(), |shard, tag| shard.store_row(tag, row, row.children()));
         }
+    }
+
+    /// The inputs that the tree's zones are rendered with.
+    #[must_use]
+    pub fn inputs(&self) -> Option<&RenderInputs> {
+        self.inputs.as_deref()
     }
 
     /// Returns the base serial that all zones in the tree share.

@@ -49,6 +49,9 @@ pub(crate) struct Chain {
     links: OrdMap<Position, Arc<[u8]>>,
 }
 
+/// A denial chain and the tree that holds its records.
+pub(crate) type ChainWithTree<'a> = (&'a Chain, &'a Snapshot);
+
 impl Chain {
     pub(crate) fn new(apex: &[u8], nsec3: Option<nsec3::Params>) -> Self {
         Self {

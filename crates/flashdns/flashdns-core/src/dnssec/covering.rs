@@ -1,12 +1,12 @@
 //! NXDOMAIN proofs that are generated per query: minimally covering NSEC records (RFC 4470) and their NSEC3
 //! counterpart (RFC 7129, appendix B). They need no ordered index of the zone, and they reveal no other name.
 
-use super::{Denial, Zone, denial, nsec3, presigned::next_closer};
+use super::{Denial, Zone, denial, nsec3};
 use crate::{
     answer::{AnswerError, ChainStep, Responder},
     limits::{MAX_LABEL, MAX_NAME},
     message::Section,
-    name::parent,
+    name::{next_closer, parent},
     proof::{ZonePosition, nsec_types},
     rr::Rtype,
 };

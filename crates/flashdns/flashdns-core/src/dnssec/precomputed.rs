@@ -4,8 +4,7 @@
 //! response. Everything else is signed online.
 
 use super::{
-    INCEPTION_OFFSET_S, MIN_REMAINING_VALIDITY_S, Zone,
-    presigned::{ChainWithTree, signatures_of},
+    INCEPTION_OFFSET_S, MIN_REMAINING_VALIDITY_S, Zone, chain::ChainWithTree, presigned::signatures_of,
 };
 use crate::{
     answer::Responder,

@@ -1,18 +1,15 @@
 //! Writes stored RRSIG, NSEC and NSEC3 records into responses (RFC 4035, 3.1; RFC 5155, 7.2). They come from
 //! the primary of a secondary zone, or from the precomputed chain of a zone that is signed here.
 
-pub(crate) use super::chain::Chain;
+use super::chain::ChainWithTree;
 use crate::{
     answer::{AnswerError, ChainStep, Responder},
     message::Section,
-    name::parent,
+    name::{next_closer, parent},
     node::Node,
     rr::Rtype,
     tree::Snapshot,
 };
-
-/// A denial chain and the tree that holds its records.
-pub(crate) type ChainWithTree<'a> = (&'a Chain, &'a Snapshot);
 
 /// Returns the RDATA of a node's RRSIGs that cover `rtype`.
 pub(crate) fn signatures_of(node: Node<'_>, rtype: Rtype) -> impl Iterator<Item = &[u8]> {
@@ -27,14 +24,6 @@ pub(crate) fn is_hashed_owner(node: Node<'_>) -> bool {
         && node
             .sets()
             .all(|set| matches!(set.rtype, Rtype::NSEC3 | Rtype::RRSIG))
-}
-
-/// Returns the "next closer" name (RFC 5155, 1.3): the ancestor of `name` that is one label longer than the
-/// closest encloser, which starts at byte offset `encloser`.
-pub(crate) fn next_closer(name: &[u8], encloser: usize) -> &[u8] {
-    let ancestors = std::iter::successors(Some(name), |name| parent(name));
-    let below = ancestors.take_while(|ancestor| ancestor.len() > name.len() - encloser);
-    below.last().unwrap_or(name)
 }
 
 impl<'a> Responder<'_, 'a> {

@@ -9,6 +9,7 @@
 //! It is therefore never persisted: any server can render the version that a secondary received from another
 //! server, and send the difference. The row cache only avoids signing again.
 
+mod aliases;
 mod inputs;
 mod policy;
 mod rows;
@@ -24,7 +25,10 @@ pub use inputs::{MAX_ADDRESSES, MAX_TARGETS, RenderInputs, period_start_s};
 use policy::SigningPolicy;
 
 use crate::{
-    dnssec::{Zone, chain::Chain, presigned::ChainWithTree},
+    dnssec::{
+        Zone,
+        chain::{Chain, ChainWithTree},
+    },
     name::{DnsName, parent},
     node::Node,
     tree::Snapshot,

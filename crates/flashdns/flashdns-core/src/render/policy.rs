@@ -80,3 +80,26 @@ impl SigningPolicy {
         }
     }
 }
+
+impl Snapshot {
+    /// Returns whether the signing time is in the future, which means that a wrong clock set it.
+    #[must_use]
+    pub fn is_signing_time_in_future(&self, now_s: u64) -> bool {
+        let mut usable = self.signing.values().filter(|zone| zone.can_sign(now_s));
+        self.inputs().is_some_and(|inputs| {
+            usable.any(|zone| period_start_s(zone.keys_created_s, inputs.time_s) > now_s + INCEPTION_OFFSET_S)
+        })
+    }
+
+    /// Returns whether a new signing period has begun since the signing time in the inputs.
+    #[must_use]
+    pub fn is_resigning_due(&self, now_s: u64) -> bool {
+        let mut zones = self.signing.values();
+        self.inputs().is_some_and(|inputs| {
+            zones.any(|zone| {
+                period_start_s(zone.keys_created_s, inputs.time_s)
+                    < period_start_s(zone.keys_created_s, now_s)
+            })
+        })
+    }
+}
