@@ -41,9 +41,10 @@ use tokio::{
 use crate::{
     client::{Client, ClientLimiter, ClientPermit},
     config::{FlashDnsConfig, SettingsError},
-    listener::{datagram::ReplySocket, queries::rotate},
+    listener::datagram::ReplySocket,
     metrics::{ForwardLabels, Metrics},
     network::{Network, covers, parse_address},
+    rotation::rotate,
     store::{
         cookies::{self, Secrets},
         secondary::SecondaryZones,

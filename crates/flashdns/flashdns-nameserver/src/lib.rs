@@ -30,6 +30,7 @@ pub mod listener;
 pub mod metrics;
 pub mod model;
 pub mod network;
+mod rotation;
 pub mod store;
 pub mod transfer;
 mod tsig;

@@ -1,22 +1,19 @@
 //! Answers ordinary queries for all listeners, and signs the response if the query has a TSIG signature.
 
-use std::{
-    cell::{Cell, OnceCell},
-    hash::{BuildHasher, RandomState},
-    sync::Arc,
-};
+use std::{cell::OnceCell, sync::Arc};
 
 use arc_swap::Guard;
 use flashdns_core::{
     Addresses, DnsName, ExternalTarget, Outcome, QueryContext, Rtype, Snapshot, answer_with_context,
     cookie::{Cookies, Secret},
-    rotate_addresses, serial, tsig,
+    serial, tsig,
 };
 use hearth_service::clock::now_s;
 
 use crate::{
     client::Client,
     context::ServerContext,
+    rotation::rotate,
     transfer::outbound,
     tsig::{TsigCheck, check},
 };
@@ -72,23 +69,6 @@ pub(crate) fn answer_with_alias_addresses(
     Answerer::new(shared)
         .verify_and_respond(query, client, ExternalTarget::Resolved(addresses), out)
         .0
-}
-
-/// Rotates a response's address records by a random amount. A counter would synchronize with clients that
-/// alternate between names.
-pub(crate) fn rotate(response: &mut [u8]) {
-    thread_local!(static STATE: Cell<u64> = Cell::new(RandomState::new().hash_one(0)));
-    rotate_addresses(response, || {
-        // Knuth's linear congruential generator. Only its high bits are used, because the low bits have short
-        // periods.
-        STATE.set(
-            STATE
-                .get()
-                .wrapping_mul(6_364_136_223_846_793_005)
-                .wrapping_add(1),
-        );
-        usize::try_from(STATE.get() >> 33).unwrap_or(0)
-    });
 }
 
 /// The snapshot, cookie secrets and time, loaded once for a batch of queries.
