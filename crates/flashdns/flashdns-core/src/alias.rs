@@ -88,22 +88,28 @@ impl<'a> Responder<'_, 'a> {
             return None;
         }
         // The name's own records of the queried type take precedence.
-        let alias = node
-            .set(Rtype::ALIAS)
-            .filter(|_| node.set(self.question.rtype).is_none())?;
-        let zone = self.signature_source(step);
-        let guest = self.guest;
-        let snapshot = self.snapshot;
+        let alias = node.set(Rtype::ALIAS)?;
+        if node.set(self.question.rtype).is_some() {
+            return None;
+        }
+        let signing = self.signature_source(step);
+
         // The target of an ALIAS at a name that all tenants share was chosen by the owner of the shared zone,
         // so it is resolved without the guest's visibility restrictions.
-        let is_common =
-            |guest: &Guest| guest.is_common(step.lower()) || snapshot.shared_names.contains_key(step.lower());
-        let target_guest = self.viewer.guest.filter(|_| !guest.is_some_and(is_common));
+        let is_shared_name = self.guest.is_some_and(|guest| {
+            guest.is_common(step.lower()) || self.snapshot.shared_names.contains_key(step.lower())
+        });
+        let target_guest = if is_shared_name { None } else { self.viewer.guest };
+
+        // Resolving may switch to another tree, but the response is written from the original one.
+        let saved_guest = self.guest;
+        let saved_snapshot = self.snapshot;
         let resolved = self.resolve_alias(alias, target_guest);
-        self.guest = guest;
-        self.snapshot = snapshot;
+        self.guest = saved_guest;
+        self.snapshot = saved_snapshot;
+
         let result = match resolved {
-            Ok(Some(set)) => self.put_set(Section::Answer, step.name, set, zone),
+            Ok(Some(set)) => self.put_set(Section::Answer, step.name, set, signing),
             Ok(None) => self.put_negative_answer(step, Some(node)),
             Err(error) => Err(error),
         };
@@ -120,7 +126,7 @@ impl<'a> Responder<'_, 'a> {
             .filter(|zone| std::ptr::eq(&zone.tree, home))
             .or_else(|| self.main.primary_for(target, false, viewer));
         self.snapshot = primary.map_or(self.main, |zone| &zone.tree);
-        self.guest = guest.filter(|_| primary.is_none());
+        self.guest = if primary.is_some() { None } else { guest };
     }
 
     /// Follows an ALIAS chain and returns the target's addresses as `guest` sees them, or `None` if it has

@@ -2,6 +2,9 @@
 //!
 //! Implements RFC 1034, section 4.3.2, with RFC 2308, 4592, 6604, 6672, 6891, 8482 and 9471. For signed
 //! zones, RFC 4035, section 3.1, and RFC 9824 apply as well (see `proof`).
+//!
+//! A guest is a tenant's VM, which sees only some of the names (see `guest`). The main tree holds the
+//! cluster's built-in zones, and every other zone has a tree of its own (see `primary`).
 
 use std::cell::OnceCell;
 
@@ -97,6 +100,7 @@ pub fn answer_with_context(
     if flags.is_response() {
         return (Outcome::NoReply, false);
     }
+
     let reply = |rcode, rtype| Outcome::Reply { rcode, rtype };
     // A response without records fits every transport.
     let plain_limit = PLAIN_UDP_REPLY;
@@ -111,6 +115,8 @@ pub fn answer_with_context(
             return (reply(rcode::FORMERR, question.map(|q| q.rtype)), false);
         }
     };
+
+    // Start the response within the size limit of the client.
     let cookie = edns.and_then(|edns| edns.cookie).zip(context.cookies);
     let has_valid_cookie = cookie.is_some_and(|(option, cookies)| cookies.is_valid(option));
     let limit = response_size_limit(context.transport, edns)
@@ -118,16 +124,18 @@ pub fn answer_with_context(
         .max(MIN_RESPONSE_LIMIT);
     let writer = Writer::new(out, limit, id, flags, Some(question), edns)
         .with_cookie(cookie.map(|(option, cookies)| cookies.response_cookie(option)));
+
+    // Choose the tree that answers this client.
     let synthesized_names = SynthesizedNames::default();
     let viewer = Viewer::new(context.guest, context.may_recurse && flags.has(Flags::RD));
     let primary = snapshot.primary_for(question.name, question.rtype == Rtype::DS, viewer);
     let tree = primary.map_or(snapshot, |zone| &zone.tree);
     let dnssec_ok = edns.is_some_and(|edns| edns.dnssec_ok);
-    let rendered = tree
-        .rendered
-        .as_ref()
-        .filter(|_| dnssec_ok)
-        .map(|slot| slot.load());
+    let rendered = match &tree.rendered {
+        Some(cache) if dnssec_ok => Some(cache.load()),
+        _ => None,
+    };
+
     let mut responder = Responder {
         main: snapshot,
         viewer,
@@ -141,7 +149,7 @@ pub fn answer_with_context(
         dnssec_ok,
         now_s: context.now_s,
         // A primary zone is either fully visible or not at all, so its names are not filtered per guest.
-        guest: context.guest.filter(|_| primary.is_none()),
+        guest: if primary.is_some() { None } else { context.guest },
         external_target: context.external_target,
     };
     let rcode = responder.respond(edns);
@@ -272,14 +280,11 @@ impl<'a> Responder<'_, 'a> {
         let mut seen: [&[u8]; MAX_CNAME_CHAIN] = [&[]; MAX_CNAME_CHAIN];
         for depth in 0..MAX_CNAME_CHAIN {
             let Some(step) = self.lookup(name) else {
-                return (
-                    if zone.is_none() {
-                        rcode::REFUSED
-                    } else {
-                        rcode::NOERROR
-                    },
-                    Ok(()),
-                );
+                if zone.is_none() {
+                    return (rcode::REFUSED, Ok(()));
+                }
+                // A CNAME has led out of this server's zones.
+                break;
             };
             if zone.is_some_and(|zone| !zone.ptr_eq(step.zone)) {
                 break;
@@ -296,8 +301,8 @@ impl<'a> Responder<'_, 'a> {
                 }
                 StepOutcome::End(rcode, result) => return (rcode, result),
                 StepOutcome::Follow(target) => {
-                    if let Some(seen) = seen.get_mut(depth) {
-                        *seen = name;
+                    if let Some(slot) = seen.get_mut(depth) {
+                        *slot = name;
                     }
                     name = target;
                     if self.leaves_tree(name) {
@@ -337,15 +342,16 @@ impl<'a> Responder<'_, 'a> {
                 ..Walk::default()
             };
         }
+
         let (zone, apex) = walk.zone?;
         // An NSEC3 owner name is answered as if it did not exist (RFC 5155, 7.2.8).
         if !self.snapshot.presigned.is_empty() && walk.exact.is_some_and(presigned::is_hashed_owner) {
             walk.exact = None;
             walk.encloser = apex;
         }
-        let parent_zone = walk
-            .parent
-            .filter(|_| self.question.rtype == Rtype::DS && apex == 0);
+
+        let is_ds_query_at_apex = self.question.rtype == Rtype::DS && apex == 0;
+        let parent_zone = if is_ds_query_at_apex { walk.parent } else { None };
         let parent_side = parent_zone.is_some();
         let (zone, apex) = parent_zone.unwrap_or((zone, apex));
         Some(ChainStep {
@@ -360,6 +366,7 @@ impl<'a> Responder<'_, 'a> {
 
     /// Writes the records for one name of the chain.
     fn answer_step(&mut self, step: &ChainStep<'a>) -> StepOutcome<'a> {
+        // At or below a zone cut, the response is a referral. Only the DS of the cut itself is answered here.
         let is_ds_query = self.question.rtype == Rtype::DS;
         if let Some((cut, start)) = step.walk.cut
             && !(is_ds_query && start == 0)
@@ -367,31 +374,26 @@ impl<'a> Responder<'_, 'a> {
             return StepOutcome::End(rcode::NOERROR, self.put_referral(step, cut, start));
         }
         self.writer.set_flag(Flags::AA);
-        if let Some((owner, start)) = step.walk.dname.filter(|_| !step.parent_side) {
+        if let Some((owner, start)) = step.walk.dname
+            && !step.parent_side
+        {
             return self.answer_dname(step, owner, start);
         }
+
         let node = step.walk.exact.or_else(|| self.wildcard(step));
         // For a guest, the reverse name of a network always exists. Otherwise NXDOMAIN versus NODATA would
         // reveal whether other tenants have addresses in it.
         let is_network = self.guest.is_some() && reverse::is_network_name(step.lower());
-        let node = node.or_else(|| is_network.then(Node::empty));
-        let Some(node) = node else {
-            return StepOutcome::End(rcode::NXDOMAIN, self.put_negative_answer(step, None));
+        let node = match node {
+            Some(node) => node,
+            None if is_network => Node::empty(),
+            None => return StepOutcome::End(rcode::NXDOMAIN, self.put_negative_answer(step, None)),
         };
         let qtype = self.question.rtype;
-        if let Some(alias) = node.set(Rtype::CNAME)
-            && !matches!(qtype, Rtype::CNAME | Rtype::ANY)
-            && !(matches!(qtype, Rtype::RRSIG | Rtype::NSEC) && self.has_dnssec_records_at_cname(step, node))
+        if let Some(cname) = node.set(Rtype::CNAME)
+            && self.should_follow_cname(step, node)
         {
-            let zone = self.signature_source(step);
-            return match (
-                self.put_set(Section::Answer, step.name, alias, zone),
-                alias.rdatas().next(),
-            ) {
-                (Ok(()), Some(target)) => StepOutcome::Follow(target),
-                (Err(error), _) => StepOutcome::End(rcode::NOERROR, Err(error)),
-                (Ok(()), None) => StepOutcome::End(rcode::NOERROR, Err(AnswerError::Truncated)),
-            };
+            return self.answer_cname(step, cname);
         }
         if let Some(result) = self.answer_dnssec_query(step, node) {
             return StepOutcome::End(rcode::NOERROR, result);
@@ -399,6 +401,7 @@ impl<'a> Responder<'_, 'a> {
         if let Some(outcome) = self.answer_alias(step, node) {
             return outcome;
         }
+
         let set = match qtype {
             // RFC 8482, 4.1: return only the smallest record set, so that ANY cannot be used for
             // amplification attacks.
@@ -416,6 +419,26 @@ impl<'a> Responder<'_, 'a> {
             None => self.put_negative_answer(step, Some(node)),
         };
         StepOutcome::End(rcode::NOERROR, result)
+    }
+
+    /// Whether the query continues at the CNAME's target, instead of being answered from the CNAME's owner.
+    fn should_follow_cname(&self, step: &ChainStep<'a>, node: Node<'a>) -> bool {
+        match self.question.rtype {
+            Rtype::CNAME | Rtype::ANY => false,
+            Rtype::RRSIG | Rtype::NSEC => !self.has_dnssec_records_at_cname(step, node),
+            _ => true,
+        }
+    }
+
+    fn answer_cname(&mut self, step: &ChainStep<'a>, cname: Set<'a>) -> StepOutcome<'a> {
+        let signing = self.signature_source(step);
+        if let Err(error) = self.put_set(Section::Answer, step.name, cname, signing) {
+            return StepOutcome::End(rcode::NOERROR, Err(error));
+        }
+        match cname.rdatas().next() {
+            Some(target) => StepOutcome::Follow(target),
+            None => StepOutcome::End(rcode::NOERROR, Err(AnswerError::Truncated)),
+        }
     }
 
     /// Whether a name with a CNAME also has the queried RRSIG or NSEC records.
@@ -436,13 +459,14 @@ impl<'a> Responder<'_, 'a> {
         let (Some(target), Some(prefix)) = (set.rdatas().next(), step.name.get(..start)) else {
             return truncated;
         };
-        let zone = self.signature_source(step);
-        if let Err(error) = self.put_set(Section::Answer, step.suffix(start), set, zone) {
+        let signing = self.signature_source(step);
+        if let Err(error) = self.put_set(Section::Answer, step.suffix(start), set, signing) {
             return StepOutcome::End(rcode::NOERROR, Err(error));
         }
         if prefix.len() + target.len() > MAX_NAME {
             return StepOutcome::End(rcode::YXDOMAIN, Ok(()));
         }
+
         let free_cell = self.synthesized_names.iter().find(|cell| cell.get().is_none());
         let Some(name) = free_cell.map(|cell| cell.get_or_init(|| [prefix, target].concat().into())) else {
             return StepOutcome::End(rcode::NOERROR, Ok(()));
@@ -457,15 +481,7 @@ impl<'a> Responder<'_, 'a> {
         // Stop if the query was for the CNAME itself, or if the DNAME points into its own subtree, where
         // following it would only make the name longer.
         let is_cname_query = self.question.rtype == Rtype::CNAME;
-        let is_loop = target
-            .len()
-            .checked_sub(step.name.len() - start)
-            .is_some_and(|at| {
-                message::starts_label(target, at)
-                    && target
-                        .get(at..)
-                        .is_some_and(|tail| tail.eq_ignore_ascii_case(step.suffix(start)))
-            });
+        let is_loop = is_within(target, step.suffix(start));
         if is_cname_query || is_loop {
             return StepOutcome::End(rcode::NOERROR, Ok(()));
         }
@@ -491,8 +507,8 @@ impl<'a> Responder<'_, 'a> {
         if set.rtype == Rtype::SOA {
             return self.put_soa(Section::Answer, step, set, set.ttl_s);
         }
-        let zone = self.signature_source(step);
-        self.put_set(Section::Answer, step.name, set, zone)?;
+        let signing = self.signature_source(step);
+        self.put_set(Section::Answer, step.name, set, signing)?;
         self.put_additional_addresses(step, set, None)
     }
 
@@ -541,14 +557,14 @@ impl<'a> Responder<'_, 'a> {
             .rdatas()
             .filter_map(|rdata| additional_target(set.rtype, rdata));
         for name in targets.take(MAX_ADDITIONAL_LOOKUPS) {
-            let target_step = self.lookup(name);
-            // Names below a DNAME are occluded (RFC 6672, 2.4).
-            let is_in_zone = |target_step: &ChainStep<'_>| {
-                target_step.zone.ptr_eq(step.zone) && target_step.walk.dname.is_none()
-            };
-            let Some(target_step) = target_step.filter(is_in_zone) else {
+            let Some(target_step) = self.lookup(name) else {
                 continue;
             };
+            // Names below a DNAME are occluded (RFC 6672, 2.4).
+            if !target_step.zone.ptr_eq(step.zone) || target_step.walk.dname.is_some() {
+                continue;
+            }
+
             let is_required_glue = cut.is_some_and(|start| {
                 step.lower()
                     .get(start..)
@@ -565,26 +581,26 @@ impl<'a> Responder<'_, 'a> {
             {
                 continue;
             }
-            let node = target_step.walk.exact.or_else(|| {
-                if below_cut {
-                    None
-                } else {
-                    self.wildcard(&target_step)
-                }
-            });
+
+            let node = match target_step.walk.exact {
+                None if !below_cut => self.wildcard(&target_step),
+                exact => exact,
+            };
             let Some(node) = node else { continue };
-            let zone = if below_cut {
+            let signing = if below_cut {
                 None
             } else {
                 self.signature_source(step)
             };
             for rtype in [Rtype::A, Rtype::AAAA] {
                 let Some(set) = node.set(rtype) else { continue };
-                signed_sets += usize::from(zone.is_some());
+                if signing.is_some() {
+                    signed_sets += 1;
+                }
                 if signed_sets > MAX_SIGNED_ADDITIONAL {
                     continue;
                 }
-                match self.put_set(Section::Additional, name, set, zone) {
+                match self.put_set(Section::Additional, name, set, signing) {
                     Ok(()) => {}
                     Err(AnswerError::Truncated) if !is_required_glue => return Ok(()),
                     Err(error) => return Err(error),
@@ -593,6 +609,14 @@ impl<'a> Responder<'_, 'a> {
         }
         Ok(())
     }
+}
+
+/// Whether the wire-form `name` is `ancestor` or below it, ignoring case.
+fn is_within(name: &[u8], ancestor: &[u8]) -> bool {
+    let Some(offset) = name.len().checked_sub(ancestor.len()) else {
+        return false;
+    };
+    message::starts_label(name, offset) && name[offset..].eq_ignore_ascii_case(ancestor)
 }
 
 /// The result of answering one name of a CNAME chain.

@@ -72,6 +72,9 @@ impl ZoneSettings {
     }
 }
 
+/// The network ID of hosts that are visible to all clients.
+const SHARED_NETWORK: u16 = 0;
+
 /// The addresses of a running VM in one network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Host {
@@ -116,7 +119,7 @@ struct RecordSources {
 pub struct Catalog {
     /// Has an entry only for names that have generated records, or whose served records differ from the
     /// stored ones. For all other names, the tree holds exactly the stored records.
-    owners: HashMap<DnsName, RecordSources>,
+    sources: HashMap<DnsName, RecordSources>,
     tree: Snapshot,
     /// The previously served records of each changed name. `None` while change tracking is off.
     previous_records: Option<BTreeMap<DnsName, Vec<RrSet>>>,
@@ -143,7 +146,7 @@ impl Catalog {
     #[must_use]
     pub fn small() -> Self {
         Self {
-            owners: HashMap::new(),
+            sources: HashMap::new(),
             tree: Snapshot::small(),
             previous_records: None,
             previous_inputs: None,
@@ -162,7 +165,7 @@ impl Catalog {
 
     /// Sets records that a name has unless records of the same type are stored there. A and AAAA count as one type.
     pub fn set_defaults(&mut self, name: &DnsName, sets: Vec<RrSet>) {
-        self.edit(name, |owner| owner.defaults = sets);
+        self.edit(name, |sources| sources.defaults = sets);
     }
 
     /// Makes a name visible to all guests although it is below a label that could be a tenant's, or hides it
@@ -198,9 +201,9 @@ impl Catalog {
         if soa.rtype() != Rtype::SOA {
             return Err(RrSetError::Data);
         }
-        self.edit(apex, |owner| {
-            owner.soa = Some(soa.clone());
-            owner.fixed = fixed;
+        self.edit(apex, |sources| {
+            sources.soa = Some(soa.clone());
+            sources.fixed = fixed;
         });
         Ok(())
     }
@@ -215,9 +218,12 @@ impl Catalog {
             Some(zone) => signing.insert(apex.wire().into(), zone),
             None => signing.remove(apex.wire()),
         };
-        let slot = self.tree.rendered.take().unwrap_or_default();
-        self.tree.rendered = (!signing.is_empty()).then_some(slot);
-        self.edit(apex, |owner| owner.keys = records);
+        if signing.is_empty() {
+            self.tree.rendered = None;
+        } else {
+            self.tree.rendered.get_or_insert_default();
+        }
+        self.edit(apex, |sources| sources.keys = records);
     }
 
     /// Sets the data that zone transfers depend on besides the records.
@@ -230,13 +236,14 @@ impl Catalog {
 
     /// Replaces the stored records of a name. An empty list removes them.
     pub fn set_records(&mut self, name: &DnsName, sets: Vec<RrSet>) {
+        // `merge_records` drops an SOA and the records beside a CNAME, so the tree alone would lose them.
         let may_be_filtered = sets.iter().any(|set| match set.rtype() {
             Rtype::SOA => true,
             Rtype::CNAME => sets.len() > 1,
             _ => false,
         });
-        if may_be_filtered || self.owners.contains_key(name) {
-            self.edit(name, |owner| owner.stored = sets);
+        if may_be_filtered || self.sources.contains_key(name) {
+            self.edit(name, |sources| sources.stored = sets);
         } else {
             self.put(name, &sets);
         }
@@ -287,9 +294,9 @@ impl Catalog {
     /// Like [`Self::set_host`], for a VM that is attached to several networks.
     pub fn set_hosts(&mut self, name: &DnsName, hosts: Vec<Host>) {
         let old = self
-            .owners
+            .sources
             .get(name)
-            .map(|owner| owner.hosts.clone())
+            .map(|sources| sources.hosts.clone())
             .unwrap_or_default();
         if old == hosts {
             return;
@@ -308,43 +315,49 @@ impl Catalog {
                 });
             }
         }
-        self.edit(name, |owner| owner.hosts = hosts);
+        self.edit(name, |sources| sources.hosts = hosts);
     }
 
     fn edit_pointer(&mut self, address: IpAddr, change: impl FnOnce(&mut PtrTargets)) {
         if let Ok(name) = reverse::pointer_name(address) {
-            self.edit(&name, |owner| change(&mut owner.pointers));
+            self.edit(&name, |sources| change(&mut sources.pointers));
         }
     }
 
     /// Applies `change` to a name's sources, then recomputes its records for each affected private network
     /// and for the main tree.
     fn edit(&mut self, name: &DnsName, change: impl FnOnce(&mut RecordSources)) {
-        let mut owner = self.owners.remove(name).unwrap_or_else(|| RecordSources {
+        let mut sources = self.sources.remove(name).unwrap_or_else(|| RecordSources {
             stored: self.served(name),
             ..RecordSources::default()
         });
-        let old_networks = owner.private_networks();
-        change(&mut owner);
-        for network in &old_networks | &owner.private_networks() {
-            let generated = owner.generated_records(network, &owner.stored);
+        let old_networks = sources.private_networks();
+        change(&mut sources);
+
+        // A private network that the name has left gets an empty list, which removes its override.
+        for network in &old_networks | &sources.private_networks() {
+            let generated = sources.generated_records(network, &sources.stored);
             let sets = if generated.is_empty() {
                 generated
             } else {
-                merge_records(generated, &owner.stored)
+                merge_records(generated, &sources.stored)
             };
             self.tree.put_private(network, name, &sets);
         }
-        let sets = owner.records();
-        if owner.defaults.iter().any(|set| set.rtype() == Rtype::SOA) {
+
+        let sets = sources.records();
+
+        // The serial in a stored SOA is an offset to the serial of the snapshot (see `add_zone`).
+        if sources.defaults.iter().any(|set| set.rtype() == Rtype::SOA) {
             let offsets = Arc::make_mut(&mut self.tree.serial_offsets);
-            match owner.stored.iter().find_map(serial::of_soa) {
+            match sources.stored.iter().find_map(serial::of_soa) {
                 None | Some(0) => offsets.remove(name.wire()),
                 Some(offset) => offsets.insert(name.wire().into(), offset),
             };
         }
-        if !owner.has_only_stored() || sets != owner.stored {
-            self.owners.insert(name.clone(), owner);
+
+        if !sources.has_only_stored() || sets != sources.stored {
+            self.sources.insert(name.clone(), sources);
         }
         self.put(name, &sets);
     }
@@ -352,8 +365,8 @@ impl Catalog {
     /// Returns the records that [`Catalog::set_records`] stored at a name.
     #[must_use]
     pub fn stored(&self, name: &DnsName) -> Vec<RrSet> {
-        match self.owners.get(name) {
-            Some(owner) => owner.stored.clone(),
+        match self.sources.get(name) {
+            Some(sources) => sources.stored.clone(),
             None => self.served(name),
         }
     }
@@ -361,13 +374,17 @@ impl Catalog {
     /// Returns all records stored by [`Catalog::set_records`], unordered, in non-empty batches.
     pub fn all_stored(&self) -> impl Iterator<Item = NameRows> {
         const NAMES_PER_BATCH: usize = 4096;
-        let with_sources = self.owners.iter().filter(|(_, owner)| !owner.stored.is_empty());
-        let with_sources =
-            with_sources.map(|(name, owner)| NameRows::from_iter([(name.clone(), owner.stored.clone())]));
+        // A name with an entry in `sources` may be served differently, so its records come from that entry.
+        // For all other names, the rows of the tree are the stored records.
+        let with_sources = self
+            .sources
+            .iter()
+            .filter(|(_, sources)| !sources.stored.is_empty())
+            .map(|(name, sources)| NameRows::from_iter([(name.clone(), sources.stored.clone())]));
         let mut stored_only = self
             .tree
             .nodes()
-            .filter(|node| node.sets().next().is_some() && !self.owners.contains_key(node.name()));
+            .filter(|node| node.sets().next().is_some() && !self.sources.contains_key(node.name()));
         with_sources.chain(std::iter::from_fn(move || {
             let rows: Vec<&[u8]> = stored_only
                 .by_ref()
@@ -389,7 +406,7 @@ impl Catalog {
         for row in node::rows(names.bytes()) {
             let can_copy_row =
                 row.sets().next().is_some() && !row.is_apex() && row.set(Rtype::CNAME).is_none();
-            if can_copy_row && self.previous_records.is_none() && !self.owners.contains_key(row.name()) {
+            if can_copy_row && self.previous_records.is_none() && !self.sources.contains_key(row.name()) {
                 self.tree.put_row(row);
             } else if let Ok(name) = DnsName::from_wire(row.name()) {
                 self.set_records(&name, row.to_sets());
@@ -401,9 +418,9 @@ impl Catalog {
     #[must_use]
     pub fn served_with(&self, name: &DnsName, stored: Vec<RrSet>) -> Vec<RrSet> {
         let generated = self
-            .owners
+            .sources
             .get(name)
-            .map(|owner| owner.generated_records(0, &stored))
+            .map(|sources| sources.generated_records(SHARED_NETWORK, &stored))
             .unwrap_or_default();
         merge_records(generated, &stored)
     }
@@ -436,7 +453,7 @@ impl RecordSources {
 
     /// Returns the records served outside private networks, by the precedence in the module documentation.
     fn records(&self) -> Vec<RrSet> {
-        merge_records(self.generated_records(0, &self.stored), &self.stored)
+        merge_records(self.generated_records(SHARED_NETWORK, &self.stored), &self.stored)
     }
 
     /// Returns the private networks in which a host has this name, or the address that it is the reverse name
@@ -444,7 +461,7 @@ impl RecordSources {
     fn private_networks(&self) -> BTreeSet<u16> {
         let hosts = self.hosts.iter().map(|host| host.network);
         let all = hosts.chain(self.pointers.keys().map(|(network, _)| *network));
-        all.filter(|network| *network > 0).collect()
+        all.filter(|network| *network != SHARED_NETWORK).collect()
     }
 
     /// Returns the records generated from the zone's settings and from the hosts and PTR targets of
@@ -453,15 +470,17 @@ impl RecordSources {
         let zone = self.soa.iter().chain(&self.fixed).chain(&self.keys);
         let mut sets: Vec<RrSet> = zone.cloned().collect();
         for default in &self.defaults {
-            if !stored
+            let is_overridden = stored
                 .iter()
-                .any(|set| overrides_default(set.rtype(), default.rtype()))
-            {
+                .any(|set| overrides_default(set.rtype(), default.rtype()));
+            if !is_overridden {
                 sets.push(default.clone());
             } else if default.rtype() == Rtype::SOA {
+                // `merge_records` drops a stored SOA, so the one that replaces the default is added here.
                 sets.extend(stored.iter().find(|set| set.rtype() == Rtype::SOA).cloned());
             }
         }
+
         let host = self.hosts.iter().filter(|host| host.network == network);
         sets.extend(host.flat_map(Host::records));
         let pointers = self
@@ -490,11 +509,12 @@ pub fn merge_records(mut sets: Vec<RrSet>, stored: &[RrSet]) -> Vec<RrSet> {
     // A CNAME cannot coexist with other records (RFC 1034, 3.6.2), and the SOA comes only from the zone
     // definition.
     let has_generated = !sets.is_empty();
-    for stored in stored {
-        let rtype = stored.rtype();
+    for stored_set in stored {
+        let rtype = stored_set.rtype();
         let has_type = sets.iter().any(|set| set.rtype() == rtype);
-        if !has_type && rtype != Rtype::SOA && !(has_generated && rtype == Rtype::CNAME) {
-            sets.push(stored.clone());
+        let is_hidden_cname = has_generated && rtype == Rtype::CNAME;
+        if !has_type && rtype != Rtype::SOA && !is_hidden_cname {
+            sets.push(stored_set.clone());
         }
     }
     if sets.iter().any(|set| set.rtype() == Rtype::CNAME) {
@@ -520,11 +540,11 @@ mod tests {
         })
     }
 
-    fn types(catalog: &Catalog, text: &str) -> Vec<u16> {
+    fn types(catalog: &Catalog, text: &str) -> Vec<Rtype> {
         catalog
             .served(&name(text))
             .iter()
-            .map(|set| set.rtype().0)
+            .map(|set| set.rtype())
             .collect()
     }
 
@@ -532,15 +552,15 @@ mod tests {
     fn ptr_records_are_added_and_removed_with_their_host() {
         let mut catalog = Catalog::new();
         catalog.set_host(&name("web.p.d"), host(&["10.0.0.1", "fd00::1"]));
-        assert_eq!(types(&catalog, "web.p.d"), [1, 28]);
-        assert_eq!(types(&catalog, "1.0.0.10.in-addr.arpa"), [12]);
+        assert_eq!(types(&catalog, "web.p.d"), [Rtype::A, Rtype::AAAA]);
+        assert_eq!(types(&catalog, "1.0.0.10.in-addr.arpa"), [Rtype::PTR]);
         catalog.set_host(&name("web.p.d"), host(&["10.0.0.2"]));
-        assert_eq!(types(&catalog, "web.p.d"), [1]);
+        assert_eq!(types(&catalog, "web.p.d"), [Rtype::A]);
         assert!(types(&catalog, "1.0.0.10.in-addr.arpa").is_empty());
-        assert_eq!(types(&catalog, "2.0.0.10.in-addr.arpa"), [12]);
+        assert_eq!(types(&catalog, "2.0.0.10.in-addr.arpa"), [Rtype::PTR]);
         catalog.set_host(&name("web.p.d"), None);
         assert_eq!(catalog.snapshot(1).names(), 0);
-        assert!(catalog.owners.is_empty());
+        assert!(catalog.sources.is_empty());
     }
 
     #[test]
@@ -551,10 +571,10 @@ mod tests {
         let web = name("web.p.d");
         both.set_hosts(&web, private.into_iter().chain(host(&["10.0.0.1"])).collect());
         shared.set_host(&web, host(&["10.0.0.1"]));
-        assert_eq!(both.owners[&web].records(), shared.owners[&web].records());
-        assert_eq!(both.owners[&web].private_networks(), BTreeSet::from([7]));
+        assert_eq!(both.sources[&web].records(), shared.sources[&web].records());
+        assert_eq!(both.sources[&web].private_networks(), BTreeSet::from([7]));
         both.set_host(&web, None);
-        assert!(!both.owners.contains_key(&web));
+        assert!(!both.sources.contains_key(&web));
     }
 
     #[test]
@@ -573,10 +593,10 @@ mod tests {
         let mut catalog = Catalog::new();
         let alias = RrSet::new(Rtype::CNAME, 60, vec![name("x.d").wire().into()]).unwrap();
         catalog.set_records(&name("web.d"), vec![alias]);
-        assert_eq!(types(&catalog, "web.d"), [5]);
+        assert_eq!(types(&catalog, "web.d"), [Rtype::CNAME]);
         catalog.set_host(&name("web.d"), host(&["10.0.0.1"]));
-        assert_eq!(types(&catalog, "web.d"), [1]);
+        assert_eq!(types(&catalog, "web.d"), [Rtype::A]);
         catalog.set_host(&name("web.d"), None);
-        assert_eq!(types(&catalog, "web.d"), [5]);
+        assert_eq!(types(&catalog, "web.d"), [Rtype::CNAME]);
     }
 }

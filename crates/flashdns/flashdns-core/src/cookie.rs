@@ -16,6 +16,7 @@ pub type Secret = [u8; 16];
 pub(crate) const CLIENT_COOKIE_LEN: usize = 8;
 /// Length of the server cookies that this server creates.
 pub(crate) const SERVER_COOKIE_LEN: usize = 16;
+const VERSION: u8 = 1;
 /// A cookie older than this is replaced with a new one (RFC 9018, 4.3).
 const RENEW_AFTER_S: u32 = 1800;
 /// A cookie older than this is invalid.
@@ -60,7 +61,7 @@ impl Cookies<'_> {
             return false;
         };
         // The reserved bytes may have any value; the hash covers them (RFC 9018, 4.2).
-        let [1, _, _, _, time @ ..] = *head else {
+        let [VERSION, _, _, _, time @ ..] = *head else {
             return false;
         };
         let created_s = u32::from_be_bytes(time);
@@ -71,6 +72,7 @@ impl Cookies<'_> {
         } else {
             created_s.wrapping_sub(self.now_s) <= MAX_CLOCK_SKEW_S
         };
+
         let secrets = std::iter::once(self.current).chain(self.others);
         let mut hash_matches = false;
         for secret in secrets {
@@ -86,7 +88,7 @@ impl Cookies<'_> {
     /// otherwise a new one.
     pub(crate) fn response_cookie(&self, option: CookieOption<'_>) -> [u8; 16] {
         if let Ok(existing) = <[u8; 16]>::try_from(option.server)
-            && let [1, _, _, _, a, b, c, d, ..] = existing
+            && let [VERSION, _, _, _, a, b, c, d, ..] = existing
             && self.now_s.wrapping_sub(u32::from_be_bytes([a, b, c, d])) < RENEW_AFTER_S
             && self.is_valid(option)
         {
@@ -95,7 +97,7 @@ impl Cookies<'_> {
         let mut cookie = [0; SERVER_COOKIE_LEN];
         let (head, hash) = cookie.split_at_mut(8);
         let [a, b, c, d] = self.now_s.to_be_bytes();
-        let fields = [1, 0, 0, 0, a, b, c, d];
+        let fields = [VERSION, 0, 0, 0, a, b, c, d];
         head.copy_from_slice(&fields);
         hash.copy_from_slice(&self.hash(self.current, option.client, fields));
         cookie
@@ -104,21 +106,22 @@ impl Cookies<'_> {
     fn hash(&self, secret: &Secret, client: &[u8; 8], head: [u8; 8]) -> [u8; 8] {
         let mut data = [0; 32];
         let (cookies, address) = data.split_at_mut(16);
-        let (first, second) = cookies.split_at_mut(8);
-        first.copy_from_slice(client);
-        second.copy_from_slice(&head);
-        let length = match self.client {
+        let (client_field, head_field) = cookies.split_at_mut(CLIENT_COOKIE_LEN);
+        client_field.copy_from_slice(client);
+        head_field.copy_from_slice(&head);
+        let address_len = match self.client {
             IpAddr::V4(v4) => {
                 if let Some(slot) = address.get_mut(..4) {
                     slot.copy_from_slice(&v4.octets());
                 }
-                20
+                v4.octets().len()
             }
             IpAddr::V6(v6) => {
                 address.copy_from_slice(&v6.octets());
-                32
+                v6.octets().len()
             }
         };
+        let length = cookies.len() + address_len;
         siphash_2_4(secret, data.get(..length).unwrap_or(&data)).to_le_bytes()
     }
 }
@@ -162,7 +165,9 @@ fn siphash_2_4(key: &Secret, data: &[u8]) -> u64 {
     };
     let chunks = data.chunks_exact(8);
     let rest = chunks.remainder();
-    chunks.for_each(|chunk| compress(word(chunk)));
+    for chunk in chunks {
+        compress(word(chunk));
+    }
     let [length, ..] = data.len().to_le_bytes();
     compress(word(rest) | u64::from(length) << 56);
     v[2] ^= 0xff;
@@ -213,25 +218,23 @@ mod tests {
             client: &client,
             server,
         };
+
         // The cookie is valid for an hour, and is renewed after half an hour.
         let later = |seconds: u32| Cookies {
             now_s: 1_559_731_985 + seconds,
             ..cookies
         };
-        assert!(
-            later(1700).is_valid(option_with(&cookie))
-                && later(1700).response_cookie(option_with(&cookie)) == cookie
-        );
-        assert!(
-            later(1900).is_valid(option_with(&cookie))
-                && later(1900).response_cookie(option_with(&cookie)) != cookie
-        );
+        assert!(later(1700).is_valid(option_with(&cookie)));
+        assert!(later(1700).response_cookie(option_with(&cookie)) == cookie);
+        assert!(later(1900).is_valid(option_with(&cookie)));
+        assert!(later(1900).response_cookie(option_with(&cookie)) != cookie);
         assert!(!later(3601).is_valid(option_with(&cookie)));
         let early = Cookies {
             now_s: 1_559_731_985 - 301,
             ..cookies
         };
         assert!(!early.is_valid(option_with(&cookie)));
+
         // A cookie from another implementation, with non-zero reserved bytes.
         let other = Cookies {
             now_s: 1_559_728_085,
@@ -252,6 +255,7 @@ mod tests {
             too_late.response_cookie(with_reserved_bytes)[..],
             *with_reserved_bytes.server
         );
+
         // After a secret rotation the old cookie is still valid, but not from another address.
         let new_secret = [9; 16];
         let rolled = Cookies {

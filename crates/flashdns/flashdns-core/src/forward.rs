@@ -47,7 +47,10 @@ impl ForwardQuery {
     pub fn read(query: &[u8]) -> Option<Self> {
         let (_, flags) = message::header(query)?;
         let is_recursive_query = !flags.is_response() && flags.opcode() == 0 && flags.has(RECURSION_DESIRED);
-        let (question, edns) = message::body(query).ok().filter(|_| is_recursive_query)?;
+        if !is_recursive_query {
+            return None;
+        }
+        let (question, edns) = message::body(query).ok()?;
         let is_forwardable =
             question.class == CLASS_IN && (!question.rtype.is_meta() || question.rtype == Rtype::ANY);
         if !is_forwardable || edns.is_some_and(|edns| edns.version != 0) {
@@ -110,6 +113,8 @@ impl ForwardQuery {
         };
         let mut query = id.to_vec();
         query.extend((RECURSION_DESIRED | cd_flag).to_be_bytes());
+
+        // One question and one additional record.
         query.extend([0, 1, 0, 0, 0, 0, 0, 1]);
         query.extend_from_slice(self.name.wire());
         query.extend(self.rtype.0.to_be_bytes());
@@ -143,14 +148,14 @@ pub fn may_end_in_unresolved_cname(reply: &[u8]) -> bool {
     if reader.answer_count() == 0 || reader.authority_count() != 0 {
         return false;
     }
-    let first = message::question(reply).and_then(|(question, at)| {
-        let fixed = message::skip_name(reply, at)?;
-        Some((question.rtype, Rtype(wire::u16_at(reply, fixed)?)))
-    });
+    let Some((question, answers_offset)) = message::question(reply) else {
+        return false;
+    };
     // A chain starts with a CNAME or DNAME, so checking the first record is enough.
-    first.is_some_and(|(forward_query, first)| {
-        matches!(first, Rtype::CNAME | Rtype::DNAME) && forward_query != first
-    })
+    let first_type = message::skip_name(reply, answers_offset)
+        .and_then(|type_offset| wire::u16_at(reply, type_offset))
+        .map(Rtype);
+    matches!(first_type, Some(Rtype::CNAME | Rtype::DNAME)) && first_type != Some(question.rtype)
 }
 
 /// A parsed response from an upstream. It may be partial while a CNAME chain is being followed.
@@ -193,27 +198,31 @@ impl UpstreamResponse {
         if flags.has(Flags::TC) {
             return Err(UpstreamResponseError::Truncated);
         }
+
         let mut records = Vec::new();
-        for (index, section) in [Section::Answer, Section::Authority, Section::Additional]
-            .into_iter()
-            .enumerate()
-        {
-            for _ in 0..reader.count(index + 1) {
+        for (section, count) in [
+            (Section::Answer, reader.answer_count()),
+            (Section::Authority, reader.authority_count()),
+            (Section::Additional, reader.additional_count()),
+        ] {
+            for _ in 0..count {
                 let record = reader.record().ok_or(UpstreamResponseError::Malformed)?;
                 // OPT and TSIG records apply to one hop only and are not passed on.
                 if record.rtype.is_meta() || record.class != CLASS_IN {
                     continue;
                 }
                 let rdata = wire::decompress_rdata(reply, &record).ok_or(UpstreamResponseError::Malformed)?;
+                let ttl_s = record.effective_ttl_s().min(MAX_CACHE_TTL_S);
                 let rr = Rr {
                     owner: record.owner,
                     rtype: record.rtype,
-                    ttl_s: i32::try_from(record.ttl_s).map_or(0, |_| record.ttl_s.min(MAX_CACHE_TTL_S)),
+                    ttl_s,
                     rdata: rdata.into(),
                 };
                 records.push((section, rr));
             }
         }
+
         let mut answer = Self {
             rcode: flags.rcode(),
             is_authentic: flags.has(AUTHENTIC_DATA),
@@ -233,18 +242,21 @@ impl UpstreamResponse {
     /// Returns the addresses of type `rtype` at the end of the CNAME chain, with the TTL reduced by `age_s`.
     #[must_use]
     pub fn addresses(&self, rtype: Rtype, age_s: u32) -> Addresses {
-        let records_in = |target_section: Section| {
-            self.records
-                .iter()
-                .filter(move |(section, _)| *section == target_section)
-        };
-        let answers = records_in(Section::Answer);
         // Use the lowest TTL of the chain, because a CNAME may expire before the addresses do.
-        let ttl_s = answers.clone().map(|(_, rr)| rr.ttl_s).min().unwrap_or(0);
-        let rdatas = answers.filter(|(_, rr)| rr.rtype == rtype);
-        let rdatas: Vec<_> = rdatas.map(|(_, rr)| rr.rdata.clone()).collect();
-        let authority_has =
-            |record_type: Rtype| records_in(Section::Authority).any(|(_, rr)| rr.rtype == record_type);
+        let ttl_s = self
+            .records_in(Section::Answer)
+            .map(|rr| rr.ttl_s)
+            .min()
+            .unwrap_or(0);
+        let rdatas: Vec<_> = self
+            .records_in(Section::Answer)
+            .filter(|rr| rr.rtype == rtype)
+            .map(|rr| rr.rdata.clone())
+            .collect();
+        let authority_has = |record_type: Rtype| {
+            self.records_in(Section::Authority)
+                .any(|rr| rr.rtype == record_type)
+        };
         // A referral does not prove that the name has no addresses (RFC 2308, 2.2).
         let is_referral =
             self.rcode == rcode::NOERROR && authority_has(Rtype::NS) && !authority_has(Rtype::SOA);
@@ -256,11 +268,15 @@ impl UpstreamResponse {
 
     /// The addresses in the answer section.
     pub fn ip_addresses(&self) -> impl Iterator<Item = std::net::IpAddr> {
-        let answers = self
-            .records
+        self.records_in(Section::Answer)
+            .filter_map(|rr| crate::rr::ip_address(rr.rtype, &rr.rdata))
+    }
+
+    fn records_in(&self, section: Section) -> impl DoubleEndedIterator<Item = &Rr> {
+        self.records
             .iter()
-            .filter(|(section, _)| *section == Section::Answer);
-        answers.filter_map(|(_, rr)| crate::rr::ip_address(rr.rtype, &rr.rdata))
+            .filter(move |(record_section, _)| *record_section == section)
+            .map(|(_, rr)| rr)
     }
 
     /// Returns the target of a final CNAME that the response does not resolve, or `None` if the response is
@@ -276,10 +292,12 @@ impl UpstreamResponse {
         {
             return None;
         }
-        let answers = self.records.iter().rev();
-        let mut answers =
-            answers.filter(|(section, rr)| *section == Section::Answer && rr.rtype != Rtype::RRSIG);
-        let (_, last) = answers.next().filter(|(_, last)| last.rtype == Rtype::CNAME)?;
+        let last = self
+            .records_in(Section::Answer)
+            .rfind(|rr| rr.rtype != Rtype::RRSIG)?;
+        if last.rtype != Rtype::CNAME {
+            return None;
+        }
         DnsName::from_wire(&last.rdata).ok()
     }
 
@@ -303,19 +321,14 @@ impl UpstreamResponse {
         if self.is_failure() {
             return FAILURE_TTL_S;
         }
-        let records_in = |target_section: Section| {
-            self.records
-                .iter()
-                .filter(move |(section, _)| *section == target_section)
-        };
-        let answer_ttl_s = records_in(Section::Answer).map(|(_, rr)| rr.ttl_s).min();
+        let answer_ttl_s = self.records_in(Section::Answer).map(|rr| rr.ttl_s).min();
         let is_positive = self.rcode == rcode::NOERROR && answer_ttl_s.is_some();
-        let mut soas = records_in(Section::Authority).filter(|(_, rr)| rr.rtype == Rtype::SOA);
+        let soa = self
+            .records_in(Section::Authority)
+            .find(|rr| rr.rtype == Rtype::SOA);
         // RFC 2308, 5: a negative response without an SOA is not cached. A CNAME chain can also end in a
         // negative response.
-        let negative_ttl_s = soas
-            .next()
-            .map(|(_, soa)| negative_ttl(soa.ttl_s, &soa.rdata).min(MAX_NEGATIVE_CACHE_TTL_S));
+        let negative_ttl_s = soa.map(|soa| negative_ttl(soa.ttl_s, &soa.rdata).min(MAX_NEGATIVE_CACHE_TTL_S));
         match (answer_ttl_s, negative_ttl_s) {
             (Some(answer_ttl_s), Some(negative_ttl_s)) => answer_ttl_s.min(negative_ttl_s),
             (Some(answer_ttl_s), None) if is_positive => answer_ttl_s,

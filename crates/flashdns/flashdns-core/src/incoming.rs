@@ -14,7 +14,7 @@ use crate::{
     message::{self, Flags},
     name::DnsName,
     packed::NameRows,
-    rr::{RrSet, RrSetError, Rtype, comparison_key},
+    rr::{RrSet, RrSetError, Rtype, SOA_NUMBERS_LEN, comparison_key},
     serial,
     tree::Snapshot,
     wire::{self, Reader, u32_at},
@@ -43,14 +43,16 @@ pub fn encode_query(zone: &DnsName, id: [u8; 2], kind: Query) -> Vec<u8> {
         Query::Ixfr(serial) => (Rtype::IXFR, Some(serial)),
     };
     let mut message = id.to_vec();
-    message.extend([0, 0, 0, 1, 0, 0, 0, u8::from(serial.is_some()), 0, 0]);
+    // No flags, one question, and for IXFR one authority record.
+    let authority_count = u8::from(serial.is_some());
+    message.extend([0, 0, 0, 1, 0, 0, 0, authority_count, 0, 0]);
     message.extend_from_slice(zone.wire());
     message.extend(rtype.0.to_be_bytes());
     message.extend(CLASS_IN.to_be_bytes());
     if let Some(serial) = serial {
         // The authority section has an SOA of which only the serial matters (RFC 1995, 3). Its RDATA is 22
         // bytes, with the root for both names.
-        message.extend([0xc0, 12]);
+        message.extend(message::QUESTION_NAME_POINTER);
         message.extend(Rtype::SOA.0.to_be_bytes());
         message.extend(CLASS_IN.to_be_bytes());
         message.extend([0, 0, 0, 0, 0, 22, 0, 0]);
@@ -124,19 +126,27 @@ fn read_record(message: &[u8], reader: &mut Reader<'_>) -> Result<Rr, IncomingEr
     if record.class != CLASS_IN {
         return Err(IncomingError::Malformed);
     }
+    let ttl_s = record.effective_ttl_s();
     Ok(Rr {
         owner: record.owner,
         rtype: record.rtype,
-        // RFC 2181, 8: a TTL with the highest bit set is treated as 0.
-        ttl_s: i32::try_from(record.ttl_s).map_or(0, |_| record.ttl_s),
+        ttl_s,
         rdata: rdata.into(),
     })
 }
 
-/// Returns one of the five numbers at the end of SOA RDATA: 0 serial, 1 refresh, 2 retry, 3 expire, 4
-/// minimum.
-fn soa_field(rdata: &[u8], index: usize) -> Option<u32> {
-    u32_at(rdata, rdata.len().checked_sub(20)? + 4 * index)
+/// The 32-bit numbers that follow the two names in SOA RDATA, in wire order.
+#[derive(Clone, Copy)]
+enum SoaField {
+    Serial,
+    Refresh,
+    Retry,
+    Expire,
+}
+
+fn soa_field(rdata: &[u8], field: SoaField) -> Option<u32> {
+    let numbers_offset = rdata.len().checked_sub(SOA_NUMBERS_LEN)?;
+    u32_at(rdata, numbers_offset + size_of::<u32>() * field as usize)
 }
 
 /// Returns the serial in the reply to [`Query::Soa`].
@@ -145,7 +155,7 @@ pub fn parse_soa_reply(zone: &DnsName, id: [u8; 2], message: &[u8]) -> Result<u3
     for _ in 0..reader.answer_count() {
         let rr = read_record(message, &mut reader)?;
         if rr.rtype == Rtype::SOA && rr.owner == *zone && flags.has(Flags::AA) {
-            return soa_field(&rr.rdata, 0).ok_or(IncomingError::Malformed);
+            return soa_field(&rr.rdata, SoaField::Serial).ok_or(IncomingError::Malformed);
         }
     }
     Err(IncomingError::NoZone)
@@ -169,17 +179,17 @@ impl Timers {
     #[must_use]
     pub fn from_soa(soa: &RrSet) -> Self {
         let rdata = soa.rdatas().first();
-        let timer = |index| {
-            let seconds = rdata.and_then(|rdata| soa_field(rdata, index)).unwrap_or(0);
+        let timer = |field| {
+            let seconds = rdata.and_then(|rdata| soa_field(rdata, field)).unwrap_or(0);
             seconds.clamp(Self::MIN_INTERVAL_S, Self::MAX_INTERVAL_S)
         };
-        let refresh_s = timer(1);
-        let retry_s = timer(2);
+        let refresh_s = timer(SoaField::Refresh);
+        let retry_s = timer(SoaField::Retry);
         Self {
             refresh_s,
             retry_s,
             // Allow for one refresh and one retry, or the zone would expire and return over and over.
-            expire_s: timer(3).max(refresh_s.saturating_add(retry_s)),
+            expire_s: timer(SoaField::Expire).max(refresh_s.saturating_add(retry_s)),
         }
     }
 }
@@ -288,7 +298,9 @@ impl InboundTransfer {
     }
 
     fn serial(&self) -> Option<u32> {
-        self.soa.as_ref().and_then(|soa| soa_field(&soa.rdata, 0))
+        self.soa
+            .as_ref()
+            .and_then(|soa| soa_field(&soa.rdata, SoaField::Serial))
     }
 
     fn is_current(&self) -> bool {
@@ -298,7 +310,11 @@ impl InboundTransfer {
 
     fn push_record(&mut self, rr: Rr) -> Result<(), IncomingError> {
         let is_soa = rr.rtype == Rtype::SOA && rr.owner == self.zone;
-        let serial = soa_field(&rr.rdata, 0).filter(|_| is_soa);
+        let serial = if is_soa {
+            soa_field(&rr.rdata, SoaField::Serial)
+        } else {
+            None
+        };
         let final_serial = self.serial();
         self.stage = match (self.stage, serial) {
             (Stage::Start, Some(_)) => {
@@ -312,18 +328,18 @@ impl InboundTransfer {
             }
             (Stage::AfterFirstSoa | Stage::Full, None) => {
                 self.is_full_transfer = true;
-                self.kind(EditKind::Add, rr)?;
+                self.push_edit(EditKind::Add, rr)?;
                 Stage::Full
             }
             (Stage::Removing, Some(to)) => Stage::Adding(to),
             (Stage::Removing, None) => {
-                self.kind(EditKind::Remove, rr)?;
+                self.push_edit(EditKind::Remove, rr)?;
                 Stage::Removing
             }
             (Stage::Adding(to), Some(_)) if serial == Some(to) && serial == final_serial => Stage::Done,
             (Stage::Adding(to), Some(_)) if serial == Some(to) => Stage::Removing,
             (Stage::Adding(to), None) => {
-                self.kind(EditKind::Add, rr)?;
+                self.push_edit(EditKind::Add, rr)?;
                 Stage::Adding(to)
             }
             _ => return Err(IncomingError::Order),
@@ -331,7 +347,7 @@ impl InboundTransfer {
         Ok(())
     }
 
-    fn kind(&mut self, edit: EditKind, rr: Rr) -> Result<(), IncomingError> {
+    fn push_edit(&mut self, kind: EditKind, rr: Rr) -> Result<(), IncomingError> {
         if self.edits.len() >= MAX_INBOUND_TRANSFER_RECORDS || self.bytes.len() >= MAX_INBOUND_TRANSFER_BYTES
         {
             return Err(IncomingError::TooLarge);
@@ -340,7 +356,7 @@ impl InboundTransfer {
         if rr.owner.is_within(&self.zone) {
             let too_large = |_| IncomingError::TooLarge;
             self.edits.push(RecordEdit {
-                kind: edit,
+                kind,
                 rtype: rr.rtype,
                 ttl_s: rr.ttl_s,
                 start: self.bytes.len().try_into().map_err(too_large)?,
@@ -367,8 +383,9 @@ impl InboundTransfer {
         let soa = self.soa.ok_or(IncomingError::Order)?;
         let mut edits = self.edits;
         let bytes = self.bytes;
+
         // The sort is stable, so the edits of each name stay in order.
-        edits.sort_by_key(|kind| kind.owner(&bytes));
+        edits.sort_by_key(|edit| edit.owner(&bytes));
         let mut changed = NameRows::default();
         for name_edits in edits.chunk_by(|a, b| a.owner(&bytes) == b.owner(&bytes)) {
             let name =
@@ -387,12 +404,13 @@ impl InboundTransfer {
         // A full transfer deletes the names that it does not contain.
         if self.is_full_transfer {
             for name in snapshot.names_within(&self.zone) {
-                let position = edits.binary_search_by_key(&name.wire(), |kind| kind.owner(&bytes));
+                let position = edits.binary_search_by_key(&name.wire(), |edit| edit.owner(&bytes));
                 if position.is_err() && !current_sets(snapshot, &name).is_empty() {
                     changed.push(&name, &[]);
                 }
             }
         }
+
         let set = RrSet::new(Rtype::SOA, soa.ttl_s, vec![soa.rdata]);
         Ok(Some(ZoneDelta {
             soa: set.map_err(|_| IncomingError::Malformed)?,
@@ -436,15 +454,20 @@ fn apply_edits(
             return Err(IncomingError::Diverged);
         }
     }
-    let sets = sets.into_iter().filter(|(_, (_, rdatas))| !rdatas.is_empty());
-    sets.map(|(rtype, (ttl_s, rdatas))| {
-        RrSet::new(rtype, ttl_s, rdatas.into_values().collect()).map_err(|source| IncomingError::Records {
+
+    let mut after = Vec::new();
+    for (rtype, (ttl_s, rdatas)) in sets {
+        if rdatas.is_empty() {
+            continue;
+        }
+        let set = RrSet::new(rtype, ttl_s, rdatas.into_values().collect());
+        after.push(set.map_err(|source| IncomingError::Records {
             name: name.clone(),
             rtype,
             source,
-        })
-    })
-    .collect()
+        })?);
+    }
+    Ok(after)
 }
 
 /// Returns the zone that a NOTIFY message is for (RFC 1996), or `None` if the message is not a NOTIFY.
@@ -495,11 +518,14 @@ pub fn catalog_members(
     if !rdatas_of(&catalog.sets(&version), Rtype::TXT).is_some_and(is_version_2) {
         return Err(CatalogError::Version);
     }
+
     let mut members = BTreeMap::new();
     for node in catalog.names_within(&zones) {
-        let sets = catalog.sets(&node);
-        let Some(targets) = rdatas_of(&sets, Rtype::PTR).filter(|_| node.parent().as_ref() == Some(&zones))
-        else {
+        // Names further down hold the properties of a member.
+        if node.parent().as_ref() != Some(&zones) {
+            continue;
+        }
+        let Some(targets) = rdatas_of(&catalog.sets(&node), Rtype::PTR) else {
             continue;
         };
         let [zone] = targets.as_slice() else {

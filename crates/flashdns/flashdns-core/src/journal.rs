@@ -54,13 +54,13 @@ impl JournalStep {
 
     /// Returns the estimated memory use in bytes.
     fn bytes(&self) -> usize {
+        const BYTES_PER_ALIAS_TARGET: usize = 512;
         let records = self.removed.iter().chain(&self.added);
-        let bytes = records.map(|rr| size_of::<Rr>() + rr.owner.wire().len() + rr.rdata.len());
-        bytes.sum::<usize>()
-            + self
-                .inputs
-                .as_ref()
-                .map_or(0, |inputs| 512 * inputs.targets.len())
+        let record_bytes: usize = records
+            .map(|rr| size_of::<Rr>() + rr.owner.wire().len() + rr.rdata.len())
+            .sum();
+        let alias_targets = self.inputs.as_ref().map_or(0, |inputs| inputs.targets.len());
+        record_bytes + BYTES_PER_ALIAS_TARGET * alias_targets
     }
 }
 
@@ -157,15 +157,18 @@ impl Journal {
         let start = self.start?;
         let last_serial = serial::from_revision(u64::try_from(self.last_revision).ok()?);
         // Convert the 32-bit serials back to revisions by counting backwards from the latest revision.
-        let to = self.last_revision - i64::from(last_serial.wrapping_sub(to));
-        let from = to - i64::from(serial::from_revision(u64::try_from(to).ok()?).wrapping_sub(from));
-        if from < start {
+        let to_revision = self.last_revision - i64::from(last_serial.wrapping_sub(to));
+        if to_revision < 0 {
+            return None;
+        }
+        let from_revision = to_revision - i64::from(to.wrapping_sub(from));
+        if from_revision < start {
             return None;
         }
         let steps_in_range = self
             .steps
             .iter()
-            .filter(|step| step.revision > from && step.revision <= to);
+            .filter(|step| step.revision > from_revision && step.revision <= to_revision);
         Some(steps_in_range.cloned().collect())
     }
 }

@@ -5,7 +5,7 @@ use crate::{
     limits::{MAX_COMPRESSION_NAMES, MAX_QUERY_RECORDS, MAX_UDP_REPLY},
     name,
     node::Set,
-    rr::{Rtype, compressible_names},
+    rr::{RDATA_LENGTH_OFFSET, RECORD_FIELDS_LEN, Rtype, SOA_NUMBERS_LEN, compressible_names},
 };
 
 pub(crate) const HEADER_LEN: usize = 12;
@@ -14,6 +14,19 @@ const OPT_LENGTH: usize = 11;
 /// Length of a cookie option with a client and a server cookie.
 const COOKIE_OPTION_LEN: usize = 4 + CLIENT_COOKIE_LEN + SERVER_COOKIE_LEN;
 const CLASS_IN: u16 = 1;
+
+// Positions in the header (RFC 1035, 4.1.1).
+const FLAGS_OFFSET: usize = 2;
+const QUESTION_COUNT_OFFSET: usize = 4;
+/// The counts of the answer, authority and additional sections.
+const RECORD_COUNTS: std::ops::Range<usize> = 6..HEADER_LEN;
+
+// Bits in the first flags byte of an OPT record.
+const DNSSEC_OK: u8 = 0x80;
+const COMPACT_OK: u8 = 0x40;
+
+/// A compression pointer to the question's name, which follows the header.
+pub(crate) const QUESTION_NAME_POINTER: [u8; 2] = [0xc0, HEADER_LEN as u8];
 
 /// The response codes that this server sends (RFC 6895, 2.3).
 pub(crate) mod rcode {
@@ -107,10 +120,10 @@ pub(crate) fn header(query: &[u8]) -> Option<([u8; 2], Flags)> {
 /// that could be parsed.
 pub(crate) fn body(query: &[u8]) -> Result<(Question<'_>, Option<Edns<'_>>), Option<Question<'_>>> {
     let count = |offset| u16_at(query, offset).unwrap_or(0);
-    let questions = count(4);
-    let answers = count(6);
-    let authorities = count(8);
-    let additional = count(10);
+    let questions = count(QUESTION_COUNT_OFFSET);
+    let answers = count(Section::Answer as usize);
+    let authorities = count(Section::Authority as usize);
+    let additional = count(Section::Additional as usize);
     if questions != 1 {
         // RFC 9619: a query has exactly one question.
         return Err(None);
@@ -156,10 +169,14 @@ fn additional_record(query: &[u8], offset: usize) -> Option<(Option<Edns<'_>>, u
     let is_root = *query.get(offset)? == 0;
     let fields_offset = skip_name(query, offset)?;
     let rtype = Rtype(u16_at(query, fields_offset)?);
+
+    // An OPT record has the UDP size in its class field, and the version and flags in its TTL field.
     let udp_size = u16_at(query, fields_offset + 2)?;
-    let &[_, version, flags, _] = query.get(fields_offset + 4..fields_offset + 8)?.first_chunk()?;
-    let rdata_offset = fields_offset + 10;
-    let end = rdata_offset + usize::from(u16_at(query, fields_offset + 8)?);
+    let &[_, version, flags, _] = query
+        .get(fields_offset + 4..fields_offset + RDATA_LENGTH_OFFSET)?
+        .first_chunk()?;
+    let rdata_offset = fields_offset + RECORD_FIELDS_LEN;
+    let end = rdata_offset + usize::from(u16_at(query, fields_offset + RDATA_LENGTH_OFFSET)?);
     let rdata = query.get(rdata_offset..end)?;
     if rtype != Rtype::OPT {
         return Some((None, end));
@@ -174,8 +191,8 @@ fn additional_record(query: &[u8], offset: usize) -> Option<(Option<Edns<'_>>, u
         Some(Edns {
             udp_size,
             version,
-            dnssec_ok: flags & 0x80 != 0,
-            compact_ok: flags & 0x40 != 0,
+            dnssec_ok: flags & DNSSEC_OK != 0,
+            compact_ok: flags & COMPACT_OK != 0,
             cookie,
         }),
         end,
@@ -269,9 +286,9 @@ impl<'o, 'a> Writer<'o, 'a> {
             name_count: 0,
         };
         if let Some(question) = question {
-            writer.remember(12, question.name);
+            writer.remember(HEADER_LEN as u16, question.name);
             writer.out.extend_from_slice(question.raw);
-            writer.add_to_count(4, 1);
+            writer.add_to_count(QUESTION_COUNT_OFFSET, 1);
         }
         writer
     }
@@ -287,16 +304,16 @@ impl<'o, 'a> Writer<'o, 'a> {
 
     /// Whether the reply has no records yet.
     pub(crate) fn is_empty(&self) -> bool {
-        self.out.get(6..12).is_some_and(|counts| counts == [0; 6])
+        self.out.get(RECORD_COUNTS).is_some_and(|counts| counts == [0; 6])
     }
 
     pub(crate) fn set_flag(&mut self, flag: u16) {
-        self.patch(2, |word| word | flag);
+        self.patch(FLAGS_OFFSET, |word| word | flag);
     }
 
     /// Sets the low four bits of the response code. The upper bits go into the OPT record.
     fn set_rcode(&mut self, rcode: u16) {
-        self.patch(2, |word| (word & !0xf) | (rcode & 0xf));
+        self.patch(FLAGS_OFFSET, |word| (word & !0xf) | (rcode & 0xf));
     }
 
     fn patch(&mut self, offset: usize, change: impl FnOnce(u16) -> u16) {
@@ -317,7 +334,7 @@ impl<'o, 'a> Writer<'o, 'a> {
 
     /// Returns the current position, for a later [`Self::rollback`].
     pub(crate) fn mark(&self) -> Mark {
-        let counts = self.out.get(6..).and_then(|rest| rest.first_chunk());
+        let counts = self.out.get(RECORD_COUNTS).and_then(|rest| rest.first_chunk());
         Mark {
             length: self.out.len(),
             name_count: self.name_count,
@@ -329,7 +346,7 @@ impl<'o, 'a> Writer<'o, 'a> {
     pub(crate) fn rollback(&mut self, mark: Mark) {
         self.out.truncate(mark.length);
         self.name_count = mark.name_count;
-        if let Some(counts) = self.out.get_mut(6..12) {
+        if let Some(counts) = self.out.get_mut(RECORD_COUNTS) {
             counts.copy_from_slice(&mark.counts);
         }
     }
@@ -349,13 +366,14 @@ impl<'o, 'a> Writer<'o, 'a> {
         );
         let mark = self.mark();
         self.put(section, owner, rtype, ttl_s, &[])?;
-        let (Ok(length), true) = (
-            u16::try_from(rdata.len()),
-            self.out.len() + rdata.len() <= self.limit,
-        ) else {
-            self.rollback(mark);
-            return Err(MessageFull);
+        let length = match u16::try_from(rdata.len()) {
+            Ok(length) if self.out.len() + rdata.len() <= self.limit => length,
+            _ => {
+                self.rollback(mark);
+                return Err(MessageFull);
+            }
         };
+        // The record was written with empty RDATA, so its length field is the last two bytes.
         let offset = self.out.len() - 2;
         self.patch(offset, |_| length);
         self.out.extend_from_slice(rdata);
@@ -418,11 +436,13 @@ impl<'o, 'a> Writer<'o, 'a> {
         let length_at = self.out.len();
         self.out.extend([0; 2]);
         self.put_rdata(rtype, rdata);
-        let length = u16::try_from(self.out.len() - length_at - 2);
-        let (Ok(length), true) = (length, self.out.len() <= self.limit) else {
-            self.out.truncate(start);
-            self.name_count = saved_name_count;
-            return Err(MessageFull);
+        let length = match u16::try_from(self.out.len() - length_at - 2) {
+            Ok(length) if self.out.len() <= self.limit => length,
+            _ => {
+                self.out.truncate(start);
+                self.name_count = saved_name_count;
+                return Err(MessageFull);
+            }
         };
         self.patch(length_at, |_| length);
         self.add_to_count(section as usize, 1);
@@ -500,13 +520,13 @@ impl<'o, 'a> Writer<'o, 'a> {
     }
 
     pub(crate) fn clear_flag(&mut self, flag: u16) {
-        self.patch(2, |word| word & !flag);
+        self.patch(FLAGS_OFFSET, |word| word & !flag);
     }
 
     /// Replaces the serial of the SOA record that was written last. SOA RDATA ends in five 32-bit numbers, of
     /// which the serial is the first.
     pub(crate) fn set_last_serial(&mut self, serial: u32) {
-        let offset = self.out.len().saturating_sub(20);
+        let offset = self.out.len().saturating_sub(SOA_NUMBERS_LEN);
         if let Some(field) = self.out.get_mut(offset..offset + 4) {
             field.copy_from_slice(&serial.to_be_bytes());
         }
@@ -518,16 +538,20 @@ impl<'o, 'a> Writer<'o, 'a> {
         if let Some(edns) = self.edns {
             let [.., size_high, size_low] = MAX_UDP_REPLY.to_be_bytes();
             let extended = (rcode >> 4).to_be_bytes()[1];
-            let flags = if edns.dnssec_ok { 0x80 } else { 0 };
+            let flags = if edns.dnssec_ok { DNSSEC_OK } else { 0 };
             let cookie = self.cookie.zip(edns.cookie);
             let [length, option_len] = match cookie {
                 // The RDATA length and the option length both fit into one byte.
                 Some(_) => [28, 24],
                 None => [0, 0],
             };
+
+            // Root owner, type OPT, UDP payload size, extended response code, version 0, flags and RDATA
+            // length.
             self.out
                 .extend([0, 0, 41, size_high, size_low, extended, 0, flags, 0, 0, length]);
             if let Some((server, cookie_option)) = cookie {
+                // Option code 10 (COOKIE) and the length of the option.
                 self.out.extend([0, 10, 0, option_len]);
                 self.out.extend_from_slice(cookie_option.client);
                 self.out.extend_from_slice(&server);
@@ -554,22 +578,17 @@ pub(crate) fn starts_label(name: &[u8], offset: usize) -> bool {
 pub(crate) fn write_empty_reply(query: &[u8], rcode: u16, out: &mut Vec<u8>) {
     out.clear();
     let Some((id, flags)) = header(query) else { return };
-    let question = question(query).filter(|_| u16_at(query, 4) == Some(1));
-    Writer::new(
-        out,
-        crate::limits::PLAIN_UDP_REPLY,
-        id,
-        flags,
-        question.map(|(question, _)| question),
-        None,
-    )
-    .finish(rcode);
+    let question = match question(query) {
+        Some((question, _)) if u16_at(query, QUESTION_COUNT_OFFSET) == Some(1) => Some(question),
+        _ => None,
+    };
+    Writer::new(out, crate::limits::PLAIN_UDP_REPLY, id, flags, question, None).finish(rcode);
 }
 
 /// Writes an empty reply with the TC flag, which makes the client retry over TCP.
 pub(crate) fn write_truncated(query: &[u8], out: &mut Vec<u8>) {
     write_empty_reply(query, rcode::NOERROR, out);
-    if let Some(flags) = out.get_mut(2) {
+    if let Some(flags) = out.get_mut(FLAGS_OFFSET) {
         let [tc, _] = Flags::TC.to_be_bytes();
         *flags |= tc;
     }

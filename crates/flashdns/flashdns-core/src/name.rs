@@ -190,6 +190,7 @@ pub(crate) fn parse_to_wire(text: &str, origin: &[u8]) -> Result<Vec<u8>, NameEr
     let mut wire = Vec::with_capacity(text.len().min(MAX_NAME) + origin.len());
     let mut bytes = text.bytes();
     loop {
+        // Read one label. Its length byte is filled in afterwards.
         let start = wire.len();
         wire.push(0);
         let is_relative = loop {

@@ -11,6 +11,8 @@ use crate::rr::{RrSet, Rtype};
 
 const ROW_HEADER_LEN: usize = 8;
 const SET_HEADER_LEN: usize = 10;
+const SET_COUNT_OFFSET: usize = 2;
+const CHILDREN_OFFSET: usize = 4;
 const HAS_SOA: u8 = 1;
 const HAS_NS: u8 = 2;
 const HAS_DNAME: u8 = 4;
@@ -46,18 +48,20 @@ fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
 /// Appends a row. Returns `false`, and writes nothing, if the name length or the number of sets overflows its
 /// header field.
 pub(crate) fn write(out: &mut Vec<u8>, name: &[u8], children: u32, sets: &[RrSet]) -> bool {
-    let (Ok(length), Ok(count)) = (u8::try_from(name.len()), u16::try_from(sets.len())) else {
+    let (Ok(name_len), Ok(count)) = (u8::try_from(name.len()), u16::try_from(sets.len())) else {
         return false;
     };
-    let flag = |rtype, flag| {
-        if sets.iter().any(|set| set.rtype() == rtype) {
-            flag
-        } else {
-            0
+    let mut flags = 0;
+    for set in sets {
+        match set.rtype() {
+            Rtype::SOA => flags |= HAS_SOA,
+            Rtype::NS => flags |= HAS_NS,
+            Rtype::DNAME => flags |= HAS_DNAME,
+            _ => {}
         }
-    };
-    out.push(length);
-    out.push(flag(Rtype::SOA, HAS_SOA) | flag(Rtype::NS, HAS_NS) | flag(Rtype::DNAME, HAS_DNAME));
+    }
+    out.push(name_len);
+    out.push(flags);
     out.extend(count.to_be_bytes());
     out.extend(children.to_be_bytes());
     out.extend_from_slice(name);
@@ -83,20 +87,14 @@ pub(crate) fn write(out: &mut Vec<u8>, name: &[u8], children: u32, sets: &[RrSet
 
 /// Returns an upper bound on the number of bytes that [`write`] appends.
 pub(crate) fn size(name: &[u8], sets: &[RrSet]) -> usize {
-    let set_size = |set_size: &RrSet| {
-        SET_HEADER_LEN
-            + set_size
-                .rdatas()
-                .iter()
-                .map(|rdata| rdata.len() + 2)
-                .sum::<usize>()
-    };
+    let set_size =
+        |set: &RrSet| SET_HEADER_LEN + set.rdatas().iter().map(|rdata| rdata.len() + 2).sum::<usize>();
     ROW_HEADER_LEN + name.len() + sets.iter().map(set_size).sum::<usize>()
 }
 
 /// Sets the number of children of the node at the start of `row`.
 pub(crate) fn set_children(row: &mut [u8], children: u32) {
-    if let Some(field) = row.get_mut(4..ROW_HEADER_LEN) {
+    if let Some(field) = row.get_mut(CHILDREN_OFFSET..ROW_HEADER_LEN) {
         field.copy_from_slice(&children.to_be_bytes());
     }
 }
@@ -128,7 +126,7 @@ impl<'a> Node<'a> {
 
     /// Returns the number of direct children of this name.
     pub(crate) fn children(self) -> u32 {
-        u32_at(self.0, 4).unwrap_or(0)
+        u32_at(self.0, CHILDREN_OFFSET).unwrap_or(0)
     }
 
     fn has(self, flag: u8) -> bool {
@@ -150,13 +148,13 @@ impl<'a> Node<'a> {
 
     /// Whether the node has neither records nor children.
     pub(crate) fn is_unused(self) -> bool {
-        self.children() == 0 && u16_at(self.0, 2).unwrap_or(0) == 0
+        self.children() == 0 && u16_at(self.0, SET_COUNT_OFFSET).unwrap_or(0) == 0
     }
 
     pub(crate) fn sets(self) -> Sets<'a> {
         let start = ROW_HEADER_LEN + self.name().len();
         Sets {
-            remaining: u16_at(self.0, 2).unwrap_or(0),
+            remaining: u16_at(self.0, SET_COUNT_OFFSET).unwrap_or(0),
             rest: self.0.get(start..).unwrap_or(&[]),
         }
     }
@@ -254,11 +252,13 @@ mod tests {
         row.extend(b"what stands behind");
         set_children(&mut row, 9);
         let node = Node::from_row(&row);
-        assert_eq!(
-            (node.name(), node.children(), node.len()),
-            (&b"\x01x\0"[..], 9, row.len() - 18)
-        );
-        assert!(node.has_ns() && !node.is_apex() && !node.has_dname() && !node.is_unused());
+        assert_eq!(node.name(), &b"\x01x\0"[..]);
+        assert_eq!(node.children(), 9);
+        assert_eq!(node.len(), row.len() - 18);
+        assert!(node.has_ns());
+        assert!(!node.is_apex());
+        assert!(!node.has_dname());
+        assert!(!node.is_unused());
         let decoded: Vec<RrSet> = node.sets().filter_map(Set::to_owned).collect();
         assert_eq!(decoded, sets);
         assert!(node.set(Rtype::MX).is_none());

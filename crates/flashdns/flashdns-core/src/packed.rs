@@ -45,7 +45,9 @@ impl NameRows {
 impl FromIterator<(DnsName, Vec<RrSet>)> for NameRows {
     fn from_iter<I: IntoIterator<Item = (DnsName, Vec<RrSet>)>>(names: I) -> Self {
         let mut rows = Self::default();
-        names.into_iter().for_each(|(name, sets)| rows.push(&name, &sets));
+        for (name, sets) in names {
+            rows.push(&name, &sets);
+        }
         rows
     }
 }
@@ -86,7 +88,9 @@ impl ZoneRows {
         };
         let rows = || std::iter::once(apex_node).chain(snapshot.nodes().filter(is_below));
         let mut bytes = Vec::with_capacity(rows().map(Node::len).sum());
-        rows().for_each(|node| bytes.extend_from_slice(node.row()));
+        for node in rows() {
+            bytes.extend_from_slice(node.row());
+        }
         Self::from_bytes(bytes)
     }
 

@@ -20,9 +20,14 @@ impl Snapshot {
     /// the responses.
     pub fn prefetch<'q>(&self, queries: impl Iterator<Item = &'q [u8]>) {
         let mut queries = queries.peekable();
-        let Some(first) = queries.next().filter(|_| queries.peek().is_some()) else {
+        let Some(first) = queries.next() else {
             return;
         };
+        // A single query has no other cache miss to overlap with.
+        if queries.peek().is_none() {
+            return;
+        }
+
         let mut locations = [None; PREFETCH_BATCH_SIZE];
         let mut buffer = [0; MAX_NAME];
         for (location, query) in locations.iter_mut().zip(std::iter::once(first).chain(queries)) {
@@ -39,8 +44,12 @@ impl Snapshot {
                 .as_ref()
                 .and_then(|zones| zones.closest(name, Viewer::new(None, false)));
             let tree = zone.map_or(self, |zone| &zone.tree);
-            *location = (tree.names() >= MIN_NAMES).then(|| tree.shard_of(name));
+            if tree.names() >= MIN_NAMES {
+                *location = Some(tree.shard_of(name));
+            }
         }
+
+        // The XOR and `black_box` only keep the compiler from removing the loads.
         let locations = || locations.iter().flatten();
         black_box(locations().fold(0, |sum, (shard, tag)| sum ^ shard.touch_slot(*tag)));
         black_box(locations().fold(0, |sum, (shard, tag)| sum ^ shard.touch_row(*tag)));

@@ -2,6 +2,7 @@
 //!
 //! Each primary and secondary zone has its own tree, so zones nest without mixing their records, and zones of the same name can
 //! exist for different tenants. The cluster's built-in zones share the main tree.
+//! A guest is a tenant's VM that sends a query.
 
 use std::sync::Arc;
 
@@ -141,17 +142,30 @@ impl Snapshot {
                 .take_while(|apex| apex.len() >= min_apex_len)
                 .any(|apex| self.has_apex(apex))
         };
-        let ds_parent = parent(lower).filter(|ds_parent| {
-            is_ds && (primaries.closest(ds_parent, viewer).is_some() || has_main_apex(ds_parent, 0))
-        });
-        let name = ds_parent.unwrap_or(lower);
-        let primary = primaries.closest(name, viewer)?;
-        let is_in_private_network = |guest: &Guest| self.private_node(guest.network, lower).is_some();
-        // If the main tree has a zone with the same apex, that zone wins over a private zone and loses to a
-        // public one.
-        let min_apex_len = primary.apex.wire().len() + usize::from(primary.audience == Audience::Owner);
-        let is_main_closer =
-            has_main_apex(name, min_apex_len) || viewer.guest.is_some_and(is_in_private_network);
-        (!is_main_closer).then_some(primary)
+        let is_served = |name: &[u8]| primaries.closest(name, viewer).is_some() || has_main_apex(name, 0);
+        let lookup_name = match parent(lower) {
+            Some(parent_name) if is_ds && is_served(parent_name) => parent_name,
+            _ => lower,
+        };
+        let primary = primaries.closest(lookup_name, viewer)?;
+
+        // A closer zone in the main tree wins. So does one with the same apex, unless the primary zone is
+        // private.
+        let apex_len = primary.apex.wire().len();
+        let min_main_apex_len = if primary.audience == Audience::Owner {
+            apex_len + 1
+        } else {
+            apex_len
+        };
+        if has_main_apex(lookup_name, min_main_apex_len) {
+            return None;
+        }
+        // The names of a guest's private network are in the main tree, and override every zone.
+        if let Some(guest) = viewer.guest
+            && self.private_node(guest.network, lower).is_some()
+        {
+            return None;
+        }
+        Some(primary)
     }
 }

@@ -3,10 +3,14 @@
 use super::answer::{AnswerError, ChainStep, Responder};
 use crate::{
     alias,
-    dnssec::{Denial, Unsignable, Zone, chain::Chain, denial, denial::negative_ttl},
+    dnssec::{
+        Denial, Unsignable, Zone,
+        chain::Chain,
+        denial::{self, negative_ttl},
+    },
     message::{MessageFull, Section},
     node::{Node, Set},
-    rr::Rtype,
+    rr::{Rtype, SOA_NUMBERS_LEN},
 };
 
 impl From<Unsignable> for AnswerError {
@@ -41,13 +45,12 @@ pub(crate) enum ZonePosition {
 /// Returns the NSEC types of a name as seen from the zone that answers. `denied` is excluded from the types
 /// that an ALIAS implies.
 fn nsec_types_for_step(step: &ChainStep<'_>, node: Node<'_>, denied: Rtype) -> Vec<u16> {
-    let position = match (
-        step.parent_side || step.walk.cut.is_some(),
-        node.ptr_eq(step.zone),
-    ) {
-        (true, _) => ZonePosition::Cut,
-        (false, true) => ZonePosition::Apex,
-        (false, false) => ZonePosition::Inside,
+    let position = if step.parent_side || step.walk.cut.is_some() {
+        ZonePosition::Cut
+    } else if node.ptr_eq(step.zone) {
+        ZonePosition::Apex
+    } else {
+        ZonePosition::Inside
     };
     nsec_types(node, position, denied)
 }
@@ -76,6 +79,7 @@ pub(crate) fn nsec_types(node: Node<'_>, position: ZonePosition, denied: Rtype) 
 impl<'a> Responder<'_, 'a> {
     /// Returns the signing state of the step's zone, if this server signs it.
     pub(crate) fn signed_zone(&self, step: &ChainStep<'a>) -> Option<&'a Zone> {
+        // With a single signed zone, a comparison avoids hashing the name.
         if self.snapshot.signing.len() <= 1 {
             return self
                 .snapshot
@@ -91,9 +95,11 @@ impl<'a> Responder<'_, 'a> {
         if !self.dnssec_ok {
             return None;
         }
-        let stored = || self.snapshot.presigned.get(step.zone.name());
-        let online = self.signed_zone(step).map(Signing::Online);
-        online.or_else(|| stored().map(|chain| Signing::Stored(chain)))
+        if let Some(zone) = self.signed_zone(step) {
+            return Some(Signing::Online(zone));
+        }
+        let chain = self.snapshot.presigned.get(step.zone.name())?;
+        Some(Signing::Stored(chain))
     }
 
     /// Whether the zone uses compact denial, which proves a nonexistent name as a name without types.
@@ -115,17 +121,17 @@ impl<'a> Responder<'_, 'a> {
                 .is_some_and(|zone| !zone.can_sign(self.now_s))
     }
 
-    /// Writes a set, with its signatures if `zone` is given. Writes nothing if they do not all fit.
+    /// Writes a set, with its signatures if `signing` is given. Writes nothing if they do not all fit.
     pub(crate) fn put_set(
         &mut self,
         section: Section,
         owner: &'a [u8],
         set: Set<'a>,
-        zone: Option<Signing<'a>>,
+        signing: Option<Signing<'a>>,
     ) -> Result<(), AnswerError> {
         let mark = self.writer.mark();
         self.writer.put_set(section, owner, set)?;
-        let result = match zone {
+        let result = match signing {
             None => return Ok(()),
             Some(Signing::Stored(_)) => self.put_stored_signatures(section, owner, set.rtype, set.ttl_s),
             Some(Signing::Online(zone)) => match self.precomputed_for_set(zone, section, owner, set) {
@@ -176,6 +182,7 @@ impl<'a> Responder<'_, 'a> {
         let owner = step.suffix(step.apex);
         self.writer.put(section, owner, Rtype::SOA, ttl_s, rdata)?;
         self.writer.set_last_serial(serial);
+
         let zone = match self.signature_source(step) {
             None => return Ok(()),
             Some(Signing::Stored(_)) => return self.put_stored_signatures(section, owner, Rtype::SOA, ttl_s),
@@ -183,7 +190,7 @@ impl<'a> Responder<'_, 'a> {
         };
         let mut data = rdata.to_vec();
         // The serial is the first of the five 32-bit numbers at the end of the RDATA.
-        let serial_offset = data.len().saturating_sub(20);
+        let serial_offset = data.len().saturating_sub(SOA_NUMBERS_LEN);
         if let Some(field) = data.get_mut(serial_offset..serial_offset + 4) {
             field.copy_from_slice(&serial.to_be_bytes());
         }
@@ -236,10 +243,10 @@ impl<'a> Responder<'_, 'a> {
         // The precomputed chain is not used for an ALIAS, because it lists the types that the target had when
         // it was last resolved.
         let has_alias = node.is_some_and(|node| node.set(Rtype::ALIAS).is_some());
-        let zone = match (signing, self.denial_chain(signing).filter(|_| !has_alias)) {
+        let zone = match (signing, self.denial_chain(signing)) {
             (Signing::Stored(chain), _) => return self.put_chain_denial((chain, self.snapshot), step),
-            (Signing::Online(_), Some(links)) => return self.put_chain_denial(links, step),
-            (Signing::Online(zone), None) => zone,
+            (Signing::Online(_), Some(links)) if !has_alias => return self.put_chain_denial(links, step),
+            (Signing::Online(zone), _) => zone,
         };
         let types = match node {
             Some(node) => nsec_types_for_step(step, node, self.question.rtype),
@@ -256,14 +263,19 @@ impl<'a> Responder<'_, 'a> {
         cut: Node<'a>,
         start: usize,
     ) -> Result<(), AnswerError> {
-        let Some(zone) = self.signature_source(step) else {
+        let Some(signing) = self.signature_source(step) else {
             return Ok(());
         };
-        match (cut.set(Rtype::DS), self.denial_chain(zone), zone) {
-            (Some(set), ..) => self.put_set(Section::Authority, step.suffix(start), set, Some(zone)),
-            (None, Some(links), _) => self.prove_name(links, step, cut.name()).map(|_| ()),
-            (None, None, Signing::Stored(_)) => Ok(()),
-            (None, None, Signing::Online(zone)) => {
+        if let Some(set) = cut.set(Rtype::DS) {
+            return self.put_set(Section::Authority, step.suffix(start), set, Some(signing));
+        }
+        if let Some(chain) = self.denial_chain(signing) {
+            self.prove_name(chain, step, cut.name())?;
+            return Ok(());
+        }
+        match signing {
+            Signing::Stored(_) => Ok(()),
+            Signing::Online(zone) => {
                 let types = vec![Rtype::NS.0, Rtype::RRSIG.0, Rtype::NSEC.0];
                 self.put_nsec(Section::Authority, step, start, types, zone)
             }
@@ -285,9 +297,10 @@ impl<'a> Responder<'_, 'a> {
             }
             // As with ANY, return the signatures of only one set (RFC 8482, 4.1).
             Rtype::RRSIG => {
-                let sets = node.sets().filter(|set| !denial::is_signer_generated(set.rtype));
-                let set = sets.filter(|set| set.rtype != Rtype::SOA);
-                let set = set.min_by_key(|set| set.approx_wire_size())?;
+                let set = node
+                    .sets()
+                    .filter(|set| !denial::is_signer_generated(set.rtype) && set.rtype != Rtype::SOA)
+                    .min_by_key(|set| set.approx_wire_size())?;
                 let signatures = zone.signatures(step.name, set.rtype, set.ttl_s, set.rdatas(), self.now_s);
                 Some(match signatures {
                     Ok(signatures) => self.put_signatures(Section::Answer, step.name, set.ttl_s, &signatures),

@@ -2,7 +2,7 @@
 //! directions.
 //!
 //! Types that are not in the table support only the generic format of RFC 3597. LOC, the parameters of SVCB
-//! and HTTPS, and the [`answer_signed_or_transfer`] fields of rarer types have their own modules.
+//! and HTTPS, and the [`special`] fields of rarer types have their own modules.
 
 mod special;
 
@@ -99,44 +99,62 @@ fn field_layout(rtype: Rtype) -> Option<(&'static [Field], &'static str)> {
     const KEY: &[Field] = &[U16, U8, ALGORITHM, Base64];
     const DIGEST: &[Field] = &[U16, ALGORITHM, Other(Special::DigestType), Hex];
     Some(match rtype.0 {
+        // A
         1 => (&[V4], "write one IPv4 address such as 192.0.2.1"),
+        // AAAA
         28 => (&[V6], "write one IPv6 address such as 2001:db8::1"),
+        // NS, MD, MF, CNAME, MB, MG, MR, PTR, NSAP-PTR, DNAME, ALIAS
         2..=5 | 7..=9 | 12 | 23 | 39 | 65_401 => (&[Name], "write one domain name"),
+        // SOA
         6 => (
             &[Name, Name, U32, Period, Period, Period, Period],
             "write primary server, mailbox, serial, refresh, retry, expire and minimum",
         ),
+        // HINFO
         13 => (&[Text, Text], "write processor and system, each in double quotes"),
+        // MX, AFSDB, RT, KX, LP
         15 | 18 | 21 | 36 | 107 => (
             &[U16, Name],
             "write a preference and a domain name, such as `10 mail.example.`",
         ),
+        // TXT, NINFO, SPF, AVC, RESINFO, WALLET, CLA, IPN
         16 | 56 | 99 | 258 | 261..=264 => (&[Texts], "write one or more strings in double quotes"),
+        // RP
         17 => (&[Name, Name], "write mailbox and the name of a text"),
+        // SRV
         33 => (
             &[U16, U16, U16, Name],
             "write priority, weight, port and domain name, such as `0 5 443 web.example.`",
         ),
+        // NAPTR
         35 => (
             &[U16, U16, Text, Text, Text, Name],
             "write order, preference, flags, service, expression and replacement",
         ),
+        // DS, CDS, TA, DLV
         43 | 59 | 32_768 | 32_769 => (DIGEST, "write key tag, algorithm, digest type and digest"),
+        // SSHFP
         44 => (&[U8, U8, Hex], "write algorithm, type and fingerprint"),
+        // DNSKEY, RKEY, CDNSKEY
         48 | 57 | 60 => (KEY, "write flags, protocol, algorithm and key"),
+        // TLSA, SMIMEA
         52 | 53 => (
             &[U8, U8, U8, Hex],
             "write usage, selector, matching type and data",
         ),
+        // OPENPGPKEY
         61 => (&[Base64], "write the key in base64"),
+        // SVCB, HTTPS
         64 | 65 => (
             &[U16, Name, Params],
             "write priority, target and parameters, such as `1 . alpn=h2,h3`",
         ),
+        // URI
         256 => (
             &[U16, U16, Rest],
             "write priority, weight and a target in double quotes",
         ),
+        // CAA
         257 => (
             &[U8, Tag, Rest],
             "write flags, tag and value, such as `0 issue \"ca.example\"`",
@@ -163,63 +181,94 @@ fn rare_field_layout(rtype: Rtype) -> Option<(&'static [Field], &'static str)> {
     ];
     const NSEC3: &[Field] = &[U8, U8, U16, Other(Salt), Other(HashedName), Other(Bitmap)];
     Some(match rtype.0 {
+        // WKS
         11 => (&[V4, Other(Services)], "write address, protocol and ports"),
+        // MINFO, TALINK
         14 | 58 => (&[Name, Name], "write two domain names"),
+        // X25
         19 => (&[Text], "write the X.121 address"),
+        // ISDN
         20 => (&[Text, Other(OptionalText)], "write address and subaddress"),
+        // NSAP
         22 => (&[Other(Nsap)], "write `0x` and hexadecimal digits"),
+        // SIG, RRSIG
         24 | 46 => (SIGNATURE, "write the nine fields of RFC 4034, 3.2"),
+        // KEY
         25 => (
             &[U16, U8, ALGORITHM, Other(OptionalBase64)],
             "write flags, protocol, algorithm and key",
         ),
+        // PX
         26 => (&[U16, Name, Name], "write a preference and two domain names"),
+        // GPOS
         27 => (&[Text, Text, Text], "write longitude, latitude and altitude"),
+        // NXT
         30 => (&[Name, Other(NxtBitmap)], "write the next name and types"),
+        // EID, NIMLOC
         31 | 32 => (&[Hex], "write hexadecimal digits"),
+        // ATMA
         34 => (&[Other(Atma)], "write `+` and digits, or hexadecimal digits"),
+        // CERT
         37 => (
             &[Other(CertificateType), U16, ALGORITHM, Base64],
             "write type, key tag, algorithm and certificate",
         ),
+        // A6
         38 => (&[Other(A6)], "write prefix length, suffix and prefix name"),
+        // SINK
         40 => (
             &[U8, U8, U8, Other(OptionalBase64)],
             "write three numbers and base64",
         ),
+        // APL
         42 => (&[Other(Prefixes)], "write prefixes such as `!1:192.0.2.0/24`"),
+        // IPSECKEY
         45 => (
             &[U8, Other(Gateway), Other(OptionalBase64)],
             "write precedence, gateway type, algorithm, gateway and key",
         ),
+        // NSEC
         47 => (&[Name, Other(Bitmap)], "write the next name and types"),
+        // DHCID, HHIT, BRID
         49 | 67 | 68 => (&[Base64], "write the data in base64"),
+        // NSEC3
         50 => (NSEC3, "write the six fields of RFC 5155, 3.3"),
+        // NSEC3PARAM
         51 => (
             &[U8, U8, U16, Other(Salt)],
             "write algorithm, flags, iterations and salt",
         ),
+        // HIP
         55 => (&[Other(Hip)], "write algorithm, tag, key and rendezvous servers"),
+        // CSYNC
         62 => (&[U32, U16, Other(Bitmap)], "write serial, flags and types"),
+        // ZONEMD
         63 => (&[U32, U8, U8, Hex], "write serial, scheme, algorithm and digest"),
+        // DSYNC
         66 => (
             &[Other(Type), Other(Scheme), U16, Name],
             "write type, scheme, port and target",
         ),
+        // NID, L64
         104 | 106 => (
             &[U16, Other(Locator)],
             "write a preference and four groups of hexadecimal digits",
         ),
+        // L32
         105 => (&[U16, V4], "write a preference and a locator such as 10.1.2.0"),
+        // EUI48
         108 => (&[Other(Eui48)], "write an address such as 00-00-5e-00-53-2a"),
+        // EUI64
         109 => (
             &[Other(Eui64)],
             "write an address such as 00-00-5e-ef-10-00-00-2a",
         ),
+        // DOA
         259 => (
             &[U32, U32, U8, Text, Other(DoaData)],
             "write enterprise, type, location, media type and data",
         ),
+        // AMTRELAY
         260 => (&[U8, Other(AmtRelay)], "write precedence, D bit, type and relay"),
         _ => return None,
     })
@@ -308,11 +357,11 @@ fn parse_fields(
     let mut wire = Vec::new();
     let count = tokens.len();
     for field in fields {
-        let token = Some(count - tokens.len());
+        let token_index = count - tokens.len();
         if *field == Params {
             let params =
                 svcb::parse(std::mem::take(&mut tokens)).map_err(|(at, reason)| RdataSyntaxError {
-                    token: token.map(|token| token + at),
+                    token: Some(token_index + at),
                     reason,
                 })?;
             wire.extend(params);
@@ -323,7 +372,7 @@ fn parse_fields(
             special
                 .parse(&mut tokens, names, &mut wire)
                 .ok_or_else(|| RdataSyntaxError {
-                    token: first.and(token),
+                    token: first.is_some().then_some(token_index),
                     reason: match first {
                         Some(first) => format!("unexpected `{:.40}`: {hint}", first.raw),
                         None => hint.to_owned(),
@@ -345,7 +394,7 @@ fn parse_fields(
             }
         };
         put_field(*field, first, field_tokens, names, &mut wire).map_err(|reason| RdataSyntaxError {
-            token,
+            token: Some(token_index),
             reason: reason.unwrap_or_else(|| format!("unexpected `{:.40}`: {hint}", first.raw)),
         })?;
     }
@@ -361,7 +410,7 @@ fn parse_fields(
 fn parse_decimal<T: std::str::FromStr>(text: &str) -> Option<T> {
     // `str::parse` accepts a leading `+`, but the presentation format does not.
     let is_digits = text.bytes().all(|digit| digit.is_ascii_digit());
-    text.parse().ok().filter(|_| is_digits)
+    if is_digits { text.parse().ok() } else { None }
 }
 
 /// Parses one field and appends it to `wire`. The error has a message if there is a more specific one than
@@ -510,15 +559,21 @@ pub(crate) fn format_rdata(rtype: Rtype, rdata: &[u8]) -> Option<String> {
         }
         output.push(format_field(*field, field_bytes)?);
     }
-    let output = rest.is_empty().then(|| output.join(" "))?;
+    if !rest.is_empty() {
+        return None;
+    }
+    let formatted = output.join(" ");
+
     // Special fields can have several encodings with the same text, such as padded bitmaps. Use the text only
     // if it parses back to the same bytes.
-    let round_trips = || {
-        let wire =
-            |tokens: Vec<Token<'_>>| parse(rtype, &tokens, NameSyntax::RelativeTo(&DnsName::root())).ok();
-        text::tokenize(&output).ok().and_then(wire).as_deref() == Some(rdata)
-    };
-    (!fields.iter().any(|field| matches!(field, Other(_))) || round_trips()).then_some(output)
+    if fields.iter().any(|field| matches!(field, Other(_))) {
+        let tokens = text::tokenize(&formatted).ok()?;
+        let reparsed = parse(rtype, &tokens, NameSyntax::RelativeTo(&DnsName::root())).ok()?;
+        if reparsed != rdata {
+            return None;
+        }
+    }
+    Some(formatted)
 }
 
 fn format_field(field: Field, bytes: &[u8]) -> Option<String> {
@@ -532,7 +587,10 @@ fn format_field(field: Field, bytes: &[u8]) -> Option<String> {
         Tag => {
             let tag = bytes.get(1..)?;
             let is_tag = !tag.is_empty() && tag.iter().all(u8::is_ascii_alphanumeric);
-            is_tag.then(|| String::from_utf8_lossy(tag).into_owned())?
+            if !is_tag {
+                return None;
+            }
+            String::from_utf8_lossy(tag).into_owned()
         }
         Text => quoted(bytes.get(1..)?),
         Texts => format_strings(bytes)?,

@@ -40,8 +40,10 @@ impl FromStr for ReverseNetwork {
             IpAddr::V4(_) => matches!(prefix, 8 | 16 | 24),
             IpAddr::V6(_) => prefix.is_multiple_of(4) && (4..128).contains(&prefix),
         };
-        let network = IpNet::new(address, prefix).ok().filter(|_| aligned);
-        let network = network.ok_or_else(|| NetworkError::Alignment(text.to_owned()))?;
+        let network = match IpNet::new(address, prefix) {
+            Ok(network) if aligned => network,
+            _ => return Err(NetworkError::Alignment(text.to_owned())),
+        };
         if network.trunc() != network {
             return Err(NetworkError::HostBits(text.to_owned()));
         }
@@ -86,14 +88,17 @@ pub fn pointer_name(address: IpAddr) -> Result<DnsName, NameError> {
 
 /// Whether a wire-form name is the reverse name of a network, not of a single address.
 pub(crate) fn is_network_name(name: &[u8]) -> bool {
+    // The name of an address has one label per byte or nibble, and two for the suffix.
+    const V4_ADDRESS_LABELS: usize = 4 + 2;
+    const V6_ADDRESS_LABELS: usize = 32 + 2;
     let mut labels = 0;
     let mut suffix = name;
     while let Some(parent_name) = parent(suffix) {
         labels += 1;
         suffix = parent_name;
     }
-    (name.ends_with(b"\x07in-addr\x04arpa\0") && labels < 6)
-        || (name.ends_with(b"\x03ip6\x04arpa\0") && labels < 34)
+    (name.ends_with(b"\x07in-addr\x04arpa\0") && labels < V4_ADDRESS_LABELS)
+        || (name.ends_with(b"\x03ip6\x04arpa\0") && labels < V6_ADDRESS_LABELS)
 }
 
 fn v4_pointer(address: Ipv4Addr) -> Result<DnsName, NameError> {
@@ -156,7 +161,8 @@ mod tests {
         let zeros = "0.".repeat(23);
         assert_eq!(v6.to_string(), format!("1.{zeros}8.b.d.0.1.0.0.2.ip6.arpa."));
         for name in [v4, v6] {
-            assert!(!is_network_name(name.wire()) && is_network_name(name.parent().unwrap().wire()));
+            assert!(!is_network_name(name.wire()));
+            assert!(is_network_name(name.parent().unwrap().wire()));
         }
     }
 }

@@ -1,29 +1,47 @@
 //! Round-robin order of address records (RFC 1794). Signatures stay valid, since validators sort a set first.
 
-use crate::{message, rr::Rtype, wire::u16_at};
+use crate::{
+    message,
+    rr::{RDATA_LENGTH_OFFSET, RECORD_FIELDS_LEN, Rtype},
+    wire::{Reader, u16_at},
+};
 
 /// Rotates the A or AAAA set in a response's answer section by `offset()` records. Call it before signing with TSIG.
 pub fn rotate_addresses(response: &mut [u8], offset: impl FnOnce() -> usize) {
-    if let Some((start, size, count)) = find_addresses(response) {
-        response[start..][..size * count].rotate_left(offset() % count * size);
+    if let Some(run) = find_addresses(response) {
+        let records = &mut response[run.start..][..run.record_len * run.count];
+        records.rotate_left(offset() % run.count * run.record_len);
     }
 }
 
-/// Finds the first run of address records that differ only in their RDATA. Returns its offset, the size of
-/// one record, and the number of records.
-fn find_addresses(response: &[u8]) -> Option<(usize, usize, usize)> {
-    let answers = usize::from(u16_at(response, 6).filter(|count| *count > 1)?);
+/// Consecutive address records in a response that differ only in their RDATA.
+struct AddressRun {
+    start: usize,
+    record_len: usize,
+    count: usize,
+}
+
+/// Finds the first address records in the answer section. Returns `None` unless there are at least two.
+fn find_addresses(response: &[u8]) -> Option<AddressRun> {
+    let answers = usize::from(Reader::new(response).answer_count());
+    if answers < 2 {
+        return None;
+    }
     let (_, mut start) = message::question(response)?;
     for remaining in (2..=answers).rev() {
         let fields_offset = message::skip_name(response, start)?;
-        let header = response.get(start..fields_offset + 10)?;
-        let size = header.len() + usize::from(u16_at(response, fields_offset + 8)?);
+        let header = response.get(start..fields_offset + RECORD_FIELDS_LEN)?;
+        let record_len = header.len() + usize::from(u16_at(response, fields_offset + RDATA_LENGTH_OFFSET)?);
         if matches!(Rtype(u16_at(response, fields_offset)?), Rtype::A | Rtype::AAAA) {
-            let records = response[start..].chunks_exact(size).take(remaining);
+            let records = response[start..].chunks_exact(record_len).take(remaining);
             let count = records.take_while(|record| record.starts_with(header)).count();
-            return (count > 1).then_some((start, size, count));
+            return (count > 1).then_some(AddressRun {
+                start,
+                record_len,
+                count,
+            });
         }
-        start += size;
+        start += record_len;
     }
     None
 }

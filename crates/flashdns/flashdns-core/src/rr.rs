@@ -4,6 +4,18 @@ use std::{collections::BTreeSet, fmt, net::IpAddr};
 
 use crate::{dnssec::canonical, limits::MAX_RRSET_BYTES, name};
 
+/// Length of the fields between a record's owner and its RDATA: type, class, TTL and RDATA length.
+pub(crate) const RECORD_FIELDS_LEN: usize = 10;
+/// Offset of the RDATA length within those fields.
+pub(crate) const RDATA_LENGTH_OFFSET: usize = 8;
+/// Length of the five 32-bit numbers that end SOA RDATA: serial, refresh, retry, expire and minimum.
+pub(crate) const SOA_NUMBERS_LEN: usize = 20;
+
+// Offsets in RRSIG RDATA (RFC 4034, 3.1).
+pub(crate) const RRSIG_ORIGINAL_TTL_OFFSET: usize = 4;
+pub(crate) const RRSIG_EXPIRATION_OFFSET: usize = 8;
+pub(crate) const RRSIG_INCEPTION_OFFSET: usize = 12;
+
 /// A record type's number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Rtype(pub u16);
@@ -220,7 +232,7 @@ fn is_well_formed(rtype: Rtype, rdata: &[u8]) -> bool {
         Rtype::SOA => {
             let mname = name::wire_len(rdata).unwrap_or(rdata.len());
             let rname = rdata.get(mname..).and_then(name::wire_len);
-            rname.is_some_and(|rname| mname + rname + 20 == rdata.len())
+            rname.is_some_and(|rname| mname + rname + SOA_NUMBERS_LEN == rdata.len())
         }
         Rtype::TXT => is_string_sequence(rdata),
         _ => rdata.len() <= usize::from(u16::MAX),

@@ -97,27 +97,24 @@ impl Limiter {
 
     /// Counts a reply and decides whether to send it. `now_ms` may wrap around.
     pub fn count(&mut self, client: IpAddr, kind: ReplyClass, now_ms: u32) -> Verdict {
-        let network = match client {
-            IpAddr::V4(v4) => u64::from(v4.to_bits() >> 8),
-            IpAddr::V6(v6) => {
-                u64::from_be_bytes(v6.octets().first_chunk().copied().unwrap_or_default()) >> 8 | 1 << 63
-            }
-        };
-        let kind = match kind {
+        let network = network_id(client);
+        let class_id = match kind {
             ReplyClass::Answer => 3,
             ReplyClass::NxDomain => 1,
             ReplyClass::Error => 2,
         };
-        let hash = mix(mix(network ^ self.key) ^ kind);
+        let hash = mix(mix(network ^ self.key) ^ class_id);
         let capacity = Self::bucket_capacity(self.limits);
         let index = usize::try_from(hash).unwrap_or(usize::MAX) % BUCKET_COUNT;
         let Some(bucket) = self.buckets.get_mut(index) else {
             return Verdict::Send;
         };
+
         let elapsed_ms = now_ms.wrapping_sub(bucket.refilled_at_ms);
         bucket.refilled_at_ms = now_ms;
         let refilled = u64::from(bucket.tokens) + u64::from(elapsed_ms) * u64::from(self.limits.per_second);
         bucket.tokens = u32::try_from(refilled).unwrap_or(u32::MAX).min(capacity);
+
         if bucket.tokens >= TOKENS_PER_REPLY {
             bucket.tokens -= TOKENS_PER_REPLY;
             return Verdict::Send;
@@ -128,6 +125,15 @@ impl Limiter {
         } else {
             Verdict::Drop
         }
+    }
+}
+
+/// Returns the /24 or /56 prefix of an address as a number. The top bit keeps the two families apart.
+fn network_id(client: IpAddr) -> u64 {
+    const IPV6_MARKER: u64 = 1 << 63;
+    match client {
+        IpAddr::V4(v4) => u64::from(v4.to_bits() >> (32 - 24)),
+        IpAddr::V6(v6) => (v6.to_bits() >> (128 - 56)) as u64 | IPV6_MARKER,
     }
 }
 

@@ -12,7 +12,7 @@ use crate::{
     node::{self, Node},
     packed::ZoneRows,
     primary::{Audience, Primary},
-    rr::{RrSet, Rtype},
+    rr::{RRSIG_ORIGINAL_TTL_OFFSET, RrSet, Rtype},
     serial,
     tree::Snapshot,
     wire::u32_at,
@@ -52,7 +52,9 @@ impl SecondaryTree {
     #[must_use]
     pub fn load(apex: &DnsName, saved: &ZoneRows) -> Self {
         let mut tree = Snapshot::small();
-        saved.rows().for_each(|row| tree.put_row(row));
+        for row in saved.rows() {
+            tree.put_row(row);
+        }
         let chain = Chain::from_tree(&tree, apex.wire());
         Self::new(apex, tree, chain, Some(saved.soa().clone()), VecDeque::new())
     }
@@ -89,10 +91,13 @@ impl SecondaryTree {
             tree.put(&name, &merge_records(Vec::new(), &sets));
         }
         tree.put(apex, &merge_records(vec![transfer.soa.clone()], &tree.sets(apex)));
+
+        // Retain the newest deltas that fit. If this transfer has no delta, the older ones no longer lead to
+        // the current serial, and all are dropped.
         let mut deltas = VecDeque::new();
-        if let Some(delta) = self.delta(transfer, &tree) {
+        if let Some(newest) = self.delta(transfer, &tree) {
             let mut budget_bytes = tree.bytes() + DELTA_SLACK_BYTES;
-            for delta in self.deltas.iter().chain([&delta]).rev().take(MAX_DELTAS) {
+            for delta in self.deltas.iter().chain([&newest]).rev().take(MAX_DELTAS) {
                 let Some(remaining) = budget_bytes.checked_sub(delta.bytes) else {
                     break;
                 };
@@ -100,6 +105,7 @@ impl SecondaryTree {
                 deltas.push_front(delta.clone());
             }
         }
+
         let chain = match tree.presigned.get(apex.wire()) {
             Some(chain) => chain.updated(
                 &tree,
@@ -133,11 +139,12 @@ impl SecondaryTree {
                 return None;
             }
         }
+
         let mut bytes = size_of::<JournalStep>();
         for rr in step.removed.iter_mut().chain(&mut step.added) {
             // Restore the RRSIG's own TTL from the Original TTL field of its RDATA.
             if rr.rtype == Rtype::RRSIG {
-                rr.ttl_s = u32_at(&rr.rdata, 4)?;
+                rr.ttl_s = u32_at(&rr.rdata, RRSIG_ORIGINAL_TTL_OFFSET)?;
             }
             bytes += size_of_val(rr) + rr.owner.wire().len() + rr.rdata.len();
         }

@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use crate::rr::{RrSet, Rtype};
+use crate::rr::{RrSet, Rtype, SOA_NUMBERS_LEN};
 
 /// Returns the serial for a Chainfire revision: its low 32 bits. Revisions increase in small steps, so
 /// successive serials increase in the sense of RFC 1982.
@@ -40,26 +40,28 @@ pub fn may_follow(requested: u32, current: u32) -> bool {
 
 /// Returns the serial in SOA RDATA: the first of the five 32-bit numbers at its end.
 pub(crate) fn in_rdata(rdata: &[u8]) -> Option<u32> {
-    let numbers: &[u8; 20] = rdata.last_chunk()?;
+    let numbers: &[u8; SOA_NUMBERS_LEN] = rdata.last_chunk()?;
     numbers.first_chunk().map(|serial| u32::from_be_bytes(*serial))
 }
 
 /// Returns the serial of an SOA set, or `None` for a set of another type.
 #[must_use]
 pub fn of_soa(soa: &RrSet) -> Option<u32> {
-    in_rdata(soa.rdatas().first().filter(|_| soa.rtype() == Rtype::SOA)?)
+    if soa.rtype() != Rtype::SOA {
+        return None;
+    }
+    in_rdata(soa.rdatas().first()?)
 }
 
 /// Returns the SOA with its serial replaced. A set of another type is returned unchanged.
 #[must_use]
 pub fn with_serial(soa: &RrSet, serial: u32) -> RrSet {
+    if soa.rtype() != Rtype::SOA {
+        return soa.clone();
+    }
     let try_replace = || {
-        let mut rdata = soa
-            .rdatas()
-            .first()
-            .filter(|_| soa.rtype() == Rtype::SOA)?
-            .clone();
-        rdata.last_chunk_mut::<20>()?[..4].copy_from_slice(&serial.to_be_bytes());
+        let mut rdata = soa.rdatas().first()?.clone();
+        rdata.last_chunk_mut::<SOA_NUMBERS_LEN>()?[..4].copy_from_slice(&serial.to_be_bytes());
         RrSet::new(Rtype::SOA, soa.ttl_s(), vec![rdata]).ok()
     };
     try_replace().unwrap_or_else(|| soa.clone())

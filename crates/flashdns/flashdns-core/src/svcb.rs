@@ -28,13 +28,21 @@ const ECH: u16 = 5;
 const V6_HINT: u16 = 6;
 const OHTTP: u16 = 8;
 /// This key is parsed by name but formatted as `key9`, which every server accepts.
-const TLS_GROUPS: (&str, u16) = ("tls-supported-groups", 9);
+const TLS_GROUPS: u16 = 9;
+const TLS_GROUPS_NAME: &str = "tls-supported-groups";
 /// Reserved as an invalid key (RFC 9460, 14.3.2).
 const INVALID_KEY: u16 = u16::MAX;
 
+/// One parsed parameter, with its value in wire format.
+struct Param {
+    key: u16,
+    value: Vec<u8>,
+    token_index: usize,
+}
+
 /// Parses the parameters into wire format. The error has the index of the offending token and a message.
 pub(crate) fn parse(tokens: &[Token<'_>]) -> Result<Vec<u8>, (usize, String)> {
-    let mut params: Vec<(u16, Vec<u8>, usize)> = Vec::with_capacity(tokens.len());
+    let mut params: Vec<Param> = Vec::with_capacity(tokens.len());
     for (token_index, token) in tokens.iter().enumerate() {
         let error = |reason: &str| (token_index, format!("`{:.40}`: {reason}", token.raw));
         let split = token.bytes.iter().position(|byte| *byte == b'=');
@@ -49,7 +57,7 @@ pub(crate) fn parse(tokens: &[Token<'_>]) -> Result<Vec<u8>, (usize, String)> {
             .ok()
             .and_then(parse_key)
             .ok_or_else(|| error("invalid key; write one such as `alpn` or `key667`"))?;
-        let value = if name == TLS_GROUPS.0.as_bytes() {
+        let value = if name == TLS_GROUPS_NAME.as_bytes() {
             parse_tls_groups(text)
         } else {
             parse_value(key, text)
@@ -58,30 +66,17 @@ pub(crate) fn parse(tokens: &[Token<'_>]) -> Result<Vec<u8>, (usize, String)> {
         if value.len() > usize::from(u16::MAX) {
             return Err(error("a value has at most 65535 bytes"));
         }
-        params.push((key, value, token_index));
+        params.push(Param {
+            key,
+            value,
+            token_index,
+        });
     }
-    params.sort_by_key(|(key, ..)| *key);
-    if let Some([_, (key, _, token_index)]) = params.array_windows().find(|[a, b]| a.0 == b.0) {
-        return Err((*token_index, format!("`{}` appears twice", format_key(*key))));
-    }
-    let has = |needle| params.iter().any(|(key, ..)| *key == needle);
-    for (key, value, token_index) in &params {
-        let missing = |key: &u16| !has(*key);
-        if *key == MANDATORY && mandatory_keys(value).any(|key| missing(&key)) {
-            return Err((
-                *token_index,
-                "a mandatory key is missing (RFC 9460, 8)".to_owned(),
-            ));
-        }
-        if *key == NO_DEFAULT_ALPN && !has(ALPN) {
-            return Err((
-                *token_index,
-                "`no-default-alpn` needs `alpn` beside it (RFC 9460, 7.1.1)".to_owned(),
-            ));
-        }
-    }
+    params.sort_by_key(|param| param.key);
+    check_keys(&params)?;
+
     let mut wire = Vec::new();
-    for (key, value, _) in params {
+    for Param { key, value, .. } in params {
         wire.extend(key.to_be_bytes());
         wire.extend(u16::try_from(value.len()).unwrap_or(u16::MAX).to_be_bytes());
         wire.extend(value);
@@ -89,21 +84,43 @@ pub(crate) fn parse(tokens: &[Token<'_>]) -> Result<Vec<u8>, (usize, String)> {
     Ok(wire)
 }
 
+/// Checks that no key is repeated and that no required key is missing. `params` must be sorted by key.
+fn check_keys(params: &[Param]) -> Result<(), (usize, String)> {
+    for [previous, param] in params.array_windows() {
+        if previous.key == param.key {
+            return Err((
+                param.token_index,
+                format!("`{}` appears twice", format_key(param.key)),
+            ));
+        }
+    }
+    let has_key = |key| params.iter().any(|param| param.key == key);
+    for param in params {
+        let reason = match param.key {
+            MANDATORY if !mandatory_keys(&param.value).all(has_key) => {
+                "a mandatory key is missing (RFC 9460, 8)"
+            }
+            NO_DEFAULT_ALPN if !has_key(ALPN) => "`no-default-alpn` needs `alpn` beside it (RFC 9460, 7.1.1)",
+            _ => continue,
+        };
+        return Err((param.token_index, reason.to_owned()));
+    }
+    Ok(())
+}
+
 fn parse_key(name: &str) -> Option<u16> {
-    let named_key = KEYS.iter().position(|key_name| *key_name == name);
-    let named_key = named_key.and_then(|index| u16::try_from(index).ok());
-    let number = || {
-        let digits = name.strip_prefix("key")?;
-        let is_canonical =
-            digits.bytes().all(|digit| digit.is_ascii_digit()) && (digits == "0" || !digits.starts_with('0'));
-        digits
-            .parse()
-            .ok()
-            .filter(|key| is_canonical && *key != INVALID_KEY)
-    };
-    named_key
-        .or((name == TLS_GROUPS.0).then_some(TLS_GROUPS.1))
-        .or_else(number)
+    if let Some(index) = KEYS.iter().position(|key_name| *key_name == name) {
+        return u16::try_from(index).ok();
+    }
+    if name == TLS_GROUPS_NAME {
+        return Some(TLS_GROUPS);
+    }
+    let digits = name.strip_prefix("key")?;
+    let has_leading_zero = digits != "0" && digits.starts_with('0');
+    if has_leading_zero || !digits.bytes().all(|digit| digit.is_ascii_digit()) {
+        return None;
+    }
+    digits.parse().ok().filter(|key| *key != INVALID_KEY)
 }
 
 fn parse_tls_groups(text: Option<&[u8]>) -> Option<Vec<u8>> {
@@ -175,7 +192,10 @@ fn parse_value(key: u16, text: Option<&[u8]>) -> Option<Vec<u8>> {
         PORT => {
             let digits = as_str()?;
             let is_digits = digits.bytes().all(|digit| digit.is_ascii_digit());
-            wire.extend(digits.parse::<u16>().ok().filter(|_| is_digits)?.to_be_bytes());
+            if !is_digits {
+                return None;
+            }
+            wire.extend(digits.parse::<u16>().ok()?.to_be_bytes());
         }
         V4_HINT => {
             for item in as_str()?.split(',') {
@@ -264,7 +284,10 @@ fn format_param(key: u16, value: &[u8]) -> Option<String> {
                 }
                 rest = tail;
             }
-            (!joined.is_empty()).then(|| quoted(&joined))?
+            if joined.is_empty() {
+                return None;
+            }
+            quoted(&joined)
         }
         PORT => u16::from_be_bytes(value.try_into().ok()?).to_string(),
         V4_HINT => format_addresses(value, |bytes: [u8; 4]| Ipv4Addr::from(bytes).to_string())?,

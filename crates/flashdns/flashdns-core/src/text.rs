@@ -5,8 +5,10 @@
 //! used only in tests, because it indexes out of bounds on `TXT ( a`, which would let a client crash a
 //! process that aborts on panic.
 //!
-//! The fields of each type are defined in [`field_layout`]. Other types use the generic `\# LENGTH HEX` format of RFC
-//! 3597, which every type also accepts.
+//! The fields of each type are defined in `rdata_format`. Other types use the generic `\# LENGTH HEX` format
+//! of RFC 3597, which every type also accepts.
+
+use hearth_text::format::truncate;
 
 use crate::{
     limits::MAX_RDATA_TEXT,
@@ -140,7 +142,7 @@ pub fn parse_type(text: &str) -> Result<Rtype, TextError> {
     by_mnemonic
         .or_else(number)
         .map(Rtype)
-        .ok_or_else(|| TextError::Type(text.chars().take(32).collect()))
+        .ok_or_else(|| TextError::Type(truncate(text, 32)))
 }
 
 /// Returns the type's mnemonic, or `TYPE` followed by its number.
@@ -158,7 +160,7 @@ pub fn parse_rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, TextError> {
 fn data_error(rtype: Rtype, data: &str, reason: String) -> TextError {
     TextError::Data {
         rtype: format_type(rtype),
-        data: data.chars().take(80).collect(),
+        data: truncate(data, 80),
         reason,
     }
 }

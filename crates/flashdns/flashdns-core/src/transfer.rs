@@ -19,7 +19,7 @@ use crate::{
         RenderedZone,
         stream::{self, TransferStream},
     },
-    rr::{RrSet, Rtype},
+    rr::{RRSIG_ORIGINAL_TTL_OFFSET, RrSet, Rtype, SOA_NUMBERS_LEN},
     serial,
     tree::{SlotContents, Snapshot},
     wire::{Reader, u16_at, u32_at},
@@ -64,15 +64,13 @@ pub fn parse_request(query: &[u8]) -> Option<Result<TransferRequest, u16>> {
             zone,
             client_serial: None,
         })),
-        Rtype::IXFR if class == CLASS_IN => Some(read_ixfr_serial(&zone, &mut reader).map_or(
-            Err(rcode::FORMERR),
-            |client_serial| {
-                Ok(TransferRequest {
-                    client_serial: Some(client_serial),
-                    zone: zone.clone(),
-                })
-            },
-        )),
+        Rtype::IXFR if class == CLASS_IN => match read_ixfr_serial(&zone, &mut reader) {
+            Some(serial) => Some(Ok(TransferRequest {
+                zone,
+                client_serial: Some(serial),
+            })),
+            None => Some(Err(rcode::FORMERR)),
+        },
         Rtype::AXFR | Rtype::IXFR => Some(Err(rcode::REFUSED)),
         _ => None,
     }
@@ -87,7 +85,7 @@ fn read_ixfr_serial(zone: &DnsName, reader: &mut Reader<'_>) -> Option<u32> {
     for _ in 0..reader.authority_count() {
         let record = reader.record()?;
         if record.rtype == Rtype::SOA && record.owner == *zone {
-            let serial_offset = record.data.len().checked_sub(20)?;
+            let serial_offset = record.data.len().checked_sub(SOA_NUMBERS_LEN)?;
             client_serial = client_serial.or(Some(u32_at(record.data, serial_offset)?));
         }
     }
@@ -133,9 +131,25 @@ enum Cursor {
     OpeningSoa,
     /// A record in the tree: the shard, the slot, and the index among that name's records. Transfers that do
     /// not read from the tree ignore the values.
-    Records(usize, usize, usize),
+    Records {
+        shard: usize,
+        slot: usize,
+        record: usize,
+    },
     ClosingSoa,
     Done,
+}
+
+impl Cursor {
+    const FIRST_RECORD: Self = Self::at_slot(0, 0);
+
+    const fn at_slot(shard: usize, slot: usize) -> Self {
+        Self::Records {
+            shard,
+            slot,
+            record: 0,
+        }
+    }
 }
 
 impl Transfer {
@@ -155,6 +169,8 @@ impl Transfer {
         if !stream::needs_rendering(&snapshot, &request.zone, steps.as_deref().unwrap_or(&[])) {
             return Ok(Self::begin(snapshot, request, steps, query));
         }
+
+        // The journal has only stored records, so a rendered zone computes its own difference.
         let Some((mut transfer, _)) = Self::begin(snapshot, request, None, query) else {
             return Ok(None);
         };
@@ -172,6 +188,8 @@ impl Transfer {
         Ok(Some((transfer, None)))
     }
 
+    /// Turns the transfer of a rendered zone into an incremental one. Returns `None` if it must stay a full
+    /// one.
     fn begin_changes(
         &mut self,
         zone: &RenderedZone,
@@ -189,6 +207,7 @@ impl Transfer {
         Some(stream)
     }
 
+    /// Starts a transfer of the stored records, and chooses its kind from the client's serial.
     fn begin(
         snapshot: Snapshot,
         request: &TransferRequest,
@@ -199,15 +218,17 @@ impl Transfer {
         let node = snapshot.node(request.zone.wire()).filter(|node| node.is_apex())?;
         let set = node.set(Rtype::SOA)?.to_owned()?;
         let soa = soa_with_serial(&request.zone, &set, serial)?;
-        let serial_order = request.client_serial.map(|from| serial::compare(from, serial));
+        let serial_order = request
+            .client_serial
+            .and_then(|from| serial::compare(from, serial));
         let changes = match (request.client_serial, serial_order) {
-            (Some(from), Some(Some(Ordering::Less))) => {
+            (Some(from), Some(Ordering::Less)) => {
                 steps.and_then(|steps| Changes::new(&snapshot, &request.zone, &set, from, &steps))
             }
             _ => None,
         };
         let kind = match serial_order {
-            Some(Some(Ordering::Equal | Ordering::Greater)) => TransferKind::UpToDate,
+            Some(Ordering::Equal | Ordering::Greater) => TransferKind::UpToDate,
             _ if changes.is_some() => TransferKind::Incremental,
             _ => TransferKind::Full,
         };
@@ -245,9 +266,13 @@ impl Transfer {
         if self.cursor == Cursor::Done {
             return false;
         }
-        let question = message::question(&self.query).map(|(question, _)| question);
-        let question = question.filter(|_| self.is_first_message);
+        let question = match message::question(&self.query) {
+            Some((question, _)) if self.is_first_message => Some(question),
+            _ => None,
+        };
         self.is_first_message = false;
+
+        // Render enough records for this message. If signing fails, the transfer ends with SERVFAIL.
         let fill_result = self
             .stream
             .as_mut()
@@ -257,6 +282,7 @@ impl Transfer {
             Writer::new(out, limit, id, flags, question, None).finish(rcode::SERVFAIL);
             return true;
         };
+
         let mut writer = Writer::new(out, limit, id, flags, question, None);
         writer.set_flag(Flags::AA);
         let mut cursor = self.cursor;
@@ -290,7 +316,7 @@ impl Transfer {
     ) -> Result<(), message::MessageFull> {
         if *cursor == Cursor::OpeningSoa {
             put(writer, &self.soa)?;
-            *cursor = Cursor::Records(0, 0, 0);
+            *cursor = Cursor::FIRST_RECORD;
         }
         for rr in &self.pending {
             put(writer, rr)?;
@@ -316,19 +342,23 @@ impl Transfer {
                     *cursor = if self.kind == TransferKind::UpToDate {
                         Cursor::Done
                     } else {
-                        Cursor::Records(0, 0, 0)
+                        Cursor::FIRST_RECORD
                     };
                 }
-                Cursor::Records(shard, slot, record) => match self.snapshot.row_slot(shard, slot) {
+                Cursor::Records { shard, slot, record } => match self.snapshot.row_slot(shard, slot) {
                     SlotContents::End => *cursor = Cursor::ClosingSoa,
-                    SlotContents::NextShard => *cursor = Cursor::Records(shard + 1, 0, 0),
-                    SlotContents::Free => *cursor = Cursor::Records(shard, slot + 1, 0),
+                    SlotContents::NextShard => *cursor = Cursor::at_slot(shard + 1, 0),
+                    SlotContents::Free => *cursor = Cursor::at_slot(shard, slot + 1),
                     SlotContents::Node(node) => {
-                        self.write_node(writer, node, record).map_err(|(written, full)| {
-                            *cursor = Cursor::Records(shard, slot, written);
-                            full
-                        })?;
-                        *cursor = Cursor::Records(shard, slot + 1, 0);
+                        if let Err((written, full)) = self.write_node(writer, node, record) {
+                            *cursor = Cursor::Records {
+                                shard,
+                                slot,
+                                record: written,
+                            };
+                            return Err(full);
+                        }
+                        *cursor = Cursor::at_slot(shard, slot + 1);
                     }
                 },
                 Cursor::ClosingSoa => {
@@ -357,11 +387,17 @@ impl Transfer {
                 NodePart::All => set.rtype != Rtype::SOA,
                 NodePart::Delegation => set.rtype == Rtype::NS,
             };
-            for rdata in set.rdatas().filter(|_| is_included) {
+            if !is_included {
+                continue;
+            }
+            for rdata in set.rdatas() {
                 if index >= skip {
                     // A secondary zone stores all of a name's signatures as one set. Send each with the TTL
                     // of the set that it signs.
-                    let own_ttl_s = u32_at(rdata, 4).filter(|_| set.rtype == Rtype::RRSIG);
+                    let own_ttl_s = match set.rtype {
+                        Rtype::RRSIG => u32_at(rdata, RRSIG_ORIGINAL_TTL_OFFSET),
+                        _ => None,
+                    };
                     writer
                         .put(
                             Section::Answer,
@@ -501,7 +537,7 @@ impl Changes {
         debug_assert_eq!(self.apex, soa.owner.wire());
         if *cursor == Cursor::OpeningSoa {
             put(writer, soa)?;
-            *cursor = Cursor::Records(0, 0, 0);
+            *cursor = Cursor::FIRST_RECORD;
         }
         while let Some(rr) = self.records.get(self.next_index) {
             put(writer, rr)?;
@@ -528,6 +564,8 @@ pub fn notify(snapshot: &Snapshot, zone: &DnsName, id: [u8; 2], out: &mut Vec<u8
     let Some(soa) = set.and_then(|set| soa_with_serial(zone, &set, snapshot.serial_at(zone.wire()))) else {
         return false;
     };
+
+    // The header announces one question and one answer, which is the current SOA.
     out.clear();
     out.extend(id);
     out.extend(NOTIFY_AA.to_be_bytes());
@@ -535,7 +573,7 @@ pub fn notify(snapshot: &Snapshot, zone: &DnsName, id: [u8; 2], out: &mut Vec<u8
     out.extend_from_slice(zone.wire());
     out.extend(Rtype::SOA.0.to_be_bytes());
     out.extend(CLASS_IN.to_be_bytes());
-    out.extend([0xc0, 12]);
+    out.extend(message::QUESTION_NAME_POINTER);
     out.extend(Rtype::SOA.0.to_be_bytes());
     out.extend(CLASS_IN.to_be_bytes());
     out.extend(soa.ttl_s.to_be_bytes());

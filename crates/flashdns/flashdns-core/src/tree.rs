@@ -335,7 +335,9 @@ impl Snapshot {
 
     fn index_alias(&mut self, name: &[u8], has_alias: bool) {
         if has_alias {
-            self.aliases.extend(DnsName::from_wire(name).ok());
+            if let Ok(owner) = DnsName::from_wire(name) {
+                self.aliases.insert(owner);
+            }
         } else if self.aliases.contains(name) {
             self.aliases.remove(name);
         }
@@ -372,8 +374,11 @@ impl Snapshot {
     fn count_if_new(&mut self, is_new: Option<bool>) -> bool {
         // A shard holds up to 4 GiB, about 4000 times what it needs in a tree of a million names.
         assert!(is_new.is_some(), "the tree of names is full");
-        self.names += usize::from(is_new == Some(true));
-        is_new == Some(true)
+        let was_added = is_new == Some(true);
+        if was_added {
+            self.names += 1;
+        }
+        was_added
     }
 
     fn set_children(&mut self, wire: &[u8], children: u32) {
@@ -405,7 +410,9 @@ impl Snapshot {
         let mut current = wire;
         loop {
             let removed = self.edit(current, |shard, tag| shard.remove(tag, current));
-            self.names -= usize::from(removed == Some(true));
+            if removed == Some(true) {
+                self.names -= 1;
+            }
             let Some(parent_name) = parent(current) else {
                 return;
             };
@@ -440,7 +447,9 @@ impl Snapshot {
                 break;
             };
             // Below a zone cut there is only glue, which is not filtered here.
-            if let Some(guest) = guest.filter(|_| walk.cut.is_none()) {
+            if let Some(guest) = guest
+                && walk.cut.is_none()
+            {
                 match guest.visibility(suffix, node) {
                     NameVisibility::Visible => {}
                     NameVisibility::EmptyReverseName => continue,
@@ -449,16 +458,19 @@ impl Snapshot {
                 }
             }
             if node.is_apex() {
-                walk.parent = walk.zone.filter(|_| walk.cut.is_none() && walk.dname.is_none());
+                // A nested zone starts here, so the cuts and DNAMEs of the outer zone no longer apply.
+                let is_direct_child = walk.cut.is_none() && walk.dname.is_none();
+                walk.parent = if is_direct_child { walk.zone } else { None };
                 walk.zone = Some((node, start));
                 walk.cut = None;
                 walk.dname = None;
             } else if walk.zone.is_some() && walk.cut.is_none() && walk.dname.is_none() && node.has_ns() {
                 walk.cut = Some((node, start));
             }
+            let is_in_zone = walk.zone.is_some();
             // RFC 6672, 2.3: a DNAME redirects the names below its owner, not the owner itself.
-            if node.has_dname() && start > 0 && walk.cut.is_none() && walk.dname.is_none() {
-                walk.dname = walk.zone.map(|_| (node, start));
+            if node.has_dname() && start > 0 && walk.cut.is_none() && walk.dname.is_none() && is_in_zone {
+                walk.dname = Some((node, start));
             }
             walk.encloser = start;
             walk.exact = (start == 0).then_some(node);
@@ -546,10 +558,15 @@ mod tests {
     fn a_small_tree_keeps_its_names_when_it_grows() {
         let mut tree = Snapshot::small();
         let names: Vec<DnsName> = (0..1500).map(|n| name(&format!("h{n}.g{}.z", n % 7))).collect();
-        names.iter().for_each(|name| tree.put(name, &a_records()));
-        assert_eq!((tree.shards.len(), tree.names()), (32, 1509));
+        for name in &names {
+            tree.put(name, &a_records());
+        }
+        assert_eq!(tree.shards.len(), 32);
+        assert_eq!(tree.names(), 1509);
         assert!(names.iter().all(|name| tree.sets(name) == a_records()));
-        names.iter().for_each(|name| tree.put(name, &[]));
+        for name in &names {
+            tree.put(name, &[]);
+        }
         assert_eq!(tree.names(), 0);
     }
 

@@ -19,7 +19,7 @@ use crate::{
     message::{self, HEADER_LEN},
     name::DnsName,
     rr::Rtype,
-    wire::{Reader, u16_at},
+    wire::{Reader, Record, u16_at},
 };
 
 /// The permitted clock skew that this server puts into its signatures, in seconds (RFC 8945, 10).
@@ -31,6 +31,11 @@ const MAX_UNSIGNED: u32 = 99;
 const CLASS_ANY: u16 = 255;
 const TSIG: Rtype = Rtype(250);
 const NOTAUTH: u16 = 9;
+/// Length of a TSIG timestamp, which has 48 bits.
+const TIME_LEN: usize = 6;
+/// A MAC that is shorter than this, or than half of its full length, is malformed (RFC 8945, 5.2.2.1).
+const MIN_MAC_LEN: usize = 10;
+const ADDITIONAL_COUNT_OFFSET: usize = 10;
 
 /// An HMAC algorithm for TSIG.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,8 +84,10 @@ impl Algorithm {
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
-        let algorithm = Self::ALL.into_iter().find(|algorithm| algorithm.name() == name);
-        algorithm.or((name == MD5_NAME).then_some(Self::Md5))
+        if name == MD5_NAME {
+            return Some(Self::Md5);
+        }
+        Self::ALL.into_iter().find(|algorithm| algorithm.name() == name)
     }
 
     /// Returns the length of a MAC in bytes, which is also the recommended length of a secret.
@@ -223,31 +230,42 @@ fn parse_tsig(message: &[u8]) -> Option<Option<TsigRecord<'_>>> {
     if reader.offset() != message.len() || last.class != CLASS_ANY || last.ttl_s != 0 {
         return None;
     }
-    let data = last.data;
-    let length = crate::name::wire_len(data)?;
-    let algorithm = DnsName::from_wire(data.get(..length)?).ok()?;
-    let rest = data.get(length..)?;
-    let time = rest.get(..6)?;
-    let time_s = time.iter().fold(0, |time, byte| time << 8 | u64::from(*byte));
-    let size = usize::from(u16_at(rest, 8)?);
-    let mac = rest.get(10..10 + size)?;
-    let rest = rest.get(10 + size..)?;
-    let other_length = usize::from(u16_at(rest, 4)?);
-    let other = rest.get(6..)?;
-    if other.len() != other_length {
+    parse_tsig_record(message, last).map(Some)
+}
+
+/// Parses the RDATA of a TSIG record (RFC 8945, 4.2).
+fn parse_tsig_record<'m>(message: &'m [u8], record: Record<'m>) -> Option<TsigRecord<'m>> {
+    let mut rest = record.data;
+    let algorithm_len = crate::name::wire_len(rest)?;
+    let algorithm = DnsName::from_wire(rest.split_off(..algorithm_len)?).ok()?;
+    let time_bytes = rest.split_off(..TIME_LEN)?;
+    let time_s = time_bytes
+        .iter()
+        .fold(0, |time, byte| time << 8 | u64::from(*byte));
+    let fudge_s = take_u16(&mut rest)?;
+    let mac_len = take_u16(&mut rest)?;
+    let mac = rest.split_off(..usize::from(mac_len))?;
+    let original_id = take_u16(&mut rest)?.to_be_bytes();
+    let error = take_u16(&mut rest)?;
+    let other_len = take_u16(&mut rest)?;
+    if rest.len() != usize::from(other_len) {
         return None;
     }
-    Some(Some(TsigRecord {
-        body: message.get(..last.offset)?,
-        key: last.owner,
+    Some(TsigRecord {
+        body: message.get(..record.offset)?,
+        key: record.owner,
         algorithm,
         time_s,
-        fudge_s: u16_at(data, length + 6)?,
+        fudge_s,
         mac,
-        original_id: [*rest.first()?, *rest.get(1)?],
-        error: u16_at(rest, 2)?,
-        other,
-    }))
+        original_id,
+        error,
+        other: rest,
+    })
+}
+
+fn take_u16(data: &mut &[u8]) -> Option<u16> {
+    u16_at(data.split_off(..2)?, 0)
 }
 
 impl TsigRecord<'_> {
@@ -261,9 +279,9 @@ impl TsigRecord<'_> {
     /// record (RFC 8945, 4.3.2).
     fn digest_message(&self, digest: &mut Mac) -> Result<(), Malformed> {
         let (head, rest) = self.body.split_at_checked(HEADER_LEN).ok_or(Malformed)?;
-        let additional = u16_at(head, 10).unwrap_or(0).wrapping_sub(1);
+        let additional = u16_at(head, ADDITIONAL_COUNT_OFFSET).unwrap_or(0).wrapping_sub(1);
         digest.update(&self.original_id);
-        digest.update(head.get(2..10).unwrap_or(&[]));
+        digest.update(head.get(2..ADDITIONAL_COUNT_OFFSET).unwrap_or(&[]));
         digest.update(&additional.to_be_bytes());
         digest.update(rest);
         Ok(())
@@ -278,7 +296,7 @@ impl TsigRecord<'_> {
             return Ok(Err(Refusal::BadKey));
         };
         let full_mac_len = key.algorithm.length();
-        if self.mac.len() > full_mac_len || self.mac.len() < (full_mac_len / 2).max(10) {
+        if self.mac.len() > full_mac_len || self.mac.len() < (full_mac_len / 2).max(MIN_MAC_LEN) {
             return Err(Malformed);
         }
         let mut digest = key.secret.clone();
@@ -425,7 +443,7 @@ fn chained_digest(key: &Key, prior: &[u8]) -> Mac {
 fn encode_variables(key: &Key, time_s: u64, fudge_s: u16, error: u16, other: &[u8]) -> Vec<u8> {
     let mut bytes = key.name.wire().to_vec();
     bytes.extend(CLASS_ANY.to_be_bytes());
-    bytes.extend([0; 4]);
+    bytes.extend([0; 4]); // TTL
     bytes.extend(key.algorithm.wire());
     bytes.extend(encode_timers(time_s, fudge_s));
     bytes.extend(error.to_be_bytes());
@@ -529,11 +547,13 @@ fn append_tsig_record(
     message.extend_from_slice(key.wire());
     message.extend(TSIG.0.to_be_bytes());
     message.extend(CLASS_ANY.to_be_bytes());
-    message.extend([0; 4]);
+    message.extend([0; 4]); // TTL
     message.extend(length(data.len()));
     message.extend(data);
-    let additional = u16_at(message, 10).unwrap_or(0).wrapping_add(1);
-    if let Some(field) = message.get_mut(10..12) {
+    let additional = u16_at(message, ADDITIONAL_COUNT_OFFSET)
+        .unwrap_or(0)
+        .wrapping_add(1);
+    if let Some(field) = message.get_mut(ADDITIONAL_COUNT_OFFSET..HEADER_LEN) {
         field.copy_from_slice(&additional.to_be_bytes());
     }
 }
@@ -559,7 +579,7 @@ pub fn refuse(
             };
             let now = encode_timers(now_s, 0);
             let other = if refusal == Refusal::BadTime {
-                now.get(..6).unwrap_or(&[])
+                now.get(..TIME_LEN).unwrap_or(&[])
             } else {
                 &[]
             };
@@ -583,7 +603,7 @@ pub fn refuse(
 #[must_use]
 pub fn may_be_signed(message: &[u8]) -> bool {
     // A message whose only additional record is an OPT (type 41) is unsigned.
-    match u16_at(message, 10) {
+    match u16_at(message, ADDITIONAL_COUNT_OFFSET) {
         None | Some(0) => false,
         Some(1) => {
             let question = message.get(HEADER_LEN..).and_then(crate::name::wire_len);

@@ -26,10 +26,11 @@ pub(crate) fn is_service(text: &str) -> bool {
 }
 
 pub(crate) fn to_ascii(text: &str) -> Result<String, String> {
-    let ascii = idna::domain_to_ascii(text).ok().filter(|_| !text.contains('\\'));
-    ascii.ok_or_else(|| {
-        "this is not a valid internationalized name; write its `xn--` form, or each byte as `\\` and three digits".to_owned()
-    })
+    const HINT: &str = "this is not a valid internationalized name; write its `xn--` form, or each byte as `\\` and three digits";
+    match idna::domain_to_ascii(text) {
+        Ok(ascii) if !text.contains('\\') => Ok(ascii),
+        _ => Err(HINT.to_owned()),
+    }
 }
 
 /// Returns the first unescaped character that suggests a URL, a list or a sentence instead of a name.
@@ -60,10 +61,11 @@ pub fn parse_name(text: &str) -> Result<DnsName, String> {
     if parse_address(text).is_some() {
         return Err("it is an IP address; write a name, and give that name an A or AAAA record".to_owned());
     }
-    let instance_len = text
-        .find('.')
-        .filter(|_| is_service(text))
-        .map_or(0, |dot| dot + 1);
+    // The instance label of a DNS-SD name is free text, so only the rest is converted and checked.
+    let instance_len = match text.find('.') {
+        Some(dot) if is_service(text) => dot + 1,
+        _ => 0,
+    };
     let (instance, rest) = text.split_at(instance_len);
     if rest.contains(['“', '”', '‘', '’', '„', '–', '—']) {
         return Err("it has a typographic quote or dash; type the name again".to_owned());
@@ -103,7 +105,8 @@ pub fn parse_zone(text: &str) -> Result<DnsName, String> {
     let (head, prefix) = text.trim_end_matches('.').split_once('/').unwrap_or((text, ""));
     let is_numeric =
         |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-    if parse_address(head).is_none() && !(is_numeric(head) && is_numeric(prefix)) {
+    let looks_like_network = parse_address(head).is_some() || (is_numeric(head) && is_numeric(prefix));
+    if !looks_like_network {
         return parse_name(text);
     }
     let network = text
@@ -119,24 +122,24 @@ pub fn parse_zone(text: &str) -> Result<DnsName, String> {
 /// # Errors
 /// As for [`parse_name`].
 pub fn parse_owner(text: &str, apex: &DnsName) -> Result<DnsName, String> {
-    let Some(address) = parse_address(text).filter(|_| apex.is_reverse()) else {
-        return parse_name(text);
+    let address = match parse_address(text) {
+        Some(address) if apex.is_reverse() => address,
+        _ => return parse_name(text),
     };
     let pointer = pointer_name(address).map_err(|error| error.to_string())?;
     match address {
-        // A classless zone, such as `0/26.2.0.192.in-addr.arpa`.
-        IpAddr::V4(v4)
-            if pointer.parent() == apex.parent()
-                && apex
-                    .labels()
-                    .next()
-                    .is_some_and(|label| !label.iter().all(u8::is_ascii_digit)) =>
-        {
-            apex.child(&v4.octets()[3].to_string())
-                .map_err(|error| error.to_string())
-        }
+        IpAddr::V4(v4) if pointer.parent() == apex.parent() && is_classless(apex) => apex
+            .child(&v4.octets()[3].to_string())
+            .map_err(|error| error.to_string()),
         _ => Ok(pointer),
     }
+}
+
+/// Whether the first label of a reverse zone is not a number, as in `0/26.2.0.192.in-addr.arpa` (RFC 2317).
+fn is_classless(apex: &DnsName) -> bool {
+    apex.labels()
+        .next()
+        .is_some_and(|label| !label.iter().all(u8::is_ascii_digit))
 }
 
 /// Validates the owner of a new record, to which a client may have appended the zone's name.
@@ -145,8 +148,11 @@ pub fn parse_owner(text: &str, apex: &DnsName) -> Result<DnsName, String> {
 /// As for [`parse_owner`], and for an IP address followed by the name of a reverse zone.
 pub fn check_owner(text: &str, apex: &DnsName) -> Result<(), String> {
     let full = parse_owner(text, apex)?.to_string();
-    let relative = full.strip_suffix(&apex.to_string()).and_then(parse_address);
-    match relative.filter(|_| apex.to_string().contains(IN_ADDR) && !text.contains('\\')) {
+    let zone = apex.to_string();
+    if !zone.contains(IN_ADDR) || text.contains('\\') {
+        return Ok(());
+    }
+    match full.strip_suffix(&zone).and_then(parse_address) {
         Some(address) => Err(format!(
             "the record of the address {address} is named `{}`",
             parse_owner(&address.to_string(), apex)?

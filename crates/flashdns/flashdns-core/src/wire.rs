@@ -5,7 +5,7 @@ use crate::{
     limits::{MAX_NAME, MAX_POINTERS},
     message::HEADER_LEN,
     name::DnsName,
-    rr::Rtype,
+    rr::{RDATA_LENGTH_OFFSET, RECORD_FIELDS_LEN, Rtype},
 };
 
 /// One record of a message.
@@ -21,6 +21,17 @@ pub(crate) struct Record<'m> {
     pub(crate) data_offset: usize,
     /// Offset of the record in the message.
     pub(crate) offset: usize,
+}
+
+impl Record<'_> {
+    /// Returns the TTL, or 0 if its highest bit is set (RFC 2181, 8).
+    pub(crate) fn effective_ttl_s(&self) -> u32 {
+        if i32::try_from(self.ttl_s).is_ok() {
+            self.ttl_s
+        } else {
+            0
+        }
+    }
 }
 
 /// Reads a message sequentially. A method returns `None` if the message is malformed.
@@ -86,8 +97,8 @@ impl<'m> Reader<'m> {
     pub(crate) fn record(&mut self) -> Option<Record<'m>> {
         let offset = self.offset;
         let (owner, fields_offset) = read_name(self.message, offset)?;
-        let data_offset = fields_offset + 10;
-        let length = usize::from(u16_at(self.message, fields_offset + 8)?);
+        let data_offset = fields_offset + RECORD_FIELDS_LEN;
+        let length = usize::from(u16_at(self.message, fields_offset + RDATA_LENGTH_OFFSET)?);
         let record = Record {
             owner,
             rtype: Rtype(u16_at(self.message, fields_offset)?),
@@ -129,6 +140,7 @@ fn decompress_name(message: &[u8], start: usize) -> Option<(Vec<u8>, usize)> {
                 }
                 offset += label.len();
             }
+            // A compression pointer: two set bits and a 14-bit offset.
             0xc0.. => {
                 let target = usize::from(u16_at(message, offset)? & 0x3fff);
                 jumps += 1;
@@ -147,25 +159,29 @@ fn decompress_name(message: &[u8], start: usize) -> Option<(Vec<u8>, usize)> {
 /// or of the authority section (the SOA) if there are no answers.
 #[must_use]
 pub fn freshness(reply: &[u8]) -> u32 {
+    min_ttl(reply).unwrap_or(0)
+}
+
+/// Returns `None` if the reply is malformed, or has neither answer nor authority records.
+fn min_ttl(reply: &[u8]) -> Option<u32> {
     let mut reader = Reader::new(reply);
-    let mut read_min_ttl = || {
-        for _ in 0..reader.question_count() {
-            reader.question()?;
-        }
-        let answers = reader.answer_count();
-        let record_count = if answers > 0 {
-            answers
-        } else {
-            reader.authority_count()
-        };
-        let mut min_ttl_s = None;
-        for _ in 0..record_count {
-            let ttl_s = reader.record()?.ttl_s;
-            min_ttl_s = Some(min_ttl_s.map_or(ttl_s, |min_ttl_s: u32| min_ttl_s.min(ttl_s)));
-        }
-        min_ttl_s
+    for _ in 0..reader.question_count() {
+        reader.question()?;
+    }
+    let answers = reader.answer_count();
+    let record_count = if answers > 0 {
+        answers
+    } else {
+        reader.authority_count()
     };
-    read_min_ttl().unwrap_or(0)
+    let mut min_ttl_s = None;
+    for _ in 0..record_count {
+        let ttl_s = reader.record()?.ttl_s;
+        if min_ttl_s.is_none_or(|lowest| ttl_s < lowest) {
+            min_ttl_s = Some(ttl_s);
+        }
+    }
+    min_ttl_s
 }
 
 /// For types whose RDATA names a sender may compress (RFC 3597, 4), returns the offset of the first name and
@@ -178,6 +194,7 @@ const fn compressed_name_layout(rtype: Rtype) -> Option<(usize, usize)> {
         6 | 14 | 17 => Some((0, 2)),
         // MX, AFSDB, RT, KX.
         15 | 18 | 21 | 36 => Some((2, 1)),
+        // SRV.
         33 => Some((6, 1)),
         _ => None,
     }

@@ -112,19 +112,19 @@ impl Keys {
     pub fn next_stage(&self, timing: &Timing) -> Option<(Step, u64)> {
         let rollover = self.algorithm?;
         let ksk = self.keys.iter().find(|key| key.tag == rollover.ksk)?;
-        let (step, since_s, wait_s) = match (rollover.stage, ksk.phase) {
-            (Stage::NewSignatures, _) => (Step::NextStage, rollover.since_s, VALIDITY_S),
-            (Stage::NewKeys, Phase::Published) => (Step::Ready(ksk.tag), rollover.since_s, KEY_TTL_S.into()),
-            (Stage::NewKeys, Phase::Active) => (Step::NextStage, ksk.since_s, timing.ds_ttl_s),
-            (Stage::NewKeys, Phase::Ready | Phase::Retired) => return None,
-            (Stage::OldSignatures, _) => (Step::NextStage, rollover.since_s, KEY_TTL_S.into()),
-        };
-        Some((
-            step,
+        let due_s = |since_s: u64, wait_s: u64| {
             since_s
                 .saturating_add(wait_s)
-                .saturating_add(timing.propagation_s),
-        ))
+                .saturating_add(timing.propagation_s)
+        };
+        let cached_keys_expire_s = due_s(rollover.since_s, KEY_TTL_S.into());
+        match (rollover.stage, ksk.phase) {
+            (Stage::NewSignatures, _) => Some((Step::NextStage, due_s(rollover.since_s, VALIDITY_S))),
+            (Stage::NewKeys, Phase::Published) => Some((Step::Ready(ksk.tag), cached_keys_expire_s)),
+            (Stage::NewKeys, Phase::Active) => Some((Step::NextStage, due_s(ksk.since_s, timing.ds_ttl_s))),
+            (Stage::NewKeys, Phase::Ready | Phase::Retired) => None,
+            (Stage::OldSignatures, _) => Some((Step::NextStage, cached_keys_expire_s)),
+        }
     }
 
     pub(super) fn enter_next_stage(&mut self, now_s: u64) {
@@ -133,10 +133,9 @@ impl Keys {
         };
         let stage = match rollover.stage {
             Stage::NewSignatures => {
-                self.keys
-                    .iter_mut()
-                    .filter(|key| rollover.is_new(key))
-                    .for_each(|key| key.since_s = now_s);
+                for key in self.keys.iter_mut().filter(|key| rollover.is_new(key)) {
+                    key.since_s = now_s;
+                }
                 Stage::NewKeys
             }
             Stage::NewKeys => Stage::OldSignatures,

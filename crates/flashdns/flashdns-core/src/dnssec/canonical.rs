@@ -85,7 +85,8 @@ pub(crate) fn label_count(owner: &[u8]) -> u8 {
         count += 1;
         rest = parent_name;
     }
-    count - u8::from(owner.starts_with(b"\x01*"))
+    let is_wildcard = owner.starts_with(b"\x01*");
+    if is_wildcard { count - 1 } else { count }
 }
 
 /// Returns a key whose byte order is the canonical order of lower-case names (RFC 4034, 6.1): label by label
@@ -96,14 +97,12 @@ pub(crate) fn sort_key(mut name: &[u8]) -> Vec<u8> {
     // label are escaped as 1 0 and 1 1.
     while let Some(parent_name) = name::parent(name) {
         key.push(0);
-        for &byte in name
-            .get(1..name.len() - parent_name.len())
-            .unwrap_or(&[])
-            .iter()
-            .rev()
-        {
+        let label = name.get(1..name.len() - parent_name.len()).unwrap_or(&[]);
+        for &byte in label.iter().rev() {
             key.push(byte);
-            key.extend((byte <= 1).then_some(1));
+            if byte <= 1 {
+                key.push(1);
+            }
         }
         name = parent_name;
     }

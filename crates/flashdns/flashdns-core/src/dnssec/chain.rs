@@ -30,10 +30,11 @@ impl Position {
 
     /// For an NSEC3 chain, returns the hashed first label of the owner name, with its length byte.
     pub(crate) fn label(&self) -> Vec<u8> {
+        let (high, low) = self.head;
         [
-            &[32][..],
-            &self.head.0.to_be_bytes(),
-            &self.head.1.to_be_bytes(),
+            &[nsec3::LABEL_LEN][..],
+            &high.to_be_bytes(),
+            &low.to_be_bytes(),
             &self.rest,
         ]
         .concat()
@@ -92,23 +93,30 @@ impl Chain {
         Some(self.clone().index(tree, apex, changed.into_iter()))
     }
 
+    /// Adds the links of those `names` that have a chain record in `tree`, and removes the links of the
+    /// others.
     fn index<'n>(mut self, tree: &Snapshot, apex: &[u8], names: impl Iterator<Item = &'n [u8]>) -> Self {
         for name in names.filter(|name| name.ends_with(apex)) {
             let set = tree.node(name).and_then(|node| node.set(self.rtype()));
             if self.nsec3.is_none() {
-                self.set(self.position(name), set.map(|_| name));
-            } else if name.first() == Some(&32) && parent(name) == Some(apex) {
+                self.set(self.position(name), set.is_some().then_some(name));
+            } else if name.first() == Some(&nsec3::LABEL_LEN) && parent(name) == Some(apex) {
                 // While a primary changes its parameters, the zone has two chains.
-                let set =
-                    set.filter(|set| set.rdatas().any(|rdata| nsec3::Params::read(rdata) == self.nsec3));
-                self.set(Position::new(&name[1..33]), set.map(|_| name));
+                let is_in_this_chain =
+                    set.is_some_and(|set| set.rdatas().any(|rdata| nsec3::Params::read(rdata) == self.nsec3));
+                let hashed_label = &name[1..=usize::from(nsec3::LABEL_LEN)];
+                self.set(Position::new(hashed_label), is_in_this_chain.then_some(name));
             }
         }
         self
     }
 
     pub(crate) fn rtype(&self) -> Rtype {
-        self.nsec3.as_ref().map_or(Rtype::NSEC, |_| Rtype::NSEC3)
+        if self.nsec3.is_some() {
+            Rtype::NSEC3
+        } else {
+            Rtype::NSEC
+        }
     }
 
     /// Returns the position of a lower-case name of the zone.
@@ -145,7 +153,8 @@ impl Chain {
     /// Returns the name of the link before `position`, wrapping around at the start.
     pub(crate) fn before(&self, position: &Position) -> Option<&[u8]> {
         let previous = self.links.range(..position.clone()).next_back();
-        Some(previous.or_else(|| self.links.iter().next_back())?.1)
+        let (_, name) = previous.or_else(|| self.links.iter().next_back())?;
+        Some(name)
     }
 
     /// Returns the name of the link after `position`, wrapping around at the end.
@@ -154,7 +163,8 @@ impl Chain {
             .links
             .range(position.clone()..)
             .find(|(other, _)| *other != position);
-        Some(following.or_else(|| self.links.iter().next())?.1)
+        let (_, name) = following.or_else(|| self.links.iter().next())?;
+        Some(name)
     }
 
     pub(crate) fn names(&self) -> impl Iterator<Item = &[u8]> {

@@ -44,18 +44,26 @@ impl<'a> Responder<'_, 'a> {
         let encloser = step.lower().get(step.walk.encloser..).unwrap_or(&[0]);
         let closer = next_closer(step.lower(), step.walk.encloser);
         let wildcard = [b"\x01*", encloser].concat();
-        let names = std::iter::once(closer).chain((wildcard != closer).then_some(&wildcard[..]));
-        let Denial::Nsec3(params) = zone.denial() else {
-            return names
-                .into_iter()
-                .try_for_each(|name| self.put_covering_nsec(step, name, zone));
+        let missing_names: &[&[u8]] = if wildcard == closer {
+            &[closer]
+        } else {
+            &[closer, &wildcard]
         };
+        let Denial::Nsec3(params) = zone.denial() else {
+            for name in missing_names {
+                self.put_covering_nsec(step, name, zone)?;
+            }
+            return Ok(());
+        };
+
+        // NSEC3 needs a record that matches the closest encloser, and one around the hash of each missing
+        // name.
         let types = self.types_of(step, encloser);
         self.put_matching_nsec3(step, encloser, types, params, zone)?;
-        for name in names {
+        for name in missing_names {
             let hash = params.hash(name);
-            let data = params.record(&nsec3::neighbour(hash, 1), &mut Vec::new());
-            let label = nsec3::label(&nsec3::neighbour(hash, u8::MAX));
+            let data = params.record(&nsec3::successor(hash), &mut Vec::new());
+            let label = nsec3::label(&nsec3::predecessor(hash));
             self.put_signed_denial_record(step, &label, step.apex, Rtype::NSEC3, &data, zone)?;
         }
         Ok(())
@@ -72,7 +80,7 @@ impl<'a> Responder<'_, 'a> {
     ) -> Result<(), AnswerError> {
         denial::convert_to_nsec3_types(&mut types);
         let hash = params.hash(name);
-        let data = params.record(&nsec3::neighbour(hash, 1), &mut types);
+        let data = params.record(&nsec3::successor(hash), &mut types);
         self.put_signed_denial_record(step, &nsec3::label(&hash), step.apex, Rtype::NSEC3, &data, zone)
     }
 

@@ -65,6 +65,9 @@ fn next_label(label: &[u8], max_len: usize) -> Option<Vec<u8>> {
 pub(crate) fn nsec_rdata(next: &[u8], types: &mut Vec<u16>) -> Vec<u8> {
     types.sort_unstable();
     types.dedup();
+
+    // Types with the same high byte form a window. Each window is written as its number, its length and a
+    // bitmap of the low bytes (RFC 4034, 4.1.2).
     let mut data = next.to_vec();
     let mut rest = &types[..];
     while let Some(first) = rest.first() {

@@ -249,13 +249,16 @@ impl Zone {
         let is_key_set = matches!(rtype, Rtype::DNSKEY | Rtype::CDS | Rtype::CDNSKEY);
         let mut signatures = Vec::with_capacity(1);
         for (tag, key) in &self.keys {
-            if !(if is_key_set {
+            let signs_this_set = if is_key_set {
                 key.signs_keys
             } else {
                 key.signs_data
-            }) {
+            };
+            if !signs_this_set {
                 continue;
             }
+
+            // The signature covers the other fields of the RRSIG, followed by the set (RFC 4034, 3.1.8.1).
             let mut rrsig = Vec::with_capacity(18 + self.apex.wire().len() + SIGNATURE_LEN);
             rrsig.extend(rtype.0.to_be_bytes());
             rrsig.extend([keys::algorithm(&key.dnskey), canonical::label_count(owner)]);
@@ -297,7 +300,9 @@ fn validity_window(owner: &[u8], rtype: Rtype, now_s: u64) -> (u32, u32) {
         u32::from_be_bytes([a, b, c, d])
     };
     let hash = stable_hash(owner.iter().chain(&rtype.0.to_be_bytes()));
-    let start_s = now_s.saturating_sub((now_s.wrapping_add(hash % RESIGN_PERIOD_S)) % RESIGN_PERIOD_S);
+    let stagger_s = hash % RESIGN_PERIOD_S;
+    let age_s = now_s.wrapping_add(stagger_s) % RESIGN_PERIOD_S;
+    let start_s = now_s.saturating_sub(age_s);
     (
         low_32_bits(start_s.saturating_sub(INCEPTION_OFFSET_S)),
         low_32_bits(start_s.saturating_add(VALIDITY_S)),

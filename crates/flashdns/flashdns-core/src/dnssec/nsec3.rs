@@ -10,7 +10,11 @@ const SHA1: u8 = 1;
 /// 9276, 3.2).
 pub const MAX_ITERATIONS: u16 = 150;
 
-pub(crate) type Hash = [u8; 20];
+const HASH_LEN: u8 = 20;
+/// Length of a hash in Base32hex, which is the first label of an NSEC3 record's owner.
+pub(crate) const LABEL_LEN: u8 = 32;
+
+pub(crate) type Hash = [u8; HASH_LEN as usize];
 
 /// The NSEC3 hash parameters of a zone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -74,7 +78,7 @@ impl Params {
 
     /// Builds the RDATA of an NSEC3 record.
     pub(crate) fn record(&self, next: &Hash, types: &mut Vec<u16>) -> Vec<u8> {
-        denial::nsec_rdata(&[&self.rdata()[..], &[20], next].concat(), types)
+        denial::nsec_rdata(&[&self.rdata()[..], &[HASH_LEN], next].concat(), types)
     }
 }
 
@@ -82,7 +86,8 @@ impl Params {
 /// hashes.
 pub(crate) fn label(hash: &Hash) -> [u8; 33] {
     const BASE32_HEX: &[u8; 32] = b"0123456789abcdefghijklmnopqrstuv";
-    let mut label = [32; 33];
+    let mut label = [LABEL_LEN; 33];
+    // Every five bytes become eight digits of five bits each.
     for (digits, bytes) in label[1..].chunks_mut(8).zip(hash.chunks(5)) {
         let bits = bytes.iter().fold(0, |bits, byte| bits << 8 | u64::from(*byte));
         for (index, digit) in digits.iter_mut().enumerate() {
@@ -92,12 +97,22 @@ pub(crate) fn label(hash: &Hash) -> [u8; 33] {
     label
 }
 
-/// Returns the hash plus one (`step` is 1) or minus one (`step` is 255), wrapping around.
-pub(crate) fn neighbour(mut hash: Hash, step: u8) -> Hash {
-    let carries_at = if step == 1 { 0 } else { u8::MAX };
+/// Returns the hash plus one, wrapping around.
+pub(crate) fn successor(mut hash: Hash) -> Hash {
     for byte in hash.iter_mut().rev() {
-        *byte = byte.wrapping_add(step);
-        if *byte != carries_at {
+        *byte = byte.wrapping_add(1);
+        if *byte != 0 {
+            break;
+        }
+    }
+    hash
+}
+
+/// Returns the hash minus one, wrapping around.
+pub(crate) fn predecessor(mut hash: Hash) -> Hash {
+    for byte in hash.iter_mut().rev() {
+        *byte = byte.wrapping_sub(1);
+        if *byte != u8::MAX {
             break;
         }
     }
@@ -120,11 +135,11 @@ mod tests {
 
     #[test]
     fn neighbours_carry_and_wrap() {
-        assert_eq!(neighbour([255; 20], 1), [0; 20]);
-        assert_eq!(neighbour([0; 20], 255), [255; 20]);
+        assert_eq!(successor([255; 20]), [0; 20]);
+        assert_eq!(predecessor([0; 20]), [255; 20]);
         let mut hash = [7; 20];
         hash[19] = 255;
-        assert_eq!(neighbour(hash, 1)[17..], [7, 8, 0]);
-        assert_eq!(neighbour(neighbour(hash, 1), 255), hash);
+        assert_eq!(successor(hash)[17..], [7, 8, 0]);
+        assert_eq!(predecessor(successor(hash)), hash);
     }
 }

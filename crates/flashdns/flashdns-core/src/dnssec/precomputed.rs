@@ -1,7 +1,7 @@
 //! Looks up the signatures that were computed in advance (see `render`).
 //!
 //! They may lag behind the zone, so a signature is used only if it covers exactly the records in the
-//! response. Everything else is signed online.
+//! response. Everything else is signed online. A row is the packed form of one name's records (see `node`).
 
 use super::{
     INCEPTION_OFFSET_S, MIN_REMAINING_VALIDITY_S, Zone, chain::ChainWithTree, presigned::signatures_of,
@@ -13,7 +13,7 @@ use crate::{
     node::{Node, Set},
     proof::Signing,
     render::RenderedZone,
-    rr::Rtype,
+    rr::{RRSIG_EXPIRATION_OFFSET, RRSIG_INCEPTION_OFFSET, Rtype},
     serial,
     wire::u32_at,
 };
@@ -45,16 +45,19 @@ impl<'a> Responder<'_, 'a> {
     ) -> Option<Node<'a>> {
         let node = self.rendered(zone)?.cached_rows.node(name)?;
         let signature = signatures_of(node, rtype).next()?;
-        let expiration = u32_at(signature, 8)?;
-        let inception = u32_at(signature, 12)?;
-        let is_valid = serial::is_newer(
-            expiration,
-            serial::from_revision(self.now_s + MIN_REMAINING_VALIDITY_S),
-        ) && serial::is_newer(
-            serial::from_revision(self.now_s.saturating_sub(INCEPTION_OFFSET_S / 2)),
-            inception,
-        );
-        (is_valid && is_same(node.set(rtype)?)).then_some(node)
+        let expiration = u32_at(signature, RRSIG_EXPIRATION_OFFSET)?;
+        let inception = u32_at(signature, RRSIG_INCEPTION_OFFSET)?;
+
+        // Signature times are 32 bits wide and compare like serial numbers (RFC 4034, 3.1.5).
+        let min_expiration = serial::from_revision(self.now_s + MIN_REMAINING_VALIDITY_S);
+        let max_inception = serial::from_revision(self.now_s.saturating_sub(INCEPTION_OFFSET_S / 2));
+        let is_valid =
+            serial::is_newer(expiration, min_expiration) && serial::is_newer(max_inception, inception);
+        if is_valid && is_same(node.set(rtype)?) {
+            Some(node)
+        } else {
+            None
+        }
     }
 
     /// Returns the precomputed row with the signatures of a set that `owner` has directly or through a
@@ -74,8 +77,9 @@ impl<'a> Responder<'_, 'a> {
             return Some(node);
         }
         // A wildcard's signature can be used only together with a proof that the name itself does not exist.
-        self.denial_chain(Signing::Online(zone))
-            .filter(|_| section == Section::Answer)?;
+        if self.denial_chain(Signing::Online(zone)).is_none() || section != Section::Answer {
+            return None;
+        }
         let step = self.lookup(owner).filter(|step| step.walk.exact.is_none())?;
         let node = self.find_precomputed(zone, self.wildcard(&step)?.name(), set.rtype, |signed| {
             signed == set

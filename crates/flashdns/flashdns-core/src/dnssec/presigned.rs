@@ -8,7 +8,6 @@ use crate::{
     name::{next_closer, parent},
     node::Node,
     rr::Rtype,
-    tree::Snapshot,
 };
 
 /// Returns the RDATA of a node's RRSIGs that cover `rtype`.
@@ -74,7 +73,10 @@ impl<'a> Responder<'_, 'a> {
         let Some((position, row, _)) = chain.find(name) else {
             return Ok(());
         };
-        let Some((node, set)) = tree.node(row).and_then(|node| Some((node, node.set(rtype)?))) else {
+        let Some(node) = tree.node(row) else {
+            return Ok(());
+        };
+        let Some(set) = node.set(rtype) else {
             return Ok(());
         };
         if self.proved.iter().any(|written| written.ptr_eq(node)) {
@@ -85,6 +87,8 @@ impl<'a> Responder<'_, 'a> {
             self.writer.put_set(Section::Authority, node.name(), set)?;
             return self.put_signatures_of(Section::Authority, node.name(), node, rtype, set.ttl_s);
         }
+
+        // A precomputed NSEC3 record is stored under the original name, so its owner is built from the hash.
         let label = position.label();
         let signatures = signatures_of(node, rtype).map(|data| (Rtype::RRSIG, data));
         for (rtype, data) in set.rdatas().map(|data| (rtype, data)).chain(signatures) {
@@ -110,7 +114,8 @@ impl<'a> Responder<'_, 'a> {
     ) -> Result<Option<&'n [u8]>, AnswerError> {
         let (chain, _) = chain_with_tree;
         if chain.nsec3.is_none() {
-            return self.put_chain_record(chain_with_tree, step, name).map(|()| None);
+            self.put_chain_record(chain_with_tree, step, name)?;
+            return Ok(None);
         }
         let apex = step.zone.name();
         let encloser = std::iter::successors(Some(name), |name| parent(name))

@@ -234,9 +234,11 @@ impl Keys {
             .any(|other| other.role == Role::Ksk && other.tag != key.tag);
         let cache_wait_s = if is_first { timing.initial_wait_s } else { 0 };
         // During an algorithm rollover, the wait starts only when the key is actually published.
-        let pending_publication = self.next_stage(timing).filter(|_| !self.is_published(key));
-        pending_publication
-            .map_or(key.since_s, |(_, due_s)| due_s)
+        let published_s = match self.next_stage(timing) {
+            Some((_, due_s)) if !self.is_published(key) => due_s,
+            _ => key.since_s,
+        };
+        published_s
             .saturating_add(cache_wait_s.max(u64::from(KEY_TTL_S)))
             .saturating_add(timing.propagation_s)
     }
@@ -282,14 +284,20 @@ impl Keys {
             }
             _ => None,
         });
-        let is_old = |key: &Key| {
-            timing.zsk_lifetime_s > 0 && key.since_s.saturating_add(timing.zsk_lifetime_s) <= now_s
+        if due.is_none() && self.needs_new_zsk(now_s, timing) {
+            return Some(Step::Make(Role::Zsk));
+        }
+        due
+    }
+
+    /// Whether the active ZSK has reached the end of its lifetime and has no successor yet.
+    fn needs_new_zsk(&self, now_s: u64, timing: &Timing) -> bool {
+        let Some(active) = self.find_key(Role::Zsk, Phase::Active) else {
+            return false;
         };
-        due.or_else(|| {
-            let active = self.find_key(Role::Zsk, Phase::Active)?;
-            (self.find_key(Role::Zsk, Phase::Published).is_none() && is_old(active))
-                .then_some(Step::Make(Role::Zsk))
-        })
+        let rolls_automatically = timing.zsk_lifetime_s > 0;
+        let is_old = active.since_s.saturating_add(timing.zsk_lifetime_s) <= now_s;
+        rolls_automatically && is_old && self.find_key(Role::Zsk, Phase::Published).is_none()
     }
 
     /// Applies a step from [`Keys::next`]. The caller handles [`Step::Unsign`] itself. For [`Step::Make`],
@@ -304,12 +312,16 @@ impl Keys {
             }
         };
         match step {
-            Step::Make(role) => self.keys.extend(new_tag.map(|tag| Key {
-                tag,
-                role,
-                phase: Phase::Published,
-                since_s: now_s,
-            })),
+            Step::Make(role) => {
+                if let Some(tag) = new_tag {
+                    self.keys.push(Key {
+                        tag,
+                        role,
+                        phase: Phase::Published,
+                        since_s: now_s,
+                    });
+                }
+            }
             Step::Switch(tag) => {
                 transition(Role::Zsk, Phase::Active, Phase::Retired, None);
                 transition(Role::Zsk, Phase::Published, Phase::Active, Some(tag));

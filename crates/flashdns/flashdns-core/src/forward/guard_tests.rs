@@ -19,7 +19,7 @@ fn sample_query() -> ForwardQuery {
 #[test]
 fn a_reply_matches_its_query_in_every_field() {
     let mut reply = sample_query().to_message(ID);
-    reply[2] |= 0x80;
+    reply[2] |= 0x80; // The response flag.
     assert!(UpstreamResponse::read(&sample_query(), ID, &reply).is_ok());
     for (field, offset, flipped_bits, expected) in [
         ("ID", 1, 1, UpstreamResponseError::Mismatched),

@@ -68,7 +68,7 @@ fn ixfr_to_an_older_serial_is_ignored() {
 fn reply_to_another_query_is_rejected() {
     let reply = |zone: &DnsName, id| {
         let mut message = encode_query(zone, id, Query::Axfr);
-        message[2] |= 0x80;
+        message[2] |= 0x80; // The response flag.
         message
     };
     let receive = |message: &[u8]| InboundTransfer::new(zone(), ID, Query::Axfr).push_message(message);
@@ -119,18 +119,35 @@ fn out_of_zone_records_are_not_imported() {
 
 #[test]
 fn serial_is_accepted_only_from_an_authoritative_answer_for_the_zone() {
+    const RESPONSE: u16 = 0x8000;
+    const AUTHORITATIVE_RESPONSE: u16 = 0x8400;
+    const REFUSED: u16 = 5;
+    const IN: u8 = 1;
+    const CHAOS: u8 = 3;
+
     let serial = |flags: u16, owner: &str, class: u8| {
         let mut message = encode_query(&zone(), ID, Query::Soa);
         message[2..4].copy_from_slice(&flags.to_be_bytes());
+
+        // Append one answer: type SOA, the class, a TTL of 60 and 22 bytes of RDATA.
         message[7] = 1;
         message.extend_from_slice(owner.parse::<DnsName>().unwrap().wire());
         message.extend([0, 6, 0, class, 0, 0, 0, 60, 0, 22]);
         message.extend_from_slice(&record(7).rdata);
         parse_soa_reply(&zone(), ID, &message)
     };
-    assert_eq!(serial(0x8400, "example.", 1), Ok(7));
-    assert_eq!(serial(0x8000, "example.", 1), Err(IncomingError::NoZone));
-    assert_eq!(serial(0x8400, "other.", 1), Err(IncomingError::NoZone));
-    assert_eq!(serial(0x8400, "example.", 3), Err(IncomingError::Malformed));
-    assert_eq!(serial(0x8405, "example.", 1), Err(IncomingError::Refused(5)));
+    assert_eq!(serial(AUTHORITATIVE_RESPONSE, "example.", IN), Ok(7));
+    assert_eq!(serial(RESPONSE, "example.", IN), Err(IncomingError::NoZone));
+    assert_eq!(
+        serial(AUTHORITATIVE_RESPONSE, "other.", IN),
+        Err(IncomingError::NoZone)
+    );
+    assert_eq!(
+        serial(AUTHORITATIVE_RESPONSE, "example.", CHAOS),
+        Err(IncomingError::Malformed)
+    );
+    assert_eq!(
+        serial(AUTHORITATIVE_RESPONSE | REFUSED, "example.", IN),
+        Err(IncomingError::Refused(REFUSED))
+    );
 }

@@ -136,12 +136,7 @@ impl Special {
         wire: &mut Vec<u8>,
     ) -> Option<()> {
         use std::mem::take as take_rest;
-        let rtype = |word: &str| {
-            text::parse_type(word)
-                .ok()
-                .map(|rtype| rtype.0)
-                .or_else(|| parse_decimal(word))
-        };
+
         match self {
             Self::Algorithm => wire.push(parse_code(ALGORITHMS, next_word(words)?)?),
             Self::DigestType => wire.push(parse_code(DIGEST_TYPES, next_word(words)?)?),
@@ -149,20 +144,10 @@ impl Special {
             Self::CertificateType => {
                 wire.extend(parse_code::<u16>(CERTIFICATE_TYPES, next_word(words)?)?.to_be_bytes())
             }
-            Self::Type => wire.extend(rtype(next_word(words)?)?.to_be_bytes()),
+            Self::Type => wire.extend(parse_type_code(next_word(words)?)?.to_be_bytes()),
             Self::Time => wire.extend(parse_time(next_word(words)?)?.to_be_bytes()),
-            Self::Bitmap => {
-                let mut windows: BTreeMap<u8, Vec<u8>> = BTreeMap::new();
-                for token in take_rest(words) {
-                    let [window, bit] = rtype(token.raw)?.to_be_bytes();
-                    set_bit(windows.entry(window).or_default(), bit.into());
-                }
-                for (window, bits) in windows {
-                    wire.push(window);
-                    put_string(&bits, wire)?;
-                }
-            }
-            Self::NxtBitmap => wire.extend(parse_bitmap(take_rest(words), &rtype)?),
+            Self::Bitmap => parse_type_bitmap(take_rest(words), wire)?,
+            Self::NxtBitmap => wire.extend(parse_bitmap(take_rest(words), &parse_type_code)?),
             Self::Services => {
                 wire.push(parse_code(PROTOCOLS, next_word(words)?)?);
                 wire.extend(parse_bitmap(take_rest(words), &|word| {
@@ -173,17 +158,16 @@ impl Special {
                 "-" => wire.push(0),
                 salt => put_string(&decode_hex(salt.as_bytes())?, wire)?,
             },
-            Self::HashedName => {
-                let digits = next_word(words)?
-                    .chars()
-                    .map(|digit| u8::try_from(digit.to_digit(BASE32_RADIX)?).ok());
-                put_string(&regroup(&digits.collect::<Option<Vec<u8>>>()?, 5, 8).0, wire)?;
-            }
+            Self::HashedName => put_string(&decode_base32_hex(next_word(words)?)?, wire)?,
             Self::DoaData if matches!(**words, [Token { raw: "-", .. }]) => *words = &[],
             Self::OptionalBase64 | Self::DoaData => {
                 wire.extend(decode_base64(&concat_tokens(take_rest(words)))?)
             }
-            Self::OptionalText => next_token(words).map_or(Some(()), |text| put_string(&text.bytes, wire))?,
+            Self::OptionalText => {
+                if let Some(text) = next_token(words) {
+                    put_string(&text.bytes, wire)?;
+                }
+            }
             Self::Eui48 => wire.extend(parse_groups(next_word(words)?, '-', 6, 2)?),
             Self::Eui64 => wire.extend(parse_groups(next_word(words)?, '-', 8, 2)?),
             Self::Locator => wire.extend(parse_groups(next_word(words)?, ':', 4, 4)?),
@@ -244,12 +228,7 @@ impl Special {
                 [] => "-".to_owned(),
                 salt => encode_hex(salt),
             }),
-            Self::HashedName => {
-                let (mut digits, last) = regroup(take_string(data)?, 8, 5);
-                digits.extend(last);
-                let digit = |value: u8| char::from_digit(value.into(), BASE32_RADIX);
-                words.push(digits.into_iter().map(digit).collect::<Option<String>>()?);
-            }
+            Self::HashedName => words.push(encode_base32_hex(take_string(data)?)?),
             Self::DoaData if data.is_empty() => words.push("-".to_owned()),
             Self::OptionalBase64 | Self::OptionalText if data.is_empty() => {}
             Self::OptionalBase64 | Self::DoaData => words.push(encode_base64(take_rest(data))),
@@ -277,7 +256,9 @@ impl Special {
                 ]);
             }
             Self::AmtRelay => {
-                let (optional, kind) = take_byte(data).map(|packed| (packed >> 7, packed & 127))?;
+                let packed = take_byte(data)?;
+                let optional = packed >> 7;
+                let kind = packed & 0x7f;
                 words.extend([
                     optional.to_string(),
                     kind.to_string(),
@@ -289,6 +270,46 @@ impl Special {
         }
         Some(())
     }
+}
+
+/// Parses a record type's mnemonic or number.
+fn parse_type_code(word: &str) -> Option<u16> {
+    match text::parse_type(word) {
+        Ok(Rtype(code)) => Some(code),
+        Err(_) => parse_decimal(word),
+    }
+}
+
+/// Appends an NSEC type bitmap. A type's high byte selects a window, and its low byte a bit in that window.
+fn parse_type_bitmap(words: Words<'_, '_>, wire: &mut Vec<u8>) -> Option<()> {
+    let mut windows: BTreeMap<u8, Vec<u8>> = BTreeMap::new();
+    for token in words {
+        let [window, bit] = parse_type_code(token.raw)?.to_be_bytes();
+        set_bit(windows.entry(window).or_default(), bit.into());
+    }
+    for (window, bits) in windows {
+        wire.push(window);
+        put_string(&bits, wire)?;
+    }
+    Some(())
+}
+
+fn decode_base32_hex(word: &str) -> Option<Vec<u8>> {
+    let mut digits = Vec::new();
+    for character in word.chars() {
+        digits.push(u8::try_from(character.to_digit(BASE32_RADIX)?).ok()?);
+    }
+    let (bytes, _padding) = regroup(&digits, 5, 8);
+    Some(bytes)
+}
+
+fn encode_base32_hex(bytes: &[u8]) -> Option<String> {
+    let (digits, padded_digit) = regroup(bytes, 8, 5);
+    digits
+        .into_iter()
+        .chain(padded_digit)
+        .map(|digit| char::from_digit(digit.into(), BASE32_RADIX))
+        .collect()
 }
 
 fn parse_time(word: &str) -> Option<u32> {
@@ -349,24 +370,30 @@ fn parse_groups(word: &str, separator: char, count: usize, width: usize) -> Opti
     let groups: Vec<&str> = word.split(separator).collect();
     let is_valid = groups.len() == count && groups.iter().all(|group| (1..=width).contains(&group.len()));
     let digits: String = groups.iter().map(|group| format!("{group:0>width$}")).collect();
-    decode_hex(digits.as_bytes()).filter(|_| is_valid)
+    if is_valid {
+        decode_hex(digits.as_bytes())
+    } else {
+        None
+    }
 }
 
 fn parse_atma(word: &str, wire: &mut Vec<u8>) -> Option<()> {
+    const AESA_FORMAT: u8 = 0;
+    const E164_FORMAT: u8 = 1;
     let (format, address) = match word.strip_prefix('+') {
-        Some(e164) => (
-            1,
-            e164.bytes()
-                .all(|digit| digit.is_ascii_digit())
-                .then(|| e164.into())?,
-        ),
-        None => (0, decode_hex(word.as_bytes())?),
+        Some(e164) if e164.bytes().all(|digit| digit.is_ascii_digit()) => (E164_FORMAT, e164.into()),
+        Some(_) => return None,
+        None => (AESA_FORMAT, decode_hex(word.as_bytes())?),
     };
+    if address.is_empty() {
+        return None;
+    }
     wire.push(format);
     wire.extend(&address);
-    (!address.is_empty()).then_some(())
+    Some(())
 }
 
+/// Parses one APL item, `[!]FAMILY:ADDRESS/LENGTH`. The address is stored without its trailing zero bytes.
 fn parse_prefix(word: &str, wire: &mut Vec<u8>) -> Option<()> {
     let (negation, word) = word.strip_prefix('!').map_or((0, word), |rest| (0x80, rest));
     let (family, network) = word.split_once(':')?;
@@ -395,6 +422,7 @@ fn format_prefix(data: &mut &[u8]) -> Option<String> {
     Some(format!("{negation}{family}:{address}/{length}"))
 }
 
+/// Parses a gateway of the given type (RFC 4025, 2.3): 0 is none, 1 IPv4, 2 IPv6 and 3 a domain name.
 fn parse_gateway(kind: u8, token: &Token<'_>, names: NameSyntax<'_>, wire: &mut Vec<u8>) -> Option<()> {
     match kind {
         0 if token.raw == "." => {}

@@ -20,9 +20,10 @@ impl Snapshot {
     /// Follows the ALIAS of a name that has no `rtype` records of its own. Returns the target and the lowest
     /// TTL along the chain.
     fn follow_alias<'a>(&'a self, node: Node<'a>, rtype: Rtype) -> Option<(AliasTarget<'a>, u32)> {
-        let mut link = node
-            .set(Rtype::ALIAS)
-            .filter(|_| node.set(rtype).is_none() && self.inputs.is_some())?;
+        let mut link = node.set(Rtype::ALIAS)?;
+        if node.set(rtype).is_some() || self.inputs.is_none() {
+            return None;
+        }
         let mut ttl_s = link.ttl_s;
         for _ in 0..MAX_CNAME_CHAIN {
             let name = link.rdatas().next()?.to_ascii_lowercase();
@@ -30,8 +31,11 @@ impl Snapshot {
             if walk.zone.is_none() || walk.cut.is_some() {
                 return Some((AliasTarget::External(DnsName::from_wire(&name).ok()?), ttl_s));
             }
+            if walk.dname.is_some() {
+                return None;
+            }
             let wildcard = || self.node(&[b"\x01*", name.get(walk.encloser..)?].concat());
-            let node = walk.exact.or_else(wildcard).filter(|_| walk.dname.is_none())?;
+            let node = walk.exact.or_else(wildcard)?;
             if node.set(rtype).is_some() {
                 return Some((AliasTarget::Local(node), ttl_s));
             }
@@ -78,6 +82,8 @@ impl Snapshot {
                 }
             }
         }
+
+        // Take the first target of every subtree, then the second of every subtree, and so on.
         let mut ranked = Vec::from_iter(
             by_subtree
                 .into_values()

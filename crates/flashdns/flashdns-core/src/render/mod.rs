@@ -7,7 +7,8 @@
 //! ```
 //! The rendered zone, including the bytes of its signatures, is a pure function of one version of the zone.
 //! It is therefore never persisted: any server can render the version that a secondary received from another
-//! server, and send the difference. The row cache only avoids signing again.
+//! server, and send the difference. The row cache, in which a row holds the records of one name, only avoids
+//! signing again.
 
 mod aliases;
 mod inputs;
@@ -80,15 +81,26 @@ impl RenderedZone {
     /// that its cached rows are reused.
     pub(crate) fn for_zone(tree: &Snapshot, apex: &DnsName) -> Self {
         let policy = SigningPolicy::for_zone(tree, apex.wire());
-        let last = tree
+        let cache = tree
             .rendered
             .as_ref()
             .map(|slot| slot.load_full())
             .unwrap_or_default();
-        let last = last
+        let mut zone = match cache
             .iter()
-            .find(|zone| zone.apex == *apex && zone.policy == policy);
-        let mut zone = last.cloned().unwrap_or_else(|| Self {
+            .find(|zone| zone.apex == *apex && zone.policy == policy)
+        {
+            Some(previous) => previous.clone(),
+            None => Self::empty(tree, apex, policy),
+        };
+        if !zone.matches_version(tree) {
+            zone.move_to_version(tree);
+        }
+        zone
+    }
+
+    fn empty(tree: &Snapshot, apex: &DnsName, policy: Option<SigningPolicy>) -> Self {
+        Self {
             apex: apex.clone(),
             // An unsigned zone has no chain to build.
             source: if policy.is_some() {
@@ -105,11 +117,7 @@ impl RenderedZone {
             pending: OrdSet::new(),
             has_gaps: false,
             are_aliases_resolved: false,
-        });
-        if !zone.matches_version(tree) {
-            zone.move_to_version(tree);
         }
-        zone
     }
 
     fn matches_version(&self, tree: &Snapshot) -> bool {
@@ -124,25 +132,31 @@ impl RenderedZone {
         // The cache must not reference itself, which would be an `Arc` cycle, or keep other zones alive.
         self.source.rendered = None;
         self.source.primaries = None;
+
         let mut names = changed_names(&old, tree);
         names.retain(|name| name.is_within(&self.apex));
         names.insert(self.apex.clone());
         let Some(policy) = self.policy.clone() else {
             return names;
         };
+
+        // A new signing period renews the signatures of some names.
         if policy.period_s(&old) != policy.period_s(tree) {
             let is_renewed = |name: &&[u8]| {
                 policy.signature_terms(&old, name).expiration != policy.signature_terms(tree, name).expiration
             };
             names.extend(to_owned_names(self.chain.names().filter(is_renewed)));
         }
+
         // Adding or removing a chain entry changes the "next" field of its predecessor, which must be signed
         // again too.
         let mut changed_positions = Vec::new();
         for name in &names {
             let position = self.chain.position(name.wire());
             let is_link = self.is_in_chain(name);
-            if self.chain.set(position.clone(), is_link.then(|| name.wire())) && old.names() > 0 {
+            let chain_changed = self.chain.set(position.clone(), is_link.then(|| name.wire()));
+            // In the first rendering, `names` already has every name.
+            if chain_changed && old.names() > 0 {
                 changed_positions.push(position);
             }
         }
@@ -152,6 +166,7 @@ impl RenderedZone {
                 .filter_map(|position| self.chain.before(position)),
         ));
         self.pending.extend(names.iter().cloned());
+
         let first_address = |name| tree.inputs()?.targets.get(&name)?.first();
         self.are_aliases_resolved = tree
             .external_targets()
@@ -200,6 +215,7 @@ impl RenderedZone {
 fn changed_names(old: &Snapshot, new: &Snapshot) -> BTreeSet<DnsName> {
     let differing = old.differing_from(new).chain(new.differing_from(old));
     let mut names: BTreeSet<DnsName> = to_owned_names(differing.map(Node::name)).collect();
+
     let cut_flags = |node: Node<'_>| (node.has_ns(), node.has_dname(), node.is_apex());
     let cuts: BTreeSet<&[u8]> = names
         .iter()
@@ -213,6 +229,7 @@ fn changed_names(old: &Snapshot, new: &Snapshot) -> BTreeSet<DnsName> {
         };
         names.extend(to_owned_names(new.nodes().map(Node::name).filter(is_below)));
     }
+
     let expansion =
         |tree: &Snapshot, name: &DnsName| tree.node(name.wire()).map(|node| tree.expand_alias(node));
     names.extend(
@@ -248,6 +265,7 @@ impl Snapshot {
                 is_full: true,
             };
         }
+
         let usable = self
             .signing
             .values()
@@ -260,7 +278,9 @@ impl Snapshot {
         };
         let is_full = size(&zones) > max_bytes;
         if !is_full {
-            zones.iter_mut().for_each(|zone| zone.sign_pending(should_pause));
+            for zone in &mut zones {
+                zone.sign_pending(should_pause);
+            }
         }
         let progress = SigningProgress {
             pending_names: zones.iter().map(|zone| zone.pending.len()).sum(),

@@ -37,6 +37,8 @@ impl SigningPolicy {
         let zone = tree.signing.get(apex)?;
         let soa = tree.node(apex)?.set(Rtype::SOA)?;
         let soa_rdata = soa.rdatas().next()?;
+        // SOA RDATA ends with the 32-bit fields EXPIRE and MINIMUM.
+        let soa_expire_s = u32_at(soa_rdata, soa_rdata.len().checked_sub(8)?)?;
         Some(Self {
             fingerprint: zone.fingerprint,
             nsec3: match zone.denial() {
@@ -45,8 +47,7 @@ impl SigningPolicy {
             },
             denial_ttl_s: negative_ttl(soa.ttl_s, soa_rdata),
             keys_created_s: zone.keys_created_s,
-            expire_s: u64::from(u32_at(soa_rdata, soa_rdata.len().checked_sub(8)?)?)
-                .clamp(MIN_REMAINING_VALIDITY_S, MAX_EXPIRE_S),
+            expire_s: u64::from(soa_expire_s).clamp(MIN_REMAINING_VALIDITY_S, MAX_EXPIRE_S),
         })
     }
 
@@ -68,14 +69,15 @@ impl SigningPolicy {
     /// cycle. When a signature is replaced, it is still valid for the SOA expire time plus one period.
     pub(super) fn signature_terms(&self, tree: &Snapshot, name: &[u8]) -> SignatureParams {
         let period_s = self.period_s(tree);
-        let age = (period_s / RESIGN_PERIOD_S + stable_hash(name.iter()) % RENEWAL_CYCLE_PERIODS)
-            % RENEWAL_CYCLE_PERIODS;
-        let start_s = period_s.saturating_sub(age * RESIGN_PERIOD_S);
+        let period_number = period_s / RESIGN_PERIOD_S;
+        let stagger_periods = stable_hash(name.iter()) % RENEWAL_CYCLE_PERIODS;
+        let age_periods = (period_number + stagger_periods) % RENEWAL_CYCLE_PERIODS;
+        let start_s = period_s.saturating_sub(age_periods * RESIGN_PERIOD_S);
+        let lifetime_s = (RENEWAL_CYCLE_PERIODS + 1) * RESIGN_PERIOD_S + self.expire_s;
+        // Signature times are truncated to 32 bits, like serial numbers (RFC 4034, 3.1.5).
         SignatureParams {
             inception: serial::from_revision(start_s.saturating_sub(INCEPTION_OFFSET_S)),
-            expiration: serial::from_revision(
-                start_s.saturating_add((RENEWAL_CYCLE_PERIODS + 1) * RESIGN_PERIOD_S + self.expire_s),
-            ),
+            expiration: serial::from_revision(start_s.saturating_add(lifetime_s)),
             is_deterministic: true,
         }
     }

@@ -1,4 +1,5 @@
-//! The records that one name contributes to a rendered zone.
+//! Computes the records of one name (a row) as they are sent to secondaries: ALIAS records expanded, and with
+//! the name's NSEC or NSEC3 record and signatures.
 
 use super::{RenderedZone, policy::SigningPolicy};
 use crate::{
@@ -6,7 +7,7 @@ use crate::{
     journal::Rr,
     name::DnsName,
     node::Node,
-    rr::{RrSet, Rtype},
+    rr::{RRSIG_ORIGINAL_TTL_OFFSET, RrSet, Rtype},
     serial,
     wire::{u16_at, u32_at},
 };
@@ -69,13 +70,16 @@ impl RenderedZone {
             | (NameRole::Cut | NameRole::Glue, Rtype::A | Rtype::AAAA) => true,
             _ => false,
         });
+
         for soa in sets.iter_mut().filter(|set| set.rtype() == Rtype::SOA) {
             *soa = serial::with_serial(soa, self.source.zone_serial(name));
         }
         if role == NameRole::Authoritative {
             sets.extend(self.source.expand_alias(node));
         }
-        if let Some(policy) = self.policy.as_ref().filter(|_| self.is_in_chain(name)) {
+        if let Some(policy) = &self.policy
+            && self.is_in_chain(name)
+        {
             self.sign(policy, name, role, &mut sets).ok_or(Unsignable)?;
         }
         Ok(sets)
@@ -105,12 +109,15 @@ impl RenderedZone {
             }
         };
         sets.push(RrSet::new(self.chain.rtype(), policy.denial_ttl_s, vec![chain_rdata.into()]).ok()?);
+
         let terms = policy.signature_terms(&self.source, name.wire());
         let mut signatures = Vec::new();
-        for set in sets
-            .iter()
-            .filter(|set| !is_glue(set.rtype()) && (role, set.rtype()) != (NameRole::Cut, Rtype::NS))
-        {
+        for set in sets.iter() {
+            // The child zone is authoritative for a delegation's NS records and glue, so they are not signed.
+            let is_delegation = role == NameRole::Cut && set.rtype() == Rtype::NS;
+            if is_delegation || is_glue(set.rtype()) {
+                continue;
+            }
             let owner = self.owner(name, set.rtype())?;
             let rdatas = set.rdatas().iter().map(|rdata| &**rdata);
             let new_signatures = zone
@@ -141,10 +148,15 @@ impl RenderedZone {
         for set in sets.iter().filter(|set| set.rtype() != Rtype::SOA) {
             for rdata in set.rdatas() {
                 // An RRSIG takes its owner and TTL from the RRset that it covers.
-                let covered = u16_at(rdata, 0).map(Rtype).zip(u32_at(rdata, 4));
-                let (effective_type, ttl_s) = covered
-                    .filter(|_| set.rtype() == Rtype::RRSIG)
-                    .unwrap_or((set.rtype(), set.ttl_s()));
+                let mut effective_type = set.rtype();
+                let mut ttl_s = set.ttl_s();
+                if set.rtype() == Rtype::RRSIG
+                    && let Some(covered_type) = u16_at(rdata, 0)
+                    && let Some(original_ttl_s) = u32_at(rdata, RRSIG_ORIGINAL_TTL_OFFSET)
+                {
+                    effective_type = Rtype(covered_type);
+                    ttl_s = original_ttl_s;
+                }
                 let owner = self.owner(name, effective_type).ok_or(Unsignable)?;
                 records.push(Rr {
                     owner,

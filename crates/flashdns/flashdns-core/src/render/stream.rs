@@ -21,7 +21,9 @@ use crate::{
 pub(crate) struct TransferStream {
     zone: RenderedZone,
     /// For an AXFR: the next shard and slot of the tree.
-    cursor: (usize, usize),
+    next_shard: usize,
+    next_slot: usize,
+    /// Set for an IXFR.
     difference: Option<Difference>,
 }
 
@@ -70,7 +72,9 @@ fn undo(tree: &Snapshot, steps: &[Arc<JournalStep>]) -> Snapshot {
                 }
             }
         }
-        old.inputs = step.inputs.clone().or(old.inputs.take());
+        if let Some(inputs) = &step.inputs {
+            old.inputs = Some(inputs.clone());
+        }
     }
     for (name, sets) in names {
         let sets = sets
@@ -85,7 +89,8 @@ impl TransferStream {
     pub(crate) fn axfr(zone: RenderedZone) -> Self {
         Self {
             zone,
-            cursor: (0, 0),
+            next_shard: 0,
+            next_slot: 0,
             difference: None,
         }
     }
@@ -94,12 +99,14 @@ impl TransferStream {
     /// that serial to this version and must change neither the keys nor the SOA.
     pub(crate) fn ixfr(zone: &RenderedZone, soa: &Rr, from: u32, steps: &[Arc<JournalStep>]) -> Option<Self> {
         let mut before = undo(&zone.source, steps);
-        before.serial = before
-            .serial
-            .wrapping_sub(before.zone_serial(&zone.apex).wrapping_sub(from));
+        let serial_distance = before.zone_serial(&zone.apex).wrapping_sub(from);
+        before.serial = before.serial.wrapping_sub(serial_distance);
         let mut old = zone.clone();
         let names = old.move_to_version(&before);
-        (names.len() <= MAX_IXFR_RECORDS).then(|| Self {
+        if names.len() > MAX_IXFR_RECORDS {
+            return None;
+        }
+        Some(Self {
             difference: Some(Difference {
                 old,
                 names,
@@ -119,8 +126,13 @@ impl Difference {
             self.new_names.push(name.clone());
             return Ok(Vec::new());
         }
-        let added = new.records(name)?.into_iter().filter(|rr| !removed.remove(rr));
-        self.added.get_or_insert_default().extend(added);
+        let added = self.added.get_or_insert_default();
+        for rr in new.records(name)? {
+            let is_unchanged = removed.remove(&rr);
+            if !is_unchanged {
+                added.push(rr);
+            }
+        }
         Ok(Vec::from_iter(removed))
     }
 }
@@ -130,21 +142,25 @@ impl Iterator for TransferStream {
 
     fn next(&mut self) -> Option<Self::Item> {
         if let Some(difference) = &mut self.difference {
-            return match difference.names.pop_first() {
-                Some(name) => Some(difference.compare(&self.zone, &name)),
-                None => difference
-                    .added
-                    .take()
-                    .map(Ok)
-                    .or_else(|| Some(self.zone.records(&difference.new_names.pop()?))),
-            };
+            if let Some(name) = difference.names.pop_first() {
+                return Some(difference.compare(&self.zone, &name));
+            }
+            if let Some(added) = difference.added.take() {
+                return Some(Ok(added));
+            }
+            let new_name = difference.new_names.pop()?;
+            return Some(self.zone.records(&new_name));
         }
+
         loop {
-            let (shard, slot) = self.cursor;
-            self.cursor.1 += 1;
-            match self.zone.source.row_slot(shard, slot) {
+            let contents = self.zone.source.row_slot(self.next_shard, self.next_slot);
+            self.next_slot += 1;
+            match contents {
                 SlotContents::End => return None,
-                SlotContents::NextShard => self.cursor = (shard + 1, 0),
+                SlotContents::NextShard => {
+                    self.next_shard += 1;
+                    self.next_slot = 0;
+                }
                 SlotContents::Free => {}
                 SlotContents::Node(node) => {
                     let name = DnsName::from_wire(node.name()).map_err(|_| Unsignable);

@@ -9,6 +9,7 @@ use crate::{
     Catalog, ExternalTarget, QueryContext, RrSet, Rtype, Transport, answer_with_context,
     dnssec::{Denial, RESIGN_PERIOD_S, Signer, ZoneKey, keys, nsec3, stable_hash},
     journal::Rr,
+    rr::{RRSIG_EXPIRATION_OFFSET, RRSIG_INCEPTION_OFFSET},
     text,
     wire::u32_at,
 };
@@ -16,8 +17,11 @@ use crate::{
 const KEYS_CREATED_S: u64 = 1_800_000_000;
 const EXPIRE_S: u64 = 28 * 86_400;
 
-/// A fake signer that returns a hash. It counts online signatures (index 0) and deterministic signatures
-/// (index 1).
+// Indices into the counts of a `CountingSigner`.
+const ONLINE: usize = 0;
+const DETERMINISTIC: usize = 1;
+
+/// A fake signer that returns a hash, and counts the signatures of each kind.
 #[derive(Debug, Default)]
 struct CountingSigner([AtomicUsize; 2]);
 
@@ -34,11 +38,11 @@ impl CountingSigner {
 
 impl Signer for CountingSigner {
     fn sign(&self, data: &[u8]) -> Option<Vec<u8>> {
-        self.count(0, data)
+        self.count(ONLINE, data)
     }
 
     fn sign_deterministically(&self, data: &[u8]) -> Option<Vec<u8>> {
-        self.count(1, data)
+        self.count(DETERMINISTIC, data)
     }
 }
 
@@ -146,6 +150,8 @@ proptest! {
         let soa = Rr { owner: name("z"), rtype: Rtype::SOA, ttl_s: 0, rdata: [].into() };
         for (serial, (owner, data, event)) in (1_u32..).zip(edits) {
             catalog.set_records(&name(owner), sets(data));
+
+            // A quarter of the edits also advance the signing time and set the address of the ALIAS target.
             if event < 2 {
                 let targets = [(name("cdn.example"), vec![[192, 0, 2, event].into()])].into();
                 catalog.set_inputs(RenderInputs { time_s: KEYS_CREATED_S + u64::from(serial) * RESIGN_PERIOD_S, targets });
@@ -158,6 +164,8 @@ proptest! {
             }
             let expected = from_scratch(&tree);
             prop_assert_eq!(&axfr_records(&tree), &expected);
+
+            // A secondary with any earlier version applies the IXFR: removals up to the SOA, then additions.
             let rendered = RenderedZone::for_zone(&tree, &name("z"));
             for (from, mut secondary_copy) in (0_u32..).zip(versions.clone()) {
                 let mut records = TransferStream::ixfr(&rendered, &soa, from, &steps[from as usize..]).unwrap().flat_map(Result::unwrap);
@@ -171,12 +179,14 @@ proptest! {
 }
 
 fn query(tree: &Snapshot, owner: &str, now_s: u64) {
-    let dnssec_ok = [0, 0, 41, 16, 0, 0, 0, 0x80, 0, 0, 0];
+    let opt_with_do_bit = [0, 0, 41, 16, 0, 0, 0, 0x80, 0, 0, 0];
+    let header_with_question_and_opt = [0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 1];
+    let type_a_class_in = [0, 1, 0, 1];
     let query = [
-        &[0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 1],
+        &header_with_question_and_opt,
         name(owner).wire(),
-        &[0, 1, 0, 1],
-        &dnssec_ok,
+        &type_a_class_in,
+        &opt_with_do_bit,
     ]
     .concat();
     let context = QueryContext {
@@ -190,7 +200,9 @@ fn query(tree: &Snapshot, owner: &str, now_s: u64) {
     };
     let mut reply = Vec::new();
     answer_with_context(tree, &query, &context, &mut reply);
-    assert!(reply[7] + reply[9] >= 2, "{owner}: {reply:?}");
+    let answer_count = reply[7];
+    let authority_count = reply[9];
+    assert!(answer_count + authority_count >= 2, "{owner}: {reply:?}");
 }
 
 #[test]
@@ -225,30 +237,33 @@ fn queries_sign_online_only_without_a_valid_cached_signature() {
             ("h8.z", expired_s, true),
         ] {
             query(&catalog.snapshot(2), owner, now_s);
-            assert_eq!(signer.take_counts()[0] > 0, is_online, "{owner}");
+            assert_eq!(signer.take_counts()[ONLINE] > 0, is_online, "{owner}");
         }
         catalog.snapshot(2).sign_ahead(usize::MAX, &|| false);
-        assert!(signer.take_counts()[1] < 10);
+        assert!(signer.take_counts()[DETERMINISTIC] < 10);
     }
 }
 
 #[test]
 fn signatures_outlast_the_expire_time_and_are_renewed_gradually() {
     let mut catalog = zone(Some(Denial::Nsec), Arc::default());
-    (0..300).for_each(|n| catalog.set_records(&name(&format!("h{n}.z")), sets("60 A 192.0.2.1")));
+    for n in 0..300 {
+        catalog.set_records(&name(&format!("h{n}.z")), sets("60 A 192.0.2.1"));
+    }
     let mut before = axfr_records(&catalog.snapshot(1));
     for time_s in (1..30).map(|day| KEYS_CREATED_S + day * RESIGN_PERIOD_S) {
-        assert!(
-            catalog.snapshot(1).is_resigning_due(time_s) && !catalog.snapshot(1).is_resigning_due(time_s - 1)
-        );
+        assert!(catalog.snapshot(1).is_resigning_due(time_s));
+        assert!(!catalog.snapshot(1).is_resigning_due(time_s - 1));
         catalog.set_inputs(RenderInputs {
             time_s,
             ..RenderInputs::default()
         });
         let after = axfr_records(&catalog.snapshot(1));
         for rr in after.iter().filter(|rr| rr.rtype == Rtype::RRSIG) {
-            let [expiration, inception] = [8, 12].map(|offset| u64::from(u32_at(&rr.rdata, offset).unwrap()));
-            assert!(inception < time_s && expiration > time_s + RESIGN_PERIOD_S + EXPIRE_S);
+            let expiration = u64::from(u32_at(&rr.rdata, RRSIG_EXPIRATION_OFFSET).unwrap());
+            let inception = u64::from(u32_at(&rr.rdata, RRSIG_INCEPTION_OFFSET).unwrap());
+            assert!(inception < time_s);
+            assert!(expiration > time_s + RESIGN_PERIOD_S + EXPIRE_S);
         }
         assert!((1..100).contains(&after.difference(&before).count()));
         before = after;
@@ -258,17 +273,17 @@ fn signatures_outlast_the_expire_time_and_are_renewed_gradually() {
 #[test]
 fn zone_over_the_memory_limit_is_signed_on_demand() {
     let mut catalog = zone(Some(Denial::Nsec), Arc::default());
-    (0..300).for_each(|n| catalog.set_records(&name(&format!("h{n}.z")), sets("60 A 192.0.2.1")));
+    for n in 0..300 {
+        catalog.set_records(&name(&format!("h{n}.z")), sets("60 A 192.0.2.1"));
+    }
     let tree = catalog.snapshot(1);
     let max_bytes = tree.sign_ahead(usize::MAX, &|| true).bytes + 5000;
     let full = (0..300)
         .map(|_| tree.sign_ahead(max_bytes, &|| true))
         .find(|progress| progress.is_full)
         .unwrap();
-    assert!(
-        full.pending_names > 200 && full.bytes < max_bytes + 5000,
-        "{full:?}"
-    );
+    assert!(full.pending_names > 200, "{full:?}");
+    assert!(full.bytes < max_bytes + 5000, "{full:?}");
     assert_eq!(axfr_records(&tree), from_scratch(&tree));
     assert_eq!(tree.sign_ahead(1000, &|| true).bytes, 0);
     query(&tree, "missing.z", KEYS_CREATED_S);
@@ -277,8 +292,9 @@ fn zone_over_the_memory_limit_is_signed_on_demand() {
 #[test]
 fn one_tenants_alias_targets_do_not_displace_anothers() {
     let mut catalog = zone(None, Arc::default());
-    (0..300)
-        .for_each(|n| catalog.set_records(&name(&format!("h{n}.a.z")), sets(&format!("60 ALIAS a.n{n}."))));
+    for n in 0..300 {
+        catalog.set_records(&name(&format!("h{n}.a.z")), sets(&format!("60 ALIAS a.n{n}.")));
+    }
     catalog.set_records(&name("www.b.z"), sets("60 ALIAS sorts-last."));
     assert!(catalog.snapshot(1).external_targets()[..MAX_TARGETS].contains(&name("sorts-last")));
 }

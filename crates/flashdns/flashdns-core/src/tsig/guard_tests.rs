@@ -83,6 +83,8 @@ fn a_request_needs_the_algorithm_and_secret_of_its_key() {
             "{server_key:?}"
         );
     }
+
+    // Change the first letter of the query name.
     request[13] = b'x';
     assert_eq!(
         refusal(&request, Some(&key()), NOW_S),
@@ -123,9 +125,13 @@ fn tsig_record_must_be_unique_and_last() {
     extended.push(0);
     let mut signed_twice = message.clone();
     Signer::request(key()).sign(&mut signed_twice, NOW_S);
+
+    // Change the counts in the header, so that the first TSIG record is in the authority section.
     let mut in_authority = signed_twice.clone();
     in_authority[9] = 1;
     in_authority[11] = 1;
+
+    // The type is followed by the class (2 bytes) and the TTL (4 bytes).
     let type_offset = unsigned().len() + key().name().wire().len();
     let mut other_class = message.clone();
     other_class[type_offset + 3] = 1;
@@ -165,6 +171,8 @@ fn a_reply_needs_an_unbroken_chain_of_signatures() {
 fn reply_with_another_key_name_or_an_error_is_rejected() {
     let (mut server, mut replies) = exchange();
     let mut renamed = signed(&mut server);
+
+    // Change the first letter of the key's name.
     renamed[unsigned().len() + 1] = b'x';
     assert_eq!(replies.check(&renamed, NOW_S), Err(ReplyError::Signature));
 

@@ -32,6 +32,7 @@ fn record(owner: &str, class: u16, rtype: Rtype, rdata: &[u8]) -> Vec<u8> {
 }
 
 fn parse_update(prerequisites: &[Vec<u8>], changes: &[Vec<u8>]) -> Result<Update, u16> {
+    // The ID, opcode UPDATE and the counts of the four sections.
     let mut message = vec![4_u8, 2, 0x28, 0];
     for count in [1, prerequisites.len(), changes.len(), 0] {
         message.extend(u16::try_from(count).unwrap().to_be_bytes());
@@ -119,6 +120,8 @@ fn malformed_deletion_is_rejected_rather_than_widened() {
     for rtype in [Rtype::A, Rtype::ANY] {
         let bare = record(HOST, CLASS_ANY, rtype, &[]);
         let mut with_ttl = bare.clone();
+
+        // Set the last byte of the TTL, which follows the type and the class.
         with_ttl[name(HOST).wire().len() + 7] = 1;
         for (deletion, expected) in [
             (bare, None),

@@ -22,8 +22,16 @@ pub(super) fn expand(template: &str, value: u32) -> Result<String, &'static str>
     let mut rest = template.chars();
     while let Some(character) = rest.next() {
         match character {
-            '\\' => text.extend(['\\'].into_iter().chain(rest.next())),
-            '$' if rest.as_str().starts_with('$') => text.extend(rest.next()),
+            '\\' => {
+                text.push('\\');
+                if let Some(escaped) = rest.next() {
+                    text.push(escaped);
+                }
+            }
+            '$' if rest.as_str().starts_with('$') => {
+                rest.next();
+                text.push('$');
+            }
             '$' => {
                 let (modifier, remainder) = match rest.as_str().strip_prefix('{') {
                     Some(after_brace) => after_brace.split_once('}').ok_or(MODIFIER_HINT)?,

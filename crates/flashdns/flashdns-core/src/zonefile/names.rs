@@ -16,6 +16,9 @@ const MISSING_DOT_WARNING: &str = "a name lacks its trailing dot, and was read a
 const DOUBLED_ORIGIN_WARNING: &str =
     "a name without a trailing dot ends in the zone's name, so the origin was appended to it";
 
+/// The root name in wire form.
+const ROOT: &[u8] = &[0];
+
 pub(super) struct NameReader<'t> {
     pub(super) apex: &'t DnsName,
     pub(super) origin: DnsName,
@@ -53,28 +56,24 @@ impl NameReader<'_> {
         }
         let text = self.to_ascii(text)?;
         let mut origin = self.origin.wire();
-        if origin != [0] && self.lacks_dot(&text) {
-            self.warning.set(Some(if self.omits_dots {
-                MISSING_DOT_WARNING
-            } else {
-                DOUBLED_ORIGIN_WARNING
-            }));
+        if origin != ROOT && self.lacks_dot(&text) {
             if self.omits_dots {
-                origin = &[0];
+                self.warning.set(Some(MISSING_DOT_WARNING));
+                origin = ROOT;
+            } else {
+                self.warning.set(Some(DOUBLED_ORIGIN_WARNING));
             }
         }
         let wire = name::parse_to_wire(&text, origin).map_err(|error| error.to_string())?;
-        if token.bytes.iter().any(|byte| !byte.is_ascii())
-            && text.is_ascii()
-            && text == token.raw
-            && !is_service(&text)
-        {
+        // Bytes that are written as `\DDD` are not converted to the `xn--` form.
+        let has_escaped_non_ascii = !token.bytes.is_ascii() && text.is_ascii() && text == token.raw;
+        if has_escaped_non_ascii && !is_service(&text) {
             self.warning.set(Some(NOT_ASCII_WARNING));
         }
         Ok(wire)
     }
 
-    /// Like [`Self::wire`], but for a name in record data, which may be outside the zone.
+    /// Like [`Self::parse_to_wire`], but for a name in record data, which may be outside the zone.
     pub(super) fn parse_target(&self, token: &Token<'_>) -> Result<Vec<u8>, String> {
         let is_dotted = token.raw.contains('.') && !token.raw.ends_with(['.', '@']);
         if self.omits_dots && is_dotted && !self.lacks_dot(token.raw) {

@@ -99,6 +99,7 @@ struct Reader<'t, 'r> {
     owner: Option<DnsName>,
     default_ttl_s: Option<u32>,
     last_ttl_s: Option<u32>,
+    /// The file has the `;; Exported:` comment with which Cloudflare's exports begin.
     has_export_header: bool,
     usage: Usage,
     sets: Collector<'t>,
@@ -121,7 +122,7 @@ impl<'t> Reader<'t, '_> {
     }
 
     fn read_file(&mut self, source: Source<'t>, depth: usize) -> Result<(), ZoneFileError> {
-        let locate = |fault| source.locate(fault);
+        let locate = |error| source.locate(error);
         charge(
             &mut self.usage.bytes,
             source.text.len(),
@@ -206,7 +207,7 @@ impl<'t> Reader<'t, '_> {
     }
 
     fn read_directive(&mut self, first: &Token<'_>, arguments: &[Token<'_>]) -> Result<(), OffsetError> {
-        let fault = |reason: &str| Err(OffsetError::new(first.offset, reason));
+        let error = |reason: &str| Err(OffsetError::new(first.offset, reason));
         match (first.raw.to_ascii_uppercase().as_str(), arguments) {
             ("$ORIGIN", [origin]) => {
                 // Accept a leading `$ORIGIN` that is the zone name without a trailing dot. BIND would append
@@ -223,11 +224,11 @@ impl<'t> Reader<'t, '_> {
             }
             ("$GENERATE", [range, owner, rest @ ..]) => self.generate(range, owner, rest)?,
             ("$DATE", _) => self.note(NoteKind::Skipped, "`$DATE` applies only to cache dumps"),
-            ("$ORIGIN", _) => return fault("write `$ORIGIN` and one domain name"),
-            ("$TTL", _) => return fault("write `$TTL` and one number of seconds"),
-            ("$GENERATE", _) => return fault("write `$GENERATE`, a range, an owner, a type and its data"),
+            ("$ORIGIN", _) => return error("write `$ORIGIN` and one domain name"),
+            ("$TTL", _) => return error("write `$TTL` and one number of seconds"),
+            ("$GENERATE", _) => return error("write `$GENERATE`, a range, an owner, a type and its data"),
             _ => {
-                return fault(
+                return error(
                     "unknown directive; only `$ORIGIN`, `$TTL`, `$INCLUDE` and `$GENERATE` are supported",
                 );
             }
@@ -251,6 +252,7 @@ impl<'t> Reader<'t, '_> {
             "generated records",
             at,
         )?;
+
         let quoted_count = rest.iter().filter(|token| token.is_quoted).count();
         let word = |token: &Token<'_>| match (token.is_quoted, quoted_count) {
             (false, _) => token.raw.to_owned(),
@@ -263,25 +265,31 @@ impl<'t> Reader<'t, '_> {
             owner.raw,
             Vec::from_iter(rest.iter().map(word)).join(" ")
         );
+
         let outer_owner = self.owner.take();
         for value in values {
             let line = generate::expand(&template, value).map_err(|reason| OffsetError::new(at, reason))?;
             charge(&mut self.usage.bytes, line.len(), MAX_ZONE_TEXT, "bytes", at)?;
-            let result = Lexer::new(&line).next_entry().and_then(|entry| {
-                entry.map_or(Ok(()), |mut entry| {
-                    entry.tokens.iter_mut().for_each(|token| token.offset = at);
-                    self.read_record(&entry)
-                })
-            });
-            result.map_err(|fault| {
+            self.read_generated_line(&line, at).map_err(|error| {
                 OffsetError::new(
                     at,
-                    format!("in the generated record `{line:.80}`: {}", fault.reason),
+                    format!("in the generated record `{line:.80}`: {}", error.reason),
                 )
             })?;
         }
         self.owner = outer_owner;
         Ok(())
+    }
+
+    /// Reads one line that `$GENERATE` produced. Its tokens get the position of the directive.
+    fn read_generated_line(&mut self, line: &str, directive_offset: usize) -> Result<(), OffsetError> {
+        let Some(mut entry) = Lexer::new(line).next_entry()? else {
+            return Ok(());
+        };
+        for token in &mut entry.tokens {
+            token.offset = directive_offset;
+        }
+        self.read_record(&entry)
     }
 
     fn parse_name(&mut self, token: &Token<'_>) -> Result<DnsName, OffsetError> {
@@ -308,29 +316,27 @@ impl<'t> Reader<'t, '_> {
     }
 
     fn parse_ttl(&mut self, token: &Token<'_>, hint: &str) -> Result<u32, OffsetError> {
-        Ok(
-            match rdata_format::parse_duration(token.raw)
-                .ok_or_else(|| OffsetError::new(token.offset, hint))?
-            {
-                // This applies only to files that BIND would reject, so every other file is read as BIND
-                // reads it.
-                1 if self.names.omits_dots && self.has_export_header => {
-                    self.note(
-                        NoteKind::Warning,
-                        "Cloudflare's TTL 1 means automatic, and was read as 300",
-                    );
-                    CLOUDFLARE_AUTOMATIC_TTL_S
-                }
-                seconds @ ..=MAX_TTL_S => seconds,
-                _ => {
-                    self.note(
-                        NoteKind::Warning,
-                        "a TTL above 2147483647 was read as 0 (RFC 2181, 8)",
-                    );
-                    0
-                }
-            },
-        )
+        let written_s =
+            rdata_format::parse_duration(token.raw).ok_or_else(|| OffsetError::new(token.offset, hint))?;
+        Ok(match written_s {
+            // This applies only to files that BIND would reject, so every other file is read as BIND
+            // reads it.
+            1 if self.names.omits_dots && self.has_export_header => {
+                self.note(
+                    NoteKind::Warning,
+                    "Cloudflare's TTL 1 means automatic, and was read as 300",
+                );
+                CLOUDFLARE_AUTOMATIC_TTL_S
+            }
+            seconds @ ..=MAX_TTL_S => seconds,
+            _ => {
+                self.note(
+                    NoteKind::Warning,
+                    "a TTL above 2147483647 was read as 0 (RFC 2181, 8)",
+                );
+                0
+            }
+        })
     }
 
     /// Consumes the tokens before the type: TTL and class in either order, and the aging timestamp that
@@ -386,6 +392,8 @@ impl<'t> Reader<'t, '_> {
         let owner = self.read_owner(entry, &mut tokens)?;
         let ttl_s = self.ttl_and_class(&mut tokens)?;
         self.last_ttl_s = ttl_s.or(self.last_ttl_s);
+
+        // Read the type, allowing for the pseudo-types that other DNS software exports.
         let (first, rtype, data) = match tokens {
             [] => return Err(OffsetError::new(entry.end, "a type and its data are missing")),
             [class, tsig, ..] if is_word(class, &["ANY"]) && is_word(tsig, &["TSIG"]) => {
@@ -411,6 +419,8 @@ impl<'t> Reader<'t, '_> {
                 (first, rtype, data)
             }
         };
+
+        // Check whether the record belongs in this zone.
         let apex = self.names.apex;
         if rtype == Rtype::SOA && owner != *apex {
             return Err(OffsetError::new(
@@ -425,6 +435,8 @@ impl<'t> Reader<'t, '_> {
         if let Admission::Refuse(reason) = admission {
             return Err(OffsetError::new(first.offset, reason));
         }
+
+        // Parse the data even if the caller's rule skips the record, so that syntax errors are reported.
         let rdata = rdata_format::parse(
             rtype,
             data,
@@ -439,6 +451,7 @@ impl<'t> Reader<'t, '_> {
         let ttl_s = ttl_s
             .or_else(|| self.implied_ttl_s(rtype, &rdata))
             .ok_or_else(|| OffsetError::new(first.offset, reason))?;
+
         if let Admission::Skip(reason) = admission {
             return self.skip(reason);
         }

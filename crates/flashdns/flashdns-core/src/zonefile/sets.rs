@@ -113,7 +113,10 @@ impl<'t> Collector<'t> {
             // A conflict is reported at the position of the owner's first RRset in type order.
             let owner_position = match previous {
                 Some((ref name, position)) if *name == owner => position,
-                _ => previous.insert((owner.clone(), first)).1,
+                _ => {
+                    previous = Some((owner.clone(), first));
+                    first
+                }
             };
             let sets = names.entry(owner.clone()).or_default();
             sets.reserve_exact(1);
@@ -139,6 +142,10 @@ fn find_conflict(apex: &DnsName, owner: &DnsName, sets: &[RrSet]) -> Option<Stri
             ));
         }
     }
-    (has(Rtype::DNAME) && has(Rtype::NS) && owner != apex)
-        .then(|| format!("a DNAME cannot coexist with NS records at `{owner}` (RFC 6672, 2.3)"))
+    if has(Rtype::DNAME) && has(Rtype::NS) && owner != apex {
+        return Some(format!(
+            "a DNAME cannot coexist with NS records at `{owner}` (RFC 6672, 2.3)"
+        ));
+    }
+    None
 }
