@@ -3,7 +3,11 @@
 
 use std::cell::OnceCell;
 
-use crate::common::{Edns, format_reply, load, query, query_text, zone};
+use crate::common::{
+    Edns, HEADER_LEN,
+    codes::{A, FORMERR, NOTIMP, REFUSED, TXT},
+    format_reply, load, query, query_text, rcode_of, zone,
+};
 use expect_test::{Expect, expect};
 use flashdns_core::{
     Addresses, Catalog, ExternalTarget, Outcome, QueryContext, Rtype, Snapshot, Transport, answer,
@@ -40,6 +44,15 @@ sub DS 1 8 2 0000000000000000000000000000000000000000000000000000000000000000
 ns.sub A 192.0.2.54
 unknown TYPE65280 \\# 3 010203
 ";
+
+// Offsets in a message's header.
+const FLAGS: usize = 2;
+const QUESTION_COUNT: usize = 4;
+const ANSWER_COUNT: usize = 6;
+const AUTHORITY_COUNT: usize = 8;
+const ADDITIONAL_COUNT: usize = 10;
+/// Length of an OPT record without options.
+const OPT_LEN: usize = 11;
 
 fn check(snapshot: &Snapshot, name: &str, rtype: Rtype, expected: Expect) {
     expected.assert_eq(&query_text(snapshot, name, rtype));
@@ -279,7 +292,7 @@ fn delegations() {
     check(
         &snapshot,
         "sub.example",
-        Rtype(43),
+        Rtype::DS,
         expect![[r#"
         NOERROR aa rd
         ? sub.example DS
@@ -376,7 +389,7 @@ fn large_answers_are_truncated_over_udp_only() {
         (Some(100), 512),
         (Some(1000), 1000),
     ] {
-        let query = query("big.example", 16, edns.map(|size| Edns { size, version: 0 }));
+        let query = query("big.example", TXT, edns.map(|size| Edns { size, version: 0 }));
         let udp = reply(&snapshot, &query, Transport::Udp).unwrap();
         assert!(udp.len() <= max_len, "{} bytes", udp.len());
         assert!(
@@ -397,14 +410,7 @@ fn glue_that_does_not_fit_sets_tc() {
     let snapshot = zone("example.", &format!("{ZONE}{servers}"));
     let udp = reply(
         &snapshot,
-        &query(
-            "x.cut.example",
-            1,
-            Some(Edns {
-                size: 1232,
-                version: 0,
-            }),
-        ),
+        &query("x.cut.example", A, Some(Edns::DEFAULT)),
         Transport::Udp,
     )
     .unwrap();
@@ -422,7 +428,7 @@ fn edns_version_and_unknown_options() {
         &snapshot,
         &query(
             "www.example",
-            1,
+            A,
             Some(Edns {
                 size: 1232,
                 version: 1,
@@ -436,16 +442,12 @@ fn edns_version_and_unknown_options() {
         "{}",
         format_reply(&bad_version_reply)
     );
-    let plain = reply(&snapshot, &query("www.example", 1, None), Transport::Udp).unwrap();
-    assert_eq!(plain[11], 0, "a query without OPT gets no OPT");
-    let mut query_with_option = query(
-        "www.example",
-        1,
-        Some(Edns {
-            size: 1232,
-            version: 0,
-        }),
-    );
+
+    let plain = reply(&snapshot, &query("www.example", A, None), Transport::Udp).unwrap();
+    assert_eq!(plain[ADDITIONAL_COUNT + 1], 0, "a query without OPT gets no OPT");
+
+    // An unknown option (code 65001, two bytes) is ignored, and the reply has an OPT without options.
+    let mut query_with_option = query("www.example", A, Some(Edns::DEFAULT));
     let end = query_with_option.len();
     query_with_option[end - 2..].copy_from_slice(&6_u16.to_be_bytes());
     query_with_option.extend([0xfd, 0xe9, 0, 2, 7, 7]);
@@ -456,7 +458,7 @@ fn edns_version_and_unknown_options() {
         format_reply(&option_reply)
     );
     assert_eq!(
-        option_reply[option_reply.len() - 11..],
+        option_reply[option_reply.len() - OPT_LEN..],
         [0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 0]
     );
 }
@@ -465,22 +467,15 @@ fn edns_version_and_unknown_options() {
 #[test]
 fn hostile_packets() {
     let snapshot = zone("example.", ZONE);
-    let good = query(
-        "www.example",
-        1,
-        Some(Edns {
-            size: 1232,
-            version: 0,
-        }),
-    );
-    let plain = query("www.example", 1, None);
+    let good = query("www.example", A, Some(Edns::DEFAULT));
+    let plain = query("www.example", A, None);
     let patch = |base: &[u8], offset: usize, bytes: &[u8]| {
         let mut packet = base.to_vec();
         packet[offset..offset + bytes.len()].copy_from_slice(bytes);
         packet
     };
     let name = |labels: &[usize]| {
-        let mut packet = plain[..12].to_vec();
+        let mut packet = plain[..HEADER_LEN].to_vec();
         for length in labels {
             packet.push(u8::try_from(*length).unwrap());
             packet.extend(vec![b'a'; *length]);
@@ -488,56 +483,88 @@ fn hostile_packets() {
         packet.extend([0, 0, 1, 0, 1]);
         packet
     };
-    let duplicate_opt = [&patch(&good, 10, &[0, 2])[..], &good[good.len() - 11..]].concat();
-    let cases: Vec<(&str, Vec<u8>, Option<u8>)> = vec![
+    let duplicate_opt = [
+        &patch(&good, ADDITIONAL_COUNT, &[0, 2])[..],
+        &good[good.len() - OPT_LEN..],
+    ]
+    .concat();
+    let cases: Vec<(&str, Vec<u8>, Option<u16>)> = vec![
         ("empty", vec![], None),
         ("half a header", good[..11].to_vec(), None),
-        ("a response", patch(&good, 2, &[0x81]), None),
-        ("no question", patch(&good, 4, &[0, 0]), Some(1)),
-        ("two questions", patch(&good, 4, &[0, 2]), Some(1)),
-        ("65535 questions", patch(&good, 4, &[0xff, 0xff]), Some(1)),
-        ("65535 answers", patch(&good, 6, &[0xff, 0xff]), Some(1)),
-        ("65535 authorities", patch(&good, 8, &[0xff, 0xff]), Some(1)),
-        ("65535 additional", patch(&good, 10, &[0xff, 0xff]), Some(1)),
+        ("a response", patch(&good, FLAGS, &[0x81]), None),
+        (
+            "no question",
+            patch(&good, QUESTION_COUNT, &[0, 0]),
+            Some(FORMERR),
+        ),
+        (
+            "two questions",
+            patch(&good, QUESTION_COUNT, &[0, 2]),
+            Some(FORMERR),
+        ),
+        (
+            "65535 questions",
+            patch(&good, QUESTION_COUNT, &[0xff, 0xff]),
+            Some(FORMERR),
+        ),
+        (
+            "65535 answers",
+            patch(&good, ANSWER_COUNT, &[0xff, 0xff]),
+            Some(FORMERR),
+        ),
+        (
+            "65535 authorities",
+            patch(&good, AUTHORITY_COUNT, &[0xff, 0xff]),
+            Some(FORMERR),
+        ),
+        (
+            "65535 additional",
+            patch(&good, ADDITIONAL_COUNT, &[0xff, 0xff]),
+            Some(FORMERR),
+        ),
         (
             "a name that points at itself",
-            patch(&plain, 12, &[0xc0, 12]),
-            Some(1),
+            patch(&plain, HEADER_LEN, &[0xc0, 12]),
+            Some(FORMERR),
         ),
         (
             "a name that points forward",
-            patch(&plain, 12, &[0xc0, 40]),
-            Some(1),
+            patch(&plain, HEADER_LEN, &[0xc0, 40]),
+            Some(FORMERR),
         ),
-        ("a label of 64", patch(&plain, 12, &[64]), Some(1)),
-        ("a name of 255", name(&[63, 63, 63, 61]), Some(5)),
-        ("a name of 256", name(&[63, 63, 63, 62]), Some(1)),
-        ("two OPT", duplicate_opt, Some(1)),
+        ("a label of 64", patch(&plain, HEADER_LEN, &[64]), Some(FORMERR)),
+        ("a name of 255", name(&[63, 63, 63, 61]), Some(REFUSED)),
+        ("a name of 256", name(&[63, 63, 63, 62]), Some(FORMERR)),
+        ("two OPT", duplicate_opt, Some(FORMERR)),
         (
             "OPT that is not at the root",
-            patch(&good, good.len() - 11, &[0xc0, 12, 0, 41, 4, 0xd0, 0, 0, 0, 0, 0]),
-            Some(1),
+            patch(
+                &good,
+                good.len() - OPT_LEN,
+                &[0xc0, 12, 0, 41, 4, 0xd0, 0, 0, 0, 0, 0],
+            ),
+            Some(FORMERR),
         ),
         (
             "OPT with a wrong length",
             patch(&good, good.len() - 1, &[9]),
-            Some(1),
+            Some(FORMERR),
         ),
-        ("trailing garbage", [&good[..], b"x"].concat(), Some(1)),
-        ("NOTIFY", patch(&good, 2, &[0x24]), Some(4)),
-        ("UPDATE", patch(&good, 2, &[0x28]), Some(4)),
-        ("class CH", patch(&plain, plain.len() - 1, &[3]), Some(5)),
+        ("trailing garbage", [&good[..], b"x"].concat(), Some(FORMERR)),
+        ("NOTIFY", patch(&good, FLAGS, &[0x24]), Some(NOTIMP)),
+        ("UPDATE", patch(&good, FLAGS, &[0x28]), Some(NOTIMP)),
+        ("class CH", patch(&plain, plain.len() - 1, &[3]), Some(REFUSED)),
     ];
     for (case, packet, expected) in cases {
         for transport in [Transport::Udp, Transport::Tcp] {
-            let rcode = reply(&snapshot, &packet, transport).map(|reply| reply[3] & 0xf);
+            let rcode = reply(&snapshot, &packet, transport).map(|reply| rcode_of(&reply));
             assert_eq!(rcode, expected, "{case}");
         }
     }
-    for end in 12..good.len() {
+    for end in HEADER_LEN..good.len() {
         assert_eq!(
-            reply(&snapshot, &good[..end], Transport::Udp).unwrap()[3] & 0xf,
-            1,
+            rcode_of(&reply(&snapshot, &good[..end], Transport::Udp).unwrap()),
+            FORMERR,
             "truncated at {end}"
         );
     }
@@ -615,17 +642,15 @@ fn an_alias_has_the_addresses_of_another_name() {
             "NOERROR aa rd\n? {name} {}\n",
             flashdns_core::text::format_type(rtype)
         );
-        assert_eq!(
-            (reply, unresolved_target),
-            (format!("{head}{expected}"), None),
-            "{name}"
-        );
+        assert_eq!(reply, format!("{head}{expected}"), "{name}");
+        assert_eq!(unresolved_target, None, "{name}");
     }
 
     // An external target must be resolved first. The query fails until its addresses are supplied.
     let (reply, unresolved_target) = query_alias(&snapshot, "to.example", Rtype::A, None);
     assert!(reply.starts_with("SERVFAIL rd\n"), "{reply}");
     assert_eq!(unresolved_target.as_deref(), Some("lb.test."));
+
     let external_zone = zone(
         "test.",
         "$TTL 40\n@ SOA ns h 1 2 3 4 5\nlb CNAME pool\npool A 198.51.100.7\n",
@@ -653,10 +678,8 @@ fn an_alias_has_the_addresses_of_another_name() {
         Rtype::AAAA,
         Some(&upstream_answer.addresses(Rtype::AAAA, 10)),
     );
-    assert!(
-        reply.starts_with("NOERROR aa rd") && reply.contains("SOA"),
-        "{reply}"
-    );
+    assert!(reply.starts_with("NOERROR aa rd"), "{reply}");
+    assert!(reply.contains("SOA"), "{reply}");
     let (reply, _) = query_alias(
         &snapshot,
         "out.example",
@@ -664,6 +687,7 @@ fn an_alias_has_the_addresses_of_another_name() {
         Some(&UpstreamResponse::failure().addresses(Rtype::A, 0)),
     );
     assert!(reply.starts_with("SERVFAIL rd\n"), "{reply}");
+
     // A referral does not prove that the target has no addresses, so the result is SERVFAIL rather than
     // NODATA.
     let delegating_zone = zone(

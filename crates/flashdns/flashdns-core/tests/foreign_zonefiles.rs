@@ -9,6 +9,7 @@ use std::{
     process::Command,
 };
 
+use crate::common::codes::PRIVATE_TYPE;
 use expect_test::expect_file;
 use flashdns_core::{
     DnsName, Rtype, text,
@@ -59,11 +60,11 @@ fn to_zone_text(contents: &ZoneContents) -> String {
 /// the bytes.
 fn to_generic_text(contents: &ZoneContents) -> String {
     let mut text = String::new();
-    let soa = (apex(), vec![contents.soa.clone().unwrap()]);
-    for (name, sets) in [(&soa.0, &soa.1)].into_iter().chain(&contents.names) {
+    let soa = BTreeMap::from([(apex(), vec![contents.soa.clone().unwrap()])]);
+    for (name, sets) in soa.iter().chain(&contents.names) {
         for set in sets {
             for rdata in set.rdatas() {
-                let data = text::format_rdata(Rtype(65_280), rdata);
+                let data = text::format_rdata(Rtype(PRIVATE_TYPE), rdata);
                 writeln!(text, "{name} {} TYPE{} {data}", set.ttl_s(), set.rtype().0).unwrap();
             }
         }

@@ -21,8 +21,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common;
-use crate::common::{Edns, format_reply, query};
+use crate::common::{
+    self, Edns, HEADER_LEN,
+    codes::{A, ANY, CLASS_ANY, CLASS_IN, CLASS_NONE, MX, SOA, TXT},
+    format_reply, is_response, query,
+};
 use crate::differential::zones::{Random, random_query, zone_text};
 use domain::base::Message;
 use flashdns_core::{
@@ -45,17 +48,22 @@ const MAX_INPUT_BYTES: usize = 16_384;
 /// Maximum growth of resident memory per target. It allows for the corpus and for memory that the allocator
 /// retains.
 const MAX_GROWTH_BYTES: usize = 128 << 20;
+const TARGET_COUNT: u32 = 6;
+const MESSAGE_ID: [u8; 2] = [1, 2];
 const ZONE: &str = "o.";
 const NOW_S: u64 = 1_800_000_000;
 
 /// Guard that prints the target's name and the current input if the test panics.
-struct PrintInputOnPanic<'i>(&'static str, &'i [u8]);
+struct PrintInputOnPanic<'i> {
+    target: &'static str,
+    input: &'i [u8],
+}
 
 impl Drop for PrintInputOnPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let hex: String = self.1.iter().map(|byte| format!("{byte:02x}")).collect();
-            println!("{} of {} bytes: {hex}", self.0, self.1.len());
+            let hex: String = self.input.iter().map(|byte| format!("{byte:02x}")).collect();
+            println!("{} of {} bytes: {hex}", self.target, self.input.len());
         }
     }
 }
@@ -101,7 +109,7 @@ fn fuzz_target(
     run: impl Fn(&[u8]) -> u64,
 ) {
     let seconds = test_env::size(RUN_TIME_S, 600);
-    let end = Instant::now() + Duration::from_secs(seconds) / 6;
+    let end = Instant::now() + Duration::from_secs(seconds) / TARGET_COUNT;
     let mut seen_outcomes: HashSet<u64> = corpus.iter().map(|input| run(input)).collect();
     let before = resident_bytes();
     let mut runs = 0;
@@ -110,7 +118,10 @@ fn fuzz_target(
             let mut input = corpus[random.below(corpus.len())].clone();
             let other = random.below(corpus.len());
             mutate(random, &mut input, &corpus[other]);
-            let guard = PrintInputOnPanic(name, &input);
+            let guard = PrintInputOnPanic {
+                target: name,
+                input: &input,
+            };
             let is_new = seen_outcomes.insert(run(&input));
             drop(guard);
             if is_new && corpus.len() < MAX_CORPUS_SIZE {
@@ -153,24 +164,20 @@ struct Fixture {
 
 fn fixture(random: &mut Random) -> Fixture {
     let text = zone_text(random, ZONE);
-    let mut queries: Vec<Vec<u8>> = (0..64).map(|id| random_query(random, ZONE, id).2).collect();
+    let mut queries: Vec<Vec<u8>> = (0..64)
+        .map(|id| random_query(random, ZONE, id))
+        .map(|(_, _, packet)| packet)
+        .collect();
     // Add a query with an 8-byte cookie option, by extending its empty OPT record.
-    let mut with_cookie = query(
-        "a.o",
-        1,
-        Some(Edns {
-            size: 1232,
-            version: 0,
-        }),
-    );
+    let mut with_cookie = query("a.o", A, Some(Edns::DEFAULT));
     let length = with_cookie.len();
     with_cookie[length - 1] = 12;
     with_cookie.extend([0, 10, 0, 8, 1, 2, 3, 4, 5, 6, 7, 8]);
-    let mut signed = query("a.o", 16, None);
+    let mut signed = query("a.o", TXT, None);
     Signer::request(key()).sign(&mut signed, NOW_S);
     let zone: DnsName = ZONE.parse().unwrap();
     let transfers =
-        [Query::Soa, Query::Axfr, Query::Ixfr(7)].map(|kind| incoming::encode_query(&zone, [1, 2], kind));
+        [Query::Soa, Query::Axfr, Query::Ixfr(7)].map(|kind| incoming::encode_query(&zone, MESSAGE_ID, kind));
     queries.extend([with_cookie, signed]);
     queries.extend(transfers);
     Fixture {
@@ -201,10 +208,11 @@ fn check_answer(snapshot: &Snapshot, packet: &[u8]) -> u64 {
         let (result, has_valid_cookie) = answer_with_context(snapshot, packet, &context, &mut out);
         assert!(!has_valid_cookie, "a cookie was guessed");
         match result {
-            Outcome::NoReply => assert!(packet.len() < 12 || packet[2] & 0x80 != 0),
+            Outcome::NoReply => assert!(packet.len() < HEADER_LEN || is_response(packet)),
             Outcome::Reply { .. } => {
-                assert!(out.len() >= 12 && out.len() <= max_len);
-                assert_eq!((&out[..2], out[2] & 0x80), (&packet[..2], 0x80));
+                assert!(out.len() >= HEADER_LEN && out.len() <= max_len);
+                assert_eq!(out[..2], packet[..2], "the ID is echoed");
+                assert!(is_response(&out));
                 format_reply(&out);
                 seen.push(hash_outcome(reply_shape(&out)));
                 // Our own replies must not make `freshness` panic either.
@@ -213,6 +221,24 @@ fn check_answer(snapshot: &Snapshot, packet: &[u8]) -> u64 {
         }
     }
     hash_outcome(seen)
+}
+
+fn check_transfer_query(snapshot: &Snapshot, packet: &[u8]) -> u64 {
+    let request = match transfer::parse_request(packet) {
+        Some(Ok(request)) => request,
+        other => return hash_outcome(other.is_some()),
+    };
+    let (mut transfer, mut changes) = match Transfer::start(snapshot.clone(), &request, None, packet, NOW_S) {
+        Ok(Some(started)) => started,
+        other => return hash_outcome(other.is_ok()),
+    };
+    let mut out = Vec::new();
+    let mut messages = 0;
+    while transfer.next(&mut changes, 600, &mut out) {
+        messages += 1;
+        assert!(out.len() <= 65_535 && messages < 10_000);
+    }
+    hash_outcome((transfer.kind() as u8, messages))
 }
 
 fn check_update(snapshot: &Snapshot, message: &[u8]) -> u64 {
@@ -235,7 +261,7 @@ fn check_update(snapshot: &Snapshot, message: &[u8]) -> u64 {
 /// Returns seed UPDATE messages that cover each kind of prerequisite and each kind of change.
 fn updates() -> Vec<Vec<u8>> {
     let record = |owner: &str, rtype: u16, class: u16, ttl: u32, data: &[u8]| {
-        let mut record = query(owner, rtype, None).split_off(12);
+        let mut record = query(owner, rtype, None).split_off(HEADER_LEN);
         let at = record.len() - 2;
         record[at..].copy_from_slice(&class.to_be_bytes());
         record.extend(ttl.to_be_bytes());
@@ -244,20 +270,22 @@ fn updates() -> Vec<Vec<u8>> {
         record
     };
     let prerequisites = [
-        record("a.o", 255, 255, 0, &[]),
-        record("b.o", 255, 254, 0, &[]),
-        record("a.o", 1, 255, 0, &[]),
-        record("a.o", 1, 254, 0, &[]),
-        record("a.o", 1, 1, 0, &[192, 0, 2, 1]),
+        record("a.o", ANY, CLASS_ANY, 0, &[]),
+        record("b.o", ANY, CLASS_NONE, 0, &[]),
+        record("a.o", A, CLASS_ANY, 0, &[]),
+        record("a.o", A, CLASS_NONE, 0, &[]),
+        record("a.o", A, CLASS_IN, 0, &[192, 0, 2, 1]),
     ];
     let changes = [
-        record("a.o", 1, 1, 60, &[192, 0, 2, 1]),
-        record("a.o", 1, 255, 0, &[]),
-        record("a.o", 255, 255, 0, &[]),
-        record("a.o", 1, 254, 0, &[192, 0, 2, 1]),
-        record("m.o", 15, 1, 60, b"\0\x05\x01a\x01o\0"),
+        record("a.o", A, CLASS_IN, 60, &[192, 0, 2, 1]),
+        record("a.o", A, CLASS_ANY, 0, &[]),
+        record("a.o", ANY, CLASS_ANY, 0, &[]),
+        record("a.o", A, CLASS_NONE, 0, &[192, 0, 2, 1]),
+        record("m.o", MX, CLASS_IN, 60, b"\0\x05\x01a\x01o\0"),
     ];
-    let zone = query(ZONE, 6, None).split_off(12);
+
+    // Each header has the ID, opcode UPDATE, and the counts of zones, prerequisites and changes.
+    let zone = query(ZONE, SOA, None).split_off(HEADER_LEN);
     let pairs = prerequisites.iter().zip(&changes).map(|(prerequisite, change)| {
         let header = [1, 2, 0x28, 0, 0, 1, 0, 1, 0, 1, 0, 0];
         [&header[..], &zone, prerequisite, change].concat()
@@ -267,6 +295,7 @@ fn updates() -> Vec<Vec<u8>> {
     pairs.chain([all]).collect()
 }
 
+/// The numbers that this returns are arbitrary. They only tell the outcomes apart.
 fn check_signature(message: &[u8]) -> u64 {
     let key = key();
     match tsig::find(message) {
@@ -291,10 +320,10 @@ fn check_signature(message: &[u8]) -> u64 {
 /// answer to a forwarded query.
 fn check_reply(zone: &DnsName, forwarded_query: &ForwardQuery, snapshot: &Snapshot, message: &[u8]) -> u64 {
     let mut seen = vec![hash_outcome(
-        incoming::parse_soa_reply(zone, [1, 2], message).is_ok(),
+        incoming::parse_soa_reply(zone, MESSAGE_ID, message).is_ok(),
     )];
     for kind in [Query::Axfr, Query::Ixfr(7)] {
-        let mut incoming = InboundTransfer::new(zone.clone(), [1, 2], kind);
+        let mut incoming = InboundTransfer::new(zone.clone(), MESSAGE_ID, kind);
         let result = incoming.push_message(message);
         let copy = incoming.changes(snapshot);
         let names = copy
@@ -302,10 +331,10 @@ fn check_reply(zone: &DnsName, forwarded_query: &ForwardQuery, snapshot: &Snapsh
             .map(|copy| copy.as_ref().map(|copy| copy.names.iter().count()));
         seen.push(hash_outcome((result.is_ok(), names.ok())));
     }
-    let answer = UpstreamResponse::read(forwarded_query, [1, 2], message);
+    let answer = UpstreamResponse::read(forwarded_query, MESSAGE_ID, message);
     if let Ok(answer) = &answer {
         let mut out = Vec::new();
-        answer.write(&query("a.o", 1, None), 5, Transport::Udp, None, &mut out);
+        answer.write(&query("a.o", A, None), 5, Transport::Udp, None, &mut out);
         assert!(out.len() <= 512);
         // Record data from an upstream is passed through even if it is invalid. Only the message framing must
         // be valid.
@@ -319,7 +348,7 @@ fn check_reply(zone: &DnsName, forwarded_query: &ForwardQuery, snapshot: &Snapsh
             answer.unresolved_target(forwarded_query).is_some(),
         )));
     }
-    let mut request = incoming::encode_query(zone, [1, 2], Query::Axfr);
+    let mut request = incoming::encode_query(zone, MESSAGE_ID, Query::Axfr);
     let mut signer = Signer::request(key());
     signer.sign(&mut request, NOW_S);
     assert!(ReplyVerifier::new(&signer).check(message, NOW_S).is_err());
@@ -359,26 +388,9 @@ fn untrusted_input_causes_no_panic_or_unbounded_memory_growth() {
     fuzz_target("packet", &mut random, queries.clone(), |packet| {
         check_answer(&snapshot, packet)
     });
-    fuzz_target(
-        "transfer query",
-        &mut random,
-        queries.clone(),
-        |packet| match transfer::parse_request(packet) {
-            Some(Ok(request)) => match Transfer::start(snapshot.clone(), &request, None, packet, NOW_S) {
-                Ok(Some((mut transfer, mut changes))) => {
-                    let mut out = Vec::new();
-                    let mut messages = 0;
-                    while transfer.next(&mut changes, 600, &mut out) {
-                        messages += 1;
-                        assert!(out.len() <= 65_535 && messages < 10_000);
-                    }
-                    hash_outcome((transfer.kind() as u8, messages))
-                }
-                other => hash_outcome(other.is_ok()),
-            },
-            other => hash_outcome(other.is_some()),
-        },
-    );
+    fuzz_target("transfer query", &mut random, queries.clone(), |packet| {
+        check_transfer_query(&snapshot, packet)
+    });
     let signed = queries.iter().cloned().chain(updates()).map(|mut message| {
         Signer::request(key()).sign(&mut message, NOW_S);
         message
@@ -388,16 +400,17 @@ fn untrusted_input_causes_no_panic_or_unbounded_memory_growth() {
         check_update(&snapshot, message)
     });
 
+    // FlashDNS's own replies and transfer messages seed the parsers of other servers' replies.
     let mut replies = Vec::new();
-    let request = ForwardQuery::read(&query("a.o", 1, None)).unwrap();
+    let request = ForwardQuery::read(&query("a.o", A, None)).unwrap();
     for query in &queries {
         let mut query = query.clone();
-        query[..2].copy_from_slice(&[1, 2]);
+        query[..2].copy_from_slice(&MESSAGE_ID);
         let mut out = Vec::new();
         flashdns_core::answer(&snapshot, &query, Transport::Tcp, &mut out);
         replies.push(out);
     }
-    let axfr_query = incoming::encode_query(&apex, [1, 2], Query::Axfr);
+    let axfr_query = incoming::encode_query(&apex, MESSAGE_ID, Query::Axfr);
     let axfr_request = transfer::parse_request(&axfr_query).unwrap().unwrap();
     let (mut transfer, mut changes) =
         Transfer::start(snapshot.clone(), &axfr_request, None, &axfr_query, NOW_S)
@@ -407,7 +420,7 @@ fn untrusted_input_causes_no_panic_or_unbounded_memory_growth() {
     while transfer.next(&mut changes, MAX_INPUT_BYTES, &mut out) {
         replies.push(out.clone());
     }
-    replies.retain(|reply| reply.len() >= 12);
+    replies.retain(|reply| reply.len() >= HEADER_LEN);
     let empty = Snapshot::default();
     fuzz_target("reply", &mut random, replies, |message| {
         check_reply(&apex, &request, &empty, message)

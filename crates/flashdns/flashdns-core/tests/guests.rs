@@ -2,8 +2,14 @@
 
 use std::sync::Arc;
 
-use crate::common;
-use crate::common::{format_reply, load};
+use crate::common::{
+    self, answer_count,
+    codes::{
+        A, AAAA, ALIAS, ANY, AXFR, CNAME, DNAME, DNSKEY, DS, MX, NS, NSEC, PRIVATE_TYPE, PTR, RRSIG, SOA,
+        SRV, TXT,
+    },
+    format_reply, load,
+};
 use flashdns_core::{
     Catalog, DnsName, ExternalTarget, Guest, Host, QueryContext, Snapshot, Transport, answer_with_context,
     dnssec::{self, ZoneKey, keys},
@@ -87,8 +93,21 @@ fn sign(catalog: &mut Catalog, zone: &str) {
     catalog.set_signing(&name(zone), Some(signed.unwrap()));
 }
 
-/// Builds the zones of tenant `a`, with the records and hosts of the other tenants if `has_others` is set.
-fn build_snapshot(has_others: bool, is_signed: bool) -> Snapshot {
+/// The tenants whose records and hosts a snapshot has.
+#[derive(Clone, Copy, PartialEq)]
+enum Tenants {
+    OnlyA,
+    All,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Dnssec {
+    Off,
+    On,
+}
+
+fn build_snapshot(tenants: Tenants, dnssec: Dnssec) -> Snapshot {
+    let has_others = tenants == Tenants::All;
     let mut catalog = Catalog::new();
     let others = if has_others { OTHER_TENANT_RECORDS } else { "" };
     load(&mut catalog, "h.i.", &format!("{DOMAIN}{others}"));
@@ -103,7 +122,7 @@ fn build_snapshot(has_others: bool, is_signed: bool) -> Snapshot {
         catalog.set_host(&name("gone.b.h.i"), host("10.9.0.9", 7));
         catalog.set_host(&name("gone.b.h.i"), None);
     }
-    if is_signed {
+    if dnssec == Dnssec::On {
         sign(&mut catalog, "h.i.");
         sign(&mut catalog, "10.in-addr.arpa.");
     }
@@ -150,40 +169,40 @@ fn answers_per_client(snapshot: &Snapshot, qname: &str, rtype: u16) -> [String; 
 
 #[test]
 fn answers_depend_on_the_clients_tenant_and_network() {
-    let tenants = build_snapshot(true, false);
+    let tenants = build_snapshot(Tenants::All, Dnssec::Off);
     for (qname, rtype, expected) in [
-        ("www.h.i", 1, ["192.0.2.1"; 3]),
-        ("web.a.h.i", 1, ["10.0.1.5"; 3]),
-        ("web.b.h.i", 1, ["10.0.1.6", "NOERROR", "NOERROR"]),
-        ("s.b.h.i", 16, ["\"secret\"", "\"star\"", "\"star\""]),
+        ("www.h.i", A, ["192.0.2.1"; 3]),
+        ("web.a.h.i", A, ["10.0.1.5"; 3]),
+        ("web.b.h.i", A, ["10.0.1.6", "NOERROR", "NOERROR"]),
+        ("s.b.h.i", TXT, ["\"secret\"", "\"star\"", "\"star\""]),
         // Inside its private network the name has a different address, but its other records are unchanged.
-        ("db.a.h.i", 1, ["203.0.113.5", "203.0.113.5", "10.9.0.5"]),
-        ("db.a.h.i", 16, ["\"beside\""; 3]),
-        ("far.a.h.i", 1, ["NXDOMAIN", "NXDOMAIN", "172.16.0.5"]),
-        ("db.b.h.i", 1, ["NXDOMAIN", "NOERROR", "NOERROR"]),
-        ("5.1.0.10.in-addr.arpa", 12, ["web.a.h.i."; 3]),
+        ("db.a.h.i", A, ["203.0.113.5", "203.0.113.5", "10.9.0.5"]),
+        ("db.a.h.i", TXT, ["\"beside\""; 3]),
+        ("far.a.h.i", A, ["NXDOMAIN", "NXDOMAIN", "172.16.0.5"]),
+        ("db.b.h.i", A, ["NXDOMAIN", "NOERROR", "NOERROR"]),
+        ("5.1.0.10.in-addr.arpa", PTR, ["web.a.h.i."; 3]),
         (
             "6.1.0.10.in-addr.arpa",
-            12,
+            PTR,
             ["web.b.h.i.", "nobody.h.i.", "nobody.h.i."],
         ),
         // Reverse names in a private network resolve for its guests, even if no reverse zone covers them.
         (
             "5.0.9.10.in-addr.arpa",
-            12,
+            PTR,
             ["nobody.h.i.", "nobody.h.i.", "db.a.h.i."],
         ),
         (
             "5.0.16.172.in-addr.arpa",
-            12,
+            PTR,
             ["REFUSED", "REFUSED", "far.a.h.i."],
         ),
         // An ALIAS in the shared part of the zone may resolve to another tenant's host. A tenant's own CNAME
         // may not.
-        ("common.h.i", 1, ["10.0.1.6"; 3]),
+        ("common.h.i", A, ["10.0.1.6"; 3]),
         (
             "spy1.a.h.i",
-            1,
+            A,
             ["web.b.h.i. 10.0.1.6", "web.b.h.i.", "web.b.h.i."],
         ),
     ] {
@@ -226,12 +245,35 @@ fn replies_to_guests_reveal_nothing_about_other_tenants() {
         "office.h.i",
     ];
     const TYPES: [u16; 18] = [
-        1, 2, 5, 6, 12, 15, 16, 28, 33, 39, 43, 46, 47, 48, 252, 255, 65_280, 65_401,
+        A,
+        NS,
+        CNAME,
+        SOA,
+        PTR,
+        MX,
+        TXT,
+        AAAA,
+        SRV,
+        DNAME,
+        DS,
+        RRSIG,
+        NSEC,
+        DNSKEY,
+        AXFR,
+        ANY,
+        PRIVATE_TYPE,
+        ALIAS,
     ];
     let count = test_env::size(30_000, 1_000_000);
-    let snapshot_pairs =
-        [false, true].map(|is_signed| (build_snapshot(true, is_signed), build_snapshot(false, is_signed)));
+    let snapshot_pairs = [Dnssec::Off, Dnssec::On].map(|dnssec| {
+        (
+            build_snapshot(Tenants::All, dnssec),
+            build_snapshot(Tenants::OnlyA, dnssec),
+        )
+    });
     let guests = [guest(0), guest(7)];
+
+    // A xorshift generator with a fixed seed.
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut random = |bound: usize| {
         state ^= state << 13;
@@ -239,6 +281,7 @@ fn replies_to_guests_reveal_nothing_about_other_tenants() {
         state ^= state << 17;
         usize::try_from(state >> 33).unwrap() % bound
     };
+
     let mut answered = 0;
     let mut non_guest_differences = 0;
     for number in 0..count {
@@ -250,35 +293,38 @@ fn replies_to_guests_reveal_nothing_about_other_tenants() {
         if random(16) == 0 {
             qname = CROSS_TENANT_NAMES[random(CROSS_TENANT_NAMES.len())].to_owned();
         }
-        let edns = common::Edns {
-            size: 1232,
-            version: 0,
-        };
+        let edns = common::Edns::DEFAULT;
         let mut query = common::query(&qname, TYPES[random(TYPES.len())], Some(edns));
+
+        // The EDNS flags: none, DO, or DO and CO (compact denial).
         let flags_offset = query.len() - 4;
         query[flags_offset] = [0, 0x80, 0xc0][random(3)];
         let transport = [Transport::Udp, Transport::Tcp][random(2)];
-        let (with_others, without_others) = &snapshot_pairs[random(2)];
+        let (all_tenants, only_a) = &snapshot_pairs[random(2)];
         let guest = &guests[random(2)];
-        let [with_others, without_others] = [with_others, without_others]
-            .map(|snapshot| send_query(snapshot, &query, Some(guest), transport));
+
+        let with_others = send_query(all_tenants, &query, Some(guest), transport);
+        let without_others = send_query(only_a, &query, Some(guest), transport);
         assert_eq!(
             format_reply(&with_others),
             format_reply(&without_others),
             "question {number}"
         );
         assert_eq!(with_others, without_others, "question {number}");
-        answered += usize::from(with_others[7] > 0);
+        if answer_count(&with_others) > 0 {
+            answered += 1;
+        }
+
         if number % 64 == 0 {
-            let [with_others, without_others] = [&snapshot_pairs[0].0, &snapshot_pairs[0].1]
-                .map(|snapshot| send_query(snapshot, &query, None, transport));
-            non_guest_differences += usize::from(format_reply(&with_others) != format_reply(&without_others));
+            let (unsigned_all, unsigned_only_a) = &snapshot_pairs[0];
+            let non_guest_reply = |snapshot| format_reply(&send_query(snapshot, &query, None, transport));
+            if non_guest_reply(unsigned_all) != non_guest_reply(unsigned_only_a) {
+                non_guest_differences += 1;
+            }
         }
     }
     println!("{count} questions, {answered} with answers");
     // Sanity check: enough queries had answers, and a non-guest client does see the other tenants.
-    assert!(
-        answered * 20 > count && non_guest_differences > 0,
-        "{answered} {non_guest_differences}"
-    );
+    assert!(answered * 20 > count, "{answered} {non_guest_differences}");
+    assert!(non_guest_differences > 0, "{answered} {non_guest_differences}");
 }

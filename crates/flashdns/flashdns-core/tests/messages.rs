@@ -3,8 +3,13 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use crate::common;
-use crate::common::{format_reply, load, query};
+use crate::common::{
+    self,
+    codes::{
+        A, AAAA, ANY, AXFR, CLASS_ANY, CLASS_CH, CLASS_HS, CLASS_IN, CLASS_NONE, CNAME, IXFR, MX, PTR, SOA,
+    },
+    format_reply, load, query, rcode_of,
+};
 use flashdns_core::{
     Catalog, DnsName, Host, RrSet, Rtype, Snapshot, Transport, ZoneRows, answer,
     forward::{Cache, ForwardQuery as ForwardedQuery, UpstreamResponse, UpstreamResponseError},
@@ -18,6 +23,7 @@ use flashdns_core::{
 };
 use proptest::{collection::vec, prelude::*};
 
+const MESSAGE_ID: [u8; 2] = [7, 7];
 const ZONE: &str = "example.";
 const TEXT: &str = "@ 60 SOA ns h 5 1 2 3 4\n@ 60 NS ns\nns 60 A 192.0.2.1\n*.w 60 MX 10 Mail\nc 60 CNAME ns\n\
     sub 60 NS a.sub\na.sub 60 A 192.0.2.2\nt 60 TXT \"x\"\nd 60 DNAME ns\n";
@@ -32,7 +38,9 @@ fn key(algorithm: Algorithm) -> Arc<Key> {
 
 /// Builds an IXFR query for the changes since `serial`.
 fn ixfr(serial: u32) -> Vec<u8> {
-    let mut message = query(ZONE, 251, None);
+    let mut message = query(ZONE, IXFR, None);
+
+    // One authority record: an SOA of the queried zone, whose RDATA is zero except for the serial.
     message[9] = 1;
     message.extend(b"\xc0\x0c\0\x06\0\x01\0\0\0\0\0\x16\0\0");
     message.extend(serial.to_be_bytes());
@@ -89,16 +97,18 @@ fn axfr_has_every_record_between_two_soas() {
     );
     load(&mut catalog, "xample.", "@ 60 SOA ns h 5 1 2 3 4\n@ 60 NS ns\n");
     let snapshot = catalog.snapshot(77);
-    let question = query(ZONE, 252, None);
+    let question = query(ZONE, AXFR, None);
     let request = transfer::parse_request(&question).unwrap().unwrap();
-    assert_eq!((&request.zone, request.client_serial), (&name(ZONE), None));
+    assert_eq!(&request.zone, &name(ZONE));
+    assert_eq!(request.client_serial, None);
     for limit in [200, 65_535] {
         let (mut transfer, mut changes) = Transfer::start(snapshot.clone(), &request, None, &question, 0)
             .unwrap()
             .unwrap();
         assert_eq!(transfer.kind(), TransferKind::Full);
         let mut lines = records(&mut transfer, &mut changes, limit);
-        assert!(lines[0].contains("SOA ns.example. h.example. 77 ") && lines.last() == lines.first());
+        assert!(lines[0].contains("SOA ns.example. h.example. 77 "));
+        assert!(lines.last() == lines.first());
         lines.pop();
         lines.sort();
         assert_eq!(
@@ -160,7 +170,7 @@ proptest! {
         catalog.track_changes(true);
         let mut journal = Journal::default();
         journal.restart(Some(100));
-        let question = query(ZONE, 252, None);
+        let question = query(ZONE, AXFR, None);
         let request = TransferRequest { zone: name(ZONE), client_serial: None };
         let axfr_lines = |catalog: &Catalog, serial| {
             let (mut transfer, mut changes) =
@@ -170,6 +180,8 @@ proptest! {
             lines.sort();
             lines
         };
+
+        // Record the full zone after each edit.
         let mut states = vec![axfr_lines(&catalog, 100)];
         let mut serial = 100;
         for (name_index, choice) in edits {
@@ -178,6 +190,8 @@ proptest! {
             journal.push(catalog.take_changes(serial.into()));
             states.push(axfr_lines(&catalog, serial));
         }
+
+        // Request an IXFR from one of those versions.
         let from = from % states.len();
         let old = 100 + u32::try_from(from).unwrap();
         let message = ixfr(old);
@@ -196,6 +210,8 @@ proptest! {
         prop_assert_eq!(transfer.kind(), TransferKind::Incremental);
         let new_soa = lines[0].clone();
         prop_assert_eq!(lines.last(), Some(&new_soa));
+
+        // Apply it to that version. Each SOA switches between deleting and adding.
         let mut state = states[from].clone();
         let mut deleting = false;
         for line in &lines[1..lines.len() - 1] {
@@ -220,18 +236,12 @@ proptest! {
 fn tsig_verifies_only_unmodified_messages_within_the_time_window() {
     for algorithm in Algorithm::ALL {
         let key = key(algorithm);
-        let plain = query(
-            "ns.example",
-            1,
-            Some(common::Edns {
-                size: 1232,
-                version: 0,
-            }),
-        );
+        let plain = query("ns.example", A, Some(common::Edns::DEFAULT));
         let mut signed = plain.clone();
         Signer::request(key.clone()).sign(&mut signed, 1_000_000);
         assert!(signed.len() - plain.len() <= key.max_signature_len());
-        assert!(tsig::may_be_signed(&signed) && !tsig::may_be_signed(&plain));
+        assert!(tsig::may_be_signed(&signed));
+        assert!(!tsig::may_be_signed(&plain));
         let request = tsig::find(&signed).unwrap().unwrap();
         assert_eq!(request.key(), key.name());
         let verify = |now_s| request.verify(Some(&key), now_s).unwrap();
@@ -242,6 +252,7 @@ fn tsig_verifies_only_unmodified_messages_within_the_time_window() {
             request.verify(None, 1_000_000).unwrap().unwrap_err(),
             Refusal::BadKey
         );
+
         let others = Algorithm::ALL.into_iter().filter(|other| *other != algorithm);
         for other in others {
             let other = Arc::new(Key::new(key.name().clone(), other, b"x"));
@@ -250,6 +261,7 @@ fn tsig_verifies_only_unmodified_messages_within_the_time_window() {
                 Refusal::BadKey
             );
         }
+
         // Flipping any bit must invalidate the signature, except in the message ID, which forwarders rewrite.
         for bit in 16..signed.len() * 8 {
             let mut changed = signed.clone();
@@ -283,15 +295,14 @@ fn tsig_verifies_only_unmodified_messages_within_the_time_window() {
             2_000_000,
             &mut refused,
         );
-        assert_eq!(
-            (refused[3] & 0xf, tsig::find(&refused).unwrap().is_some()),
-            (9, true)
-        );
+        assert_eq!(rcode_of(&refused), rcode::NOTAUTH);
+        assert!(tsig::find(&refused).unwrap().is_some());
     }
 }
 
 /// Builds an UPDATE message from encoded prerequisite and change records.
 fn update(prerequisites: &[&[u8]], changes: &[&[u8]]) -> Vec<u8> {
+    // The ID, opcode UPDATE and a zone count of one.
     let mut message = vec![0xbe, 0xef, 0x28, 0, 0, 1];
     for records in [prerequisites, changes] {
         message.extend(u16::try_from(records.len()).unwrap().to_be_bytes());
@@ -326,19 +337,19 @@ fn updates_are_parsed_according_to_rfc_2136() {
         let changes: Vec<&[u8]> = change.iter().map(Vec::as_slice).collect();
         let message = update(&prerequisites, &changes);
         assert!(is_update(&message));
-        Update::read(&message).map(|_| ()).err().unwrap_or(0)
+        Update::read(&message).err().unwrap_or(rcode::NOERROR)
     };
-    // Class 255 is ANY, 254 NONE, 1 IN; type 255 is ANY.
+
     for (rtype, class, ttl_s, data, code) in [
-        (255, 255, 0, &address[..0], rcode::NOERROR),
-        (255, 254, 0, &address[..0], rcode::NOERROR),
-        (1, 255, 0, &address[..0], rcode::NOERROR),
-        (1, 1, 0, &address[..], rcode::NOERROR),
-        (1, 1, 5, &address[..], rcode::FORMERR),
-        (1, 255, 0, &address[..], rcode::FORMERR),
-        (1, 3, 0, &address[..0], rcode::FORMERR),
-        (1, 1, 0, &address[..3], rcode::FORMERR),
-        (255, 1, 0, &address[..], rcode::FORMERR),
+        (ANY, CLASS_ANY, 0, &address[..0], rcode::NOERROR),
+        (ANY, CLASS_NONE, 0, &address[..0], rcode::NOERROR),
+        (A, CLASS_ANY, 0, &address[..0], rcode::NOERROR),
+        (A, CLASS_IN, 0, &address[..], rcode::NOERROR),
+        (A, CLASS_IN, 5, &address[..], rcode::FORMERR),
+        (A, CLASS_ANY, 0, &address[..], rcode::FORMERR),
+        (A, CLASS_CH, 0, &address[..0], rcode::FORMERR),
+        (A, CLASS_IN, 0, &address[..3], rcode::FORMERR),
+        (ANY, CLASS_IN, 0, &address[..], rcode::FORMERR),
     ] {
         let prerequisite = record("x", rtype, class, ttl_s, data);
         assert_eq!(
@@ -348,24 +359,27 @@ fn updates_are_parsed_according_to_rfc_2136() {
         );
     }
     for (rtype, class, ttl_s, data, code) in [
-        (1, 1, 60, &address[..], rcode::NOERROR),
-        (1, 255, 0, &address[..0], rcode::NOERROR),
-        (255, 255, 0, &address[..0], rcode::NOERROR),
-        (1, 254, 0, &address[..], rcode::NOERROR),
-        (255, 1, 60, &address[..], rcode::FORMERR),
-        (252, 1, 60, &address[..], rcode::FORMERR),
-        (1, 255, 1, &address[..0], rcode::FORMERR),
-        (1, 255, 0, &address[..], rcode::FORMERR),
-        (255, 254, 0, &address[..0], rcode::FORMERR),
-        (1, 254, 1, &address[..], rcode::FORMERR),
-        (1, 4, 0, &address[..], rcode::FORMERR),
-        (1, 1, 60, &address[..2], rcode::FORMERR),
+        (A, CLASS_IN, 60, &address[..], rcode::NOERROR),
+        (A, CLASS_ANY, 0, &address[..0], rcode::NOERROR),
+        (ANY, CLASS_ANY, 0, &address[..0], rcode::NOERROR),
+        (A, CLASS_NONE, 0, &address[..], rcode::NOERROR),
+        (ANY, CLASS_IN, 60, &address[..], rcode::FORMERR),
+        (AXFR, CLASS_IN, 60, &address[..], rcode::FORMERR),
+        (A, CLASS_ANY, 1, &address[..0], rcode::FORMERR),
+        (A, CLASS_ANY, 0, &address[..], rcode::FORMERR),
+        (ANY, CLASS_NONE, 0, &address[..0], rcode::FORMERR),
+        (A, CLASS_NONE, 1, &address[..], rcode::FORMERR),
+        (A, CLASS_HS, 0, &address[..], rcode::FORMERR),
+        (A, CLASS_IN, 60, &address[..2], rcode::FORMERR),
     ] {
         let change = record("x", rtype, class, ttl_s, data);
         assert_eq!(read(None, Some(change)), code, "{rtype} {class} {ttl_s} {data:?}");
     }
+
     let outside = b"\x01x\x03com\0\0\x01\0\x01\0\0\0\x3c\0\x04\xc0\0\x02\x01".to_vec();
     assert_eq!(read(None, Some(outside)), rcode::NOTZONE);
+
+    // The zone section must have type SOA (6) and class IN (1).
     let mut message = update(&[], &[]);
     let qtype_offset = message.len() - 4;
     message[qtype_offset + 1] = 1;
@@ -378,6 +392,8 @@ fn updates_are_parsed_according_to_rfc_2136() {
 #[test]
 fn updates_are_applied_according_to_rfc_2136() {
     let mut zone_records: BTreeMap<DnsName, Vec<RrSet>> = BTreeMap::new();
+
+    // Returns the type, TTL and record count of each set at `x.example` after the changes.
     let mut apply = |changes: &[Vec<u8>]| {
         let changes: Vec<&[u8]> = changes.iter().map(Vec::as_slice).collect();
         let update = Update::read(&update(&[], &changes)).unwrap();
@@ -387,70 +403,74 @@ fn updates_are_applied_according_to_rfc_2136() {
             .map(|set| (set.rtype().0, set.ttl_s(), set.rdatas().len()))
             .collect::<Vec<_>>()
     };
-    let a_record = |last: u8, ttl_s| record("x", 1, 1, ttl_s, &[192, 0, 2, last]);
-    let cname = |ttl_s, target: &[u8]| record("x", 5, 1, ttl_s, target);
+    let a_record = |last: u8, ttl_s| record("x", A, CLASS_IN, ttl_s, &[192, 0, 2, last]);
+    let cname = |ttl_s, target: &[u8]| record("x", CNAME, CLASS_IN, ttl_s, target);
     assert_eq!(
         apply(&[a_record(1, 60), a_record(2, 61), a_record(1, 62)]),
-        [(1, 62, 2)]
+        [(A, 62, 2)]
     );
     assert_eq!(
         apply(&[cname(5, b"\x01a\0")]),
-        [(1, 62, 2)],
+        [(A, 62, 2)],
         "a CNAME is not added next to other records"
     );
     assert_eq!(
-        apply(&[record("x", 6, 1, 5, b"\0\0aaaabbbbccccddddeeee")]),
-        [(1, 62, 2)],
+        apply(&[record("x", SOA, CLASS_IN, 5, b"\0\0aaaabbbbccccddddeeee")]),
+        [(A, 62, 2)],
         "an SOA is not added below the apex"
     );
-    assert_eq!(apply(&[record("x", 1, 254, 0, &[192, 0, 2, 1])]), [(1, 62, 1)]);
-    assert_eq!(apply(&[record("x", 1, 254, 0, &[192, 0, 2, 9])]), [(1, 62, 1)]);
+    assert_eq!(
+        apply(&[record("x", A, CLASS_NONE, 0, &[192, 0, 2, 1])]),
+        [(A, 62, 1)]
+    );
+    assert_eq!(
+        apply(&[record("x", A, CLASS_NONE, 0, &[192, 0, 2, 9])]),
+        [(A, 62, 1)]
+    );
     // Names in record data are decompressed and compared case-insensitively.
     assert_eq!(
-        apply(&[record("x", 15, 1, 5, b"\0\x0a\x04Mail\xc0\x0c")]),
-        [(1, 62, 1), (15, 5, 1)]
+        apply(&[record("x", MX, CLASS_IN, 5, b"\0\x0a\x04Mail\xc0\x0c")]),
+        [(A, 62, 1), (MX, 5, 1)]
     );
     assert_eq!(
-        apply(&[record("x", 15, 254, 0, b"\0\x0a\x04mail\xc0\x0c")]),
-        [(1, 62, 1)]
+        apply(&[record("x", MX, CLASS_NONE, 0, b"\0\x0a\x04mail\xc0\x0c")]),
+        [(A, 62, 1)]
     );
     assert_eq!(
-        apply(&[record("x", 255, 255, 0, &[]), cname(5, b"\x01a\0")]),
-        [(5, 5, 1)]
+        apply(&[record("x", ANY, CLASS_ANY, 0, &[]), cname(5, b"\x01a\0")]),
+        [(CNAME, 5, 1)]
     );
     assert_eq!(
         apply(&[a_record(1, 60)]),
-        [(5, 5, 1)],
+        [(CNAME, 5, 1)],
         "no record is added next to a CNAME"
     );
     assert_eq!(
         apply(&[cname(7, b"\x01b\0")]),
-        [(5, 7, 1)],
+        [(CNAME, 7, 1)],
         "a CNAME replaces the existing CNAME"
     );
-    assert_eq!(apply(&[record("x", 5, 255, 0, &[])]), []);
+    assert_eq!(apply(&[record("x", CNAME, CLASS_ANY, 0, &[])]), []);
 }
 
-/// Returns well-formed messages for the tests to mutate. The one at index 3 is signed.
+/// The position of the signed message in [`valid_messages`].
+const SIGNED_MESSAGE_INDEX: usize = 3;
+
+/// Returns well-formed messages for the tests to mutate.
 fn valid_messages() -> Vec<Vec<u8>> {
     let mut signed = update(
-        &[&record("x", 255, 254, 0, &[])],
+        &[&record("x", ANY, CLASS_NONE, 0, &[])],
         &[
-            &record("x", 15, 1, 60, b"\0\x0a\x04Mail\xc0\x0c"),
-            &record("", 255, 255, 0, &[]),
+            &record("x", MX, CLASS_IN, 60, b"\0\x0a\x04Mail\xc0\x0c"),
+            &record("", ANY, CLASS_ANY, 0, &[]),
         ],
     );
-    let mut messages = vec![ixfr(3), query(ZONE, 252, None), signed.clone()];
+    let mut messages = vec![ixfr(3), query(ZONE, AXFR, None), signed.clone()];
     Signer::request(key(Algorithm::Sha256)).sign(&mut signed, 1000);
     messages.push(signed);
-    let mut cookie = query(
-        "ns.example",
-        1,
-        Some(common::Edns {
-            size: 1232,
-            version: 0,
-        }),
-    );
+    let mut cookie = query("ns.example", A, Some(common::Edns::DEFAULT));
+
+    // Extend the empty OPT record with a cookie option (code 10) of 24 bytes.
     let rdlength_offset = cookie.len() - 1;
     cookie[rdlength_offset] = 28;
     cookie.extend(b"\0\x0a\0\x18");
@@ -477,7 +497,7 @@ fn is_letter_of_tsig_name(signed: &[u8], offset: usize) -> bool {
 
 /// Whether this is the signed message, apart from its ID and the case of its TSIG record's names.
 fn is_authentic(message: &[u8]) -> bool {
-    let signed = &valid_messages()[3];
+    let signed = &valid_messages()[SIGNED_MESSAGE_INDEX];
     let matches = |offset: usize| {
         message[offset] == signed[offset]
             || is_letter_of_tsig_name(signed, offset) && message[offset].eq_ignore_ascii_case(&signed[offset])
@@ -488,7 +508,7 @@ fn is_authentic(message: &[u8]) -> bool {
 #[test]
 fn a_signature_covers_every_bit_but_the_id_and_the_case_of_its_own_names() {
     let key = key(Algorithm::Sha256);
-    let signed = &valid_messages()[3];
+    let signed = &valid_messages()[SIGNED_MESSAGE_INDEX];
     for (offset, bit) in (0..signed.len()).flat_map(|offset| (0..8).map(move |bit| (offset, 1 << bit))) {
         let mut message = signed.clone();
         message[offset] ^= bit;
@@ -532,7 +552,7 @@ fn process_untrusted(message: &[u8], snapshot: &Snapshot) {
     if is_update(message) {
         let _ = Update::read(message).map(|update| update.apply(&mut BTreeMap::new()));
     }
-    transfer::refuse(message, 5, &mut out);
+    transfer::refuse(message, rcode::REFUSED, &mut out);
     answer(snapshot, message, Transport::Udp, &mut out);
 }
 
@@ -570,6 +590,8 @@ fn truncated_messages_and_compression_pointer_loops_are_handled() {
             process_untrusted(&message[..end], &snapshot);
         }
     }
+
+    // An update with 2000 changes, the first of which has an owner that points to itself.
     let mut pointer_loops = update(&[], &[]);
     pointer_loops[8..10].copy_from_slice(&2000_u16.to_be_bytes());
     let start = pointer_loops.len();
@@ -595,7 +617,7 @@ fn truncated_messages_and_compression_pointer_loops_are_handled() {
 
 /// Returns a signed AXFR query and its signer.
 fn signed_query(key: &Arc<Key>) -> (Vec<u8>, Signer) {
-    let mut message = incoming::encode_query(&name(ZONE), [7, 7], Query::Axfr);
+    let mut message = incoming::encode_query(&name(ZONE), MESSAGE_ID, Query::Axfr);
     let mut signer = Signer::request(key.clone());
     signer.sign(&mut message, 1_000);
     (message, signer)
@@ -612,7 +634,7 @@ fn signed_replies_verify_only_in_order() {
         .unwrap()
         .unwrap();
     let mut plain = Vec::new();
-    transfer::refuse(&query, 0, &mut plain);
+    transfer::refuse(&query, rcode::NOERROR, &mut plain);
     let mut sign = |unsigned: &[u8]| {
         let mut message = unsigned.to_vec();
         reply_signer.sign(&mut message, 1_000);
@@ -626,6 +648,8 @@ fn signed_replies_verify_only_in_order() {
     assert_eq!(replies.check(&first, 1_000), Ok(()));
     assert!(replies.is_covered());
     assert_eq!(replies.check(&second, 1_000), Ok(()));
+
+    // Swapped or repeated replies are rejected.
     for (messages, outcome) in [
         ([&second, &first], Err(ReplyError::Signature)),
         ([&first, &first], Err(ReplyError::Signature)),
@@ -660,12 +684,12 @@ fn run_transfer(
     steps: Option<Vec<Arc<JournalStep>>>,
     limit: usize,
 ) -> Result<InboundTransfer, IncomingError> {
-    let query = incoming::encode_query(&name(ZONE), [7, 7], kind);
+    let query = incoming::encode_query(&name(ZONE), MESSAGE_ID, kind);
     let parsed = transfer::parse_request(&query).unwrap().unwrap();
     let (mut transfer, mut changes) = Transfer::start(source.clone(), &parsed, steps, &query, 0)
         .unwrap()
         .unwrap();
-    let mut incoming = InboundTransfer::new(name(ZONE), [7, 7], kind);
+    let mut incoming = InboundTransfer::new(name(ZONE), MESSAGE_ID, kind);
     let mut message = Vec::new();
     let mut is_done = false;
     while transfer.next(&mut changes, limit, &mut message) {
@@ -716,6 +740,8 @@ proptest! {
                 copy_serial = serial;
             }
         }
+
+        // Catch up with an IXFR.
         let current = catalog.snapshot(serial);
         let steps = journal.between(copy_serial, serial);
         let changes = run_transfer(&current, Query::Ixfr(copy_serial), steps.clone(), limit).unwrap();
@@ -739,6 +765,8 @@ proptest! {
         let snapshot = copy.tree().clone();
         prop_assert_eq!(whole_zone(&snapshot), whole_zone(&current));
         prop_assert_eq!(copy.serial(), Some(serial));
+
+        // The copy survives being saved and loaded.
         let stored = ZoneRows::from_snapshot(&snapshot, &name(ZONE)).unwrap().bytes().to_vec();
         copy = SecondaryTree::load(&name(ZONE), &ZoneRows::from_bytes(stored).unwrap());
         prop_assert_eq!(copy.tree().names(), snapshot.names());
@@ -749,12 +777,12 @@ proptest! {
     #[test]
     fn malformed_incoming_transfers_never_panic(messages in vec(vec(any::<u8>(), 0..80), 1..4), axfr: bool) {
         let kind = if axfr { Query::Axfr } else { Query::Ixfr(5) };
-        let mut incoming = InboundTransfer::new(name(ZONE), [7, 7], kind);
+        let mut incoming = InboundTransfer::new(name(ZONE), MESSAGE_ID, kind);
         for rest in messages {
             // Use a valid header and question, so that the parser reaches the records.
-            let mut message = incoming::encode_query(&name(ZONE), [7, 7], Query::Axfr);
-            message[2] = 0x84;
-            message[7] = 2;
+            let mut message = incoming::encode_query(&name(ZONE), MESSAGE_ID, Query::Axfr);
+            message[2] = 0x84; // An authoritative response.
+            message[7] = 2; // Two answers.
             message.extend(rest);
             if incoming.push_message(&message).is_err() {
                 return Ok(());
@@ -794,6 +822,7 @@ fn secondary_zone_is_served_with_its_own_serial_and_without_vm_records() {
     let empty = SecondaryTree::empty(&name(zone));
     let copy = empty.apply(&copy);
     catalog.set_host(&name("db.d"), host("10.0.0.8"));
+
     let lookup = |copy: &SecondaryTree, text: &str, rtype| {
         let mut zones = Primaries::default();
         zones.set(&name(zone), vec![copy.served().clone()]);
@@ -806,16 +835,14 @@ fn secondary_zone_is_served_with_its_own_serial_and_without_vm_records() {
         );
         format_reply(&reply)
     };
-    assert!(lookup(&copy, zone, 6).contains(" 5 1 2 3 4"));
-    assert!(lookup(&copy, "5.10.in-addr.arpa", 12).contains("five"));
+    assert!(lookup(&copy, zone, SOA).contains(" 5 1 2 3 4"));
+    assert!(lookup(&copy, "5.10.in-addr.arpa", PTR).contains("five"));
     for vm in ["9.0.0.10.in-addr.arpa", "8.0.0.10.in-addr.arpa"] {
-        let response = lookup(&copy, vm, 12);
-        assert!(
-            response.starts_with("NXDOMAIN") && response.contains(" 5 1 2 3 4"),
-            "{response}"
-        );
+        let response = lookup(&copy, vm, PTR);
+        assert!(response.starts_with("NXDOMAIN"), "{response}");
+        assert!(response.contains(" 5 1 2 3 4"), "{response}");
     }
-    assert!(lookup(&empty, zone, 6).starts_with("REFUSED"));
+    assert!(lookup(&empty, zone, SOA).starts_with("REFUSED"));
 }
 
 /// Forwards `query` to an authoritative server and parses the reply. Also checks that the reply is rejected
@@ -834,7 +861,7 @@ fn forward_query(
     );
     let result = UpstreamResponse::read(&upstream_query, [3, 4], &reply);
     for (id, other) in [([3, 5], "ns.example"), ([3, 4], "ns2.example")] {
-        let upstream_query = ForwardedQuery::read(&query_for(other, 1)).unwrap();
+        let upstream_query = ForwardedQuery::read(&query_for(other, A)).unwrap();
         assert_eq!(
             UpstreamResponse::read(&upstream_query, id, &reply),
             Err(UpstreamResponseError::Mismatched)
@@ -844,14 +871,7 @@ fn forward_query(
 }
 
 fn query_for(name: &str, rtype: u16) -> Vec<u8> {
-    query(
-        name,
-        rtype,
-        Some(common::Edns {
-            size: 1232,
-            version: 0,
-        }),
-    )
+    query(name, rtype, Some(common::Edns::DEFAULT))
 }
 
 #[test]
@@ -862,7 +882,7 @@ fn forwarded_answers_age_and_are_rewritten_for_each_client() {
         answer.write(query, age_s, Transport::Udp, None, &mut out);
         format_reply(&out)
     };
-    let plain = query("C.example", 1, None);
+    let plain = query("C.example", A, None);
     let (cache_key, answer) = forward_query(&snapshot, &plain);
     let answer = answer.unwrap();
     assert!(!answer.is_failure());
@@ -877,21 +897,25 @@ fn forwarded_answers_age_and_are_rewritten_for_each_client() {
     assert_eq!(cache.find(&cache_key, 1_059), Some((answer, 59)));
     assert_eq!(cache.find(&cache_key, 1_060), None);
     assert_eq!(
-        cache.find(&ForwardedQuery::read(&query_for("c.example", 28)).unwrap(), 1_000),
+        cache.find(
+            &ForwardedQuery::read(&query_for("c.example", AAAA)).unwrap(),
+            1_000
+        ),
         None
     );
 
     // A negative answer is cached for the SOA's MINIMUM.
-    let (cache_key, nxdomain) = forward_query(&snapshot, &query_for("none.example", 1));
+    let (cache_key, nxdomain) = forward_query(&snapshot, &query_for("none.example", A));
     let nxdomain = Arc::new(nxdomain.unwrap());
-    assert!(reply_text(&nxdomain, &query_for("none.example", 1), 1).starts_with("NXDOMAIN rd ra"));
+    assert!(reply_text(&nxdomain, &query_for("none.example", A), 1).starts_with("NXDOMAIN rd ra"));
     cache.store(cache_key.clone(), nxdomain, 1_000);
-    assert!(cache.find(&cache_key, 1_003).is_some() && cache.find(&cache_key, 1_004).is_none());
+    assert!(cache.find(&cache_key, 1_003).is_some());
+    assert!(cache.find(&cache_key, 1_004).is_none());
 
     // Queries without the RD flag, transfers and messages without a question are not forwarded.
     let mut without_rd = plain.clone();
     without_rd[2] = 0;
-    for query in [without_rd, query(ZONE, 252, None), ixfr(3), vec![0; 12]] {
+    for query in [without_rd, query(ZONE, AXFR, None), ixfr(3), vec![0; 12]] {
         assert_eq!(ForwardedQuery::read(&query), None);
     }
 }
@@ -899,9 +923,9 @@ fn forwarded_answers_age_and_are_rewritten_for_each_client() {
 #[test]
 fn cache_retains_hot_entries_and_stays_within_its_size() {
     let snapshot = common::zone(ZONE, TEXT);
-    let (_, answer) = forward_query(&snapshot, &query_for("ns.example", 1));
+    let (_, answer) = forward_query(&snapshot, &query_for("ns.example", A));
     let answer = Arc::new(answer.unwrap());
-    let cache_key = |number: u32| ForwardedQuery::read(&query_for(&format!("n{number}.example"), 1)).unwrap();
+    let cache_key = |number: u32| ForwardedQuery::read(&query_for(&format!("n{number}.example"), A)).unwrap();
     let mut cache = Cache::new(1 << 16);
     for number in 0..5_000 {
         cache.store(cache_key(number), answer.clone(), 0);

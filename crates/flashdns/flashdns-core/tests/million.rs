@@ -16,6 +16,12 @@ fn resident_bytes() -> usize {
     pages * 4096
 }
 
+/// Builds the wire format directly, so that text parsing is not part of the measurement.
+fn host_name(n: u32) -> DnsName {
+    let wire = [&b"\x0chost"[..], format!("{n:08}").as_bytes(), b"\x07example\0"].concat();
+    DnsName::from_wire(&wire).unwrap()
+}
+
 #[test]
 fn memory_of_a_large_zone_and_of_its_edits() {
     let names: u32 = test_env::size(100_000, 1_000_000);
@@ -28,10 +34,8 @@ fn memory_of_a_large_zone_and_of_its_edits() {
     let before = resident_bytes();
     let start = Instant::now();
     for n in 0..names {
-        // Build the wire format directly, so that text parsing is not part of the measurement.
-        let wire = [&b"\x0chost"[..], format!("{n:08}").as_bytes(), b"\x07example\0"].concat();
         let set = RrSet::new(Rtype::A, 300, vec![n.to_be_bytes().into()]).unwrap();
-        catalog.set_records(&DnsName::from_wire(&wire).unwrap(), vec![set]);
+        catalog.set_records(&host_name(n), vec![set]);
     }
     let load_time = start.elapsed();
     let resident_growth = resident_bytes().saturating_sub(before);
@@ -48,9 +52,8 @@ fn memory_of_a_large_zone_and_of_its_edits() {
     let start = Instant::now();
     const EDITS: u32 = 1000;
     for n in 0..EDITS {
-        let wire = [&b"\x0chost"[..], format!("{n:08}").as_bytes(), b"\x07example\0"].concat();
         let set = RrSet::new(Rtype::A, 300, vec![[10, 0, 0, 1].into()]).unwrap();
-        catalog.set_records(&DnsName::from_wire(&wire).unwrap(), vec![set]);
+        catalog.set_records(&host_name(n), vec![set]);
         drop(catalog.snapshot(serial));
     }
     println!("{EDITS} edits: {:?}", start.elapsed());
@@ -62,9 +65,10 @@ fn memory_of_a_large_zone_and_of_its_edits() {
         "edits leave {} bytes",
         edited.bytes()
     );
+
+    // Deleting the names frees their memory. The root, the apex and `ns` remain.
     for n in 0..names {
-        let wire = [&b"\x0chost"[..], format!("{n:08}").as_bytes(), b"\x07example\0"].concat();
-        catalog.set_records(&DnsName::from_wire(&wire).unwrap(), vec![]);
+        catalog.set_records(&host_name(n), vec![]);
     }
     let emptied = catalog.snapshot(serial);
     assert_eq!(emptied.names(), 3);

@@ -2,8 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::common;
-use crate::common::{Edns, format_reply, query, zone};
+use crate::common::{
+    self, Edns, HEADER_LEN,
+    codes::{
+        A, AAAA, ANY, AXFR, CAA, CNAME, DS, IXFR, MX, NS, NXDOMAIN, OPT, PRIVATE_TYPE, PTR, SOA, SRV, TXT,
+    },
+    format_reply, is_response, query, rcode_of, zone,
+};
 use flashdns_core::{Catalog, DnsName, Host, Outcome, RrSet, Rtype, Snapshot, Transport, answer, text};
 use proptest::{collection::vec, prelude::*};
 
@@ -28,11 +33,11 @@ fn check(snapshot: &Snapshot, packet: &[u8]) {
     let mut out = Vec::new();
     for (transport, max_len) in [(Transport::Udp, 1232), (Transport::Tcp, 65_535)] {
         match answer(snapshot, packet, transport, &mut out) {
-            Outcome::NoReply => assert!(packet.len() < 12 || packet[2] & 0x80 != 0),
+            Outcome::NoReply => assert!(packet.len() < HEADER_LEN || is_response(packet)),
             Outcome::Reply { .. } => {
-                assert!(out.len() >= 12 && out.len() <= max_len);
+                assert!(out.len() >= HEADER_LEN && out.len() <= max_len);
                 assert_eq!(out[..2], packet[..2]);
-                assert_eq!(out[2] & 0x80, 0x80);
+                assert!(is_response(&out));
                 format_reply(&out);
             }
         }
@@ -57,7 +62,9 @@ proptest! {
     #[test]
     fn mutated_queries_never_panic(
         labels in vec(label(), 0..6),
-        rtype in prop::sample::select(vec![1u16, 2, 5, 6, 12, 15, 16, 28, 33, 41, 43, 251, 252, 255, 65280]),
+        rtype in prop::sample::select(vec![
+            A, NS, CNAME, SOA, PTR, MX, TXT, AAAA, SRV, OPT, DS, IXFR, AXFR, ANY, PRIVATE_TYPE,
+        ]),
         edns in prop::option::of((any::<u16>(), 0u8..2)),
         changes in vec((any::<prop::sample::Index>(), any::<u8>()), 0..6),
         cut in prop::option::of(any::<prop::sample::Index>()),
@@ -76,7 +83,10 @@ proptest! {
     }
 
     #[test]
-    fn rdata_text_round_trips_without_panicking(rtype in prop::sample::select(vec![1u16, 2, 5, 12, 15, 16, 28, 33, 257, 65280]), data in "\\PC{0,60}|[ -~\\t\\\\\"();#0-9a-f.]{0,60}") {
+    fn rdata_text_round_trips_without_panicking(
+        rtype in prop::sample::select(vec![A, NS, CNAME, PTR, MX, TXT, AAAA, SRV, CAA, PRIVATE_TYPE]),
+        data in "\\PC{0,60}|[ -~\\t\\\\\"();#0-9a-f.]{0,60}",
+    ) {
         let rtype = Rtype(rtype);
         if let Ok(wire) = text::parse_rdata(rtype, &data) {
             let formatted = text::format_rdata(rtype, &wire);
@@ -85,7 +95,10 @@ proptest! {
     }
 
     #[test]
-    fn any_rdata_can_be_formatted(rtype in prop::sample::select(vec![1u16, 2, 6, 15, 16, 28, 33, 257, 65280]), data in vec(any::<u8>(), 0..64)) {
+    fn any_rdata_can_be_formatted(
+        rtype in prop::sample::select(vec![A, NS, SOA, MX, TXT, AAAA, SRV, CAA, PRIVATE_TYPE]),
+        data in vec(any::<u8>(), 0..64),
+    ) {
         let rtype = Rtype(rtype);
         let formatted = text::format_rdata(rtype, &data);
         if RrSet::new(rtype, 0, vec![data.clone().into()]).is_ok() && rtype != Rtype::SOA {
@@ -102,6 +115,7 @@ proptest! {
     }
 }
 
+/// Sets or removes the TXT record or the VM of the name with this index in [`NAMES`].
 #[derive(Clone, Debug)]
 enum Edit {
     Records(usize, Option<u8>),
@@ -125,6 +139,8 @@ proptest! {
     #[test]
     fn edits_equal_a_fresh_build(edits in vec(edit(), 0..40)) {
         let mut catalog = base_catalog();
+
+        // The last edit of each name, separately for its records (`false`) and its VM (`true`).
         let mut last: BTreeMap<(usize, bool), Edit> = BTreeMap::new();
         let mut before = catalog.snapshot(1);
         let mut expected = all_answers(&before);
@@ -199,7 +215,7 @@ fn nxdomain_time_is_independent_of_zone_size() {
         }
         let snapshot = catalog.snapshot(1);
         let deep = format!("{}o", "nope.".repeat(40));
-        let query = query(&deep, 1, None);
+        let query = query(&deep, A, None);
         let mut out = Vec::new();
         let mut rounds: Vec<_> = (0..9)
             .map(|_| {
@@ -211,7 +227,7 @@ fn nxdomain_time_is_independent_of_zone_size() {
             })
             .collect();
         rounds.sort();
-        assert_eq!(out[3] & 0xf, 3);
+        assert_eq!(rcode_of(&out), NXDOMAIN);
         rounds[0]
     };
     let small = cost(100);

@@ -9,6 +9,7 @@ use flashdns_core::dnssec::{
 
 /// Simulated time between two observations of the zone.
 const TICK_S: u64 = 3600;
+const DAY_S: u64 = 86_400;
 
 /// The state of the zone and of the parent's DS set at one tick. Keys are identified by their tags.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,10 +54,8 @@ impl Simulation {
 
     fn tick(&mut self) {
         self.now_s += TICK_S;
-        while let Some(step) = self
-            .keys
-            .next(self.now_s, &self.timing)
-            .filter(|_| self.is_signed)
+        while self.is_signed
+            && let Some(step) = self.keys.next(self.now_s, &self.timing)
         {
             match step {
                 Step::Make(role) => self.create_key(role),
@@ -115,6 +114,8 @@ impl Simulation {
                 _ => runs.push((tick, tick, observation)),
             }
         }
+
+        // Returns the observations that may still be cached at `tick`.
         let cacheable = |tick: usize, ttl_s: u64| {
             let from = tick.saturating_sub(usize::try_from(ttl_s / TICK_S).unwrap());
             let cacheable = runs
@@ -156,22 +157,26 @@ impl Simulation {
 /// Simulates a full lifecycle: initial keys, two ZSK rollovers, two KSK rollovers, and the removal of DNSSEC.
 fn simulate_lifecycle(timing: Timing) -> Simulation {
     let mut simulation = Simulation::new(timing);
+
+    // The first KSK becomes active once it is ready and the parent has its DS.
     let early = simulation.keys.ds_seen(1, simulation.now_s, &timing);
     assert!(matches!(early, Err(RollError::Early { tag: 1, .. })), "{early:?}");
     assert_eq!(simulation.keys.requested_ds_tags(), None);
     simulation.run(timing.initial_wait_s + timing.propagation_s + TICK_S);
     assert_eq!(simulation.phases(Role::Ksk), [Phase::Ready]);
-    simulation.run(3 * 86_400);
+    simulation.run(3 * DAY_S);
     simulation.update_parent_ds();
     assert_eq!(simulation.keys.may_roll(Role::Ksk), Ok(()));
+
+    // Roll the KSK twice. Meanwhile the ZSK reaches its lifetime and rolls by itself.
     for _ in 0..2 {
-        simulation.run(100 * 86_400);
+        simulation.run(100 * DAY_S);
         simulation.create_key(Role::Ksk);
         assert_eq!(simulation.keys.may_roll(Role::Ksk), Err(RollError::Running));
         simulation.run(u64::from(KEY_TTL_S) + timing.propagation_s + TICK_S);
         assert_eq!(simulation.phases(Role::Ksk), [Phase::Active, Phase::Ready]);
         // The old KSK stays active however long the parent takes to update the DS.
-        simulation.run(20 * 86_400);
+        simulation.run(20 * DAY_S);
         assert_eq!(simulation.phases(Role::Ksk), [Phase::Active, Phase::Ready]);
         simulation.update_parent_ds();
         simulation.run(timing.ds_ttl_s + timing.propagation_s + TICK_S);
@@ -182,10 +187,12 @@ fn simulate_lifecycle(timing: Timing) -> Simulation {
         "expected two ZSK rollovers; next tag: {}",
         simulation.next_tag
     );
+
+    // Turn DNSSEC off.
     simulation.keys.start_unsigning().unwrap();
     assert_eq!(simulation.keys.requested_ds_tags(), Some(vec![]));
     assert_eq!(simulation.keys.may_roll(Role::Zsk), Err(RollError::Unsigning));
-    simulation.run(5 * 86_400);
+    simulation.run(5 * DAY_S);
     simulation.update_parent_ds();
     assert!(matches!(
         simulation.keys.unsigning,
@@ -210,7 +217,7 @@ fn no_validator_sees_bogus_data_during_the_key_lifecycle() {
 fn validation_detects_waits_that_are_too_short() {
     let safe_timing = Timing::default();
     let short_timing = Timing {
-        ds_ttl_s: 86_400,
+        ds_ttl_s: DAY_S,
         ..safe_timing
     };
     assert!(
@@ -253,13 +260,15 @@ fn invalid_transitions_are_rejected() {
 fn algorithm_rollover(timing: Timing, is_combined_key: bool) -> Simulation {
     let mut simulation = Simulation::new(timing);
     assert_eq!(simulation.keys.roll_algorithm(3, 4, 0), Err(RollError::Unsettled));
-    simulation.run(2 * 86_400);
+    simulation.run(2 * DAY_S);
     simulation.update_parent_ds();
     if is_combined_key {
         simulation.keys.keys.retain(|key| key.role == Role::Ksk);
         simulation.observations.clear();
     }
-    simulation.run(86_400);
+    simulation.run(DAY_S);
+
+    // Roll to KSK 3 and ZSK 4.
     simulation.first_new_tag = 3;
     simulation.next_tag = 5;
     // The current tick has already been observed, so the rollover starts at the next one.
@@ -275,12 +284,10 @@ fn algorithm_rollover(timing: Timing, is_combined_key: bool) -> Simulation {
     assert_eq!(simulation.keys.requested_ds_tags(), Some(vec![1]));
     simulation.tick();
     simulation.update_parent_ds();
-    simulation.run(20 * 86_400);
+    simulation.run(20 * DAY_S);
     let remaining = Vec::from_iter(simulation.keys.keys.iter().map(|key| (key.tag, key.phase)));
-    assert_eq!(
-        (remaining, simulation.keys.algorithm),
-        (vec![(3, Phase::Active), (4, Phase::Active)], None)
-    );
+    assert_eq!(remaining, vec![(3, Phase::Active), (4, Phase::Active)]);
+    assert_eq!(simulation.keys.algorithm, None);
     simulation
 }
 
@@ -329,8 +336,8 @@ fn no_step_is_due_a_second_early() {
     let key_ttl_s = u64::from(KEY_TTL_S);
     let mut combined = with_third_key(Role::Ksk, Phase::Retired);
     combined.keys.remove(1);
-    let mut leaving = Keys::initial(1, 2, 0);
-    leaving.unsigning = Some(Unsigning::DsRemoved { since_s: 0 });
+    let mut unsigning = Keys::initial(1, 2, 0);
+    unsigning.unsigning = Some(Unsigning::DsRemoved { since_s: 0 });
     for (keys, wait_s, step) in [
         (Keys::initial(1, 2, 0), timing.initial_wait_s, Step::Ready(1)),
         (
@@ -354,7 +361,7 @@ fn no_step_is_due_a_second_early() {
             Step::Remove(3),
         ),
         (combined, VALIDITY_S, Step::Remove(3)),
-        (leaving, timing.ds_ttl_s, Step::Unsign),
+        (unsigning, timing.ds_ttl_s, Step::Unsign),
     ] {
         let due_s = wait_s + timing.propagation_s;
         assert_eq!(keys.next(due_s - 1, &timing), None, "{keys:?}");

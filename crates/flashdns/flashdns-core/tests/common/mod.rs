@@ -8,6 +8,8 @@
     reason = "each test file uses a part of the helpers; in tests a failure is a panic"
 )]
 
+pub mod codes;
+
 use std::collections::BTreeMap;
 
 use domain::{
@@ -33,8 +35,8 @@ pub fn load(catalog: &mut Catalog, origin: &str, text: &str) -> u32 {
         let mut wire = Vec::new();
         record.data().compose_rdata(&mut wire).unwrap();
         let key = (owner, record.rtype().to_int());
-        let set = rrsets.entry(key).or_insert((record.ttl().as_secs(), Vec::new()));
-        set.1.push(wire.into());
+        let (_, rdatas) = rrsets.entry(key).or_insert((record.ttl().as_secs(), Vec::new()));
+        rdatas.push(wire.into());
     }
     let mut serial = 0;
     let mut names: BTreeMap<DnsName, Vec<RrSet>> = BTreeMap::new();
@@ -42,6 +44,7 @@ pub fn load(catalog: &mut Catalog, origin: &str, text: &str) -> u32 {
         let set = RrSet::new(Rtype(rtype), ttl_s, rdatas).unwrap();
         if set.rtype() == Rtype::SOA {
             let rdata = &set.rdatas()[0];
+            // The serial is the first of the five 32-bit numbers that end the SOA.
             serial = u32::from_be_bytes(rdata[rdata.len() - 20..rdata.len() - 16].try_into().unwrap());
             catalog.add_zone_records(&apex, &set, vec![]).unwrap();
         } else {
@@ -68,8 +71,30 @@ pub struct Edns {
     pub version: u8,
 }
 
+impl Edns {
+    pub const DEFAULT: Self = Self {
+        size: 1232,
+        version: 0,
+    };
+}
+
+pub const HEADER_LEN: usize = 12;
+
+pub fn is_response(message: &[u8]) -> bool {
+    message[2] & 0x80 != 0
+}
+
+pub fn rcode_of(message: &[u8]) -> u16 {
+    u16::from(message[3] & 0xf)
+}
+
+pub fn answer_count(message: &[u8]) -> u16 {
+    u16::from_be_bytes([message[6], message[7]])
+}
+
 /// Builds a query in wire format, preserving the case of `name`.
 pub fn query(name: &str, rtype: u16, edns: Option<Edns>) -> Vec<u8> {
+    // The ID, the RD flag, one question, and one additional record if there is an OPT.
     let mut query = vec![0xbe, 0xef, 0x01, 0, 0, 1, 0, 0, 0, 0, 0, u8::from(edns.is_some())];
     for label in name.split('.').filter(|label| !label.is_empty()) {
         query.push(u8::try_from(label.len()).unwrap());
@@ -77,9 +102,10 @@ pub fn query(name: &str, rtype: u16, edns: Option<Edns>) -> Vec<u8> {
     }
     query.push(0);
     query.extend(rtype.to_be_bytes());
-    query.extend([0, 1]);
+    query.extend(codes::CLASS_IN.to_be_bytes());
     if let Some(Edns { size, version }) = edns {
-        query.extend([0, 0, 41]);
+        query.push(0); // The owner is the root.
+        query.extend(codes::OPT.to_be_bytes());
         query.extend(size.to_be_bytes());
         query.extend([0, version, 0, 0, 0, 0]);
     }
@@ -134,14 +160,7 @@ pub fn format_reply(reply: &[u8]) -> String {
 /// Sends a UDP query with EDNS and returns the formatted reply.
 pub fn query_text(snapshot: &Snapshot, name: &str, rtype: Rtype) -> String {
     let mut reply = Vec::new();
-    let query = query(
-        name,
-        rtype.0,
-        Some(Edns {
-            size: 1232,
-            version: 0,
-        }),
-    );
+    let query = query(name, rtype.0, Some(Edns::DEFAULT));
     match answer(snapshot, &query, Transport::Udp, &mut reply) {
         Outcome::Reply { .. } => format_reply(&reply),
         Outcome::NoReply => "silence\n".to_owned(),

@@ -7,13 +7,8 @@ use super::{
     reference_server::ServerKind,
     reply::{Record, Reply, format_name},
 };
+use crate::common::codes::{ANY, CNAME, DNAME, NOERROR, NXDOMAIN, SERVFAIL, YXDOMAIN};
 
-const CNAME: u16 = 5;
-const DNAME: u16 = 39;
-const ANY: u16 = 255;
-const SERVFAIL: u16 = 2;
-const NXDOMAIN: u16 = 3;
-const YXDOMAIN: u16 = 6;
 /// In the generated data, only query names reach this length.
 const LONG_NAME_BYTES: usize = 200;
 
@@ -88,13 +83,7 @@ pub fn explain_difference(
         {
             Some("Knot does not set TC when the SOA alone does not fit")
         }
-        ServerKind::Bind
-            if theirs.rcode == SERVFAIL
-                && ours.rcode == 0
-                && (ours.tc
-                    || ours.answer == theirs.answer
-                    || (theirs.tc && theirs.answer.is_subset(&ours.answer) && is_loop(&ours.answer))) =>
-        {
+        ServerKind::Bind if is_servfail_for_loop(ours, theirs) => {
             Some("BIND answers a CNAME loop with SERVFAIL")
         }
         ServerKind::Bind if rtype == ANY && ours.answer.iter().any(|(_, rtype, ..)| *rtype == DNAME) => {
@@ -116,9 +105,19 @@ pub fn explain_difference(
 /// response code.
 fn is_truncated_mid_chain(ours: &Reply, theirs: &Reply) -> bool {
     let mut missing = ours.answer.difference(&theirs.answer);
-    theirs.rcode == 0
+    theirs.rcode == NOERROR
         && matches!(ours.rcode, NXDOMAIN | YXDOMAIN)
         && missing.any(|(_, rtype, ..)| matches!(*rtype, CNAME | DNAME))
+}
+
+/// Returns whether they failed on a CNAME chain that we answered, with the same records unless a reply is
+/// truncated.
+fn is_servfail_for_loop(ours: &Reply, theirs: &Reply) -> bool {
+    if theirs.rcode != SERVFAIL || ours.rcode != NOERROR {
+        return false;
+    }
+    let is_truncated_loop = theirs.tc && theirs.answer.is_subset(&ours.answer) && is_loop(&ours.answer);
+    ours.tc || ours.answer == theirs.answer || is_truncated_loop
 }
 
 /// Returns whether the CNAMEs in the answer form a loop.

@@ -34,11 +34,29 @@ const MAX_REPORTED_FAILURES: usize = 20;
 /// This seed generates a DNAME chain that fits in our response but not in Knot's.
 const SEED: u64 = 525_705_148;
 
+/// Parses a zone file, and checks the result against that of an independent parser.
+fn parse_and_cross_check(origin: &str, text: &str) -> ZoneFile {
+    let mut independent = Catalog::new();
+    load(&mut independent, origin, text);
+    let apex: DnsName = origin.parse().unwrap();
+    let zone = ZoneFile::read(text, &apex).unwrap();
+    for (name, sets) in zone.names() {
+        let mut reference = independent.served(name);
+        reference.retain(|set| set.rtype() != Rtype::SOA);
+        reference.sort_by_key(|set| set.rtype().0);
+        assert_eq!(&reference, sets, "{name}");
+    }
+    assert_eq!(independent.served(&apex).first(), Some(zone.soa()));
+    zone
+}
+
 #[test]
 fn equal_to_nsd_knot_and_bind() {
     let seed = test_env::seed(SEED);
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join("knot")).unwrap();
+
+    // Generate the zones, as files for the reference servers and as a catalog for FlashDNS.
     let mut random = Random(seed);
     let mut catalog = Catalog::new();
     let mut zones = Vec::new();
@@ -52,28 +70,20 @@ fn equal_to_nsd_knot_and_bind() {
         };
         let text = zone_text(&mut random, &origin);
         std::fs::write(dir.path().join(format!("{origin}zone")), &text).unwrap();
-        // Before serving the zone, check our zone file parser against an independent one.
-        let mut independent = Catalog::new();
-        load(&mut independent, &origin, &text);
-        let zone = ZoneFile::read(&text, &origin.parse().unwrap()).unwrap();
-        let apex: DnsName = origin.parse().unwrap();
-        for (name, sets) in zone.names() {
-            let mut reference = independent.served(name);
-            reference.retain(|set| set.rtype() != Rtype::SOA);
-            reference.sort_by_key(|set| set.rtype().0);
-            assert_eq!(&reference, sets, "{name}");
-        }
-        assert_eq!(independent.served(&apex).first(), Some(zone.soa()));
+        let zone = parse_and_cross_check(&origin, &text);
         zone.add_to(&mut catalog).unwrap();
         texts.push(text);
         zones.push(origin);
     }
     let snapshot = catalog.snapshot(11);
+
     let start = |kind| ReferenceServer::start(kind, dir.path(), &zones);
     let servers: Vec<ReferenceServer> = ServerKind::ALL.into_iter().filter_map(start).collect();
     if servers.is_empty() {
         return;
     }
+
+    // Send the same queries to every server, and classify the differences.
     let query_count = test_env::size(QUERIES_PER_ZONE, 200);
     let mut compared = 0;
     let mut reasons: BTreeMap<(ServerKind, &str), usize> = BTreeMap::new();
@@ -85,7 +95,8 @@ fn equal_to_nsd_knot_and_bind() {
             .map(|id| random_query(&mut random, zone, id))
             .collect();
         let packets: Vec<Vec<u8>> = queries.iter().map(|(_, _, packet)| packet.clone()).collect();
-        let reference: Vec<Vec<Vec<u8>>> = servers.iter().map(|server| server.query_all(&packets)).collect();
+        let replies_by_server: Vec<Vec<Vec<u8>>> =
+            servers.iter().map(|server| server.query_all(&packets)).collect();
         for (index, (name, rtype, packet)) in queries.iter().enumerate() {
             let mut our_bytes = Vec::new();
             assert_ne!(
@@ -97,39 +108,43 @@ fn equal_to_nsd_knot_and_bind() {
             *response_counts
                 .entry((ours.rcode, ours.tc, ours.answer.is_empty()))
                 .or_default() += 1;
-            for (server, reference) in servers.iter().zip(&reference) {
-                if reference[index] == our_bytes {
+            for (server, replies) in servers.iter().zip(&replies_by_server) {
+                if replies[index] == our_bytes {
                     continue;
                 }
-                let reference = Reply::read(&reference[index], packet);
+                let reference = Reply::read(&replies[index], packet);
                 let agrees = ours.agrees(&reference);
                 if agrees && (ours.tc || ours.additional == reference.additional) {
                     continue;
                 }
-                match known_differences::explain_difference(server.kind, *rtype, text, &ours, &reference) {
-                    Some(reason) => *reasons.entry((server.kind, reason)).or_default() += 1,
-                    None => {
-                        let count = unexplained
-                            .entry((server.kind, ours.differences(&reference)))
-                            .or_default();
-                        *count += 1;
-                        if *count > 1 {
-                            continue;
-                        }
-                        let mut report = String::new();
-                        write!(
-                            report,
-                            "SEED={seed} {name} type {rtype}\n--- FlashDNS: {ours}--- {:?}: {reference}",
-                            server.kind
-                        )
-                        .unwrap();
-                        write!(report, "--- zone:\n{text}").unwrap();
-                        failures.push(report);
-                    }
+                if let Some(reason) =
+                    known_differences::explain_difference(server.kind, *rtype, text, &ours, &reference)
+                {
+                    *reasons.entry((server.kind, reason)).or_default() += 1;
+                    continue;
                 }
+
+                // Only the first example of each kind of difference is reported.
+                let count = unexplained
+                    .entry((server.kind, ours.differences(&reference)))
+                    .or_default();
+                *count += 1;
+                if *count > 1 {
+                    continue;
+                }
+                let mut report = String::new();
+                write!(
+                    report,
+                    "SEED={seed} {name} type {rtype}\n--- FlashDNS: {ours}--- {:?}: {reference}",
+                    server.kind
+                )
+                .unwrap();
+                write!(report, "--- zone:\n{text}").unwrap();
+                failures.push(report);
             }
         }
     }
+
     println!(
         "{compared} answers of {} zones compared with {} servers",
         zones.len(),

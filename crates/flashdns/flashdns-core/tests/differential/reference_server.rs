@@ -11,7 +11,11 @@ use std::{
 
 use test_env::wait;
 
-use crate::common::query;
+use crate::common::{
+    HEADER_LEN, answer_count,
+    codes::{NOERROR, SOA},
+    query, rcode_of,
+};
 
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for a reply before the query is treated as lost and sent again.
@@ -85,16 +89,18 @@ impl ReferenceServer {
             .stderr(output)
             .spawn()
             .unwrap();
+
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         socket.connect(address).unwrap();
         socket.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
         let server = Self { kind, child, socket };
         let deadline = Instant::now() + STARTUP_TIMEOUT;
-        let has_soa_answer = |reply: &[u8]| reply.len() > 12 && reply[3] & 0xf == 0 && reply[7] == 1;
+        let has_soa_answer =
+            |reply: &[u8]| reply.len() > HEADER_LEN && rcode_of(reply) == NOERROR && answer_count(reply) == 1;
         for zone in zones {
             let remaining = deadline.saturating_duration_since(Instant::now());
             wait::until(&format!("{package} serves {zone}"), remaining, || {
-                let reply = server.try_query(&query(zone, 6, None));
+                let reply = server.try_query(&query(zone, SOA, None));
                 wait::require(reply.is_some_and(|reply| has_soa_answer(&reply)), || {
                     std::fs::read_to_string(&log).unwrap_or_default()
                 })

@@ -1,5 +1,10 @@
 //! Parses replies into a comparable form: names are decompressed and lowercased, and sections are sets.
 
+use crate::common::{
+    HEADER_LEN,
+    codes::{CNAME, DNAME, MX, NS, OPT, PTR, SOA, SRV},
+    rcode_of,
+};
 use std::{collections::BTreeSet, fmt};
 
 /// Owner, type, TTL and data of a record, normalized so that equivalent records compare equal.
@@ -54,10 +59,10 @@ fn read_name(message: &[u8], mut offset: usize) -> (Vec<u8>, usize) {
 fn read_rdata(message: &[u8], rtype: u16, offset: usize, end: usize) -> Vec<u8> {
     // The number of bytes before the first name, and the number of names.
     let (prefix_len, name_count) = match rtype {
-        2 | 5 | 12 | 39 => (0, 1),
-        6 => (0, 2),
-        15 => (2, 1),
-        33 => (6, 1),
+        NS | CNAME | PTR | DNAME => (0, 1),
+        SOA => (0, 2),
+        MX => (2, 1),
+        SRV => (6, 1),
         _ => (end - offset, 0),
     };
     let mut data = message[offset..offset + prefix_len].to_vec();
@@ -76,15 +81,15 @@ impl Reply {
     pub fn read(message: &[u8], query: &[u8]) -> Self {
         let flags = u16_at(message, 2);
         assert_eq!(flags & 0x8000, 0x8000, "not a reply");
-        let (_, qname_end) = read_name(query, 12);
+        let (_, qname_end) = read_name(query, HEADER_LEN);
         assert_eq!(
-            message[12..qname_end + 4],
-            query[12..qname_end + 4],
+            message[HEADER_LEN..qname_end + 4],
+            query[HEADER_LEN..qname_end + 4],
             "the reply must echo the question"
         );
         let mut offset = qname_end + 4;
         let mut reply = Self {
-            rcode: u16::from(message[3] & 0xf),
+            rcode: rcode_of(message),
             aa: flags & 0x0400 != 0,
             tc: flags & 0x0200 != 0,
             answer: BTreeSet::new(),
@@ -92,8 +97,12 @@ impl Reply {
             additional: BTreeSet::new(),
             edns: None,
         };
-        for section in 0..3 {
-            for _ in 0..u16_at(message, 6 + 2 * section) {
+        for (count_offset, section) in [
+            (6, &mut reply.answer),
+            (8, &mut reply.authority),
+            (10, &mut reply.additional),
+        ] {
+            for _ in 0..u16_at(message, count_offset) {
                 let (owner, fields_offset) = read_name(message, offset);
                 let rtype = u16::from_be_bytes([message[fields_offset], message[fields_offset + 1]]);
                 let class = u16::from_be_bytes([message[fields_offset + 2], message[fields_offset + 3]]);
@@ -101,8 +110,10 @@ impl Reply {
                     u32::from_be_bytes(message[fields_offset + 4..fields_offset + 8].try_into().unwrap());
                 let end = fields_offset + 10 + u16_at(message, fields_offset + 8);
                 offset = end;
-                if rtype == 41 {
+                if rtype == OPT {
                     reply.edns = Some((class, ttl));
+
+                    // The top byte of the TTL field extends the response code.
                     reply.rcode |= u16::try_from(ttl >> 24).unwrap() << 4;
                     continue;
                 }
@@ -112,9 +123,9 @@ impl Reply {
                     ttl,
                     read_rdata(message, rtype, fields_offset + 10, end),
                 );
-                let sections = [&mut reply.answer, &mut reply.authority, &mut reply.additional];
+
                 // NSD repeats a record that a chain visits twice, so duplicates are ignored.
-                sections.into_iter().nth(section).unwrap().insert(record);
+                section.insert(record);
             }
         }
         assert_eq!(offset, message.len(), "trailing bytes after the last record");
@@ -124,13 +135,15 @@ impl Reply {
     /// Returns whether two replies agree, ignoring the additional section. The contents of a truncated reply
     /// are up to the server and are ignored too.
     pub fn agrees(&self, other: &Self) -> bool {
-        (self.rcode, self.tc, self.edns.is_some()) == (other.rcode, other.tc, other.edns.is_some())
-            && (self.tc
-                || (self.aa == other.aa && self.answer == other.answer && self.authority == other.authority))
+        if self.rcode != other.rcode || self.tc != other.tc || self.edns.is_some() != other.edns.is_some() {
+            return false;
+        }
+        if self.tc {
+            return true;
+        }
+        self.aa == other.aa && self.answer == other.answer && self.authority == other.authority
     }
-}
 
-impl Reply {
     /// Returns a short summary of the fields in which two replies differ.
     pub fn differences(&self, other: &Self) -> String {
         let parts = [
@@ -181,10 +194,10 @@ impl fmt::Display for Reply {
             ('+', &self.additional),
         ] {
             for (owner, rtype, ttl, data) in section {
-                let data = match rtype {
-                    2 | 5 | 39 => format_name(data),
-                    15 => format_name(&data[2..]),
-                    33 => format_name(&data[6..]),
+                let data = match *rtype {
+                    NS | CNAME | DNAME => format_name(data),
+                    MX => format_name(&data[2..]),
+                    SRV => format_name(&data[6..]),
                     _ => format!("{data:02x?}"),
                 };
                 writeln!(f, "{mark} {} {ttl} type {rtype} {:.70}", format_name(owner), data)?;

@@ -2,7 +2,11 @@
 
 use std::{collections::BTreeMap, fmt::Write};
 
-use crate::common::{Edns, query};
+use crate::common::{
+    Edns,
+    codes::{A, AAAA, ANY, CAA, CNAME, DNAME, DS, MX, NS, PRIVATE_TYPE, SOA, SRV, TXT},
+    query,
+};
 
 /// A seeded pseudo-random number generator (SplitMix64).
 pub struct Random(pub u64);
@@ -24,17 +28,32 @@ impl Random {
         items[self.below(items.len())]
     }
 
-    /// Returns a random relative name. With `allow_wildcard`, it sometimes starts with a wildcard label.
-    fn name(&mut self, allow_wildcard: bool) -> String {
+    /// Returns a random relative name.
+    fn name(&mut self) -> String {
         let mut labels = Vec::new();
         for _ in 0..=self.below(3) {
             labels.push(self.pick(&["a", "b", "c", "d", "www", "mail"]));
         }
-        if allow_wildcard && self.below(5) == 0 {
-            labels.insert(0, "*");
-        }
         labels.join(".")
     }
+
+    /// Like [`Self::name`], but one name in five starts with a wildcard label.
+    fn name_or_wildcard(&mut self) -> String {
+        let name = self.name();
+        if self.below(5) == 0 {
+            format!("*.{name}")
+        } else {
+            name
+        }
+    }
+}
+
+/// Returns nine long TXT records. The caller writes the owner, TTL and class of the first line.
+fn large_txt_set(owner: &str) -> String {
+    let records: Vec<String> = (0..9)
+        .map(|n| format!("TXT \"{n}{}\"", "x".repeat(200)))
+        .collect();
+    records.join(&format!("\n{owner} 300 IN "))
 }
 
 /// Generates a zone file. It omits what the reference servers refuse to load: a CNAME or DNAME next to
@@ -43,11 +62,11 @@ impl Random {
 pub fn zone_text(random: &mut Random, origin: &str) -> String {
     let mut names: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for _ in 0..random.below(25) + 3 {
-        let owner = random.name(true);
+        let owner = random.name_or_wildcard();
         let target = match random.below(5) {
             0 => "host.elsewhere.test.".to_owned(),
-            1 => format!("{}.{origin}", random.name(true)),
-            _ => format!("{}.{origin}", random.name(false)),
+            1 => format!("{}.{origin}", random.name_or_wildcard()),
+            _ => format!("{}.{origin}", random.name()),
         };
         let octet = random.below(250) + 1;
         let record = match random.below(16) {
@@ -61,15 +80,10 @@ pub fn zone_text(random: &mut Random, origin: &str) -> String {
             _ if owner.starts_with('*') => format!("A 192.0.2.{octet}"),
             10 => format!("DNAME {target}"),
             // An RRset too large for a UDP reply.
-            11 if octet < 40 => (0..9).fold(String::new(), |mut lines, n| {
-                let owner = if n == 0 { "" } else { &owner };
-                writeln!(lines, "{owner} 300 IN TXT \"{n}{}\"", "x".repeat(200)).unwrap();
-                lines
-            })[" 300 IN ".len()..]
-                .trim_end()
-                .to_owned(),
+            11 if octet < 40 => large_txt_set(&owner),
             _ => format!("NS {target}"),
         };
+
         let records = names.entry(owner.clone()).or_default();
         let is_cname = |record: &String| record.starts_with("CNAME");
         let is_cut = |record: &String| record.starts_with("NS") || record.starts_with("DS");
@@ -86,6 +100,7 @@ pub fn zone_text(random: &mut Random, origin: &str) -> String {
             }
         }
     }
+
     // NSD refuses to load a zone that has data below a DNAME (RFC 6672, 2.4).
     let dname_suffixes: Vec<String> = names
         .iter()
@@ -97,6 +112,7 @@ pub fn zone_text(random: &mut Random, origin: &str) -> String {
             .iter()
             .any(|suffix| owner.ends_with(suffix.as_str()))
     });
+
     let mut text = format!("$ORIGIN {origin}\n@ 600 IN SOA ns hostmaster 11 3600 600 86400 120\n");
     if random.below(25) == 0 {
         // A DNAME at the apex redirects the whole zone.
@@ -112,7 +128,24 @@ pub fn zone_text(random: &mut Random, origin: &str) -> String {
     text
 }
 
-const TYPES: [u16; 16] = [1, 1, 1, 1, 2, 5, 6, 15, 16, 28, 33, 39, 43, 255, 257, 65280];
+const TYPES: [u16; 16] = [
+    A,
+    A,
+    A,
+    A,
+    NS,
+    CNAME,
+    SOA,
+    MX,
+    TXT,
+    AAAA,
+    SRV,
+    DNAME,
+    DS,
+    ANY,
+    CAA,
+    PRIVATE_TYPE,
+];
 
 /// Generates a query with the given ID. Returns its name, type and packet.
 pub fn random_query(random: &mut Random, zone: &str, id: usize) -> (String, u16, Vec<u8>) {
@@ -123,11 +156,11 @@ pub fn random_query(random: &mut Random, zone: &str, id: usize) -> (String, u16,
             let suffix = format!(
                 "{}.{}.{zone}",
                 ["n".repeat(60).as_str(); 3].join("."),
-                random.name(false)
+                random.name()
             );
             format!("{}.{suffix}", "m".repeat((253 - suffix.len()).min(63)))
         }
-        _ => format!("{}.{zone}", random.name(true)),
+        _ => format!("{}.{zone}", random.name_or_wildcard()),
     };
     if random.below(4) == 0 {
         name.make_ascii_uppercase();
