@@ -1,5 +1,5 @@
 //! Identifies the client behind a DNS message, including clients relayed by an agent or a proxy, and limits
-//! concurrency per client.
+//! concurrency per client. The agent is the process on each node that relays the queries of its guests (VMs).
 
 use std::{
     collections::HashMap,
@@ -79,22 +79,22 @@ impl Client {
                 Ok(Some((self.clone().into_guest(domain, &origin), length)))
             }
             Err(error) if !is_proxy => Err(error),
-            _ => read_proxied(bytes).map(|(address, length)| {
-                Some((
-                    Self {
-                        address,
-                        ..self.clone()
-                    },
-                    length,
-                ))
-            }),
+            _ => {
+                let (address, length) = read_proxied(bytes)?;
+                let client = Self {
+                    address,
+                    ..self.clone()
+                };
+                Ok(Some((client, length)))
+            }
         }
     }
 
     /// Converts the client into the guest whose query an agent has relayed.
     fn into_guest(self, domain: &DnsName, origin: &Origin) -> Self {
         let [a, b, c, d] = origin.guest.ip().octets();
-        let [high, low] = [[a, b], [c, d]].map(u16::from_be_bytes);
+        let high = u16::from_be_bytes([a, b]);
+        let low = u16::from_be_bytes([c, d]);
         let project = origin
             .project
             .as_ref()
@@ -215,13 +215,13 @@ mod tests {
             |peer: &str, datagram| Client::from_datagram(peer.parse().unwrap(), datagram, &domain, &[]);
         let (client, question) = read("127.0.0.1:9", &datagram).unwrap();
         let guest = client.guest.unwrap();
-        assert_eq!((guest.zone.to_string().as_str(), guest.network), ("shop.h.i.", 7));
-        assert_eq!(
-            (client.address.to_string().as_str(), question),
-            ("100::7:a14:5", &b"question"[..])
-        );
+        assert_eq!(guest.zone.to_string().as_str(), "shop.h.i.");
+        assert_eq!(guest.network, 7);
+        assert_eq!(client.address.to_string().as_str(), "100::7:a14:5");
+        assert_eq!(question, &b"question"[..]);
         let (client, message) = read("10.77.0.5:9", &datagram).unwrap();
-        assert!(client.guest.is_none() && message.len() == datagram.len());
+        assert!(client.guest.is_none());
+        assert!(message.len() == datagram.len());
         assert!(read("127.0.0.1:9", &datagram[..length - 1]).is_none());
 
         // A trusted proxy may name other clients, but not guests.
@@ -250,10 +250,12 @@ mod tests {
         let limiter = ClientLimiter::new(2);
         let [a, b] = [[10, 0, 0, 1], [10, 0, 0, 2]].map(IpAddr::from);
         let permits = [limiter.try_acquire(a), limiter.try_acquire(a)];
-        assert!(permits.iter().all(Option::is_some) && limiter.try_acquire(a).is_none());
+        assert!(permits.iter().all(Option::is_some));
+        assert!(limiter.try_acquire(a).is_none());
         let other = limiter.try_acquire(b).unwrap();
         assert!(other.transfer_to(a).is_none());
         drop(permits);
-        assert!(limiter.try_acquire(a).is_some() && limiter.lock().is_empty());
+        assert!(limiter.try_acquire(a).is_some());
+        assert!(limiter.lock().is_empty());
     }
 }

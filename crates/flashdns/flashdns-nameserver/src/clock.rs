@@ -10,15 +10,22 @@ use tokio::sync::watch;
 
 /// The system clock plus an adjustable offset in seconds. Clones share the offset.
 #[derive(Clone, Debug, Default)]
-pub struct Clock(Arc<(AtomicI64, watch::Sender<()>)>);
+pub struct Clock {
+    offset: Arc<Offset>,
+}
+
+#[derive(Debug, Default)]
+struct Offset {
+    seconds: AtomicI64,
+    changed: watch::Sender<()>,
+}
 
 impl Clock {
     /// Sets the offset from the system clock, which may be negative, and wakes the tasks that wait for a
     /// deadline.
     pub fn set_offset(&self, seconds: i64) {
-        let (offset, changed) = &*self.0;
-        offset.store(seconds, Relaxed);
-        changed.send_replace(());
+        self.offset.seconds.store(seconds, Relaxed);
+        self.offset.changed.send_replace(());
     }
 
     /// Returns the current Unix time in seconds.
@@ -29,11 +36,11 @@ impl Clock {
 
     /// Converts a system time to this clock's time.
     pub(crate) fn at(&self, system_s: u64) -> u64 {
-        system_s.saturating_add_signed(self.0.0.load(Relaxed))
+        system_s.saturating_add_signed(self.offset.seconds.load(Relaxed))
     }
 
     /// Returns a receiver that is notified whenever the offset is set.
     pub fn subscribe(&self) -> watch::Receiver<()> {
-        self.0.1.subscribe()
+        self.offset.changed.subscribe()
     }
 }

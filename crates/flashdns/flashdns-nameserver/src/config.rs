@@ -329,6 +329,24 @@ impl FlashDnsConfig {
         }
     }
 
+    /// Returns `nameserver_addresses`, or its default.
+    fn effective_nameserver_addresses(&self) -> Vec<IpAddr> {
+        let mut servers = self.nameserver_addresses.clone();
+        if servers.is_empty() {
+            servers.clone_from(&self.public_addresses);
+        }
+        if servers.is_empty() {
+            let listening = self.listen_dns.iter().map(SocketAddr::ip);
+            servers = listening.filter(|address| !address.is_unspecified()).collect();
+            if !servers.iter().all(IpAddr::is_loopback) {
+                servers.retain(|address| !address.is_loopback());
+            }
+        }
+        servers.sort_unstable();
+        servers.dedup();
+        servers
+    }
+
     /// Validates the configuration and returns the built-in zones that it defines.
     pub fn zones(&self) -> Result<Zones, SettingsError> {
         if self.listen_dns.is_empty() {
@@ -357,19 +375,7 @@ impl FlashDnsConfig {
             let network: ReverseNetwork = text.parse()?;
             reverse.insert(network.zone().map_err(|source| bad_domain(Some(source)))?);
         }
-        let mut servers = self.nameserver_addresses.clone();
-        if servers.is_empty() {
-            servers.clone_from(&self.public_addresses);
-        }
-        if servers.is_empty() {
-            let listening = self.listen_dns.iter().map(SocketAddr::ip);
-            servers = listening.filter(|address| !address.is_unspecified()).collect();
-            if !servers.iter().all(IpAddr::is_loopback) {
-                servers.retain(|address| !address.is_loopback());
-            }
-        }
-        servers.sort_unstable();
-        servers.dedup();
+        let servers = self.effective_nameserver_addresses();
         let mut zones = Zones {
             domain,
             reverse: reverse.into_iter().collect(),

@@ -24,7 +24,10 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::client::{Client, Protocol};
+use crate::{
+    client::{Client, Protocol},
+    header,
+};
 
 /// Maximum number of queued messages.
 const QUEUE_CAPACITY: usize = 8192;
@@ -45,6 +48,14 @@ const STOP: u32 = 3;
 const FIELD_CONTENT_TYPE: u32 = 1;
 const DNSTAP_CONTENT_TYPE: &[u8] = b"protobuf:dnstap.Dnstap";
 const MAX_CONTROL_FRAME_BYTES: u32 = 512;
+
+// Values of `Message.Type` and `SocketFamily` in dnstap.proto.
+const AUTH_QUERY: i32 = 1;
+const AUTH_RESPONSE: i32 = 2;
+const CLIENT_QUERY: i32 = 5;
+const CLIENT_RESPONSE: i32 = 6;
+const INET: i32 = 1;
+const INET6: i32 = 2;
 
 /// `dnstap.Dnstap` of dnstap.proto.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -103,14 +114,19 @@ struct LogEntry {
 
 impl LogEntry {
     fn into_frame(self, identity: &str) -> Vec<u8> {
-        let is_reply = self.message.get(2).is_some_and(|flags| flags & 0x80 != 0);
+        let is_reply = header::is_response(&self.message) == Some(true);
+        let kind = match (self.is_resolver_client, is_reply) {
+            (false, false) => AUTH_QUERY,
+            (false, true) => AUTH_RESPONSE,
+            (true, false) => CLIENT_QUERY,
+            (true, true) => CLIENT_RESPONSE,
+        };
         let (family, address) = match self.address {
-            IpAddr::V4(address) => (1, address.octets().to_vec()),
-            IpAddr::V6(address) => (2, address.octets().to_vec()),
+            IpAddr::V4(address) => (INET, address.octets().to_vec()),
+            IpAddr::V6(address) => (INET6, address.octets().to_vec()),
         };
         let mut message = Message {
-            // AUTH_QUERY = 1, AUTH_RESPONSE = 2, CLIENT_QUERY = 5, CLIENT_RESPONSE = 6.
-            kind: Some(1 + i32::from(is_reply) + if self.is_resolver_client { 4 } else { 0 }),
+            kind: Some(kind),
             family: Some(family),
             protocol: Some(self.protocol as i32),
             query_address: Some(address),
@@ -218,9 +234,9 @@ pub async fn run(mut writer: TapWriter, tasks: Tasks) -> Result<(), TaskError> {
     }
 }
 
-fn control_frame(kind: u32, has_content: bool) -> Vec<u8> {
+fn control_frame(kind: u32) -> Vec<u8> {
     let mut body = kind.to_be_bytes().to_vec();
-    if has_content {
+    if kind != STOP {
         body.extend(FIELD_CONTENT_TYPE.to_be_bytes());
         body.extend(length_prefix(DNSTAP_CONTENT_TYPE));
         body.extend(DNSTAP_CONTENT_TYPE);
@@ -236,7 +252,7 @@ fn length_prefix(bytes: &[u8]) -> [u8; 4] {
 /// Connects to the receiver and performs the Frame Streams handshake.
 async fn connect(socket: &Path) -> io::Result<UnixStream> {
     let mut stream = UnixStream::connect(socket).await?;
-    stream.write_all(&control_frame(READY, true)).await?;
+    stream.write_all(&control_frame(READY)).await?;
     let escape = stream.read_u32().await?;
     let length = stream.read_u32().await?;
     if escape != 0 || !(4..=MAX_CONTROL_FRAME_BYTES).contains(&length) {
@@ -252,7 +268,7 @@ async fn connect(socket: &Path) -> io::Result<UnixStream> {
     {
         return Err(io::Error::other("the receiver does not accept dnstap"));
     }
-    stream.write_all(&control_frame(START, true)).await?;
+    stream.write_all(&control_frame(START)).await?;
     Ok(stream)
 }
 
@@ -283,7 +299,7 @@ impl TapWriter {
                 out.extend(frame);
             }
             if is_stopping {
-                out.extend(control_frame(STOP, false));
+                out.extend(control_frame(STOP));
             }
             let written = timeout(IO_TIMEOUT, stream.write_all(&out)).await;
             written.map_err(|_| io::ErrorKind::TimedOut)??;

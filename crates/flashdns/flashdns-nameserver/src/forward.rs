@@ -1,5 +1,5 @@
-//! Forwards queries for external names to upstream resolvers, for clients such as guests that use FlashDNS as
-//! their only resolver.
+//! Forwards queries for external names to upstream resolvers, for clients such as guests (tenants' VMs) that
+//! use FlashDNS as their only resolver.
 //!
 //! ```text
 //!   REFUSED by the snapshot,     ── client allowed? ── cache ──> reply
@@ -77,8 +77,28 @@ const RESOLV_CONF_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 enum Upstreams {
     Configured(Vec<SocketAddr>),
-    /// The time at which [`RESOLV_CONF`] was last read, and the servers that it listed.
-    System(Mutex<(Option<Instant>, Vec<SocketAddr>)>),
+    System(Mutex<ResolvConf>),
+}
+
+/// The servers that [`RESOLV_CONF`] listed when it was last read.
+#[derive(Debug, Default)]
+struct ResolvConf {
+    read_at: Option<Instant>,
+    servers: Vec<SocketAddr>,
+}
+
+impl ResolvConf {
+    fn current_servers(&mut self) -> Vec<SocketAddr> {
+        let is_stale = self
+            .read_at
+            .is_none_or(|read_at| read_at.elapsed() > RESOLV_CONF_RELOAD_INTERVAL);
+        if is_stale {
+            let text = fs::read_to_string(RESOLV_CONF).unwrap_or_default();
+            self.read_at = Some(Instant::now());
+            self.servers = parse_resolv_conf(&text);
+        }
+        self.servers.clone()
+    }
 }
 
 /// The upstreams for the names in one zone. The route for the root zone is the default.
@@ -182,6 +202,7 @@ impl Forwarder {
         let config = &config.forward;
         let networks = config.networks.iter().map(|text| text.parse());
         let networks = networks.collect::<Result<Vec<Network>, _>>()?;
+
         let mut routes = Vec::with_capacity(config.zones.len() + 1);
         for zone in &config.zones {
             let name: Option<DnsName> = zone.name.parse().ok();
@@ -192,12 +213,13 @@ impl Forwarder {
             ));
         }
         let default_upstreams = if config.upstreams.is_empty() {
-            Upstreams::System(Mutex::new((None, Vec::new())))
+            Upstreams::System(Mutex::default())
         } else {
             Upstreams::Configured(parse_upstreams(&config.upstreams)?)
         };
         routes.push(Route::new(DnsName::root(), default_upstreams));
         routes.sort_by_key(|route| std::cmp::Reverse(route.zone.wire().len()));
+
         let (jobs, queue) = mpsc::channel(JOB_QUEUE_CAPACITY);
         let forwarder = Self {
             networks,
@@ -242,10 +264,12 @@ impl Forwarder {
         let upstream_query =
             ForwardQuery::read(query)?.for_tenant(client.guest.as_ref().map(|guest| &guest.zone));
         if rcode == REFUSED {
-            let partial_answer = UpstreamResponse::default();
-            return (!self.is_in_local_zone(upstream_query.name())).then_some(PendingQuery {
+            if self.is_in_local_zone(upstream_query.name()) {
+                return None;
+            }
+            return Some(PendingQuery {
                 upstream_query,
-                partial_answer,
+                partial_answer: UpstreamResponse::default(),
             });
         }
         let partial_answer = UpstreamResponse::read(&upstream_query, *query.first_chunk()?, reply).ok()?;
@@ -305,8 +329,10 @@ impl Forwarder {
             partial_answer,
         } = &question;
         let cached = lock(&self.cache).find(upstream_query, now_s());
-        let complete = cached.filter(|(answer, _)| answer.unresolved_target(upstream_query).is_none());
-        if let Some((answer, age_s)) = complete.filter(|_| *partial_answer == UpstreamResponse::default()) {
+        if let Some((answer, age_s)) = cached
+            && answer.unresolved_target(upstream_query).is_none()
+            && *partial_answer == UpstreamResponse::default()
+        {
             self.write(&answer, age_s, query, &client, out);
             self.count("cached");
             return true;
@@ -318,14 +344,18 @@ impl Forwarder {
     /// Queues a UDP query for [`crate::listener::deferred`]. Drops it if the client is at its limit or the
     /// queue is full.
     pub(crate) fn queue(&self, lookup: PendingLookup, query: &[u8], socket: &ReplySocket, client: Client) {
-        let job = self.client_limiter.try_acquire(client.address).map(|permit| Job {
+        let Some(permit) = self.client_limiter.try_acquire(client.address) else {
+            self.count("dropped");
+            return;
+        };
+        let job = Job {
             lookup,
             query: query.to_vec(),
             socket: socket.clone(),
             client,
             permit,
-        });
-        if job.is_none_or(|job| self.jobs.try_send(job).is_err()) {
+        };
+        if self.jobs.try_send(job).is_err() {
             self.count("dropped");
         }
     }
@@ -479,6 +509,7 @@ impl Forwarder {
             self.count("cached");
             return cached;
         }
+
         // Either subscribe to an identical query in flight, or register this one. Both happen under one lock,
         // so only one task sends the query.
         let subscription = {
@@ -496,6 +527,7 @@ impl Forwarder {
                 0,
             );
         }
+
         let mut guard = InFlightGuard {
             forwarder: self,
             upstream_query,
@@ -519,6 +551,7 @@ impl Forwarder {
         let Ok(Ok(_permit)) = timeout(UDP_TIMEOUT, route.permits.acquire()).await else {
             return last_failure;
         };
+
         let upstreams = self.upstreams(route);
         let start_index = route.preferred_index.load(Relaxed);
         for attempt in 0..MAX_ATTEMPTS {
@@ -550,17 +583,7 @@ impl Forwarder {
     fn upstreams(&self, route: &Route) -> Vec<SocketAddr> {
         let candidates = match &route.upstreams {
             Upstreams::Configured(configured) => configured.clone(),
-            Upstreams::System(cached) => {
-                let mut cached = lock(cached);
-                if cached
-                    .0
-                    .is_none_or(|read_at| read_at.elapsed() > RESOLV_CONF_RELOAD_INTERVAL)
-                {
-                    let text = fs::read_to_string(RESOLV_CONF).unwrap_or_default();
-                    *cached = (Some(Instant::now()), parse_resolv_conf(&text));
-                }
-                cached.1.clone()
-            }
+            Upstreams::System(cached) => lock(cached).current_servers(),
         };
         let is_own = |address: &SocketAddr| {
             self.own_addresses
@@ -604,8 +627,10 @@ impl Drop for InFlightGuard<'_> {
 fn parse_resolv_conf(text: &str) -> Vec<SocketAddr> {
     let lines = text.lines().filter_map(|line| {
         let mut words = line.split_whitespace();
-        let is_server = words.next() == Some("nameserver");
-        words.next().filter(|_| is_server)
+        match words.next()? {
+            "nameserver" => words.next(),
+            _ => None,
+        }
     });
     lines.filter_map(parse_address).collect()
 }

@@ -26,6 +26,7 @@ pub mod config;
 pub mod context;
 pub mod dnstap;
 pub mod forward;
+mod header;
 pub mod listener;
 pub mod metrics;
 pub mod model;

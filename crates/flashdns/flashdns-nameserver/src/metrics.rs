@@ -26,7 +26,13 @@ const TYPES: [(Rtype, &str); 10] = [
     (Rtype::SRV, "SRV"),
     (Rtype::ANY, "ANY"),
 ];
-/// Response codes that have their own label value. `u16::MAX` stands for packets that get no reply.
+/// The type index of queries whose type is not in [`TYPES`].
+const OTHER_TYPE_INDEX: usize = TYPES.len();
+/// The type index of packets without a readable question.
+const NO_TYPE_INDEX: usize = TYPES.len() + 1;
+/// Stands in for the response code of packets that get no reply.
+const NO_REPLY: u16 = u16::MAX;
+/// Response codes that have their own label value.
 const RCODES: [(u16, &str); 8] = [
     (0, "NOERROR"),
     (1, "FORMERR"),
@@ -35,7 +41,7 @@ const RCODES: [(u16, &str); 8] = [
     (4, "NOTIMP"),
     (5, "REFUSED"),
     (16, "BADVERS"),
-    (u16::MAX, "silence"),
+    (NO_REPLY, "silence"),
 ];
 const TRANSPORTS: [&str; 2] = ["udp", "tcp"];
 /// The named types, plus `other` and `none` (the query had no readable type).
@@ -84,25 +90,28 @@ impl QueryCounters {
 
     pub(crate) fn count(&self, transport: Transport, outcome: Outcome) {
         let (code, rtype) = match outcome {
-            Outcome::NoReply => (u16::MAX, None),
+            Outcome::NoReply => (NO_REPLY, None),
             Outcome::Reply { rcode, rtype } => (rcode, rtype),
         };
-        let code = RCODES
+        let code_index = RCODES
             .iter()
             .position(|(candidate, _)| *candidate == code)
             .unwrap_or(RCODES.len());
         let type_index = match rtype {
-            None => TYPES.len() + 1,
+            None => NO_TYPE_INDEX,
             Some(rtype) => TYPES
                 .iter()
                 .position(|(candidate, _)| *candidate == rtype)
-                .unwrap_or(TYPES.len()),
+                .unwrap_or(OTHER_TYPE_INDEX),
         };
-        let transport = usize::from(transport == Transport::Tcp);
+        let transport_index = match transport {
+            Transport::Udp => 0,
+            Transport::Tcp => 1,
+        };
         let cell = self
             .stripe()
-            .get(transport)
-            .and_then(|codes| codes.get(code)?.get(type_index));
+            .get(transport_index)
+            .and_then(|codes| codes.get(code_index)?.get(type_index));
         if let Some(cell) = cell {
             cell.fetch_add(1, Relaxed);
         }
@@ -124,12 +133,11 @@ impl Collector for QueriesCollector {
                     .enumerate()
                     .filter(|(_, cell)| cell.load(Relaxed) > 0)
                 {
-                    let fallback = if type_index == TYPES.len() {
-                        "other"
-                    } else {
-                        "none"
+                    let rtype = match TYPES.get(type_index) {
+                        Some((_, name)) => *name,
+                        None if type_index == OTHER_TYPE_INDEX => "other",
+                        None => "none",
                     };
-                    let rtype = TYPES.get(type_index).map_or(fallback, |(_, name)| name);
                     let labels = [("transport", *transport), ("rcode", rcode), ("type", rtype)];
                     let counter = Counter::<u64>::default();
                     counter.inc_by(cell.load(Relaxed));

@@ -100,19 +100,30 @@ impl NameData {
 
     /// Returns the approximate stored size in bytes.
     pub fn size(&self) -> usize {
-        let rdatas = |rdatas: &[Box<[u8]>]| 16 + rdatas.iter().map(|rdata| rdata.len() + 2).sum::<usize>();
-        let annotation = |annotation: &Annotation| {
-            let comments = annotation
-                .comments
-                .iter()
-                .map(|comment| comment.content.len() + comment.account.len() + 64);
-            rdatas(&annotation.disabled)
-                + comments
-                    .chain(annotation.spellings.iter().map(|text| text.len() + 4))
+        // Estimated bytes that the encoding adds to each item.
+        const SET_OVERHEAD: usize = 16;
+        const RECORD_OVERHEAD: usize = 2;
+        const COMMENT_OVERHEAD: usize = 64;
+        const SPELLING_OVERHEAD: usize = 4;
+
+        let set_size = |rdatas: &[Box<[u8]>]| {
+            SET_OVERHEAD
+                + rdatas
+                    .iter()
+                    .map(|rdata| rdata.len() + RECORD_OVERHEAD)
                     .sum::<usize>()
         };
-        let sets = self.sets.iter().map(|set| rdatas(set.rdatas()));
-        sets.chain(self.annotations.iter().map(annotation)).sum()
+        let mut size: usize = self.sets.iter().map(|set| set_size(set.rdatas())).sum();
+        for annotation in &self.annotations {
+            size += set_size(&annotation.disabled);
+            for comment in &annotation.comments {
+                size += comment.content.len() + comment.account.len() + COMMENT_OVERHEAD;
+            }
+            for spelling in &annotation.spellings {
+                size += spelling.len() + SPELLING_OVERHEAD;
+            }
+        }
+        size
     }
 
     /// Sorts by type and drops empty annotations, so that equal data compares equal.

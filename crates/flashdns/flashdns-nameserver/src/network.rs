@@ -27,7 +27,10 @@ impl FromStr for Network {
     fn from_str(text: &str) -> Result<Self, NetworkTextError> {
         let invalid = || NetworkTextError(text.to_owned());
         // `IpNet`'s own parser accepts leading zeros in octets, which other programs read as octal.
-        let (address, prefix) = text.split_once('/').map_or((text, None), |(a, b)| (a, Some(b)));
+        let (address, prefix) = match text.split_once('/') {
+            Some((address, prefix)) => (address, Some(prefix)),
+            None => (text, None),
+        };
         let address = address.parse::<IpAddr>().map_err(|_| invalid())?.to_canonical();
         let network = match prefix {
             Some(prefix) => prefix
@@ -84,7 +87,8 @@ pub(crate) fn covers(wildcard: SocketAddr, specific: SocketAddr) -> bool {
     wildcard.ip().is_unspecified()
         && !specific.ip().is_unspecified()
         && wildcard.port() != 0
-        && (wildcard.is_ipv4(), wildcard.port()) == (specific.is_ipv4(), specific.port())
+        && wildcard.port() == specific.port()
+        && wildcard.is_ipv4() == specific.is_ipv4()
 }
 
 #[cfg(test)]

@@ -116,6 +116,8 @@ impl KeyLimitsTable {
 
 #[cfg(test)]
 mod tests {
+    use flashdns_core::update::rcode::{YXDOMAIN, YXRRSET};
+
     use super::*;
 
     #[test]
@@ -123,12 +125,12 @@ mod tests {
         let mut table = KeyLimitsTable::default();
         let busy = table.get_or_insert(&"busy".parse().unwrap(), 0);
         for number in 0..MAX_REPLAY_ENTRIES as u128 {
-            busy.record_response(&number.to_be_bytes(), 0, 6);
+            busy.record_response(&number.to_be_bytes(), 0, YXDOMAIN);
         }
         let new_mac = [0xff; 16];
         assert_eq!(
             busy.check_replay(&[0; 16], REPLAY_WINDOW_S),
-            ReplayStatus::Answered(6)
+            ReplayStatus::Answered(YXDOMAIN)
         );
         assert_eq!(busy.check_replay(&new_mac, REPLAY_WINDOW_S), ReplayStatus::Full);
         assert_eq!(
@@ -148,18 +150,18 @@ mod tests {
         let [idle, busy, new] = ["idle", "busy", "new"].map(|name| name.parse::<DnsName>().unwrap());
         let mac = [1; 16];
         let mut table = KeyLimitsTable::default();
-        table.get_or_insert(&idle, 0).record_response(&mac, 0, 6);
+        table.get_or_insert(&idle, 0).record_response(&mac, 0, YXDOMAIN);
         let in_progress = table.get_or_insert(&busy, 0);
         table.get_or_insert(&new, 1);
-        in_progress.record_response(&mac, 1, 7);
+        in_progress.record_response(&mac, 1, YXRRSET);
 
         assert_eq!(
             table.get_or_insert(&idle, 2).check_replay(&mac, 2),
-            ReplayStatus::Answered(6)
+            ReplayStatus::Answered(YXDOMAIN)
         );
         assert_eq!(
             table.get_or_insert(&busy, 2).check_replay(&mac, 2),
-            ReplayStatus::Answered(7)
+            ReplayStatus::Answered(YXRRSET)
         );
         assert_eq!(
             table.get_or_insert(&new, 2).check_replay(&mac, 2),
@@ -168,7 +170,7 @@ mod tests {
         // A signature is valid for 300 seconds before and after its time.
         assert_eq!(
             table.get_or_insert(&idle, 600).check_replay(&mac, 600),
-            ReplayStatus::Answered(6)
+            ReplayStatus::Answered(YXDOMAIN)
         );
     }
 }

@@ -15,27 +15,28 @@ pub const UPDATE_SOURCES: &str = "ALLOW-DNSUPDATE-FROM";
 /// Returns the network and whether it is allowed.
 pub fn parse(value: &str) -> Result<(Network, bool), NetworkTextError> {
     let value = value.trim();
-    let (text, is_allowed) = value
-        .strip_prefix('!')
-        .map_or((value, true), |rest| (rest, false));
-    let text = text
-        .parse::<IpNet>()
-        .map_or_else(|_| text.to_owned(), |network| network.trunc().to_string());
-    Ok((text.parse()?, is_allowed))
+    let is_allowed = !value.starts_with('!');
+    let text = value.strip_prefix('!').unwrap_or(value);
+    let network = match text.parse::<IpNet>() {
+        Ok(with_host_bits) => with_host_bits.trunc().to_string().parse()?,
+        Err(_) => text.parse()?,
+    };
+    Ok((network, is_allowed))
 }
 
 /// Returns whether the zone accepts updates from `client`. The longest matching prefix decides, and a denial
 /// wins a tie. Invalid values, which older releases stored unchecked, match nothing.
 pub fn allows_source(options: &ZoneOptions, client: IpAddr) -> bool {
-    options.metadata.get(UPDATE_SOURCES).is_none_or(|values| {
-        let matches = values
-            .iter()
-            .filter_map(|value| parse(value).ok())
-            .filter(|(network, _)| network.contains(client));
-        matches
-            .max_by_key(|(network, is_allowed)| (network.prefix_len(), !is_allowed))
-            .is_some_and(|(_, is_allowed)| is_allowed)
-    })
+    let Some(values) = options.metadata.get(UPDATE_SOURCES) else {
+        return true;
+    };
+    let matches = values
+        .iter()
+        .filter_map(|value| parse(value).ok())
+        .filter(|(network, _)| network.contains(client));
+    matches
+        .max_by_key(|(network, is_allowed)| (network.prefix_len(), !is_allowed))
+        .is_some_and(|(_, is_allowed)| is_allowed)
 }
 
 #[cfg(test)]

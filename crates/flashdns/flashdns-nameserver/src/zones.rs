@@ -146,7 +146,10 @@ impl Zones {
 
     /// The project that a zone name `PROJECT.domain` belongs to.
     pub fn project_of_zone(&self, zone: &DnsName) -> Option<Name> {
-        (zone.parent()? == self.domain).then(|| first_label(zone))?
+        if zone.parent()? != self.domain {
+            return None;
+        }
+        first_label(zone)
     }
 
     /// Name of a project's zone.
@@ -156,9 +159,11 @@ impl Zones {
 
     /// The zone `PROJECT.domain` that a name is at or below, whether or not that project exists.
     pub fn project_zone_of(&self, name: &DnsName) -> Option<DnsName> {
-        let mut ancestors = std::iter::successors(Some(name.clone()), DnsName::parent);
-        let project_zone = ancestors.find(|ancestor| self.project_of_zone(ancestor).is_some());
-        project_zone.filter(|_| !self.is_nameserver(name))
+        if self.is_nameserver(name) {
+            return None;
+        }
+        std::iter::successors(Some(name.clone()), DnsName::parent)
+            .find(|ancestor| self.project_of_zone(ancestor).is_some())
     }
 
     /// Returns the zones under which `name` may be stored.
@@ -178,10 +183,15 @@ impl Zones {
         }
         // A name belongs to a project's zone only if it is strictly below `PROJECT.DOMAIN`.
         let depth = name.labels().count() - self.domain.labels().count();
+        // The parent has `depth - 1` labels below the domain, and the project's zone has one.
         let mut ancestors = std::iter::successors(name.parent(), DnsName::parent);
-        let project = depth.checked_sub(2).and_then(|steps| ancestors.nth(steps));
-        let project = project.filter(|zone| first_label(zone).is_some());
-        project.or_else(|| Some(self.domain.clone()))
+        if depth >= 2
+            && let Some(project_zone) = ancestors.nth(depth - 2)
+            && first_label(&project_zone).is_some()
+        {
+            return Some(project_zone);
+        }
+        Some(self.domain.clone())
     }
 }
 

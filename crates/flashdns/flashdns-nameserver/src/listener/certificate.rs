@@ -90,9 +90,11 @@ fn load_key_pair(certificate: &Path, key: &Path) -> Result<Arc<CertifiedKey>, Ce
     let chain = CertificateDer::pem_file_iter(certificate)
         .and_then(|items| items.collect::<Result<Vec<_>, _>>())
         .and_then(|chain| {
-            Some(chain)
-                .filter(|chain| !chain.is_empty())
-                .ok_or(pem::Error::NoItemsFound)
+            if chain.is_empty() {
+                Err(pem::Error::NoItemsFound)
+            } else {
+                Ok(chain)
+            }
         })
         .map_err(|source| file_error("certificate", certificate, source))?;
     let key = PrivateKeyDer::from_pem_file(key).map_err(|source| file_error("private key", key, source))?;

@@ -168,7 +168,10 @@ impl Outbox {
         local: Option<LocalAddress>,
         write: impl FnOnce(&mut Vec<u8>) -> bool,
     ) {
-        if self.messages.get_mut(self.peers.len()).is_some_and(write) {
+        let Some(buffer) = self.messages.get_mut(self.peers.len()) else {
+            return;
+        };
+        if write(buffer) {
             self.peers.push(Some(peer.into()));
             self.locals.push(local);
         }
@@ -204,6 +207,8 @@ impl Outbox {
             .count();
         let messages = &self.messages[first..];
         let peers = &self.peers[first..][..count];
+
+        // A single response without control data needs no message headers.
         if let ([Some(peer)], None) = (peers, local) {
             return sendto(fd, &messages[0], peer, MsgFlags::empty()).map(|_| 1);
         }

@@ -105,10 +105,13 @@ pub async fn run(
         {
             return Ok(());
         }
-        listener = DohListener::bind(address).await.map_or_else(|error| {
-tracing::warn!(%address, error = %error.source, "cannot listen for DNS over HTTPS; will retry");
-None
-}, |port| port.listener);
+        listener = match DohListener::bind(address).await {
+            Ok(bound) => bound.listener,
+            Err(error) => {
+                tracing::warn!(%address, error = %error.source, "cannot listen for DNS over HTTPS; will retry");
+                None
+            }
+        };
     };
     let router = Router::new()
         .route("/dns-query", get(handle_get).post(handle_post))

@@ -13,6 +13,7 @@ use hearth_service::clock::now_s;
 use crate::{
     client::Client,
     context::ServerContext,
+    header,
     rotation::rotate,
     transfer::outbound,
     tsig::{TsigCheck, check},
@@ -26,11 +27,8 @@ pub(crate) fn is_signed_or_transfer(query: &[u8]) -> bool {
 
 /// Derives the outcome for the metrics from a reply that has already been written to `out`.
 fn outcome_of_reply(out: &[u8], rtype: Option<Rtype>) -> Outcome {
-    match out.get(3) {
-        Some(flags) => Outcome::Reply {
-            rcode: u16::from(flags & 0xf),
-            rtype,
-        },
+    match header::rcode(out) {
+        Some(rcode) => Outcome::Reply { rcode, rtype },
         None => Outcome::NoReply,
     }
 }
@@ -66,9 +64,9 @@ pub(crate) fn answer_with_alias_addresses(
     addresses: &Addresses,
     out: &mut Vec<u8>,
 ) -> Outcome {
-    Answerer::new(shared)
-        .verify_and_respond(query, client, ExternalTarget::Resolved(addresses), out)
-        .0
+    let (outcome, _is_verified) =
+        Answerer::new(shared).verify_and_respond(query, client, ExternalTarget::Resolved(addresses), out);
+    outcome
 }
 
 /// The snapshot, cookie secrets and time, loaded once for a batch of queries.
@@ -113,6 +111,7 @@ impl<'a> Answerer<'a> {
         QueryResult::new(outcome, is_verified, alias_target)
     }
 
+    /// Returns the outcome, and whether a valid cookie or TSIG signature has verified the client.
     fn verify_and_respond(
         &self,
         query: &[u8],
@@ -120,7 +119,7 @@ impl<'a> Answerer<'a> {
         external: ExternalTarget<'_>,
         out: &mut Vec<u8>,
     ) -> (Outcome, bool) {
-        let tsig_check = if tsig::may_be_signed(query) && !is_response(query) {
+        let tsig_check = if tsig::may_be_signed(query) && header::is_response(query) == Some(false) {
             check(self.shared, query, out)
         } else {
             TsigCheck::Unsigned
@@ -140,6 +139,8 @@ impl<'a> Answerer<'a> {
         }
     }
 
+    /// Writes the response, leaving `reserved_bytes` free for a TSIG record. Also returns whether the query
+    /// had a valid cookie.
     fn respond(
         &self,
         query: &[u8],
@@ -148,12 +149,13 @@ impl<'a> Answerer<'a> {
         reserved_bytes: usize,
         out: &mut Vec<u8>,
     ) -> (Outcome, bool) {
+        let (current, others) = &self.secrets;
         let context = QueryContext {
             transport: client.protocol.transport(),
             reserved_bytes,
             cookies: Some(Cookies {
-                current: &self.secrets.0,
-                others: &self.secrets.1,
+                current,
+                others,
                 now_s: serial::from_revision(self.now_s),
                 client: client.address,
             }),
@@ -196,8 +198,4 @@ impl<'a> Answerer<'a> {
         }
         transfer_result(out, is_verified)
     }
-}
-
-fn is_response(query: &[u8]) -> bool {
-    query.get(2).is_none_or(|flags| flags & 0x80 != 0)
 }

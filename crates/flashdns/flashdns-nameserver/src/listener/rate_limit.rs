@@ -10,6 +10,7 @@ use std::{
 use flashdns_core::{
     Outcome,
     rrl::{Limiter, Limits, ReplyClass, Verdict},
+    update::rcode::{NOERROR, NXDOMAIN},
 };
 
 use crate::{
@@ -36,7 +37,10 @@ impl RateLimiter {
             per_second: config.per_second,
             slip: config.slip,
         };
-        Ok((limits.per_second > 0).then(|| Self {
+        if limits.per_second == 0 {
+            return Ok(None);
+        }
+        Ok(Some(Self {
             shards: std::array::from_fn(|index| Mutex::new(Limiter::new(limits, random.hash_one(index)))),
             exempt,
             start: Instant::now(),
@@ -47,8 +51,8 @@ impl RateLimiter {
     pub(super) fn count(&self, client: IpAddr, outcome: Outcome) -> Verdict {
         let kind = match outcome {
             Outcome::NoReply => return Verdict::Send,
-            Outcome::Reply { rcode: 0, .. } => ReplyClass::Answer,
-            Outcome::Reply { rcode: 3, .. } => ReplyClass::NxDomain,
+            Outcome::Reply { rcode: NOERROR, .. } => ReplyClass::Answer,
+            Outcome::Reply { rcode: NXDOMAIN, .. } => ReplyClass::NxDomain,
             Outcome::Reply { .. } => ReplyClass::Error,
         };
         if self.exempt.iter().any(|network| network.contains(client)) {
@@ -63,7 +67,7 @@ impl RateLimiter {
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         // Read the clock under the lock, so that the table never sees time go backwards.
-        let [.., a, b, c, d] = self.start.elapsed().as_millis().to_be_bytes();
-        limiter.count(client, kind, u32::from_be_bytes([a, b, c, d]))
+        let wrapping_now_ms = self.start.elapsed().as_millis() as u32;
+        limiter.count(client, kind, wrapping_now_ms)
     }
 }

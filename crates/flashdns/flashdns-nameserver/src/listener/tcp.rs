@@ -20,6 +20,7 @@ use tokio_rustls::TlsAcceptor;
 use crate::{
     client::{Client, ClientLimiter, ClientPermit, Protocol},
     context::ServerContext,
+    header::{self, OPCODE_UPDATE},
     listener::{
         certificate::ServerTls,
         queries::{self, Answerer},
@@ -31,6 +32,8 @@ use crate::{
     update_queue,
 };
 
+/// Each message on a stream is preceded by its 16-bit length.
+const LENGTH_PREFIX_BYTES: usize = 2;
 /// Maximum number of open connections per listener.
 const MAX_CONNECTIONS: usize = 1024;
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -170,6 +173,8 @@ where
     let mut output = Vec::new();
     let mut reply = Vec::new();
     let mut deadline = Instant::now() + IDLE_TIMEOUT;
+
+    // Behind a proxy, the connection counts against the limit of the client that the header names.
     let (client, _permit) =
         match read_proxy_header(&mut stream, &mut input, deadline, shared, &client).await? {
             Some(client) => {
@@ -188,7 +193,10 @@ where
         // The answerer is dropped before every await, so that the next query sees the current snapshot.
         let mut answerer = None;
         while let Some(frame) = first_frame(input.get(consumed..).unwrap_or(&[]))? {
-            consumed += 2 + frame.len();
+            let frame_start = consumed;
+            consumed += LENGTH_PREFIX_BYTES + frame.len();
+
+            // A transfer writes directly to the stream, so the earlier replies must be sent first.
             if outbound::may_be_transfer_request(frame) {
                 answerer = None;
                 flush(&mut stream, &mut output).await?;
@@ -196,23 +204,22 @@ where
                 shared.metrics.queries.count(Transport::Tcp, outcome);
                 continue;
             }
+
             shared.log_to_dnstap(&client, frame);
             if is_update(frame) || is_notify(frame) {
                 answerer = None;
                 flush(&mut stream, &mut output).await?;
-                if is_notify(frame) {
-                    secondary::handle_notify(shared, frame, client.address, &mut reply);
-                } else {
-                    update_queue::handle_stream_message(shared, frame, client.address, &mut reply).await;
-                }
+                answer_update_or_notify(shared, frame, &client, &mut reply).await;
                 let length = u16::try_from(reply.len()).map_err(io::Error::other)?;
                 output.extend(length.to_be_bytes());
                 output.extend_from_slice(&reply);
                 continue;
             }
+
+            // Answer an ordinary query from the snapshot.
             let current = answerer.get_or_insert_with(|| Answerer::new(shared));
             if answered_count.is_multiple_of(PREFETCH_BATCH_SIZE) {
-                current.prefetch(frames(&input[consumed - 2 - frame.len()..]));
+                current.prefetch(frames(&input[frame_start..]));
             }
             answered_count += 1;
             let is_signed = may_be_signed(frame);
@@ -221,6 +228,8 @@ where
             } else {
                 current.answer_unsigned(frame, &client, &mut reply)
             };
+
+            // Complete the answer upstream if necessary. The forwarder counts its own replies.
             let mut outcome = result.outcome;
             if !is_signed
                 && let Some(question) = shared.forwarder.query_to_forward(outcome, frame, &reply, &client)
@@ -238,6 +247,7 @@ where
                 }
                 shared.metrics.queries.count(Transport::Tcp, outcome);
             }
+
             match (outcome, u16::try_from(reply.len())) {
                 (Outcome::Reply { .. }, Ok(length)) => {
                     shared.log_to_dnstap(&client, &reply);
@@ -255,6 +265,8 @@ where
                 flush(&mut stream, &mut output).await?;
             }
         }
+
+        // Every complete message is answered. Send the replies and wait for more input.
         drop(answerer);
         if consumed > 0 {
             deadline = Instant::now() + IDLE_TIMEOUT;
@@ -270,6 +282,19 @@ where
     }
 }
 
+async fn answer_update_or_notify(
+    shared: &ServerContext,
+    message: &[u8],
+    client: &Client,
+    reply: &mut Vec<u8>,
+) {
+    if is_notify(message) {
+        secondary::handle_notify(shared, message, client.address, reply);
+    } else {
+        update_queue::handle_stream_message(shared, message, client.address, reply).await;
+    }
+}
+
 /// Returns the first complete message in `input`, without its length prefix. Fails if the message is longer
 /// than allowed.
 fn first_frame(input: &[u8]) -> io::Result<Option<&[u8]>> {
@@ -279,7 +304,7 @@ fn first_frame(input: &[u8]) -> io::Result<Option<&[u8]>> {
     let length = usize::from(u16::from_be_bytes(*length));
     // Updates may use the full frame size. The opcode is in the third byte; until it arrives, assume an
     // update.
-    let is_update = rest.get(2).is_none_or(|flags| flags & 0x78 == 0x28);
+    let is_update = header::opcode(rest).is_none_or(|opcode| opcode == OPCODE_UPDATE);
     if length > MAX_QUERY_BYTES && !is_update {
         return Err(io::Error::other("a query is longer than allowed"));
     }
@@ -289,7 +314,7 @@ fn first_frame(input: &[u8]) -> io::Result<Option<&[u8]>> {
 fn frames(mut input: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let next = first_frame(input).ok()??;
-        input = &input[2 + next.len()..];
+        input = &input[LENGTH_PREFIX_BYTES + next.len()..];
         Some(next)
     })
 }

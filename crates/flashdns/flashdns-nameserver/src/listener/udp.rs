@@ -13,7 +13,12 @@ use std::{
     },
 };
 
-use flashdns_core::{Outcome, Transport, rrl::Verdict, update::is_update, write_truncated};
+use flashdns_core::{
+    Outcome, Transport,
+    rrl::Verdict,
+    update::{is_update, rcode::NOERROR},
+    write_truncated,
+};
 use hearth_service::SyncArc;
 use hearth_service::tasks::{TaskError, Tasks};
 use nix::errno::Errno;
@@ -37,7 +42,7 @@ use crate::{
 pub async fn run(socket: UdpSocket, shared: SyncArc<ServerContext>, tasks: Tasks) -> Result<(), TaskError> {
     let socket = Arc::new(socket);
     let stop = Arc::new(AtomicBool::new(false));
-    let (result_sender, result_receiver) = oneshot::channel();
+    let (result_sender, mut result_receiver) = oneshot::channel();
     let thread = {
         let socket = socket.clone();
         let stop = stop.clone();
@@ -50,7 +55,7 @@ pub async fn run(socket: UdpSocket, shared: SyncArc<ServerContext>, tasks: Tasks
             .name("dns-udp".to_owned())
             .spawn(body)?
     };
-    let mut result_receiver = result_receiver;
+
     let result = tokio::select! {
         result = &mut result_receiver => result,
         () = tasks.stopping() => {
@@ -94,6 +99,7 @@ fn serve(socket: &Arc<UdpSocket>, shared: &ServerContext, stop: &AtomicBool) -> 
             }
             Err(error) => return Err(error.into()),
         }
+
         let answerer = Answerer::new(shared);
         answerer.prefetch(inbox.iter().map(|(datagram, ..)| datagram));
         for (datagram, peer, local) in inbox.iter() {
@@ -156,6 +162,7 @@ impl DatagramHandler<'_> {
             secondary::handle_notify(shared, query, client.address, reply);
             return true;
         }
+
         let is_signed_or_transfer = queries::is_signed_or_transfer(query);
         let QueryResult {
             mut outcome,
@@ -166,6 +173,8 @@ impl DatagramHandler<'_> {
         } else {
             self.answerer.answer_unsigned(query, &client, reply)
         };
+
+        // This thread must not wait for an upstream, so a query that the cache cannot complete is queued.
         if let Some((name, rtype)) = unresolved_alias {
             if let Some(addresses) = shared.forwarder.cached_addresses(&name, rtype, &client) {
                 outcome = queries::answer_with_alias_addresses(shared, query, &client, &addresses, reply);
@@ -179,7 +188,7 @@ impl DatagramHandler<'_> {
                 // queries could fill the forwarding queue, and deferred replies are not rate-limited.
                 write_truncated(query, reply);
                 outcome = Outcome::Reply {
-                    rcode: 0,
+                    rcode: NOERROR,
                     rtype: Some(rtype),
                 };
             }
@@ -190,32 +199,35 @@ impl DatagramHandler<'_> {
                 .forwarder
                 .answer_or_queue(question, query, socket, client, reply);
         }
+
         shared.metrics.queries.count(Transport::Udp, outcome);
         if is_verified {
             shared.metrics.cookies_good.inc();
-        } else if client.guest.is_none()
-            // Guests are exempt, because their node vouches for the source.
-&& let Some(limiter) = &shared.response_rate
-        {
-            let count = |outcome| {
-                shared
-                    .metrics
-                    .limited
-                    .get_or_create(&LimitLabels { outcome })
-                    .inc()
-            };
-            match limiter.count(client.address, outcome) {
+        }
+        // Guests (tenants' VMs) are exempt, because their node vouches for the source.
+        let may_be_spoofed = !is_verified && client.guest.is_none();
+        if may_be_spoofed {
+            match self.check_rate_limit(&client, outcome) {
                 Verdict::Send => {}
-                Verdict::Slip => {
-                    count("slip");
-                    write_truncated(query, reply);
-                }
-                Verdict::Drop => {
-                    count("drop");
-                    return false;
-                }
+                Verdict::Slip => write_truncated(query, reply),
+                Verdict::Drop => return false,
             }
         }
         outcome != Outcome::NoReply
+    }
+
+    /// Counts a response against the client's rate limit, and records in the metrics if it is limited.
+    fn check_rate_limit(&self, client: &Client, outcome: Outcome) -> Verdict {
+        let Some(limiter) = &self.shared.response_rate else {
+            return Verdict::Send;
+        };
+        let verdict = limiter.count(client.address, outcome);
+        let labels = match verdict {
+            Verdict::Send => return verdict,
+            Verdict::Slip => LimitLabels { outcome: "slip" },
+            Verdict::Drop => LimitLabels { outcome: "drop" },
+        };
+        self.shared.metrics.limited.get_or_create(&labels).inc();
+        verdict
     }
 }

@@ -100,22 +100,29 @@ impl Secrets {
 
     /// Returns the secret that issues cookies at `now_s`, and the other secrets that are still accepted.
     pub fn at(&self, now_s: u64) -> (Secret, Vec<Secret>) {
-        let has_propagated = |(created_s, _): &&(u64, Secret)| created_s + PROPAGATION_DELAY_S <= now_s;
-        let current = self.0.iter().rev().find(has_propagated).or(self.0.first());
-        let current = current.map_or([0; 16], |(_, secret)| *secret);
-        let others = self.0.iter().map(|(_, secret)| *secret);
-        (current, others.filter(|secret| *secret != current).collect())
+        let Self(secrets) = self;
+        let newest_propagated = secrets
+            .iter()
+            .rfind(|(created_s, _)| created_s + PROPAGATION_DELAY_S <= now_s);
+        // If no secret has propagated yet, the oldest is the one that most servers have.
+        let (_, current) = newest_propagated.or(secrets.first()).copied().unwrap_or_default();
+        let others = secrets
+            .iter()
+            .map(|(_, secret)| *secret)
+            .filter(|secret| *secret != current);
+        (current, others.collect())
     }
 }
 
 /// The cookie parameters for answering one client.
 pub(crate) fn for_client(secrets: &(Secret, Vec<Secret>), client: IpAddr) -> Option<Cookies<'_>> {
     let (current, others) = secrets;
-    let [.., a, b, c, d] = now_s().to_be_bytes();
+
     Some(Cookies {
         current,
         others,
-        now_s: u32::from_be_bytes([a, b, c, d]),
+        // A cookie holds the low 32 bits of the time.
+        now_s: now_s() as u32,
         client,
     })
 }
@@ -199,12 +206,20 @@ mod tests {
     #[test]
     fn secret_issues_cookies_only_after_the_propagation_delay() {
         let secrets = Secrets(vec![(0, [1; 16]), (1000, [2; 16]), (90_000, [3; 16])]);
-        let current = |now_s| secrets.at(now_s).0[0];
-        assert_eq!(
-            [0, 299, 300, 1299, 1300, 90_299, 90_300].map(current),
-            [1, 1, 1, 1, 2, 2, 3]
-        );
-        assert_eq!(secrets.at(1300).1, [[1; 16], [3; 16]]);
+        for (now_s, expected) in [
+            (0, 1),
+            (299, 1),
+            (300, 1),
+            (1299, 1),
+            (1300, 2),
+            (90_299, 2),
+            (90_300, 3),
+        ] {
+            let (current, _) = secrets.at(now_s);
+            assert_eq!(current[0], expected, "at {now_s} s");
+        }
+        let (_, others) = secrets.at(1300);
+        assert_eq!(others, [[1; 16], [3; 16]]);
     }
 
     #[test]

@@ -10,7 +10,10 @@
 
 use std::{
     collections::BTreeMap,
-    ops::Bound::{Included, Unbounded},
+    ops::{
+        Bound::{Included, Unbounded},
+        Range,
+    },
 };
 
 use bytes::Bytes;
@@ -43,21 +46,25 @@ struct Page {
     suffixes: Vec<u8>,
 }
 
+impl Page {
+    /// Appends a key or a value, leaving out the prefix that it shares with that of the previous row.
+    fn push_field(&mut self, field: &[u8], previous: &[u8]) {
+        let prefix_len = previous.iter().zip(field).take_while(|(a, b)| a == b).count();
+        let suffix = &field[prefix_len..];
+        self.lengths.extend([prefix_len as u64, suffix.len() as u64]);
+        self.suffixes.extend_from_slice(suffix);
+    }
+}
+
 fn pack(entries: &[Entry]) -> Bytes {
     let mut page = Page::default();
-    let mut previous: [&[u8]; 2] = [&[]; 2];
+    let mut previous_key: &[u8] = &[];
+    let mut previous_value: &[u8] = &[];
     for entry in entries {
-        for (previous, current) in previous.iter_mut().zip([&entry.key, &entry.value]) {
-            let prefix_len = previous
-                .iter()
-                .zip(current.iter())
-                .take_while(|(a, b)| a == b)
-                .count();
-            let (_, suffix) = current.split_at(prefix_len);
-            page.lengths.extend([prefix_len as u64, suffix.len() as u64]);
-            page.suffixes.extend_from_slice(suffix);
-            *previous = current;
-        }
+        page.push_field(&entry.key, previous_key);
+        page.push_field(&entry.value, previous_value);
+        previous_key = &entry.key;
+        previous_value = &entry.value;
         page.revisions.push(entry.mod_revision);
     }
     page.encode_to_vec().into()
@@ -68,23 +75,33 @@ fn unpack(page: &[u8], limit: usize) -> Option<Vec<Entry>> {
     let page = Page::decode(page).ok()?;
     let mut suffixes = page.suffixes.as_slice();
     let mut buffer = Vec::with_capacity(4 * suffixes.len());
-    let mut ranges = Vec::new();
-    let mut previous = [0..0, 0..0];
-    for row in page.lengths.chunks_exact(4).take(limit) {
-        for (previous, [prefix_len, suffix_len]) in previous.iter_mut().zip(row.as_chunks().0) {
-            let prefix_len = usize::try_from(*prefix_len)
-                .ok()
-                .filter(|prefix_len| *prefix_len <= previous.len())?;
-            let start = buffer.len();
-            buffer.extend_from_within(previous.start..previous.start + prefix_len);
-            buffer.extend_from_slice(suffixes.split_off(..usize::try_from(*suffix_len).ok()?)?);
-            *previous = start..buffer.len();
+    // Appends a key or a value to the buffer and returns its range. `previous` is the range of the same field
+    // in the previous row, from which the prefix is copied.
+    let mut expand_field = |previous: Range<usize>, prefix_len: u64, suffix_len: u64| {
+        let prefix_len = usize::try_from(prefix_len).ok()?;
+        let suffix_len = usize::try_from(suffix_len).ok()?;
+        if prefix_len > previous.len() {
+            return None;
         }
-        ranges.push(previous.clone());
+        let start = buffer.len();
+        buffer.extend_from_within(previous.start..previous.start + prefix_len);
+        buffer.extend_from_slice(suffixes.split_off(..suffix_len)?);
+        Some(start..buffer.len())
+    };
+
+    let mut ranges = Vec::new();
+    let mut key_range = 0..0;
+    let mut value_range = 0..0;
+    let (row_lengths, _) = page.lengths.as_chunks::<4>();
+    for &[key_prefix, key_suffix, value_prefix, value_suffix] in row_lengths.iter().take(limit) {
+        key_range = expand_field(key_range, key_prefix, key_suffix)?;
+        value_range = expand_field(value_range, value_prefix, value_suffix)?;
+        ranges.push((key_range.clone(), value_range.clone()));
     }
+
     let buffer = Bytes::from(buffer);
     let rows = ranges.into_iter().zip(page.revisions);
-    let entries = rows.map(|([key, value], mod_revision)| Entry {
+    let entries = rows.map(|((key, value), mod_revision)| Entry {
         key: buffer.slice(key),
         value: buffer.slice(value),
         mod_revision,
@@ -106,29 +123,30 @@ fn fills_pages(entries: &[Entry], pages: usize) -> bool {
 
 /// Entries in key order, stored as a map from each page's first key to the packed page.
 #[derive(Clone, Default)]
-pub struct Entries(BTreeMap<Bytes, Bytes>);
+pub struct Entries {
+    pages: BTreeMap<Bytes, Bytes>,
+}
 
 impl Entries {
     /// Rebuilds the map from the output of [`Entries::pages`]. Returns `None` if a page's first entry cannot
     /// be decoded.
     pub(crate) fn from_pages(pages: Vec<Bytes>) -> Option<Self> {
-        let with_first_key =
-            |page: Bytes| Some((Bytes::copy_from_slice(&unpack(&page, 1)?.first()?.key), page));
-        pages
-            .into_iter()
-            .map(with_first_key)
-            .collect::<Option<_>>()
-            .map(Self)
+        let with_first_key = |page: Bytes| {
+            let first_entry = unpack(&page, 1)?.pop()?;
+            Some((Bytes::copy_from_slice(&first_entry.key), page))
+        };
+        let pages = pages.into_iter().map(with_first_key).collect::<Option<_>>()?;
+        Some(Self { pages })
     }
 
     pub(crate) fn pages(&self) -> impl ExactSizeIterator<Item = &Bytes> {
-        self.0.values()
+        self.pages.values()
     }
 
     /// Returns the first key and the contents of the page that holds `key`, or would hold it.
     fn page_of(&self, key: &[u8]) -> Option<(&Bytes, &Bytes)> {
-        let mut previous = self.0.range::<[u8], _>((Unbounded, Included(key)));
-        previous.next_back().or_else(|| self.0.first_key_value())
+        let mut previous = self.pages.range::<[u8], _>((Unbounded, Included(key)));
+        previous.next_back().or_else(|| self.pages.first_key_value())
     }
 
     pub fn get(&self, key: &[u8]) -> Option<Entry> {
@@ -136,13 +154,13 @@ impl Entries {
     }
 
     pub fn iter(&self) -> impl Iterator<Item = Entry> {
-        self.0.values().flat_map(entries_of)
+        self.pages.values().flat_map(entries_of)
     }
 
     /// Returns the entries whose keys start with `prefix`.
     pub(crate) fn with_prefix(&self, prefix: &[u8]) -> impl Iterator<Item = Entry> {
         let first = self.page_of(prefix).map_or(prefix, |(first, _)| first);
-        let pages = self.0.range::<[u8], _>((Included(first), Unbounded));
+        let pages = self.pages.range::<[u8], _>((Included(first), Unbounded));
         pages
             .flat_map(|(_, page)| entries_of(page))
             .skip_while(|entry| *entry.key < *prefix)
@@ -152,13 +170,14 @@ impl Entries {
     /// Returns the entries whose keys do not start with `prefix`. Pages that lie entirely within the prefix
     /// are not unpacked.
     pub(crate) fn without_prefix(&self, prefix: &[u8]) -> impl Iterator<Item = Entry> {
+        // A page is entirely within the prefix if both its first key and that of the next page are.
         let is_next_within = self
-            .0
+            .pages
             .keys()
             .skip(1)
             .map(|next| next.starts_with(prefix))
             .chain([false]);
-        self.0
+        self.pages
             .iter()
             .zip(is_next_within)
             .filter(|((first, _), is_next_within)| !(first.starts_with(prefix) && *is_next_within))
@@ -173,26 +192,26 @@ impl Entries {
     /// Stores `entry` at `key`, or removes the key if `entry` is `None`. Returns the previous entry.
     pub fn replace(&mut self, key: &[u8], entry: Option<Entry>) -> Option<Entry> {
         let first = self.page_of(key).map(|(first, _)| first.clone());
-        let page = first.and_then(|first| self.0.remove(&first));
+        let page = first.and_then(|first| self.pages.remove(&first));
         let mut entries = page.as_ref().map(entries_of).unwrap_or_default();
         let start = entries.partition_point(|entry| *entry.key < *key);
         let end = entries.partition_point(|entry| *entry.key <= *key);
         let old = entries.splice(start..end, entry).next();
-        let middle = if fills_pages(&entries, 2) {
-            entries.len() / 2
+        if fills_pages(&entries, 2) {
+            let (left, right) = entries.split_at(entries.len() / 2);
+            self.add_page(left);
+            self.add_page(right);
         } else {
-            0
-        };
-        let (left, right) = entries.split_at(middle);
-        self.add_page(left);
-        self.add_page(right);
+            self.add_page(&entries);
+        }
         old
     }
 
     fn add_page(&mut self, entries: &[Entry]) {
         if let Some(first) = entries.first() {
             // Copy the key, because it may be a slice that would keep a whole Chainfire response in memory.
-            self.0.insert(Bytes::copy_from_slice(&first.key), pack(entries));
+            self.pages
+                .insert(Bytes::copy_from_slice(&first.key), pack(entries));
         }
     }
 }
@@ -201,7 +220,7 @@ impl Extend<Entry> for Entries {
     /// Fast for entries that arrive in key order and sort after all existing ones.
     fn extend<I: IntoIterator<Item = Entry>>(&mut self, entries: I) {
         let last = self
-            .0
+            .pages
             .values()
             .next_back()
             .and_then(|page| entries_of(page).pop());
@@ -278,7 +297,9 @@ mod tests {
                 let new = length.map(|length| entry(&key, length));
                 prop_assert_eq!(entries.replace(key.as_bytes(), new.clone()), model.remove(&key));
                 prop_assert_eq!(&entries.get(key.as_bytes()), &new);
-                model.extend(new.map(|new| (key.clone(), new)));
+                if let Some(new) = new {
+                    model.insert(key.clone(), new);
+                }
                 let within = model.values().filter(|entry| entry.key.starts_with(key.as_bytes()));
                 prop_assert!(entries.with_prefix(key.as_bytes()).eq(within.cloned()));
             }
@@ -296,7 +317,11 @@ mod tests {
             mod_revision: 1_000_000 + n,
         };
         let entries: Entries = (0..10_000).map(name).collect();
-        let bytes: usize = entries.0.iter().map(|(key, page)| key.len() + page.len()).sum();
+        let bytes: usize = entries
+            .pages
+            .iter()
+            .map(|(key, page)| key.len() + page.len())
+            .sum();
         assert!(bytes < 60 * 10_000, "{bytes}");
     }
 }

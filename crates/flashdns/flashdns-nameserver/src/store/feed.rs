@@ -9,7 +9,9 @@
 //! `replay`). If the watch cannot resume, the feed starts over.
 //!
 //! The two sources (records and VM names) are watched separately. A change waits briefly until the other
-//! source has reached its revision.
+//! source has reached its revision. Arrays of two values are indexed by [`Source`].
+//!
+//! This file also has the tasks that write the keys which keep the servers' serials equal (see `state`).
 
 use std::time::{Duration, Instant};
 
@@ -18,6 +20,7 @@ use chainfire_client::{
     wire::etcdserverpb::RangeRequest,
 };
 use hearth_service::tasks::{TaskError, Tasks, chain};
+use hearth_types::Backoff;
 use tokio::{
     sync::{mpsc, watch},
     time::{sleep_until, timeout},
@@ -32,9 +35,8 @@ use crate::store::{
     state_task::Event,
 };
 
-/// Initial delay after a Chainfire error. It doubles up to [`MAX_BACKOFF`].
-const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
-const MAX_BACKOFF: Duration = Duration::from_secs(2);
+/// The delays between retries after a Chainfire error.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 /// A watch that is idle for this long is sent a progress request. After twice this time without a response,
 /// the source counts as disconnected. This is the only way to detect an outage, because a watcher resumes
 /// broken streams silently.
@@ -64,20 +66,20 @@ pub async fn run(client: Client, events: mpsc::Sender<Event>, tasks: Tasks) -> R
 }
 
 async fn watch_with_retries(client: &Client, events: &mpsc::Sender<Event>) {
-    let mut backoff = INITIAL_BACKOFF;
+    let mut failures = 0;
     // The channel closes when the state task ends, which also ends the process.
     while !events.is_closed() {
-        let Err(error) = list_and_watch(client, events, &mut backoff).await else {
+        let Err(error) = list_and_watch(client, events, &mut failures).await else {
             continue;
         };
         // Log once per outage. Queries are still answered from the last known state.
-        if backoff == INITIAL_BACKOFF {
+        if failures == 0 {
             tracing::warn!(error = %chain(&error), "cannot watch Chainfire");
         }
         // A closed channel is detected by the loop condition.
         let _ = events.send(Event::Live([false; 2])).await;
-        tokio::time::sleep(backoff).await;
-        backoff = (backoff * 2).min(MAX_BACKOFF);
+        tokio::time::sleep(RETRY_BACKOFF.delay(failures)).await;
+        failures = failures.saturating_add(1);
     }
 }
 
@@ -90,8 +92,9 @@ struct SourceWatch {
     synced_revision: i64,
     /// When the watch last delivered an event or a progress notification.
     last_update_at: Instant,
-    /// When progress was last requested, and for which revision.
-    last_progress_request: (Instant, i64),
+    progress_requested_at: Instant,
+    /// The revision that the last progress request was meant to confirm.
+    progress_requested_for: i64,
 }
 
 impl SourceWatch {
@@ -105,13 +108,15 @@ impl SourceWatch {
             base,
             synced_revision: base,
             last_update_at: now,
-            last_progress_request: (now, 0),
+            progress_requested_at: now,
+            progress_requested_for: 0,
         }
     }
 
     fn request_progress(&mut self, revision: i64) {
         self.watcher.request_progress();
-        self.last_progress_request = (Instant::now(), revision);
+        self.progress_requested_at = Instant::now();
+        self.progress_requested_for = revision;
     }
 
     fn is_live(&self) -> bool {
@@ -138,7 +143,7 @@ async fn next_update(
     let progress_due_at = |source_watch: &SourceWatch| {
         source_watch
             .last_update_at
-            .max(source_watch.last_progress_request.0)
+            .max(source_watch.progress_requested_at)
             + idle_timeout
     };
     let wake_at = watches.iter().map(progress_due_at).chain(deadline).min();
@@ -176,11 +181,11 @@ async fn next_update(
 }
 
 /// Lists both sources, replays their recent history, and then follows live changes. Returns `Ok` if the feed
-/// must start over or the state task has ended.
+/// must start over or the state task has ended. Resets `failures` once both sources are listed.
 async fn list_and_watch(
     client: &Client,
     events: &mpsc::Sender<Event>,
-    backoff: &mut Duration,
+    failures: &mut u32,
 ) -> Result<(), Error> {
     let (cluster, base) = replay_start(client).await?;
     let mut current = Entries::default();
@@ -189,7 +194,9 @@ async fn list_and_watch(
         let add_page = |page: Vec<_>| current.extend(page.into_iter().map(Entry::from));
         list_revisions[source as usize] = client.list_pages(source.prefix(), add_page).await?;
     }
-    *backoff = INITIAL_BACKOFF;
+    *failures = 0;
+
+    // Collect the changes since `base`, and undo them to get the contents at `base`.
     let mut watches = Source::ALL.map(|source| SourceWatch::new(client, source, base));
     let Some(changes) = catch_up(&mut watches, list_revisions).await? else {
         return Ok(());
@@ -204,7 +211,9 @@ async fn list_and_watch(
     };
     let (revision, entries) = match rewound {
         Some(entries) => {
-            changes.into_iter().for_each(|event| order.push(event));
+            for event in changes {
+                order.push(event);
+            }
             (base, entries)
         }
         None => {
@@ -218,6 +227,7 @@ async fn list_and_watch(
         }
     };
     drop(current);
+
     tracing::info!(base, revision, "listed");
     let initial_state = Event::Listed {
         cluster,
@@ -238,6 +248,8 @@ async fn replay_start(client: &Client) -> Result<(u64, i64), Error> {
         revision,
         ..RangeRequest::default()
     };
+
+    // Revision 0 reads the current revision.
     let header = client.range(range_at(0)).await?.header.unwrap_or_default();
     let target = (header.revision - MAX_REPLAY_REVISIONS).max(1);
     let base = match client.range(range_at(target)).await {
@@ -255,7 +267,7 @@ async fn replay_start(client: &Client) -> Result<(u64, i64), Error> {
 /// Returns whether either watch has not yet reached the revision at which its source was listed.
 fn is_behind(watches: &[SourceWatch; 2], list_revisions: [i64; 2]) -> bool {
     let mut pairs = watches.iter().zip(list_revisions);
-    pairs.any(|(source_watch, list_revisions)| source_watch.synced_revision < list_revisions)
+    pairs.any(|(source_watch, list_revision)| source_watch.synced_revision < list_revision)
 }
 
 /// Returns the approximate memory used by an event.
@@ -317,7 +329,8 @@ async fn follow(
             outgoing.push(Event::Live(now_live));
             live = now_live;
         }
-        if !std::mem::replace(&mut is_caught_up, true) {
+        if !is_caught_up {
+            is_caught_up = true;
             outgoing.push(Event::CaughtUp);
         }
         for event in outgoing {
@@ -325,22 +338,23 @@ async fn follow(
                 return Ok(());
             }
         }
+
         // Ask a lagging watch for progress, so that buffered changes need not wait for their deadline.
         if let Some(newest) = order.newest_revision() {
-            let lagging = watches
-                .iter_mut()
-                .filter(|source_watch| source_watch.synced_revision < newest);
-            lagging
-                .filter(|source_watch| source_watch.last_progress_request.1 < newest)
-                .for_each(|source_watch| source_watch.request_progress(newest));
+            for source_watch in watches.iter_mut() {
+                if source_watch.synced_revision < newest && source_watch.progress_requested_for < newest {
+                    source_watch.request_progress(newest);
+                }
+            }
         }
         match next_update(watches, IDLE_TIMEOUT, order.deadline()).await? {
             // A watch that lagged during catch-up may still deliver changes that the lists already contain.
-            WatchResult::Events(events) => {
-                let unlisted = events
-                    .into_iter()
-                    .filter(|event| !is_in_listing(list_revisions, event));
-                unlisted.for_each(|event| order.push(event));
+            WatchResult::Events(received) => {
+                for event in received {
+                    if !is_in_listing(list_revisions, &event) {
+                        order.push(event);
+                    }
+                }
             }
             WatchResult::NoEvents => {}
             WatchResult::Compacted => return Ok(()),
@@ -389,14 +403,13 @@ pub async fn settle(
         }
         tokio::time::sleep(MARKER_DEBOUNCE).await;
         requests.mark_unchanged();
-        let mut backoff = INITIAL_BACKOFF;
+        let mut backoff = RETRY_BACKOFF;
         while let Err(error) = client.put(SETTLE_KEY, "").await {
             tracing::warn!(error = %chain(&error), "cannot synchronize the serial yet");
             tokio::select! {
                 () = tasks.stopping() => return Ok(()),
-                () = tokio::time::sleep(backoff) => {}
+                () = tokio::time::sleep(backoff.next_delay()) => {}
             }
-            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 }
@@ -406,14 +419,15 @@ pub async fn settle(
 #[hearth_service::boxed]
 pub async fn record_configured_zones(client: Client, zones: Zones, tasks: Tasks) -> Result<(), TaskError> {
     let mut names: Vec<String> = zones.all().iter().map(ToString::to_string).collect();
-    names.extend(zones.includes_primaries.then(|| "primary zones".to_owned()));
+    if zones.includes_primaries {
+        names.push("primary zones".to_owned());
+    }
     let value = serde_json::to_vec(&names)?;
-    let mut backoff = INITIAL_BACKOFF;
+    let mut backoff = RETRY_BACKOFF;
     let write_with_retries = async {
         while let Err(error) = put_zones_if_changed(&client, &value).await {
             tracing::debug!(error = %chain(&error), "the zones cannot be noted yet");
-            tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(MAX_BACKOFF);
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     };
     tokio::select! {

@@ -43,6 +43,10 @@ const MAX_ENTRY_BYTES: usize = 256 * 1024;
 /// How often a server deletes the entries beyond [`MAX_CHANGES_PER_ZONE`].
 const TRIM_INTERVAL: Duration = Duration::from_secs(3600);
 const MAX_DELETES_PER_TXN: usize = 100;
+/// A change with this many edits, at 64 bytes each, would not fit into an entry.
+const MAX_EDITS: usize = MAX_ENTRY_BYTES / 64;
+/// Number of hexadecimal digits at the start of an ID that hold its time.
+const TIMESTAMP_DIGITS: usize = 12;
 
 /// The principal and request responsible for a change.
 #[derive(Clone, Debug)]
@@ -132,7 +136,7 @@ pub fn with_names(value: &[u8], rename: &dyn Fn(&str) -> Option<String>) -> Opti
 
 /// Returns the Unix time in milliseconds at which the entry with this key was written.
 pub fn written_ms(key: &str) -> Option<u64> {
-    u64::from_str_radix(key.rsplit('/').next()?.get(..12)?, 16).ok()
+    u64::from_str_radix(key.rsplit('/').next()?.get(..TIMESTAMP_DIGITS)?, 16).ok()
 }
 
 fn pack(data: &NameData) -> Result<Option<serde_json::Value>, HistoryError> {
@@ -151,6 +155,7 @@ fn unpack(value: Option<&serde_json::Value>) -> Result<NameData, HistoryError> {
 
 /// Returns a sequence number within the millisecond, so that the changes of one transaction sort in order.
 fn next_sequence_number(timestamp_ms: u64) -> u8 {
+    // The low byte counts, and the bits above it hold the latest time. A later time resets the count.
     static NEXT: AtomicU64 = AtomicU64::new(0);
     NEXT.fetch_max(timestamp_ms << 8, Relaxed);
     NEXT.fetch_add(1, Relaxed).to_le_bytes()[0]
@@ -180,12 +185,14 @@ pub fn entry_ops<'a>(
             edits: Vec::new(),
         };
         // Skip serializing the edits if there are too many to fit, whatever their contents.
-        for edit in edits.iter().filter(|_| edits.len() < MAX_ENTRY_BYTES / 64) {
-            stored.edits.push(StoredEdit {
-                name: edit.name.to_string(),
-                before: pack(&edit.before)?,
-                after: pack(&edit.after)?,
-            });
+        if edits.len() < MAX_EDITS {
+            for edit in edits {
+                stored.edits.push(StoredEdit {
+                    name: edit.name.to_string(),
+                    before: pack(&edit.before)?,
+                    after: pack(&edit.after)?,
+                });
+            }
         }
         let mut value = serde_json::to_vec(&stored)?;
         if value.len() > MAX_ENTRY_BYTES {
@@ -232,10 +239,10 @@ pub async fn list(
     limit: usize,
 ) -> Result<(Vec<Change>, Option<String>), chainfire_client::Error> {
     let start = prefix(zone);
-    let end = before.map_or_else(
-        || chainfire_client::prefix_end(start.as_bytes()),
-        |before| format!("{start}{before}").into(),
-    );
+    let end = match before {
+        Some(before) => format!("{start}{before}").into(),
+        None => chainfire_client::prefix_end(start.as_bytes()),
+    };
     let request = RangeRequest {
         key: start.into(),
         range_end: end,
@@ -253,15 +260,14 @@ pub async fn list(
             None
         }
     };
-    let last = reply.kvs.last().filter(|_| reply.more);
-    let last = last.and_then(|kv| {
-        std::str::from_utf8(&kv.key)
-            .ok()?
-            .rsplit('/')
-            .next()
-            .map(str::to_owned)
-    });
-    Ok((reply.kvs.iter().filter_map(change).collect(), last))
+    let mut next_id = None;
+    if reply.more
+        && let Some(last) = reply.kvs.last()
+        && let Ok(key) = std::str::from_utf8(&last.key)
+    {
+        next_id = key.rsplit('/').next().map(str::to_owned);
+    }
+    Ok((reply.kvs.iter().filter_map(change).collect(), next_id))
 }
 
 /// Returns the change with the given ID, if it exists.
@@ -357,13 +363,12 @@ mod tests {
         let value = serde_json::to_vec(&stored).unwrap();
         let key = format!("{}000000000005aabbccdd", prefix(zone));
         let change = parse_entry(zone, key.as_bytes(), &value).unwrap();
-        assert_eq!(
-            (change.id.as_str(), change.timestamp_ms),
-            ("000000000005aabbccdd", 5)
-        );
+        assert_eq!(change.id.as_str(), "000000000005aabbccdd");
+        assert_eq!(change.timestamp_ms, 5);
         assert_eq!(change.edits, Some(vec![edit.clone()]));
         let (ops, id) = entry_ops([(zone, &[edit][..])], &author).unwrap();
-        assert_eq!((ops.len(), id.len()), (1, 20));
+        assert_eq!(ops.len(), 1);
+        assert_eq!(id.len(), 20);
     }
 
     #[test]

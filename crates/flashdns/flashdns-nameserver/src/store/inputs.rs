@@ -1,8 +1,8 @@
 //! Storage of the [`RenderInputs`] for rendering transfers: the signing time and the addresses of external ALIAS
 //! targets.
 //!
-//! A primary zone stores them in its head, where earlier releases preserve but ignore them. The built-in
-//! zones share [`KEY`].
+//! A primary zone stores them in its head (its metadata record), where earlier releases preserve but ignore
+//! them. The built-in zones share [`KEY`].
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
@@ -54,15 +54,18 @@ impl TreeId {
         last_seen: &mut Arc<PrimaryZones>,
         is_relevant: fn(&Snapshot) -> bool,
     ) -> Vec<Self> {
-        let old = std::mem::replace(last_seen, shared.primaries.load_full());
-        let changes = last_seen.changes_since(&old).into_iter();
-        let zones =
-            changes.filter_map(|(old, new)| old.into_iter().chain(new).find(|zone| is_relevant(zone.tree())));
-        let built_in = is_relevant(&shared.published.load()).then_some(Self::BuiltIn);
-        zones
-            .map(|zone| Self::Primary(zone.id.clone()))
-            .chain(built_in)
-            .collect()
+        let previous = std::mem::replace(last_seen, shared.primaries.load_full());
+        let mut trees = Vec::new();
+        for (old, new) in last_seen.changes_since(&previous) {
+            let mut versions = old.into_iter().chain(new);
+            if let Some(zone) = versions.find(|zone| is_relevant(zone.tree())) {
+                trees.push(Self::Primary(zone.id.clone()));
+            }
+        }
+        if is_relevant(&shared.published.load()) {
+            trees.push(Self::BuiltIn);
+        }
+        trees
     }
 }
 
@@ -86,10 +89,9 @@ struct StoredInputs {
 fn read_targets(lines: &[String]) -> Targets {
     let parse_line = |line: &String| {
         let mut words = line.split(' ');
-        Some((
-            words.next()?.parse().ok()?,
-            words.map(|word| word.parse().ok()).collect::<Option<_>>()?,
-        ))
+        let name = words.next()?.parse().ok()?;
+        let addresses = words.map(|word| word.parse().ok()).collect::<Option<_>>()?;
+        Some((name, addresses))
     };
     lines.iter().filter_map(parse_line).collect()
 }
@@ -157,13 +159,19 @@ impl Head {
     }
 
     pub fn set_chain(&mut self, is_served: bool) {
-        self.set_metadata(NSEC_CHAIN, Vec::from_iter(is_served.then(|| "1".to_owned())));
+        let values = if is_served {
+            vec!["1".to_owned()]
+        } else {
+            Vec::new()
+        };
+        self.set_metadata(NSEC_CHAIN, values);
     }
 
     fn set_metadata(&mut self, kind: &str, values: Vec<String>) {
-        self.options.metadata.remove(kind);
-        self.options
-            .metadata
-            .extend((!values.is_empty()).then(|| (kind.to_owned(), values)));
+        if values.is_empty() {
+            self.options.metadata.remove(kind);
+        } else {
+            self.options.metadata.insert(kind.to_owned(), values);
+        }
     }
 }

@@ -10,7 +10,10 @@ pub(crate) fn changes<'a, K: Ord, V: PartialEq>(
 ) -> Vec<(&'a K, Option<&'a V>, Option<&'a V>)> {
     let change = |item| match item {
         DiffItem::Add(key, new) => (key, None, Some(new)),
-        DiffItem::Update { old, new } => (new.0, Some(old.1), Some(new.1)),
+        DiffItem::Update {
+            old: (_, old),
+            new: (key, new),
+        } => (key, Some(old), Some(new)),
         DiffItem::Remove(key, old) => (key, Some(old), None),
     };
     old.diff(new).map(change).collect()
@@ -51,12 +54,15 @@ mod tests {
 
     /// A value that counts how often it is compared.
     #[derive(Clone)]
-    struct CountingValue<'a>(&'a Cell<usize>, bool);
+    struct CountingValue<'a> {
+        comparisons: &'a Cell<usize>,
+        is_changed: bool,
+    }
 
     impl PartialEq for CountingValue<'_> {
         fn eq(&self, other: &Self) -> bool {
-            self.0.set(self.0.get() + 1);
-            self.1 == other.1
+            self.comparisons.set(self.comparisons.get() + 1);
+            self.is_changed == other.is_changed
         }
     }
 
@@ -64,9 +70,23 @@ mod tests {
     fn one_change_among_many_entries_compares_few() {
         let comparisons = Cell::new(0);
         let old: OrdMap<u32, CountingValue<'_>> = (0..20_000_u32)
-            .map(|key| (key, CountingValue(&comparisons, false)))
+            .map(|key| {
+                (
+                    key,
+                    CountingValue {
+                        comparisons: &comparisons,
+                        is_changed: false,
+                    },
+                )
+            })
             .collect();
-        let new = old.update(12_345, CountingValue(&comparisons, true));
+        let new = old.update(
+            12_345,
+            CountingValue {
+                comparisons: &comparisons,
+                is_changed: true,
+            },
+        );
         assert_eq!(changes(&old, &new).len(), 1);
         assert!(comparisons.get() < 200, "{comparisons:?}");
     }

@@ -40,7 +40,9 @@ pub(crate) fn is_worthwhile(entries: &Entries) -> bool {
 fn inputs_digest(zones: &Zones, entries: &Entries) -> Digest {
     let mut hash = Context::new(&SHA256);
     hash.update(format!("flashdns-parsed 1 {} {zones:?}", hearth_service::version()).as_bytes());
-    entries.pages().for_each(|page| hash.update(page));
+    for page in entries.pages() {
+        hash.update(page);
+    }
     hash.finish()
 }
 
@@ -86,7 +88,10 @@ pub(crate) fn store(dir: &Path, entries: &Entries, parsed: Option<ParsedCatalog>
 /// Loads the cached catalog. Returns `None` if the file is missing, damaged, or was built from other inputs.
 pub fn load(dir: &Path, zones: &Zones, entries: &Entries) -> Option<Catalog> {
     let mut file = File::open(dir.join(FILE)).ok()?;
-    read_chunk(&mut file).filter(|stored_digest| stored_digest == inputs_digest(zones, entries).as_ref())?;
+    let stored_digest = read_chunk(&mut file)?;
+    if stored_digest != inputs_digest(zones, entries).as_ref() {
+        return None;
+    }
     let mut catalog = Catalog::new();
     zones.add_to(&mut catalog).ok()?;
     catalog.reserve(file.metadata().ok()?.len().try_into().ok()?);

@@ -99,6 +99,7 @@ pub enum LoadError {
 pub fn load(dir: &Path) -> Result<Option<SavedState>, LoadError> {
     let path = dir.join(FILE);
     let saved = match read(&path, MAGIC) {
+        // A file in the older format has another magic, so it first appears to be damaged.
         Err(LoadError::Damaged(_)) => read(&path, JSON_MAGIC)?.map(SavedAsJson::read),
         body => body?.map(SavedRecord::read),
     };
@@ -171,6 +172,7 @@ mod tests {
         };
         store(dir.path(), &saved).unwrap();
         assert_eq!(load(dir.path()).unwrap(), Some(saved.clone()));
+
         let path = dir.path().join(FILE);
         let intact = fs::read(&path).unwrap();
         for offset in 0..intact.len() {
@@ -189,6 +191,7 @@ mod tests {
         }
         store(dir.path(), &saved).unwrap();
         assert_eq!(load(dir.path()).unwrap(), Some(saved.clone()));
+
         let legacy_json = br#"{"cluster":18446744073709551615,"serial_revision":9,"entries":[["/k","v",7]]}"#;
         write(&path, "flashdns-state 1", legacy_json).unwrap();
         assert_eq!(load(dir.path()).unwrap(), Some(saved));

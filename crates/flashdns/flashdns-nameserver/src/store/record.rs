@@ -150,14 +150,15 @@ impl StoredSet {
 pub fn parse_key(key: &[u8]) -> Result<(DnsName, DnsName), RecordError> {
     let text = std::str::from_utf8(key).map_err(|_| RecordError::Key)?;
     let rest = text.strip_prefix(ZONES_PREFIX).ok_or(RecordError::Key)?;
-    let (zone, rest) = rest.split_once('/').ok_or(RecordError::Key)?;
-    let name = rest.strip_prefix("names/").ok_or(RecordError::Key)?;
-    let parsed: (DnsName, DnsName) = (zone.parse()?, name.parse()?);
+    let (zone_text, rest) = rest.split_once('/').ok_or(RecordError::Key)?;
+    let name_text = rest.strip_prefix("names/").ok_or(RecordError::Key)?;
+    let zone: DnsName = zone_text.parse()?;
+    let name: DnsName = name_text.parse()?;
     // Accept only the canonical spelling. Otherwise two keys could hold the same name.
-    if !is_canonical(zone, &parsed.0) || !is_canonical(name, &parsed.1) {
+    if !is_canonical(zone_text, &zone) || !is_canonical(name_text, &name) {
         return Err(RecordError::Key);
     }
-    Ok(parsed)
+    Ok((zone, name))
 }
 
 /// Returns whether `text` is the canonical spelling of `name`. Plain lower-case text is accepted without
@@ -183,10 +184,9 @@ pub fn parse_value(value: &[u8]) -> Result<NameData, RecordError> {
         return Err(RecordError::ConflictingSets);
     }
     let mut data = NameData::from(sets);
-    stored
-        .extras
-        .into_iter()
-        .try_for_each(|extras| extras.add_to(&mut data))?;
+    if let Some(extras) = stored.extras {
+        extras.add_to(&mut data)?;
+    }
     Ok(data)
 }
 
@@ -207,11 +207,7 @@ pub fn hex(bytes: &[u8]) -> String {
 }
 
 pub fn unhex(text: &str) -> Option<Box<[u8]>> {
-    if !text.len().is_multiple_of(2) || !text.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        return None;
-    }
-    let digit_pair = |digit_pair: &[u8]| u8::from_str_radix(std::str::from_utf8(digit_pair).ok()?, 16).ok();
-    text.as_bytes().chunks(2).map(digit_pair).collect()
+    hex::decode(text).ok().map(Vec::into_boxed_slice)
 }
 
 #[cfg(test)]

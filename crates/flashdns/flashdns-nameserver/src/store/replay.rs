@@ -2,6 +2,7 @@
 //!
 //! Chainfire keeps an hour of history. Reverting those changes from the current contents gives the contents of an hour ago.
 //! Replaying them in order then gives a new server the same journal as one that ran all the time.
+//! Changes come from two sources, which are watched separately: stored records and the names of running VMs.
 
 use std::{
     collections::BTreeMap,
@@ -72,6 +73,7 @@ pub(crate) fn rewind(
     {
         let (revision_after, previous) = match event {
             WatchEvent::Put { kv, prev } => {
+                // The key existed before, but the event lacks its previous value.
                 if prev.is_none() && kv.create_revision != kv.mod_revision {
                     return None;
                 }
@@ -98,7 +100,7 @@ pub(crate) struct ReorderBuffer {
 
 impl ReorderBuffer {
     pub(crate) fn push(&mut self, event: WatchEvent) {
-        self.waiting_since = self.waiting_since.or_else(|| Some(Instant::now()));
+        self.waiting_since.get_or_insert_with(Instant::now);
         let changes = self.pending.entry(revision(&event)).or_default();
         changes.push(event.into());
     }
@@ -118,12 +120,14 @@ impl ReorderBuffer {
     /// order.
     pub(crate) fn take(&mut self, synced_revision: i64, now: Instant) -> (i64, Vec<Change>) {
         let is_overdue = self.deadline().is_some_and(|deadline| deadline <= now);
-        let newest = self.newest_revision().filter(|_| is_overdue);
-        let until = newest.map_or(synced_revision, |newest| newest.max(synced_revision));
+        let until = match self.newest_revision() {
+            Some(newest) if is_overdue => newest.max(synced_revision),
+            _ => synced_revision,
+        };
         let later = self.pending.split_off(&(until + 1));
         let ready = std::mem::replace(&mut self.pending, later);
         if !ready.is_empty() {
-            self.waiting_since = self.newest_revision().map(|_| now);
+            self.waiting_since = if self.pending.is_empty() { None } else { Some(now) };
         }
         (until, ready.into_values().flatten().collect())
     }

@@ -306,8 +306,10 @@ impl SecondaryZones {
 
     /// The closest zone at or above a name.
     pub fn enclosing(&self, name: &DnsName) -> Option<&Arc<SecondaryZone>> {
-        let first = (self.count() > 0).then(|| name.clone());
-        std::iter::successors(first, DnsName::parent).find_map(|apex| self.get(&apex))
+        if self.by_name.is_empty() {
+            return None;
+        }
+        std::iter::successors(Some(name.clone()), DnsName::parent).find_map(|apex| self.get(&apex))
     }
 }
 

@@ -273,15 +273,16 @@ impl State {
         if let Some(parsed) = parsed {
             self.catalog = parsed;
             self.raise_serial(saved.serial_revision);
-            saved
-                .entries
-                .without_prefix(record::ZONES_PREFIX.as_bytes())
-                .for_each(|entry| self.put(&entry));
+            for entry in saved.entries.without_prefix(record::ZONES_PREFIX.as_bytes()) {
+                self.put(&entry);
+            }
             for entry in saved.entries.with_prefix(self.domain_prefix.clone().as_bytes()) {
                 self.track_common_name(&entry.key, true);
             }
         } else {
-            saved.entries.iter().for_each(|entry| self.put(&entry));
+            for entry in saved.entries.iter() {
+                self.put(&entry);
+            }
         }
         self.entries = saved.entries;
         self.load_primaries();
@@ -347,10 +348,8 @@ impl State {
             .entries
             .with_prefix(prefix.as_bytes())
             .filter_map(|entry| {
-                Some((
-                    self.record_name(&entry.key).ok().filter(is_after_cursor)?,
-                    entry.value,
-                ))
+                let name = self.record_name(&entry.key).ok().filter(is_after_cursor)?;
+                Some((name, entry.value))
             })
             .take(limit.saturating_add(1))
             .map(|(name, value)| ListedName {
@@ -360,42 +359,47 @@ impl State {
             })
             .collect();
         if let Some(project) = self.zones.project_of_zone(zone) {
-            let prefix = format!("{}{project}/", names::PREFIX);
-            let running = self.entries.with_prefix(prefix.as_bytes());
-            let running = running.filter_map(|entry| self.parse_entry(&entry.key, &entry.value).ok());
-            names.extend(running.filter_map(|content| match content {
-                EntryContent::Host(name, hosts) => Some(ListedName {
-                    data: hosts.first().map(Host::records).unwrap_or_default().into(),
-                    name,
-                    is_vm: true,
-                }),
-                EntryContent::Records(..) => None,
-            }));
+            names.extend(self.running_vms(&project));
             names.retain(|listed| is_after_cursor(&listed.name));
             names.sort_by_cached_key(|listed| (listed.name.to_string(), listed.is_vm));
         }
+
         // A name that has both stored records and a running VM is listed twice. Do not split the pair across
         // pages.
         let mut end = limit.min(names.len());
-        while end > 0
-            && names
-                .get(end)
-                .is_some_and(|next| names.get(end - 1).is_some_and(|last| last.name == next.name))
-        {
+        while end > 0 && end < names.len() && names[end - 1].name == names[end].name {
             end += 1;
         }
         let has_more = names.len() > end;
         names.truncate(end);
-        let entries = self.entries.with_prefix(prefix.as_bytes());
-        let (stored, stored_bytes) = entries.fold((0, 0), |(count, bytes), entry| {
-            (count + 1, bytes + entry.key.len() + entry.value.len())
-        });
+
+        let mut stored_names = 0;
+        let mut stored_bytes = 0;
+        for entry in self.entries.with_prefix(prefix.as_bytes()) {
+            stored_names += 1;
+            stored_bytes += entry.key.len() + entry.value.len();
+        }
         NamePage {
             names,
             has_more,
-            stored_names: stored,
+            stored_names,
             stored_bytes,
         }
+    }
+
+    fn running_vms(&self, project: &hearth_types::Name) -> Vec<ListedName> {
+        let prefix = format!("{}{project}/", names::PREFIX);
+        let mut vms = Vec::new();
+        for entry in self.entries.with_prefix(prefix.as_bytes()) {
+            if let Ok(EntryContent::Host(name, hosts)) = self.parse_entry(&entry.key, &entry.value) {
+                vms.push(ListedName {
+                    data: hosts.first().map(Host::records).unwrap_or_default().into(),
+                    name,
+                    is_vm: true,
+                });
+            }
+        }
+        vms
     }
 
     /// Builds a separate state from Chainfire's contents at `revision`. The caller applies the later changes
@@ -425,6 +429,7 @@ impl State {
         next.entries = entries;
         next.primaries.hosts_revision = revision;
         next.load_primaries();
+
         // The new state must not fall below a serial that this server published up to `revision`, even if the
         // listing no longer accounts for that serial.
         let published_serial = self.serial_revision;
@@ -436,6 +441,7 @@ impl State {
             // The entries of a restored backup have old revisions, but secondaries only follow a serial that rises.
             next.serial_revision = revision;
         }
+
         next.catalog.track_changes(true);
         next.needs_journal_reset = false;
         lock(&next.journal).restart(Some(next.serial_revision));
@@ -448,14 +454,12 @@ impl State {
         let is_marker = |entry: &Entry| *entry.key == *record::SERIAL_KEY.as_bytes();
         let mut old = old.iter().peekable();
         let mut is_equal = true;
-        // Merge the two sorted sequences. The final `None` removes the old entries that remain after the last
-        // new one.
-        for entry in new.iter().map(Some).chain([None]) {
-            while let Some(deleted) = old.next_if(|old| entry.as_ref().is_none_or(|new| old.key < new.key)) {
+        // Merge the two sorted sequences. An old entry that sorts before the next new one has been deleted.
+        for entry in new.iter() {
+            while let Some(deleted) = old.next_if(|old| old.key < entry.key) {
                 is_equal &= is_marker(&deleted);
                 self.withdraw(&deleted.key);
             }
-            let Some(entry) = entry else { break };
             let is_unchanged = old
                 .next_if(|old| old.key == entry.key)
                 .is_some_and(|old| old == entry);
@@ -465,6 +469,10 @@ impl State {
             } else {
                 self.put(&entry);
             }
+        }
+        for deleted in old {
+            is_equal &= is_marker(&deleted);
+            self.withdraw(&deleted.key);
         }
         is_equal
     }
@@ -529,8 +537,8 @@ impl State {
                 }
                 Change::Delete { key, mod_revision } => {
                     self.entries.replace(&key, None);
-                    if let Some(unread) = &mut self.deferred_errors {
-                        unread.remove(&key);
+                    if let Some(errors) = &mut self.deferred_errors {
+                        errors.remove(&key);
                     }
                     self.withdraw(&key);
                     if *key != *record::SERIAL_KEY.as_bytes() {
@@ -547,48 +555,48 @@ impl State {
 
     /// Applies an entry according to its key, and raises the serial.
     fn put(&mut self, entry: &Entry) {
-        let key = &entry.key;
-        let value = &entry.value;
-        let mod_revision = entry.mod_revision;
-        let (outcome, serial_revision) = if *key == *record::SERIAL_KEY.as_bytes() {
-            match parse_serial_marker(value) {
-                Ok(marker) => {
-                    self.needs_journal_reset |= marker > self.serial_revision;
-                    (Ok(()), marker)
-                }
-                Err(error) => (Err(error), 0),
-            }
-        } else if *key == *record::SETTLE_KEY.as_bytes() || *key == *record::SERVED_KEY.as_bytes() {
+        let outcome = if *entry.key == *record::SERIAL_KEY.as_bytes() {
+            self.load_serial_marker(&entry.value)
+        } else {
+            self.raise_serial(entry.mod_revision);
+            self.load_entry(entry)
+        };
+        self.record_outcome(&entry.key, outcome);
+    }
+
+    /// Raises the serial to the marker's value. The marker's own revision does not count.
+    fn load_serial_marker(&mut self, value: &[u8]) -> Result<(), EntryError> {
+        let marker = parse_serial_marker(value)?;
+        self.needs_journal_reset |= marker > self.serial_revision;
+        self.raise_serial(marker);
+        Ok(())
+    }
+
+    fn load_entry(&mut self, entry: &Entry) -> Result<(), EntryError> {
+        let Entry { key, value, .. } = entry;
+        if *key == *record::SETTLE_KEY.as_bytes() || *key == *record::SERVED_KEY.as_bytes() {
             self.needs_journal_reset = true;
-            (Ok(()), mod_revision)
         } else if *key == *inputs::KEY.as_bytes() {
             // Until this key first appears, secondaries may have received their signatures from an earlier
             // release.
             self.needs_journal_reset |= self.entries.get(key).is_none();
             self.catalog.set_inputs(inputs::parse(value));
-            (Ok(()), mod_revision)
         } else if *key == *cookies::KEY.as_bytes() {
-            let parsed = Secrets::parse(self.sealer.as_deref(), value);
-            let parsed = parsed.map(|secrets| self.secrets = Some(secrets));
-            (parsed.map_err(EntryError::from), mod_revision)
+            self.secrets = Some(Secrets::parse(self.sealer.as_deref(), value)?);
         } else if key.starts_with(keys::PREFIX.as_bytes()) {
-            (self.load_tsig_key(key, value), mod_revision)
+            self.load_tsig_key(key, value)?;
         } else if key.starts_with(key_source::PREFIX.as_bytes()) {
             self.keys_changed = true;
-            (Ok(()), mod_revision)
         } else if key.starts_with(dnssec::PREFIX.as_bytes()) {
-            (self.load_dnssec_keys(key, value), mod_revision)
+            self.load_dnssec_keys(key, value)?;
         } else if secondary::is_key(key) {
-            let result = self.secondaries.set(key, Some((value, mod_revision)));
-            (result.map_err(EntryError::from), mod_revision)
+            self.secondaries.set(key, Some((value, entry.mod_revision)))?;
         } else if primary::is_key(key) {
-            // A head is loaded once its runs are among the entries.
-            (Ok(()), mod_revision)
+            // `load_primary` loads the zone once all of its records are among the entries.
         } else {
-            (self.load_records(key, value), mod_revision)
-        };
-        self.record_outcome(key, outcome);
-        self.raise_serial(serial_revision);
+            self.load_records(key, value)?;
+        }
+        Ok(())
     }
 
     fn record_outcome(&mut self, key: &Bytes, outcome: Result<(), EntryError>) {
@@ -618,11 +626,13 @@ impl State {
         if !key.starts_with(self.domain_prefix.as_bytes()) {
             return;
         }
-        let name = record::parse_key(key).ok().map(|(_, name)| name);
-        let Some(name) = name.filter(|name| self.zones.zone_of(name).is_some_and(|zone| zone != *domain))
-        else {
+        let Ok((_, name)) = record::parse_key(key) else {
             return;
         };
+        let looks_like_project_name = self.zones.zone_of(&name).is_some_and(|zone| zone != *domain);
+        if !looks_like_project_name {
+            return;
+        }
         let is_changed = if exists {
             self.common_names.insert(name.clone())
         } else {
@@ -671,20 +681,23 @@ impl State {
         let zone = zone.ok_or(DnssecError::Zone)?;
         let signing = StoredZone::parse(value)
             .and_then(|stored| stored.signing_config(&zone, self.sealer.as_deref(), &self.signatures));
-        let broken = || flashdns_core::dnssec::Zone::broken(zone.clone());
-        let (signing, error) = match signing {
-            Ok(signing) => (signing, None),
-            Err(error) => (broken(), Some(error)),
+        let result = match signing {
+            Ok(signing) => {
+                self.catalog.set_signing(&zone, Some(signing));
+                self.unsignable.remove(&zone);
+                Ok(())
+            }
+            Err(error) => {
+                let broken = flashdns_core::dnssec::Zone::broken(zone.clone());
+                self.catalog.set_signing(&zone, Some(broken));
+                self.unsignable.insert(zone);
+                Err(error.into())
+            }
         };
-        self.catalog.set_signing(&zone, Some(signing));
         // Journal steps do not contain signatures, so secondaries need a full transfer after the keys change.
         self.needs_journal_reset = true;
-        match error {
-            None => self.unsignable.remove(&zone),
-            Some(_) => self.unsignable.insert(zone),
-        };
         self.update_unsignable_metric();
-        error.map_or(Ok(()), |error| Err(error.into()))
+        result
     }
 
     fn update_unsignable_metric(&self) {
@@ -942,9 +955,9 @@ mod tests {
             load_listing(&mut state, 10, vec![config_entry(5)]);
             transfer(&mut state, 1);
             let next = state.rebuild_at(0, 20, config_revision.map(config_entry).into_iter().collect());
-            transferred_serial
-                .into_iter()
-                .for_each(|serial| transfer(&mut state, serial));
+            if let Some(serial) = transferred_serial {
+                transfer(&mut state, serial);
+            }
             state.replace(next);
             assert_eq!(
                 state
@@ -977,7 +990,8 @@ mod tests {
         assert_eq!(old.pending_serial_marker(), None);
         let mut fresh = state();
         load_listing(&mut fresh, 15, vec![vm("a", "10.77.0.1", 5), marker(12)]);
-        assert_eq!((old.snapshot().serial(), fresh.snapshot().serial()), (11, 11));
+        assert_eq!(old.snapshot().serial(), 11);
+        assert_eq!(fresh.snapshot().serial(), 11);
         assert_eq!(fresh.pending_serial_marker(), None);
     }
 
@@ -1017,6 +1031,8 @@ mod tests {
         parse_cache::store(dir.path(), &before.entries, before.to_parse_cache()).unwrap();
         let load = |zones: &Zones, state: &State| parse_cache::load(dir.path(), zones, &state.entries);
         after.restore(before.to_saved(), Some(load(&before.zones, &before).unwrap()));
+
+        // The cache is ignored if the zones differ or the file is damaged.
         let other_zones = Zones {
             reverse: Vec::new(),
             ..Zones::clone(&before.zones)
@@ -1033,6 +1049,7 @@ mod tests {
             assert!(load(&before.zones, &before).is_none());
         }
         parse_cache::store(dir.path(), &before.entries, before.to_parse_cache()).unwrap();
+
         let served_records = |state: &State| -> BTreeMap<_, _> {
             let names = state.snapshot().names_within(&DnsName::root()).into_iter();
             names
@@ -1061,6 +1078,8 @@ mod tests {
         assert!(served(&after, "b.p.h.i").is_empty());
         assert_eq!(after.snapshot().serial(), 11);
         assert_eq!(after.to_saved(), before.to_saved());
+
+        // With another cluster ID, the serial restarts from the revisions of that cluster.
         after.replace(after.rebuild_at(8, 3, Entries::from_iter([vm("c", "10.77.0.3", 2)])));
         assert_eq!(after.snapshot().serial(), 2);
         assert!(served(&after, "a.p.h.i").is_empty());
@@ -1094,6 +1113,7 @@ mod tests {
         let mut old = state();
         load_listing(&mut old, 10, vec![vm("a", "10.77.0.1", 5)]);
         old.apply_changes(18, changes());
+
         let mut restarted = state();
         restarted.restore(old.to_saved(), None);
         let shared_journal = restarted.journal();
@@ -1109,6 +1129,7 @@ mod tests {
             assert_eq!(steps(state, 12, 15), Some(vec![15]));
         }
         assert!(Arc::ptr_eq(&shared_journal, &restarted.journal));
+
         // An unreadable entry is reported only if it is still unreadable after the replay.
         let bad = |mod_revision| Entry {
             value: "{".into(),
@@ -1143,6 +1164,7 @@ mod tests {
         assert_eq!(steps(5, 13), Some(vec![11, 12, 13]));
         assert_eq!(steps(11, 13), Some(vec![12, 13]));
         assert_eq!(steps(4, 13), None);
+
         // A marker for a deletion that this server has seen leaves the journal intact.
         let marker = |value: &'static str, mod_revision| {
             Change::Put(Entry {
@@ -1156,7 +1178,9 @@ mod tests {
         // A marker that raises the serial resets the journal: another server saw a change that this one
         // missed.
         state.apply_changes(16, vec![marker("15", 16)]);
-        assert_eq!((steps(13, 15), steps(15, 15)), (None, Some(vec![])));
+        assert_eq!(steps(13, 15), None);
+        assert_eq!(steps(15, 15), Some(vec![]));
+
         // An out-of-order change gets no new serial until the settle key is written.
         let entry = |key: &'static str, value: &'static str, mod_revision| {
             Change::Put(Entry {
@@ -1173,10 +1197,12 @@ mod tests {
             vec![entry("/flashdns/v1/zones/h.i./names/late.h.i.", late, 19)],
         );
         assert!(state.take_unsettled());
-        assert_eq!((state.snapshot().serial(), steps(20, 20)), (20, None));
+        assert_eq!(state.snapshot().serial(), 20);
+        assert_eq!(steps(20, 20), None);
         state.apply_changes(21, vec![entry(record::SETTLE_KEY, "", 21)]);
         assert_eq!(state.snapshot().serial(), 21);
-        assert_eq!((steps(20, 21), steps(21, 21)), (None, Some(vec![])));
+        assert_eq!(steps(20, 21), None);
+        assert_eq!(steps(21, 21), Some(vec![]));
         assert_eq!(state.metrics.bad_entries.get(), 0);
     }
 
@@ -1195,6 +1221,7 @@ mod tests {
         );
         assert!(served(&state, "web.p.h.i").is_empty());
         assert_eq!(state.metrics.bad_entries.get(), 1);
+
         let stray = |key: &'static str| Entry {
             key: key.into(),
             value: r#"{"version":1,"sets":[]}"#.into(),

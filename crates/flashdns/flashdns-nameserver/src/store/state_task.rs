@@ -141,7 +141,10 @@ impl StateTask {
                 event = events.recv() => match event {
                     Some(event) => {
                         dirty |= self.handle(event);
-                        is_withheld &= !dirty;
+                        // An event that changes the state also publishes it.
+                        if dirty {
+                            is_withheld = false;
+                        }
                     }
                     None => break,
                 },
@@ -150,9 +153,9 @@ impl StateTask {
                     self.publish();
                 }
                 is_saved = wait_for_save(&mut saving) => {
-                    dirty |= !is_saved;
                     saving = None;
                     if !is_saved {
+                        dirty = true;
                         next_save = Instant::now() + SAVE_RETRY_DELAY;
                     }
                     next_save = next_save.max(Instant::now() + save_started.elapsed() * SAVE_PAUSE_FACTOR);
@@ -160,8 +163,21 @@ impl StateTask {
                 () = tokio::time::sleep_until(next_save), if dirty && saving.is_none() => {}
             }
         }
-        dirty |= saving.is_some() && !wait_for_save(&mut saving).await;
-        if !is_withheld && (!dirty || wait_for_save(&mut Some(self.save())).await) {
+
+        if saving.is_some() && !wait_for_save(&mut saving).await {
+            dirty = true;
+        }
+        // A state that is still withheld has not recovered from the crash, so the stop is not marked as
+        // clean.
+        if is_withheld {
+            return Ok(());
+        }
+        let is_saved = if dirty {
+            wait_for_save(&mut Some(self.save())).await
+        } else {
+            true
+        };
+        if is_saved {
             // If this write fails, the only effect is that the next start waits for Chainfire.
             let _ = std::fs::write(stopped_file, "");
         }
@@ -255,6 +271,7 @@ impl StateTask {
         }
         self.secondaries
             .store(Arc::new(self.state.resolve_zones().clone()));
+
         let snapshot = self.state.snapshot();
         let serial = snapshot.serial();
         self.metrics.serial.set(snapshot.serial().into());
@@ -262,6 +279,7 @@ impl StateTask {
         self.metrics.names.set(i64::try_from(names).unwrap_or(i64::MAX));
         self.metrics.batches.inc();
         self.published.store(Arc::new(snapshot));
+
         self.snapshots.send_replace(());
         self.health.set_ready();
         self.serial

@@ -67,7 +67,11 @@ impl ZoneTable {
             .map(|(name, ..)| name);
         for name in configured.chain(onward) {
             let members = self.catalogs.remove(name).flatten();
-            names.extend(members.iter().flat_map(Members::keys).chain([name]).cloned());
+            names.insert(name.clone());
+            // Members inherit their catalog's settings, so they change with it.
+            if let Some(members) = &members {
+                names.extend(members.keys().cloned());
+            }
             if settings.zones.get(name).is_some_and(|config| config.is_catalog) {
                 self.catalogs.insert(name.clone(), members);
             }
@@ -154,35 +158,26 @@ impl ZoneTable {
         let mut excluded = Vec::new();
         // If several catalogs list the zone, the current one keeps it (RFC 9432, 5.2). During the initial
         // load, catalogs arrive in any order, so the one with the oldest configuration wins.
-        let current = self
-            .secondaries
-            .get(name)
-            .filter(|_| self.is_initial_load_done)
-            .and_then(|zone| zone.definition.catalog.as_ref());
+        let current = match self.secondaries.get(name) {
+            Some(zone) if self.is_initial_load_done => zone.definition.catalog.as_ref(),
+            _ => None,
+        };
         let mut catalogs = Vec::from_iter(&self.catalogs);
         catalogs.sort_by_key(|(catalog, _)| {
-            (
-                Some(*catalog) != current,
-                self.settings.zones.get(*catalog).map(|config| config.generation),
-            )
+            let is_current = Some(*catalog) == current;
+            let generation = self.settings.zones.get(*catalog).map(|config| config.generation);
+            (!is_current, generation)
         });
         for (catalog, members) in catalogs {
             let Some(node) = members.as_ref().and_then(|members| members.get(name)) else {
                 continue;
             };
-            let earlier = chosen.as_ref().and_then(|config| config.catalog.clone());
-            match earlier
-                .map(Exclusion::OtherCatalog)
-                .or_else(|| self.exclusion(name))
-            {
-                Some(reason) => excluded.push((catalog.clone(), reason)),
-                None => {
-                    chosen = self
-                        .settings
-                        .zones
-                        .get(catalog)
-                        .map(|config| config.member_config(catalog, node))
-                }
+            if let Some(winner) = chosen.as_ref().and_then(|config| config.catalog.clone()) {
+                excluded.push((catalog.clone(), Exclusion::OtherCatalog(winner)));
+            } else if let Some(reason) = self.exclusion(name) {
+                excluded.push((catalog.clone(), reason));
+            } else if let Some(config) = self.settings.zones.get(catalog) {
+                chosen = Some(config.member_config(catalog, node));
             }
         }
         (chosen, excluded)
@@ -210,8 +205,10 @@ impl ZoneTable {
         {
             return Some(Exclusion::InsideBuiltIn(zone));
         }
-        (self.secondaries.count() >= self.limit && self.secondaries.get(member).is_none())
-            .then_some(Exclusion::Limit)
+        if self.secondaries.count() >= self.limit && self.secondaries.get(member).is_none() {
+            return Some(Exclusion::Limit);
+        }
+        None
     }
 
     fn set_secondary(
@@ -236,7 +233,11 @@ impl ZoneTable {
             refresh.update_status(|status| status.problem = None);
             refresh.config.send_replace(Some(definition.clone()));
         }
-        let records = records.or_else(|| Some(old?.records.clone()));
+        let records = match (records, old) {
+            (Some(records), _) => records,
+            (None, Some(old)) => old.records.clone(),
+            (None, None) => Arc::new(SecondaryTree::empty(name)),
+        };
         let zone = SecondaryZone {
             name: name.clone(),
             onward: self
@@ -246,7 +247,7 @@ impl ZoneTable {
                 .cloned()
                 .unwrap_or_default(),
             definition,
-            records: records.unwrap_or_else(|| Arc::new(SecondaryTree::empty(name))),
+            records,
             refresh,
             sorted: OnceLock::new(),
         };
@@ -279,7 +280,10 @@ mod tests {
         });
         let excluded = table.secondaries.excluded.iter();
         excluded
-            .map(|(zone, reasons)| format!("{zone} {}", reasons[0].1))
+            .map(|(zone, reasons)| {
+                let (_catalog, reason) = &reasons[0];
+                format!("{zone} {reason}")
+            })
             .collect()
     }
 
@@ -316,7 +320,8 @@ mod tests {
             None
         );
         assert!(set_members(&mut table, "one", &["a", "b.a", "z"]).is_empty());
-        assert!(table.secondaries.get(&name("z")).is_some() && !table.secondaries.is_complete);
+        assert!(table.secondaries.get(&name("z")).is_some());
+        assert!(!table.secondaries.is_complete);
         assert_eq!(
             set_members(&mut table, "two", &["a"]),
             ["a. it is transferred as a member of `one.`"]

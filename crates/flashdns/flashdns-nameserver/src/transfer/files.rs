@@ -25,7 +25,9 @@ const MAGIC: &str = "flashdns-copy 2";
 
 /// The directory that holds the saved zones.
 #[derive(Clone)]
-pub(super) struct SavedZoneDir(PathBuf);
+pub(super) struct SavedZoneDir {
+    path: PathBuf,
+}
 
 /// A secondary zone as read from disk.
 pub(super) struct SavedZone {
@@ -44,19 +46,21 @@ fn remove_if_present(path: &Path) -> io::Result<()> {
 
 impl SavedZoneDir {
     pub(super) fn new(data: &Path) -> Self {
-        Self(data.join("copies"))
+        Self {
+            path: data.join("copies"),
+        }
     }
 
     /// Returns the path of a zone's records. The name is hashed, because it may be too long for a file name.
     fn file_path(&self, zone: &DnsName, generation: i64) -> PathBuf {
-        self.0.join(hex::encode(digest(
+        self.path.join(hex::encode(digest(
             &SHA256,
             &[zone.wire(), &generation.to_be_bytes()].concat(),
         )))
     }
 
     fn link_path(&self, zone: &DnsName) -> PathBuf {
-        self.0
+        self.path
             .join(hex::encode(digest(&SHA256, zone.wire())))
             .with_extension("latest")
     }
@@ -64,7 +68,7 @@ impl SavedZoneDir {
     /// Returns the file that the zone's link points to.
     fn link_target(&self, zone: &DnsName) -> Option<PathBuf> {
         Some(
-            self.0
+            self.path
                 .join(fs::read_link(self.link_path(zone)).ok()?.file_name()?),
         )
     }
@@ -72,7 +76,11 @@ impl SavedZoneDir {
     /// Reads the copy that was transferred with these settings, or else the zone's latest copy.
     pub(super) fn read(&self, zone: &DnsName, generation: i64) -> io::Result<Option<SavedZone>> {
         let current = self.file_path(zone, generation);
-        let inherited = self.link_target(zone).filter(|_| !current.exists());
+        let inherited = if current.exists() {
+            None
+        } else {
+            self.link_target(zone)
+        };
         let path = inherited.as_ref().unwrap_or(&current);
         let Some(body) = persist::read(path, MAGIC).map_err(io::Error::other)? else {
             return Ok(None);
@@ -122,21 +130,24 @@ impl SavedZoneDir {
         remove_if_present(&staged)?;
         std::os::unix::fs::symlink(name, &staged)?;
         durable::rename(&staged, &link)?;
-        previous.map_or(Ok(()), |previous| durable::remove_file(&previous))
+        if let Some(previous) = previous {
+            durable::remove_file(&previous)?;
+        }
+        Ok(())
     }
 
     pub(super) fn remove(&self, zone: &DnsName) -> io::Result<()> {
-        self.link_target(zone)
-            .into_iter()
-            .chain([self.link_path(zone)])
-            .try_for_each(|path| durable::remove_file(&path))
+        if let Some(file) = self.link_target(zone) {
+            durable::remove_file(&file)?;
+        }
+        durable::remove_file(&self.link_path(zone))
     }
 
     /// Creates the directory, deletes incomplete temporary files, and returns the paths of the other files.
     pub(super) fn prepare(&self) -> io::Result<HashSet<PathBuf>> {
-        durable::create_dir_all(&self.0, durable::DEFAULT_DIR_MODE)?;
+        durable::create_dir_all(&self.path, durable::DEFAULT_DIR_MODE)?;
         let mut paths = HashSet::new();
-        for entry in fs::read_dir(&self.0)? {
+        for entry in fs::read_dir(&self.path)? {
             let path = entry?.path();
             if path.extension().is_some_and(|extension| extension == "new") {
                 remove_if_present(&path)?;

@@ -1,4 +1,6 @@
 //! Inbound zone transfers: queries a zone's primaries over TCP for the SOA, then for the changes.
+//!
+//! A route is a primary together with the local address from which it is contacted.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -8,6 +10,7 @@ use flashdns_core::{
     secondary::SecondaryTree,
     serial,
     tsig::{self, ReplyError, ReplyVerifier, Signer},
+    update::rcode::NOERROR,
 };
 use futures::{StreamExt, stream::FuturesUnordered};
 use hearth_service::{clock::now_s, tasks::chain};
@@ -19,7 +22,7 @@ use tokio::{
 };
 
 use super::remotes::{Remote, Route};
-use crate::{context::ServerContext, store::secondary::SecondaryConfig};
+use crate::{context::ServerContext, header, store::secondary::SecondaryConfig};
 
 /// Timeout for connecting to a primary and receiving the SOA.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -92,31 +95,15 @@ impl RefreshCheck<'_> {
     /// primary confirmed the current copy and no newer one was obtained.
     #[hearth_service::boxed]
     pub(super) async fn run(&self) -> Result<Option<TransferredZone>, TransferError> {
-        let key = self.config.key.as_ref().map(|name| {
-            let stored_key = self
-                .shared
-                .keys
-                .load()
-                .get(name)
-                .map(|stored_key| stored_key.key.clone());
-            stored_key.ok_or_else(|| TransferError::Key(name.clone()))
-        });
-        let key = key.transpose()?;
-        let mut candidates = Vec::new();
-        for &primary in &self.config.primaries {
-            let sources = self.shared.local_addresses.sources_for(primary);
-            let mut routes = Vec::from_iter(sources.into_iter().map(|source| Route { primary, source }));
-            routes.sort_by_key(|route| !self.shared.remotes.has_worked(*route));
-            candidates.extend(routes.first().map(|first| (*first, routes.get(1).copied())));
-        }
-        let mut round = CheckProgress {
-            candidates,
+        let key = self.tsig_key()?;
+        let mut progress = CheckProgress {
+            candidates: self.candidates(),
             error: None,
             confirmed: Vec::new(),
             consumed_notify: None,
         };
-        while !round.candidates.is_empty() {
-            let Some((attempt, session)) = self.find_newer(&mut round, key.as_ref()).await else {
+        while !progress.candidates.is_empty() {
+            let Some((attempt, session)) = self.find_newer(&mut progress, key.as_ref()).await else {
                 continue;
             };
             let _slot = self.shared.remotes.transfers.acquire().await;
@@ -126,34 +113,66 @@ impl RefreshCheck<'_> {
                     self.shared.remotes.note_success(attempt.route);
                     return Ok(Some(transferred));
                 }
-                other => round.finish(attempt.route, other.map(drop)),
+                other => progress.finish(attempt.route, other.map(drop)),
             }
         }
-        round
-            .confirmed
-            .iter()
-            .for_each(|route| self.shared.remotes.note_success(*route));
-        if round.confirmed.is_empty() {
-            Err(round.error.take().unwrap_or(TransferError::NoPrimary))
+        for route in &progress.confirmed {
+            self.shared.remotes.note_success(*route);
+        }
+        if progress.confirmed.is_empty() {
+            Err(progress.error.take().unwrap_or(TransferError::NoPrimary))
         } else {
             Ok(None)
         }
+    }
+
+    /// Returns the key that signs the queries, if the zone has one.
+    fn tsig_key(&self) -> Result<Option<Arc<tsig::Key>>, TransferError> {
+        let Some(name) = &self.config.key else {
+            return Ok(None);
+        };
+        match self.shared.keys.load().get(name) {
+            Some(stored_key) => Ok(Some(stored_key.key.clone())),
+            None => Err(TransferError::Key(name.clone())),
+        }
+    }
+
+    /// Returns a candidate for each primary. The source address that worked last time is tried first.
+    fn candidates(&self) -> Vec<Candidate> {
+        let mut candidates = Vec::new();
+        for &primary in &self.config.primaries {
+            let sources = self.shared.local_addresses.sources_for(primary);
+            let mut routes: Vec<Route> = sources
+                .into_iter()
+                .map(|source| Route { primary, source })
+                .collect();
+            routes.sort_by_key(|route| !self.shared.remotes.has_worked(*route));
+            if let Some(&route) = routes.first() {
+                candidates.push(Candidate {
+                    route,
+                    fallback: routes.get(1).copied(),
+                });
+            }
+        }
+        candidates
     }
 
     /// Queries the remaining primaries for their serials, concurrently with staggered starts. Returns the
     /// first one that has a version to transfer, with its open connection.
     async fn find_newer<'a>(
         &'a self,
-        round: &mut CheckProgress<'a>,
+        progress: &mut CheckProgress<'a>,
         key: Option<&'a Arc<tsig::Key>>,
     ) -> Option<(Attempt<'a>, Session)> {
-        let mut unprobed = round.candidates.clone().into_iter();
+        let mut unprobed = progress.candidates.clone().into_iter();
         let mut probes = FuturesUnordered::new();
         let probe = |route| async move { (route, self.probe(route, key).await) };
         let mut outstanding = unprobed.len();
-        let mut reprobe_routes = round.confirmed.clone();
+        let mut reprobe_routes = progress.confirmed.clone();
         while outstanding > 0 {
-            probes.extend(unprobed.next().map(|(route, _)| probe(route)));
+            if let Some(candidate) = unprobed.next() {
+                probes.push(probe(candidate.route));
+            }
             let notified = async {
                 sleep(PROBE_STAGGER).await;
                 self.wake.notified().await;
@@ -162,20 +181,25 @@ impl RefreshCheck<'_> {
                 next = probes.next() => match next? {
                     (_, Ok(Some(newer))) => return Some(newer),
                     (route, other) => {
-                        outstanding -= usize::from(!round.confirmed.contains(&route));
-                        reprobe_routes.extend(other.is_ok().then_some(route));
-                        round.finish(route, other.map(drop));
+                        let is_reprobe = progress.confirmed.contains(&route);
+                        if !is_reprobe {
+                            outstanding -= 1;
+                        }
+                        if other.is_ok() {
+                            reprobe_routes.push(route);
+                        }
+                        progress.finish(route, other.map(drop));
                     }
                 },
                 () = sleep(PROBE_STAGGER), if unprobed.len() > 0 => {}
                 // Waiting for an unresponsive primary must neither delay the handling of a NOTIFY nor let the
                 // zone expire. On a NOTIFY, query the primaries that have already confirmed again.
                 () = notified, if !reprobe_routes.is_empty() => {
-                    round.consumed_notify = Some(self.wake);
+                    progress.consumed_notify = Some(self.wake);
                     probes.extend(reprobe_routes.drain(..).map(probe));
                 }
-                () = sleep_until(self.deadline), if !round.confirmed.is_empty() && unprobed.len() == 0 => {
-                    round.candidates.clear();
+                () = sleep_until(self.deadline), if !progress.confirmed.is_empty() && unprobed.len() == 0 => {
+                    progress.candidates.clear();
                     break;
                 }
             }
@@ -204,7 +228,8 @@ impl RefreshCheck<'_> {
             primary,
             key,
             remote,
-            _slots: (slot, remotes.connections.acquire().await.ok()),
+            _primary_slot: slot,
+            _global_slot: remotes.connections.acquire().await.ok(),
         };
         let started = Instant::now();
         let Ok(probe_result) = timeout(PROBE_TIMEOUT, Box::pin(attempt.query_serial())).await else {
@@ -228,10 +253,17 @@ impl RefreshCheck<'_> {
     }
 }
 
+/// A primary that has not been checked yet.
+#[derive(Clone, Copy)]
+struct Candidate {
+    route: Route,
+    /// The route from another source address, to try if `route` fails.
+    fallback: Option<Route>,
+}
+
 /// The progress of a [`RefreshCheck`].
 struct CheckProgress<'a> {
-    /// The route to each remaining primary, with the fallback route to try if it fails.
-    candidates: Vec<(Route, Option<Route>)>,
+    candidates: Vec<Candidate>,
     /// The most recent error, which is returned if no primary confirms the copy.
     error: Option<TransferError>,
     /// The routes whose primaries confirmed that the copy is current.
@@ -253,10 +285,18 @@ impl CheckProgress<'_> {
     /// Records the result of a route and removes it from the candidates. After a failure that the source
     /// address may have caused, adds the fallback route.
     fn finish(&mut self, route: Route, result: Result<(), TransferError>) {
-        let position = self.candidates.iter().position(|(first, _)| *first == route);
-        let fallback = position.and_then(|index| self.candidates.remove(index).1);
+        let position = self
+            .candidates
+            .iter()
+            .position(|candidate| candidate.route == route);
+        // A route that is probed again after a NOTIFY is no longer a candidate.
+        let candidate = position.map(|index| self.candidates.remove(index));
         match result {
-            Ok(()) => self.confirmed.extend(position.map(|_| route)),
+            Ok(()) => {
+                if candidate.is_some() {
+                    self.confirmed.push(route);
+                }
+            }
             // The primary accepted this source address, so skip the fallback, whose refusal would hide the
             // real cause.
             Err(error @ (TransferError::OlderSerial(..) | TransferError::TimedOut(_))) => {
@@ -268,7 +308,12 @@ impl CheckProgress<'_> {
                 self.error = Some(TransferError::Reply(primary, cause))
             }
             Err(error) => {
-                self.candidates.extend(fallback.map(|route| (route, None)));
+                if let Some(fallback) = candidate.and_then(|candidate| candidate.fallback) {
+                    self.candidates.push(Candidate {
+                        route: fallback,
+                        fallback: None,
+                    });
+                }
                 self.error = Some(error);
             }
         }
@@ -284,7 +329,8 @@ struct Attempt<'a> {
     primary: SocketAddr,
     key: Option<&'a Arc<tsig::Key>>,
     remote: Arc<Remote>,
-    _slots: (Option<OwnedSemaphorePermit>, Option<SemaphorePermit<'a>>),
+    _primary_slot: Option<OwnedSemaphorePermit>,
+    _global_slot: Option<SemaphorePermit<'a>>,
 }
 
 impl Attempt<'_> {
@@ -311,17 +357,14 @@ impl Attempt<'_> {
     /// once with AXFR on a new connection.
     #[hearth_service::boxed]
     async fn fetch(&self, session: Session) -> Result<Option<TransferredZone>, TransferError> {
-        let local_serial = self
-            .check
-            .records
-            .serial()
-            .filter(|_| self.check.serial_policy == SerialPolicy::Newer);
-        let error = match self
-            .transfer(session, local_serial.map_or(Query::Axfr, Query::Ixfr))
-            .await
-        {
+        // After a change of settings, the local serial says nothing about the primary's records.
+        let query = match self.check.records.serial() {
+            Some(serial) if self.check.serial_policy == SerialPolicy::Newer => Query::Ixfr(serial),
+            _ => Query::Axfr,
+        };
+        let error = match self.transfer(session, query).await {
             Err(error @ TransferError::Broken(..)) => error,
-            Err(error @ TransferError::Reply(..)) if local_serial.is_some() => error,
+            Err(error @ TransferError::Reply(..)) if query != Query::Axfr => error,
             other => return other,
         };
         tracing::debug!(zone = %self.zone, error = %chain(&error), "requesting the whole zone on a new connection");
@@ -444,17 +487,16 @@ impl Session {
             .map_err(|_| TransferError::NoResponse(attempt.primary))?
             .map_err(|error| TransferError::Broken(attempt.primary, error))?;
         attempt.remote.note_response();
-        let checked = self
-            .verifier
-            .as_mut()
-            .map_or(Ok(()), |replies| replies.check(&message, now_s()));
-        match checked {
+        let Some(verifier) = &mut self.verifier else {
+            return Ok(message);
+        };
+        let rcode = header::rcode(&message).unwrap_or(NOERROR);
+        match verifier.check(&message, now_s()) {
             Ok(()) => Ok(message),
             // Servers often do not sign a refusal, and its RCODE is more informative than a missing
             // signature.
-            Err(ReplyError::Unsigned) if message.get(3).is_some_and(|flags| flags & 0xf != 0) => {
-                let code = message.get(3).map_or(0, |flags| flags & 0xf);
-                Err(attempt.reply_error(IncomingError::Refused(code.into())))
+            Err(ReplyError::Unsigned) if rcode != NOERROR => {
+                Err(attempt.reply_error(IncomingError::Refused(rcode)))
             }
             Err(cause) => Err(TransferError::Signature(attempt.primary, cause)),
         }

@@ -37,6 +37,12 @@ pub(crate) fn is_local(address: IpAddr) -> bool {
     connect_udp(Some(address), (address, DNS_PORT).into()).is_ok()
 }
 
+/// Returns the address that packets to `peer` would be sent from, or `None` if they cannot be sent.
+fn effective_source(source: Option<IpAddr>, peer: SocketAddr) -> Option<IpAddr> {
+    let socket = connect_udp(source, peer).ok()?;
+    Some(socket.local_addr().ok()?.ip())
+}
+
 impl LocalAddresses {
     pub fn new(config: &FlashDnsConfig) -> Self {
         let listening = config
@@ -53,12 +59,14 @@ impl LocalAddresses {
 
     /// Returns whether the address is one at which this server is reached.
     pub(super) fn is_own(&self, address: IpAddr) -> bool {
-        self.service.iter().any(|list| list.contains(&address))
-            || (self
-                .listeners
-                .iter()
-                .any(|listener| covers(*listener, (address, DNS_PORT).into()))
-                && is_local(address))
+        if self.service.iter().any(|list| list.contains(&address)) {
+            return true;
+        }
+        let has_wildcard_listener = self
+            .listeners
+            .iter()
+            .any(|listener| covers(*listener, (address, DNS_PORT).into()));
+        has_wildcard_listener && is_local(address)
     }
 
     /// Returns the one or two source addresses to try for a peer, in order. `None` stands for the routing
@@ -67,13 +75,14 @@ impl LocalAddresses {
     ///
     /// Sends no packets. Nothing is cached, so the result follows a virtual address when it moves.
     pub(super) fn sources_for(&self, peer: SocketAddr) -> Vec<Option<IpAddr>> {
-        let local = |source| Some(connect_udp(source, peer).ok()?.local_addr().ok()?.ip());
-        let routed = local(None);
+        let routed = effective_source(None, peer);
+        // Prefers the routing table's choice if the list has it, and otherwise takes the first usable
+        // address.
         let choose = |list: &[IpAddr]| {
             let is_usable = |address: &IpAddr| {
                 address.is_ipv4() == peer.is_ipv4()
                     && address.is_loopback() == peer.ip().is_loopback()
-                    && local(Some(*address)).is_some()
+                    && effective_source(Some(*address), peer).is_some()
             };
             routed
                 .filter(|routed| list.contains(routed))

@@ -63,10 +63,16 @@ struct NotifyPlan {
 /// The last NOTIFY that was queued for each of a zone's targets.
 #[derive(Default)]
 struct SentState {
-    /// The serial and the TSIG key name, by target.
-    targets: BTreeMap<SocketAddr, (u32, Option<DnsName>)>,
+    targets: BTreeMap<SocketAddr, SentVersion>,
     /// The addresses of the zone's name servers, as last resolved.
     nameservers: Vec<SocketAddr>,
+}
+
+/// A target is notified again when either field changes.
+#[derive(PartialEq)]
+struct SentVersion {
+    serial: u32,
+    key_name: Option<DnsName>,
 }
 
 struct Notifier {
@@ -116,7 +122,8 @@ pub async fn run(
         };
         for id in changed {
             tokio::task::consume_budget().await;
-            if notifier.announce(&id, None) && queued.insert(id.clone()) {
+            let needs_lookup = notifier.announce(&id, None);
+            if needs_lookup && queued.insert(id.clone()) {
                 unresolved.push_back(id);
             }
         }
@@ -141,9 +148,15 @@ impl Notifier {
         for (old, new) in primaries.changes_since(&self.primaries) {
             let Some(zone) = new.or(old) else { continue };
             changed.insert(ZoneId::Primary(zone.id.clone()));
-            let [before, after] = [old, new]
-                .map(|zone| zone.map(|zone| (zone.options().distribution(), &zone.head.key_owners)));
-            if zone.is_catalog() && before != after {
+            // The members of a catalog zone inherit its NOTIFY targets and keys.
+            let has_same_distribution = match (old, new) {
+                (Some(old), Some(new)) => {
+                    old.options().distribution() == new.options().distribution()
+                        && old.head.key_owners == new.head.key_owners
+                }
+                _ => false,
+            };
+            if zone.is_catalog() && !has_same_distribution {
                 changed.extend(
                     primaries
                         .of_project(zone.head.project)
@@ -152,7 +165,9 @@ impl Notifier {
             }
         }
         for (_, old, new) in maps::changes(&self.secondaries.by_name, &secondaries.by_name) {
-            changed.extend(new.or(old).map(|zone| ZoneId::Secondary(zone.name.clone())));
+            if let Some(zone) = new.or(old) {
+                changed.insert(ZoneId::Secondary(zone.name.clone()));
+            }
         }
         self.primaries = primaries;
         self.secondaries = secondaries;
@@ -169,25 +184,26 @@ impl Notifier {
             is_member,
         };
         let has_catalog = self.shared.zones.catalog.is_some();
-        let (mut plan, uses_config) = match id {
-            ZoneId::BuiltIn(name) => (
-                empty_plan(
-                    name,
-                    &self.shared.published.load(),
-                    has_catalog && self.shared.zones.has_apex(name),
-                ),
-                true,
-            ),
+        match id {
+            ZoneId::BuiltIn(name) => {
+                let is_member = has_catalog && self.shared.zones.has_apex(name);
+                let mut plan = empty_plan(name, &self.shared.published.load(), is_member);
+                self.add_configured_targets(&mut plan);
+                Some(plan)
+            }
             ZoneId::Primary(id) => {
                 let zone = self.primaries.by_id.get(id)?;
                 let uses_config = self.config.include_primary_zones && zone.is_for_cluster_secondaries();
                 let is_member =
                     (uses_config && has_catalog) || self.primaries.catalogs_of(zone).next().is_some();
                 let mut plan = empty_plan(&zone.head.name, zone.tree(), is_member);
-                self.primaries
-                    .policies(zone)
-                    .for_each(|policy| self.add_targets(&mut plan, policy));
-                (plan, uses_config)
+                for policy in self.primaries.policies(zone) {
+                    self.add_targets(&mut plan, policy);
+                }
+                if uses_config {
+                    self.add_configured_targets(&mut plan);
+                }
+                Some(plan)
             }
             ZoneId::Secondary(name) => {
                 let zone = self
@@ -196,18 +212,19 @@ impl Notifier {
                     .filter(|zone| zone.records.soa().is_some())?;
                 let mut plan = empty_plan(name, zone.records.tree(), zone.definition.catalog.is_some());
                 self.add_targets(&mut plan, zone.policy());
-                (plan, false)
-            }
-        };
-        if uses_config {
-            for target in &self.config.notify {
-                plan.targets.entry(*target).or_default();
-            }
-            if self.config.notify_nameservers {
-                plan.nameservers.get_or_insert_default();
+                Some(plan)
             }
         }
-        Some(plan)
+    }
+
+    /// Adds the targets from the server's configuration. They get unsigned messages.
+    fn add_configured_targets(&self, plan: &mut NotifyPlan) {
+        for target in &self.config.notify {
+            plan.targets.entry(*target).or_default();
+        }
+        if self.config.notify_nameservers {
+            plan.nameservers.get_or_insert_default();
+        }
     }
 
     fn add_targets(&self, plan: &mut NotifyPlan, policy: TransferPolicy<'_>) {
@@ -241,16 +258,18 @@ impl Notifier {
     /// former targets. `resolved` updates the name servers' addresses. Returns whether the zone notifies its
     /// name servers, in which case the caller resolves them.
     fn announce(&mut self, id: &ZoneId, resolved: Option<Vec<SocketAddr>>) -> bool {
-        let mut message = Vec::new();
-        let plan = self
-            .plan(id)
-            .filter(|plan| !plan.targets.is_empty() || plan.nameservers.is_some());
-        let Some(mut plan) =
-            plan.filter(|plan| transfer::notify(&plan.tree, &plan.name, [0; 2], &mut message))
-        else {
+        let Some(mut plan) = self.plan(id) else {
             self.reset_zone(id);
             return false;
         };
+        let has_targets = !plan.targets.is_empty() || plan.nameservers.is_some();
+        // The message ID stays zero until the message is sent.
+        let mut message = Vec::new();
+        if !has_targets || !transfer::notify(&plan.tree, &plan.name, [0; 2], &mut message) {
+            self.reset_zone(id);
+            return false;
+        }
+
         let project = match id {
             ZoneId::Primary(id) => self.primaries.by_id.get(id).map(|zone| zone.head.project),
             _ => None,
@@ -265,14 +284,16 @@ impl Notifier {
                 plan.targets.entry(*target).or_insert_with(|| key.clone());
             }
         }
+
+        // Targets with the same key share one message. What remains in `previous` is no longer a target.
         let mut previous = std::mem::take(&mut sent.targets);
         for (target, key) in plan.targets {
-            let version = (
-                plan.tree.zone_serial(&plan.name),
-                key.as_ref().map(|key| key.name().clone()),
-            );
+            let version = SentVersion {
+                serial: plan.tree.zone_serial(&plan.name),
+                key_name: key.as_ref().map(|key| key.name().clone()),
+            };
             if previous.remove(&target).as_ref() != Some(&version) {
-                let notice = notices.entry(version.1.clone()).or_insert_with(|| {
+                let notice = notices.entry(version.key_name.clone()).or_insert_with(|| {
                     Arc::new(NotifyMessage {
                         project,
                         id: id.clone(),
@@ -286,9 +307,9 @@ impl Notifier {
             }
             sent.targets.insert(target, version);
         }
-        previous
-            .keys()
-            .for_each(|target| self.shared.notifies.cancel(*target, id));
+        for target in previous.keys() {
+            self.shared.notifies.cancel(*target, id);
+        }
         plan.nameservers.is_some()
     }
 }

@@ -13,13 +13,13 @@ use std::{
     time::Duration,
 };
 
-use flashdns_core::{DnsName, tsig};
+use flashdns_core::{DnsName, tsig, update::rcode::NOERROR};
 use hearth_service::{
     SyncArc,
     clock::now_s,
     tasks::{Kind, Tasks},
 };
-use hearth_types::ProjectId;
+use hearth_types::{Backoff, ProjectId};
 use tokio::{
     net::UdpSocket,
     sync::{Notify, Semaphore},
@@ -27,7 +27,10 @@ use tokio::{
 };
 
 use super::{local_address::connect_udp, notify::ZoneId};
-use crate::context::ServerContext;
+use crate::{
+    context::ServerContext,
+    header::{self, HEADER_LEN, OPCODE_NOTIFY},
+};
 
 const MAX_BATCH_MESSAGES: usize = 64;
 /// Maximum number of batches in flight. Each holds a socket.
@@ -35,9 +38,10 @@ const MAX_SOCKETS: usize = 256;
 /// Maximum number of batches in flight for one project, or for the cluster's zones, so that one owner's
 /// unresponsive secondaries do not delay those of other owners.
 const MAX_SOCKETS_PER_OWNER: usize = 32;
-/// Timeout for the responses to a batch. It is also the delay before the first retry, which doubles with each
-/// attempt.
+/// Timeout for the responses to a batch.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The delays between attempts. They need no upper limit, because the number of attempts is limited.
+const RETRY_BACKOFF: Backoff = Backoff::new(RESPONSE_TIMEOUT, Duration::MAX);
 const MAX_ATTEMPTS: u32 = 5;
 /// Maximum number of attempts for a catalog member. A secondary rejects a new member until it has processed
 /// the catalog, so the NOTIFY is retried for longer, and the rejection is reported only after [`MAX_ATTEMPTS`]
@@ -75,10 +79,21 @@ struct PendingNotify {
     due: Instant,
 }
 
+/// The sort key in [`Queue::order`]. First attempts come before retries.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct QueuePosition {
+    is_retry: bool,
+    due: Instant,
+    id: ZoneId,
+}
+
 impl PendingNotify {
-    /// Returns the sort key in [`Queue::order`]. First attempts come before retries.
-    fn position(&self) -> (bool, Instant, ZoneId) {
-        (self.attempts > 0, self.due, self.notice.id.clone())
+    fn position(&self) -> QueuePosition {
+        QueuePosition {
+            is_retry: self.attempts > 0,
+            due: self.due,
+            id: self.notice.id.clone(),
+        }
     }
 }
 
@@ -86,7 +101,7 @@ impl PendingNotify {
 struct Queue {
     pending: HashMap<ZoneId, PendingNotify>,
     /// The pending messages that are not in flight, in sending order.
-    order: BTreeSet<(bool, Instant, ZoneId)>,
+    order: BTreeSet<QueuePosition>,
     wake: Arc<Notify>,
 }
 
@@ -127,7 +142,7 @@ impl Default for NotifyQueues {
 }
 
 /// The messages of a batch, each with its RCODE once a response has arrived.
-type Batch = Vec<(Arc<NotifyMessage>, Option<u8>)>;
+type Batch = Vec<(Arc<NotifyMessage>, Option<u16>)>;
 
 impl NotifyQueues {
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -162,18 +177,18 @@ impl NotifyQueues {
     fn take_batch(&self, target: SocketAddr) -> Option<(Batch, Instant)> {
         let mut state = self.lock();
         let queue = state.queues.get_mut(&target)?;
-        let Some(&(_, first_due, _)) = queue.order.first() else {
+        let Some(first_due) = queue.order.first().map(|first| first.due) else {
             state.queues.remove(&target);
             return None;
         };
         let mut batch = Batch::new();
         let now = Instant::now();
-        while batch.len() < MAX_BATCH_MESSAGES && queue.order.first().is_some_and(|(_, due, _)| *due <= now) {
-            let pending = queue
-                .order
-                .pop_first()
-                .and_then(|(.., id)| queue.pending.get(&id));
-            batch.extend(pending.map(|pending| (pending.notice.clone(), None)));
+        while batch.len() < MAX_BATCH_MESSAGES && queue.order.first().is_some_and(|first| first.due <= now) {
+            if let Some(position) = queue.order.pop_first()
+                && let Some(pending) = queue.pending.get(&position.id)
+            {
+                batch.push((pending.notice.clone(), None));
+            }
         }
         Some((batch, first_due))
     }
@@ -187,7 +202,7 @@ impl NotifyQueues {
         &self,
         target: SocketAddr,
         notice: &Arc<NotifyMessage>,
-        rcode: Option<u8>,
+        rcode: Option<u16>,
         sent_at: Instant,
         had_packet_loss: bool,
     ) -> bool {
@@ -202,9 +217,11 @@ impl NotifyQueues {
             return false;
         };
         let key = (notice.id.clone(), target);
+
+        // A limit of 0 means that the message is not sent again.
         let max_attempts = match rcode {
             None => MAX_ATTEMPTS,
-            Some(0) => {
+            Some(NOERROR) => {
                 pending.rejections = 0;
                 rejections.remove(&key);
                 0
@@ -229,9 +246,10 @@ impl NotifyQueues {
                 if is_final { 0 } else { MAX_MEMBER_ATTEMPTS }
             }
         };
+
         // Count the attempt only if no newer serial has been queued in the meantime.
         if Arc::ptr_eq(&pending.notice, notice) {
-            pending.due = sent_at + RESPONSE_TIMEOUT * 2_u32.pow(pending.attempts);
+            pending.due = sent_at + RETRY_BACKOFF.delay(pending.attempts);
             pending.attempts += 1;
             if pending.attempts >= max_attempts {
                 return rcode.is_none();
@@ -281,12 +299,14 @@ pub(super) fn push(
 /// Sends a secondary's messages until its queue is empty.
 async fn deliver(shared: &ServerContext, target: SocketAddr, wake: &Notify) {
     while let Some((mut batch, due)) = shared.notifies.take_batch(target) {
-        if batch.is_empty() {
+        let Some((first_notice, _)) = batch.first() else {
+            // Nothing is due yet.
             let _ = timeout_at(due, wake.notified()).await;
             continue;
-        }
-        let quota = shared.notifies.owner_quota(batch[0].0.project);
-        let _socket = (quota.acquire().await, shared.notifies.sockets.acquire().await);
+        };
+        let quota = shared.notifies.owner_quota(first_notice.project);
+        let _owner_permit = quota.acquire().await;
+        let _socket_permit = shared.notifies.sockets.acquire().await;
         let sent_at = Instant::now();
         let mut had_packet_loss = false;
         for source in shared.local_addresses.sources_for(target) {
@@ -322,7 +342,7 @@ async fn exchange(
     aws_lc_rs::rand::fill(&mut id).map_err(|_| io::Error::other("no randomness"))?;
     let mut waiting = HashMap::new();
     for (notice, rcode) in batch {
-        if *rcode == Some(0) {
+        if *rcode == Some(NOERROR) {
             continue;
         }
         id = u16::from_be_bytes(id).wrapping_add(1).to_be_bytes();
@@ -334,18 +354,22 @@ async fn exchange(
         shared.metrics.notify_sent.inc();
         waiting.insert(id, rcode);
     }
-    let mut header = [0; 12];
+
+    let mut response = [0; HEADER_LEN];
     while !waiting.is_empty() {
-        // In the third header byte, 0xa0 is the QR bit with the NOTIFY opcode.
-        let is_response = socket.recv(&mut header).await? == header.len() && header[2] & 0xf8 == 0xa0;
-        if is_response && let Some(rcode) = waiting.remove(&[header[0], header[1]]) {
-            *rcode = Some(header[3] & 0x0f);
+        let length = socket.recv(&mut response).await?;
+        let is_notify_response = length == HEADER_LEN
+            && header::is_response(&response) == Some(true)
+            && header::opcode(&response) == Some(OPCODE_NOTIFY);
+        let response_id = [response[0], response[1]];
+        if is_notify_response && let Some(rcode) = waiting.remove(&response_id) {
+            *rcode = header::rcode(&response);
         }
     }
     Ok(())
 }
 
-const fn rcode_name(rcode: u8) -> &'static str {
+const fn rcode_name(rcode: u16) -> &'static str {
     match rcode {
         1 => "FORMERR",
         2 => "SERVFAIL",

@@ -7,6 +7,7 @@ use flashdns_core::{
     limits::MAX_TCP_REPLY,
     transfer::{self, Transfer, TransferKind, TransferRequest},
     tsig::Signer,
+    update::rcode::{FORMERR, NOERROR, NOTAUTH, REFUSED, SERVFAIL},
 };
 use hearth_service::clock::now_s;
 use tokio::{
@@ -18,6 +19,7 @@ use tokio::{
 use super::source;
 use crate::{
     context::ServerContext,
+    header,
     metrics::TransferLabels,
     store::{inputs, keys::KnownKey},
     tsig::{self, TsigCheck},
@@ -33,10 +35,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a transfer waits for up-to-date ALIAS addresses and signatures. It is below the five seconds that
 /// Knot waits for a message.
 const INPUTS_TIMEOUT: Duration = Duration::from_secs(3);
-const NOTAUTH: u16 = 9;
-const SERVFAIL: u16 = 2;
-const REFUSED: u16 = 5;
-const FORMERR: u16 = 1;
+const INPUTS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 fn count_transfer(shared: &ServerContext, key: Option<&KnownKey>, outcome: &'static str) {
     let key = key.map(|key| key.key.name().to_string()).unwrap_or_default();
@@ -74,7 +73,7 @@ async fn find_current(
         if is_timed_out || !(is_unresolved || tree.is_resigning_due(shared.clock.now_s())) {
             return Ok((tree, steps));
         }
-        tokio::time::sleep(INPUTS_TIMEOUT / 30).await;
+        tokio::time::sleep(INPUTS_POLL_INTERVAL).await;
     }
 }
 
@@ -104,6 +103,7 @@ async fn start_transfer(
             return None;
         }
     };
+
     let owned_request = transfer_request.clone();
     let query_bytes = query.to_vec();
     let now_s = shared.clock.now_s();
@@ -118,6 +118,7 @@ async fn start_transfer(
             return None;
         }
     };
+
     match &transfer_state {
         None => {
             count_transfer(shared, key, "refused");
@@ -153,6 +154,7 @@ pub(crate) async fn serve(
             return Ok(outcome(&message));
         }
     };
+
     let request = transfer::parse_request(query).unwrap_or(Err(FORMERR));
     let is_primary =
         |request: &TransferRequest| shared.primaries.load().named(&request.zone).next().is_some();
@@ -163,6 +165,7 @@ pub(crate) async fn serve(
     };
     let slot = slots.acquire().await;
     let _slot = slot.map_err(io::Error::other)?;
+
     let Some((mut transfer, mut changes)) =
         start_transfer(shared, query, request, key.as_ref(), client, &mut message).await
     else {
@@ -171,6 +174,7 @@ pub(crate) async fn serve(
         write(stream, &message).await?;
         return Ok(refusal_outcome);
     };
+
     let tsig_bytes = key.as_ref().map_or(0, |key| key.key.max_signature_len());
     loop {
         // Sign on a blocking thread, because a message may need hundreds of signatures and the async workers
@@ -182,15 +186,15 @@ pub(crate) async fn serve(
         };
         let next = spawn_blocking(move || {
             let is_written = transfer.next(&mut changes, MAX_TCP_REPLY - tsig_bytes, &mut message);
-            (is_written.then_some((transfer, changes)), message)
+            (is_written, transfer, changes, message)
         });
-        let unfinished;
-        (unfinished, message) = next.await?;
+        // The blocking thread hands the transfer and its buffer back for the next message.
+        let is_written;
+        (is_written, transfer, changes, message) = next.await?;
         drop(signing_permit);
-        let Some(unfinished) = unfinished else {
+        if !is_written {
             return Ok(outcome(&message));
-        };
-        (transfer, changes) = unfinished;
+        }
         sign(&mut message, signer.as_mut());
         write(stream, &message).await?;
     }
@@ -199,7 +203,7 @@ pub(crate) async fn serve(
 /// Returns the outcome of a reply, for the query metrics.
 fn outcome(message: &[u8]) -> Outcome {
     Outcome::Reply {
-        rcode: message.get(3).map_or(0, |flags| u16::from(flags & 0xf)),
+        rcode: header::rcode(message).unwrap_or(NOERROR),
         rtype: Some(Rtype::AXFR),
     }
 }

@@ -16,10 +16,12 @@ use flashdns_core::{
     incoming::{self, Timers},
     secondary::SecondaryTree,
     transfer,
+    update::rcode::{FORMERR, NOERROR, NOTAUTH, REFUSED},
 };
 use hearth_service::SyncArc;
 use hearth_service::clock::now_s;
 use hearth_service::tasks::{Kind, TaskError, Tasks, chain};
+use hearth_types::Backoff;
 use tokio::{
     sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch},
     time::{Instant, sleep, sleep_until},
@@ -32,6 +34,7 @@ use super::{
 };
 use crate::{
     context::ServerContext,
+    header::{self, OPCODE_NOTIFY},
     metrics::RefreshLabels,
     store::{
         maps,
@@ -70,7 +73,8 @@ impl RefreshContext {
         data: &Path,
         tasks: Tasks,
     ) -> Self {
-        let [readers, writers] = [(); 2].map(|()| Arc::new(Semaphore::new(MAX_FILE_JOBS)));
+        let readers = Arc::new(Semaphore::new(MAX_FILE_JOBS));
+        let writers = Arc::new(Semaphore::new(MAX_FILE_JOBS));
         Self {
             shared,
             state_task,
@@ -113,9 +117,9 @@ pub async fn run(context: RefreshContext, mut snapshots: watch::Receiver<()>) ->
     loop {
         let zones = context.shared.secondaries.load_full();
         for (_, old, new) in maps::changes(&previous_zones.by_name, &zones.by_name) {
-            if let Some(zone) =
-                new.filter(|new| old.is_none_or(|old| !Arc::ptr_eq(&old.refresh, &new.refresh)))
-            {
+            let Some(zone) = new else { continue };
+            let has_task = old.is_some_and(|old| Arc::ptr_eq(&old.refresh, &zone.refresh));
+            if !has_task {
                 let zone_lock = zone_locks.entry(zone.name.clone()).or_default().clone();
                 context.tasks.spawn(
                     "secondary",
@@ -124,11 +128,15 @@ pub async fn run(context: RefreshContext, mut snapshots: watch::Receiver<()>) ->
                 );
             }
         }
+
+        // Occasionally drop the locks that no task uses any more.
         if zone_locks.len() > 2 * zones.count() {
             zone_locks.retain(|_, zone_lock| Arc::strong_count(zone_lock) > 1);
         }
         previous_zones = zones.clone();
-        if let Some(paths) = startup_files.take_if(|_| zones.is_complete) {
+        if zones.is_complete
+            && let Some(paths) = startup_files.take()
+        {
             let _ = context
                 .run_file_job(move |files| files.sweep(paths, &zones))
                 .await
@@ -227,6 +235,8 @@ impl Refresher {
                 }
             }
         }
+
+        // The zone has been deleted.
         let _slot = self.context.acquire_write_slot().await;
         let zone = self.zone.clone();
         if let Err(error) = self.context.run_file_job(move |files| files.remove(&zone)).await {
@@ -347,14 +357,15 @@ impl Refresher {
         }
         self.handle
             .update_status(|status| status.problem = Some(chain(error).to_string()));
-        let backoff_factor = 2_u32.pow(self.failures.min(MAX_DOUBLINGS));
+        let doublings = self.failures.min(MAX_DOUBLINGS);
+        let backed_off = |initial| Backoff::new(initial, Duration::MAX).delay(doublings);
         self.failures = self.failures.saturating_add(1);
         let pause = self
             .soa_timer(|timers| timers.retry_s)
-            .unwrap_or(INITIAL_RETRY_DELAY * backoff_factor);
+            .unwrap_or(backed_off(INITIAL_RETRY_DELAY));
         // Retry sooner after a timeout, because the hold-down may have been caused by another zone's query.
         if matches!(error, TransferError::NoResponse(_)) {
-            pause.min(HOLD_DOWN * backoff_factor)
+            pause.min(backed_off(HOLD_DOWN))
         } else {
             pause
         }
@@ -376,7 +387,10 @@ impl Refresher {
     /// Returns the members of a catalog zone. Returns `None` if the zone is not a catalog, or is a broken
     /// one, whose previous members stay in place (RFC 9432, 5.1).
     async fn members(&self) -> Option<Members> {
-        let records = self.config.is_catalog.then(|| self.records.clone())?;
+        if !self.config.is_catalog {
+            return None;
+        }
+        let records = self.records.clone();
         let read =
             move || incoming::catalog_members(&records.served().apex, records.tree()).map(Members::from_iter);
         let members = tokio::task::spawn_blocking(read).await.ok()?;
@@ -422,10 +436,14 @@ impl Refresher {
             .run_file_job(move |files| files.read(&zone, generation))
             .await;
         drop(slot);
-        let read_result = read_result.inspect_err(|error| {
-            tracing::warn!(zone = %self.zone, error = %chain(error), "the saved secondary zone is unusable");
-        });
-        let Ok(Some(saved)) = read_result else { return };
+        let saved = match read_result {
+            Ok(Some(saved)) => saved,
+            Ok(None) => return,
+            Err(error) => {
+                tracing::warn!(zone = %self.zone, error = %chain(&error), "the saved secondary zone is unusable");
+                return;
+            }
+        };
         self.records = Arc::new(saved.records);
         self.refreshed_s = saved.refreshed_s;
         if saved.is_inherited {
@@ -471,16 +489,12 @@ impl Refresher {
 
 /// Cheap check of the header for whether a message is a NOTIFY request.
 pub(crate) fn is_notify(message: &[u8]) -> bool {
-    message.get(2).is_some_and(|flags| flags & 0xf8 == 0x20)
+    header::opcode(message) == Some(OPCODE_NOTIFY) && header::is_response(message) == Some(false)
 }
 
 /// Handles a NOTIFY. It is accepted only from one of the zone's primaries, identified by address or by the
 /// zone's TSIG key. Otherwise anyone could make this server query the primaries continuously.
 pub(crate) fn handle_notify(shared: &ServerContext, message: &[u8], client: IpAddr, out: &mut Vec<u8>) {
-    const NOERROR: u16 = 0;
-    const FORMERR: u16 = 1;
-    const REFUSED: u16 = 5;
-    const NOTAUTH: u16 = 9;
     shared.metrics.notify_received.inc();
     let (tsig_key, signer) = match tsig::check(shared, message, out) {
         TsigCheck::Unsigned => (None, None),

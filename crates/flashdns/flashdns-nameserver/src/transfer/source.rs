@@ -13,7 +13,11 @@ use iam_client::ResourceRef;
 
 use crate::{
     context::ServerContext,
-    store::{keys::KnownKey, primary::PrimaryZone},
+    store::{
+        keys::KnownKey,
+        primary::{PrimaryZone, PrimaryZones},
+        secondary::SecondaryZone,
+    },
 };
 
 /// A snapshot that contains the zone, and the journal steps since the client's serial if they are available.
@@ -51,6 +55,52 @@ fn key_authorizes(shared: &ServerContext, key: &KnownKey, zone: &PrimaryZone) ->
         && owner_may_read(shared, key, project)
 }
 
+/// A client that requests a transfer. Either its address or its TSIG key can authorize it.
+struct Requester<'a> {
+    shared: &'a ServerContext,
+    key: Option<&'a KnownKey>,
+    address: IpAddr,
+    /// The address is in one of the server's configured transfer networks.
+    is_trusted: bool,
+}
+
+impl Requester<'_> {
+    fn may_transfer_primary(&self, zone: &PrimaryZone, primaries: &PrimaryZones) -> bool {
+        if self.key.is_some_and(|key| key_authorizes(self.shared, key, zone)) {
+            return true;
+        }
+        if zone.is_private() {
+            return false;
+        }
+        self.is_trusted
+            || primaries
+                .policies(zone)
+                .any(|policy| policy.lists_address(self.address))
+    }
+
+    fn may_transfer_secondary(&self, zone: &SecondaryZone) -> bool {
+        if self.is_trusted || zone.policy().lists_address(self.address) {
+            return true;
+        }
+        let Some(key) = self.key else {
+            return false;
+        };
+        let key_applies = zone.policy().lists_key(key) || key_covers(key, None, &zone.name.to_string());
+        key_applies && owner_may_read(self.shared, key, None)
+    }
+
+    /// `owner` is set if the zone is a project's part of the domain.
+    fn may_transfer_built_in(&self, zone: &DnsName, owner: Option<ProjectId>) -> bool {
+        if self.is_trusted {
+            return true;
+        }
+        let Some(key) = self.key else {
+            return false;
+        };
+        key_covers(key, owner, &zone.to_string()) && owner_may_read(self.shared, key, owner)
+    }
+}
+
 /// Finds the zone that the client may transfer under the requested name. The error is the RCODE to respond
 /// with.
 pub(super) fn find(
@@ -59,44 +109,40 @@ pub(super) fn find(
     key: Option<&KnownKey>,
     client: IpAddr,
 ) -> Result<TransferSource, u16> {
-    let is_trusted = shared
-        .transfer_networks
-        .iter()
-        .any(|network| network.contains(client));
-    let primaries = shared.primaries.load();
-    let is_authorized = |zone: &PrimaryZone| {
-        let by_address = || {
-            is_trusted
-                || primaries
-                    .policies(zone)
-                    .any(|policy| policy.lists_address(client))
-        };
-        key.is_some_and(|key| key_authorizes(shared, key, zone)) || (!zone.is_private() && by_address())
+    let requester = Requester {
+        shared,
+        key,
+        address: client,
+        is_trusted: shared
+            .transfer_networks
+            .iter()
+            .any(|network| network.contains(client)),
     };
+    let primaries = shared.primaries.load();
     let built_in = Snapshot::clone(&shared.published.load());
     let is_built_in = built_in
         .sets(&request.zone)
         .iter()
         .any(|set| set.rtype() == Rtype::SOA);
     let secondary = shared.secondaries.load().get(&request.zone).cloned();
+
     // A private zone can be selected only by a key. If the key also authorizes the public zone, prefer the
     // zone that lists the key.
     let lists_key = |zone: &PrimaryZone| key.is_some_and(|key| zone.policy().lists_key(key));
+    let is_public_zone_shadowed = is_built_in || secondary.is_some();
     let zones = primaries
         .named(&request.zone)
-        .filter(|zone| is_authorized(zone) && (zone.is_private() || (!is_built_in && secondary.is_none())));
+        .filter(|zone| requester.may_transfer_primary(zone, &primaries))
+        .filter(|zone| zone.is_private() || !is_public_zone_shadowed);
     if let Some(zone) = zones.max_by_key(|zone| (lists_key(zone), !zone.is_private())) {
         let steps = request
             .client_serial
             .and_then(|from| zone.journal.between(from, zone.serial()));
         return Ok((zone.tree().clone(), steps));
     }
+
     if let Some(zone) = secondary {
-        let is_authorized = |key| {
-            (zone.policy().lists_key(key) || key_covers(key, None, &zone.name.to_string()))
-                && owner_may_read(shared, key, None)
-        };
-        if !is_trusted && !zone.policy().lists_address(client) && !key.is_some_and(is_authorized) {
+        if !requester.may_transfer_secondary(&zone) {
             return Err(rcode::REFUSED);
         }
         return Ok((
@@ -106,16 +152,17 @@ pub(super) fn find(
                 .and_then(|from| zone.records.steps_since(from)),
         ));
     }
-    let project = shared
-        .zones
-        .project_of_zone(&request.zone)
-        .filter(|_| !is_built_in);
+
+    // What remains is a built-in zone, or a project's part of the internal domain.
+    let project = if is_built_in {
+        None
+    } else {
+        shared.zones.project_of_zone(&request.zone)
+    };
     let owner = project
         .as_ref()
         .and_then(|name| Some(shared.authorizer.get()?.project(name)?.id));
-    let is_allowed =
-        |key| key_covers(key, owner, &request.zone.to_string()) && owner_may_read(shared, key, owner);
-    if !is_trusted && !key.is_some_and(is_allowed) {
+    if !requester.may_transfer_built_in(&request.zone, owner) {
         return Err(rcode::REFUSED);
     }
     // The catalog omits unreadable zones, and secondaries would delete them. Fail the transfer instead.
@@ -131,6 +178,7 @@ pub(super) fn find(
             None,
         ));
     }
+
     // The journal uses the shared serial, from which a stored SOA may offset the zone's serial.
     let offset = built_in
         .zone_serial(&request.zone)

@@ -52,11 +52,9 @@ impl StoredZone {
                 text::format_rdata(Rtype::DNSKEY, &dnskey)
             );
             if !stored.private.is_empty() {
-                let parts = stored
-                    .unseal(zone, sealer)?
-                    .to_key_file()
-                    .zip(timing_metadata(&state, key));
-                let (secret, timing) = parts.ok_or(DnssecError::Key(key.tag))?;
+                let pair = stored.unseal(zone, sealer)?;
+                let secret = pair.to_key_file().ok_or(DnssecError::Key(key.tag))?;
+                let timing = timing_metadata(&state, key).ok_or(DnssecError::Key(key.tag))?;
                 exported.private_key = Some(secret + &timing);
             }
             exported_keys.push(exported);

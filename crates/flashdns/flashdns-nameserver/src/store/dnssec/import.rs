@@ -74,6 +74,9 @@ impl StoredZone {
             let tag = keys::tag(&key.dnskey);
             let algorithm = keys::algorithm(&key.dnskey);
             let is_ksk = keys::is_secure_entry_point(&key.dnskey);
+
+            // The key follows the flags, protocol and algorithm. Only the key is stored, so the record must
+            // be reproducible from it.
             let public = key.dnskey.get(4..).unwrap_or(&[]);
             if dnskey_with_algorithm(is_ksk, algorithm, public) != key.dnskey {
                 return Err(ImportError::Flags(tag));
@@ -85,28 +88,24 @@ impl StoredZone {
                 if existing.dnskey()? != key.dnskey {
                     return Err(ImportError::Tag(tag));
                 }
-                if key.pair.is_none() || !existing.private.is_empty() {
+                let adds_private_key = key.pair.is_some() && existing.private.is_empty();
+                if !adds_private_key {
                     continue;
                 }
             }
+
             let role = if is_ksk { Role::Ksk } else { Role::Zsk };
-            let secret = key
-                .pair
-                .as_ref()
-                .map(|pair| pair.to_pkcs8().ok_or(DnssecError::Key(tag)));
-            let mut stored = StoredKey::new(
-                zone,
-                role,
-                Some(algorithm),
-                public,
-                secret.transpose()?.as_deref(),
-                sealer,
-            )?;
+            let secret = match &key.pair {
+                Some(pair) => Some(pair.to_pkcs8().ok_or(DnssecError::Key(tag))?),
+                None => None,
+            };
+            let mut stored = StoredKey::new(zone, role, Some(algorithm), public, secret.as_deref(), sealer)?;
             stored.phase = self.phase_for(key, role);
             stored.since_s = now_s;
             self.keys.retain(|existing| existing.tag != tag);
             self.keys.push(stored);
         }
+
         self.version = VERSION;
         if self.keys.len() > MAX_KEYS {
             return Err(ImportError::TooMany);

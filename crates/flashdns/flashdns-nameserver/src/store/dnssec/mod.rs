@@ -5,7 +5,7 @@
 //! ```
 //! A primary zone stores the same record in its head. A zone is signed if it has such a record. If the record
 //! is unusable (a different seal key, a newer version, corruption), queries with the DO bit get SERVFAIL,
-//! never an unsigned answer.
+//! never an unsigned answer. Private keys are sealed: encrypted with the seal key that all servers share.
 
 mod algorithm;
 mod export;
@@ -213,9 +213,12 @@ impl StoredKey {
             algorithm.unwrap_or(ALGORITHM),
             public,
         ));
-        let sealed = secret.map_or(Some(Vec::new()), |secret| {
-            sealer.seal(seal_purpose(zone, tag).as_bytes(), secret)
-        });
+        let sealed = match secret {
+            Some(secret) => sealer
+                .seal(seal_purpose(zone, tag).as_bytes(), secret)
+                .ok_or(DnssecError::Randomness)?,
+            None => Vec::new(),
+        };
         Ok(Self {
             tag,
             role: match role {
@@ -225,7 +228,7 @@ impl StoredKey {
             phase: StoredPhase::Published,
             since_s: 0,
             public: record::hex(public),
-            private: record::hex(&sealed.ok_or(DnssecError::Randomness)?),
+            private: record::hex(&sealed),
             algorithm,
         })
     }
@@ -233,14 +236,12 @@ impl StoredKey {
     fn generate(zone: &DnsName, role: Role, algorithm: u8, sealer: &Sealer) -> Result<Self, DnssecError> {
         let pair = DnssecKeyPair::generate(algorithm).ok_or(DnssecError::Randomness)?;
         // P-256 keys keep the representation of format version 1: a bare scalar and no algorithm field.
-        let algorithm = Some(algorithm).filter(|algorithm| *algorithm != ALGORITHM);
-        let secret = if algorithm.is_some() {
-            pair.to_pkcs8()
-        } else {
-            pair.scalar()
-        };
-        let secret = secret.ok_or(DnssecError::Randomness)?;
-        Self::new(zone, role, algorithm, &pair.public(), Some(&secret), sealer)
+        if algorithm == ALGORITHM {
+            let scalar = pair.scalar().ok_or(DnssecError::Randomness)?;
+            return Self::new(zone, role, None, &pair.public(), Some(&scalar), sealer);
+        }
+        let pkcs8 = pair.to_pkcs8().ok_or(DnssecError::Randomness)?;
+        Self::new(zone, role, Some(algorithm), &pair.public(), Some(&pkcs8), sealer)
     }
 
     /// Unseals the private key and checks that it matches the public key.
@@ -372,7 +373,7 @@ impl StoredZone {
         Keys {
             keys: self.keys.iter().map(key).collect(),
             algorithm: self.algorithm_rollover.map(|stored| stored.0),
-            unsigning: self.unsigning.map(|leaving| match leaving.ds_gone_s {
+            unsigning: self.unsigning.map(|unsigning| match unsigning.ds_gone_s {
                 None => Unsigning::Requested,
                 Some(since_s) => Unsigning::DsRemoved { since_s },
             }),
@@ -395,8 +396,8 @@ impl StoredZone {
             }
         }
         self.algorithm_rollover = keys.algorithm.map(StoredRollover);
-        self.unsigning = keys.unsigning.map(|leaving| StoredUnsigning {
-            ds_gone_s: match leaving {
+        self.unsigning = keys.unsigning.map(|unsigning| StoredUnsigning {
+            ds_gone_s: match unsigning {
                 Unsigning::Requested => None,
                 Unsigning::DsRemoved { since_s } => Some(since_s),
             },

@@ -20,6 +20,8 @@ const ECDSAP256SHA256: u8 = 13;
 const ECDSAP384SHA384: u8 = 14;
 const ED25519: u8 = 15;
 
+const MIN_RSA_MODULUS_BYTES: usize = 2048 / 8;
+
 /// Why a key file cannot be used. The messages never quote the file.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyFileError {
@@ -175,13 +177,14 @@ impl DnssecKeyPair {
 /// Iterates over the contents of consecutive DER values, without their tags and lengths.
 fn der_values(mut der: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
+        // The tag is followed by a length below 128, or by 0x81 or 0x82 and a length of one or two bytes.
         let (length, rest) = match der {
             [_, length @ ..=0x7f, rest @ ..] | [_, 0x81, length, rest @ ..] => (u16::from(*length), rest),
             [_, 0x82, high, low, rest @ ..] => (u16::from_be_bytes([*high, *low]), rest),
             _ => return None,
         };
-        let value;
-        (value, der) = rest.split_at_checked(length.into())?;
+        let (value, following) = rest.split_at_checked(length.into())?;
+        der = following;
         Some(value)
     })
 }
@@ -189,8 +192,12 @@ fn der_values(mut der: &[u8]) -> impl Iterator<Item = &[u8]> {
 /// Extracts the components of an RSA key from aws-lc's PKCS #8 encoding (RFC 5208, 5; RFC 8017, A.1.2),
 /// paired with BIND's field names.
 fn rsa_components(pkcs8: &[u8]) -> Option<Vec<(&'static str, Vec<u8>)>> {
-    let key = der_values(der_values(pkcs8).next()?).nth(2)?;
-    let mut numbers = der_values(der_values(key).next()?)
+    // A PrivateKeyInfo is a sequence of the version, the algorithm and the encoded key.
+    let key_info = der_values(pkcs8).next()?;
+    let encoded_key = der_values(key_info).nth(2)?;
+    // An RSAPrivateKey is a sequence of the version and the numbers, which may start with a zero sign byte.
+    let rsa_key = der_values(encoded_key).next()?;
+    let mut numbers = der_values(rsa_key)
         .skip(1)
         .map(|number| number.strip_prefix(&[0]).unwrap_or(number));
     let fields = "Modulus PublicExponent PrivateExponent Prime1 Prime2 Exponent1 Exponent2 Coefficient";
@@ -226,6 +233,8 @@ impl KeyFile {
                 is_inactive: false,
             });
         }
+
+        // BIND's format has one `Name: value` pair per line.
         let lines = text.split(['\r', '\n']).filter_map(|line| line.split_once(':'));
         let fields: BTreeMap<String, &str> = lines
             .map(|(name, value)| (name.trim().to_ascii_lowercase(), value.trim()))
@@ -235,14 +244,17 @@ impl KeyFile {
             .and_then(|value| value.split_whitespace().next()?.parse().ok());
         let algorithm = algorithm.ok_or(KeyFileError::Format)?;
         let time = |name: &str| fields.get(name).and_then(|value| unix_time(value));
+        let is_retired = time("inactive").is_some_and(|at_s| at_s <= now_s);
+        let is_not_active_yet = match time("activate") {
+            Some(at_s) => at_s > now_s,
+            None => time("publish").is_some(),
+        };
         Ok(Self {
             pair: DnssecKeyPair {
                 algorithm,
                 inner: from_fields(algorithm, &fields)?,
             },
-            is_inactive: time("inactive").is_some_and(|at_s| at_s <= now_s)
-                || time("activate").is_some_and(|at_s| at_s > now_s)
-                || (time("publish").is_some() && time("activate").is_none()),
+            is_inactive: is_retired || is_not_active_yet,
         })
     }
 }
@@ -253,10 +265,15 @@ fn decode_base64(text: &str) -> Option<Vec<u8>> {
 
 /// Parses a UTC time in the form `YYYYMMDDHHMMSS`.
 fn unix_time(text: &str) -> Option<u64> {
-    let field = |offset: usize, digits: usize| text.get(offset..offset + digits)?.parse::<u8>().ok();
-    let month = time::Month::try_from(field(4, 2)?).ok()?;
-    let date = time::Date::from_calendar_date(text.get(..4)?.parse().ok()?, month, field(6, 2)?).ok()?;
-    let moment = date.with_hms(field(8, 2)?, field(10, 2)?, field(12, 2)?).ok()?;
+    let two_digits_at = |offset: usize| text.get(offset..offset + 2)?.parse::<u8>().ok();
+    let year = text.get(..4)?.parse().ok()?;
+    let month = time::Month::try_from(two_digits_at(4)?).ok()?;
+    let day = two_digits_at(6)?;
+    let hour = two_digits_at(8)?;
+    let minute = two_digits_at(10)?;
+    let second = two_digits_at(12)?;
+    let date = time::Date::from_calendar_date(year, month, day).ok()?;
+    let moment = date.with_hms(hour, minute, second).ok()?;
     moment.assume_utc().unix_timestamp().try_into().ok()
 }
 
@@ -271,7 +288,7 @@ fn from_fields(algorithm: u8, fields: &BTreeMap<String, &str>) -> Result<Inner, 
         RSASHA256 | RSASHA512 => {
             let n = field("Modulus")?;
             let e = field("PublicExponent")?;
-            if n.len() < 256 {
+            if n.len() < MIN_RSA_MODULUS_BYTES {
                 return Err(KeyFileError::ShortRsa);
             }
             rsa::KeyPair::from_components(&KeyPairComponents {
@@ -335,10 +352,8 @@ mod tests {
         for algorithm in Algorithm::ALL {
             let pair = DnssecKeyPair::generate(algorithm.number()).unwrap();
             let parsed = KeyFile::read(&pair.to_key_file().unwrap(), None, 0).unwrap().pair;
-            assert_eq!(
-                (parsed.public(), parsed.to_key_file()),
-                (pair.public(), pair.to_key_file())
-            );
+            assert_eq!(parsed.public(), pair.public());
+            assert_eq!(parsed.to_key_file(), pair.to_key_file());
         }
     }
 

@@ -1,5 +1,5 @@
 //! The task that signs zones in advance of queries and transfers. It uses at most one core, which the zones
-//! share round-robin.
+//! share round-robin. The unit of work is a tree: one primary zone, or all built-in zones together.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -45,8 +45,9 @@ impl SignatureMemory {
         let (project, progress) = self.trees.remove(id)?;
         self.total -= progress.bytes;
         let remaining = self.projects.remove(&project).unwrap_or(0) - progress.bytes;
-        self.projects
-            .extend((remaining > 0).then_some((project, remaining)));
+        if remaining > 0 {
+            self.projects.insert(project, remaining);
+        }
         Some(progress)
     }
 
@@ -139,7 +140,10 @@ async fn sign_loop(shared: &ServerContext, mut changes: watch::Receiver<u32>) ->
                 return Ok(());
             }
             let signed = TreeId::changed(shared, &mut seen, Snapshot::has_signing_keys);
-            signed.into_iter().for_each(|id| queue.push(id, 1));
+            // The number of unsigned names is known only after a tree's first time slice, so count it as one.
+            for id in signed {
+                queue.push(id, 1);
+            }
         }
         let report_backlog = |queue: &SigningQueue| {
             shared

@@ -138,7 +138,10 @@ impl CachingSigner {
             self.cache.metrics.signatures_found.inc();
             return Some(cached);
         }
-        let signature = deterministic.map_or_else(|| self.pair.sign(data), |key| key.sign(data))?;
+        let signature = match deterministic {
+            Some(key) => key.sign(data)?,
+            None => self.pair.sign(data)?,
+        };
         self.cache.metrics.signatures_made.inc();
         self.cache.insert(cache_key, signature.clone());
         Some(signature)
@@ -154,15 +157,15 @@ mod tests {
     fn two_servers_make_the_same_signatures_with_every_algorithm() {
         for algorithm in [8, 10, 13, 14, 15] {
             let der = DnssecKeyPair::generate(algorithm).unwrap().to_pkcs8().unwrap();
-            let [first, second] = [(); 2].map(|()| {
+            let sign_on_new_server = || {
                 let signer = Cache::new(Metrics::default())
                     .signer(DnssecKeyPair::from_pkcs8(algorithm, &der).unwrap());
                 // A cached randomized signature of the same data must not be returned in place of the
                 // deterministic one.
                 signer.sign(b"data").unwrap();
                 signer.sign_deterministically(b"data").unwrap()
-            });
-            assert_eq!(first, second, "{algorithm}");
+            };
+            assert_eq!(sign_on_new_server(), sign_on_new_server(), "{algorithm}");
         }
     }
 

@@ -1,4 +1,6 @@
 //! Tests the checks that protect a primary zone's stored records from loss.
+//!
+//! Records are stored in runs (immutable batches of one or more parts), which the zone's head record lists.
 
 use chainfire_client::{Client, Compare, Op, Txn};
 
@@ -17,7 +19,11 @@ async fn load_head(client: &Client) -> (Head, i64) {
         "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d".parse().unwrap(),
         "default".parse().unwrap(),
     );
-    (Head::new("example.".parse().unwrap(), project, 1, 1, 1), 0)
+    let serial = 1;
+    let cluster = 1;
+    let now_s = 1;
+    let head = Head::new("example.".parse().unwrap(), project, serial, cluster, now_s);
+    (head, 0)
 }
 
 /// Returns a commit that adds one row on top of the zone's current head.
@@ -94,6 +100,7 @@ async fn check_staged_parts(client: &Client) {
     assert_eq!(stale.run(client).await.unwrap(), None);
     assert_eq!(stored_names(client).await, ["a", "b"]);
 
+    // A commit fails if its staged parts have been removed as orphans.
     for is_swept in [true, false] {
         let mut commit = two_part_commit().await;
         let prefix = commit.stage(client).await.unwrap().unwrap();
@@ -125,6 +132,7 @@ async fn only_old_unreferenced_runs_are_removed() {
         assert_eq!(stored_names(client).await, ["a"]);
     }
 
+    // The runs of a zone whose head cannot be read are never removed.
     let mut with_unknown_field = serde_json::to_value(load_head(client).await.0).unwrap();
     with_unknown_field["unknown"] = true.into();
     let with_unknown_field = with_unknown_field.to_string();

@@ -66,8 +66,9 @@ impl PrimaryZones {
         let id = &zone.id;
         let head = &zone.head;
         let is_indexed = self.by_id.get(id).is_some_and(|old| {
-            (&old.head.name, old.head.project, old.is_catalog())
-                == (&head.name, head.project, zone.is_catalog())
+            old.head.name == head.name
+                && old.head.project == head.project
+                && old.is_catalog() == zone.is_catalog()
         });
         if !is_indexed {
             self.remove(id);
@@ -77,7 +78,9 @@ impl PrimaryZones {
                 .push(id.clone());
             let project = self.by_project.entry(head.project).or_default();
             project.zones.insert(id.clone());
-            project.catalogs.extend(zone.is_catalog().then(|| id.clone()));
+            if zone.is_catalog() {
+                project.catalogs.insert(id.clone());
+            }
         }
         let old = self.by_id.insert(id.clone(), zone.clone());
         self.total.replace(old.as_deref(), Some(&zone));
@@ -209,13 +212,15 @@ impl Head {
     /// Whether this is a catalog zone that should list `member`.
     pub fn lists(&self, member: &PrimaryZone) -> bool {
         let is_eligible = member.head.project == self.project && !member.is_private() && !member.is_catalog();
-        is_eligible
-            && self
-                .options
-                .producer()
-                .is_some_and(|scope| match member.options().member_of() {
-                    Some(catalog) => catalog == self.name,
-                    None => scope == CatalogScope::Project,
-                })
+        if !is_eligible {
+            return false;
+        }
+        let Some(scope) = self.options.producer() else {
+            return false;
+        };
+        match member.options().member_of() {
+            Some(catalog) => catalog == self.name,
+            None => scope == CatalogScope::Project,
+        }
     }
 }

@@ -109,11 +109,12 @@ pub struct Head {
 
 impl Head {
     pub fn new(name: DnsName, project: (ProjectId, Name), serial: u32, cluster: u64, now_s: u64) -> Self {
+        let (project_id, project_name) = project;
         Self {
             version: VERSION,
             name,
-            project: project.0,
-            project_name: project.1,
+            project: project_id,
+            project_name,
             serial: serial.into(),
             changed_s: now_s,
             cluster,
@@ -181,6 +182,12 @@ fn run_prefix(id: &str, run: &str) -> String {
     format!("{RUNS_PREFIX}{id}/{run}/")
 }
 
+/// Returns the Unix time in milliseconds at which [`new_id`] generated `id`.
+fn id_time_ms(id: &str) -> Option<u64> {
+    const TIMESTAMP_DIGITS: usize = 12;
+    u64::from_str_radix(id.get(..TIMESTAMP_DIGITS)?, 16).ok()
+}
+
 /// Generates an ID for a zone or a run: the Unix time in milliseconds followed by random bytes, hex-encoded.
 pub fn new_id() -> Result<String, PrimaryError> {
     let mut random = [0; 6];
@@ -192,13 +199,16 @@ pub fn new_id() -> Result<String, PrimaryError> {
 mod tests {
     use super::*;
 
+    const CLUSTER: u64 = 7;
+    const RESTORED_CLUSTER: u64 = 8;
+
     pub(super) fn head(serial: u32) -> Head {
         let project = "0190d0c0-0000-7000-8000-000000000001".parse().unwrap();
         Head::new(
             "z.".parse().unwrap(),
             (project, "p".parse().unwrap()),
             serial,
-            7,
+            CLUSTER,
             0,
         )
     }
@@ -206,13 +216,13 @@ mod tests {
     #[test]
     fn the_serial_only_increases() {
         let mut head = head(u32::MAX);
-        head.advance(None, 7, 1);
+        head.advance(None, CLUSTER, 1);
         assert_eq!(head.soa_serial(), 0);
-        head.advance(Some(2_026_122_501), 7, 2);
+        head.advance(Some(2_026_122_501), CLUSTER, 2);
         assert_eq!(head.soa_serial(), 2_026_122_501);
         // Chainfire was restored from a backup.
-        head.advance(None, 8, 3);
-        head.advance(None, 8, 4);
+        head.advance(None, RESTORED_CLUSTER, 3);
+        head.advance(None, RESTORED_CLUSTER, 4);
         assert_eq!(head.soa_serial(), 2_027_122_502);
     }
 
@@ -221,7 +231,7 @@ mod tests {
     fn a_new_serial_does_not_change_a_catalogs_distribution() {
         let old = head(1);
         let mut new = head(1);
-        new.advance(None, 7, 1);
+        new.advance(None, CLUSTER, 1);
         assert!(old.options.distribution() == new.options.distribution());
         new.options.set_notify_nameservers(true);
         assert!(old.options.distribution() != new.options.distribution());

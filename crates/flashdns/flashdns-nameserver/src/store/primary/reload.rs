@@ -1,4 +1,6 @@
 //! Updates a dry run's private copy of the zones, as the watch does for the served zones.
+//!
+//! A zone's head is its metadata record, which lists the runs (immutable batches) that hold its records.
 
 use std::sync::Arc;
 
@@ -35,7 +37,9 @@ impl PrimaryZones {
         let old = self.by_id.get(id).cloned();
         let mut entries = Entries::default();
         for run in &head.runs {
-            if !(is_in_order && old.as_ref().is_some_and(|old| old.head.runs.contains(run))) {
+            let is_already_applied =
+                is_in_order && old.as_ref().is_some_and(|old| old.head.runs.contains(run));
+            if !is_already_applied {
                 for part in client.list(run_prefix(id, &run.id)).await?.kvs {
                     entries.insert(Entry::from(part));
                 }

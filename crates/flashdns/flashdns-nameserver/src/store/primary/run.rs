@@ -1,4 +1,5 @@
-//! The stored form of a run: protobuf parts, each a list of names with their data.
+//! The stored form of a run, which is an immutable batch of a zone's records: protobuf parts, each a list of
+//! names with their data.
 
 use std::collections::BTreeMap;
 
@@ -54,7 +55,7 @@ pub fn encode<'a>(
     apex: &DnsName,
     names: impl Iterator<Item = (&'a DnsName, &'a NameData)>,
 ) -> Result<Rows, PrimaryError> {
-    let set = |set: &RrSet| EncodedRrSet {
+    let encode_set = |set: &RrSet| EncodedRrSet {
         rtype: set.rtype().0.into(),
         ttl_s: set.ttl_s(),
         rdatas: serial::with_serial(set, 0)
@@ -63,21 +64,21 @@ pub fn encode<'a>(
             .map(|rdata| rdata.to_vec())
             .collect(),
     };
-    let row = |(name, data): (&DnsName, &NameData)| {
+    let encode_row = |(name, data): (&DnsName, &NameData)| {
         let extras = Extras::from_name_data(data).map(|extras| serde_json::to_vec(&extras));
         let data = EncodedNameData {
-            sets: data.sets.iter().map(set).collect(),
+            sets: data.sets.iter().map(encode_set).collect(),
             extras: extras.transpose()?.unwrap_or_default(),
         };
         let relative = name.wire().strip_suffix(apex.wire()).unwrap_or_default();
         Ok((Bytes::copy_from_slice(relative), data.encode_to_vec().into()))
     };
-    names.map(row).collect()
+    names.map(encode_row).collect()
 }
 
 pub(super) fn decode(apex: &DnsName, name: &[u8], data: &[u8]) -> Result<(DnsName, NameData), PrimaryError> {
     let stored = EncodedNameData::decode(data)?;
-    let set = |set: EncodedRrSet| {
+    let decode_set = |set: EncodedRrSet| {
         let rtype = u16::try_from(set.rtype).map_err(|_| RrSetError::Type)?;
         RrSet::new(
             Rtype(rtype),
@@ -85,7 +86,13 @@ pub(super) fn decode(apex: &DnsName, name: &[u8], data: &[u8]) -> Result<(DnsNam
             set.rdatas.into_iter().map(Into::into).collect(),
         )
     };
-    let mut data = NameData::from(stored.sets.into_iter().map(set).collect::<Result<Vec<_>, _>>()?);
+    let mut data = NameData::from(
+        stored
+            .sets
+            .into_iter()
+            .map(decode_set)
+            .collect::<Result<Vec<_>, _>>()?,
+    );
     if !stored.extras.is_empty() {
         serde_json::from_slice::<Extras>(&stored.extras)?.add_to(&mut data)?;
     }
@@ -102,7 +109,11 @@ pub(super) fn read_part(part: Bytes) -> Result<impl Iterator<Item = (Bytes, Byte
 
 /// Returns the approximate encoded size of the rows.
 pub fn size(rows: &Rows) -> usize {
-    rows.iter().map(|(name, data)| name.len() + data.len() + 6).sum()
+    // A tag and a length byte for the row and for each of its two fields.
+    const ROW_OVERHEAD: usize = 6;
+    rows.iter()
+        .map(|(name, data)| name.len() + data.len() + ROW_OVERHEAD)
+        .sum()
 }
 
 /// Splits rows into encoded parts.
@@ -116,6 +127,8 @@ pub(super) fn split_into_parts(rows: Rows) -> Vec<Vec<u8>> {
             parts.push(std::mem::take(&mut current));
         }
     }
-    parts.extend((!current.is_empty()).then_some(current));
+    if !current.is_empty() {
+        parts.push(current);
+    }
     parts
 }

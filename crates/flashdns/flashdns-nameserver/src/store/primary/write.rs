@@ -1,4 +1,5 @@
-//! Commits a change of a primary zone, and removes the runs of changes that never committed.
+//! Commits a change of a primary zone, and removes the runs of changes that never committed. A run is an
+//! immutable batch of records, stored in parts. The head is the zone's metadata record, which lists its runs.
 //!
 //! The compare-and-swap of the head is the commit point. The same transaction writes the new run's last part
 //! and deletes the absorbed runs, so a head never refers to an incomplete run. A crash before that point
@@ -153,7 +154,7 @@ pub async fn remove_orphans(client: &Client, now_ms: u64) -> Result<(), chainfir
             .split('/');
         let zone = path.next()?;
         let run = path.next()?;
-        let written_ms = u64::from_str_radix(run.get(..12)?, 16).ok()?;
+        let written_ms = super::id_time_ms(run)?;
         (written_ms + ORPHAN_AGE_MS < now_ms).then_some((zone, run))
     });
     for (zone, run) in runs.collect::<BTreeSet<_>>() {

@@ -1,4 +1,7 @@
 //! Primary zones in memory, built from Chainfire's entries. No I/O.
+//!
+//! A zone is stored as a head (its metadata) and the runs that the head lists. A run is an immutable batch of
+//! names, which overrides the runs before it.
 
 use std::{
     collections::HashSet,
@@ -7,7 +10,7 @@ use std::{
 
 use flashdns_client::zones::Visibility;
 use flashdns_core::{
-    Catalog, DnsName, Rtype, Snapshot, dnssec,
+    Catalog, DnsName, RrSet, Rtype, Snapshot, dnssec,
     journal::Journal,
     limits::MAX_IXFR_RECORDS,
     primary::{Audience, Primary},
@@ -70,6 +73,20 @@ pub(crate) struct ZoneBuilder<'a> {
 }
 
 impl Contents {
+    fn empty() -> Self {
+        Self {
+            catalog: Catalog::small(),
+            extras: imbl::OrdMap::new(),
+            followers: imbl::OrdMap::new(),
+            name_count: 0,
+        }
+    }
+
+    fn soa(&self, apex: &DnsName) -> Option<RrSet> {
+        self.get(apex).set(Rtype::SOA).cloned()
+    }
+
+    /// Returns a name's records together with its annotations and follow target.
     fn get(&self, name: &DnsName) -> NameData {
         NameData {
             sets: self.catalog.stored(name),
@@ -87,7 +104,11 @@ impl Contents {
         if old == data {
             return Ok(false);
         }
-        self.name_count = self.name_count + usize::from(!data.is_empty()) - usize::from(!old.is_empty());
+        if old.is_empty() {
+            self.name_count += 1;
+        } else if data.is_empty() {
+            self.name_count -= 1;
+        }
         if let Some(soa) = data.set(Rtype::SOA) {
             self.catalog.add_zone_records(name, soa, Vec::new())?;
         }
@@ -126,17 +147,12 @@ impl ZoneBuilder<'_> {
         revision: i64,
         old: Option<&PrimaryZone>,
     ) -> Result<PrimaryZone, PrimaryError> {
-        let mut contents = old.map_or_else(
-            || Contents {
-                catalog: Catalog::small(),
-                extras: imbl::OrdMap::new(),
-                followers: imbl::OrdMap::new(),
-                name_count: 0,
-            },
-            |old| old.contents.clone(),
-        );
+        let mut contents = match old {
+            Some(old) => old.contents.clone(),
+            None => Contents::empty(),
+        };
         let apex = &head.name;
-        let soa = |contents: &Contents| contents.get(apex).set(Rtype::SOA).cloned();
+
         // Continue the journal only if the change can be sent as an IXFR step. If the serial jumped, a
         // secondary may have a serial in the gap from another primary, and needs a full transfer. All
         // secondaries need one when the SOA or the keys change, because steps contain neither.
@@ -149,18 +165,19 @@ impl ZoneBuilder<'_> {
         contents.catalog.track_changes(previous.is_some());
         let changed_names = self.apply(id, &head, old, &mut contents)?;
         contents.catalog.set_inputs(head.inputs());
-        let new_soa = soa(&contents).ok_or(PrimaryError::NoSoa)?;
+
+        let new_soa = contents.soa(apex).ok_or(PrimaryError::NoSoa)?;
         let journal_revision = i64::try_from(head.serial).unwrap_or(i64::MAX);
         let mut journal = Journal::default();
-        match previous.filter(|old| changed_names <= MAX_IXFR_RECORDS && soa(&old.contents) == Some(new_soa))
-        {
-            Some(old) => {
+        match previous {
+            Some(old) if changed_names <= MAX_IXFR_RECORDS && old.contents.soa(apex) == Some(new_soa) => {
                 journal.clone_from(&old.journal);
                 journal.push(contents.catalog.take_changes(journal_revision));
             }
-            None => journal.restart(Some(journal_revision)),
+            _ => journal.restart(Some(journal_revision)),
         }
         contents.catalog.track_changes(false);
+
         let has_same_keys = old.is_some_and(|old| {
             old.unsignable.is_none()
                 && old.head.dnssec == head.dnssec
@@ -171,6 +188,7 @@ impl ZoneBuilder<'_> {
         } else {
             self.set_keys(&head, &mut contents.catalog).err()
         };
+
         let served = Primary {
             apex: apex.clone(),
             owner: self.domain.child(head.project_name.as_str())?,
@@ -194,15 +212,20 @@ impl ZoneBuilder<'_> {
     /// unsigned.
     fn set_keys(self, head: &Head, catalog: &mut Catalog) -> Result<(), DnssecError> {
         let apex = &head.name;
-        let zone = head
-            .dnssec
-            .as_ref()
-            .map(|keys| keys.signing_config(apex, self.sealer, self.signatures))
-            .transpose();
-        let zone =
-            zone.inspect_err(|_| catalog.set_signing(apex, Some(dnssec::Zone::broken(apex.clone()))))?;
-        catalog.set_signing(apex, zone.map(|zone| zone.with_chain(head.serves_chain())));
-        Ok(())
+        let Some(keys) = &head.dnssec else {
+            catalog.set_signing(apex, None);
+            return Ok(());
+        };
+        match keys.signing_config(apex, self.sealer, self.signatures) {
+            Ok(zone) => {
+                catalog.set_signing(apex, Some(zone.with_chain(head.serves_chain())));
+                Ok(())
+            }
+            Err(error) => {
+                catalog.set_signing(apex, Some(dnssec::Zone::broken(apex.clone())));
+                Err(error)
+            }
+        }
     }
 
     fn small_runs(self, id: &str, head: &Head) -> Vec<(String, bytes::Bytes)> {
@@ -247,9 +270,12 @@ impl ZoneBuilder<'_> {
         if applied_runs == 0 {
             unseen.extend(contents.all_names(&head.name));
         }
+
         let mut changed = 0;
         let mut put = |name: &DnsName, data| {
-            changed += usize::from(contents.put(name, data)?);
+            if contents.put(name, data)? {
+                changed += 1;
+            }
             if changed > MAX_IXFR_RECORDS {
                 contents.catalog.track_changes(false);
             }
@@ -270,9 +296,9 @@ impl ZoneBuilder<'_> {
                 return Err(PrimaryError::Missing);
             }
         }
-        unseen
-            .iter()
-            .try_for_each(|name| put(name, NameData::default()))?;
+        for name in &unseen {
+            put(name, NameData::default())?;
+        }
         Ok(changed)
     }
 }

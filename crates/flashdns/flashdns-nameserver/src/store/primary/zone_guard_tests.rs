@@ -1,5 +1,5 @@
 //! Tests the checks that keep an incomplete zone from being served, and that restrict the members of catalog
-//! zones.
+//! zones. A zone's head (its metadata) lists runs of records, each stored in one or more parts.
 
 use std::sync::Arc;
 
@@ -190,7 +190,11 @@ fn a_foreign_catalog_takes_over_no_built_in_or_approved_zone() {
         table.install(refreshed);
 
         let reasons = table.secondaries.excluded.get(&name(member));
-        assert_eq!(reasons.map(|reasons| reasons[0].1.clone()), expected, "{member}");
+        let first_reason = reasons.map(|reasons| {
+            let (_catalog, reason) = &reasons[0];
+            reason.clone()
+        });
+        assert_eq!(first_reason, expected, "{member}");
         assert_eq!(table.secondaries.get(&name(member)).is_some(), expected.is_none());
     }
 }

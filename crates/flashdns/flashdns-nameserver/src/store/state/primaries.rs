@@ -1,4 +1,4 @@
-//! Loads and unloads the state's primary zones as their heads change.
+//! Loads and unloads the state's primary zones as their heads (the zones' metadata records) change.
 
 use std::sync::Arc;
 
@@ -42,12 +42,13 @@ impl State {
     /// Adds a zone to the cluster's catalog zone or removes it, according to whether the cluster's
     /// secondaries should have it.
     fn update_cluster_catalog(&mut self, name: &DnsName) {
-        let catalog = self
-            .zones
-            .catalog
-            .as_ref()
-            .filter(|_| self.zones.includes_primaries);
-        let Some(Ok((node, member))) = catalog.map(|apex| catalog_zone::member(apex, name)) else {
+        if !self.zones.includes_primaries {
+            return;
+        }
+        let Some(catalog_apex) = &self.zones.catalog else {
+            return;
+        };
+        let Ok((node, member)) = catalog_zone::member(catalog_apex, name) else {
             return;
         };
         let is_listed = self.zones.has_apex(name)
@@ -55,7 +56,7 @@ impl State {
                 .primaries
                 .public(name)
                 .is_some_and(|zone| zone.is_for_cluster_secondaries());
-        let sets = Vec::from_iter(is_listed.then_some(member));
+        let sets = if is_listed { vec![member] } else { Vec::new() };
         if self.catalog.stored(&node) != sets {
             self.catalog.set_records(&node, sets);
         }
@@ -89,18 +90,22 @@ impl State {
         let build_result = Head::parse(&entry.value)
             .and_then(|head| builder.build(id, head, entry.mod_revision, old.as_deref()));
         self.primaries_changed = true;
-        let outcome = build_result.map(|zone| {
-            if let Some(error) = &zone.unsignable {
-                tracing::error!(zone = zone.reference(), error = %chain(error), "cannot sign the zone; queries with DO set get SERVFAIL");
+        let outcome = match build_result {
+            Ok(zone) => {
+                if let Some(error) = &zone.unsignable {
+                    tracing::error!(zone = zone.reference(), error = %chain(error), "cannot sign the zone; queries with DO set get SERVFAIL");
+                }
+                let name = zone.head.name.clone();
+                self.primaries.insert(Arc::new(zone));
+                self.update_cluster_catalog(&name);
+                Ok(())
             }
-            let name = zone.head.name.clone();
-            self.primaries.insert(Arc::new(zone));
-            self.update_cluster_catalog(&name);
-        });
-        if outcome.is_err() {
-            let name = self.unload_primary(id);
-            self.primaries.unreadable.insert(id.to_owned(), name);
-        }
-        self.record_outcome(&entry.key, outcome.map_err(Into::into));
+            Err(error) => {
+                let name = self.unload_primary(id);
+                self.primaries.unreadable.insert(id.to_owned(), name);
+                Err(error.into())
+            }
+        };
+        self.record_outcome(&entry.key, outcome);
     }
 }
