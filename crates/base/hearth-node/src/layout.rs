@@ -6,9 +6,8 @@ use std::path::{Component, Path, PathBuf};
 
 use hearth_service::config::TlsConfig;
 
-use crate::cluster_file::ClusterFile;
 use crate::roles::{self, Port, Role, Scale};
-use crate::{NodeError, NodeSpec, SpecFile};
+use crate::{NodeError, NodeSpec};
 
 /// A node: its spec and its data directory.
 #[derive(Clone, Debug)]
@@ -71,42 +70,6 @@ impl Layout {
             memory_mib: machine_memory_mib(),
             first_release_only: false,
         })
-    }
-
-    /// Returns whether `hearth up`, `hearth cluster init` or `hearth join` has finished creating a node in
-    /// `data`.
-    #[must_use]
-    pub fn exists(data: &Path) -> bool {
-        ClusterFile::path(data).exists()
-    }
-
-    /// Loads the node in a data directory. For a node from release 0.1.0, the spec is inferred. Writes
-    /// nothing.
-    ///
-    /// # Errors
-    /// Fails if there is no node, or its spec is unreadable, invalid, or changes an immutable setting.
-    pub fn load(data: &Path) -> Result<Self, NodeError> {
-        let cluster_file =
-            ClusterFile::read(data)?.ok_or_else(|| NodeError::NotInitialized(data.to_owned()))?;
-        let Some(file) = SpecFile::read(&SpecFile::path(data))? else {
-            return Self::new(data, cluster_file.to_spec()?);
-        };
-        let spec = file.spec()?;
-        cluster_file.check_unchanged(&spec)?;
-        Self::new(data, spec)
-    }
-
-    /// Loads the node from `conf/cluster.toml` alone, for use when its spec cannot be read.
-    pub fn as_created(data: &Path) -> Result<Self, NodeError> {
-        let cluster_file =
-            ClusterFile::read(data)?.ok_or_else(|| NodeError::NotInitialized(data.to_owned()))?;
-        Self::new(data, cluster_file.to_spec()?)
-    }
-
-    /// Fails with [`NodeError::Immutable`] if the node exists and the spec changes a setting that was fixed
-    /// at its creation.
-    pub fn check_unchanged(&self) -> Result<(), NodeError> {
-        ClusterFile::read(&self.data)?.map_or(Ok(()), |cluster_file| cluster_file.check_unchanged(&self.spec))
     }
 
     /// Returns all processes, in the order of the role table.

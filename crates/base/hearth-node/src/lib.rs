@@ -22,6 +22,7 @@ mod cluster_file;
 mod document;
 mod error;
 mod layout;
+mod load;
 mod merge;
 pub mod pki;
 pub mod plan;
