@@ -5,7 +5,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use crate::range::{contains, is_empty};
+use crate::bounds::{contains, is_empty};
 use crate::{EngineError, Keyspace, MAX_KEY_BYTES};
 
 /// Changes to any number of keyspaces that are applied atomically. A later change to a key overrides an

@@ -18,7 +18,6 @@ use fjall::{Database, KeyspaceCreateOptions, PersistMode, Readable};
 use hearth_disk::durable;
 
 use crate::batch::Batch;
-use crate::range::Range;
 use crate::unfinished;
 use crate::{EngineConfig, EngineError, Keyspace};
 
@@ -396,13 +395,13 @@ impl DiskSnapshot {
         &self,
         keyspace: &Keyspace,
         bounds: (Bound<&[u8]>, Bound<&[u8]>),
-    ) -> Result<Range, EngineError> {
+    ) -> Result<DiskRange, EngineError> {
         let handle = find_handle(&self.handles, keyspace)?;
         let iter = self.snapshot.range::<&[u8], _>(&handle, bounds);
-        Ok(Range::disk(DiskRange {
+        Ok(DiskRange {
             iter,
             disk: self.disk.clone(),
-        }))
+        })
     }
 }
 

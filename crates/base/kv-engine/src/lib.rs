@@ -22,9 +22,12 @@
 //!    are unchanged.
 
 mod batch;
+mod bounds;
+mod config;
 mod disk;
 mod error;
 mod export;
+mod keyspace;
 mod memory;
 mod range;
 mod unfinished;
@@ -35,56 +38,12 @@ use std::path::Path;
 use bytes::Bytes;
 
 pub use batch::Batch;
+pub use config::{EngineConfig, ReclaimMode};
 pub use error::EngineError;
 pub use export::{Export, ExportReader, ExportedPairs, Import};
+pub use keyspace::{Keyspace, MAX_KEY_BYTES};
 pub use memory::MemoryDisk;
 pub use range::Range;
-
-/// Maximum length of a key.
-pub const MAX_KEY_BYTES: usize = 65_535;
-
-/// Settings of an engine on disk.
-#[derive(Clone, Debug)]
-pub struct EngineConfig {
-    /// Size of the block cache.
-    pub cache_bytes: u64,
-    /// Size at which a keyspace's memtable is flushed to a file.
-    pub memtable_bytes: u64,
-    /// Number of flush and compaction threads. The first thread only flushes, and spins while compaction
-    /// requests wait for the others, so using only two would double the cost of every compaction.
-    pub workers: usize,
-}
-
-impl Default for EngineConfig {
-    fn default() -> EngineConfig {
-        EngineConfig {
-            cache_bytes: 32 << 20,
-            memtable_bytes: 16 << 20,
-            workers: 3,
-        }
-    }
-}
-
-/// Selects the keyspaces that [`Engine::reclaim`] compacts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReclaimMode {
-    /// Compacts keyspaces in which a third of the data is deleted or overwritten.
-    Background,
-    /// Compacts all keyspaces, except those that were written after an open snapshot was taken.
-    Now,
-}
-
-/// A named part of an engine. Cheap to clone.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Keyspace {
-    pub(crate) name: std::sync::Arc<str>,
-}
-
-impl Keyspace {
-    pub fn name(&self) -> &str {
-        &self.name
-    }
-}
 
 /// An open engine. Clones are cheap and share the same engine.
 #[derive(Clone, Debug)]
@@ -239,18 +198,18 @@ impl Snapshot {
         keyspace: &Keyspace,
         bounds: (Bound<&'a [u8]>, Bound<&'a [u8]>),
     ) -> Result<Range, EngineError> {
-        if range::is_empty(bounds) {
+        if bounds::is_empty(bounds) {
             return Ok(Range::empty());
         }
         match &self.backend {
-            SnapshotBackend::Disk(snapshot) => snapshot.range(keyspace, bounds),
-            SnapshotBackend::Memory(snapshot) => snapshot.range(keyspace, bounds),
+            SnapshotBackend::Disk(snapshot) => snapshot.range(keyspace, bounds).map(Range::disk),
+            SnapshotBackend::Memory(snapshot) => snapshot.range(keyspace, bounds).map(Range::memory),
         }
     }
 
     /// Iterates over the pairs whose key starts with `prefix`, in ascending order.
     pub fn prefix(&self, keyspace: &Keyspace, prefix: &[u8]) -> Result<Range, EngineError> {
-        let end = range::prefix_end(prefix);
+        let end = bounds::prefix_end(prefix);
         let end = end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         self.range(keyspace, (Bound::Included(prefix), end))
     }

@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 
 use crate::batch::{Batch, ResolvedBatch};
-use crate::range::Range;
 use crate::{EngineError, Keyspace};
 
 type Map = BTreeMap<Bytes, Bytes>;
@@ -213,15 +212,15 @@ impl MemorySnapshot {
         &self,
         keyspace: &Keyspace,
         bounds: (Bound<&[u8]>, Bound<&[u8]>),
-    ) -> Result<Range, EngineError> {
+    ) -> Result<MemoryRange, EngineError> {
         let to_owned_bound = |b: Bound<&[u8]>| b.map(Bytes::copy_from_slice);
         let map = find_keyspace(&self.state, keyspace)?.clone();
-        Ok(Range::memory(MemoryRange {
+        Ok(MemoryRange {
             map,
             from: to_owned_bound(bounds.0),
             to: to_owned_bound(bounds.1),
             done: false,
-        }))
+        })
     }
 }
 
@@ -240,7 +239,7 @@ impl MemoryRange {
             self.from.as_ref().map(|b| b.as_ref()),
             self.to.as_ref().map(|b| b.as_ref()),
         );
-        if self.done || crate::range::is_empty(bounds) {
+        if self.done || crate::bounds::is_empty(bounds) {
             return None;
         }
         let mut range = self.map.range::<[u8], _>(bounds);

@@ -1,7 +1,5 @@
 //! Iteration over keys in order.
 
-use std::ops::Bound;
-
 use bytes::Bytes;
 
 use crate::EngineError;
@@ -59,38 +57,4 @@ impl DoubleEndedIterator for Range {
             Kind::Memory(range) => range.next_back().map(Ok),
         }
     }
-}
-
-/// Whether `bounds` cannot contain any key.
-pub(crate) fn is_empty(bounds: (Bound<&[u8]>, Bound<&[u8]>)) -> bool {
-    match bounds {
-        (Bound::Included(a), Bound::Included(b)) => a > b,
-        (Bound::Included(a) | Bound::Excluded(a), Bound::Included(b) | Bound::Excluded(b)) => a >= b,
-        _ => false,
-    }
-}
-
-/// Whether `key` is within `bounds`.
-pub(crate) fn contains(bounds: (Bound<&[u8]>, Bound<&[u8]>), key: &[u8]) -> bool {
-    let after_start = match bounds.0 {
-        Bound::Included(a) => key >= a,
-        Bound::Excluded(a) => key > a,
-        Bound::Unbounded => true,
-    };
-    let before_end = match bounds.1 {
-        Bound::Included(b) => key <= b,
-        Bound::Excluded(b) => key < b,
-        Bound::Unbounded => true,
-    };
-    after_start && before_end
-}
-
-/// Returns the smallest key that is greater than every key with `prefix`, or `None` if there is no such key.
-pub(crate) fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
-    let last_index = prefix.iter().rposition(|b| *b != 0xFF)?;
-    let mut end = prefix.get(..=last_index)?.to_vec();
-    if let Some(last) = end.last_mut() {
-        *last += 1;
-    }
-    Some(end)
 }

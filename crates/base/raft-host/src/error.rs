@@ -156,3 +156,13 @@ pub struct Fatal {
     /// Description of the failure, including the file or group.
     pub reason: String,
 }
+
+/// Describes a caught panic for an error message.
+pub(crate) fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
+    let text = panic
+        .downcast_ref::<String>()
+        .map(String::as_str)
+        .or_else(|| panic.downcast_ref::<&str>().copied())
+        .unwrap_or("no text");
+    format!("a broken invariant: {text}")
+}

@@ -4,19 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use raft_engine::env::FileSystem;
 
 use crate::group::{Group, ReplayMode};
 use crate::log::Log;
 use crate::nodes::NodeLiveness;
+use crate::round::{Input, Output, Reply};
 use crate::{
-    AppliedProposal, ConfChange, ConfChangeError, Fatal, GroupConfig, GroupId, HostConfig, LeaderInfo,
-    Membership, NodeId, OpenError, PeerMessage, ProposeError, ReadError, Status, TransferError,
+    ConfChangeError, Fatal, GroupConfig, GroupId, HostConfig, LeaderInfo, Membership, NodeId, OpenError,
+    ProposeError, ReadError, Status, TransferError,
 };
-
-/// A caller-chosen request id, returned in the [`Reply`].
-pub type RequestId = u64;
 
 /// Maximum number of passes over the groups in one round. Follow-up work (after a won vote or a committed
 /// entry) is done in the same round, and this limit ensures that the round ends.
@@ -24,113 +21,6 @@ const MAX_PASSES: usize = 64;
 /// Maximum number of unknown groups reported per round. The rest are reported when peers send their next
 /// messages.
 const MAX_UNKNOWN_GROUPS: usize = 64;
-
-/// An event or request for a host to process.
-#[derive(Clone, Debug)]
-pub enum Input {
-    /// [`HostConfig::tick`] has passed.
-    Tick,
-    /// A reading of a monotonic clock that keeps running while the process is suspended. It must be taken
-    /// after all other inputs of the round have arrived. Only leases ([`HostConfig::lease_ticks`]) need it,
-    /// and a round without it does not use them.
-    Clock(Duration),
-    /// A message from a peer, which the transport has authenticated.
-    Peer(Box<PeerMessage>),
-    /// Replicate a command.
-    Propose {
-        group: GroupId,
-        /// Returned in [`Reply::Proposed`].
-        id: RequestId,
-        data: Bytes,
-    },
-    /// Request the read index for a linearizable read.
-    ReadIndex {
-        group: GroupId,
-        /// Returned in [`Reply::Read`].
-        id: RequestId,
-    },
-    /// Change the membership.
-    ConfChange {
-        group: GroupId,
-        /// Returned in [`Reply::ConfChanged`].
-        id: RequestId,
-        change: ConfChange,
-    },
-    /// Transfer leadership.
-    Transfer {
-        group: GroupId,
-        /// Returned in [`Reply::Transferred`].
-        id: RequestId,
-        /// The new leader.
-        to: NodeId,
-    },
-    /// The transport cannot deliver messages to `node`.
-    Unreachable { node: NodeId },
-    /// If the log is larger than [`crate::LogConfig::purge_bytes`], drop the entries that were applied before the previous
-    /// `TrimLog`, however few they are.
-    TrimLog,
-    /// Start an election now instead of waiting for the timeout. Used for a newly created group.
-    Campaign { group: GroupId },
-}
-
-impl Input {
-    /// Returns the request id, if this input gets a [`Reply`].
-    pub fn request_id(&self) -> Option<RequestId> {
-        match self {
-            Input::Propose { id, .. }
-            | Input::ReadIndex { id, .. }
-            | Input::ConfChange { id, .. }
-            | Input::Transfer { id, .. } => Some(*id),
-            Input::Tick
-            | Input::Clock(_)
-            | Input::TrimLog
-            | Input::Peer(_)
-            | Input::Unreachable { .. }
-            | Input::Campaign { .. } => None,
-        }
-    }
-}
-
-/// The result of a request.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Reply {
-    /// Result of [`Input::Propose`].
-    Proposed(RequestId, Result<AppliedProposal, ProposeError>),
-    /// Result of [`Input::ReadIndex`].
-    Read(RequestId, Result<u64, ReadError>),
-    /// Result of [`Input::ConfChange`].
-    ConfChanged(RequestId, Result<Membership, ConfChangeError>),
-    /// Result of [`Input::Transfer`].
-    Transferred(RequestId, Result<(), TransferError>),
-}
-
-impl Reply {
-    pub fn id(&self) -> RequestId {
-        match self {
-            Reply::Proposed(id, _)
-            | Reply::Read(id, _)
-            | Reply::ConfChanged(id, _)
-            | Reply::Transferred(id, _) => *id,
-        }
-    }
-}
-
-/// The effects of a round.
-#[derive(Debug, Default)]
-pub struct Output {
-    /// Messages to send. Their order must be preserved for each receiver.
-    pub messages: Vec<PeerMessage>,
-    /// Results of the requests that completed.
-    pub replies: Vec<Reply>,
-    /// Groups whose leader or term changed.
-    pub leaders: Vec<(GroupId, LeaderInfo)>,
-    /// Members whose address became known (`Some`) or that were removed (`None`).
-    pub addresses: Vec<(NodeId, Option<String>)>,
-    /// Groups whose members changed.
-    pub memberships: Vec<(GroupId, Membership)>,
-    /// Groups that do not run on this node but received a message, each with the message's sender.
-    pub unknown_groups: Vec<(GroupId, NodeId)>,
-}
 
 /// Calls `action` on each group in `ids` that is neither hibernating nor ended.
 fn for_each_awake<F: FileSystem>(

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raft_engine::env::FileSystem;
 
 use crate::group::Group;
-use crate::host::Output;
+use crate::round::Output;
 use crate::wire::{Alive, Body, PeerMessage};
 use crate::{GroupId, HostConfig, NodeId};
 

@@ -11,31 +11,13 @@ use std::sync::Arc;
 use raft_engine::env::FileSystem;
 
 use crate::group::{Group, ReplayMode};
-use crate::host::Output;
 use crate::log::Log;
+use crate::round::Output;
+pub use crate::status::LogSummary;
 use crate::{Fatal, GroupConfig, GroupId, HostConfig, LogConfig, Membership, OpenError, Peer};
 
 /// Upper bound on the apply loop. Each round applies at least one entry and up to 16 MiB of entries.
 const MAX_ROUNDS: u64 = 1 << 32;
-
-/// A summary of one group's log.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LogSummary {
-    /// The latest term that the member has seen.
-    pub term: u64,
-    /// The stored commit index. It is a lower bound, because a change of the commit index alone is not
-    /// written.
-    pub committed: u64,
-    /// Index of the first entry in the log. Earlier entries are in the state machine.
-    pub first_index: u64,
-    /// Index of the last entry.
-    pub last_index: u64,
-    /// Term of the last entry. Logs are ordered by last term and then by last index; the higher one is more
-    /// up to date.
-    pub last_term: u64,
-    /// The most recently applied membership.
-    pub membership: Membership,
-}
 
 /// Why [`force_apply`] failed.
 #[derive(Debug, thiserror::Error)]

@@ -4,22 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use crate::host::RequestId;
+use crate::round::RequestId;
 use crate::{NodeId, ProposeError};
 
 /// Maximum number of sequence numbers that a leader retains per origin. Older ones are treated as duplicates.
 const MAX_SEEN_PER_ORIGIN: usize = 65_536;
-
-/// The result of an applied proposal.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AppliedProposal {
-    /// Index of the proposal's log entry.
-    pub index: u64,
-    /// The term in which it was proposed.
-    pub term: u64,
-    /// The response from this node's state machine.
-    pub response: Bytes,
-}
 
 /// Identifies a proposal. It is stored in the proposal's log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::host::RequestId;
+use crate::round::RequestId;
 
 struct Read {
     request: RequestId,

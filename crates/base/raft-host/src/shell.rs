@@ -13,7 +13,9 @@ use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 
 use crate::barriers::{Admission, Barriers, Reader};
-use crate::host::{Host, Input, Output, Reply, RequestId};
+use crate::error::panic_text;
+use crate::host::Host;
+use crate::round::{Input, Output, Reply, RequestId};
 use crate::{
     AppliedProposal, ConfChange, ConfChangeError, Fatal, FileSystem, GroupConfig, GroupId, HostConfig,
     LeaderInfo, Membership, NodeId, OpenError, PeerMessage, ProposeError, ReadError, Role, Status,
@@ -628,13 +630,4 @@ impl<T: Transport> OutputDispatcher<T> {
             }
         }
     }
-}
-
-pub(crate) fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
-    let text = panic
-        .downcast_ref::<String>()
-        .map(String::as_str)
-        .or_else(|| panic.downcast_ref::<&str>().copied())
-        .unwrap_or("no text");
-    format!("a broken invariant: {text}")
 }

@@ -72,3 +72,22 @@ pub struct Status {
     /// Total duration of all log syncs.
     pub sync_total: Duration,
 }
+
+/// A summary of one group's log.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LogSummary {
+    /// The latest term that the member has seen.
+    pub term: u64,
+    /// The stored commit index. It is a lower bound, because a change of the commit index alone is not
+    /// written.
+    pub committed: u64,
+    /// Index of the first entry in the log. Earlier entries are in the state machine.
+    pub first_index: u64,
+    /// Index of the last entry.
+    pub last_index: u64,
+    /// Term of the last entry. Logs are ordered by last term and then by last index; the higher one is more
+    /// up to date.
+    pub last_term: u64,
+    /// The most recently applied membership.
+    pub membership: Membership,
+}

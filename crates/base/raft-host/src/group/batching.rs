@@ -10,8 +10,8 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use raft_engine::env::FileSystem;
 
 use super::Group;
-use crate::host::{Output, Reply};
 use crate::proposals::Origin;
+use crate::round::{Output, Reply};
 use crate::{AppliedProposal, ProposeError};
 
 /// Proposals that have not been appended or forwarded yet.

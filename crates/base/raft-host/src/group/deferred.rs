@@ -9,8 +9,8 @@ use raft::eraftpb::Entry;
 use raft_engine::env::FileSystem;
 
 use super::Group;
-use crate::host::{Output, Reply};
 use crate::log::Log;
+use crate::round::{Output, Reply};
 use crate::{ConfChangeError, Fatal};
 
 impl<F: FileSystem> Group<F> {

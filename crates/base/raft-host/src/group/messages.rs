@@ -6,7 +6,7 @@ use raft_engine::env::FileSystem;
 
 use super::{Group, sleep};
 use crate::convert;
-use crate::host::Output;
+use crate::round::Output;
 use crate::snapshot::{OutgoingSnapshot, TransferState};
 use crate::wire::{Body, PeerMessage, SnapshotAck, SnapshotChunk, SnapshotMeta};
 use crate::{Fatal, NodeId};

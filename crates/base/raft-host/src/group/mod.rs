@@ -16,10 +16,10 @@ use std::collections::BTreeMap;
 use raft::{RawNode, StateRole};
 use raft_engine::env::FileSystem;
 
-use crate::host::{Output, Reply, RequestId};
 use crate::log::{Batch, GroupLog, Log, SnapshotPosition};
 use crate::proposals::{ForwardDeduplicator, Proposals};
 use crate::reads::Reads;
+use crate::round::{Output, Reply, RequestId};
 use crate::snapshot::{OutgoingSnapshot, ReceivedSnapshot, SnapshotReceiver};
 use crate::wire::Sleep;
 use crate::{

@@ -16,10 +16,10 @@ use raft_engine::env::FileSystem;
 
 use super::{Group, SnapshotPosition};
 use crate::convert;
-use crate::host::{Output, Reply};
 use crate::log::{Batch, Log};
 use crate::machine::{Committed, Payload};
 use crate::proposals::Origin;
+use crate::round::{Output, Reply};
 use crate::wire::MembershipRecord;
 use crate::{AppliedProposal, ConfChangeError, Fatal, GroupId, Membership, NodeId, Peer, ProposeError};
 

@@ -8,8 +8,8 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 use raft_engine::env::FileSystem;
 
 use super::Group;
-use crate::host::{Output, Reply, RequestId};
 use crate::proposals::{ForwardAction, Origin, refusal_error};
+use crate::round::{Output, Reply, RequestId};
 use crate::wire::{Body, Forward, MemberRecord, MembershipRecord, PeerMessage, Refuse};
 use crate::{ConfChange, ConfChangeError, NodeId, Peer, ProposeError, TransferError};
 

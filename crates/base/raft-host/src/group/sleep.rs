@@ -14,8 +14,8 @@ use raft_engine::env::FileSystem;
 
 use super::Group;
 use crate::NodeId;
-use crate::host::Output;
 use crate::nodes::NodeLiveness;
+use crate::round::Output;
 use crate::wire::{Body, Sleep};
 
 /// Whether `kind` is a heartbeat or a heartbeat response. Neither counts as activity.

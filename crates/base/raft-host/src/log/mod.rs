@@ -131,7 +131,7 @@ impl<F: FileSystem> Log<F> {
         // on.
         let opening = AssertUnwindSafe(|| Engine::open_with_file_system(engine_config, file_system.clone()));
         let engine = catch_unwind(opening)
-            .map_err(|panic| damaged(crate::shell::panic_text(&*panic)))?
+            .map_err(|panic| damaged(crate::error::panic_text(&*panic)))?
             .map_err(|e| open_error(dir, e))?;
         let meta = engine.get(META_GROUP, KEY_META).unwrap_or_default();
         let MetaRecord {
