@@ -37,7 +37,7 @@ thread_local! {
 fn open() -> Result<Evictor, String> {
     let dir = tempfile::Builder::new()
         .prefix("hearth-sim-cache-")
-        .tempdir_in(super::scratch_dir())
+        .tempdir_in(super::disk::scratch_dir())
         .map_err(|e| e.to_string())?;
     let config = Config {
         dir: dir.path().join("log").to_string_lossy().into_owned(),

@@ -421,3 +421,13 @@ impl FileSystem for SimFileSystem {
         Ok(SimCursor { handle, position: 0 })
     }
 }
+
+/// Returns the directory for the simulated disks' placeholder files, preferring one in memory.
+pub(super) fn scratch_dir() -> PathBuf {
+    let memory = PathBuf::from("/dev/shm");
+    if memory.is_dir() {
+        memory
+    } else {
+        std::env::temp_dir()
+    }
+}

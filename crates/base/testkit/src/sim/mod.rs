@@ -20,7 +20,6 @@ mod rng;
 mod service;
 mod world;
 
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
@@ -32,7 +31,7 @@ pub use rng::SimRng;
 pub use service::{BootContext, Service, Totals};
 pub use world::{MS, World};
 
-use node::State;
+use node::{State};
 
 /// Seeds that are a multiple of this number run twice, to check that runs are deterministic.
 const DETERMINISM_CHECK_INTERVAL: u64 = 100;
@@ -85,7 +84,7 @@ pub fn run<S: Service>(
     node::install_panic_hook();
     let dir = tempfile::Builder::new()
         .prefix("hearth-sim-")
-        .tempdir_in(scratch_dir())?;
+        .tempdir_in(disk::scratch_dir())?;
     let mut world = World::new(options, dir.path(), service);
     world.run(options.chaos_ms * MS, |_| false);
     world.heal();
@@ -237,15 +236,6 @@ fn failure_message(report: &Report, violation: &str, repro_command: &str) -> Str
     )
 }
 
-/// Returns the directory for the simulated disks' placeholder files, preferring one in memory.
-fn scratch_dir() -> PathBuf {
-    let memory = PathBuf::from("/dev/shm");
-    if memory.is_dir() {
-        memory
-    } else {
-        std::env::temp_dir()
-    }
-}
 
 impl<S: Service> World<'_, S> {
     /// Returns each member's id and applied index.
