@@ -183,9 +183,9 @@ fn assemble(
     document: &Value,
     routes: Routes,
     requests: RequestStore,
-    exceptions: &RuleOverrides,
+    overrides: &RuleOverrides,
 ) -> Router {
-    debug_assert_eq!(exceptions.unused_selector(document), None);
+    debug_assert_eq!(overrides.unused_selector(document), None);
     let text = axum::body::Bytes::from(document.to_string());
     let serve_document = async move || ([("content-type", "application/json")], text);
     let handlers = api
@@ -193,7 +193,7 @@ fn assemble(
         .method_not_allowed_fallback(method_not_allowed)
         // The middleware enforces each operation's own limit, so axum only needs the largest.
         .layer(DefaultBodyLimit::max(
-            usize::try_from(exceptions.largest_limit()).unwrap_or(usize::MAX),
+            usize::try_from(overrides.largest_limit()).unwrap_or(usize::MAX),
         ))
         .merge(others)
         // Set the fallback last, because the gRPC routes in `others` have a fallback of their own.
@@ -202,8 +202,8 @@ fn assemble(
         handlers,
         routes,
         requests,
-        body_limit: exceptions.default_limit(),
-        limit_overrides: exceptions.limits.clone(),
+        body_limit: overrides.default_limit(),
+        limit_overrides: overrides.limits.clone(),
         streams: StreamLimiter::default(),
     }
     .into_router()

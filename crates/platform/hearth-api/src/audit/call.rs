@@ -1,4 +1,5 @@
 //! Builds the audit record of one request while it runs, and submits it to the outbox when the request ends.
+//! The outbox is a queue in Chainfire, from which Aegis moves records to the audit log.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -109,12 +110,7 @@ impl PendingRecord {
 }
 
 fn credential_label(actor: &Actor) -> String {
-    match (actor.workload(), actor.expires_s(), actor.api_key()) {
-        (Some(_), ..) => "certificate".to_owned(),
-        (None, None, _) => "tsig-key".to_owned(),
-        (None, _, Some(key)) => format!("key/{key}"),
-        (None, _, None) => "token".to_owned(),
-    }
+    if actor.workload().is_some() { "certificate".to_owned() } else if actor.expires_s().is_none() { "tsig-key".to_owned() } else if let Some(key) = actor.api_key() { format!("key/{key}") } else { "token".to_owned() }
 }
 
 impl AuditedCall {
@@ -188,7 +184,11 @@ impl AuditedCall {
             Some(400..500) => (AuditResult::Failure, granted),
             _ => (AuditResult::Unknown, granted),
         };
-        let mut event = Event {
+        let target = match created.get() { Some(name) => format!("{}/{name}", metadata.target), None => metadata.target.clone(), };
+let checked_project = permission.and_then(|(_, project)| project);
+let granted_project = granted.and_then(|(_, project)| project);
+
+let mut event = Event {
             time_ms: now_ms(),
             actor: actor
                 .as_ref()
@@ -204,11 +204,7 @@ impl AuditedCall {
                 .map_or(metadata.operation.as_str(), |(action, _)| action)
                 .to_owned(),
             operation: metadata.operation.clone(),
-            target: created.get().map_or_else(
-                || metadata.target.clone(),
-                |name| format!("{}/{name}", metadata.target),
-            ),
-            project_id: permission.and_then(|(_, project)| project).or_else(|| granted?.1),
+            target, project_id: checked_project.or(granted_project),
             result,
             status,
             ..Event::default()
@@ -229,16 +225,14 @@ impl AuditedCall {
     /// Submits the request's event to the outbox. Returns `None` if there is nothing to record.
     fn enqueue(&self, status: Option<StatusCode>) -> Option<super::outbox::Receipt> {
         let succeeded = status.is_some_and(|status| status.as_u16() < 400);
-        if self.0.is_finished.swap(true, Relaxed) || (succeeded && self.0.is_success_recorded.load(Relaxed)) {
+        let was_finished = self.0.is_finished.swap(true, Relaxed);
+if was_finished { return None; }
+if succeeded && self.0.is_success_recorded.load(Relaxed) {
             return None;
         }
         // A failed request without an authenticated caller is not recorded, so that anonymous clients cannot
         // write to Chainfire.
-        let tenant = self
-            .0
-            .access
-            .tenant()
-            .or_else(|| succeeded.then(|| ANONYMOUS.to_owned()))?;
+        let tenant = match self.0.access.tenant() { Some(tenant) => tenant, None if succeeded => ANONYMOUS.to_owned(), None => return None, };
         let had_no_effect = status == Some(StatusCode::TOO_MANY_REQUESTS)
             || (!succeeded && self.0.access.granted().is_none());
         self.0.outbox.enqueue(tenant, self.event(status), had_no_effect)
