@@ -15,7 +15,7 @@ use crate::extract::DOCUMENT_HINT;
 use crate::middleware::ApiMiddleware;
 use crate::request_store::RequestStore;
 use crate::routes::Routes;
-use crate::rules::RuleOverrides;
+use crate::rules::{DRY_RUN_AUDIT_EXEMPTION, RuleOverrides};
 use crate::streams::StreamLimiter;
 
 /// Builder for a service's REST API.
@@ -88,7 +88,7 @@ impl<S: Clone + Send + Sync + 'static> Api<S> {
     /// no side effects except through the [`DryRunState`].
     pub fn dry_runs(mut self, route: &'static [&'static str], operations: &'static [&'static str]) -> Self {
         self.conventions.overrides.dry_runs = operations;
-        self.unaudited(route, dry_run::AUDIT_EXEMPTION)
+        self.unaudited(route, DRY_RUN_AUDIT_EXEMPTION)
             .body_limit_of(route, dry_run::MAX_BODY_BYTES)
     }
 

@@ -36,8 +36,6 @@ use crate::routes::Routes;
 
 /// Maximum size of the request body of a dry run.
 pub(crate) const MAX_BODY_BYTES: u64 = 8 << 20;
-/// The published reason why a dry run has no audit record of its own.
-pub(crate) const AUDIT_EXEMPTION: &str = "a dry run changes nothing; each denied request in it is recorded";
 const MAX_REQUESTS: usize = 256;
 /// Maximum total size of all response bodies in one dry run.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;

@@ -14,10 +14,11 @@ use iam_client::access::RequestAccess;
 
 use crate::audit::{self, AuditedCall, RecordOnDrop, RequestMetadata, target};
 use crate::extract::{Json, invalid_input};
-use crate::middleware::{ApiMiddleware, buffer_response};
+use crate::middleware::ApiMiddleware;
 use crate::request_body::{
     AbortReason, GuardedBody, MAX_SMALL_BODY_BYTES, declared_length, too_large, too_large_message,
 };
+use crate::response_body::buffer_response;
 use crate::routes::Route;
 
 /// Returns the 413 response for `route`, in the error format of its protocol.

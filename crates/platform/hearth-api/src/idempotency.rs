@@ -29,15 +29,14 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::extract::invalid_input;
-use crate::middleware::buffer_response;
-use crate::record_budget::RecordBudget;
+use crate::record_budget::{RETENTION_S, RecordBudget};
 use crate::request_store::RequestStore;
+use crate::response_body::buffer_response;
 
 pub(crate) const MAX_KEY_LENGTH: usize = 128;
 pub(crate) const KEY_PATTERN: &str = "^[A-Za-z0-9_-]+$";
 const VERSION: u32 = 1;
 const FORMAT: Format = Format::new("the idempotency record", VERSION);
-pub(crate) const RETENTION_S: i64 = 24 * 3600;
 /// Maximum size of a response body that is stored for replay.
 const MAX_STORED_BYTES: usize = 512 << 10;
 /// Maximum number of request bytes that are buffered before the handler has checked the caller's permissions.

@@ -43,6 +43,7 @@ mod paging;
 mod record_budget;
 mod request_body;
 mod request_store;
+mod response_body;
 mod routes;
 mod rules;
 mod streams;

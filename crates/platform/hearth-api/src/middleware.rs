@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::body::{Body, Bytes, HttpBody};
+use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -21,6 +21,7 @@ use crate::enforcement::body_too_large_response;
 use crate::extract::DOCUMENT_HINT;
 use crate::request_body::{MAX_SMALL_BODY_BYTES, declared_length, discard, too_large};
 use crate::request_store::RequestStore;
+use crate::response_body::buffer_response;
 use crate::routes::{Precondition, Route, Routes};
 use crate::rules::{Selectors, find_override};
 use crate::streams::{OpenStream, StreamLimiter};
@@ -217,21 +218,4 @@ fn has_idempotency_key(route: &Route, headers: &HeaderMap) -> bool {
 fn resource_to_check(route: &Route, headers: &HeaderMap) -> Option<Precondition> {
     (route.precondition != Precondition::Handler && headers.contains_key(header::IF_MATCH))
         .then_some(route.precondition)
-}
-
-/// Splits a response whose body is already in memory into its head and bytes. `Err` holds the response to
-/// send instead: the original if it is streamed, or an error if its body cannot be read.
-pub(crate) async fn buffer_response(
-    response: Response,
-) -> Result<(axum::http::response::Parts, Bytes), Box<Response>> {
-    if response.body().size_hint().exact().is_none() {
-        return Err(Box::new(response));
-    }
-    let (parts, body) = response.into_parts();
-    match axum::body::to_bytes(body, usize::MAX).await {
-        Ok(body) => Ok((parts, body)),
-        Err(error) => Err(Box::new(
-            ApiError::internal("reading the response", error).into_response(),
-        )),
-    }
 }

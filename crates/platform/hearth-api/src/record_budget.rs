@@ -5,8 +5,8 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::idempotency::RETENTION_S;
-
+/// The lifetime of a record that is not evicted.
+pub(crate) const RETENTION_S: i64 = 24 * 3600;
 /// Size limit per tenant and server. It holds a few thousand typical responses.
 const MAX_BYTES: usize = 4 << 20;
 /// Higher limit that applies to recent records, because their clients may still be retrying.

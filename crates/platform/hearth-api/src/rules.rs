@@ -4,6 +4,9 @@
 use axum::http::Method;
 use serde_json::Value;
 
+/// The published reason why a dry run has no audit record of its own.
+pub(crate) const DRY_RUN_AUDIT_EXEMPTION: &str =
+    "a dry run changes nothing; each denied request in it is recorded";
 const DEFAULT_BODY_LIMIT: u64 = 64 << 10;
 /// An operation whose body limit exceeds this counts as a stream, like an upload, whatever its media type.
 const MAX_NON_STREAM_BYTES: u64 = 16 << 20;
@@ -128,7 +131,7 @@ impl RuleOverrides {
         }
         Rules {
             supports_dry_run: dry_run,
-            is_dry_run_endpoint: exemption == Some(crate::dry_run::AUDIT_EXEMPTION),
+            is_dry_run_endpoint: exemption == Some(DRY_RUN_AUDIT_EXEMPTION),
             is_essential: method.is_safe()
                 || method == Method::DELETE
                 || find_override(&self.essential, &id, path) == Some(true),

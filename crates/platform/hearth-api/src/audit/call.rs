@@ -110,7 +110,15 @@ impl PendingRecord {
 }
 
 fn credential_label(actor: &Actor) -> String {
-    if actor.workload().is_some() { "certificate".to_owned() } else if actor.expires_s().is_none() { "tsig-key".to_owned() } else if let Some(key) = actor.api_key() { format!("key/{key}") } else { "token".to_owned() }
+    if actor.workload().is_some() {
+        "certificate".to_owned()
+    } else if actor.expires_s().is_none() {
+        "tsig-key".to_owned()
+    } else if let Some(key) = actor.api_key() {
+        format!("key/{key}")
+    } else {
+        "token".to_owned()
+    }
 }
 
 impl AuditedCall {
@@ -184,11 +192,14 @@ impl AuditedCall {
             Some(400..500) => (AuditResult::Failure, granted),
             _ => (AuditResult::Unknown, granted),
         };
-        let target = match created.get() { Some(name) => format!("{}/{name}", metadata.target), None => metadata.target.clone(), };
-let checked_project = permission.and_then(|(_, project)| project);
-let granted_project = granted.and_then(|(_, project)| project);
+        let target = match created.get() {
+            Some(name) => format!("{}/{name}", metadata.target),
+            None => metadata.target.clone(),
+        };
+        let checked_project = permission.and_then(|(_, project)| project);
+        let granted_project = granted.and_then(|(_, project)| project);
 
-let mut event = Event {
+        let mut event = Event {
             time_ms: now_ms(),
             actor: actor
                 .as_ref()
@@ -204,7 +215,8 @@ let mut event = Event {
                 .map_or(metadata.operation.as_str(), |(action, _)| action)
                 .to_owned(),
             operation: metadata.operation.clone(),
-            target, project_id: checked_project.or(granted_project),
+            target,
+            project_id: checked_project.or(granted_project),
             result,
             status,
             ..Event::default()
@@ -226,13 +238,19 @@ let mut event = Event {
     fn enqueue(&self, status: Option<StatusCode>) -> Option<super::outbox::Receipt> {
         let succeeded = status.is_some_and(|status| status.as_u16() < 400);
         let was_finished = self.0.is_finished.swap(true, Relaxed);
-if was_finished { return None; }
-if succeeded && self.0.is_success_recorded.load(Relaxed) {
+        if was_finished {
+            return None;
+        }
+        if succeeded && self.0.is_success_recorded.load(Relaxed) {
             return None;
         }
         // A failed request without an authenticated caller is not recorded, so that anonymous clients cannot
         // write to Chainfire.
-        let tenant = match self.0.access.tenant() { Some(tenant) => tenant, None if succeeded => ANONYMOUS.to_owned(), None => return None, };
+        let tenant = match self.0.access.tenant() {
+            Some(tenant) => tenant,
+            None if succeeded => ANONYMOUS.to_owned(),
+            None => return None,
+        };
         let had_no_effect = status == Some(StatusCode::TOO_MANY_REQUESTS)
             || (!succeeded && self.0.access.granted().is_none());
         self.0.outbox.enqueue(tenant, self.event(status), had_no_effect)
