@@ -5,7 +5,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use crate::bounds::{contains, is_empty};
+use crate::bounds::{OwnedBounds, contains, is_empty, to_owned};
 use crate::{EngineError, Keyspace, MAX_KEY_BYTES};
 
 /// Changes to any number of keyspaces that are applied atomically. A later change to a key overrides an
@@ -14,8 +14,6 @@ use crate::{EngineError, Keyspace, MAX_KEY_BYTES};
 pub struct Batch {
     pub(crate) ops: Vec<Op>,
 }
-
-pub(crate) type OwnedBounds = (Bound<Bytes>, Bound<Bytes>);
 
 #[derive(Clone, Debug)]
 pub(crate) enum Op {
@@ -45,11 +43,7 @@ impl Batch {
     /// Removes all keys in `bounds`, including those put earlier in this batch. Applying it requires a scan
     /// of the range.
     pub fn delete_range(&mut self, keyspace: &Keyspace, bounds: (Bound<&[u8]>, Bound<&[u8]>)) {
-        let to_owned_bound = |b: Bound<&[u8]>| b.map(Bytes::copy_from_slice);
-        self.ops.push(Op::DeleteRange(
-            keyspace.clone(),
-            (to_owned_bound(bounds.0), to_owned_bound(bounds.1)),
-        ));
+        self.ops.push(Op::DeleteRange(keyspace.clone(), to_owned(bounds)));
     }
 
     /// Number of changes.
@@ -87,8 +81,8 @@ impl Batch {
                 Op::Delete(keyspace, key) => {
                     resolved.entry(keyspace).or_default().insert(key, None);
                 }
-                Op::DeleteRange(keyspace, owned) => {
-                    let bounds = (borrow_bound(&owned.0), borrow_bound(&owned.1));
+                Op::DeleteRange(keyspace, (start, end)) => {
+                    let bounds = (borrow_bound(&start), borrow_bound(&end));
                     if is_empty(bounds) {
                         continue;
                     }

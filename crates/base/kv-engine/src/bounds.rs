@@ -2,6 +2,15 @@
 
 use std::ops::Bound;
 
+use bytes::Bytes;
+
+pub(crate) type OwnedBounds = (Bound<Bytes>, Bound<Bytes>);
+
+pub(crate) fn to_owned(bounds: (Bound<&[u8]>, Bound<&[u8]>)) -> OwnedBounds {
+    let (start, end) = bounds;
+    (start.map(Bytes::copy_from_slice), end.map(Bytes::copy_from_slice))
+}
+
 /// Whether `bounds` cannot contain any key.
 pub(crate) fn is_empty(bounds: (Bound<&[u8]>, Bound<&[u8]>)) -> bool {
     match bounds {
@@ -13,12 +22,13 @@ pub(crate) fn is_empty(bounds: (Bound<&[u8]>, Bound<&[u8]>)) -> bool {
 
 /// Whether `key` is within `bounds`.
 pub(crate) fn contains(bounds: (Bound<&[u8]>, Bound<&[u8]>), key: &[u8]) -> bool {
-    let after_start = match bounds.0 {
+    let (start, end) = bounds;
+    let after_start = match start {
         Bound::Included(a) => key >= a,
         Bound::Excluded(a) => key > a,
         Bound::Unbounded => true,
     };
-    let before_end = match bounds.1 {
+    let before_end = match end {
         Bound::Included(b) => key <= b,
         Bound::Excluded(b) => key < b,
         Bound::Unbounded => true,

@@ -162,19 +162,7 @@ impl Disk {
         if self.handles().contains_key(name) {
             return Ok(());
         }
-        let stored = self.inner.generations.get(name).map_err(|e| self.error(e))?;
-        let generation = match stored {
-            None => 0,
-            Some(bytes) => <[u8; 8]>::try_from(bytes.as_ref())
-                .map(u64::from_le_bytes)
-                .map_err(|_| {
-                    let reason = format!("the generation of keyspace `{name}` is malformed");
-                    EngineError::Damaged {
-                        path: self.inner.path.clone(),
-                        reason,
-                    }
-                })?,
-        };
+        let generation = self.stored_generation(name)?;
         // Delete other generations, which an interrupted import or its cleanup left behind.
         for fjall_name in self.inner.db.list_keyspace_names() {
             let Some((base_name, suffix)) = fjall_name.rsplit_once('.') else {
@@ -194,6 +182,21 @@ impl Disk {
         Ok(())
     }
 
+    /// Returns the recorded generation of a keyspace. It is 0 until the first import.
+    fn stored_generation(&self, name: &str) -> Result<u64, EngineError> {
+        let stored = self.inner.generations.get(name).map_err(|e| self.error(e))?;
+        let Some(bytes) = stored else {
+            return Ok(0);
+        };
+        match <[u8; 8]>::try_from(bytes.as_ref()) {
+            Ok(array) => Ok(u64::from_le_bytes(array)),
+            Err(_) => Err(EngineError::Damaged {
+                path: self.inner.path.clone(),
+                reason: format!("the generation of keyspace `{name}` is malformed"),
+            }),
+        }
+    }
+
     pub(crate) fn write(&self, batch: Batch) -> Result<(), EngineError> {
         let mut writer = self.lock_writer();
         let handles = self.handles();
@@ -205,8 +208,8 @@ impl Disk {
         let mut batch = self.inner.db.batch();
         for (keyspace, keys) in resolved {
             let handle = find_handle(&handles, &keyspace)?;
-            *writer.deletions.entry(keyspace.name).or_default() +=
-                keys.values().filter(|value| value.is_none()).count() as u64;
+            let deletions = keys.values().filter(|value| value.is_none()).count();
+            *writer.deletions.entry(keyspace.name).or_default() += deletions as u64;
             for (key, value) in keys {
                 writer.written_bytes += (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
                 match value {

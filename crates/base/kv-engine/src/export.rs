@@ -54,6 +54,7 @@ impl Export {
             return Ok(None);
         }
         loop {
+            // Move on to the next keyspace, or end the stream after the last one.
             if self.current.is_none() {
                 let Some(keyspace) = self.keyspaces.pop() else {
                     self.ended = true;
@@ -67,6 +68,7 @@ impl Export {
                     .range(&keyspace, (Bound::Unbounded, Bound::Unbounded))?;
                 self.current = Some((keyspace, range));
             }
+
             let Some((keyspace, range)) = &mut self.current else {
                 continue;
             };
@@ -75,6 +77,8 @@ impl Export {
             payload.put_u8(u8::try_from(keyspace.name().len()).unwrap_or(u8::MAX));
             payload.put_slice(keyspace.name().as_bytes());
             let prefix_len = payload.len();
+
+            // A frame takes at least one pair, however small `max` is.
             while payload.len() < max.max(prefix_len + 1) {
                 let Some(pair) = range.next() else { break };
                 let (key, value) = pair?;

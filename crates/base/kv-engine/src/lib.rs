@@ -45,6 +45,9 @@ pub use keyspace::{Keyspace, MAX_KEY_BYTES};
 pub use memory::MemoryDisk;
 pub use range::Range;
 
+/// The free space that [`Engine::has_headroom`] requires.
+const LOG_TRIM_BYTES: u64 = 64 << 20;
+
 /// An open engine. Clones are cheap and share the same engine.
 #[derive(Clone, Debug)]
 pub struct Engine {
@@ -142,7 +145,7 @@ impl Engine {
     /// frees the rest.
     pub fn has_headroom(&self) -> bool {
         match &self.backend {
-            Backend::Disk(disk) => disk.require_space(64 << 20).is_ok(),
+            Backend::Disk(disk) => disk.require_space(LOG_TRIM_BYTES).is_ok(),
             Backend::Memory(_) => true,
         }
     }

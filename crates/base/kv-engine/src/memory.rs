@@ -213,12 +213,12 @@ impl MemorySnapshot {
         keyspace: &Keyspace,
         bounds: (Bound<&[u8]>, Bound<&[u8]>),
     ) -> Result<MemoryRange, EngineError> {
-        let to_owned_bound = |b: Bound<&[u8]>| b.map(Bytes::copy_from_slice);
+        let (from, to) = crate::bounds::to_owned(bounds);
         let map = find_keyspace(&self.state, keyspace)?.clone();
         Ok(MemoryRange {
             map,
-            from: to_owned_bound(bounds.0),
-            to: to_owned_bound(bounds.1),
+            from,
+            to,
             done: false,
         })
     }

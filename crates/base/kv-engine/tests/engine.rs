@@ -155,6 +155,7 @@ fn an_import_replaces_everything_in_one_step_or_not_at_all() {
         put(&engine, &other, &[("kept", "1")]);
         let before = engine.snapshot().unwrap();
 
+        // An import that is dropped, truncated or damaged changes nothing.
         let mut dropped = engine.import(&[a.clone(), b.clone()]).unwrap();
         dropped.feed(&bytes[..bytes.len() / 2]).unwrap();
         drop(dropped);
@@ -171,6 +172,7 @@ fn an_import_replaces_everything_in_one_step_or_not_at_all() {
             pairs(&[("stale", "1")])
         );
 
+        // A complete import succeeds, wherever the stream is split.
         let mut import = engine.import(&[a.clone(), b.clone()]).unwrap();
         for piece in bytes.chunks(7) {
             import.feed(piece).unwrap();
@@ -390,11 +392,19 @@ fn disk_usage(directory: &std::path::Path) -> (u64, usize) {
     let paths = std::fs::read_dir(directory)
         .unwrap()
         .map(|entry| entry.unwrap().path());
-    paths.fold((0, 0), |(bytes, journals), path| match path.extension() {
-        _ if path.is_dir() => (bytes + disk_usage(&path).0, journals),
-        Some(extension) if extension == "jnl" => (bytes, journals + 1),
-        _ => (bytes + path.metadata().map_or(0, |file| file.len()), journals),
-    })
+    let mut bytes = 0;
+    let mut journals = 0;
+    for path in paths {
+        if path.is_dir() {
+            let (nested_bytes, _) = disk_usage(&path);
+            bytes += nested_bytes;
+        } else if path.extension().is_some_and(|extension| extension == "jnl") {
+            journals += 1;
+        } else {
+            bytes += path.metadata().map_or(0, |file| file.len());
+        }
+    }
+    (bytes, journals)
 }
 
 #[test]

@@ -75,17 +75,19 @@ pub(crate) fn from_wire(
     let mut message = message_header(kind, from, to, &wire);
     // Index and term of the previous entry. Appended entries must have consecutive indices, and terms that
     // neither decrease nor exceed the message's term.
-    let mut previous = (wire.index, wire.log_term);
+    let mut previous_index = wire.index;
+    let mut previous_term = wire.log_term;
     let mut entries = Vec::with_capacity(wire.entries.len());
     for wire_entry in wire.entries {
         if kind == eraftpb::MessageType::MsgAppend {
-            if wire_entry.index != previous.0 + 1
-                || wire_entry.term < previous.1
+            if wire_entry.index != previous_index + 1
+                || wire_entry.term < previous_term
                 || wire_entry.term > message.term
             {
                 return Err("entries that do not follow each other");
             }
-            previous = (wire_entry.index, wire_entry.term);
+            previous_index = wire_entry.index;
+            previous_term = wire_entry.term;
         }
         let entry = eraftpb::Entry {
             entry_type: entry_kind(wire_entry.kind).ok_or("an unknown kind of entry")?,

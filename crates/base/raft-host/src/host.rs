@@ -1,4 +1,7 @@
 //! The deterministic core, which drives all groups of one node in rounds.
+//!
+//! A round takes the inputs that have arrived since the last one, and returns messages and replies. It skips
+//! groups that hibernate (see `group/sleep.rs`) and ended groups, whose state another group has taken over.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,7 +15,7 @@ use crate::nodes::NodeLiveness;
 use crate::round::{Input, Output, Reply};
 use crate::{
     ConfChangeError, Fatal, GroupConfig, GroupId, HostConfig, LeaderInfo, Membership, NodeId, OpenError,
-    ProposeError, ReadError, Status, TransferError,
+    ProposeError, RESERVED_GROUP, ReadError, Status, TransferError,
 };
 
 /// Maximum number of passes over the groups in one round. Follow-up work (after a won vote or a committed
@@ -84,7 +87,7 @@ impl<F: FileSystem> Host<F> {
         let mut opened_groups = BTreeMap::new();
         for group in groups {
             let id = group.id;
-            if id == GroupId::MAX || opened_groups.contains_key(&id) {
+            if id == RESERVED_GROUP || opened_groups.contains_key(&id) {
                 return Err(OpenError::Config(format!(
                     "group id {id} is reserved or used twice"
                 )));
@@ -118,7 +121,7 @@ impl<F: FileSystem> Host<F> {
         if let Some(fatal) = &self.fatal_error {
             return Err(OpenError::Config(fatal.to_string()));
         }
-        if id == GroupId::MAX || self.groups.contains_key(&id) {
+        if id == RESERVED_GROUP || self.groups.contains_key(&id) {
             return Err(OpenError::Config(format!(
                 "group id {id} is reserved or used twice"
             )));
@@ -146,10 +149,10 @@ impl<F: FileSystem> Host<F> {
             return Ok(None);
         }
         self.awake.remove(&id);
-        let replies = self
-            .groups
-            .remove(&id)
-            .map_or(Ok(Vec::new()), |group| group.remove());
+        let replies = match self.groups.remove(&id) {
+            Some(group) => group.remove(),
+            None => Ok(Vec::new()),
+        };
         let result = replies.and_then(|replies| match self.log.clear_group(id) {
             Ok(()) => Ok(Some(replies)),
             Err(e) => Err(Fatal {
@@ -200,25 +203,8 @@ impl<F: FileSystem> Host<F> {
             group.issue_reads(self.now, self.clock);
             Ok(())
         })?;
-        for _ in 0..MAX_PASSES {
-            let mut batch = self.log.new_batch();
-            let mut any_ready = false;
-            for_each_awake(&mut self.groups, &self.touched, |group| {
-                any_ready |= group.begin_ready(&mut self.log, &mut batch, self.now, &mut out)?;
-                Ok(())
-            })?;
-            if !any_ready {
-                break;
-            }
-            // A changed term or vote must be durable before any message that depends on it is sent.
-            if batch.has_only_entries() {
-                before_sync(&mut out);
-            }
-            self.log.commit(batch)?;
-            for_each_awake(&mut self.groups, &self.touched, |group| {
-                group.finish_ready(&mut self.log, self.now, &mut out)
-            })?;
-        }
+        self.process_ready_groups(before_sync, &mut out)?;
+
         let mut compacted = false;
         for_each_awake(&mut self.groups, &self.touched, |group| {
             compacted |= group.end_round(&mut self.log, self.now, &mut out)?;
@@ -239,6 +225,34 @@ impl<F: FileSystem> Host<F> {
             self.trim_log()?;
         }
         Ok(out)
+    }
+
+    /// Writes, syncs and applies the pending work of the touched groups. Each pass has one batch for all.
+    fn process_ready_groups(
+        &mut self,
+        before_sync: &mut dyn FnMut(&mut Output),
+        out: &mut Output,
+    ) -> Result<(), Fatal> {
+        for _ in 0..MAX_PASSES {
+            let mut batch = self.log.new_batch();
+            let mut any_ready = false;
+            for_each_awake(&mut self.groups, &self.touched, |group| {
+                any_ready |= group.begin_ready(&mut self.log, &mut batch, self.now, out)?;
+                Ok(())
+            })?;
+            if !any_ready {
+                break;
+            }
+            // A changed term or vote must be durable before any message that depends on it is sent.
+            if batch.has_only_entries() {
+                before_sync(out);
+            }
+            self.log.commit(batch)?;
+            for_each_awake(&mut self.groups, &self.touched, |group| {
+                group.finish_ready(&mut self.log, self.now, out)
+            })?;
+        }
+        Ok(())
     }
 
     /// Handles [`Input::TrimLog`].
@@ -268,22 +282,7 @@ impl<F: FileSystem> Host<F> {
     fn handle_input(&mut self, input: Input, out: &mut Output) -> Result<(), Fatal> {
         let now = self.now;
         match input {
-            Input::Tick => {
-                self.now += 1;
-                let failed_nodes = self.nodes.tick(self.now, &self.groups, out);
-                if !failed_nodes.is_empty() {
-                    for (id, group) in self
-                        .groups
-                        .iter_mut()
-                        .filter(|(_, group)| group.has_member_in(&failed_nodes))
-                    {
-                        group.wake(self.now);
-                        self.touched.insert(*id);
-                    }
-                }
-                self.touched.extend(&self.awake);
-                for_each_awake(&mut self.groups, &self.touched, |group| group.tick(self.now, out))?;
-            }
+            Input::Tick => self.tick(out)?,
             // Handled at the end of the round, when no group has work outstanding.
             Input::TrimLog => {}
             Input::Clock(clock) => self.clock = Some(clock),
@@ -300,7 +299,7 @@ impl<F: FileSystem> Host<F> {
                         from = message.from,
                         "a message for somebody else is dropped"
                     );
-                } else if message.group == GroupId::MAX {
+                } else if message.group == RESERVED_GROUP {
                     self.nodes.record_heartbeat(&message, self.now);
                 } else if let Some(group) = self.groups.get_mut(&message.group) {
                     if !group.has_ended() {
@@ -339,6 +338,25 @@ impl<F: FileSystem> Host<F> {
                     .push(Reply::Transferred(id, Err(TransferError::NoGroup(group)))),
             },
         }
+        Ok(())
+    }
+
+    /// Advances time, wakes the groups with a dead or restarted member, and ticks all awake groups.
+    fn tick(&mut self, out: &mut Output) -> Result<(), Fatal> {
+        self.now += 1;
+        let failed_nodes = self.nodes.tick(self.now, &self.groups, out);
+        if !failed_nodes.is_empty() {
+            for (id, group) in self
+                .groups
+                .iter_mut()
+                .filter(|(_, group)| group.has_member_in(&failed_nodes))
+            {
+                group.wake(self.now);
+                self.touched.insert(*id);
+            }
+        }
+        self.touched.extend(&self.awake);
+        for_each_awake(&mut self.groups, &self.touched, |group| group.tick(self.now, out))?;
         Ok(())
     }
 

@@ -81,3 +81,6 @@ pub type NodeId = u64;
 /// Identifies a Raft group on all its members. `u64::MAX` is reserved for the log's own records and for node
 /// heartbeats.
 pub type GroupId = u64;
+
+/// The id that no group may have. Node heartbeats are addressed to it.
+const RESERVED_GROUP: GroupId = GroupId::MAX;

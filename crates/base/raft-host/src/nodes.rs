@@ -8,7 +8,7 @@ use raft_engine::env::FileSystem;
 use crate::group::Group;
 use crate::round::Output;
 use crate::wire::{Alive, Body, PeerMessage};
-use crate::{GroupId, HostConfig, NodeId};
+use crate::{GroupId, HostConfig, NodeId, RESERVED_GROUP};
 
 /// The set of peers is rebuilt from the groups' memberships once per this many heartbeats.
 const PEER_REFRESH_HEARTBEATS: u64 = 8;
@@ -72,7 +72,7 @@ impl NodeLiveness {
                 incarnation: self.incarnation,
             };
             out.messages.extend(self.peers.iter().map(|to| PeerMessage {
-                group: GroupId::MAX,
+                group: RESERVED_GROUP,
                 from: self.local_id,
                 to: *to,
                 body: Some(Body::Alive(heartbeat)),

@@ -211,6 +211,13 @@ impl ForwardDeduplicator {
     }
 }
 
+/// Why a forwarded proposal is not appended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RefusalReason {
+    Busy,
+    NotLeader,
+}
+
 /// Returns the error for a proposal that the leader refused.
 pub(crate) fn refusal_error(busy: bool, leader: Option<NodeId>) -> ProposeError {
     if busy {

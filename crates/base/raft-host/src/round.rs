@@ -29,8 +29,8 @@ pub enum Input {
     /// [`crate::HostConfig::tick`] has passed.
     Tick,
     /// A reading of a monotonic clock that keeps running while the process is suspended. It must be taken
-    /// after all other inputs of the round have arrived. Only leases ([`crate::HostConfig::lease_ticks`]) need it,
-    /// and a round without it does not use them.
+    /// after all other inputs of the round have arrived. Only leases need it (see
+    /// [`crate::HostConfig::lease_ticks`]), and a round without it does not use them.
     Clock(Duration),
     /// A message from a peer, which the transport has authenticated.
     Peer(Box<PeerMessage>),

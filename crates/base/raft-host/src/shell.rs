@@ -99,6 +99,12 @@ enum Request {
     Shutdown,
 }
 
+/// Why a request could not be queued.
+enum SendError {
+    QueueFull,
+    Stopped,
+}
+
 /// The channel on which a request's result is returned.
 enum Waiter {
     Propose(oneshot::Sender<Result<AppliedProposal, ProposeError>>),
@@ -129,6 +135,10 @@ struct HostState {
 }
 
 impl HostState {
+    fn leads_any_group(&self) -> bool {
+        self.led_groups.read().is_ok_and(|groups| !groups.is_empty())
+    }
+
     fn update_leader(&self, group: GroupId, info: LeaderInfo) {
         let mut led_groups = self.led_groups.write().unwrap_or_else(PoisonError::into_inner);
         if info.role == Role::Leader {
@@ -174,13 +184,11 @@ impl HostHandle {
     pub async fn propose(&self, group: GroupId, data: Bytes) -> Result<AppliedProposal, ProposeError> {
         let (tx, rx) = oneshot::channel();
         let id = self.next_request_id();
-        match self.send(Request::Input(
-            Input::Propose { group, id, data },
-            Some(Waiter::Propose(tx)),
-        )) {
+        let request = Request::Input(Input::Propose { group, id, data }, Some(Waiter::Propose(tx)));
+        match self.send(request) {
             Ok(()) => rx.await.unwrap_or(Err(ProposeError::Stopped)),
-            Err(true) => Err(ProposeError::Busy),
-            Err(false) => Err(ProposeError::Stopped),
+            Err(SendError::QueueFull) => Err(ProposeError::Busy),
+            Err(SendError::Stopped) => Err(ProposeError::Stopped),
         }
     }
 
@@ -189,13 +197,11 @@ impl HostHandle {
     pub async fn read_index(&self, group: GroupId) -> Result<u64, ReadError> {
         let (tx, rx) = oneshot::channel();
         let id = self.next_request_id();
-        match self.send(Request::Input(
-            Input::ReadIndex { group, id },
-            Some(Waiter::Read(tx)),
-        )) {
+        let request = Request::Input(Input::ReadIndex { group, id }, Some(Waiter::Read(tx)));
+        match self.send(request) {
             Ok(()) => rx.await.unwrap_or(Err(ReadError::Stopped)),
-            Err(true) => Err(ReadError::Busy),
-            Err(false) => Err(ReadError::Stopped),
+            Err(SendError::QueueFull) => Err(ReadError::Busy),
+            Err(SendError::Stopped) => Err(ReadError::Stopped),
         }
     }
 
@@ -223,10 +229,11 @@ impl HostHandle {
     ) -> Result<Membership, ConfChangeError> {
         let (tx, rx) = oneshot::channel();
         let id = self.next_request_id();
-        match self.send(Request::Input(
+        let request = Request::Input(
             Input::ConfChange { group, id, change },
             Some(Waiter::ConfChange(tx)),
-        )) {
+        );
+        match self.send(request) {
             Ok(()) => rx.await.unwrap_or(Err(ConfChangeError::Stopped)),
             Err(_) => Err(ConfChangeError::Stopped),
         }
@@ -236,10 +243,8 @@ impl HostHandle {
     pub async fn transfer_leader(&self, group: GroupId, to: NodeId) -> Result<(), TransferError> {
         let (tx, rx) = oneshot::channel();
         let id = self.next_request_id();
-        match self.send(Request::Input(
-            Input::Transfer { group, id, to },
-            Some(Waiter::Transfer(tx)),
-        )) {
+        let request = Request::Input(Input::Transfer { group, id, to }, Some(Waiter::Transfer(tx)));
+        match self.send(request) {
             Ok(()) => rx.await.unwrap_or(Err(TransferError::Stopped)),
             Err(_) => Err(TransferError::Stopped),
         }
@@ -302,12 +307,11 @@ impl HostHandle {
         let stopped = || OpenError::Config("the raft host has stopped".to_owned());
         let (tx, rx) = oneshot::channel();
         self.send(Request::AddGroup(Box::new(group), tx))
-            .map_err(|is_queue_full| {
-                if is_queue_full {
+            .map_err(|error| match error {
+                SendError::QueueFull => {
                     OpenError::Config("too many requests are waiting; retry later".to_owned())
-                } else {
-                    stopped()
                 }
+                SendError::Stopped => stopped(),
             })?;
         rx.await.unwrap_or_else(|_| Err(stopped()))
     }
@@ -365,12 +369,12 @@ impl HostHandle {
         self.inner.next_request_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Queues a request. Fails with `true` if the queue is full, and with `false` if the host has stopped.
-    fn send(&self, request: Request) -> Result<(), bool> {
-        self.inner
-            .sender
-            .try_send(request)
-            .map_err(|e| matches!(e, TrySendError::Full(_)))
+    /// Queues a request without blocking.
+    fn send(&self, request: Request) -> Result<(), SendError> {
+        self.inner.sender.try_send(request).map_err(|error| match error {
+            TrySendError::Full(_) => SendError::QueueFull,
+            TrySendError::Disconnected(_) => SendError::Stopped,
+        })
     }
 }
 
@@ -414,6 +418,7 @@ impl<F: FileSystem, T: Transport> HostThread<F, T> {
                     return;
                 }
             }
+
             self.after_round.clear();
             if ticked && !self.host.needs_ticks() {
                 next_tick = None;
@@ -493,6 +498,7 @@ impl<F: FileSystem, T: Transport> HostThread<F, T> {
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => return (inputs, true),
         };
+
         while let Some(current) = request {
             match current {
                 Request::Input(input, waiter) => {
@@ -522,6 +528,8 @@ impl<F: FileSystem, T: Transport> HostThread<F, T> {
             }
             request = self.receiver.try_recv().ok();
         }
+
+        // Request one read index for each group's waiting readers.
         let due_tick = next_tick.filter(|at| Instant::now() >= *at);
         for (group, readers) in self.dispatcher.barriers.take_due(due_tick.is_some()) {
             let id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
@@ -530,21 +538,19 @@ impl<F: FileSystem, T: Transport> HostThread<F, T> {
                 .insert(id, Waiter::Barrier(group, readers));
             inputs.push(Input::ReadIndex { group, id });
         }
+
+        // The clock is read after all requests have arrived, as leases require. The tick comes last.
         let now = Instant::now();
         if group_added || !inputs.is_empty() {
             next_tick.get_or_insert(now + tick);
         }
-        let clock = self.clock_origin.map(|origin| Input::Clock(now - origin));
-        inputs.extend(clock);
+        if let Some(origin) = self.clock_origin {
+            inputs.push(Input::Clock(now - origin));
+        }
         if let Some(due) = due_tick {
             inputs.push(Input::Tick);
             let host_state = &self.dispatcher.host_state;
-            if now > due + tick
-                && host_state
-                    .led_groups
-                    .read()
-                    .is_ok_and(|led_groups| !led_groups.is_empty())
-            {
+            if now > due + tick && host_state.leads_any_group() {
                 host_state.late_ticks.fetch_add(1, Ordering::Relaxed);
             }
             // Ticks missed during a stall (a slow fsync, SIGSTOP) are not replayed, because a burst of ticks

@@ -238,12 +238,16 @@ impl SnapshotReceiver {
             // The chunk was corrupted in transit. The sender will retransmit it.
             return Ok((None, None));
         }
+
+        // The chunk belongs to a finished transfer, whose last acknowledgement may have been lost.
         if let Some((completed_id, chunk_count)) = self.completed.get(&from)
             && transfer <= *completed_id
         {
             let repeated_ack = (transfer == *completed_id).then(|| ack(transfer, *chunk_count));
             return Ok((repeated_ack, None));
         }
+
+        // The first chunk of a newer transfer replaces the current transfer.
         if chunk.seq == 0
             && let Some(head) = chunk.head.clone()
             && !sink_in_use
@@ -270,8 +274,13 @@ impl SnapshotReceiver {
             // A chunk beyond the first window means that the start of the transfer was acknowledged, before a
             // restart or before the transfer was dropped. The transfer cannot complete, so reject it instead
             // of letting the sender time out.
-            return Ok(((chunk.seq >= WINDOW_CHUNKS).then(|| refusal(transfer)), None));
+            if chunk.seq >= WINDOW_CHUNKS {
+                return Ok((Some(refusal(transfer)), None));
+            }
+            return Ok((None, None));
         };
+
+        // Buffer a chunk that is early, and ignore a duplicate.
         if chunk.seq != incoming.next_seq {
             let repeated_ack = ack(transfer, incoming.next_seq);
             if (incoming.next_seq..incoming.next_seq + WINDOW_CHUNKS).contains(&chunk.seq) {
@@ -280,6 +289,7 @@ impl SnapshotReceiver {
             self.current = Some(incoming);
             return Ok((Some(repeated_ack), None));
         }
+
         incoming.last_progress_at = now;
         let state = incoming.advance(chunk, config.max_snapshot_bytes)?;
         let next_ack = ack(transfer, incoming.next_seq);
@@ -332,6 +342,9 @@ fn refusal(transfer: u64) -> SnapshotAck {
 mod tests {
     use super::*;
     use crate::{Committed, Membership};
+
+    /// Stands for a refusal in the result of `Receiver::deliver`.
+    const REFUSED: u64 = 99;
 
     /// A state machine that only counts the sinks that it creates.
     #[derive(Default)]
@@ -398,7 +411,8 @@ mod tests {
     }
 
     struct Receiver {
-        arrivals: SnapshotReceiver,
+        inner: SnapshotReceiver,
+        sink_in_use: bool,
         machine: CountingMachine,
         config: HostConfig,
     }
@@ -406,30 +420,26 @@ mod tests {
     impl Receiver {
         fn new() -> Receiver {
             Receiver {
-                arrivals: SnapshotReceiver::default(),
+                inner: SnapshotReceiver::default(),
+                sink_in_use: false,
                 machine: CountingMachine::default(),
                 config: HostConfig::default(),
             }
         }
 
-        /// Delivers a chunk. Returns the acknowledged sequence number (99 for a rejection) and, once it is
+        /// Delivers a chunk. Returns the acknowledged sequence number (or `REFUSED`) and, once it is
         /// complete, the snapshot's content.
-        fn deliver(
-            &mut self,
-            from: NodeId,
-            chunk: &SnapshotChunk,
-            sink_in_use: bool,
-        ) -> (Option<u64>, Option<String>) {
+        fn deliver(&mut self, from: NodeId, chunk: &SnapshotChunk) -> (Option<u64>, Option<String>) {
             let machine = &mut self.machine;
             let result =
-                self.arrivals
-                    .handle_chunk(from, chunk.clone(), &self.config, machine, sink_in_use, 0);
+                self.inner
+                    .handle_chunk(from, chunk.clone(), &self.config, machine, self.sink_in_use, 0);
             let (ack, received) = result.unwrap();
             let text = received.map(|r| {
                 let sink: Box<dyn std::any::Any> = r.sink;
                 String::from_utf8(sink.downcast::<Sink>().unwrap().0).unwrap()
             });
-            (ack.map(|a| if a.failed { 99 } else { a.next }), text)
+            (ack.map(|a| if a.failed { REFUSED } else { a.next }), text)
         }
     }
 
@@ -438,36 +448,34 @@ mod tests {
         let mut receiver = Receiver::new();
         let sent = chunks(5);
         assert_eq!(
-            receiver.deliver(1, &sent[1], false),
+            receiver.deliver(1, &sent[1]),
             (None, None),
             "no transfer has started"
         );
+        receiver.sink_in_use = true;
+        assert_eq!(receiver.deliver(1, &sent[0]), (None, None), "the sink is in use");
+        receiver.sink_in_use = false;
+        assert_eq!(receiver.deliver(1, &sent[0]), (Some(1), None));
         assert_eq!(
-            receiver.deliver(1, &sent[0], true),
-            (None, None),
-            "the sink is in use"
-        );
-        assert_eq!(receiver.deliver(1, &sent[0], false), (Some(1), None));
-        assert_eq!(
-            receiver.deliver(1, &sent[2], false),
+            receiver.deliver(1, &sent[2]),
             (Some(1), None),
             "chunk 1 is missing"
         );
         let mut damaged = sent[1].clone();
         damaged.data = Bytes::from("twa");
-        assert_eq!(receiver.deliver(1, &damaged, false), (None, None));
+        assert_eq!(receiver.deliver(1, &damaged), (None, None));
         assert_eq!(
-            receiver.deliver(1, &sent[0], false),
+            receiver.deliver(1, &sent[0]),
             (Some(1), None),
             "a duplicate chunk"
         );
         assert_eq!(
-            receiver.deliver(1, &sent[1], false),
+            receiver.deliver(1, &sent[1]),
             (Some(3), Some("onetwothree".to_owned())),
             "the last chunk was buffered"
         );
         assert_eq!(
-            receiver.deliver(1, &sent[2], false),
+            receiver.deliver(1, &sent[2]),
             (Some(3), None),
             "a duplicate is acknowledged but not written"
         );
@@ -479,15 +487,15 @@ mod tests {
         let mut receiver = Receiver::new();
         let old = chunks(5);
         let new = chunks(6);
-        assert_eq!(receiver.deliver(1, &old[0], false), (Some(1), None));
-        assert_eq!(receiver.deliver(2, &new[0], false), (Some(1), None));
-        assert_eq!(receiver.deliver(1, &old[1], false), (None, None));
-        assert_eq!(receiver.deliver(1, &old[0], false), (None, None));
-        receiver.arrivals.tick(2 * TIMEOUT_TICKS - 1);
-        assert_eq!(receiver.deliver(2, &new[1], false), (Some(2), None));
-        receiver.arrivals.tick(2 * TIMEOUT_TICKS);
+        assert_eq!(receiver.deliver(1, &old[0]), (Some(1), None));
+        assert_eq!(receiver.deliver(2, &new[0]), (Some(1), None));
+        assert_eq!(receiver.deliver(1, &old[1]), (None, None));
+        assert_eq!(receiver.deliver(1, &old[0]), (None, None));
+        receiver.inner.tick(2 * TIMEOUT_TICKS - 1);
+        assert_eq!(receiver.deliver(2, &new[1]), (Some(2), None));
+        receiver.inner.tick(2 * TIMEOUT_TICKS);
         assert_eq!(
-            receiver.deliver(2, &new[2], false),
+            receiver.deliver(2, &new[2]),
             (None, None),
             "the transfer was dropped"
         );
@@ -496,8 +504,8 @@ mod tests {
             ..new[2].clone()
         };
         assert_eq!(
-            receiver.deliver(2, &late, false),
-            (Some(99), None),
+            receiver.deliver(2, &late),
+            (Some(REFUSED), None),
             "the sender must restart the transfer"
         );
         assert_eq!(receiver.machine.sinks, 2);
@@ -508,13 +516,13 @@ mod tests {
         let mut receiver = Receiver::new();
         let mut sent = chunks(5);
         sent[2].total_crc ^= 1;
-        receiver.deliver(1, &sent[0], false);
-        receiver.deliver(1, &sent[1], false);
-        assert_eq!(receiver.deliver(1, &sent[2], false), (Some(99), None));
+        receiver.deliver(1, &sent[0]);
+        receiver.deliver(1, &sent[1]);
+        assert_eq!(receiver.deliver(1, &sent[2]), (Some(REFUSED), None));
         receiver.config.max_snapshot_bytes = Some(4);
         let sent = chunks(6);
-        assert_eq!(receiver.deliver(1, &sent[0], false), (Some(1), None));
-        assert_eq!(receiver.deliver(1, &sent[1], false), (Some(99), None));
+        assert_eq!(receiver.deliver(1, &sent[0]), (Some(1), None));
+        assert_eq!(receiver.deliver(1, &sent[1]), (Some(REFUSED), None));
     }
 
     #[test]
@@ -522,12 +530,12 @@ mod tests {
         let mut receiver = Receiver::new();
         let old = chunks(5);
         let new = chunks(6);
-        assert_eq!(receiver.deliver(1, &new[0], false), (Some(1), None));
-        assert_eq!(receiver.deliver(2, &new[1], false), (None, None));
-        assert_eq!(receiver.deliver(1, &old[1], false), (None, None));
-        assert_eq!(receiver.deliver(1, &new[1], false), (Some(2), None));
-        assert!(receiver.deliver(1, &new[2], false).1.is_some());
-        assert_eq!(receiver.deliver(1, &old[0], false), (None, None));
+        assert_eq!(receiver.deliver(1, &new[0]), (Some(1), None));
+        assert_eq!(receiver.deliver(2, &new[1]), (None, None));
+        assert_eq!(receiver.deliver(1, &old[1]), (None, None));
+        assert_eq!(receiver.deliver(1, &new[1]), (Some(2), None));
+        assert!(receiver.deliver(1, &new[2]).1.is_some());
+        assert_eq!(receiver.deliver(1, &old[0]), (None, None));
         assert_eq!(receiver.machine.sinks, 1);
     }
 

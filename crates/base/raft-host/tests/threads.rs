@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft::eraftpb::MessageType;
 use raft_host::wire::{Body, Entry, PeerMessage, RaftMessage};
 use raft_host::{
     AppliedProposal, Committed, ConfChange, ConfChangeError, DefaultFileSystem, GroupConfig, HostConfig,
@@ -20,25 +21,31 @@ use raft_host::{
 };
 use test_env::wait;
 
+const GROUP: u64 = 1;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A state machine that records every command as a line of text. Clones share the state, so a test can
 /// inspect it and reuse it across restarts.
 #[derive(Clone, Default)]
 struct LineMachine {
-    /// The applied index and the recorded lines.
-    state: Arc<Mutex<(u64, Vec<String>)>>,
+    state: Arc<Mutex<LineState>>,
+}
+
+#[derive(Default)]
+struct LineState {
+    applied_index: u64,
+    lines: Vec<String>,
 }
 
 impl LineMachine {
     fn lines(&self) -> Vec<String> {
-        self.state.lock().unwrap().1.clone()
+        self.state.lock().unwrap().lines.clone()
     }
 }
 
 impl StateMachine for LineMachine {
     fn applied_index(&self) -> u64 {
-        self.state.lock().unwrap().0
+        self.state.lock().unwrap().applied_index
     }
 
     fn apply(&mut self, entries: &[Committed<'_>]) -> Result<Vec<Bytes>, MachineError> {
@@ -46,10 +53,10 @@ impl StateMachine for LineMachine {
         let mut responses = Vec::new();
         for entry in entries {
             if let Payload::Command(command) = entry.payload {
-                state.1.push(String::from_utf8(command.to_vec())?);
+                state.lines.push(String::from_utf8(command.to_vec())?);
             }
-            state.0 = entry.index;
-            responses.push(Bytes::from(state.1.len().to_string()));
+            state.applied_index = entry.index;
+            responses.push(Bytes::from(state.lines.len().to_string()));
         }
         Ok(responses)
     }
@@ -70,12 +77,15 @@ impl StateMachine for LineMachine {
         let sink: Box<dyn Any> = sink;
         let sink = sink.downcast::<LinesSink>().map_err(|_| "a foreign sink")?;
         let text = String::from_utf8(sink.0)?;
-        *self.state.lock().unwrap() = (index, text.lines().map(str::to_owned).collect());
+        *self.state.lock().unwrap() = LineState {
+            applied_index: index,
+            lines: text.lines().map(str::to_owned).collect(),
+        };
         Ok(())
     }
 
     fn remove(&mut self) -> Result<(), MachineError> {
-        *self.state.lock().unwrap() = (0, Vec::new());
+        *self.state.lock().unwrap() = LineState::default();
         Ok(())
     }
 }
@@ -155,7 +165,7 @@ fn start_with_config(
 ) -> HostHandle {
     let node = config.node;
     let group = GroupConfig {
-        id: 1,
+        id: GROUP,
         initial: initial.to_vec(),
         machine: Box::new(lines.clone()),
     };
@@ -176,7 +186,7 @@ async fn stop(handle: HostHandle, routes: &Routes, node: NodeId) {
 }
 
 async fn wait_for_leader(host: &HostHandle) -> NodeId {
-    let mut watch = host.leader(1).unwrap();
+    let mut watch = host.leader(GROUP).unwrap();
     let result = tokio::time::timeout(TIMEOUT, watch.wait_for(|info| info.leader.is_some())).await;
     result.expect("a leader in time").unwrap().leader.unwrap()
 }
@@ -186,7 +196,7 @@ async fn wait_for_leader(host: &HostHandle) -> NodeId {
 async fn propose(host: &HostHandle, text: String) -> AppliedProposal {
     let host = host.clone();
     wait::until_async("a leader accepts the proposal", TIMEOUT, async move || match host
-        .propose(1, text.clone().into())
+        .propose(GROUP, text.clone().into())
         .await
     {
         Ok(applied) => Some(applied),
@@ -241,7 +251,7 @@ async fn every_member_accepts_proposals_and_reads() {
     let mut index = 0;
     for id in 1..=3 {
         wait_until("a leader is known", async || {
-            cluster.hosts[&id].leader(1).unwrap().borrow().leader == Some(leader)
+            cluster.hosts[&id].leader(GROUP).unwrap().borrow().leader == Some(leader)
         })
         .await;
         let applied = propose(&cluster.hosts[&id], format!("from {id}")).await;
@@ -255,17 +265,20 @@ async fn every_member_accepts_proposals_and_reads() {
         assert_eq!(cluster.machines[&id].lines().len() as u64, id);
     }
     for id in 1..=3 {
-        assert!(cluster.hosts[&id].read_index(1).await.unwrap() >= index);
+        assert!(cluster.hosts[&id].read_index(GROUP).await.unwrap() >= index);
         assert_eq!(cluster.machines[&id].lines(), ["from 1", "from 2", "from 3"]);
     }
-    let status = cluster.hosts[&leader].status(1).await.unwrap();
+    let status = cluster.hosts[&leader].status(GROUP).await.unwrap();
     assert_eq!(status.leader.leader, Some(leader));
     assert!(status.applied >= index && !status.fsyncs.is_empty());
     assert_eq!(status.progress.len(), 2);
     assert_eq!(status.membership.voters().collect::<Vec<_>>(), [1, 2, 3]);
 
     let big = vec![0u8; (2 << 20) + 1];
-    let error = cluster.hosts[&leader].propose(1, big.into()).await.unwrap_err();
+    let error = cluster.hosts[&leader]
+        .propose(GROUP, big.into())
+        .await
+        .unwrap_err();
     assert!(matches!(error, ProposeError::TooBig { .. }));
     assert_eq!(
         cluster.hosts[&1].propose(9, Bytes::new()).await,
@@ -280,12 +293,13 @@ async fn idle_groups_sleep_until_there_is_activity() {
     async fn wait_until_all_asleep(cluster: &TestCluster) {
         for host in cluster.hosts.values() {
             wait_until("a group falls asleep", async || {
-                host.status(1).await.unwrap().asleep
+                host.status(GROUP).await.unwrap().asleep
             })
             .await;
         }
     }
     wait_until_all_asleep(&cluster).await;
+
     // A write and a read on a follower wake the group, which then goes back to sleep.
     let follower = cluster
         .hosts
@@ -294,8 +308,9 @@ async fn idle_groups_sleep_until_there_is_activity() {
         .find(|id| *id != first_leader)
         .unwrap();
     let applied = propose(&cluster.hosts[&follower], "news".to_owned()).await;
-    assert!(cluster.hosts[&follower].read_index(1).await.unwrap() >= applied.index);
+    assert!(cluster.hosts[&follower].read_index(GROUP).await.unwrap() >= applied.index);
     wait_until_all_asleep(&cluster).await;
+
     // A sleeping leader sends no Raft heartbeats, but its failure is still detected.
     let stopped_leader = wait_for_leader(&cluster.hosts[&follower]).await;
     stop(
@@ -306,7 +321,7 @@ async fn idle_groups_sleep_until_there_is_activity() {
     .await;
     let survivor = cluster.hosts.keys().copied().next().unwrap();
     wait_until("another leader is elected", async || {
-        let known_leader = cluster.hosts[&survivor].leader(1).unwrap().borrow().leader;
+        let known_leader = cluster.hosts[&survivor].leader(GROUP).unwrap().borrow().leader;
         known_leader.is_some_and(|id| id != stopped_leader)
     })
     .await;
@@ -323,7 +338,8 @@ struct LossyTransport {
 impl Transport for LossyTransport {
     fn send(&mut self, message: PeerMessage) {
         if matches!(message.body, Some(Body::Forward(_))) {
-            if !std::mem::replace(&mut self.has_dropped, true) {
+            if !self.has_dropped {
+                self.has_dropped = true;
                 return;
             }
             self.inner.send(message.clone());
@@ -340,7 +356,7 @@ async fn a_lost_forward_is_sent_again_and_applied_once() {
     let routes = Routes::default();
     let hosts = [1, 2, 3].map(|node| {
         let group = GroupConfig {
-            id: 1,
+            id: GROUP,
             initial: [1, 2, 3].map(peer).into(),
             machine: Box::new(LineMachine::default()),
         };
@@ -370,14 +386,14 @@ async fn many_proposals_share_a_sync() {
         async move { propose(&host, n.to_string()).await }
     });
     let proposals: Vec<_> = proposals.map(Box::pin).collect();
-    let status_before = host.status(1).await.unwrap();
+    let status_before = host.status(GROUP).await.unwrap();
     let mut set = tokio::task::JoinSet::new();
     for proposal in proposals {
         set.spawn(proposal);
     }
     let applied = set.join_all().await;
     assert_eq!(applied.len(), 2000);
-    let status_after = host.status(1).await.unwrap();
+    let status_after = host.status(GROUP).await.unwrap();
     assert!(status_after.applied - status_before.applied >= 2000);
     let syncs = status_after.syncs - status_before.syncs;
     assert!(syncs < 500, "{syncs} syncs for 2000 proposals");
@@ -390,74 +406,87 @@ async fn leadership_transfer_and_membership_changes_work_with_snapshots() {
     let mut cluster = start_cluster();
     let first_leader = wait_for_leader(&cluster.hosts[&1]).await;
     let new_leader = if first_leader == 1 { 2 } else { 1 };
+
+    // Only the leader can transfer leadership, and only to a voter.
     assert!(matches!(
-        cluster.hosts[&new_leader].transfer_leader(1, new_leader).await,
+        cluster.hosts[&new_leader]
+            .transfer_leader(GROUP, new_leader)
+            .await,
         Err(TransferError::NotLeader { .. })
     ));
     assert_eq!(
-        cluster.hosts[&first_leader].transfer_leader(1, 9).await,
+        cluster.hosts[&first_leader].transfer_leader(GROUP, 9).await,
         Err(TransferError::NotVoter(9))
     );
     cluster.hosts[&first_leader]
-        .transfer_leader(1, new_leader)
+        .transfer_leader(GROUP, new_leader)
         .await
         .unwrap();
     wait_until("the new leader has taken over", async || {
-        cluster.hosts[&new_leader].leader(1).unwrap().borrow().leader == Some(new_leader)
+        cluster.hosts[&new_leader].leader(GROUP).unwrap().borrow().leader == Some(new_leader)
     })
     .await;
+
+    // Compact the log, so that a new member needs a snapshot.
     let host = cluster.hosts[&new_leader].clone();
     for n in 0..200 {
         propose(&host, format!("line {n}")).await;
     }
-    let status = host.status(1).await.unwrap();
+    let status = host.status(GROUP).await.unwrap();
     assert!(status.first_index > 100, "the log is compacted: {status:?}");
 
     assert_eq!(
-        host.conf_change(1, ConfChange::Remove(new_leader)).await,
+        host.conf_change(GROUP, ConfChange::Remove(new_leader)).await,
         Err(ConfChangeError::IsLeader)
     );
     assert!(matches!(
-        host.conf_change(1, ConfChange::Promote(4)).await,
+        host.conf_change(GROUP, ConfChange::Promote(4)).await,
         Err(ConfChangeError::Invalid(_))
     ));
+
+    // Node 4 joins as a learner, becomes a voter, and replaces an old voter.
     let lines = LineMachine::default();
     let joined = start(4, cluster.dir.path(), &[], &lines, &cluster.routes);
     let members = host
-        .conf_change(1, ConfChange::AddLearner(peer(4)))
+        .conf_change(GROUP, ConfChange::AddLearner(peer(4)))
         .await
         .unwrap();
     assert!(members.get(4).unwrap().learner);
     wait_until("the learner has caught up", async || lines.lines().len() == 200).await;
-    host.conf_change(1, ConfChange::Promote(4)).await.unwrap();
+    host.conf_change(GROUP, ConfChange::Promote(4)).await.unwrap();
     let removed_id = (1..=3).find(|id| *id != new_leader).unwrap();
-    let members = host.conf_change(1, ConfChange::Remove(removed_id)).await.unwrap();
+    let members = host
+        .conf_change(GROUP, ConfChange::Remove(removed_id))
+        .await
+        .unwrap();
     assert_eq!(members.get(removed_id), None);
     assert_eq!(members.get(4).unwrap().address, "node-4");
+
+    // A change of address leaves the voters as they are.
     let moved = Peer {
         id: 4,
         address: "elsewhere".to_owned(),
     };
     let voters_before = members.voters().count();
-    let members = host.conf_change(1, ConfChange::Update(moved)).await.unwrap();
-    assert_eq!(
-        (members.get(4).unwrap().address.as_str(), members.voters().count()),
-        ("elsewhere", voters_before)
-    );
+    let members = host.conf_change(GROUP, ConfChange::Update(moved)).await.unwrap();
+    assert_eq!(members.get(4).unwrap().address.as_str(), "elsewhere");
+    assert_eq!(members.voters().count(), voters_before);
     let update_of_non_member = ConfChange::Update(peer(77));
     assert!(matches!(
-        host.conf_change(1, update_of_non_member).await,
+        host.conf_change(GROUP, update_of_non_member).await,
         Err(ConfChangeError::Invalid(_))
     ));
     wait_until("the new member knows its own address", async || {
         joined
-            .membership(1)
+            .membership(GROUP)
             .unwrap()
             .borrow()
             .get(4)
             .is_some_and(|m| m.address == "elsewhere")
     })
     .await;
+
+    // The group works without the removed node.
     let removed = cluster.hosts.remove(&removed_id).unwrap();
     stop(removed, &cluster.routes, removed_id).await;
     propose(&joined, "from the new one".to_owned()).await;
@@ -471,23 +500,26 @@ async fn a_removed_group_is_deleted_and_can_be_added_again() {
     let follower = (1..=3).find(|id| *id != leader).unwrap();
     let host = &cluster.hosts[&follower];
     wait_until("a leader is known", async || {
-        host.leader(1).unwrap().borrow().leader == Some(leader)
+        host.leader(GROUP).unwrap().borrow().leader == Some(leader)
     })
     .await;
     propose(host, "one".to_owned()).await;
     assert!(
-        !host.remove_group(1).await,
+        !host.remove_group(GROUP).await,
         "a group with a leader is not removed"
     );
-    let change = |change| cluster.hosts[&leader].conf_change(1, change);
+
+    let change = |change| cluster.hosts[&leader].conf_change(GROUP, change);
     change(ConfChange::Remove(follower)).await.unwrap();
     wait_until("the leaderless group is removed", async || {
-        host.remove_group(1).await
+        host.remove_group(GROUP).await
     })
     .await;
-    assert!(host.status(1).await.is_none() && cluster.machines[&follower].lines().is_empty());
+    assert!(host.status(GROUP).await.is_none() && cluster.machines[&follower].lines().is_empty());
+
+    // The node joins again with an empty log.
     let group_config = GroupConfig {
-        id: 1,
+        id: GROUP,
         initial: Vec::new(),
         machine: Box::new(cluster.machines[&follower].clone()),
     };
@@ -497,7 +529,7 @@ async fn a_removed_group_is_deleted_and_can_be_added_again() {
         cluster.machines[&follower].lines() == ["one"]
     })
     .await;
-    assert!(host.status(1).await.unwrap().leader.term > 0);
+    assert!(host.status(GROUP).await.unwrap().leader.term > 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -524,10 +556,10 @@ async fn a_restarted_host_replays_its_log_and_a_locked_directory_is_refused() {
     let lines = LineMachine::default();
     let host = start(1, dir.path(), &[peer(1)], &lines, &routes);
     wait_for_leader(&host).await;
-    host.read_barrier(1).await.unwrap();
+    host.read_barrier(GROUP).await.unwrap();
     assert_eq!(lines.lines().len(), 30);
     stop(host.clone(), &routes, 1).await;
-    assert_eq!(host.read_barrier(1).await, Err(raft_host::ReadError::Stopped));
+    assert_eq!(host.read_barrier(GROUP).await, Err(raft_host::ReadError::Stopped));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -542,7 +574,7 @@ async fn shared_barriers_see_every_acknowledged_write() {
             for round in 0..5 {
                 let text = format!("{reader}/{round}");
                 propose(&cluster.hosts[&write_node], text.clone()).await;
-                cluster.hosts[&read_node].read_barrier(1).await.unwrap();
+                cluster.hosts[&read_node].read_barrier(GROUP).await.unwrap();
                 assert!(
                     cluster.machines[&read_node].lines().contains(&text),
                     "{text} is missing"
@@ -564,11 +596,13 @@ async fn a_sole_member_needs_a_majority_for_reads_once_it_has_a_second_voter() {
     let host = start_with_config(settings, &[peer(1)], &LineMachine::default(), &routes);
     propose(&host, "first".to_owned()).await;
     for _ in 0..2 {
-        host.read_barrier(1).await.unwrap();
+        host.read_barrier(GROUP).await.unwrap();
     }
     // Node 2 is never started.
-    host.conf_change(1, ConfChange::AddVoter(peer(2))).await.unwrap();
-    let outcome = host.read_barrier(1).await;
+    host.conf_change(GROUP, ConfChange::AddVoter(peer(2)))
+        .await
+        .unwrap();
+    let outcome = host.read_barrier(GROUP).await;
     assert!(
         matches!(outcome, Err(raft_host::ReadError::TimedOut { .. })),
         "{outcome:?}"
@@ -586,20 +620,20 @@ async fn a_sole_member_stops_ticking_until_it_has_a_peer() {
     let routes = Routes::default();
     let host = start(1, dir.path(), &[peer(1)], &LineMachine::default(), &routes);
     wait_until_ticks_stop(&host).await;
-    host.propose(1, "first".into()).await.unwrap();
-    host.read_barrier(1).await.unwrap();
+    host.propose(GROUP, "first".into()).await.unwrap();
+    host.read_barrier(GROUP).await.unwrap();
     wait_until_ticks_stop(&host).await;
-    host.conf_change(1, ConfChange::AddLearner(peer(2)))
+    host.conf_change(GROUP, ConfChange::AddLearner(peer(2)))
         .await
         .unwrap();
     // After this call the first append has been dropped, so only a heartbeat can reach the learner.
-    host.status(1).await.unwrap();
+    host.status(GROUP).await.unwrap();
     let lines = LineMachine::default();
     let learner = start(2, dir.path(), &[], &lines, &routes);
     wait_until("the learner has caught up", async || lines.lines() == ["first"]).await;
     assert!(host.is_ticking() && learner.is_ticking());
     stop(learner, &routes, 2).await;
-    host.conf_change(1, ConfChange::Remove(2)).await.unwrap();
+    host.conf_change(GROUP, ConfChange::Remove(2)).await.unwrap();
     wait_until_ticks_stop(&host).await;
     stop(host, &routes, 1).await;
 }
@@ -637,7 +671,7 @@ async fn write_closed_log(dir: &Path) {
 
 fn open(dir: &Path, lines: LineMachine) -> Result<HostHandle, OpenError> {
     let group = GroupConfig {
-        id: 1,
+        id: GROUP,
         initial: vec![peer(1)],
         machine: Box::new(lines),
     };
@@ -683,9 +717,12 @@ async fn a_state_ahead_of_its_log_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     write_closed_log(dir.path()).await;
     let ahead = LineMachine::default();
-    ahead.state.lock().unwrap().0 = 5_000;
+    ahead.state.lock().unwrap().applied_index = 5_000;
     let error = open(dir.path(), ahead).unwrap_err();
-    assert!(matches!(error, OpenError::Mismatch { group: 1, .. }), "{error}");
+    assert!(
+        matches!(error, OpenError::Mismatch { group: GROUP, .. }),
+        "{error}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -694,7 +731,7 @@ async fn malformed_messages_of_a_peer_change_nothing() {
     let leader = wait_for_leader(&cluster.hosts[&1]).await;
     let victim = if leader == 1 { 2 } else { 1 };
     let host = &cluster.hosts[&victim];
-    let term = host.status(1).await.unwrap().leader.term;
+    let term = host.status(GROUP).await.unwrap().leader.term;
     let raft = |kind, index, entries| {
         Body::Raft(RaftMessage {
             kind,
@@ -709,26 +746,30 @@ async fn malformed_messages_of_a_peer_change_nothing() {
         term,
         ..Entry::default()
     };
+
+    // Kinds that peers may not send, appends with a gap or a future term, and reads without a context.
     let malformed_bodies = [
         None,
-        Some(raft(0, 0, vec![])),
-        Some(raft(2, 0, vec![entry(1, 1)])),
-        Some(raft(7, 0, vec![])),
+        Some(raft(MessageType::MsgHup as i32, 0, vec![])),
+        Some(raft(MessageType::MsgPropose as i32, 0, vec![entry(1, 1)])),
+        Some(raft(MessageType::MsgSnapshot as i32, 0, vec![])),
         Some(raft(99, 0, vec![])),
-        Some(raft(3, 1, vec![entry(5, term)])),
-        Some(raft(3, 1, vec![entry(2, term + 9)])),
-        Some(raft(15, 0, vec![])),
-        Some(raft(16, 0, vec![])),
+        Some(raft(MessageType::MsgAppend as i32, 1, vec![entry(5, term)])),
+        Some(raft(MessageType::MsgAppend as i32, 1, vec![entry(2, term + 9)])),
+        Some(raft(MessageType::MsgReadIndex as i32, 0, vec![])),
+        Some(raft(MessageType::MsgReadIndexResp as i32, 0, vec![])),
     ];
+
+    // Send each one to the member, to an unknown node, and to an unknown group.
     for body in malformed_bodies {
         host.step(PeerMessage {
-            group: 1,
+            group: GROUP,
             from: leader,
             to: victim,
             body: body.clone(),
         });
         host.step(PeerMessage {
-            group: 1,
+            group: GROUP,
             from: leader,
             to: 77,
             body: body.clone(),
@@ -745,13 +786,17 @@ async fn malformed_messages_of_a_peer_change_nothing() {
 }
 
 /// Drops snapshot acknowledgements until its flag is set.
-struct AckDroppingTransport(LocalTransport, Arc<AtomicBool>);
+struct AckDroppingTransport {
+    inner: LocalTransport,
+    deliver_acks: Arc<AtomicBool>,
+}
 
 impl Transport for AckDroppingTransport {
     fn send(&mut self, message: PeerMessage) {
-        let is_dropped = matches!(message.body, Some(Body::Ack(_))) && !self.1.load(Ordering::SeqCst);
+        let is_dropped =
+            matches!(message.body, Some(Body::Ack(_))) && !self.deliver_acks.load(Ordering::SeqCst);
         if !is_dropped {
-            self.0.send(message);
+            self.inner.send(message);
         }
     }
 
@@ -766,14 +811,19 @@ async fn the_log_is_retained_for_a_member_that_receives_a_snapshot() {
     for n in 0..200 {
         propose(&host, format!("line {n}")).await;
     }
+
+    // Add a learner whose snapshot transfer stalls.
     let lines = LineMachine::default();
     let deliver_acks = Arc::new(AtomicBool::new(false));
     let group = GroupConfig {
-        id: 1,
+        id: GROUP,
         initial: Vec::new(),
         machine: Box::new(lines.clone()),
     };
-    let transport = AckDroppingTransport(LocalTransport(cluster.routes.clone()), deliver_acks.clone());
+    let transport = AckDroppingTransport {
+        inner: LocalTransport(cluster.routes.clone()),
+        deliver_acks: deliver_acks.clone(),
+    };
     let joined = raft_host::start(
         config(4, cluster.dir.path()),
         Arc::new(DefaultFileSystem),
@@ -782,29 +832,32 @@ async fn the_log_is_retained_for_a_member_that_receives_a_snapshot() {
     )
     .unwrap();
     cluster.routes.lock().unwrap().insert(4, joined);
-    host.conf_change(1, ConfChange::AddLearner(peer(4)))
+    host.conf_change(GROUP, ConfChange::AddLearner(peer(4)))
         .await
         .unwrap();
     let transfer_started = async || {
-        let status = host.status(1).await.unwrap();
+        let status = host.status(GROUP).await.unwrap();
         status.progress.iter().any(|p| p.id == 4 && p.snapshot)
     };
     wait_until("the snapshot transfer has started", transfer_started).await;
-    let applied_at_start = host.status(1).await.unwrap().applied;
+
+    let applied_at_start = host.status(GROUP).await.unwrap().applied;
     for n in 200..500 {
         propose(&host, format!("line {n}")).await;
     }
-    let status = host.status(1).await.unwrap();
+    let status = host.status(GROUP).await.unwrap();
     assert!(
         status.first_index <= applied_at_start + 1,
         "entries after {applied_at_start} must be retained: {}",
         status.first_index
     );
+
+    // Once the transfer finishes, the leader may compact again.
     deliver_acks.store(true, Ordering::SeqCst);
     wait_until("the learner has caught up", async || lines.lines().len() == 500).await;
     wait_until("the log is compacted again", async || {
         propose(&host, "more".to_owned()).await;
-        host.status(1).await.unwrap().first_index > applied_at_start + 100
+        host.status(GROUP).await.unwrap().first_index > applied_at_start + 100
     })
     .await;
 }
@@ -816,7 +869,7 @@ fn appends_are_sent_before_the_sync_only_if_their_term_is_durable() {
     let dir = tempfile::tempdir().unwrap();
     let open = || {
         let group = GroupConfig {
-            id: 1,
+            id: GROUP,
             initial: vec![peer(1)],
             machine: Box::<LineMachine>::default(),
         };
@@ -831,12 +884,12 @@ fn appends_are_sent_before_the_sync_only_if_their_term_is_durable() {
         (!early.is_empty(), !late.messages.is_empty())
     };
     let mut host = open();
-    round(&mut host, vec![Input::Campaign { group: 1 }]);
+    round(&mut host, vec![Input::Campaign { group: GROUP }]);
     let change = ConfChange::AddLearner(peer(2));
     round(
         &mut host,
         vec![Input::ConfChange {
-            group: 1,
+            group: GROUP,
             id: 1,
             change,
         }],
@@ -846,30 +899,31 @@ fn appends_are_sent_before_the_sync_only_if_their_term_is_durable() {
     let mut host = open();
     round(&mut host, Vec::new());
     let propose = |id| Input::Propose {
-        group: 1,
+        group: GROUP,
         id,
         data: "x".into(),
     };
     assert_eq!(
-        round(&mut host, vec![Input::Campaign { group: 1 }, propose(2)]),
+        round(&mut host, vec![Input::Campaign { group: GROUP }, propose(2)]),
         (false, true)
     );
-    let status = host.status(1).unwrap();
+    let status = host.status(GROUP).unwrap();
     // The learner acknowledges everything.
     let body = RaftMessage {
-        kind: 4,
+        kind: MessageType::MsgAppendResponse as i32,
         term: status.leader.term,
         index: status.last_index,
         ..RaftMessage::default()
     };
     let message = PeerMessage {
-        group: 1,
+        group: GROUP,
         from: 2,
         to: 1,
         body: Some(Body::Raft(body)),
     };
     round(&mut host, vec![Input::Peer(Box::new(message))]);
-    assert!(round(&mut host, vec![propose(3)]).0);
+    let (sent_before_sync, _) = round(&mut host, vec![propose(3)]);
+    assert!(sent_before_sync);
 }
 
 #[tokio::test]
@@ -884,7 +938,7 @@ async fn a_log_of_few_large_entries_is_trimmed() {
     let host = start_with_config(config.clone(), &[peer(1)], &lines, &routes);
     let trim = async || {
         host.trim_log().await;
-        host.status(1).await.unwrap()
+        host.status(GROUP).await.unwrap()
     };
     propose(&host, "small".to_owned()).await;
     let first_index = trim().await.first_index;

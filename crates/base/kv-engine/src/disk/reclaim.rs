@@ -105,34 +105,36 @@ impl Disk {
             // The operator may just have stopped the writers.
             ReclaimMode::Now => 0.0,
         };
+
         let eviction_result = self.evict_journals();
         let handles = self.handles();
         let mut outcome = Ok(());
         for (name, (_, keyspace)) in handles.iter() {
             let deletions = self.lock_writer().deletions.get(name).copied().unwrap_or(0);
-            if mode == ReclaimMode::Now
-                || history
-                    .scans
-                    .get(name)
-                    .is_none_or(|scan| scan.is_outdated(keyspace, deletions))
-            {
-                let written_before = self.lock_writer().written_bytes;
-                let scan = self.scan(keyspace, mode, deletions)?;
-                let during_scan = (self.lock_writer().written_bytes - written_before) as f64;
-                // Estimate how much would be written during the compaction, and skip it if that backlog would
-                // throttle writers.
-                let backlog_bytes =
-                    during_scan.max(write_rate * scan.duration.as_secs_f64()) * COMPACTION_FACTOR;
-                let is_busy = backlog_bytes > (MAX_BACKLOG_MEMTABLES * self.inner.memtable_bytes) as f64;
-                // Continue after an error, because a smaller keyspace may still fit on the disk.
-                outcome = outcome.and(match scan.sparse_live_bytes {
-                    Some(live_size) if !is_busy => self.compact(keyspace, live_size, scan.newest_write),
-                    Some(_) if mode == ReclaimMode::Now => Err(self.busy_error()),
-                    _ => Ok(()),
-                });
-                history.scans.insert(name.clone(), scan);
+            let last_scan = history.scans.get(name);
+            let is_due = mode == ReclaimMode::Now
+                || last_scan.is_none_or(|scan| scan.is_outdated(keyspace, deletions));
+            if !is_due {
+                continue;
             }
+
+            let written_before_scan = self.lock_writer().written_bytes;
+            let scan = self.scan(keyspace, mode, deletions)?;
+            let during_scan = (self.lock_writer().written_bytes - written_before_scan) as f64;
+            // Estimate how much would be written during the compaction, and skip it if that backlog would
+            // throttle writers.
+            let backlog_bytes = during_scan.max(write_rate * scan.duration.as_secs_f64()) * COMPACTION_FACTOR;
+            let is_busy = backlog_bytes > (MAX_BACKLOG_MEMTABLES * self.inner.memtable_bytes) as f64;
+            let compaction_result = match scan.sparse_live_bytes {
+                Some(live_size) if !is_busy => self.compact(keyspace, live_size, scan.newest_write),
+                Some(_) if mode == ReclaimMode::Now => Err(self.busy_error()),
+                _ => Ok(()),
+            };
+            // Keep the first error but continue, because a smaller keyspace may still fit on the disk.
+            outcome = outcome.and(compaction_result);
+            history.scans.insert(name.clone(), scan);
         }
+
         // Replaced tables are deleted only at a memtable rotation, so force one.
         if handles
             .values()
@@ -140,7 +142,9 @@ impl Disk {
         {
             self.flush(&self.inner.generations, MAX_MERGE_BYTES)?;
         }
-        outcome.and(eviction_result.or_else(|_| self.evict_journals()))
+        // The compactions may have freed the space that the first attempt lacked.
+        let retried_eviction = eviction_result.or_else(|_| self.evict_journals());
+        outcome.and(retried_eviction)
     }
 
     fn busy_error(&self) -> EngineError {
@@ -196,6 +200,7 @@ impl Disk {
         let sparse_live_bytes = match mode {
             ReclaimMode::Now if stored > 0 => Some(self.live_bytes(keyspace, stored)?.unwrap_or(stored)),
             ReclaimMode::Background if stored > SLACK_BYTES => {
+                // A keyspace is sparse if at most two thirds of its data is live.
                 self.live_bytes(keyspace, (stored - SLACK_BYTES) / 3 * 2)?
             }
             _ => None,
@@ -233,7 +238,8 @@ impl Disk {
         self.flush(keyspace, (live_bytes + flushed_bytes).min(MAX_MERGE_BYTES))?;
         // Skip the compaction while an older snapshot is open. It would retain the dead values, and the
         // replaced tables next to the new ones.
-        if Some(self.inner.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc()) < scanned_seqno {
+        let collectable_seqno = self.inner.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
+        if scanned_seqno.is_some_and(|scanned| collectable_seqno < scanned) {
             return Ok(());
         }
         self.require_space(live_bytes)?;

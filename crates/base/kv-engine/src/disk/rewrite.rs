@@ -114,6 +114,7 @@ impl Disk {
             keyspace: keyspace.clone(),
             check: Box::new(check),
             reason_tx,
+            // `make_filter` sets the real value.
             first_table_id: u64::MAX,
             unchecked_bytes: 0,
         }));
@@ -161,6 +162,7 @@ mod tests {
 
         let (disk, keyspace) = open();
         disk.rewrite(&keyspace, || Ok(())).unwrap();
-        assert_eq!((keyspace.table_count(), keyspace.len().unwrap()), (1, 26));
+        assert_eq!(keyspace.table_count(), 1);
+        assert_eq!(keyspace.len().unwrap(), 26);
     }
 }

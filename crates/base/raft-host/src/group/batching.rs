@@ -10,7 +10,7 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use raft_engine::env::FileSystem;
 
 use super::Group;
-use crate::proposals::Origin;
+use crate::proposals::{Origin, RefusalReason};
 use crate::round::{Output, Reply};
 use crate::{AppliedProposal, ProposeError};
 
@@ -58,10 +58,9 @@ impl<F: FileSystem> Group<F> {
         let raft = &self.node.raft;
         // Reject the batch if the term has changed or a leadership transfer is in progress. The proposers
         // then retry with the next leader.
-        match self
-            .known_leader()
-            .filter(|_| raft.term == term && raft.lead_transferee.is_none())
-        {
+        let can_submit = raft.term == term && raft.lead_transferee.is_none();
+        let target = if can_submit { self.known_leader() } else { None };
+        match target {
             Some(_) if self.is_leader() => self.append(&proposals, out),
             Some(leader) => {
                 // A term has only one leader, so a follower's batch holds only its own proposals.
@@ -70,9 +69,11 @@ impl<F: FileSystem> Group<F> {
                     self.forward(leader, origin.seq, data, out);
                 }
             }
-            None => proposals
-                .iter()
-                .for_each(|(origin, _)| self.reject(*origin, false, out)),
+            None => {
+                for (origin, _) in proposals {
+                    self.reject(origin, RefusalReason::NotLeader, out);
+                }
+            }
         }
     }
 
@@ -98,11 +99,12 @@ impl<F: FileSystem> Group<F> {
         let is_dropped = self.node.raft.step(message).is_err();
         for ((origin, _), index) in proposals.iter().zip(first_index..) {
             if is_dropped {
-                self.reject(*origin, true, out);
+                self.reject(*origin, RefusalReason::Busy, out);
             } else if self.acknowledges_early()
                 && self.is_own(*origin)
                 && let Some(id) = self.proposals.take(origin.seq)
             {
+                // Only a planted bug, which the simulator must detect, reaches this branch.
                 let applied = AppliedProposal {
                     index,
                     term: self.node.raft.term,
@@ -113,9 +115,9 @@ impl<F: FileSystem> Group<F> {
         }
     }
 
-    fn reject(&mut self, origin: Origin, busy: bool, out: &mut Output) {
+    fn reject(&mut self, origin: Origin, reason: RefusalReason, out: &mut Output) {
         if !self.is_own(origin) {
-            self.send_refusal(origin, busy, out);
+            self.send_refusal(origin, reason, out);
         } else if let Some(id) = self.proposals.take(origin.seq) {
             out.replies.push(Reply::Proposed(id, Err(ProposeError::Dropped)));
         }

@@ -52,9 +52,10 @@ impl<F: FileSystem> Group<F> {
         }
         if !self.is_leader() {
             // The change is committed, but its caller must not rely on a quorum knowing that.
-            let callers = std::mem::take(&mut self.conf_changes).into_values();
-            out.replies
-                .extend(callers.map(|(id, _)| Reply::ConfChanged(id, Err(ConfChangeError::Unknown))));
+            for change in std::mem::take(&mut self.conf_changes).into_values() {
+                out.replies
+                    .push(Reply::ConfChanged(change.request, Err(ConfChangeError::Unknown)));
+            }
         }
         let entries = std::mem::take(&mut self.deferred);
         // A pending snapshot already contains these entries, and `raft` already uses its membership.

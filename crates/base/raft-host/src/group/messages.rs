@@ -4,7 +4,7 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{ProgressState, SnapshotStatus, Storage as _};
 use raft_engine::env::FileSystem;
 
-use super::{Group, sleep};
+use super::{CatchUp, Group, sleep};
 use crate::convert;
 use crate::round::Output;
 use crate::snapshot::{OutgoingSnapshot, TransferState};
@@ -23,15 +23,18 @@ impl<F: FileSystem> Group<F> {
         if self.membership().get(from).is_some() {
             self.last_seen.insert(from, now);
         }
+
+        // Update the hibernation state first. Heartbeats do not count as activity.
         match &message.body {
             Some(Body::Sleep(sleep)) => {
-                self.sleep_request = (!self.asleep).then_some((from, *sleep));
+                self.sleep_request = if self.asleep { None } else { Some((from, *sleep)) };
                 return Ok(());
             }
             Some(Body::Raft(raft)) if self.asleep && sleep::is_heartbeat_response(raft.kind) => return Ok(()),
             Some(Body::Raft(raft)) if sleep::is_heartbeat(raft.kind) => self.resume_ticks(),
             _ => self.wake(now),
         }
+
         match message.body {
             Some(Body::Raft(raft)) => match convert::from_wire(from, self.config.node, raft) {
                 Ok(message) if self.must_ignore_vote_request(&message, now) => {}
@@ -65,9 +68,10 @@ impl<F: FileSystem> Group<F> {
             MessageType::MsgAppendResponse
                 if message.reject && message.reject_hint == 0 && message.term == raft.term =>
             {
-                let progress = raft.mut_prs().get_mut(message.from);
-                if let Some(progress) =
-                    progress.filter(|p| p.matched > 0 && p.state != ProgressState::Snapshot)
+                // The member reports an empty log, so forget what its earlier replica acknowledged.
+                if let Some(progress) = raft.mut_prs().get_mut(message.from)
+                    && progress.matched > 0
+                    && progress.state != ProgressState::Snapshot
                 {
                     progress.become_probe();
                     progress.matched = 0;
@@ -185,8 +189,12 @@ impl<F: FileSystem> Group<F> {
     fn end_snapshot_transfer(&mut self, to: NodeId, state: TransferState, now: u64) {
         let transfer = self.outgoing_snapshots.remove(&to);
         let finished = state == TransferState::Finished;
-        if let Some(transfer) = transfer.filter(|_| finished) {
-            self.catching_up.insert(to, (transfer.index(), now));
+        if finished && let Some(transfer) = transfer {
+            let catch_up = CatchUp {
+                matched: transfer.index(),
+                last_progress_at: now,
+            };
+            self.catching_up.insert(to, catch_up);
         }
         let status = if finished {
             SnapshotStatus::Finish

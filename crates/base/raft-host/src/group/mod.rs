@@ -1,5 +1,8 @@
 //! One Raft group on this node: a `raft::RawNode` with its log, state machine, pending requests and snapshot
 //! transfers.
+//!
+//! `now` and all deadlines are in ticks. The methods that check for a planted bug return true only in tests
+//! of the simulator, which enable a deliberate bug to prove that it is detected.
 
 mod batching;
 mod deferred;
@@ -49,6 +52,24 @@ pub(crate) enum ReplayMode {
     Everything,
 }
 
+struct PendingConfChange {
+    request: RequestId,
+    deadline: u64,
+}
+
+struct PendingTransfer {
+    request: RequestId,
+    target: NodeId,
+    deadline: u64,
+}
+
+/// The progress of a member that received a snapshot and still needs the entries after it.
+struct CatchUp {
+    matched: u64,
+    /// The tick at which `matched` last advanced.
+    last_progress_at: u64,
+}
+
 pub(crate) struct Group<F: FileSystem> {
     id: GroupId,
     config: HostConfig,
@@ -66,17 +87,14 @@ pub(crate) struct Group<F: FileSystem> {
     batch: batching::ProposalBatch,
     forwarded: ForwardDeduplicator,
     reads: Reads,
-    /// Pending membership changes: sequence number to (request, deadline).
-    conf_changes: BTreeMap<u64, (RequestId, u64)>,
-    /// Pending leadership transfers: (request, target, deadline).
-    leader_transfers: Vec<(RequestId, NodeId, u64)>,
+    /// Pending membership changes by sequence number.
+    conf_changes: BTreeMap<u64, PendingConfChange>,
+    leader_transfers: Vec<PendingTransfer>,
     outgoing_snapshots: BTreeMap<NodeId, OutgoingSnapshot>,
     snapshot_receiver: SnapshotReceiver,
     /// The tick of the last message from each member.
     last_seen: BTreeMap<NodeId, u64>,
-    /// Members that received a snapshot and still need the entries after it, each with its matched index and
-    /// the tick at which that last advanced.
-    catching_up: BTreeMap<NodeId, (u64, u64)>,
+    catching_up: BTreeMap<NodeId, CatchUp>,
     /// A snapshot that was passed to `raft` and is waiting to be installed.
     pending_snapshot: Option<(ReceivedSnapshot, Membership)>,
     next_transfer: u64,
@@ -101,23 +119,8 @@ impl<F: FileSystem> Group<F> {
         let existed = log.has_group(group.id);
         let mut group_log = log.open_group(group.id, &Membership::initial(&group.initial))?;
         let mut machine_index = group.machine.applied_index();
-        // A crash interrupted a snapshot installation. Finish it if the state machine has the snapshot, and
-        // abort it otherwise.
-        if let Some(installing) = group_log.installing() {
-            let is_restored = machine_index >= installing.index;
-            let mut batch = log.new_batch();
-            let result = if is_restored {
-                group_log.finish_install(&mut batch)
-            } else {
-                group_log.abort_install(&mut batch)
-            };
-            result
-                .and_then(|()| log.commit(batch).map_err(|e| e.reason))
-                .map_err(|reason| OpenError::Io {
-                    dir: config.log_dir.clone(),
-                    reason,
-                })?;
-        }
+        recover_snapshot_install(config, log, &mut group_log, machine_index)?;
+
         // A new group's log starts after index 1, while its empty state machine reports index 0.
         if machine_index < group_log.truncated_index() && group_log.is_uncompacted() {
             machine_index = group_log.truncated_index();
@@ -141,6 +144,7 @@ impl<F: FileSystem> Group<F> {
                 reason,
             });
         }
+
         group_log.start_replay_at(machine_index);
         if replay_mode == ReplayMode::Everything {
             group_log.commit_everything();
@@ -189,6 +193,7 @@ impl<F: FileSystem> Group<F> {
     fn set_deterministic_timeout(&mut self) {
         let mut hash = self.config.seed ^ self.config.node.rotate_left(17) ^ self.id.rotate_left(41);
         hash = hash.wrapping_add(self.node.raft.term.wrapping_mul(0x9E37_79B9_7F4A_7C15));
+        // The finalizer of SplitMix64.
         hash = (hash ^ (hash >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         hash = (hash ^ (hash >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
         hash ^= hash >> 31;
@@ -214,6 +219,8 @@ impl<F: FileSystem> Group<F> {
         // messages may be lost.
         self.reads
             .retry(now.saturating_sub(self.config.election_ticks as u64 / 2));
+
+        // Fail the requests that have timed out.
         let leader = self.leader.leader;
         for id in self.reads.take_expired(now) {
             out.replies
@@ -223,21 +230,20 @@ impl<F: FileSystem> Group<F> {
             out.replies.push(Reply::Proposed(id, Err(ProposeError::Unknown)));
         }
         self.resend_forwarded(now, out);
-        let replies = &mut out.replies;
-        self.conf_changes.retain(|_, (id, deadline)| {
-            let keep = *deadline > now;
-            if !keep {
-                replies.push(Reply::ConfChanged(*id, Err(ConfChangeError::Unknown)));
-            }
-            keep
-        });
-        self.leader_transfers.retain(|(id, to, deadline)| {
-            let keep = *deadline > now;
-            if !keep {
-                replies.push(Reply::Transferred(*id, Err(TransferError::TimedOut(*to))));
-            }
-            keep
-        });
+        for (_, change) in self
+            .conf_changes
+            .extract_if(.., |_, change| change.deadline <= now)
+        {
+            out.replies
+                .push(Reply::ConfChanged(change.request, Err(ConfChangeError::Unknown)));
+        }
+        for transfer in self
+            .leader_transfers
+            .extract_if(.., |transfer| transfer.deadline <= now)
+        {
+            let error = TransferError::TimedOut(transfer.target);
+            out.replies.push(Reply::Transferred(transfer.request, Err(error)));
+        }
         self.tick_snapshots(now, out)
     }
 
@@ -245,7 +251,7 @@ impl<F: FileSystem> Group<F> {
     fn update_leader(&mut self, out: &mut Output) {
         let raft = &self.node.raft;
         let current = LeaderInfo {
-            leader: (raft.leader_id != raft::INVALID_ID).then_some(raft.leader_id),
+            leader: self.known_leader(),
             term: raft.term,
             role: match raft.state {
                 StateRole::Follower => Role::Follower,
@@ -257,21 +263,18 @@ impl<F: FileSystem> Group<F> {
         if current == self.leader {
             return;
         }
-        if (current.leader, current.term) != (self.leader.leader, self.leader.term)
-            && !self.reuses_read_context()
-        {
+        let is_new_leadership = current.leader != self.leader.leader || current.term != self.leader.term;
+        if is_new_leadership && !self.reuses_read_context() {
             self.reads.reset();
         }
         self.leader = current;
         out.leaders.push((self.id, current));
-        let replies = &mut out.replies;
-        self.leader_transfers.retain(|(id, to, _)| {
-            let is_complete = current.leader == Some(*to);
-            if is_complete {
-                replies.push(Reply::Transferred(*id, Ok(())));
-            }
-            !is_complete
-        });
+        let completed = self
+            .leader_transfers
+            .extract_if(.., |transfer| current.leader == Some(transfer.target));
+        for transfer in completed {
+            out.replies.push(Reply::Transferred(transfer.request, Ok(())));
+        }
     }
 
     fn complete_reads(&mut self, out: &mut Output) {
@@ -285,11 +288,15 @@ impl<F: FileSystem> Group<F> {
     pub(crate) fn end_round(&mut self, log: &mut Log<F>, now: u64, out: &mut Output) -> Result<bool, Fatal> {
         self.update_leader(out);
         self.complete_reads(out);
-        let member_progress = self.node.raft.prs().iter().filter(|_| self.is_leader());
-        let min_matched = member_progress.fold(self.applied, |min_index, (_, progress)| {
-            min_index.min(progress.matched)
-        });
+
+        let mut min_matched = self.applied;
+        if self.is_leader() {
+            for (_, progress) in self.node.raft.prs().iter() {
+                min_matched = min_matched.min(progress.matched);
+            }
+        }
         self.node.mut_store().evict_before(min_matched);
+
         let truncated = self.node.store().truncated_index();
         let compact_index = self.applied.saturating_sub(self.config.keep_entries);
         if compact_index.saturating_sub(truncated) < self.config.compact_entries {
@@ -339,9 +346,10 @@ impl<F: FileSystem> Group<F> {
         let protected = lagging
             .iter()
             .filter(|follower| follower.active || in_grace_period);
-        protected.fold(trim_index, |trim_index, follower| {
-            trim_index.min(follower.matched)
-        })
+        protected
+            .map(|follower| follower.matched)
+            .min()
+            .unwrap_or(trim_index)
     }
 
     /// Returns the index after which all entries are retained for members that are catching up, or `u64::MAX`
@@ -354,18 +362,19 @@ impl<F: FileSystem> Group<F> {
         }
         let caught_up_index = self.applied.saturating_sub(self.config.keep_entries);
         let members = self.node.raft.prs();
-        self.catching_up.retain(|id, (matched, last_progress_at)| {
+        self.catching_up.retain(|id, member| {
             let Some(progress) = members.get(*id) else {
                 return false;
             };
-            if progress.matched > *matched {
-                *matched = progress.matched;
-                *last_progress_at = now;
+            if progress.matched > member.matched {
+                member.matched = progress.matched;
+                member.last_progress_at = now;
             }
-            *matched < caught_up_index && now.saturating_sub(*last_progress_at) < CATCH_UP_TIMEOUT_TICKS
+            member.matched < caught_up_index
+                && now.saturating_sub(member.last_progress_at) < CATCH_UP_TIMEOUT_TICKS
         });
         let transfers = self.outgoing_snapshots.values().map(OutgoingSnapshot::index);
-        let matched = self.catching_up.values().map(|(matched, _)| *matched);
+        let matched = self.catching_up.values().map(|member| member.matched);
         transfers.chain(matched).min().unwrap_or(u64::MAX)
     }
 
@@ -429,17 +438,24 @@ impl<F: FileSystem> Group<F> {
         self.machine
             .remove()
             .map_err(|e| self.fatal("removing the state", &e))?;
-        let id = self.id;
-        let proposals = self.proposals.take_expired(u64::MAX).into_iter();
-        let proposals = proposals.map(|request| Reply::Proposed(request, Err(proposal_error.clone())));
-        let reads = self.reads.take_expired(u64::MAX).into_iter();
-        let reads = reads.map(|request| Reply::Read(request, Err(ReadError::NoGroup(id))));
-        let changes = self.conf_changes.into_values();
-        let changes = changes.map(|(request, _)| Reply::ConfChanged(request, Err(ConfChangeError::Unknown)));
-        let transfers = self.leader_transfers.into_iter();
-        let transfers =
-            transfers.map(|(request, ..)| Reply::Transferred(request, Err(TransferError::NoGroup(id))));
-        Ok(proposals.chain(reads).chain(changes).chain(transfers).collect())
+        let mut replies = Vec::new();
+        // Every request has expired by the last possible tick.
+        for request in self.proposals.take_expired(u64::MAX) {
+            replies.push(Reply::Proposed(request, Err(proposal_error.clone())));
+        }
+        for request in self.reads.take_expired(u64::MAX) {
+            replies.push(Reply::Read(request, Err(ReadError::NoGroup(self.id))));
+        }
+        for change in self.conf_changes.into_values() {
+            replies.push(Reply::ConfChanged(change.request, Err(ConfChangeError::Unknown)));
+        }
+        for transfer in self.leader_transfers {
+            replies.push(Reply::Transferred(
+                transfer.request,
+                Err(TransferError::NoGroup(self.id)),
+            ));
+        }
+        Ok(replies)
     }
 
     pub(crate) fn leader(&self) -> LeaderInfo {
@@ -504,6 +520,32 @@ impl<F: FileSystem> Group<F> {
         #[cfg(not(feature = "planted-bugs"))]
         false
     }
+}
+
+/// Resolves a snapshot installation that a crash interrupted: finishes it if the state machine has the
+/// snapshot, and aborts it otherwise.
+fn recover_snapshot_install<F: FileSystem>(
+    config: &HostConfig,
+    log: &mut Log<F>,
+    group_log: &mut GroupLog<F>,
+    machine_index: u64,
+) -> Result<(), OpenError> {
+    if let Some(installing) = group_log.installing() {
+        let is_restored = machine_index >= installing.index;
+        let mut batch = log.new_batch();
+        let result = if is_restored {
+            group_log.finish_install(&mut batch)
+        } else {
+            group_log.abort_install(&mut batch)
+        };
+        result
+            .and_then(|()| log.commit(batch).map_err(|e| e.reason))
+            .map_err(|reason| OpenError::Io {
+                dir: config.log_dir.clone(),
+                reason,
+            })?;
+    }
+    Ok(())
 }
 
 fn raft_config(config: &HostConfig, applied: u64) -> raft::Config {

@@ -62,21 +62,21 @@ impl<F: FileSystem> Group<F> {
         // This must precede the read states, so that those from another leader or term are invalidated.
         self.update_leader(out);
         for state in ready.take_read_states() {
-            let origin = Origin::decode(&state.request_ctx);
-            if let Some(origin) = origin
-                && origin.node == self.config.node
-                && origin.incarnation == self.config.incarnation
+            if let Some(origin) = Origin::decode(&state.request_ctx)
+                && self.is_own(origin)
+                && let Some(requested_at) = self.reads.confirm(origin.seq, state.index)
             {
-                let requested_at = self.reads.confirm(origin.seq, state.index);
-                requested_at.into_iter().for_each(|time| self.renew_lease(time));
+                self.renew_lease(requested_at);
             }
         }
+
         self.send(ready.take_messages(), now, out)?;
         if !ready.snapshot().is_empty() {
             self.install_snapshot(log, ready.snapshot().get_metadata().index, out)?;
         }
         self.apply(log, ready.take_committed_entries(), out)?;
         self.complete_reads(out);
+
         let skip_hard_state = self.forgets_hard_state();
         let entries = ready.take_entries();
         let hard_state = ready.hs().cloned();
@@ -239,8 +239,8 @@ impl<F: FileSystem> Group<F> {
         }])?;
         self.fail_superseded_proposals(entry.term, out);
         self.set_applied(entry.index);
-        if let Some((id, _)) = waiter {
-            out.replies.push(Reply::ConfChanged(id, outcome));
+        if let Some(waiter) = waiter {
+            out.replies.push(Reply::ConfChanged(waiter.request, outcome));
         }
         Ok(())
     }

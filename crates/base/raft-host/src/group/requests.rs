@@ -7,8 +7,8 @@ use prost::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 use raft_engine::env::FileSystem;
 
-use super::Group;
-use crate::proposals::{ForwardAction, Origin, refusal_error};
+use super::{Group, PendingConfChange, PendingTransfer};
+use crate::proposals::{ForwardAction, Origin, RefusalReason, refusal_error};
 use crate::round::{Output, Reply, RequestId};
 use crate::wire::{Body, Forward, MemberRecord, MembershipRecord, PeerMessage, Refuse};
 use crate::{ConfChange, ConfChangeError, NodeId, Peer, ProposeError, TransferError};
@@ -41,12 +41,17 @@ impl<F: FileSystem> Group<F> {
             let resend_ticks = (self.config.election_ticks as u64).div_ceil(2);
             self.proposals.resend_after(seq, data.clone(), now, resend_ticks);
         }
-        let origin = Origin {
+        let origin = self.own_origin(seq);
+        self.add_to_batch(origin, data, out);
+    }
+
+    /// Returns the identity of this process's request number `seq`.
+    fn own_origin(&self, seq: u64) -> Origin {
+        Origin {
             node: self.config.node,
             incarnation: self.config.incarnation,
             seq,
-        };
-        self.add_to_batch(origin, data, out);
+        }
     }
 
     pub(super) fn forward(&self, to: NodeId, seq: u64, data: Bytes, out: &mut Output) {
@@ -62,7 +67,10 @@ impl<F: FileSystem> Group<F> {
     /// Retransmits forwarded proposals that may have been lost, for example while the connection to the
     /// leader was being reopened.
     pub(super) fn resend_forwarded(&mut self, now: u64, out: &mut Output) {
-        let Some(leader) = self.known_leader().filter(|_| !self.is_leader()) else {
+        if self.is_leader() {
+            return;
+        }
+        let Some(leader) = self.known_leader() else {
             return;
         };
         for (seq, data) in self.proposals.due_for_resend(self.node.raft.term, now) {
@@ -80,28 +88,22 @@ impl<F: FileSystem> Group<F> {
         let leader_term = self.is_leader().then_some(self.node.raft.term);
         match self.forwarded.decide(origin, forward.term, leader_term) {
             ForwardAction::Ignore => {}
-            ForwardAction::Refuse => self.send_refusal(origin, false, out),
+            ForwardAction::Refuse => self.send_refusal(origin, RefusalReason::NotLeader, out),
             ForwardAction::Accept if forward.data.len() > self.config.max_proposal_bytes => {
-                self.send_refusal(origin, true, out)
+                self.send_refusal(origin, RefusalReason::Busy, out)
             }
             ForwardAction::Accept => self.add_to_batch(origin, forward.data, out),
         }
     }
 
-    pub(super) fn send_refusal(&self, origin: Origin, busy: bool, out: &mut Output) {
-        let Origin {
-            node,
-            incarnation,
-            seq,
-        } = origin;
-        out.messages.push(self.message(
-            node,
-            Body::Refuse(Refuse {
-                incarnation,
-                seq,
-                busy,
-            }),
-        ));
+    pub(super) fn send_refusal(&self, origin: Origin, reason: RefusalReason, out: &mut Output) {
+        let refusal = Refuse {
+            incarnation: origin.incarnation,
+            seq: origin.seq,
+            busy: reason == RefusalReason::Busy,
+        };
+        out.messages
+            .push(self.message(origin.node, Body::Refuse(refusal)));
     }
 
     /// Handles the leader's refusal of a proposal from this node.
@@ -122,7 +124,11 @@ impl<F: FileSystem> Group<F> {
     /// Requests one read index for all waiting reads under a new context, or confirms them locally if this
     /// leader holds a lease. `clock` must have been read after all inputs of the round arrived.
     pub(crate) fn issue_reads(&mut self, now: u64, clock: Option<Duration>) {
-        if self.known_leader().is_none() || (self.is_leader() && !self.node.raft.commit_to_current_term()) {
+        if self.known_leader().is_none() {
+            return;
+        }
+        // A new leader's commit index may be stale until it has committed an entry of its own term.
+        if self.is_leader() && !self.node.raft.commit_to_current_term() {
             return;
         }
         if self.holds_lease(clock) {
@@ -132,11 +138,7 @@ impl<F: FileSystem> Group<F> {
         let Some(seq) = self.reads.issue(now, clock, self.reuses_read_context()) else {
             return;
         };
-        let origin = Origin {
-            node: self.config.node,
-            incarnation: self.config.incarnation,
-            seq,
-        };
+        let origin = self.own_origin(seq);
         self.node.read_index(origin.encode());
     }
 
@@ -150,16 +152,22 @@ impl<F: FileSystem> Group<F> {
         } else {
             None
         };
-        if error.is_some() || to == self.config.node {
-            out.replies
-                .push(Reply::Transferred(id, error.map_or(Ok(()), Err)));
+        if let Some(error) = error {
+            out.replies.push(Reply::Transferred(id, Err(error)));
+            return;
+        }
+        if to == self.config.node {
+            out.replies.push(Reply::Transferred(id, Ok(())));
             return;
         }
         self.submit_batch(out);
         self.node.transfer_leader(to);
         // `raft` abandons the transfer after one election timeout.
-        self.leader_transfers
-            .push((id, to, now + 2 * self.config.election_ticks as u64));
+        self.leader_transfers.push(PendingTransfer {
+            request: id,
+            target: to,
+            deadline: now + 2 * self.config.election_ticks as u64,
+        });
     }
 
     pub(crate) fn conf_change(&mut self, id: RequestId, change: &ConfChange, now: u64, out: &mut Output) {
@@ -205,15 +213,17 @@ impl<F: FileSystem> Group<F> {
         // exactly one request.
         let seq = self.proposals.add(id, self.node.raft.term, deadline);
         self.proposals.take(seq);
-        let origin = Origin {
-            node: self.config.node,
-            incarnation: self.config.incarnation,
-            seq,
-        };
+        let origin = self.own_origin(seq);
         if self.node.propose_conf_change(origin.encode(), message).is_err() {
             return Err(ConfChangeError::Dropped);
         }
-        self.conf_changes.insert(seq, (id, deadline));
+        self.conf_changes.insert(
+            seq,
+            PendingConfChange {
+                request: id,
+                deadline,
+            },
+        );
         Ok(())
     }
 

@@ -65,6 +65,8 @@ impl<F: FileSystem> Group<F> {
         let Some(idle_ticks) = self.config.sleep_ticks else {
             return;
         };
+
+        // A follower sleeps when its leader asks it to.
         if let Some((leader, sleep)) = self.sleep_request.take() {
             let raft = &self.node.raft;
             let follows_sender = raft.state == StateRole::Follower && raft.leader_id == leader;
@@ -76,6 +78,8 @@ impl<F: FileSystem> Group<F> {
             }
             return;
         }
+
+        // A leader decides on a tick, once all members have caught up.
         if !ticked || !self.is_leader() || now.saturating_sub(self.last_activity_at) < idle_ticks {
             return;
         }

@@ -78,8 +78,10 @@ pub(crate) struct GroupLog<F: FileSystem> {
     group: u64,
     hard_state: HardState,
     record: GroupRecord,
-    /// The contributions of the stored group record (0) and hard state (1) to the log's digest.
-    digests: [u32; 2],
+    /// The stored group record's contribution to the log's digest, which detects lost records at open.
+    record_digest: u32,
+    /// The stored hard state's contribution to that digest.
+    hard_state_digest: u32,
     last_index: u64,
     last_term: u64,
     cache: VecDeque<Entry>,
@@ -106,7 +108,8 @@ impl<F: FileSystem> GroupLog<F> {
         let mut log = GroupLog {
             hard_state: HardState::default(),
             record: GroupRecord::default(),
-            digests: [0; 2],
+            record_digest: 0,
+            hard_state_digest: 0,
             last_index: 0,
             last_term: 0,
             cache: VecDeque::new(),
@@ -122,26 +125,25 @@ impl<F: FileSystem> GroupLog<F> {
             Some(bytes) => {
                 log.record = GroupRecord::decode(bytes.as_slice())
                     .map_err(|e| damaged(format!("the record of group {group}: {e}")))?;
-                let stored_hard_state = log.engine.get(group, KEY_HARD_STATE).unwrap_or_default();
-                log.digests = [
-                    super::record_digest(group, KEY_GROUP, &bytes),
-                    super::record_digest(group, KEY_HARD_STATE, &stored_hard_state),
-                ];
-                let stored_hard_state = HardStateRecord::decode(stored_hard_state.as_slice())
+                let hard_state_bytes = log.engine.get(group, KEY_HARD_STATE).unwrap_or_default();
+                log.record_digest = super::record_digest(group, KEY_GROUP, &bytes);
+                log.hard_state_digest = super::record_digest(group, KEY_HARD_STATE, &hard_state_bytes);
+                let stored_hard_state = HardStateRecord::decode(hard_state_bytes.as_slice())
                     .map_err(|e| damaged(format!("the hard state of group {group}: {e}")))?;
                 log.hard_state.term = stored_hard_state.term;
                 log.hard_state.vote = stored_hard_state.vote;
                 log.hard_state.commit = stored_hard_state.commit;
             }
         }
+
         log.last_index = log.engine.last_index(group).unwrap_or(log.record.truncated_index);
-        if log
+        let lacks_head = log
             .engine
             .first_index(group)
-            .is_some_and(|first| first > log.record.truncated_index + 1)
-            || log.last_index < log.record.truncated_index
-            || log.hard_state.commit > log.last_index
-        {
+            .is_some_and(|first| first > log.record.truncated_index + 1);
+        let lacks_tail =
+            log.last_index < log.record.truncated_index || log.last_index < log.hard_state.commit;
+        if lacks_head || lacks_tail {
             return Err(damaged(format!(
                 "group {group} has entries from {:?} to {}, but should have all from {} to at least {}",
                 log.engine.first_index(group),
@@ -258,6 +260,7 @@ impl<F: FileSystem> GroupLog<F> {
         if write_hard_state && !forget_hard_state {
             self.put_hard_state(batch)?;
         }
+
         let Some(first) = entries.first().map(|e| e.index) else {
             return Ok(());
         };
@@ -265,6 +268,8 @@ impl<F: FileSystem> GroupLog<F> {
             .records
             .add_entries::<EntryExt>(self.group, &entries)
             .map_err(|e| e.to_string())?;
+
+        // The new entries replace any cached ones from index `first` on.
         while self.cache.back().is_some_and(|e| e.index >= first) {
             self.cache_bytes -= self.cache.pop_back().map_or(0, |e| entry_size(&e));
         }
@@ -399,7 +404,7 @@ impl<F: FileSystem> GroupLog<F> {
 
     fn put_record(&mut self, batch: &mut Batch) -> Result<(), String> {
         let bytes = self.record.encode_to_vec();
-        self.put(batch, 0, KEY_GROUP, bytes)
+        batch.put(self.group, KEY_GROUP, bytes, &mut self.record_digest)
     }
 
     fn put_hard_state(&mut self, batch: &mut Batch) -> Result<(), String> {
@@ -408,26 +413,8 @@ impl<F: FileSystem> GroupLog<F> {
             vote: self.hard_state.vote,
             commit: self.hard_state.commit,
         };
-        self.put(batch, 1, KEY_HARD_STATE, record.encode_to_vec())
-    }
-
-    /// Adds a record to the batch, and replaces its previous contribution to the log's digest.
-    fn put(
-        &mut self,
-        batch: &mut Batch,
-        digest_slot: usize,
-        key: &[u8],
-        value: Vec<u8>,
-    ) -> Result<(), String> {
-        if let Some(stored_digest) = self.digests.get_mut(digest_slot) {
-            let new_digest = super::record_digest(self.group, key, &value);
-            batch.digest ^= *stored_digest ^ new_digest;
-            *stored_digest = new_digest;
-        }
-        batch
-            .records
-            .put(self.group, key.to_vec(), value)
-            .map_err(|e| e.to_string())
+        let bytes = record.encode_to_vec();
+        batch.put(self.group, KEY_HARD_STATE, bytes, &mut self.hard_state_digest)
     }
 
     fn cached(&self, index: u64) -> Option<&Entry> {

@@ -49,16 +49,20 @@ impl SyncLatency {
             .filter(|(ended_at, _)| now.duration_since(*ended_at) < MAX_SAMPLE_AGE);
         let mut recent: Vec<Duration> = recent.map(|(_, duration)| *duration).collect();
         recent.sort_unstable();
-        let median = recent
-            .get(recent.len() / 2)
-            .filter(|_| recent.len() >= MIN_SAMPLES);
-        let running = samples
-            .running_since
-            .map(|started_at| now.duration_since(started_at));
-        median
-            .copied()
-            .max(running.filter(|time| *time >= STALL_THRESHOLD))
-            .unwrap_or_default()
+        let median = match recent.get(recent.len() / 2) {
+            Some(median) if recent.len() >= MIN_SAMPLES => *median,
+            _ => Duration::ZERO,
+        };
+
+        let Some(started_at) = samples.running_since else {
+            return median;
+        };
+        let running_for = now.duration_since(started_at);
+        if running_for >= STALL_THRESHOLD {
+            median.max(running_for)
+        } else {
+            median
+        }
     }
 }
 
@@ -77,15 +81,10 @@ mod tests {
             }
             latency.current(now).as_millis()
         };
-        assert_eq!(
-            [
-                latency_after(&[3000]),
-                latency_after(&[1; 20]),
-                latency_after(&[700; 4]),
-                latency_after(&[700])
-            ],
-            [0, 1, 1, 700]
-        );
+        assert_eq!(latency_after(&[3000]), 0);
+        assert_eq!(latency_after(&[1; 20]), 1);
+        assert_eq!(latency_after(&[700; 4]), 1);
+        assert_eq!(latency_after(&[700]), 700);
         assert_eq!(latency.current(now + 2 * MAX_SAMPLE_AGE), Duration::ZERO);
         latency.begin(now);
         assert_eq!(latency.current(now + STALL_THRESHOLD), STALL_THRESHOLD);

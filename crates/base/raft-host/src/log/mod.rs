@@ -48,7 +48,7 @@ struct MetaRecord {
     /// Sequence number of the batch.
     #[prost(uint64, tag = "1")]
     seq: u64,
-    /// XOR of [`digest`] over the records of all groups.
+    /// XOR of [`record_digest`] over the records of all groups.
     #[prost(fixed32, tag = "2")]
     digest: u32,
 }
@@ -84,6 +84,16 @@ pub(crate) struct Batch {
 }
 
 impl Batch {
+    /// Adds a group's record, and replaces `stored_digest`, its previous contribution to the log's digest.
+    fn put(&mut self, group: u64, key: &[u8], value: Vec<u8>, stored_digest: &mut u32) -> Result<(), String> {
+        let new_digest = record_digest(group, key, &value);
+        self.digest ^= *stored_digest ^ new_digest;
+        *stored_digest = new_digest;
+        self.records
+            .put(group, key.to_vec(), value)
+            .map_err(|e| e.to_string())
+    }
+
     /// Whether the batch has records to sync but no new term or vote, so that earlier output may be sent
     /// before the sync.
     ///
@@ -102,6 +112,21 @@ fn record_digest(group: u64, key: &[u8], value: &[u8]) -> u32 {
     hasher.update(key);
     hasher.update(value);
     hasher.finalize()
+}
+
+fn digest_of_all_groups<F: FileSystem>(engine: &Engine<F>) -> u32 {
+    let mut digest = 0;
+    for id in engine.raft_groups() {
+        if id == META_GROUP {
+            continue;
+        }
+        for key in [group::KEY_GROUP, group::KEY_HARD_STATE] {
+            if let Some(value) = engine.get(id, key) {
+                digest ^= record_digest(id, key, &value);
+            }
+        }
+    }
+    digest
 }
 
 impl<F: FileSystem> Log<F> {
@@ -133,23 +158,14 @@ impl<F: FileSystem> Log<F> {
         let engine = catch_unwind(opening)
             .map_err(|panic| damaged(crate::error::panic_text(&*panic)))?
             .map_err(|e| open_error(dir, e))?;
+
+        // Refuse a log that has lost durable records.
         let meta = engine.get(META_GROUP, KEY_META).unwrap_or_default();
         let MetaRecord {
             seq,
             digest: stored_digest,
         } = MetaRecord::decode(meta.as_slice()).map_err(|e| damaged(format!("its own record: {e}")))?;
-        let actual_digest = engine
-            .raft_groups()
-            .into_iter()
-            .filter(|g| *g != META_GROUP)
-            .fold(0, |sum, group| {
-                let digest_of = |key| {
-                    engine
-                        .get(group, key)
-                        .map_or(0, |value| record_digest(group, key, &value))
-                };
-                sum ^ digest_of(group::KEY_GROUP) ^ digest_of(group::KEY_HARD_STATE)
-            });
+        let actual_digest = digest_of_all_groups(&engine);
         let (mark, marked_seq) = Mark::open(dir, &file_system).map_err(|e| OpenError::Io {
             dir: dir.to_owned(),
             reason: format!("the file `MARK`: {e}"),
@@ -165,6 +181,7 @@ impl<F: FileSystem> Log<F> {
                 "a group's record is corrupt or missing in the `*.rewrite` files".to_owned(),
             ));
         }
+
         if seq == 0 {
             // raft-engine syncs the directory after creating every file except the first.
             durable::sync_dir(dir).map_err(io_error)?;

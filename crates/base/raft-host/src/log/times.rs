@@ -56,7 +56,8 @@ mod tests {
         assert_eq!(counts.get(1), Some(&1));
         assert_eq!(counts.get(SYNC_BUCKETS_US.len() - 1), Some(&1));
         assert_eq!(counts.last(), Some(&2));
-        assert_eq!((times.count, counts.iter().sum::<u64>()), (6, 6));
+        assert_eq!(times.count, 6);
+        assert_eq!(counts.iter().sum::<u64>(), 6);
         (0..2 * MAX_RECENT_SYNCS).for_each(|_| times.record(Duration::ZERO));
         assert_eq!(times.latest.len(), MAX_RECENT_SYNCS);
     }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use raft_host::wire::{Body, PeerMessage};
 use raft_host::{ConfChange, DefaultFileSystem, GroupConfig, Host, Input, NodeId, Reply};
 
+use super::GROUP;
 use crate::{LineMachine, config, peer};
 
 #[derive(Default)]
@@ -20,7 +21,7 @@ struct Cluster {
 impl Cluster {
     fn start(&mut self, node: NodeId, dir: &Path) {
         let group = GroupConfig {
-            id: 1,
+            id: GROUP,
             initial: (1..=4).map(peer).collect(),
             machine: Box::new(LineMachine::default()),
         };
@@ -49,7 +50,7 @@ impl Cluster {
     }
 
     fn voters(&self, node: NodeId) -> Vec<NodeId> {
-        self.hosts[&node].membership(1).unwrap().voters().collect()
+        self.hosts[&node].membership(GROUP).unwrap().voters().collect()
     }
 
     /// Returns a cluster in which node 1 has committed the removal of node 4. Nodes 2 and 3 have the entry
@@ -57,10 +58,10 @@ impl Cluster {
     fn during_removal(dir: &Path) -> Cluster {
         let mut cluster = Cluster::default();
         (1..=4).for_each(|node| cluster.start(node, dir));
-        cluster.run(1, Input::Campaign { group: 1 }, |_| false);
-        let index = cluster.hosts[&1].status(1).unwrap().last_index + 1;
+        cluster.run(1, Input::Campaign { group: GROUP }, |_| false);
+        let index = cluster.hosts[&1].status(GROUP).unwrap().last_index + 1;
         let removal = Input::ConfChange {
-            group: 1,
+            group: GROUP,
             id: 1,
             change: ConfChange::Remove(4),
         };
@@ -68,7 +69,7 @@ impl Cluster {
             let announces_commit = matches!(&message.body, Some(Body::Raft(raft)) if raft.commit >= index);
             announces_commit && [2, 3].contains(&message.to)
         });
-        assert_eq!(cluster.hosts[&1].status(1).unwrap().commit, index);
+        assert_eq!(cluster.hosts[&1].status(GROUP).unwrap().commit, index);
         cluster
     }
 }
@@ -93,7 +94,7 @@ fn an_acknowledged_removal_survives_the_loss_of_the_leader_and_the_removed_voter
     for node in [2, 3].repeat(100) {
         cluster.run(node, Input::Tick, |_| false);
     }
-    let leader = cluster.hosts[&3].leader(1).unwrap().leader;
+    let leader = cluster.hosts[&3].leader(GROUP).unwrap().leader;
     assert!(matches!(leader, Some(2 | 3)), "{leader:?}");
     assert_eq!(cluster.voters(3), [1, 2, 3]);
 }
