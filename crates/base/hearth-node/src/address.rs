@@ -26,8 +26,10 @@ impl Layout {
         if path.is_symlink() {
             return Err(NodeError::ManagedElsewhere(path));
         }
-        let mut spec =
-            SpecFile::read(&path)?.map_or_else(|| Ok(original.spec.clone()), |file| file.spec())?;
+        let mut spec = match SpecFile::read(&path)? {
+            Some(file) => file.spec()?,
+            None => original.spec,
+        };
         if spec.local_nodes > 1 || spec.base_port.is_some() {
             let reason = "a cluster that was created with several local nodes or with --base-port cannot take an address; \
                           back it up, then run `hearth cluster restore --address ADDRESS` with another data directory";

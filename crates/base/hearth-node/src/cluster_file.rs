@@ -93,7 +93,7 @@ impl ClusterFile {
 
     pub(crate) fn from_layout(layout: &Layout) -> Self {
         let spec = &layout.spec;
-        let others = spec.peers.iter().filter(|_| spec.joined);
+        let others = spec.initial_peers().iter();
         Self {
             name: Some(spec.name.clone()),
             domain: spec.domain.clone(),

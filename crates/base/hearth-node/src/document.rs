@@ -59,6 +59,8 @@ pub(crate) fn update(
     Ok(document.to_string())
 }
 
+/// Applies the difference between `old` and `new` to `target`. `inline` means that `target` is written as
+/// `{ .. }`, and so cannot contain sections.
 fn update_table(target: &mut dyn TableLike, old: &Table, new: &Table, order: &[&str], inline: bool) {
     for key in old.keys().filter(|key| !new.contains_key(*key)) {
         target.remove(key);
@@ -87,8 +89,14 @@ fn update_table(target: &mut dyn TableLike, old: &Table, new: &Table, order: &[&
                 *slot = inline_value(value);
                 *slot.decor_mut() = decor;
             }
-            _ if inline => drop(target.insert(key, Item::Value(inline_value(value)))),
-            _ => drop(target.insert(key, to_item(value))),
+            _ => {
+                let item = if inline {
+                    Item::Value(inline_value(value))
+                } else {
+                    to_item(value)
+                };
+                target.insert(key, item);
+            }
         }
     }
 }

@@ -169,17 +169,11 @@ impl Layout {
     #[must_use]
     pub fn public_url(&self) -> Option<String> {
         let public = &self.spec.public;
-        let url = public
-            .url
-            .as_ref()
-            .map(|url| url.trim_end_matches('/').to_owned());
-        url.or_else(|| {
-            Some(format!(
-                "https://{}:{}",
-                public.name.as_ref()?,
-                self.port(roles::API)
-            ))
-        })
+        if let Some(url) = &public.url {
+            return Some(url.trim_end_matches('/').to_owned());
+        }
+        let name = public.name.as_ref()?;
+        Some(format!("https://{name}:{}", self.port(roles::API)))
     }
 
     /// Returns the origin at which browsers reach this node's web console.
@@ -209,8 +203,12 @@ impl Layout {
     /// so it uses the certificate of its first process.
     #[must_use]
     pub fn operator(&self) -> String {
-        let first = self.processes().into_iter().next().filter(|_| self.spec.joined);
-        first.map_or_else(|| "root".to_owned(), |process| process.name)
+        if self.spec.joined
+            && let Some(first) = self.processes().into_iter().next()
+        {
+            return first.name;
+        }
+        "root".to_owned()
     }
 
     /// Returns the name of the certificate that local tools use for FlareDB.

@@ -39,6 +39,9 @@ impl Layout {
     /// Fails with [`NodeError::Immutable`] if the node exists and the spec changes a setting that was fixed
     /// at its creation.
     pub fn check_unchanged(&self) -> Result<(), NodeError> {
-        ClusterFile::read(&self.data)?.map_or(Ok(()), |cluster_file| cluster_file.check_unchanged(&self.spec))
+        match ClusterFile::read(&self.data)? {
+            Some(cluster_file) => cluster_file.check_unchanged(&self.spec),
+            None => Ok(()),
+        }
     }
 }

@@ -15,17 +15,17 @@ pub(crate) fn diff(old: &Table, new: &Table) -> Vec<Change> {
     let mut changes: Vec<Change> = removed.map(|key| (vec![key.clone()], None)).collect();
     let empty = Table::new();
     for (key, value) in new {
-        let inner = match (old.get(key), value) {
+        // The paths of these changes are relative to `key`.
+        let nested_changes = match (old.get(key), value) {
             (Some(Value::Table(old)), Value::Table(new)) => diff(old, new),
             (None, Value::Table(new)) if !new.is_empty() => diff(&empty, new),
             (Some(old), new) if old == new => vec![],
             _ => vec![(vec![], Some(value.clone()))],
         };
-        changes.extend(
-            inner
-                .into_iter()
-                .map(|(rest, value)| ([vec![key.clone()], rest].concat(), value)),
-        );
+        for (mut path, new_value) in nested_changes {
+            path.insert(0, key.clone());
+            changes.push((path, new_value));
+        }
     }
     changes
 }
@@ -46,10 +46,16 @@ pub(crate) fn apply(table: &mut Table, changes: &[Change]) {
 pub(crate) fn put(table: &mut Table, key: &[String], value: Option<&Value>) {
     match (key, value) {
         ([], _) => {}
-        ([last], Some(Value::Table(new)))
-            if new.is_empty() && table.get(last).is_some_and(Value::is_table) => {}
-        ([last], Some(value)) => drop(table.insert(last.clone(), value.clone())),
-        ([last], None) => drop(table.remove(last)),
+        ([last], Some(value)) => {
+            let is_empty_table = value.as_table().is_some_and(Table::is_empty);
+            let keeps_existing = is_empty_table && table.get(last).is_some_and(Value::is_table);
+            if !keeps_existing {
+                table.insert(last.clone(), value.clone());
+            }
+        }
+        ([last], None) => {
+            table.remove(last);
+        }
         ([first, rest @ ..], _) => {
             if value.is_some() && !table.get(first).is_some_and(Value::is_table) {
                 table.insert(first.clone(), Table::new().into());

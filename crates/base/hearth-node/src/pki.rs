@@ -1,5 +1,7 @@
 //! A node's certificates: the names that they carry, and issuing them locally. Issuing needs the CA key,
 //! which every control-plane node has once its Aegis has run.
+//!
+//! The certificates of a restored cluster also carry its incarnation, a name that identifies the restore.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -60,7 +62,7 @@ pub fn is_drill(layout: &Layout) -> bool {
 
 /// Records the incarnation to put in all certificates that this node issues.
 pub fn record_incarnation(layout: &Layout, incarnation: &Incarnation) -> Result<(), NodeError> {
-    let _lock = layout.lock(true)?;
+    let _lock = layout.lock_exclusive()?;
     Ok(write_private(
         &layout.pki(INCARNATION_FILE),
         format!("{incarnation}\n").as_bytes(),
@@ -68,7 +70,11 @@ pub fn record_incarnation(layout: &Layout, incarnation: &Incarnation) -> Result<
 }
 
 fn public_name<'a>(layout: &'a Layout, process: &Process) -> Option<&'a String> {
-    layout.spec.public.name.as_ref().filter(|_| process.role.public)
+    if process.role.public {
+        layout.spec.public.name.as_ref()
+    } else {
+        None
+    }
 }
 
 /// Returns whether a process has a certificate that is not about to expire and carries the names that the
@@ -83,7 +89,8 @@ pub fn is_current(layout: &Layout, process: &Process) -> bool {
 fn is_valid(layout: &Layout, certificate: &str) -> bool {
     let identity = Identity::load(&layout.tls(certificate));
     identity.is_ok_and(|identity| {
-        !is_lapsed(layout, &identity) && identity.validity().1 > SystemTime::now() + MIN_REMAINING_VALIDITY
+        let (_, not_after) = identity.validity();
+        !is_lapsed(layout, &identity) && not_after > SystemTime::now() + MIN_REMAINING_VALIDITY
     })
 }
 
@@ -92,12 +99,16 @@ fn is_valid(layout: &Layout, certificate: &str) -> bool {
 #[must_use]
 pub fn is_lapsed(layout: &Layout, identity: &Identity) -> bool {
     let (not_before, not_after) = identity.validity();
-    !(not_before..not_after).contains(&SystemTime::now())
-        || recorded_incarnation(layout).is_some_and(|recorded| identity.incarnation() != Some(recorded))
-        || layout
-            .spec
-            .address
-            .is_some_and(|address| !identity.names().ips.contains(&address))
+    if !(not_before..not_after).contains(&SystemTime::now()) {
+        return true;
+    }
+    if recorded_incarnation(layout).is_some_and(|recorded| identity.incarnation() != Some(recorded)) {
+        return true;
+    }
+    layout
+        .spec
+        .address
+        .is_some_and(|address| !identity.names().ips.contains(&address))
 }
 
 /// Returns whether this node can issue its own certificates.
@@ -140,7 +151,7 @@ pub fn name_machine(layout: &Layout, machine: &str) -> Result<(), NodeError> {
 /// # Errors
 /// Fails if the CA's files are unreadable or the new files cannot be written.
 pub fn ensure_process(layout: &Layout, process: &Process) -> Result<(), NodeError> {
-    let _lock = layout.lock(true)?;
+    let _lock = layout.lock_exclusive()?;
     if is_current(layout, process) {
         return Ok(());
     }
@@ -155,7 +166,7 @@ pub fn ensure_process(layout: &Layout, process: &Process) -> Result<(), NodeErro
 
 /// Issues the operator certificate, unless it is still valid.
 pub fn ensure_operator(layout: &Layout) -> Result<(), NodeError> {
-    let _lock = layout.lock(true)?;
+    let _lock = layout.lock_exclusive()?;
     if is_valid(layout, "root") {
         return Ok(());
     }
@@ -174,21 +185,26 @@ fn issue(
         fs::read_to_string(&path).map_err(NodeError::io("read", &path))
     };
     let authority = Authority::load(&read("ca.crt")?, &read("ca.key")?)?;
+
     let spec = &layout.spec;
-    let machine = spec.address.map(|_| machines::dns_name(machine, &spec.domain));
+    let mut dns = vec!["localhost".to_owned()];
+    let mut ips = vec![Ipv4Addr::LOCALHOST.into()];
+    if let Some(address) = spec.address {
+        dns.push(machines::dns_name(machine, &spec.domain));
+        ips.push(address);
+    }
+    if let Some(incarnation) = incarnation(layout) {
+        dns.push(incarnation.dns_name(&spec.domain));
+    }
+    if let Some(name) = public_name {
+        dns.push(name.clone());
+    }
+
     let request = LeafRequest {
         trust_domain: spec.domain.clone(),
         path: identity.to_owned(),
-        dns: ["localhost".to_owned()]
-            .into_iter()
-            .chain(machine)
-            .chain(incarnation(layout).map(|incarnation| incarnation.dns_name(&spec.domain)))
-            .chain(public_name.cloned())
-            .collect(),
-        ips: [Ipv4Addr::LOCALHOST.into()]
-            .into_iter()
-            .chain(spec.address)
-            .collect(),
+        dns,
+        ips,
         lifetime: LEAF_LIFETIME,
     };
     let issued = authority.issue(&request, SystemTime::now())?;

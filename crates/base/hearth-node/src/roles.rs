@@ -494,18 +494,21 @@ impl Role {
 fn chainfire_settings(layout: &Layout, process: &Process) -> Value {
     let spec = &layout.spec;
     let member = |name: &str, address: IpAddr, index: u16| {
+        // Each local member has its own pair of consecutive ports.
         let socket_addr = |port: Port| SocketAddr::new(address, layout.port(port) + 2 * index);
         json!({ "name": name, "client": socket_addr(CHAINFIRE_CLIENT), "peer": socket_addr(CHAINFIRE_PEER) })
     };
     let address = spec.address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
-    let local = spec.process_names(process.role);
-    let local = local
+    let local_names = spec.process_names(process.role);
+    let local = local_names
         .iter()
         .zip(0..)
         .map(|(name, index)| member(name, address, index));
     // The cluster id is derived from the first node's member list, so that list must not include peers.
-    let peers = spec.peers.iter().filter(|_| spec.joined);
-    let peers = peers.map(|peer| member(&format!("chainfire-{}", peer.name), peer.address, 0));
+    let peers = spec
+        .initial_peers()
+        .iter()
+        .map(|peer| member(&format!("chainfire-{}", peer.name), peer.address, 0));
     json!({
         "member": process.name,
         "cluster": "hearth",
@@ -561,8 +564,11 @@ fn flashdns_settings(layout: &Layout, process: &Process) -> Value {
     let reverse6 = spec.networks.routed6.map(|network| network.to_string());
     // Guests' queries arrive on loopback, from their node's agent. A node without guests must not forward
     // loopback queries, or the clients of a local proxy would get recursion.
-    let forward_networks =
-        Vec::from_iter((spec.runs("plasmavmc") || spec.runs("agent")).then_some("127.0.0.0/8"));
+    let forward_networks = if spec.runs("plasmavmc") || spec.runs("agent") {
+        vec!["127.0.0.0/8"]
+    } else {
+        vec![]
+    };
     json!({
         "listen_dns": process.listen(1).into_iter().chain(external_listen).collect::<Vec<_>>(),
         "listen_api": process.listen(0),

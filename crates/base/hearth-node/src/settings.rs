@@ -48,7 +48,7 @@ impl Layout {
     /// # Errors
     /// Fails if the process's file in `conf/` is unreadable, malformed or from a newer build.
     pub fn config(&self, process: &Process) -> Result<Table, NodeError> {
-        let _lock = self.lock(false)?;
+        let _lock = self.lock_shared()?;
         let mut config = self.config_from_spec(process);
         merge::apply(&mut config, &self.edits(process)?);
         Ok(config)
@@ -71,10 +71,12 @@ impl Layout {
         let removed = edits.iter().filter(|(_, value)| value.is_none()).cloned();
         let entries = merge::leaves(&self.config(process)?).into_iter().chain(removed);
         let setting = |(key, value): Change| {
-            let source = match (touches(&edits, &key), touches(&overrides, &key)) {
-                (true, _) => Source::FileEdit,
-                (false, true) => Source::Override,
-                (false, false) => Source::Derived,
+            let source = if touches(&edits, &key) {
+                Source::FileEdit
+            } else if touches(&overrides, &key) {
+                Source::Override
+            } else {
+                Source::Derived
             };
             Setting {
                 key: dotted(process, &key),
@@ -127,14 +129,13 @@ impl Layout {
     fn overrides(&self, process: &Process) -> Vec<Change> {
         let mut changes = vec![];
         for target in [ALL_TARGET, process.role.name, &process.name] {
-            for (key, value) in self
-                .spec
-                .overrides
-                .get(target)
-                .map(merge::leaves)
-                .unwrap_or_default()
-            {
-                changes.extend(file_key(process, target, &key).map(|key| (key, value)));
+            let Some(overrides) = self.spec.overrides.get(target) else {
+                continue;
+            };
+            for (key, value) in merge::leaves(overrides) {
+                if let Some(key_in_file) = file_key(process, target, &key) {
+                    changes.push((key_in_file, value));
+                }
             }
         }
         changes
@@ -183,9 +184,13 @@ impl Layout {
             Some(baseline) => baseline,
             None => {
                 // Release 0.1.0 wrote no baseline, so reconstruct the file that it generated.
-                let old = self.first_release_layout()?;
-                let old = old.and_then(|old| Some(old.generated(&old.process(&process.name)?)));
-                old.unwrap_or_else(|| self.generated(process))
+                if let Some(old_layout) = self.first_release_layout()?
+                    && let Some(old_process) = old_layout.process(&process.name)
+                {
+                    old_layout.generated(&old_process)
+                } else {
+                    self.generated(process)
+                }
             }
         };
         Ok(merge::diff(&baseline, &current))
@@ -195,8 +200,9 @@ impl Layout {
 /// Formats a key of a process's file in the form that `hearth config set` takes.
 fn dotted(process: &Process, key: &[String]) -> String {
     let is_in_role_table = key.first().is_some_and(|table| table == process.role.table);
-    key.iter()
-        .skip(usize::from(is_in_role_table))
+    let parts = if is_in_role_table { &key[1..] } else { key };
+    parts
+        .iter()
         .fold(process.name.clone(), |dotted, part| format!("{dotted}.{part}"))
 }
 
@@ -205,11 +211,15 @@ fn dotted(process: &Process, key: &[String]) -> String {
 pub(crate) fn file_key(process: &Process, target: &str, key: &[String]) -> Option<Key> {
     let first = key.first()?.as_str();
     let has_no_client = matches!(process.role.store, StoreAccess::None | StoreAccess::Full);
-    if ![ALL_TARGET, process.role.name, &process.name].contains(&target)
-        || (target == ALL_TARGET && first == "chainfire_client" && has_no_client)
-    {
+    if ![ALL_TARGET, process.role.name, &process.name].contains(&target) {
         return None;
     }
-    let role_table = (!SHARED_TABLES.contains(&first)).then(|| process.role.table.to_owned());
-    Some(role_table.into_iter().chain(key.iter().cloned()).collect())
+    if target == ALL_TARGET && first == "chainfire_client" && has_no_client {
+        return None;
+    }
+    let mut path = key.to_vec();
+    if !SHARED_TABLES.contains(&first) {
+        path.insert(0, process.role.table.to_owned());
+    }
+    Some(path)
 }

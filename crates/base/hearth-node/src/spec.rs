@@ -1,4 +1,4 @@
-//! The node spec and its validation.
+//! The node spec, `conf/node.toml`, from which every process's configuration is derived, and its validation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -218,6 +218,11 @@ impl NodeSpec {
         ROLES.iter().filter(|role| names.contains(role.name)).collect()
     }
 
+    /// Returns the peers that the node starts with. The cluster's first node starts alone.
+    pub(crate) fn initial_peers(&self) -> &[Peer] {
+        if self.joined { &self.peers } else { &[] }
+    }
+
     /// Returns whether the node runs the named role.
     #[must_use]
     pub fn runs(&self, role: &str) -> bool {
@@ -229,7 +234,9 @@ impl NodeSpec {
     #[must_use]
     pub fn node_names(&self) -> Vec<String> {
         let name = self.name.as_str();
-        let (stem, digits) = name.split_at(name.trim_end_matches(|c: char| c.is_ascii_digit()).len());
+        let stem_len = name.trim_end_matches(|c: char| c.is_ascii_digit()).len();
+        let (stem, digits) = name.split_at(stem_len);
+        // A name without a number counts as the first, and its successors are not padded with zeroes.
         let (stem, width, first) = match digits.parse::<u32>() {
             Ok(first) => (stem, digits.len(), u64::from(first)),
             Err(_) => (name, 0, 1),
@@ -265,6 +272,7 @@ impl NodeSpec {
     /// Returns [`NodeError::Invalid`] for the first invalid setting.
     pub fn validate(&self) -> Result<(), NodeError> {
         self.validate_topology()?;
+        self.validate_address_and_peers()?;
         self.validate_roles()?;
         self.networks.validate(self.address)?;
         self.public.validate()?;
@@ -319,7 +327,10 @@ impl NodeSpec {
             self.base_port.is_none_or(|base| (1024..=65000).contains(&base)),
             "base_port",
             "out of range; use 1024 to 65000",
-        )?;
+        )
+    }
+
+    fn validate_address_and_peers(&self) -> Result<(), NodeError> {
         let Some(address) = self.address else {
             return require(
                 !self.joined && self.peers.is_empty(),
@@ -406,10 +417,10 @@ impl Networks {
             "use a range within 127.0.0.0/8 that does not contain 127.0.0.1",
         )?;
         if let Some(network) = self.routed6 {
+            // 2000::/3 or fd00::/8.
+            let is_global_or_unique_local = matches!(network.addr().octets()[0], 0x20..=0x3f | 0xfd);
             require(
-                network.prefix_len() == 64
-                    && network == network.trunc()
-                    && matches!(network.addr().octets()[0], 0x20..=0x3f | 0xfd),
+                network.prefix_len() == 64 && network == network.trunc() && is_global_or_unique_local,
                 "networks.routed6",
                 format!(
                     "{network} is not a unique local or global /64 without host bits, such as fd77:1:2:3::/64"
@@ -422,8 +433,9 @@ impl Networks {
             )?;
         }
         let first = self.routed.addr();
+        let is_unicast = (1..224).contains(&first.octets()[0]);
         require(
-            !first.is_loopback() && !first.is_link_local() && (1..224).contains(&first.octets()[0]),
+            is_unicast && !first.is_loopback() && !first.is_link_local(),
             "networks.routed",
             format!(
                 "{} is not routable; use a private range such as 10.77.0.0/16",

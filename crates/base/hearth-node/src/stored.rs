@@ -75,9 +75,14 @@ impl StoreKind {
             &["raft", "state"]
         };
         let mut directories = std::iter::once(dir.to_owned()).chain(parts.iter().map(|part| dir.join(part)));
-        let missing_identity_file = Some(dir.join("store"))
-            .filter(|file| self == Self::FlareDb && matches!(file.try_exists(), Ok(false)));
-        directories.find(|path| is_empty(path)).or(missing_identity_file)
+        if let Some(empty) = directories.find(|path| is_empty(path)) {
+            return Some(empty);
+        }
+        let identity_file = dir.join("store");
+        if self == Self::FlareDb && matches!(identity_file.try_exists(), Ok(false)) {
+            return Some(identity_file);
+        }
+        None
     }
 
     /// Returns the missing part of a store whose remaining files prove that it was once complete.
@@ -91,7 +96,7 @@ impl StoreKind {
             Self::FlareDb => has_log || dir.join("rules").exists(),
             Self::Images => false,
         };
-        self.absent_part(dir).filter(|_| was_complete)
+        if was_complete { self.absent_part(dir) } else { None }
     }
 }
 
@@ -145,24 +150,19 @@ impl Layout {
     }
 
     fn text_setting(&self, process: &Process, table: &str, key: &str) -> Option<String> {
-        Some(
-            self.config(process)
-                .ok()?
-                .get(table)?
-                .get(key)?
-                .as_str()?
-                .to_owned(),
-        )
+        let config = self.config(process).ok()?;
+        let value = config.get(table)?.get(key)?;
+        value.as_str().map(str::to_owned)
     }
 
     /// Returns the kind and directory of a process's store.
     fn store(&self, process: &Process) -> Option<(StoreKind, PathBuf)> {
         let kind = StoreKind::of(process.role.name)?;
-        let dir = self.text_setting(process, "service", "data_dir");
-        Some((
-            kind,
-            dir.map_or_else(|| self.state_dir(&process.name), PathBuf::from),
-        ))
+        let dir = match self.text_setting(process, "service", "data_dir") {
+            Some(configured) => PathBuf::from(configured),
+            None => self.state_dir(&process.name),
+        };
+        Some((kind, dir))
     }
 
     /// Returns whether the process is known to have created its store at some point.
@@ -185,10 +185,16 @@ impl Layout {
         let partial = kind.missing_part(&dir);
         let state = self.text_setting(process, "chainfire", "initial_cluster_state");
         let may_join = partial.is_none() && state.as_deref() == Some("existing");
-        let path = partial.or_else(|| {
-            kind.absent_part(&dir)
-                .filter(|_| self.has_created_store(process, &dir))
-        })?;
+        let path = match partial {
+            Some(path) => path,
+            None => {
+                let absent = kind.absent_part(&dir)?;
+                if !self.has_created_store(process, &dir) {
+                    return None;
+                }
+                absent
+            }
+        };
         Some(MissingNodeData {
             may_join,
             ..MissingNodeData::store(kind, &process.name, &path)
@@ -208,16 +214,21 @@ impl Layout {
     /// open the cluster's data.
     #[must_use]
     pub fn missing_keys(&self) -> Option<MissingNodeData> {
-        let files = [
-            ("ca.crt", true),
-            ("seal.key", self.spec.runs("aegis")),
-            ("dns-seal.key", self.spec.runs("flashdns")),
-        ];
-        let missing = files
+        let mut required = vec!["ca.crt"];
+        if self.spec.runs("aegis") {
+            required.push("seal.key");
+        }
+        if self.spec.runs("flashdns") {
+            required.push("dns-seal.key");
+        }
+        let missing: Vec<&str> = required
             .into_iter()
-            .filter(|(file, is_used)| *is_used && matches!(self.pki(file).try_exists(), Ok(false)));
-        let missing: Vec<&str> = missing.map(|(file, _)| file).collect();
-        (!missing.is_empty() && Self::exists(&self.data)).then(|| MissingNodeData {
+            .filter(|file| matches!(self.pki(file).try_exists(), Ok(false)))
+            .collect();
+        if missing.is_empty() || !Self::exists(&self.data) {
+            return None;
+        }
+        Some(MissingNodeData {
             process: String::new(),
             cause: format!("{} no longer has {}", self.data.join("pki").display(), missing.join(", ")),
             fix: "mount its file system, or copy the files from another control-plane node, then run `hearth up`; if they \
@@ -263,12 +274,12 @@ impl Layout {
     /// Lets a process whose store is missing start with an empty store. Any remaining log or state files are
     /// moved to a subdirectory.
     pub fn accept_loss(&self, process: &Process) -> Result<(), NodeError> {
-        let Some((kind, dir)) = self
-            .store(process)
-            .filter(|_| self.missing_store(process).is_some())
-        else {
+        let Some((kind, dir)) = self.store(process) else {
             return Ok(());
         };
+        if self.missing_store(process).is_none() {
+            return Ok(());
+        }
         self.record_stores()?;
         // The record keeps the process from starting until all files have been moved, even after a crash.
         let record = self.record_path(&process.name);

@@ -1,4 +1,7 @@
-//! Writes `conf/` from the spec.
+//! Writes each process's file in `conf/` from the node spec, and keeps the operator's edits.
+//!
+//! Each file has a baseline, a copy without edits in `conf/.generated/`. The difference between the two is
+//! applied again to the newly generated settings.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -34,7 +37,7 @@ impl Layout {
         // Record the stores before writing configuration files, because the existing files show which
         // processes an earlier release has run.
         self.record_stores()?;
-        let _lock = self.lock(true)?;
+        let _lock = self.lock_exclusive()?;
         if !SpecFile::path(&self.data).exists() {
             self.write_spec(&SpecFile::from_spec(&self.data, &self.spec)?)?;
         }
@@ -76,7 +79,7 @@ impl Layout {
         self.check_unchanged()?;
         let conf = self.data.join("conf");
         durable::create_dir_all(&conf, durable::DEFAULT_DIR_MODE).map_err(NodeError::io("create", &conf))?;
-        let _lock = self.lock(true)?;
+        let _lock = self.lock_exclusive()?;
         self.write_spec(&SpecFile::from_spec(&self.data, &self.spec)?)
     }
 
@@ -87,7 +90,7 @@ impl Layout {
 
     /// Reverts the edits that take precedence over the override `key`, and returns whether there were any.
     pub fn drop_edits(&self, key: &str) -> Result<bool, NodeError> {
-        let _lock = self.lock(true)?;
+        let _lock = self.lock_exclusive()?;
         let edited = self.processes_editing(key)?;
         for (process, remaining_edits) in &edited {
             self.write_config(process, remaining_edits)?;
@@ -130,20 +133,23 @@ impl Layout {
         Ok(())
     }
 
+    pub(crate) fn lock_exclusive(&self) -> Result<Option<File>, NodeError> {
+        self.lock_with(File::lock)
+    }
+
+    pub(crate) fn lock_shared(&self) -> Result<Option<File>, NodeError> {
+        self.lock_with(File::lock_shared)
+    }
+
     /// Locks `conf/`, or returns `None` if it does not exist. systemd starts all processes at once, and the
     /// lock ensures that each one reads a file and its baseline from the same sync.
-    pub(crate) fn lock(&self, exclusive: bool) -> Result<Option<File>, NodeError> {
+    fn lock_with(&self, lock: fn(&File) -> std::io::Result<()>) -> Result<Option<File>, NodeError> {
         let path = self.data.join("conf");
         let directory = match File::open(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             result => result.map_err(NodeError::io("open", &path))?,
         };
-        let lock_result = if exclusive {
-            directory.lock()
-        } else {
-            directory.lock_shared()
-        };
-        lock_result.map_err(NodeError::io("lock", &path))?;
+        lock(&directory).map_err(NodeError::io("lock", &path))?;
         Ok(Some(directory))
     }
 

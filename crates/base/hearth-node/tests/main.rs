@@ -135,6 +135,8 @@ fn unedited_files_of_the_first_release_have_no_edits_and_stay_readable_for_it() 
             layout.sync().unwrap();
         }
         assert_eq!(load(&data).spec, layout.spec);
+
+        // Newer settings must add no key to the files that the first release reads.
         set(&data, "public.name", "'cloud.example.com'");
         set(&data, "aegis.key_of_a_later_release", "1");
         let after = conf_files(&data);
@@ -155,6 +157,8 @@ fn unedited_files_of_the_first_release_have_no_edits_and_stay_readable_for_it() 
 fn edits_survive_the_upgrade_and_later_changes_of_the_spec() {
     let data = unpack(FIRST);
     let layout = load(&data);
+
+    // Before the upgrade, the operator changes a value, removes a table and adds a process.
     replace(
         &layout.conf("agent-node01"),
         "vcpus = 0",
@@ -173,6 +177,8 @@ fn edits_survive_the_upgrade_and_later_changes_of_the_spec() {
     )
     .unwrap();
     layout.sync().unwrap();
+
+    // After it, the operator edits another file and changes the spec.
     replace(
         &layout.conf("aegis"),
         "[aegis]\n",
@@ -183,6 +189,7 @@ fn edits_survive_the_upgrade_and_later_changes_of_the_spec() {
     set(&data, "agent-node01.memory_mib", "1");
     set(&data, "agent.memory_mib", "2");
     let layout = set(&data, "agent.vcpus", "4");
+
     for (key, value, source) in [
         ("agent-node01.vcpus", "8", Source::FileEdit),
         ("agent-node01.memory_mib", "1", Source::Override),
@@ -205,6 +212,8 @@ fn edits_survive_the_upgrade_and_later_changes_of_the_spec() {
         setting(&layout, "agent-node01.vcpus"),
         ("4".to_owned(), Source::Override)
     );
+
+    // The added process survives a change of roles.
     set(&data, "roles", "['dns']");
     let plan: Vec<_> = Plan::read(data.path())
         .unwrap()

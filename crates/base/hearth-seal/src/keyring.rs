@@ -56,10 +56,11 @@ impl Keyring {
             .map(|key| key.try_into().ok())
             .collect::<Option<_>>()?;
         let (first, later) = keys.split_first()?;
+        let current_index = usize::try_from(u32::from_be_bytes(*index)).ok()?;
         Some(Self {
             first: *first,
             later: later.to_vec(),
-            current: *keys.get(usize::try_from(u32::from_be_bytes(*index)).ok()?)?,
+            current: *keys.get(current_index)?,
         })
     }
 
@@ -68,11 +69,7 @@ impl Keyring {
         if self.later.is_empty() {
             return self.first.to_vec();
         }
-        let index: u32 = self
-            .keys()
-            .take_while(|key| **key != self.current)
-            .map(|_| 1)
-            .sum();
+        let index = self.keys().take_while(|key| **key != self.current).count() as u32;
         [
             HEADER,
             &index.to_be_bytes(),

@@ -108,6 +108,8 @@ impl Sealer {
                 .rev()
                 .find_map(|key| Self::new(*key).open_current(context, sealed))
         };
+
+        // If no cached key fits, the file may have gained one.
         open(self.cached()).or_else(|| open(self.keyring()))
     }
 
@@ -177,16 +179,21 @@ mod tests {
             std::fs::write(&file, keyring.to_bytes()).unwrap();
             writer.seal(b"a", b"secret").unwrap()
         };
+
+        // A new key seals nothing until it is activated. An older key cannot be activated again.
         keyring.add([8; 32]);
         let before = seal_with(&keyring);
         keyring.activate(&[8; 32]);
         keyring.activate(&[7; 32]);
         let after = seal_with(&keyring);
+
         let old_key_sealer = Sealer::new([7; 32]);
         assert!(old_key_sealer.open(b"a", &before).is_some() && old_key_sealer.open(b"a", &after).is_none());
         assert!(reader.open(b"a", &after).is_some() && reader.open(b"a", &before).is_some());
         assert_eq!(reader.open_current(b"a", &before), None);
         assert_eq!(reader.derive_key("a"), old_key_sealer.derive_key("a"));
+
+        // No truncated keyring parses.
         let bytes = keyring.to_bytes();
         assert!((KEY_LEN + 1..bytes.len()).all(|length| Keyring::parse(&bytes[..length]).is_none()));
     }

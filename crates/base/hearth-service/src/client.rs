@@ -16,6 +16,10 @@ use crate::preface::ConfirmedStream;
 use crate::socket::Stream;
 use crate::tls::{Identity, peer_identity, server_name};
 
+/// The HTTP/2 flow-control windows of both clients and servers.
+pub(crate) const STREAM_WINDOW_BYTES: u32 = 1 << 20;
+pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
+
 /// Timeouts and peer verification for a channel.
 #[derive(Clone, Debug)]
 pub struct ChannelOptions {
@@ -125,8 +129,8 @@ fn open(endpoint: &str, security: Security, options: &ChannelOptions) -> Result<
         .http2_keep_alive_interval(options.keep_alive)
         .keep_alive_timeout(options.keep_alive)
         .keep_alive_while_idle(true)
-        .initial_stream_window_size(1 << 20)
-        .initial_connection_window_size(4 << 20);
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
     if let Some(timeout) = options.timeout {
         builder = builder.timeout(timeout);
     }
@@ -188,9 +192,8 @@ impl Connector {
         let name = server_name(host).ok_or(ConnectError::Address)?;
         let tls = TlsConnector::from(config).connect(name, tcp).await?;
         if let Some(expected) = self.expected_identity {
-            let peer = tls
-                .get_ref()
-                .1
+            let (_, session) = tls.get_ref();
+            let peer = session
                 .peer_certificates()
                 .and_then(|certs| certs.first())
                 .and_then(peer_identity);

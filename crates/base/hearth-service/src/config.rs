@@ -111,10 +111,8 @@ mod tests {
     #[test]
     fn omitted_keys_get_their_defaults() {
         let file = parse("[service]\nname = \"a\"\ndata_dir = \"/d\"\n").unwrap();
-        assert_eq!(
-            (file.service.log_level.as_str(), file.service.shutdown_grace_s),
-            ("info", 10)
-        );
+        assert_eq!(file.service.log_level.as_str(), "info");
+        assert_eq!(file.service.shutdown_grace_s, 10);
     }
 
     #[test]

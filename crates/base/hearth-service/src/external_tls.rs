@@ -176,11 +176,13 @@ impl TlsSettings {
         };
         let certified_key = Arc::new(SingleCertAndKey::from(certified_key));
         let verifier = Arc::new(Verifier::load(self, &provider)?);
+
         let mut server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(versions)?
             .with_client_cert_verifier(verifier.clone())
             .with_cert_resolver(certified_key.clone());
         server.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+
         let client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(versions)?
             .dangerous()

@@ -245,11 +245,8 @@ mod tests {
             "\u{feff}version = 1\r\na = 7",
             "a = 7\n version = 1 # b",
         ] {
-            assert_eq!(
-                (check(text), parse_toml(text)),
-                (Ok(()), Ok(File { a: 7 })),
-                "{text}"
-            );
+            assert_eq!(check(text), Ok(()), "{text}");
+            assert_eq!(parse_toml(text), Ok(File { a: 7 }), "{text}");
         }
         assert!(matches!(
             check("version = 2\nb = 1"),

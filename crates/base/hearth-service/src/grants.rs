@@ -36,7 +36,13 @@ type Version = (u64, u64, SystemTime);
 
 /// A cache of the revoked grants, reloaded when the file changes.
 #[derive(Debug, Default)]
-pub(crate) struct RevokedGrants(Mutex<(Option<Version>, BTreeSet<String>)>);
+pub(crate) struct RevokedGrants(Mutex<CachedFile>);
+
+#[derive(Debug, Default)]
+struct CachedFile {
+    version: Option<Version>,
+    grants: BTreeSet<String>,
+}
 
 impl RevokedGrants {
     /// Returns whether `grant` is revoked. Fails closed: if the file exists but cannot be read, every grant
@@ -50,15 +56,11 @@ impl RevokedGrants {
         let metadata = std::fs::metadata(file)?;
         let version = Some((metadata.ino(), metadata.len(), metadata.modified()?));
         let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if cache.0 != version {
-            *cache = (
-                version,
-                std::fs::read_to_string(file)?
-                    .lines()
-                    .map(str::to_owned)
-                    .collect(),
-            );
+        if cache.version != version {
+            let text = std::fs::read_to_string(file)?;
+            cache.grants = text.lines().map(str::to_owned).collect();
+            cache.version = version;
         }
-        Ok(cache.1.contains(grant))
+        Ok(cache.grants.contains(grant))
     }
 }

@@ -1,6 +1,6 @@
 //! Liveness, readiness, metrics and version over HTTP, and the gRPC health service.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use axum::Router;
 use axum::extract::State;
@@ -36,32 +36,27 @@ impl Health {
         }))
     }
 
-    /// Marks the server as ready.
-    pub fn set_ready(&self) {
-        *self
-            .0
+    fn lock_reason(&self) -> MutexGuard<'_, Option<String>> {
+        self.0
             .not_ready_reason
             .lock()
-            .unwrap_or_else(PoisonError::into_inner) = None;
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Marks the server as ready.
+    pub fn set_ready(&self) {
+        *self.lock_reason() = None;
     }
 
     /// Marks the server as not ready.
     pub fn set_not_ready(&self, reason: impl Into<String>) {
-        *self
-            .0
-            .not_ready_reason
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = Some(reason.into());
+        *self.lock_reason() = Some(reason.into());
     }
 
     /// Returns the reason why the server is not ready, or `None` if it is ready.
     #[must_use]
     pub fn reason(&self) -> Option<String> {
-        self.0
-            .not_ready_reason
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.lock_reason().clone()
     }
 
     /// Registers metrics.

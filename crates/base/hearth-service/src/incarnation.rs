@@ -43,7 +43,8 @@ impl Incarnation {
         let id = text
             .strip_prefix(RESTORE_PREFIX)
             .or_else(|| text.strip_prefix(DRILL_PREFIX))?;
-        (id.len() == 16 && id.bytes().all(|byte| byte.is_ascii_hexdigit())).then(|| Self(text.to_owned()))
+        let is_hex_u64 = id.len() == 16 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_hex_u64.then(|| Self(text.to_owned()))
     }
 
     /// Extracts the incarnation from a certificate's names.
@@ -101,10 +102,10 @@ impl<V: ?Sized> IncarnationVerifier<V> {
         if peer_incarnation == self.own || !is_internal() {
             return Ok(());
         }
-        let [peer_incarnation, own] = [&peer_incarnation, &self.own]
-            .map(|side| side.as_ref().map_or("original", |side| side.0.as_str()));
+        let peer_name = peer_incarnation.as_ref().map_or("original", |peer| &peer.0);
+        let own_name = self.own.as_ref().map_or("original", |own| &own.0);
         Err(Error::General(format!(
-            "the peer belongs to another incarnation of this cluster (`{peer_incarnation}`, not `{own}`); a restored cluster and its original refuse each other"
+            "the peer belongs to another incarnation of this cluster (`{peer_name}`, not `{own_name}`); a restored cluster and its original refuse each other"
         )))
     }
 }

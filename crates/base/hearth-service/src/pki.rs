@@ -132,7 +132,10 @@ impl Authority {
         let if_key_matches = |text: &str| {
             let (_, pem) = parse_x509_pem(text.as_bytes()).ok()?;
             let cert = pem.parse_x509().ok()?;
-            (cert.public_key().subject_public_key.as_ref() == key.der_bytes()).then(|| Self {
+            if cert.public_key().subject_public_key.as_ref() != key.der_bytes() {
+                return None;
+            }
+            Some(Self {
                 name: crate::tls::common_name_of(cert.subject()),
                 cert_pem: format!("{}\n", text.trim()),
                 key_pem: key_pem.to_owned(),

@@ -8,6 +8,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hearth_types::Backoff;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC};
 use reqwest::redirect::Policy;
 use reqwest::{Method, Request, RequestBuilder, Response, StatusCode};
@@ -17,6 +18,7 @@ use serde::de::DeserializeOwned;
 use self::endpoints::Endpoints;
 use self::tolerance::{Decoder, Tolerance};
 use crate::error::{ErrorDetail, ErrorKind};
+use crate::http_client;
 use crate::tls::TlsError;
 
 /// The request header that makes a mutation safe to repeat.
@@ -124,13 +126,11 @@ impl RestClient {
     pub fn new(
         server: Server,
         url: &str,
-        mut tls: rustls::ClientConfig,
+        tls: rustls::ClientConfig,
         token: Option<&str>,
         timeout: Duration,
     ) -> Result<Self, RestError> {
         let endpoints = Arc::new(Endpoints::parse(url));
-        // This build of reqwest supports only HTTP/1.1.
-        tls.alpn_protocols.clear();
         let api_endpoints = endpoints.clone();
         // Follow redirects for files on other hosts, which may have moved. Do not follow the API's own
         // redirects, which are meant for browsers.
@@ -138,15 +138,13 @@ impl RestClient {
             Some(first) if api_endpoints.path_and_query(first).is_some() => attempt.stop(),
             _ => Policy::default().redirect(attempt),
         });
-        let http = reqwest::Client::builder()
-            .tls_backend_preconfigured(tls)
+        let http = http_client::direct_with_tls(&tls)
             .connect_timeout(if endpoints.len() > 1 {
                 FAILOVER_CONNECT_TIMEOUT
             } else {
                 CONNECT_TIMEOUT
             })
             .redirect(redirects)
-            .no_proxy()
             .build()
             .map_err(|source| RestError::Unreachable {
                 server,
@@ -229,9 +227,9 @@ impl RestClient {
 
     /// Like [`Self::request`], but without a timeout, for uploads and event streams.
     pub fn streaming_request(&self, method: Method, path: &str) -> RequestBuilder {
-        let key = self.idempotency_key.as_ref().filter(|_| !method.is_safe());
+        let is_mutation = !method.is_safe();
         let mut request = self.http.request(method, format!("{}{path}", self.url()));
-        if let Some(key) = key {
+        if is_mutation && let Some(key) = &self.idempotency_key {
             request = request.header(IDEMPOTENCY_KEY, key);
         }
         match &self.token {
@@ -253,6 +251,7 @@ impl RestClient {
     #[crate::boxed]
     pub async fn send(&self, request: RequestBuilder) -> Result<Response, RestError> {
         let mut request = request.build().map_err(|error| self.unreachable(error))?;
+        // A streamed body cannot be sent twice, so find a live endpoint first.
         if request.try_clone().is_none() {
             self.reachable_url().await?;
         }
@@ -287,7 +286,7 @@ impl RestClient {
         let first_index = self.endpoints.current();
         let mut index = first_index;
         let mut round = 1;
-        let mut backoff = INITIAL_BACKOFF;
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, Duration::MAX);
         // Keep the last 502 or 503 response: it tells the caller more than a connection error from a later
         // endpoint.
         let mut last_response = None;
@@ -306,19 +305,23 @@ impl RestClient {
             };
             let next_index = (index + 1) % self.endpoints.len();
             let exhausted = next_index == first_index && round == self.rounds;
-            let Some(copy) = copy.filter(|_| retry && !exhausted) else {
-                if outcome.is_ok() {
-                    self.endpoints.set_current(index);
-                }
-                return outcome.or_else(|error| last_response.ok_or_else(|| self.unreachable(error)));
+            let next_attempt = if retry && !exhausted { copy } else { None };
+            let Some(next_request) = next_attempt else {
+                return match outcome {
+                    Ok(response) => {
+                        self.endpoints.set_current(index);
+                        Ok(response)
+                    }
+                    Err(error) => last_response.ok_or_else(|| self.unreachable(error)),
+                };
             };
+
             last_response = outcome.ok().or(last_response);
             if next_index == first_index {
-                tokio::time::sleep(backoff).await;
+                tokio::time::sleep(backoff.next_delay()).await;
                 round += 1;
-                backoff *= 2;
             }
-            request = copy;
+            request = next_request;
             index = next_index;
         }
     }
@@ -336,8 +339,10 @@ impl RestClient {
         if status.is_success() {
             return Ok(payload);
         }
-        let refusal = refusal::parse(status, &payload.bytes);
-        Err(refusal.map_or_else(|| self.unexpected(status.as_u16()), RestError::Refused))
+        match refusal::parse(status, &payload.bytes) {
+            Some(detail) => Err(RestError::Refused(detail)),
+            None => Err(self.unexpected(status.as_u16())),
+        }
     }
 
     /// Sends the request and decodes a successful response as JSON, with [`tolerance`] for newer releases.

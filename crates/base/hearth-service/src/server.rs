@@ -48,6 +48,7 @@ pub use self::external::{ExternalClient, ExternalConnection, serve_external};
 pub use self::forwarded::{CLIENT_ADDRESS, PROXY_IDENTITY};
 pub use self::rejected::{log_failed_handshake, log_rejected};
 pub use self::unary::{MESSAGE_PREFIX_BYTES, UnaryFuture, UnaryReply, UnaryService};
+use crate::client::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 use crate::error::{ApiError, ErrorKind};
 use crate::machines::PeerNames;
 use crate::socket::Stream;
@@ -72,6 +73,8 @@ const HTTP1_LINGER: Duration = Duration::from_secs(1);
 const MAX_STREAMS: u32 = 4096;
 /// Maximum response bytes buffered per HTTP/2 stream. Bounds the memory used for a client that stops reading.
 const MAX_SEND_BUFFER: usize = 64 << 10;
+/// The interval between HTTP/2 pings, and also how long to wait for a reply.
+const KEEP_ALIVE: Duration = Duration::from_secs(20);
 /// Delay after a failed accept, so that the loop does not spin when file descriptors run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The first byte that a TLS client sends.
@@ -363,6 +366,7 @@ async fn handle_connection(
             read == 1 && first_byte == [TLS_HANDSHAKE_RECORD]
         }
     };
+
     if !encrypted {
         let user = match data_dir {
             #[cfg(target_os = "linux")]
@@ -375,6 +379,7 @@ async fn handle_connection(
         let shutdown = Box::pin(tasks.stopping());
         return serve_connection(Box::new(stream), remote, peer, router, limits, shutdown).await;
     }
+
     let Some((identity, client_auth)) = &options.tls else {
         return Err("a TLS client on a plain-text port".into());
     };
@@ -382,22 +387,13 @@ async fn handle_connection(
     let acceptor = TlsAcceptor::from(tls_config.unwrap_or_else(|| identity.server_config(*client_auth)));
     let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await?;
     let stream = stream.inspect_err(|error| log_failed_handshake(&remote, error))?;
-    let chain = stream
-        .get_ref()
-        .1
-        .peer_certificates()
-        .unwrap_or_default()
-        .to_vec();
+    let (_, session) = stream.get_ref();
+    let chain = session.peer_certificates().unwrap_or_default().to_vec();
     let peer = match chain.first() {
         None => Peer::Anonymous,
-        Some(cert) => match (peer_identity(cert), options.common_names) {
-            (Some(identity), _) => Peer::Certificate(identity, PeerNames::of(cert)),
-            (None, true) => Peer::Named(bare_common_name(cert).ok_or_else(|| {
-                reject("the client's certificate carries neither a spiffe:// identity nor a common name")
-            })?),
-            (None, false) => return Err(reject("the client's certificate carries no spiffe:// identity")),
-        },
+        Some(cert) => certificate_peer(cert, options).map_err(reject)?,
     };
+
     let shutdown = async {
         tokio::select! {
             () = tasks.stopping() => {}
@@ -409,6 +405,8 @@ async fn handle_connection(
     let Peer::Certificate(_, names) = &peer else {
         return serve_connection(stream, remote, peer, router, limits, shutdown).await;
     };
+
+    // Only a certificate with an identity can be revoked, or belong to a removed machine.
     let names = names.clone();
     let grant = crate::grants::grant_of(&names);
     if grant.is_some_and(|grant| identity.is_grant_revoked(grant)) {
@@ -422,6 +420,19 @@ async fn handle_connection(
         result = serve_connection(stream, remote, peer, router, limits, shutdown) => result,
         () = wait_for_machine_removal(identity, &names) => Err("the client's machine was removed from the cluster".into()),
     }
+}
+
+/// Identifies the client behind a verified certificate. The error is the reason for rejecting it.
+fn certificate_peer(cert: &CertificateDer<'_>, options: &ServeOptions) -> Result<Peer, &'static str> {
+    if let Some(identity) = peer_identity(cert) {
+        return Ok(Peer::Certificate(identity, PeerNames::of(cert)));
+    }
+    if !options.common_names {
+        return Err("the client's certificate carries no spiffe:// identity");
+    }
+    bare_common_name(cert)
+        .map(Peer::Named)
+        .ok_or("the client's certificate carries neither a spiffe:// identity nor a common name")
 }
 
 /// Resolves when the CA that issued the peer's certificate is no longer trusted. The peer may have a new
@@ -441,8 +452,10 @@ async fn wait_for_ca_retirement(identity: &Identity, mut trusted: Vec<String>, c
 /// grant.
 async fn wait_for_revocation(identity: &Identity, grant: Option<&str>, chain: &[CertificateDer<'_>]) {
     const POLL_INTERVAL: Duration = Duration::from_secs(2);
-    let validity = grant.and(chain.first()).and_then(crate::tls::validity);
-    let Some((grant, (_, not_after))) = grant.zip(validity) else {
+    let Some(grant) = grant else {
+        return std::future::pending().await;
+    };
+    let Some((_, not_after)) = chain.first().and_then(crate::tls::validity) else {
         return std::future::pending().await;
     };
     while !identity.is_grant_revoked(grant) && std::time::SystemTime::now() <= not_after {
@@ -499,22 +512,10 @@ async fn serve_connection(
     let service_handler = handler.clone();
     let service =
         hyper::service::service_fn(move |request: Request<Incoming>| service_handler.clone().handle(request));
-    let mut builder = hyper_util::server::conn::auto::Builder::new(executor);
-    builder
-        .http1()
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEADER_TIMEOUT);
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .max_concurrent_streams(limits.max_streams)
-        .initial_stream_window_size(1 << 20)
-        .initial_connection_window_size(4 << 20)
-        .max_send_buf_size(MAX_SEND_BUFFER)
-        .keep_alive_interval(Duration::from_secs(20))
-        .keep_alive_timeout(Duration::from_secs(20));
+    let builder = connection_builder(executor, &limits);
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     tokio::pin!(connection);
+
     let ready_to_close = async {
         shutdown.await;
         // Closing a connection before its first request has arrived would lose a request that is already in
@@ -532,6 +533,27 @@ async fn serve_connection(
     tokio::time::timeout(limits.drain, poll_connection(&mut driver, connection))
         .await
         .unwrap_or(Ok(()))
+}
+
+fn connection_builder(
+    executor: inline::Executor,
+    limits: &ConnectionOptions,
+) -> hyper_util::server::conn::auto::Builder<inline::Executor> {
+    let mut builder = hyper_util::server::conn::auto::Builder::new(executor);
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(limits.max_streams)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_send_buf_size(MAX_SEND_BUFFER)
+        .keep_alive_interval(KEEP_ALIVE)
+        .keep_alive_timeout(KEEP_ALIVE);
+    builder
 }
 
 async fn poll_connection(
@@ -620,6 +642,7 @@ async fn handle_request(router: Router, request: Request<Body>, remote: SocketAd
     } else {
         tracing::info_span!("request", id = %id, method = %request.method(), path = %request.uri().path())
     };
+
     let mut response = route(router, request, is_grpc).instrument(span.clone()).await;
     unread::drain(unread).await;
     if let Some(error) = response.extensions_mut().remove::<ApiError>() {
@@ -628,7 +651,9 @@ async fn handle_request(router: Router, request: Request<Body>, remote: SocketAd
     // Every Chainfire read and write is a gRPC call, so to keep those cheap a generated id is sent only with
     // gRPC errors.
     let send_id = !is_grpc || response.headers().contains_key("grpc-status");
-    if let Some(value) = client_id_header.or_else(|| send_id.then(|| HeaderValue::from_str(&id).ok())?) {
+    if let Some(value) = client_id_header {
+        response.headers_mut().insert(REQUEST_ID, value);
+    } else if send_id && let Ok(value) = HeaderValue::from_str(&id) {
         response.headers_mut().insert(REQUEST_ID, value);
     }
     response
@@ -662,7 +687,9 @@ fn insert_client_extensions(extensions: &mut Extensions, remote: SocketAddr, pee
             extensions.insert(identity);
             extensions.insert(names);
         }
-        Peer::Named(name) => drop(extensions.insert(name)),
+        Peer::Named(name) => {
+            extensions.insert(name);
+        }
         Peer::External(client, name) => {
             extensions.insert(client);
             if let Some(name) = name {
@@ -701,5 +728,6 @@ fn finish_error(response: Response, error: &ApiError, id: &str) -> Response {
 fn request_id<B>(request: &Request<B>) -> Option<String> {
     let id = request.headers().get(REQUEST_ID)?.to_str().ok()?;
     let is_token_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b':');
-    ((1..=64).contains(&id.len()) && id.bytes().all(is_token_byte)).then(|| id.to_owned())
+    let is_safe = (1..=64).contains(&id.len()) && id.bytes().all(is_token_byte);
+    is_safe.then(|| id.to_owned())
 }

@@ -8,13 +8,13 @@
 //! Background   an error is logged                 waits for it, up to the grace period
 //! ```
 //!
-//! Tasks that the others need while they shut down run in the group's [dependency group](Tasks::foundation),
+//! Tasks that the others need while they shut down run in the group's [`Tasks::dependency_group`],
 //! which is stopped only after all the others have exited.
 
 use std::error::Error;
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -125,11 +125,7 @@ impl Tasks {
             tracing::warn!(task = name, error = %chain(&failure), "a background task ended");
             return;
         }
-        let mut slot = self
-            .0
-            .failure
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut slot = self.lock_failure();
         if slot.is_none() {
             *slot = Some(failure);
         }
@@ -138,6 +134,10 @@ impl Tasks {
         if let Some(parent_stop) = &self.0.parent_stop {
             parent_stop.cancel();
         }
+    }
+
+    fn lock_failure(&self) -> MutexGuard<'_, Option<TaskFailure>> {
+        self.0.failure.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Resolves when the group is asked to stop.
@@ -199,12 +199,10 @@ impl Tasks {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
-        self.0
-            .failure
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner)
-            .take()
-            .map_or(Ok(()), Err)
+        match self.lock_failure().take() {
+            Some(failure) => Err(failure),
+            None => Ok(()),
+        }
     }
 }
 

@@ -86,9 +86,15 @@ pub struct Identity(Arc<IdentityState>);
 struct IdentityState {
     files: TlsConfig,
     loaded: ArcSwap<LoadedIdentity>,
-    /// The time of the last check for changes, and the files' modification times at the last successful load.
-    last_check: Mutex<(Instant, Vec<Option<SystemTime>>)>,
+    last_check: Mutex<FileCheck>,
     revoked_grants: RevokedGrants,
+}
+
+#[derive(Debug)]
+struct FileCheck {
+    checked_at: Instant,
+    /// The files' modification times at the last successful load.
+    modified_times: Vec<Option<SystemTime>>,
 }
 
 /// Everything derived from one version of the files. It is replaced as a whole on reload.
@@ -112,7 +118,10 @@ impl Identity {
     /// Loads the CA, certificate and key files.
     pub fn load(files: &TlsConfig) -> Result<Self, TlsError> {
         let loaded = LoadedIdentity::read(files)?;
-        let last_check = Mutex::new((Instant::now(), modification_times(files)));
+        let last_check = Mutex::new(FileCheck {
+            checked_at: Instant::now(),
+            modified_times: modification_times(files),
+        });
         Ok(Self(Arc::new(IdentityState {
             files: files.clone(),
             loaded: ArcSwap::from_pointee(loaded),
@@ -219,15 +228,14 @@ impl Identity {
         let mut last_check = self.0.last_check.lock().unwrap_or_else(PoisonError::into_inner);
         // Check once per wall-clock tick rather than per elapsed interval, so that a task that wakes on the
         // tick sees the current files.
-        if last_check.0.elapsed()
-            + crate::clock::until_tick(crate::clock::since_epoch(), RELOAD_CHECK_INTERVAL)
-            < RELOAD_CHECK_INTERVAL
-        {
+        let since_check = last_check.checked_at.elapsed();
+        let until_tick = crate::clock::until_tick(crate::clock::since_epoch(), RELOAD_CHECK_INTERVAL);
+        if since_check + until_tick < RELOAD_CHECK_INTERVAL {
             return;
         }
         let times = modification_times(&self.0.files);
-        let changed = times != last_check.1;
-        last_check.0 = Instant::now();
+        let changed = times != last_check.modified_times;
+        last_check.checked_at = Instant::now();
         if !changed {
             return;
         }
@@ -235,7 +243,7 @@ impl Identity {
             Ok(loaded) => {
                 tracing::info!(cert = %self.0.files.cert.display(), "reloaded the certificate");
                 self.0.loaded.store(Arc::new(loaded));
-                last_check.1 = times;
+                last_check.modified_times = times;
             }
             // The stored modification times stay unchanged, so the next check retries. The files may be only
             // partly replaced.
@@ -324,17 +332,20 @@ impl LoadedIdentity {
         let (not_before, not_after) = validity(leaf).ok_or_else(no_identity)?;
 
         let verifier_builder = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
-        let [optional_verifier, client_verifier] =
-            [verifier_builder.clone().allow_unauthenticated(), verifier_builder].map(|verifier| {
-                verifier
-                    .build()
-                    .map_err(|error| certificate_error(rustls::Error::General(error.to_string())))
-            });
-        let optional_verifier = optional_verifier?;
-        let client_verifier = client_verifier?;
+        let verifier_error = |error: rustls::server::VerifierBuilderError| {
+            certificate_error(rustls::Error::General(error.to_string()))
+        };
+        let optional_verifier = verifier_builder
+            .clone()
+            .allow_unauthenticated()
+            .build()
+            .map_err(verifier_error)?;
+        let client_verifier = verifier_builder.build().map_err(verifier_error)?;
         let server_verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider())
             .build()
-            .map_err(|error| certificate_error(rustls::Error::General(error.to_string())))?;
+            .map_err(verifier_error)?;
+
+        // Each verifier is wrapped, so that a restored cluster and its original refuse each other.
         let names = PeerNames::of(leaf);
         let server_config = |verifier: Arc<dyn ClientCertVerifier>| -> Result<Arc<ServerConfig>, TlsError> {
             let mut config = ServerConfig::builder_with_provider(provider())
@@ -361,6 +372,7 @@ impl LoadedIdentity {
         client.alpn_protocols = vec![b"h2".to_vec()];
         let server_required = server_config(client_verifier.clone())?;
         let server_optional = server_config(optional_verifier)?;
+
         let (_, parsed) = X509Certificate::from_der(leaf).map_err(|_| no_identity())?;
         let subjects = roots.subjects();
         let trusted = subjects

@@ -98,25 +98,25 @@ fn classify<'a>(path: &Path, mounts: &'a str) -> Option<(Volatility, &'a str)> {
     // The cleanup of a temporary directory does not descend into file systems mounted below it.
     let is_cleaned_with =
         |temp_dir: &str| path.starts_with(temp_dir) && Path::new(temp_dir).starts_with(&mount.point);
-    let rules = [
-        (mount.root.contains("/systemd-private-"), Volatility::Private),
-        (
-            matches!(mount.file_system, "tmpfs" | "ramfs" | "devtmpfs" | "rootfs"),
-            Volatility::Memory,
-        ),
-        (is_cleaned_with("/tmp"), Volatility::Tmp),
-        (is_cleaned_with("/var/tmp"), Volatility::VarTmp),
-    ];
-    rules
-        .into_iter()
-        .find_map(|(applies, volatility)| applies.then_some((volatility, mount.device)))
+    let volatility = if mount.root.contains("/systemd-private-") {
+        Volatility::Private
+    } else if matches!(mount.file_system, "tmpfs" | "ramfs" | "devtmpfs" | "rootfs") {
+        Volatility::Memory
+    } else if is_cleaned_with("/tmp") {
+        Volatility::Tmp
+    } else if is_cleaned_with("/var/tmp") {
+        Volatility::VarTmp
+    } else {
+        return None;
+    };
+    Some((volatility, mount.device))
 }
 
 fn relative_volatility(directory: &Path, data_dir: &Path, mounts: &str) -> Option<Volatility> {
     let (volatility, device) = classify(directory, mounts)?;
     let is_throwaway = classify(data_dir, mounts)
         .is_some_and(|(data_volatility, data_device)| data_volatility >= volatility && data_device == device);
-    (!is_throwaway).then_some(volatility)
+    if is_throwaway { None } else { Some(volatility) }
 }
 
 #[cfg(test)]

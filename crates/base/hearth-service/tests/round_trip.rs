@@ -14,6 +14,7 @@ use axum::{Router, response::IntoResponse};
 use hearth_service::client::{ChannelOptions, channel};
 use hearth_service::config::TlsConfig;
 use hearth_service::error::{ApiError, ErrorBody, ErrorKind};
+use hearth_service::http_client;
 use hearth_service::incarnation::Incarnation;
 use hearth_service::pki::{Authority, LEAF_LIFETIME, LeafRequest};
 use hearth_service::server::{Listener, ServeOptions, serve};
@@ -83,14 +84,20 @@ async fn start_server(server: Identity, tasks: &Tasks) -> SocketAddr {
     address
 }
 
-/// Sends a GET request and returns the response's status, headers and body. `expect` is the identity that the
-/// server must have.
+#[derive(Debug)]
+struct Reply {
+    status: http::StatusCode,
+    headers: http::HeaderMap,
+    body: String,
+}
+
+/// Sends a GET request. `expect` is the identity that the server must have.
 async fn send_get(
     address: SocketAddr,
     path: &str,
     identity: Option<&Identity>,
     expect: Option<&'static str>,
-) -> Result<(http::StatusCode, http::HeaderMap, String), String> {
+) -> Result<Reply, String> {
     let options = ChannelOptions {
         expected_identity: expect,
         timeout: Some(Duration::from_secs(5)),
@@ -106,11 +113,11 @@ async fn send_get(
         .map_err(|error| hearth_service::tasks::chain(&error))?;
     let (parts, body) = response.into_parts();
     let body = body.collect().await.unwrap().to_bytes();
-    Ok((
-        parts.status,
-        parts.headers,
-        String::from_utf8(body.to_vec()).unwrap(),
-    ))
+    Ok(Reply {
+        status: parts.status,
+        headers: parts.headers,
+        body: String::from_utf8(body.to_vec()).unwrap(),
+    })
 }
 
 #[tokio::test]
@@ -125,11 +132,11 @@ async fn one_port_serves_tls_and_plain_text_and_identifies_peers() {
         send_get(address, "/who", Some(&node), Some("service/one"))
             .await
             .unwrap()
-            .2,
+            .body,
         "node/node01"
     );
     assert_eq!(
-        send_get(address, "/who", None, None).await.unwrap().2,
+        send_get(address, "/who", None, None).await.unwrap().body,
         "plaintext"
     );
 
@@ -183,11 +190,7 @@ async fn a_restored_cluster_refuses_other_incarnations_and_serves_its_users() {
         let client = identity(path, restore);
         let mut tls = hearth_service::tls::anonymous_client_config(&client.files().ca).unwrap();
         tls.client_auth_cert_resolver = client.client_config().client_auth_cert_resolver.clone();
-        let http = reqwest::Client::builder()
-            .no_proxy()
-            .tls_backend_preconfigured(tls)
-            .build()
-            .unwrap();
+        let http = http_client::direct_with_tls(&tls).build().unwrap();
         let response = http.get(format!("https://{restored}/who")).send().await;
         assert_eq!(response.is_ok(), is_served, "{path}: {response:?}");
     }
@@ -200,7 +203,11 @@ async fn errors_carry_the_request_id() {
     let authority = Authority::create(DOMAIN, SystemTime::now()).unwrap();
     let tasks = Tasks::new();
     let address = start_server(write_identity(dir.path(), &authority, "service/one"), &tasks).await;
-    let (status, headers, body) = send_get(address, "/fail", None, None).await.unwrap();
+    let Reply {
+        status,
+        headers,
+        body,
+    } = send_get(address, "/fail", None, None).await.unwrap();
     assert_eq!(status, http::StatusCode::NOT_FOUND);
     let body: ErrorBody = serde_json::from_str(&body).unwrap();
     assert_eq!(body.error.message, "no such `thing`");
@@ -249,6 +256,9 @@ async fn status_after_go_away(last_stream: u8) -> tonic::Status {
     let server = async {
         let (mut stream, _) = listener.accept().await.unwrap();
         stream.write_all(&SETTINGS).await.unwrap();
+
+        // Skip the client's preface, and its frames up to the request. A frame's header has three bytes of
+        // length, then the type.
         stream.read_exact(&mut [0; 24]).await.unwrap();
         let mut frame = [0; 9];
         while frame[3] != HEADERS {
@@ -256,6 +266,8 @@ async fn status_after_go_away(last_stream: u8) -> tonic::Status {
             let length = u16::from_be_bytes([frame[1], frame[2]]);
             stream.read_exact(&mut vec![0; length.into()]).await.unwrap();
         }
+
+        // A frame of type 7 (GOAWAY) whose eight bytes are the last stream and `NO_ERROR`.
         let go_away = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, last_stream, 0, 0, 0, 0];
         stream.write_all(&go_away).await.unwrap();
         stream.shutdown().await.unwrap();
@@ -385,7 +397,11 @@ async fn an_unknown_path_is_an_error_in_the_clients_protocol() {
             "/grpc.health.v1.Health/Check",
             "/grpc.health.v1.Health/x",
         ] {
-            let (status, headers, body) = send_get(address, path, None, None).await.unwrap();
+            let Reply {
+                status,
+                headers,
+                body,
+            } = send_get(address, path, None, None).await.unwrap();
             assert_eq!(status, http::StatusCode::NOT_FOUND, "{path}");
             assert!(!headers.contains_key("grpc-status"), "{path}");
             let error = serde_json::from_str::<ErrorBody>(&body).unwrap().error;

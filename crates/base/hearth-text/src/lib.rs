@@ -77,15 +77,15 @@ pub fn decode_with(
             let mut text = String::with_capacity(bytes.len());
             for chunk in bytes.utf8_chunks() {
                 text.push_str(chunk.valid());
-                chunk
-                    .invalid()
-                    .iter()
-                    .try_for_each(|byte| on_invalid_byte(&mut text, *byte))?;
+                for byte in chunk.invalid() {
+                    on_invalid_byte(&mut text, *byte)?;
+                }
             }
             text
         }
     };
-    text.drain(..text.len() - text.trim_start_matches(BOM).len());
+    let bom_bytes = text.len() - text.trim_start_matches(BOM).len();
+    text.drain(..bom_bytes);
     Ok(text)
 }
 
@@ -108,11 +108,14 @@ fn last_line_number(text: &str) -> usize {
 fn decode_utf16_text(bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16) -> Result<String, EncodingError> {
     let (pairs, trailing_byte) = bytes.as_chunks();
     let mut text = String::with_capacity(pairs.len());
-    let characters = char::decode_utf16(pairs.iter().copied().map(to_code_unit)).map(Result::ok);
-    for character in characters.chain(trailing_byte.iter().map(|_| None)) {
-        text.push(character.ok_or_else(|| EncodingError::Utf16 {
-            line: last_line_number(&text),
-        })?);
+    let damaged_after = |text: &str| EncodingError::Utf16 {
+        line: last_line_number(text),
+    };
+    for character in char::decode_utf16(pairs.iter().copied().map(to_code_unit)) {
+        text.push(character.map_err(|_| damaged_after(&text))?);
+    }
+    if !trailing_byte.is_empty() {
+        return Err(damaged_after(&text));
     }
     Ok(text)
 }

@@ -122,15 +122,15 @@ impl Verifier {
             .mapping
             .iter()
             .filter(|(scheme, _)| *scheme == signature.scheme);
-        matching_schemes
-            .flat_map(|(_, algorithms)| algorithms.iter())
-            .any(|algorithm| {
-                algorithm
-                    .verify_signature(key, message, signature.signature())
-                    .is_ok()
-            })
-            .then(HandshakeSignatureValid::assertion)
-            .ok_or_else(|| CertificateError::BadSignature.into())
+        for algorithm in matching_schemes.flat_map(|(_, algorithms)| algorithms.iter()) {
+            if algorithm
+                .verify_signature(key, message, signature.signature())
+                .is_ok()
+            {
+                return Ok(HandshakeSignatureValid::assertion());
+            }
+        }
+        Err(CertificateError::BadSignature.into())
     }
 
     fn check_tls13_signature(

@@ -12,7 +12,9 @@ async fn start_server(tasks: &Tasks, status: u16) -> (String, Arc<AtomicUsize>) 
     let calls = Arc::new(AtomicUsize::new(0));
     let counter = calls.clone();
     let router = axum::Router::new().fallback(async move |uri: http::Uri| {
-        counter.fetch_add(usize::from(uri.path() == "/v1/x"), Ordering::SeqCst);
+        if uri.path() == "/v1/x" {
+            counter.fetch_add(1, Ordering::SeqCst);
+        }
         (StatusCode::from_u16(status).unwrap(), uri.to_string())
     });
     (listen(tasks, router).await, calls)

@@ -24,6 +24,11 @@ const MAX_FRAME_BYTES: usize = 16 << 10;
 const FRAME_TYPE_HEADERS: u8 = 1;
 const FLAG_PADDED: u8 = 0x08;
 const FLAG_PRIORITY: u8 = 0x20;
+/// The position of the flags in a frame's header, after the 24-bit length and the type.
+const FLAGS_OFFSET: usize = 4;
+/// The sizes of the optional fields that precede a header block.
+const PAD_LENGTH_BYTES: usize = 1;
+const PRIORITY_BYTES: usize = 5;
 /// Index of `:authority` in HPACK's static table.
 const AUTHORITY_INDEX: usize = 1;
 const FLAG_HUFFMAN: u8 = 0x80;
@@ -72,8 +77,8 @@ impl Filter {
             }
             State::FirstRequest | State::Repairing => {}
         }
-        let [a, b, c, kind, ..] = *self.input.first_chunk::<FRAME_HEADER_BYTES>()?;
-        let length = u32::from_be_bytes([0, a, b, c]) as usize;
+        let [high, middle, low, kind, ..] = *self.input.first_chunk::<FRAME_HEADER_BYTES>()?;
+        let length = u32::from_be_bytes([0, high, middle, low]) as usize;
         if length > MAX_FRAME_BYTES {
             self.state = State::PassThrough;
             return None;
@@ -99,15 +104,21 @@ impl Filter {
 
 /// Returns a copy of a HEADERS frame with its invalid authority replaced, or `None` if it needs no repair.
 fn repair(frame: &[u8]) -> Option<Vec<u8>> {
-    let flags = *frame.get(4)?;
-    let start = FRAME_HEADER_BYTES
-        + usize::from(flags & FLAG_PADDED != 0)
-        + 5 * usize::from(flags & FLAG_PRIORITY != 0);
+    let flags = *frame.get(FLAGS_OFFSET)?;
+    let mut start = FRAME_HEADER_BYTES;
+    if flags & FLAG_PADDED != 0 {
+        start += PAD_LENGTH_BYTES;
+    }
+    if flags & FLAG_PRIORITY != 0 {
+        start += PRIORITY_BYTES;
+    }
     let mut block = HeaderBlockReader { frame, offset: start };
     let (value, span) = block.authority()?;
     if value.is_empty() || http::uri::Authority::try_from(value.as_slice()).is_ok() {
         return None;
     }
+
+    // Splice in the replacement, and update the 24-bit length at the start of the frame.
     let mut repaired = [
         &frame[..span.start],
         &zeros_literal(value.len()),
@@ -127,6 +138,7 @@ fn zeros_literal(count: usize) -> Vec<u8> {
     literal[0] |= FLAG_HUFFMAN;
     literal.resize(literal.len() + bits / 8, 0);
     if !bits.is_multiple_of(8) {
+        // A Huffman string is padded with one bits.
         literal.push(0xff >> (bits % 8));
     }
     literal
@@ -143,15 +155,21 @@ impl HeaderBlockReader<'_> {
     fn authority(&mut self) -> Option<(Vec<u8>, Range<usize>)> {
         loop {
             let (prefix_bits, is_literal) = match self.frame.get(self.offset)? {
+                // An indexed field.
                 0x80.. => (7, false),
+                // A literal that is added to the table.
                 0x40.. => (6, true),
+                // A change of the table's size.
                 0x20.. => (5, false),
+                // A literal that is not added to the table.
                 _ => (4, true),
             };
             let index = self.integer(prefix_bits)?;
             if !is_literal {
                 continue;
             }
+
+            // Index 0 means that the name follows as a string.
             let is_authority = match index {
                 0 => self.string().and_then(decode)? == b":authority",
                 index => index == AUTHORITY_INDEX,
@@ -169,6 +187,8 @@ impl HeaderBlockReader<'_> {
         self.frame.get(self.offset - 1).copied().map(usize::from)
     }
 
+    /// Reads an integer that starts in the low `prefix_bits` of a byte. If those are all set, it continues
+    /// with seven bits per byte.
     fn integer(&mut self, prefix_bits: u8) -> Option<usize> {
         let mask = (1 << prefix_bits) - 1;
         let mut value = self.byte()? & mask;

@@ -164,7 +164,11 @@ impl Wakeups {
 }
 
 /// A waker that sets one bit of [`Wakeups::state`], and wakes the task if it was idle.
-struct PartWaker(Arc<Wakeups>, u8);
+struct PartWaker {
+    wakeups: Arc<Wakeups>,
+    /// [`CONNECTION`] or [`STREAMS`].
+    part: u8,
+}
 
 impl Wake for PartWaker {
     fn wake(self: Arc<Self>) {
@@ -172,8 +176,9 @@ impl Wake for PartWaker {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        if self.0.state.fetch_or(self.1, Ordering::AcqRel) == 0 {
-            self.0.task.wake();
+        let was_idle = self.wakeups.state.fetch_or(self.part, Ordering::AcqRel) == 0;
+        if was_idle {
+            self.wakeups.task.wake();
         }
     }
 }
@@ -200,7 +205,12 @@ impl Driver {
             }),
         });
         let wakeups = Arc::new(Wakeups::default());
-        let waker = |part| Waker::from(Arc::new(PartWaker(wakeups.clone(), part)));
+        let waker = |part| {
+            Waker::from(Arc::new(PartWaker {
+                wakeups: wakeups.clone(),
+                part,
+            }))
+        };
         let driver = Self {
             shared: shared.clone(),
             streams: FuturesUnordered::new(),
@@ -227,6 +237,8 @@ impl Driver {
         wakeups.state.fetch_or(RUNNING | CONNECTION, Ordering::AcqRel);
         let mut connection_context = Context::from_waker(&self.connection_waker);
         let mut streams_context = Context::from_waker(&self.streams_waker);
+
+        // The streams and the connection wake each other, so alternate until neither has work.
         for _ in 0..MAX_ROUNDS {
             if wakeups.take(STREAMS) {
                 while self.streams.poll_next_unpin(&mut streams_context) == Poll::Ready(Some(())) {}
@@ -245,6 +257,8 @@ impl Driver {
                 break;
             }
         }
+
+        // Send the output of all rounds at once.
         if self.shared.is_http2.load(Ordering::Relaxed) {
             let mut socket = lock(&self.shared.socket);
             let was_full = socket.buffer.len() == MAX_BUFFERED_BYTES;
@@ -253,6 +267,8 @@ impl Driver {
                 wakeups.state.fetch_or(CONNECTION, Ordering::AcqRel);
             }
         }
+
+        // A wake-up that arrived while `RUNNING` was set has not woken the task, so do that now.
         if wakeups.state.fetch_and(!RUNNING, Ordering::AcqRel) != RUNNING {
             context.waker().wake_by_ref();
         }

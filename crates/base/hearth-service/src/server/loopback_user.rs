@@ -11,6 +11,10 @@ use tokio::net::TcpStream;
 use super::LoopbackUser;
 use super::socket_owner::{self, SocketOwner};
 
+const DEFAULT_OVERFLOW_UID: u32 = 65_534;
+/// The fields of a `uid_map` that maps every user to itself, as outside a user namespace.
+const COMPLETE_UID_MAP: [&str; 3] = ["0", "0", "4294967295"];
+
 /// Identifies the client of a connection that was just accepted.
 pub(super) async fn identify(stream: &TcpStream, data_dir: PathBuf) -> LoopbackUser {
     let lookup = async {
@@ -52,13 +56,15 @@ fn is_owners_socket(socket: SocketOwner, data_dir: &Path) -> io::Result<bool> {
 /// Returns whether `uid` may stand for an unmapped user. In a user namespace, all users without a mapping
 /// appear as the same overflow uid.
 fn is_unmapped(uid: u32) -> io::Result<bool> {
-    if fs::read_to_string("/proc/sys/kernel/overflowuid").map_or(Ok(65_534), |text| text.trim().parse())
-        != Ok(uid)
-    {
+    let overflow_uid = match fs::read_to_string("/proc/sys/kernel/overflowuid") {
+        Ok(text) => text.trim().parse().ok(),
+        Err(_) => Some(DEFAULT_OVERFLOW_UID),
+    };
+    if overflow_uid != Some(uid) {
         return Ok(false);
     }
     let map = fs::read_to_string("/proc/self/uid_map")?;
-    Ok(!map.split_ascii_whitespace().eq(["0", "0", "4294967295"]))
+    Ok(!map.split_ascii_whitespace().eq(COMPLETE_UID_MAP))
 }
 
 /// Returns whether `socket` may have been opened on behalf of a guest.
@@ -153,7 +159,8 @@ mod tests {
         let from_test_process = next_client_is_owner(&listener);
         qemu.kill().unwrap();
         qemu.wait().unwrap();
-        assert_eq!((from_qemu, from_test_process), (false, true));
+        assert!(!from_qemu);
+        assert!(from_test_process);
     }
 
     #[test]

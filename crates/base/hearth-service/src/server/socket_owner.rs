@@ -15,6 +15,13 @@ use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 /// The size of `nlmsghdr` plus `inet_diag_req_v2`.
 const REQUEST_BYTES: u32 = 16 + 56;
+/// The sizes of `nlmsghdr` and `inet_diag_msg`, which make up a reply.
+const REPLY_HEADER_BYTES: usize = 16;
+const REPLY_MESSAGE_BYTES: usize = 72;
+/// The offsets of fields in `inet_diag_msg`.
+const STATE_OFFSET: usize = 1;
+const UID_OFFSET: usize = 64;
+const INODE_OFFSET: usize = 68;
 /// The interface index of `lo` in every network namespace. Passing it makes the lookup also find sockets
 /// bound to that device.
 const LOOPBACK_INDEX: u32 = 1;
@@ -65,11 +72,12 @@ fn from_sock_diag(client: SocketAddr, server: SocketAddr) -> io::Result<Option<S
     // The kernel has queued its reply when `send` returns.
     let mut reply = [0_u8; 1024];
     let length = recv(netlink.as_raw_fd(), &mut reply, MsgFlags::MSG_DONTWAIT)?;
-    let (header, message) = reply.split_at(16);
-    if length < 16 + 72 || header[4..6] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() {
+    let (header, message) = reply.split_at(REPLY_HEADER_BYTES);
+    let message_type = &header[4..6];
+    if length < REPLY_HEADER_BYTES + REPLY_MESSAGE_BYTES || *message_type != SOCK_DIAG_BY_FAMILY.to_ne_bytes()
+    {
         return Err(io::ErrorKind::NotFound.into());
     }
-    // `inet_diag_msg`: the state is its second byte, and it ends with the uid and the inode.
     let word = |offset: usize| {
         u32::from_ne_bytes([
             message[offset],
@@ -79,10 +87,10 @@ fn from_sock_diag(client: SocketAddr, server: SocketAddr) -> io::Result<Option<S
         ])
     };
     let owner = SocketOwner {
-        uid: word(64),
-        inode: word(68),
+        uid: word(UID_OFFSET),
+        inode: word(INODE_OFFSET),
     };
-    Ok(owner.if_connected(message[1]))
+    Ok(owner.if_connected(message[STATE_OFFSET]))
 }
 
 /// Builds a sock_diag request for exactly one socket. An IPv4 lookup also finds IPv6 sockets that are

@@ -82,6 +82,11 @@ async fn call(client: &h2::client::SendRequest<Bytes>, pieces: &[&[u8]]) -> (Vec
     (received, headers.get("grpc-status").cloned())
 }
 
+async fn response_body(client: &h2::client::SendRequest<Bytes>, pieces: &[&[u8]]) -> Vec<u8> {
+    let (body, _) = call(client, pieces).await;
+    body
+}
+
 #[tokio::test]
 async fn only_one_whole_message_takes_the_direct_path() {
     let tasks = Tasks::new();
@@ -95,6 +100,8 @@ async fn only_one_whole_message_takes_the_direct_path() {
 
     let declined = framed(b"decline");
     let compressed = [&[1], &message[1..]].concat();
+
+    // A split, repeated, truncated, compressed, declined or missing message goes to the router.
     let routed: [&[&[u8]]; 6] = [
         &[&message[..3], &message[3..]],
         &[&message, &message],
@@ -105,7 +112,7 @@ async fn only_one_whole_message_takes_the_direct_path() {
     ];
     for pieces in routed {
         let expected = [&b"routed:"[..], &pieces.concat()].concat();
-        assert_eq!(call(&client, pieces).await.0, expected);
+        assert_eq!(response_body(&client, pieces).await, expected);
     }
     tasks.stop("done");
 }
@@ -117,9 +124,10 @@ async fn calls_on_one_connection_do_not_block_each_other() {
     let small = (0..500_u32).map(async |number| {
         let message = number.to_be_bytes();
         let expected = framed(&[&b"direct:"[..], &message].concat());
-        assert_eq!(call(&client, &[&framed(&message)]).await.0, expected);
+        assert_eq!(response_body(&client, &[&framed(&message)]).await, expected);
     });
-    let large = async { assert!(call(&client, &[&framed(b"large")]).await.0 == framed(&vec![7; 6 << 20])) };
+    let large =
+        async { assert!(response_body(&client, &[&framed(b"large")]).await == framed(&vec![7; 6 << 20])) };
     let others = async { tokio::join!(futures::future::join_all(small), large) };
     tokio::select! {
         biased;
@@ -159,6 +167,7 @@ async fn connection_ends_when_the_user_certificate_expires() {
         key: write("own.key", &valid.key_pem),
     })
     .unwrap();
+
     for (certificate, should_end) in [(&valid, false), (&expired, true)] {
         let chain = [CertificateDer::from_pem_slice(certificate.cert_pem.as_bytes()).unwrap()];
         let result = tokio::time::timeout(

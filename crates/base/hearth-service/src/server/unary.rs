@@ -98,9 +98,12 @@ impl DirectDispatcher {
             }
             extra_frame = None;
         }
-        let message = message.filter(|_| extra_frame.is_none());
-        let Some(call) = message.and_then(|message| self.service.call(&mut parts, &self.origin, message))
-        else {
+        let direct_call = match message {
+            Some(message) if extra_frame.is_none() => self.service.call(&mut parts, &self.origin, message),
+            _ => None,
+        };
+        let Some(call) = direct_call else {
+            // Put the frames that were read back in front of the body.
             let consumed_frames = futures::stream::iter(first_frame.into_iter().chain(extra_frame));
             let body = StreamBody::new(consumed_frames.chain(BodyStream::new(body)));
             return Err(Box::new(Request::from_parts(parts, Body::new(body))));

@@ -3,7 +3,7 @@
 use serde::de::{DeserializeOwned, Error as _};
 use serde_json::Value;
 
-use super::deserializer::{Error, Node};
+use super::deserializer::{Error, ValueDeserializer};
 use super::{LIST_MAPS, TEXT_MAPS, UnknownValue};
 
 /// Maximum number of distinct unknown fields and values in one response. Each costs one more pass.
@@ -40,7 +40,7 @@ impl Document {
 
     pub(super) fn decode<T: DeserializeOwned>(&mut self) -> serde_json::Result<T> {
         for _ in 0..MAX_REPAIRS {
-            match T::deserialize(Node(&self.json)) {
+            match T::deserialize(ValueDeserializer(&self.json)) {
                 Ok(value) => return Ok(value),
                 Err(error) => self.repair(&error)?,
             }
@@ -61,6 +61,8 @@ impl Document {
             let is_repaired = remove_unknown_entries(&mut self.json);
             return if is_repaired { Ok(()) } else { Err(decode_error()) };
         };
+
+        // An unknown field is removed.
         let location = locate(&self.json, *address).ok_or_else(decode_error)?;
         if location.is_key {
             for_each_match(&mut self.json, &location.path, &|object| {
@@ -70,6 +72,8 @@ impl Document {
             });
             return Ok(());
         }
+
+        // An unknown enum value is replaced by a known one.
         let preferred = self
             .fallback_values
             .iter()

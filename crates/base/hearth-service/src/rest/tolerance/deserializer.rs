@@ -44,18 +44,22 @@ impl de::Error for Error {
 }
 
 /// Deserializer for a JSON value.
-pub(super) struct Node<'de>(pub(super) &'de Value);
+pub(super) struct ValueDeserializer<'de>(pub(super) &'de Value);
 
 /// Deserializer for the key of a JSON object.
-struct Key<'de>(&'de str);
+struct KeyDeserializer<'de>(&'de str);
 
 fn entries(
     fields: &Map<String, Value>,
-) -> MapDeserializer<'_, impl Iterator<Item = (Key<'_>, Node<'_>)>, Error> {
-    MapDeserializer::new(fields.iter().map(|(key, value)| (Key(key), Node(value))))
+) -> MapDeserializer<'_, impl Iterator<Item = (KeyDeserializer<'_>, ValueDeserializer<'_>)>, Error> {
+    MapDeserializer::new(
+        fields
+            .iter()
+            .map(|(key, value)| (KeyDeserializer(key), ValueDeserializer(value))),
+    )
 }
 
-impl<'de> Deserializer<'de> for Node<'de> {
+impl<'de> Deserializer<'de> for ValueDeserializer<'de> {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -64,7 +68,9 @@ impl<'de> Deserializer<'de> for Node<'de> {
             Value::Bool(flag) => visitor.visit_bool(*flag),
             Value::Number(number) => number.deserialize_any(visitor).map_err(de::Error::custom),
             Value::String(text) => visitor.visit_borrowed_str(text),
-            Value::Array(items) => SeqDeserializer::new(items.iter().map(Node)).deserialize_any(visitor),
+            Value::Array(items) => {
+                SeqDeserializer::new(items.iter().map(ValueDeserializer)).deserialize_any(visitor)
+            }
             Value::Object(fields) => visitor.visit_map(entries(fields)),
         }
     }
@@ -116,7 +122,7 @@ macro_rules! deserialize_integer_keys {
     )*};
 }
 
-impl<'de> Deserializer<'de> for Key<'de> {
+impl<'de> Deserializer<'de> for KeyDeserializer<'de> {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -142,7 +148,7 @@ impl<'de> Deserializer<'de> for Key<'de> {
     }
 }
 
-impl<'de> IntoDeserializer<'de, Error> for Node<'de> {
+impl<'de> IntoDeserializer<'de, Error> for ValueDeserializer<'de> {
     type Deserializer = Self;
 
     fn into_deserializer(self) -> Self {
@@ -150,7 +156,7 @@ impl<'de> IntoDeserializer<'de, Error> for Node<'de> {
     }
 }
 
-impl<'de> IntoDeserializer<'de, Error> for Key<'de> {
+impl<'de> IntoDeserializer<'de, Error> for KeyDeserializer<'de> {
     type Deserializer = Self;
 
     fn into_deserializer(self) -> Self {

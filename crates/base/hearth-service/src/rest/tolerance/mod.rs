@@ -154,13 +154,17 @@ impl Decoder {
     pub(super) fn restore_unknown_parts(&self, method: &str, path: &str, body: &[u8]) -> Option<Vec<u8>> {
         let rules = self.tolerance.write_backs.iter();
         let mut rules = rules.filter(|rule| rule.applies_to(method, path)).peekable();
+        // Most requests have no rule, and their bodies need not be parsed.
         rules.peek()?;
         let original = parse(body).ok()?;
         let mut restored = original.clone();
         for rule in rules {
             self.read_cache.restore(rule, path, &mut restored);
         }
-        (restored != original).then(|| restored.to_string().into_bytes())
+        if restored == original {
+            return None;
+        }
+        Some(restored.to_string().into_bytes())
     }
 }
 

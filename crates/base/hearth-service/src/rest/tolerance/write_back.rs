@@ -74,10 +74,13 @@ impl WriteBack {
     /// Returns the GET path of the resource that a request to `path` modifies.
     fn resource_path(&self, path: &str) -> String {
         let mut path_segments = path.split('/');
-        let segments = self.read_path.split('/').map(|segment| {
-            let value = path_segments.next().filter(|_| is_parameter(segment));
-            value.unwrap_or(segment)
-        });
+        let segments = self
+            .read_path
+            .split('/')
+            .map(|segment| match path_segments.next() {
+                Some(value) if is_parameter(segment) => value,
+                _ => segment,
+            });
         Vec::from_iter(segments).join("/")
     }
 }
@@ -148,7 +151,9 @@ pub fn restore(current: &mut Value, decoded: &Value, original: &Value) {
             for (name, original) in original {
                 match (current.get_mut(name), decoded.get(name)) {
                     (Some(current), Some(decoded)) => restore(current, decoded, original),
-                    (None, None) => drop(current.insert(name.clone(), original.clone())),
+                    (None, None) => {
+                        current.insert(name.clone(), original.clone());
+                    }
                     // The caller has set or removed the field.
                     _ => {}
                 }
