@@ -365,6 +365,8 @@ impl<'a> PermissionTest<'a> {
         let mut headers = Vec::new();
         let mut query = "";
         let mut rest = column.as_str();
+
+        // Consume the words before the body. The `table` module describes the syntax.
         while !rest.is_empty() && !rest.starts_with(['{', '<', '@']) {
             let (word, after) = rest.split_once(' ').unwrap_or((rest, ""));
             if word.starts_with('?') {
@@ -379,6 +381,7 @@ impl<'a> PermissionTest<'a> {
             }
             rest = after.trim_start();
         }
+
         let body = match rest.split_at_checked(1) {
             Some(("@", name)) => self.bodies[name].clone(),
             Some(("<", text)) => text.replace("\\n", "\n").into_bytes(),

@@ -196,10 +196,15 @@ impl Permission {
             "other" => Scope::OtherProject,
             _ => panic!("unknown scope in `{word}`"),
         };
+        let refusal_status = if action.starts_with('+') {
+            None
+        } else {
+            Some(refusal.parse().expect("a status after `:`"))
+        };
         Self {
             action: action.trim_start_matches('+').to_owned(),
             scope,
-            refusal_status: (!action.starts_with('+')).then(|| refusal.parse().expect("a status after `:`")),
+            refusal_status,
         }
     }
 }

@@ -92,7 +92,7 @@ fn https_client(issue: &dyn Fn(&str) -> TlsConfig, certificate: Option<&str>) ->
             .clone(),
         None => anonymous_client_config(&issue("service/unused").ca).unwrap(),
     };
-    let builder = reqwest::Client::builder().no_proxy();
+    let builder = hearth_service::http_client::internet().no_proxy();
     builder.tls_backend_preconfigured(tls).build().unwrap()
 }
 

@@ -85,10 +85,14 @@ fn plan_schema(
     fields: &[DerivedField],
     ancestors: &mut Vec<String>,
 ) -> Vec<Step> {
-    let schema = document.pointer_mut(location).filter(|schema| schema.is_object());
-    let Some(schema) = schema.filter(|_| !ancestors.iter().any(|other| other == location)) else {
+    if ancestors.iter().any(|ancestor| ancestor == location) {
+        return Vec::new();
+    }
+    let Some(schema) = document.pointer_mut(location).filter(|schema| schema.is_object()) else {
         return Vec::new();
     };
+
+    // Add the derived fields to this schema's own properties.
     let mut steps = Vec::new();
     let mut nested_properties = Vec::new();
     if let Some(properties) = schema.get_mut("properties").and_then(Value::as_object_mut) {
@@ -101,6 +105,8 @@ fn plan_schema(
             }
         }
     }
+
+    // Collect the locations of the subschemas first, because visiting one changes the document.
     let reference = schema
         .get("$ref")
         .and_then(Value::as_str)
@@ -112,6 +118,7 @@ fn plan_schema(
     }
     let mut containers = CONTAINERS.to_vec();
     containers.retain(|keyword| schema.get(keyword).is_some_and(has_subschemas));
+
     ancestors.push(location.to_owned());
     for alternative in alternatives {
         steps.extend(plan_schema(document, &alternative, fields, ancestors));
@@ -123,11 +130,15 @@ fn plan_schema(
             fields,
             ancestors,
         );
-        steps.extend((!inner.is_empty()).then_some(Step::Field(name, inner)));
+        if !inner.is_empty() {
+            steps.push(Step::Field(name, inner));
+        }
     }
     for keyword in containers {
         let inner = plan_schema(document, &format!("{location}/{keyword}"), fields, ancestors);
-        steps.extend((!inner.is_empty()).then_some(Step::Each(inner)));
+        if !inner.is_empty() {
+            steps.push(Step::Each(inner));
+        }
     }
     ancestors.pop();
     steps
@@ -157,10 +168,9 @@ pub(crate) fn apply(steps: &[Step], value: &mut Value) {
                 }
             }
             (Step::Field(name, steps), Value::Object(object)) => {
-                object
-                    .get_mut(name)
-                    .into_iter()
-                    .for_each(|inner| apply(steps, inner));
+                if let Some(inner) = object.get_mut(name) {
+                    apply(steps, inner);
+                }
             }
             (Step::Each(steps), Value::Object(object)) => {
                 object.values_mut().for_each(|inner| apply(steps, inner))

@@ -83,11 +83,14 @@ fn finish_operation(document: &mut Value, path: String, method: Method, conventi
     let member_prefix = format!("{path}/{{");
     let mut paths = document["paths"].as_object().into_iter().flatten();
     let is_create = method == Method::POST && paths.any(|(other, _)| other.starts_with(&member_prefix));
+
     let operation = &mut document["paths"][&path][method_key(&method)];
     normalize_descriptions(operation);
     if is_public && operation.get("security").is_none() {
         operation["security"] = json!([]);
     }
+
+    // The middleware handles these two headers, unless the operation declares them itself.
     let is_mutation = !(method.is_safe() || is_public || is_foreign_protocol);
     let accepts_idempotency_key = is_mutation && !declares_parameter(operation, "Idempotency-Key");
     let precondition = if is_mutation && !declares_parameter(operation, "If-Match") {
@@ -101,19 +104,20 @@ fn finish_operation(document: &mut Value, path: String, method: Method, conventi
     if matches!(precondition, Precondition::Resource(_)) && method != Method::POST {
         add_parameter(operation, if_match_parameter());
     }
+
     let is_upload = operation
         .pointer("/requestBody/content/application~1octet-stream")
         .is_some();
     let rules = conventions.overrides.apply(operation, &method, &path, is_upload);
+
     let mut derived = Vec::new();
     if !is_foreign_protocol {
         let statuses = finish_responses(&mut operation["responses"], &method);
-        for status in statuses.iter().filter(|_| !has_prefix_in(&conventions.verbatim)) {
-            let path = escape(&path);
-            let method = method_key(&method);
-            let json = escape(JSON);
-            let pointer = format!("/paths/{path}/{method}/responses/{status}/content/{json}/schema");
-            derived.extend(derived::plan(document, &pointer, &conventions.derived));
+        if !has_prefix_in(&conventions.verbatim) {
+            for status in statuses {
+                let pointer = response_schema_pointer(&path, &method, &status);
+                derived.extend(derived::plan(document, &pointer, &conventions.derived));
+            }
         }
     }
     Route {
@@ -128,6 +132,13 @@ fn finish_operation(document: &mut Value, path: String, method: Method, conventi
         precondition,
         derived,
     }
+}
+
+fn response_schema_pointer(path: &str, method: &Method, status: &str) -> String {
+    let path = escape(path);
+    let method = method_key(method);
+    let json = escape(JSON);
+    format!("/paths/{path}/{method}/responses/{status}/content/{json}/schema")
 }
 
 /// Finds the resource whose ETag guards a mutation: the mutation's own path if it has a GET, or else the

@@ -144,42 +144,54 @@ impl<S: DryRunState> DryRunner<S> {
                 &format!("it must have 1 to {MAX_REQUESTS} requests"),
             ));
         }
-        let limit_error = |kind, problem: &str| {
-            ApiError::new(kind, format!("the dry run {problem}")).hint("try again, or send fewer requests")
-        };
         let work = async {
             let _caller_guard = self.caller_lock(ctx).await?.lock_owned().await;
             let _slot = self.slots.acquire().await;
             let state = state.for_dry_run().await?;
             let handlers = self.handlers.clone().with_state(state.clone());
-            let mut responses = Vec::new();
-            let mut remaining_bytes = MAX_RESPONSE_BYTES;
-            let mut has_changed = false;
-            for request in run.requests {
-                if has_changed {
-                    state.simulate_background_work().await?;
-                }
-                let is_read = request.method == "GET";
-                let (head, body) = dispatch(&handlers, &self.routes, caller, request.into_http(caller)?)
-                    .await
-                    .into_parts();
-                let body = axum::body::to_bytes(body, remaining_bytes).await;
-                let body =
-                    body.map_err(|_| limit_error(ErrorKind::ResourceExhausted, "has too large responses"))?;
-                remaining_bytes -= body.len();
-                has_changed = !is_read && head.status.is_success();
-                responses.push(DryRunResponse {
-                    status: head.status.as_u16(),
-                    body: serde_json::from_slice(&body).ok(),
-                });
-            }
-            Ok(DryRunResult { responses })
+            self.run_in_order(&state, &handlers, caller, run.requests).await
         };
         // An error-level span is enabled at every log level, so all that the handlers log is marked as a dry
         // run.
         let result = tokio::time::timeout(TIMEOUT, work.instrument(tracing::error_span!("dry_run"))).await;
         result.map_err(|_| limit_error(ErrorKind::DeadlineExceeded, "timed out"))?
     }
+
+    /// Sends each request to `handlers`, which use the copied `state`.
+    async fn run_in_order(
+        &self,
+        state: &S,
+        handlers: &Router,
+        caller: &Parts,
+        requests: Vec<DryRunRequest>,
+    ) -> Result<DryRunResult, ApiError> {
+        let mut responses = Vec::new();
+        let mut remaining_bytes = MAX_RESPONSE_BYTES;
+        let mut has_changed = false;
+        for request in requests {
+            if has_changed {
+                state.simulate_background_work().await?;
+            }
+            let is_read = request.method == "GET";
+            let (head, body) = dispatch(handlers, &self.routes, caller, request.into_http(caller)?)
+                .await
+                .into_parts();
+            let body = axum::body::to_bytes(body, remaining_bytes).await;
+            let body =
+                body.map_err(|_| limit_error(ErrorKind::ResourceExhausted, "has too large responses"))?;
+            remaining_bytes -= body.len();
+            has_changed = !is_read && head.status.is_success();
+            responses.push(DryRunResponse {
+                status: head.status.as_u16(),
+                body: serde_json::from_slice(&body).ok(),
+            });
+        }
+        Ok(DryRunResult { responses })
+    }
+}
+
+fn limit_error(kind: ErrorKind, problem: &str) -> ApiError {
+    ApiError::new(kind, format!("the dry run {problem}")).hint("try again, or send fewer requests")
 }
 
 /// Sends one request of a dry run to its handler, and writes an audit record if the request is denied.
@@ -200,19 +212,20 @@ async fn dispatch(handlers: &Router, routes: &Routes, caller: &Parts, request: R
     if request.body().len() as u64 > route.rules.body_limit {
         return body_too_large_response(route);
     }
-    let name = route
-        .is_create
-        .then(|| target::name_from_body(request.body().as_bytes()))
-        .flatten();
+
+    let name = if route.is_create {
+        target::name_from_body(request.body().as_bytes())
+    } else {
+        None
+    };
     let request = request.map(Body::from);
-    let store = caller
-        .extensions
-        .get::<RequestStore>()
-        .filter(|_| route.rules.is_audited);
-    let Some((store, outbox)) = store.and_then(|store| Some((store, store.outbox.as_ref()?))) else {
+    let store = caller.extensions.get::<RequestStore>();
+    let outbox = store.and_then(|store| store.outbox_for(route));
+    let (Some(store), Some(outbox)) = (store, outbox) else {
         let Ok(response) = handlers.clone().oneshot(request).await;
         return response;
     };
+
     let access = RequestAccess::default();
     // Ignore an authentication failure here, because the handler reports it.
     let _ = access.observe(async { (store.authenticate)(caller) }).await;
@@ -247,7 +260,9 @@ impl DryRunRequest {
         let headers = request.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         for name in [header::AUTHORIZATION, header::USER_AGENT] {
-            headers.extend(caller.headers.get(&name).map(|value| (name, value.clone())));
+            if let Some(value) = caller.headers.get(&name) {
+                headers.append(name, value.clone());
+            }
         }
         copy_extension::<ConnectInfo<SocketAddr>>(caller, &mut request);
         copy_extension::<PeerIdentity>(caller, &mut request);

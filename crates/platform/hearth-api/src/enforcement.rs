@@ -132,7 +132,7 @@ impl ApiMiddleware {
         let (access, request) = self.authenticate(route, request).await;
         let project = target::project(&route.template, request.uri().path())
             .and_then(|name| access.project_named(&name));
-        let outbox = self.requests.outbox.as_ref().filter(|_| route.rules.is_audited);
+        let outbox = self.requests.outbox_for(route);
         let call = outbox.map(|outbox| {
             AuditedCall::new(
                 outbox,
@@ -140,6 +140,7 @@ impl ApiMiddleware {
                 request_metadata(route, &request, project.clone()),
             )
         });
+
         let work = Box::pin(async {
             let (request, abort_reason) =
                 GuardedBody::wrap(request, route.rules.body_limit, &access, &self.requests.tasks);
@@ -155,6 +156,7 @@ impl ApiMiddleware {
         let Some(call) = call else {
             return access.observe(work).await;
         };
+
         let _record_on_disconnect = RecordOnDrop(call.clone());
         let mut response = call.observe(work).await;
         let status = response.status();
@@ -187,11 +189,14 @@ impl ApiMiddleware {
         if !route.rules.is_stream {
             return Ok(self.serve_idempotently(route, request, access).await);
         }
-        let stream = self.streams.open(
-            &route.rules.operation_id,
-            access,
-            project.filter(|_| route.rules.has_project_limit),
-        )?;
+        let limited_project = if route.rules.has_project_limit {
+            project
+        } else {
+            None
+        };
+        let stream = self
+            .streams
+            .open(&route.rules.operation_id, access, limited_project)?;
         request.extensions_mut().insert(stream.clone());
         let response = self.serve_idempotently(route, request, access).await;
         Ok(stream.abort_on_revocation(response, &self.requests.tasks))

@@ -85,16 +85,18 @@ impl ResourceLock {
     pub(crate) async fn acquire(
         store: &RequestStore,
         request: &Parts,
-        resource: Precondition,
+        precondition: Precondition,
     ) -> Result<Self, ApiError> {
         (store.authenticate)(request)?;
-        let Precondition::Resource(trailing_segments) = resource else {
+        let Precondition::Resource(trailing_segments) = precondition else {
             let error = ApiError::new(
                 ErrorKind::InvalidArgument,
                 "this operation's resource has no ETag",
             );
             return Err(error.hint("send the request without `If-Match`"));
         };
+
+        // Remove the trailing segments, such as `/stop`, to get the resource's own path.
         let path = request
             .uri
             .path()
@@ -109,6 +111,7 @@ impl ResourceLock {
             store.prefix,
             hex::encode(digest(&SHA256, path.as_bytes()))
         );
+
         let lease = store
             .client
             .lease_grant(LOCK_TTL_S)
@@ -120,13 +123,8 @@ impl ResourceLock {
                 Txn::new()
                     .when([Compare::absent(&key)])
                     .then([Op::put_with_lease(&key, "", lease.id())]);
-            if store
-                .client
-                .txn(create_if_absent)
-                .await
-                .map_err(TableError::from)?
-                .succeeded
-            {
+            let outcome = store.client.txn(create_if_absent).await;
+            if outcome.map_err(TableError::from)?.succeeded {
                 return Ok(Self { lease, resource });
             }
             tokio::time::sleep(LOCK_POLL_INTERVAL).await;

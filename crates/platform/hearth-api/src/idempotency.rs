@@ -197,14 +197,10 @@ pub(crate) async fn begin(
     let (content, body) = if is_upload && size.is_none_or(|size| size > body_limit) {
         (format!("{size:?}").into(), body)
     } else {
-        fingerprint(
-            body,
-            usize::try_from(body_limit)
-                .unwrap_or(usize::MAX)
-                .min(MAX_BUFFERED_BYTES),
-        )
-        .await?
+        let limit = usize::try_from(body_limit).unwrap_or(usize::MAX);
+        fingerprint(body, limit.min(MAX_BUFFERED_BYTES)).await?
     };
+
     let secret = RecordSecret::new(&store.seal_key, &caller, &key);
     let target = parts.uri.path_and_query().map_or("", |target| target.as_str());
     let mut claim = Box::new(Claim {
@@ -258,8 +254,12 @@ impl Claim {
         let deadline = Instant::now() + FIRST_REQUEST_TIMEOUT;
         while Instant::now() < deadline {
             match self.table.get(&self.name).await?.map(|stored| stored.value) {
-                None if self.create().await? => return Ok(None),
-                None => {}
+                None => {
+                    if self.create().await? {
+                        return Ok(None);
+                    }
+                    // Another request created the record first, so read it again.
+                }
                 Some(record) if record.request_digest != self.request_digest => {
                     return Err(conflict(
                         "this idempotency key was used for another request",
@@ -289,6 +289,8 @@ impl Claim {
         let put = self
             .table
             .put_op(&self.name, &self.record(State::Running), lease.id())?;
+
+        // Revision 0 means that the record does not exist.
         let txn = Txn::new().when([self.table.unchanged(&self.name, 0)]).then([put]);
         let outcome = self.table.client().txn(txn).await;
         if outcome.as_ref().is_ok_and(|outcome| outcome.succeeded) {
@@ -318,7 +320,11 @@ impl Claim {
             match buffer_response(response).await {
                 Ok((head, body)) => {
                     let is_storable = !status.is_server_error() && body.len() <= MAX_STORED_BYTES;
-                    let sealed = is_storable.then(|| self.secret.seal(&head, &body)).flatten();
+                    let sealed = if is_storable {
+                        self.secret.seal(&head, &body)
+                    } else {
+                        None
+                    };
                     (
                         Some(sealed.unwrap_or(State::Unknown)),
                         Response::from_parts(head, Body::from(body)),

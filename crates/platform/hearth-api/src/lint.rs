@@ -17,21 +17,27 @@ pub fn lint(document: &Value) -> Vec<String> {
     for (path, method) in operations(document) {
         let operation = &document["paths"][&path][method_key(&method)];
         let mut require = |condition: bool, defect: &str| {
-            defects.extend((!condition).then(|| format!("{method} {path}: {defect}")));
+            if !condition {
+                defects.push(format!("{method} {path}: {defect}"));
+            }
         };
+
         let id = operation["operationId"].as_str();
         require(
             id.is_some_and(|id| ids.insert(id)),
             "the operation id is missing or not unique",
         );
+
         let summary = operation["summary"].as_str().unwrap_or_default();
         let is_title = (1..=MAX_SUMMARY_LENGTH).contains(&summary.len()) && !summary.contains('\n');
         require(is_title, "the summary is missing or longer than one short line");
+
         let mut statuses = operation["responses"].as_object().into_iter().flatten();
         require(
             statuses.any(|(status, _)| status.starts_with(['1', '2', '3'])),
             "no successful response",
         );
+
         let parameters = || operation["parameters"].as_array().into_iter().flatten();
         let declared: BTreeSet<_> = parameters()
             .filter(|parameter| parameter["in"] == "path" && parameter["required"] == true)
@@ -42,6 +48,7 @@ pub fn lint(document: &Value) -> Vec<String> {
             declared == used.collect(),
             "the path parameters differ from the path",
         );
+
         let distinct: BTreeSet<_> = parameters()
             .map(|entry| (entry["in"].as_str(), entry["name"].as_str()))
             .collect();

@@ -54,6 +54,7 @@ impl ApiMiddleware {
     async fn serve(self: Arc<Self>, mut request: Request) -> Response {
         let length = declared_length(&request);
         let Some(route) = self.find_route(&request) else {
+            // An undocumented path has no operation ID, so only a path prefix can select it.
             let limit = find_override(&self.limit_overrides, "", request.uri().path())
                 .unwrap_or(MAX_UNDOCUMENTED_BYTES);
             if length.is_some_and(|bytes| bytes > limit) {
@@ -69,9 +70,11 @@ impl ApiMiddleware {
         if route.rules.is_dry_run_endpoint {
             request.extensions_mut().insert(self.requests.clone());
         }
+
         if !has_idempotency_key(route, request.headers())
             && resource_to_check(route, request.headers()).is_none()
         {
+            // Fast path for a request that needs no body guard, audit record or stream permit.
             let is_small = length.is_some_and(|bytes| bytes <= MAX_SMALL_BODY_BYTES);
             if is_small && !(route.rules.is_audited || route.rules.is_stream) {
                 let (access, request) = self.authenticate(route, request).await;
@@ -79,6 +82,7 @@ impl ApiMiddleware {
             }
             return self.serve_with_rules(route, request).await;
         }
+
         // The request takes a lock or creates an idempotency record. Run it in its own task, so that a client
         // disconnect cannot cancel it and leave the lock held or the record unfinished.
         let (sender, receiver) = tokio::sync::oneshot::channel();
@@ -100,7 +104,10 @@ impl ApiMiddleware {
     fn find_route(&self, request: &Request) -> Option<&Route> {
         let find = |method| self.routes.find(method, request.uri().path());
         // axum serves HEAD with the GET handler, so use the GET route for it.
-        find(request.method()).or_else(|| find(&Method::GET).filter(|_| request.method() == Method::HEAD))
+        match find(request.method()) {
+            None if request.method() == Method::HEAD => find(&Method::GET),
+            route => route,
+        }
     }
 
     /// Serves the request at most once per idempotency key, replaying the stored response to a retry.
@@ -158,11 +165,11 @@ impl ApiMiddleware {
         let is_verbatim = route.is_foreign_protocol || request.method() != route.method;
         // A stream's handler is cancelled when the caller's access is revoked. POST handlers are exempt,
         // because they start work that they must get the chance to clean up.
-        let stream = request
-            .extensions()
-            .get::<OpenStream>()
-            .filter(|_| route.method != Method::POST)
-            .cloned();
+        let stream = if route.method == Method::POST {
+            None
+        } else {
+            request.extensions().get::<OpenStream>().cloned()
+        };
         let call = chainfire_client::with_reserve(route.rules.is_essential, self.call_handlers(request));
         let response = match stream {
             None => call.await,
@@ -175,12 +182,14 @@ impl ApiMiddleware {
         if is_verbatim {
             return response;
         }
+
         let needs_etag = route.method == Method::GET && response.status() == StatusCode::OK;
         let is_json = response
             .headers()
             .get(header::CONTENT_TYPE)
             .is_some_and(|content_type| content_type == "application/json");
-        if !(response.status().is_success() && is_json && (needs_etag || !route.derived.is_empty())) {
+        let has_additions = needs_etag || !route.derived.is_empty();
+        if !response.status().is_success() || !is_json || !has_additions {
             return response;
         }
         let (mut parts, mut body) = match buffer_response(response).await {
@@ -216,6 +225,8 @@ fn has_idempotency_key(route: &Route, headers: &HeaderMap) -> bool {
 /// Returns the precondition that the middleware must check, or `None` if the request has no `If-Match` or the
 /// handler checks it.
 fn resource_to_check(route: &Route, headers: &HeaderMap) -> Option<Precondition> {
-    (route.precondition != Precondition::Handler && headers.contains_key(header::IF_MATCH))
-        .then_some(route.precondition)
+    if route.precondition == Precondition::Handler || !headers.contains_key(header::IF_MATCH) {
+        return None;
+    }
+    Some(route.precondition)
 }

@@ -64,17 +64,18 @@ impl Pagination {
             items.retain(|item| key(item).as_str() > after);
         }
         let limit = self.limit.map_or(usize::MAX, |limit| limit as usize);
-        let has_more = items.len() > limit;
+        if items.len() <= limit {
+            return (items, None);
+        }
         items.truncate(limit);
-        let last = items.last().filter(|_| has_more);
-        let next = last.and_then(|last| PageToken::after(&key(last)).ok());
+        let next = items.last().and_then(|last| PageToken::after(&key(last)).ok());
         (items, next)
     }
 
     /// Parses the paging parameters of a query string, and returns the remaining parameters as a URI.
     fn split(query: &str) -> Result<(Self, Uri), ApiError> {
         let mut page = Self::default();
-        let mut rest = form_urlencoded::Serializer::for_suffix("/?".to_owned(), 2);
+        let mut rest = form_urlencoded::Serializer::for_suffix("/?".to_owned(), "/?".len());
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
             let is_duplicate = match &*name {
                 "limit" | "page_size" => page.limit.replace(parse_limit(&name, &value)?).is_some(),
@@ -163,7 +164,8 @@ mod tests {
     #[test]
     fn aliases_are_equivalent_and_other_parameters_are_preserved() {
         let (page, rest) = Pagination::split("limit=2&name=a%26b&page_token=61").unwrap();
-        assert_eq!((page.limit, page.after()), (Some(2), Some("a")));
+        assert_eq!(page.limit, Some(2));
+        assert_eq!(page.after(), Some("a"));
         assert_eq!(rest.query(), Some("name=a%26b"));
         assert_eq!(Pagination::split("page_size=2&page=61").unwrap().0, page);
         for bad in [

@@ -48,7 +48,10 @@ impl RecordBudget {
             }
             records.leases.pop_front();
             records.bytes -= bytes;
-            evicted.extend((!has_expired).then_some(lease));
+            // Chainfire has already deleted an expired record.
+            if !has_expired {
+                evicted.push(lease);
+            }
         }
         evicted
     }

@@ -112,6 +112,10 @@ impl GuardedBody {
         (request, abort_reason)
     }
 
+    fn is_aborted(&self) -> bool {
+        self.revoked.is_none()
+    }
+
     fn abort(&mut self, reason: AbortReason) {
         self.revoked = None;
         self.abort_reason.get_or_init(|| reason);
@@ -127,10 +131,10 @@ impl HttpBody for GuardedBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let this = &mut *self;
-        let frame = if this.revoked.is_some() {
-            Pin::new(&mut this.body).poll_frame(context)
-        } else {
+        let frame = if this.is_aborted() {
             Poll::Pending
+        } else {
+            Pin::new(&mut this.body).poll_frame(context)
         };
         this.has_waited |= frame.is_pending();
         if this.has_waited
@@ -148,7 +152,7 @@ impl HttpBody for GuardedBody {
                 None => this.abort(AbortReason::TooLarge),
             }
         }
-        if this.revoked.is_none() {
+        if this.is_aborted() {
             return Poll::Ready(Some(Err(axum::Error::new("the server ended the request"))));
         }
         let frame = ready!(frame);
@@ -169,7 +173,9 @@ impl Drop for GuardedBody {
             .upper()
             .is_some_and(|bytes| bytes <= MAX_SMALL_BODY_BYTES);
         // Drain an unfinished body, unless it is small enough for the listener to drain.
-        if !(self.has_ended || self.body.is_end_stream() || (is_small && !self.has_waited)) {
+        let is_finished = self.has_ended || self.body.is_end_stream();
+        let listener_drains = is_small && !self.has_waited;
+        if !is_finished && !listener_drains {
             discard(std::mem::take(&mut self.body), &self.tasks);
         }
     }

@@ -16,6 +16,7 @@ use hearth_service::tasks::Tasks;
 
 use crate::audit::Outbox;
 use crate::record_budget::RecordBudget;
+use crate::routes::Route;
 
 type Authenticate = dyn Fn(&Parts) -> Result<String, ApiError> + Send + Sync;
 
@@ -57,6 +58,15 @@ impl RequestStore {
             tasks: tasks.clone(),
             authenticate: Arc::new(authenticate),
             seal_key: Arc::default(),
+        }
+    }
+
+    /// Returns the outbox if the requests to `route` are audited.
+    pub(crate) fn outbox_for(&self, route: &Route) -> Option<&Outbox> {
+        if route.rules.is_audited {
+            self.outbox.as_ref()
+        } else {
+            None
         }
     }
 

@@ -1,5 +1,6 @@
 //! Per-operation rules: the body size limit, and whether the operation is audited, is a stream, or is
-//! essential. All but the last are published in the OpenAPI document.
+//! essential (may still write when Chainfire is nearly full). All but the last are published in the OpenAPI
+//! document.
 
 use axum::http::Method;
 use serde_json::Value;
@@ -76,20 +77,15 @@ impl RuleOverrides {
     /// there is one.
     pub(crate) fn unused_selector(&self, document: &Value) -> Option<&'static str> {
         let is_used = |selector: &str| {
-            document["paths"]
-                .as_object()
-                .into_iter()
-                .flatten()
-                .any(|(path, item)| {
-                    let mut operations = item.as_object().into_iter().flatten();
-                    operations.any(|(_, operation)| {
-                        selector_matches(
-                            selector,
-                            operation["operationId"].as_str().unwrap_or_default(),
-                            path,
-                        )
-                    })
-                })
+            for (path, item) in document["paths"].as_object().into_iter().flatten() {
+                for (_, operation) in item.as_object().into_iter().flatten() {
+                    let id = operation["operationId"].as_str().unwrap_or_default();
+                    if selector_matches(selector, id, path) {
+                        return true;
+                    }
+                }
+            }
+            false
         };
         let mut selectors = self
             .essential
@@ -112,10 +108,17 @@ impl RuleOverrides {
             || returns_media_type("text/event-stream")
             || body_limit > MAX_NON_STREAM_BYTES;
         let is_stream = find_override(&self.streams, &id, path).unwrap_or(is_long_lived);
+
         let error = responses["4XX"]["content"]["application/json"]["schema"]["$ref"].as_str();
         let has_foreign_errors = error.is_some_and(|schema| !schema.ends_with("/ErrorBody"));
+
         let needs_record = is_download_or_websocket || !method.is_safe();
-        let exemption = find_override(&self.unaudited, &id, path).filter(|_| needs_record);
+        let exemption = if needs_record {
+            find_override(&self.unaudited, &id, path)
+        } else {
+            None
+        };
+
         if let Some(reason) = exemption {
             operation["x-audit-exempt"] = reason.into();
         }

@@ -36,14 +36,19 @@ pub(crate) struct StreamLimiter(Arc<Mutex<HashMap<String, usize>>>);
 
 /// One open stream counted under a key. Dropping the slot decrements the count.
 #[derive(Debug)]
-struct Slot(StreamLimiter, String);
+struct Slot {
+    limiter: StreamLimiter,
+    key: String,
+}
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let mut counts = lock(&self.0.0);
-        match counts.get_mut(&self.1) {
+        let mut counts = lock(&self.limiter.0);
+        match counts.get_mut(&self.key) {
             Some(count) if *count > 1 => *count -= 1,
-            _ => drop(counts.remove(&self.1)),
+            _ => {
+                counts.remove(&self.key);
+            }
         }
     }
 }
@@ -59,7 +64,10 @@ impl StreamLimiter {
                 .hint("close consoles or event streams, or wait for commands and transfers to end"));
         }
         *count += 1;
-        Ok(Slot(self.clone(), key))
+        Ok(Slot {
+            limiter: self.clone(),
+            key,
+        })
     }
 
     pub(crate) fn open(
@@ -71,7 +79,9 @@ impl StreamLimiter {
         let mut slots = Vec::new();
         // Administrators are exempt, so that they can still open the consoles of a project that has reached
         // its limit.
-        if let Some(tenant) = access.tenant().filter(|_| !access.is_administrator()) {
+        if let Some(tenant) = access.tenant()
+            && !access.is_administrator()
+        {
             slots.push(self.acquire_slot(tenant, MAX_PER_TENANT, "you have")?);
             if let Some(project) = project.filter(|project| access.sees(project.id)) {
                 let holder = format!("project `{}` has", project.name);
@@ -155,10 +165,9 @@ impl OpenStream {
                     error = self.revoked() => tracing::info!(reason = error.message, "a stream was revoked"),
                 }
                 let source = lock(&shared).take();
-                source
-                    .and_then(|source| source.waker)
-                    .into_iter()
-                    .for_each(Waker::wake);
+                if let Some(waker) = source.and_then(|source| source.waker) {
+                    waker.wake();
+                }
                 Ok(())
             });
             Body::new(RevocableBody {

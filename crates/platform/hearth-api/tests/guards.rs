@@ -46,7 +46,12 @@ struct Service {
     chainfire: Chainfire,
     world: TestWorld,
     router: Router,
-    users: [(PrincipalId, String); 3],
+    users: [User; 3],
+}
+
+struct User {
+    id: PrincipalId,
+    authorization: String,
 }
 
 /// Indexes into `Service::users`.
@@ -63,7 +68,10 @@ impl Service {
         let users = [("ada", shop), ("bob", shop), ("root", Node::Root)].map(|(name, scope)| {
             let id = world.user(name).unwrap();
             world.bind(id, Role::Admin, scope);
-            (id, format!("Bearer {}", world.token(id).unwrap()))
+            User {
+                id,
+                authorization: format!("Bearer {}", world.token(id).unwrap()),
+            }
         });
         let authorizer = world.authorizer();
         let requests = RequestStore::new(&chainfire.client, "/test/", &chainfire.tasks, move |parts| {
@@ -99,7 +107,7 @@ impl Service {
             request = request.header("idempotency-key", key);
         }
         let request = request
-            .header("authorization", &self.users[user].1)
+            .header("authorization", &self.users[user].authorization)
             .body(body.into());
         self.router.clone().oneshot(request.unwrap()).await.unwrap()
     }
@@ -125,7 +133,11 @@ impl Service {
 #[tokio::test(flavor = "multi_thread")]
 async fn request_flood_fills_only_its_own_tenants_outbox() {
     let service = Service::start().await;
+
+    // These requests are refused, and only the first 600 refusals are recorded.
     service.flood("PUT /v1/projects/other/things/a", 700).await;
+
+    // Long names fill Ada's outbox.
     let statuses = service
         .flood(&format!("{PUT_THING}{}", "a".repeat(250)), 4000)
         .await;
@@ -135,6 +147,8 @@ async fn request_flood_fills_only_its_own_tenants_outbox() {
     for user in [BOB, ROOT] {
         assert_eq!(service.send(user, PUT_THING, None, "0").await.status(), 200);
     }
+
+    // Empty the outbox as Aegis would, and wait until the server measures it again.
     service
         .chainfire
         .client
@@ -156,6 +170,8 @@ async fn a_tenant_evicts_only_its_own_idempotency_records() {
         response.headers().contains_key("idempotent-replayed")
     };
     assert!(!is_replayed(BOB, 0).await);
+
+    // These responses exceed Ada's size limit, which evicts her oldest record.
     for key in 0..13 {
         assert!(!is_replayed(ADA, key).await);
     }
@@ -167,12 +183,16 @@ async fn a_tenant_evicts_only_its_own_idempotency_records() {
 async fn interrupted_requests_fail_and_are_recorded() {
     let service = Service::start().await;
     let stalled_body = || Body::from_stream(stream::pending::<std::io::Result<Bytes>>());
+
+    // The client disconnects during its upload.
     assert!(
         service
             .send(ADA, PUT_THING, None, stalled_body())
             .now_or_never()
             .is_none()
     );
+
+    // An upload and a download are in progress when their user is disabled.
     let mut pending_request = Box::pin(service.send(ADA, PUT_THING, None, stalled_body()));
     assert!((&mut pending_request).now_or_never().is_none());
     let mut file = service
@@ -182,7 +202,7 @@ async fn interrupted_requests_fail_and_are_recorded() {
         .into_data_stream();
     assert!(file.next().await.unwrap().is_ok());
 
-    service.world.disable(service.users[ADA].0, "ada").unwrap();
+    service.world.disable(service.users[ADA].id, "ada").unwrap();
     assert_eq!(pending_request.await.status(), 401);
     while file.next().await.unwrap().is_ok() {
         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
@@ -198,9 +218,10 @@ async fn interrupted_requests_fail_and_are_recorded() {
         [AuditResult::Unknown, AuditResult::Success, AuditResult::Denied]
     );
 
+    // A revocation also cancels a handler that has not responded yet.
     let mut stalled = Box::pin(service.send(BOB, "GET /v1/late-file", None, ""));
     assert!((&mut stalled).now_or_never().is_none());
-    service.world.disable(service.users[BOB].0, "bob").unwrap();
+    service.world.disable(service.users[BOB].id, "bob").unwrap();
     let response = tokio::time::timeout(std::time::Duration::from_secs(30), stalled).await;
     assert_eq!(response.unwrap().status(), 401);
 }

@@ -90,12 +90,14 @@ fn servers(chainfire: &Chainfire, total: &Total) -> [Router; 2] {
     })
 }
 
-async fn call(
-    server: &Router,
-    request_line: &str,
-    headers: &[(&str, &str)],
-    body: &str,
-) -> (u16, Value, HeaderMap) {
+#[derive(Debug)]
+struct Reply {
+    status: u16,
+    body: Value,
+    headers: HeaderMap,
+}
+
+async fn call(server: &Router, request_line: &str, headers: &[(&str, &str)], body: &str) -> Reply {
     let (method, path) = request_line.split_once(' ').unwrap();
     let request = Request::builder()
         .method(method)
@@ -110,11 +112,11 @@ async fn call(
         .await;
     let (head, body) = response.unwrap().into_parts();
     let body = axum::body::to_bytes(body, usize::MAX).await.unwrap();
-    (
-        head.status.as_u16(),
-        serde_json::from_slice(&body).unwrap(),
-        head.headers,
-    )
+    Reply {
+        status: head.status.as_u16(),
+        body: serde_json::from_slice(&body).unwrap(),
+        headers: head.headers,
+    }
 }
 
 const GET_COUNTER: &str = "GET /v1/counters/a";
@@ -127,26 +129,16 @@ async fn a_request_with_an_idempotency_key_runs_at_most_once() {
     let [server_a, server_b] = &servers(&chainfire, &total);
     let headers_with_key = |user, key| [("user", user), ("idempotency-key", key)];
 
-    assert_eq!(
-        call(server_a, ADD_TO_COUNTER, &[("idempotency-key", "k")], "5")
-            .await
-            .0,
-        401
-    );
-    assert_eq!(
-        call(server_a, ADD_TO_COUNTER, &headers_with_key("a", "not valid"), "5")
-            .await
-            .0,
-        400
-    );
-    assert_eq!(
-        call(server_a, ADD_TO_COUNTER, &headers_with_key("a", "k"), "not JSON")
-            .await
-            .0,
-        400
-    );
+    // Refused requests leave no record.
+    let reply = call(server_a, ADD_TO_COUNTER, &[("idempotency-key", "k")], "5").await;
+    assert_eq!(reply.status, 401);
+    let reply = call(server_a, ADD_TO_COUNTER, &headers_with_key("a", "not valid"), "5").await;
+    assert_eq!(reply.status, 400);
+    let reply = call(server_a, ADD_TO_COUNTER, &headers_with_key("a", "k"), "not JSON").await;
+    assert_eq!(reply.status, 400);
     assert!(chainfire.client.list("/test/").await.unwrap().kvs.is_empty());
 
+    // Of four concurrent copies, one runs and three are replayed.
     let headers = headers_with_key("a", "k");
     let responses = futures::future::join_all(
         [server_a, server_b, server_a, server_b].map(|server| call(server, ADD_TO_COUNTER, &headers, "5")),
@@ -155,38 +147,29 @@ async fn a_request_with_an_idempotency_key_runs_at_most_once() {
     assert!(
         responses
             .iter()
-            .all(|(status, body, _)| *status == 200 && body["sum"] == 5),
+            .all(|reply| reply.status == 200 && reply.body["sum"] == 5),
         "{responses:?}"
     );
     assert_eq!(
         responses
             .iter()
-            .filter(|(.., headers)| headers.contains_key("idempotent-replayed"))
+            .filter(|reply| reply.headers.contains_key("idempotent-replayed"))
             .count(),
         3
     );
-    assert_eq!(
-        call(server_b, ADD_TO_COUNTER, &headers_with_key("a", "k"), "6")
-            .await
-            .0,
-        409
-    );
-    assert_eq!(
-        call(server_b, ADD_TO_COUNTER, &headers_with_key("b", "k"), "5")
-            .await
-            .1["total"],
-        10
-    );
 
+    // A key is bound to its request, and is scoped to its user.
+    let reply = call(server_b, ADD_TO_COUNTER, &headers_with_key("a", "k"), "6").await;
+    assert_eq!(reply.status, 409);
+    let reply = call(server_b, ADD_TO_COUNTER, &headers_with_key("b", "k"), "5").await;
+    assert_eq!(reply.body["total"], 10);
+
+    // After a server error the outcome is unknown, so a retry does not run.
     let flaky = "PUT /v1/counters/flaky/add";
-    assert_eq!(
-        call(server_a, flaky, &headers_with_key("a", "f"), "1").await.0,
-        503
-    );
-    assert_eq!(
-        call(server_b, flaky, &headers_with_key("a", "f"), "1").await.0,
-        409
-    );
+    let reply = call(server_a, flaky, &headers_with_key("a", "f"), "1").await;
+    assert_eq!(reply.status, 503);
+    let reply = call(server_b, flaky, &headers_with_key("a", "f"), "1").await;
+    assert_eq!(reply.status, 409);
     assert_eq!(total.load(SeqCst), 11);
     let records = chainfire.client.list("/test/").await.unwrap().kvs;
     assert_eq!(records.iter().filter(|record| record.lease != 0).count(), 3);
@@ -197,7 +180,7 @@ async fn only_one_of_concurrent_updates_with_the_same_etag_succeeds() {
     let chainfire = Chainfire::start().await;
     let total = Total::default();
     let [server_a, server_b] = &servers(&chainfire, &total);
-    let (.., headers) = call(server_a, GET_COUNTER, &[], "").await;
+    let Reply { headers, .. } = call(server_a, GET_COUNTER, &[], "").await;
     let conditional = [("user", "a"), ("if-match", headers["etag"].to_str().unwrap())];
 
     let responses = futures::future::join_all(
@@ -205,20 +188,18 @@ async fn only_one_of_concurrent_updates_with_the_same_etag_succeeds() {
             .map(|server| call(server, ADD_TO_COUNTER, &conditional, "1")),
     )
     .await;
-    let mut statuses: Vec<u16> = responses.iter().map(|response| response.0).collect();
+    let mut statuses: Vec<u16> = responses.iter().map(|response| response.status).collect();
     statuses.sort_unstable();
-    assert_eq!((statuses, total.load(SeqCst)), (vec![200, 412, 412, 412], 1));
-    assert_eq!(
-        call(
-            server_a,
-            ADD_TO_COUNTER,
-            &[("user", "a"), ("if-match", "\"x\", *")],
-            "1"
-        )
-        .await
-        .0,
-        200
-    );
+    assert_eq!(statuses, vec![200, 412, 412, 412]);
+    assert_eq!(total.load(SeqCst), 1);
+    let reply = call(
+        server_a,
+        ADD_TO_COUNTER,
+        &[("user", "a"), ("if-match", "\"x\", *")],
+        "1",
+    )
+    .await;
+    assert_eq!(reply.status, 200);
     assert!(chainfire.client.list("/test/").await.unwrap().kvs.is_empty());
 }
 
@@ -232,16 +213,20 @@ async fn responses_and_errors_match_the_served_document() {
         "history": [{"when_s": 86_400, "time": "1970-01-02T00:00:00Z"}],
         "user_data": {"when_s": 1},
     });
-    assert_eq!(call(server, GET_COUNTER, &[], "").await.1, expected);
-    let (status, body, headers) = call(server, "DELETE /v1/counters/a", &[], "").await;
-    assert_eq!((status, &body["error"]["kind"]), (405, &json!("unimplemented")));
+    let reply = call(server, GET_COUNTER, &[], "").await;
+    assert_eq!(reply.body, expected);
+    let Reply {
+        status,
+        body,
+        headers,
+    } = call(server, "DELETE /v1/counters/a", &[], "").await;
+    assert_eq!(status, 405);
+    assert_eq!(&body["error"]["kind"], &json!("unimplemented"));
     assert_eq!(headers["allow"], "GET,HEAD");
-    assert_eq!(
-        call(server, "GET /v1/nothing", &[], "").await.1["error"]["kind"],
-        "not_found"
-    );
+    let reply = call(server, "GET /v1/nothing", &[], "").await;
+    assert_eq!(reply.body["error"]["kind"], "not_found");
 
-    let (_, document, _) = call(server, "GET /openapi.json", &[], "").await;
+    let document = call(server, "GET /openapi.json", &[], "").await.body;
     assert_eq!(document, api().into_document());
     assert_eq!(hearth_api::lint(&document), [""; 0]);
     assert_eq!(

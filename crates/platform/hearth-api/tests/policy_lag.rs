@@ -116,10 +116,19 @@ impl Service {
     }
 }
 
-fn project(organisation: OrganisationId, name: &str) -> (ProjectId, (String, Value)) {
+struct Project {
+    id: ProjectId,
+    /// The key and value to store in Chainfire.
+    record: (String, Value),
+}
+
+fn project(organisation: OrganisationId, name: &str) -> Project {
     let id = ProjectId::from_uuid(Uuid::now_v7());
     let record = json!({"v": records::VERSION, "name": name, "organisation": organisation});
-    (id, (records::project_key(id), record))
+    Project {
+        id,
+        record: (records::project_key(id), record),
+    }
 }
 
 fn binding(user: PrincipalId, node: Node) -> (String, Value) {
@@ -151,18 +160,18 @@ async fn new_key_project_and_membership_take_effect_immediately() {
             records::api_key_key(key),
             json!(world.authorizer().snapshot().api_key(key)),
         ),
-        shop.1,
-        binding(user, Node::Project(shop.0)),
+        shop.record,
+        binding(user, Node::Project(shop.id)),
     ];
-    let new_project = [blog.1, binding(user, Node::Project(blog.0))];
-    let new_member = [binding(user, Node::Project(foreign.0))];
-    let statuses = [
-        service.status_after(&new_key, &secret, "shop").await,
-        service.status_after(&new_project, &secret, "blog").await,
-        service.status_after(&[foreign.1], &secret, "foreign").await,
-        service.status_after(&new_member, &secret, "foreign").await,
-        service.status_after(&[], &secret, "missing").await,
-        service.status_after(&[], &unknown_secret, "shop").await,
-    ];
-    assert_eq!(statuses, [200, 200, 404, 200, 404, 401]);
+    let new_project = [blog.record, binding(user, Node::Project(blog.id))];
+    let new_member = [binding(user, Node::Project(foreign.id))];
+    assert_eq!(service.status_after(&new_key, &secret, "shop").await, 200);
+    assert_eq!(service.status_after(&new_project, &secret, "blog").await, 200);
+    assert_eq!(
+        service.status_after(&[foreign.record], &secret, "foreign").await,
+        404
+    );
+    assert_eq!(service.status_after(&new_member, &secret, "foreign").await, 200);
+    assert_eq!(service.status_after(&[], &secret, "missing").await, 404);
+    assert_eq!(service.status_after(&[], &unknown_secret, "shop").await, 401);
 }

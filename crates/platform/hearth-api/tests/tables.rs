@@ -26,10 +26,9 @@ async fn concurrent_updates_are_not_lost_and_pages_are_contiguous() {
     chainfire.client.put("/counters0", "outside").await.unwrap();
 
     let (first, has_more) = table.page(None, 1).await.unwrap();
-    assert_eq!(
-        (first[0].name.as_str(), first[0].value, has_more),
-        ("a", 12, true)
-    );
+    assert_eq!(first[0].name.as_str(), "a");
+    assert_eq!(first[0].value, 12);
+    assert!(has_more);
     let (rest, has_more) = table.page(Some("a"), 2).await.unwrap();
     assert!(!has_more);
     assert_eq!([first, rest].concat(), table.list().await.unwrap());

@@ -137,7 +137,8 @@ impl Backend {
         let mut pool = self.pool();
         pool.retain(|(connection, last_used)| !connection.is_closed() && last_used.elapsed() < IDLE_TIMEOUT);
         let index = pool.iter().rposition(|(connection, _)| connection.is_ready())?;
-        Some(pool.remove(index).0)
+        let (connection, _) = pool.remove(index);
+        Some(connection)
     }
 
     fn return_to_pool(&self, connection: SendRequest<Body>) {
@@ -160,7 +161,8 @@ impl Backend {
         let stream = stream.map_err(std::io::Error::from)??;
         // Check the peer's identity before sending users' tokens. The TLS handshake is not enough, because
         // every certificate in the cluster is valid for 127.0.0.1.
-        let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let (_, session) = stream.get_ref();
+        let leaf = session.peer_certificates().and_then(<[_]>::first);
         let peer_path = leaf
             .and_then(peer_identity)
             .map(|peer| peer.path)

@@ -64,18 +64,21 @@ impl Catalog {
         let fetched = join_all(backends.iter().map(fetch)).await;
         let mut new = Snapshot::default();
         for (index, (backend, fetched)) in backends.iter().zip(fetched).enumerate() {
-            let document = fetched.map(Arc::new).or_else(|error| {
-                tracing::debug!(
-                    service = backend.name,
-                    error = chain(&*error),
-                    "no OpenAPI document"
-                );
-                old.documents.get(index).cloned().flatten().ok_or(())
-            });
-            if let Ok(document) = &document {
+            let document = match fetched {
+                Ok(document) => Some(Arc::new(document)),
+                Err(error) => {
+                    tracing::debug!(
+                        service = backend.name,
+                        error = chain(&*error),
+                        "no OpenAPI document"
+                    );
+                    old.documents.get(index).cloned().flatten()
+                }
+            };
+            if let Some(document) = &document {
                 new.routes.add(index, document);
             }
-            new.documents.push(document.ok());
+            new.documents.push(document);
         }
         let new = Arc::new(new);
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = new.clone();

@@ -137,12 +137,20 @@ pub(crate) mod tests {
 
     pub(crate) const NAME: &str = "cloud.example.com";
 
+    pub(crate) struct PemPair {
+        pub(crate) certificate: String,
+        pub(crate) key: String,
+    }
+
     /// Returns a self-signed certificate and its key.
-    pub(crate) fn issue(name: &str, expiry_year: i32) -> (String, String) {
+    pub(crate) fn issue(name: &str, expiry_year: i32) -> PemPair {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new([name.to_owned()]).unwrap();
         params.not_after = rcgen::date_time_ymd(expiry_year, 1, 1);
-        (params.self_signed(&key).unwrap().pem(), key.serialize_pem())
+        PemPair {
+            certificate: params.self_signed(&key).unwrap().pem(),
+            key: key.serialize_pem(),
+        }
     }
 
     pub(crate) fn write(directory: &Path, certificate: &str, key: &str) -> CertificateFiles {
@@ -164,9 +172,12 @@ pub(crate) mod tests {
 
     #[test]
     fn a_chain_loads_regardless_of_formatting_and_order() {
-        let (leaf, key) = issue("*.example.com", 3000);
-        let middle = issue("middle", 3000).0;
-        let root = issue("root", 3000).0;
+        let PemPair {
+            certificate: leaf,
+            key,
+        } = issue("*.example.com", 3000);
+        let middle = issue("middle", 3000).certificate;
+        let root = issue("root", 3000).certificate;
         let chain = format!("{leaf}{middle}{root}");
         let expected = load(&chain, &key).unwrap();
         assert_eq!(expected.len(), 3);
@@ -216,19 +227,26 @@ pub(crate) mod tests {
 
     #[test]
     fn a_bad_pair_is_refused_with_its_cause() {
-        let (leaf, key) = issue(NAME, 3000);
+        let PemPair {
+            certificate: leaf,
+            key,
+        } = issue(NAME, 3000);
         let expired = issue(NAME, 2001);
         let foreign = issue("other.example.com", 3000);
         let encrypted = key.replace("PRIVATE", "ENCRYPTED PRIVATE");
         for (certificate, key, cause) in [
-            (&*leaf, &*foreign.1, "no certificate that matches the key"),
+            (&*leaf, &*foreign.key, "no certificate that matches the key"),
             (&key, &leaf, "contains no PEM certificate"),
             (&leaf, "", "contains no PEM private key"),
             (&leaf[..200], &key, "truncated"),
             ("0\u{2}\0", &key, "binary"),
             (&leaf, &encrypted, "is encrypted"),
-            (&expired.0, &expired.1, "expired"),
-            (&foreign.0, &foreign.1, "does not list `cloud.example.com`"),
+            (&expired.certificate, &expired.key, "expired"),
+            (
+                &foreign.certificate,
+                &foreign.key,
+                "does not list `cloud.example.com`",
+            ),
         ] {
             let error = load(certificate, key).unwrap_err();
             assert!(error.contains(cause) && error.contains(".pem`"), "{error}");

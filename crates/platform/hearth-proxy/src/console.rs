@@ -36,7 +36,8 @@ pub(crate) fn serve(assets: &[Asset], method: &Method, path: &str, headers: &Hea
     let find = |path: &str| assets.iter().find(|asset| asset.path == path);
     let is_hashed = path.starts_with(HASHED_ASSETS_DIR);
     // An unknown path outside the assets directory is a client-side route, so it gets the index page.
-    let Some(asset) = find(path).or_else(|| find(INDEX).filter(|_| !is_hashed)) else {
+    let fallback = || if is_hashed { None } else { find(INDEX) };
+    let Some(asset) = find(path).or_else(fallback) else {
         return Some(StatusCode::NOT_FOUND.into_response());
     };
     let caching = if is_hashed {
@@ -67,9 +68,10 @@ fn accepts(headers: &HeaderMap, name: &header::HeaderName, token: &str) -> bool 
         .iter()
         .filter_map(|value| value.to_str().ok());
     values.flat_map(|value| value.split(',')).any(|item| {
-        let (value, weight) = item.split_once(';').unwrap_or((item, ""));
-        let weight = weight.trim().strip_prefix("q=");
-        value.trim() == token && weight.is_none_or(|weight| !weight.trim_matches(['0', '.']).is_empty())
+        let (value, parameter) = item.split_once(';').unwrap_or((item, ""));
+        let weight = parameter.trim().strip_prefix("q=");
+        let is_zero = weight.is_some_and(|weight| weight.trim_matches(['0', '.']).is_empty());
+        value.trim() == token && !is_zero
     })
 }
 

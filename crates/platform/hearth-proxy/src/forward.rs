@@ -71,9 +71,9 @@ impl Forwarder {
         let (mut head, body) = request.into_parts();
         let protocol = head.headers.get(header::UPGRADE);
         let is_websocket = protocol.is_some_and(|name| name.as_bytes().eq_ignore_ascii_case(b"websocket"));
-        let upgrade = head.extensions.remove::<OnUpgrade>().filter(|_| is_websocket);
+        let upgrade = head.extensions.remove::<OnUpgrade>();
         rewrite(&mut head, target, client);
-        if let Some(upgrade) = upgrade {
+        if is_websocket && let Some(upgrade) = upgrade {
             return self.websocket(backend, head, upgrade).await;
         }
         let response = backend.send(Request::from_parts(head, body)).await;
@@ -149,10 +149,12 @@ async fn tunnel(
 }
 
 fn redirect_address(response: &http::Response<Incoming>) -> Option<std::net::SocketAddr> {
+    if response.status() != StatusCode::TEMPORARY_REDIRECT {
+        return None;
+    }
     let location = response.headers().get(header::LOCATION)?;
     let location = Uri::try_from(location.as_bytes()).ok()?;
-    let address = location.authority()?.as_str().parse().ok();
-    address.filter(|_| response.status() == StatusCode::TEMPORARY_REDIRECT)
+    location.authority()?.as_str().parse().ok()
 }
 
 fn set_upgrade(headers: &mut HeaderMap) {
@@ -173,27 +175,27 @@ fn rewrite(head: &mut Parts, target: Uri, client: IpAddr) {
         .iter()
         .map(HeaderValue::as_bytes)
         .collect();
-    let cookie = (cookies.len() > 1).then(|| cookies.join(&b"; "[..]));
-    let replacements = [
-        (header::COOKIE, cookie),
-        (
-            header::HOST,
-            head.uri.authority().map(|host| host.as_str().into()),
-        ),
-        (
-            REQUEST_ID,
-            head.extensions.get::<RequestId>().map(|id| id.0.as_str().into()),
-        ),
-        (CLIENT_ADDRESS, Some(client.to_string().into())),
-    ];
-    for (name, value) in replacements {
-        if let Some(Ok(value)) = value.map(HeaderValue::try_from) {
-            headers.insert(name, value);
-        }
+    if cookies.len() > 1 {
+        let joined = cookies.join(&b"; "[..]);
+        set_if_valid(headers, header::COOKIE, joined);
     }
+    if let Some(host) = head.uri.authority() {
+        set_if_valid(headers, header::HOST, host.as_str());
+    }
+    if let Some(RequestId(id)) = head.extensions.get() {
+        set_if_valid(headers, REQUEST_ID, id.as_str());
+    }
+    set_if_valid(headers, CLIENT_ADDRESS, client.to_string());
+
     head.uri = target;
     head.version = Version::HTTP_11;
     head.extensions.clear();
+}
+
+fn set_if_valid(headers: &mut HeaderMap, name: header::HeaderName, value: impl TryInto<HeaderValue>) {
+    if let Ok(value) = value.try_into() {
+        headers.insert(name, value);
+    }
 }
 
 fn remove_hop_by_hop(headers: &mut HeaderMap) {

@@ -52,6 +52,7 @@ pub(crate) fn merge(documents: &[(&str, &Value)]) -> Value {
 #[derive(Default)]
 struct MergedDocument {
     paths: Map<String, Value>,
+    /// The path templates without their parameter names, which detect colliding paths.
     shapes: BTreeSet<Vec<Option<String>>>,
     operation_ids: BTreeSet<String>,
     components: Components,
@@ -99,7 +100,10 @@ impl MergedDocument {
         let mut renames = Renames::new();
         loop {
             let collision = components.iter().find(|(key, component)| {
-                let existing = self.components.get(*key).filter(|_| !renames.contains_key(*key));
+                if renames.contains_key(*key) {
+                    return false;
+                }
+                let existing = self.components.get(*key);
                 existing.is_some_and(|existing| *existing != apply_renames(component, &renames))
             });
             let Some((key, _)) = collision else {

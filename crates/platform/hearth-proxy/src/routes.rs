@@ -1,10 +1,15 @@
 //! Maps request paths to services, based on the services' OpenAPI documents.
 
+use std::cmp::Reverse;
+
 use serde_json::Value;
 
 /// `/services/NAME/PATH` is routed to `PATH` on the service `NAME`, even if another service normally owns
 /// `PATH`.
 pub(crate) const SERVICE_PREFIX: &str = "/services/";
+
+/// The index of the backend that receives the paths which match no template.
+pub(crate) const DEFAULT_BACKEND: usize = 0;
 
 /// The path templates of all services.
 #[derive(Debug, Default)]
@@ -15,6 +20,35 @@ struct Route {
     /// The template's segments; `None` stands for a parameter.
     segments: Vec<Option<String>>,
     backend: usize,
+}
+
+/// How well a route matches a path. The fields are compared in this order, and the greatest rank wins.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    shared_segments: usize,
+    exact: bool,
+    shared_literals: usize,
+}
+
+impl Route {
+    fn rank(&self, path: &[&str]) -> Rank {
+        let mut shared_segments = 0;
+        let mut shared_literals = 0;
+        for (expected, actual) in self.segments.iter().zip(path) {
+            if let Some(literal) = expected {
+                if literal != actual {
+                    break;
+                }
+                shared_literals += 1;
+            }
+            shared_segments += 1;
+        }
+        Rank {
+            shared_segments,
+            exact: shared_segments == path.len() && shared_segments == self.segments.len(),
+            shared_literals,
+        }
+    }
 }
 
 /// The result of a lookup.
@@ -48,24 +82,17 @@ impl Routes {
     /// gets that service's error. A literal segment beats a parameter, and a tie goes to the earlier service.
     pub(crate) fn find(&self, path: &str) -> Match {
         let segments: Vec<&str> = path.split('/').skip(1).collect();
-        let ranked = self.0.iter().map(|route| {
-            let pairs = route.segments.iter().zip(&segments);
-            let shared = pairs.take_while(|(expected, actual)| {
-                expected.as_deref().is_none_or(|expected| expected == **actual)
-            });
-            let (count, literals) = shared.fold((0, 0), |(count, literals), (expected, _)| {
-                (count + 1, literals + usize::from(expected.is_some()))
-            });
-            let exact = count == segments.len() && count == route.segments.len();
-            (count, exact, literals, std::cmp::Reverse(route.backend))
-        });
+        let ranked = self
+            .0
+            .iter()
+            .map(|route| (route.rank(&segments), Reverse(route.backend)));
         match ranked.max() {
-            Some((1.., exact, _, backend)) => Match {
-                backend: backend.0,
-                exact,
+            Some((rank, Reverse(backend))) if rank.shared_segments > 0 => Match {
+                backend,
+                exact: rank.exact,
             },
             _ => Match {
-                backend: 0,
+                backend: DEFAULT_BACKEND,
                 exact: false,
             },
         }

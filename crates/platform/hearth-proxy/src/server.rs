@@ -26,7 +26,7 @@ use crate::config::{Api, Config};
 use crate::console::{self, Asset};
 use crate::forward::{Forwarder, unavailable};
 use crate::merge::merge;
-use crate::routes::SERVICE_PREFIX;
+use crate::routes::{DEFAULT_BACKEND, SERVICE_PREFIX};
 use crate::session::{self, AEGIS, Session};
 use crate::tls::{PublicCertificate, server_config};
 
@@ -85,6 +85,7 @@ pub fn run_with_console(config: Config, tasks: Tasks, console: &'static [Asset])
         if api.backends.is_empty() {
             return Err(ServerError::Config("`backends` is empty"));
         }
+
         let public = public_certificate(&api)?;
         let tls = server_config(identity.clone(), public.clone()).map_err(TlsError::Setup)?;
         let listener = Listener::bind_with(api.listen, config.service.address).await?;
@@ -106,18 +107,8 @@ pub fn run_with_console(config: Config, tasks: Tasks, console: &'static [Asset])
             let help = "Forwarded requests by service and HTTP status";
             registry.register("api_requests", help, proxy.requests.clone());
         });
-        let router = Router::new()
-            .route("/.well-known/hearth", get(discovery))
-            .route("/openapi.json", get(openapi))
-            .route("/healthz", get(livez))
-            .route("/livez", get(livez))
-            .route("/health", get(readyz))
-            .route("/readyz", get(readyz))
-            .route("/metrics", get(metrics))
-            .route("/version", get(version))
-            .merge(crate::downloads::router(proxy.api.downloads_dir.clone()))
-            .fallback(dispatch)
-            .with_state(proxy.clone());
+
+        let router = router(&proxy);
         let options = ServeOptions::tls(identity, ClientAuth::Optional);
         let stop = tasks.clone();
         tasks.spawn("port", Kind::Critical, async move {
@@ -127,6 +118,21 @@ pub fn run_with_console(config: Config, tasks: Tasks, console: &'static [Asset])
         });
         Ok(())
     })
+}
+
+fn router(proxy: &Arc<Proxy>) -> Router {
+    Router::new()
+        .route("/.well-known/hearth", get(discovery))
+        .route("/openapi.json", get(openapi))
+        .route("/healthz", get(livez))
+        .route("/livez", get(livez))
+        .route("/health", get(readyz))
+        .route("/readyz", get(readyz))
+        .route("/metrics", get(metrics))
+        .route("/version", get(version))
+        .merge(crate::downloads::router(proxy.api.downloads_dir.clone()))
+        .fallback(dispatch)
+        .with_state(proxy.clone())
 }
 
 fn public_certificate(api: &Api) -> Result<Option<Arc<PublicCertificate>>, ServerError> {
@@ -233,6 +239,8 @@ async fn dispatch(
     ) {
         return Ok(file);
     }
+
+    // gRPC is never forwarded.
     let content_type = request.headers().get(header::CONTENT_TYPE);
     let is_grpc = content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
     let target = request
@@ -243,6 +251,8 @@ async fn dispatch(
         return Ok(StatusCode::NOT_FOUND.into_response());
     }
     let client = client_address::resolve(peer.ip(), request.headers(), &proxy.api.trusted_proxies)?;
+
+    // Choose the backend by its name in the path, or else by the documented routes.
     let (index, target, missing_service) = match target.strip_prefix(SERVICE_PREFIX) {
         Some(rest) => {
             let (name, target) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
@@ -261,6 +271,7 @@ async fn dispatch(
         "/openapi.json" => return proxy.service_document(index, &backend.name).await,
         _ => {}
     }
+
     let response = proxy.forward(backend, target, client, request).await;
     let response = response.unwrap_or_else(IntoResponse::into_response);
     let labels = [
@@ -332,15 +343,19 @@ impl Proxy {
     /// service that may own it because its document is missing.
     async fn route(&self, path: &str) -> Result<(usize, Option<&str>), ApiError> {
         let mut snapshot = self.catalog.current();
-        if snapshot.document(0).is_none() || !snapshot.routes.find(path).exact {
+        if snapshot.document(DEFAULT_BACKEND).is_none() || !snapshot.routes.find(path).exact {
             snapshot = self.catalog.refresh_if_stale(&self.backends).await;
         }
         // The first service takes precedence on shared paths, so no route is certain without its document.
-        if snapshot.document(0).is_none() {
-            return Err(unavailable(self.backend_name(0)));
+        if snapshot.document(DEFAULT_BACKEND).is_none() {
+            return Err(unavailable(self.backend_name(DEFAULT_BACKEND)));
         }
         let route_match = snapshot.routes.find(path);
-        let missing_backend = snapshot.first_missing().filter(|_| !route_match.exact);
+        let missing_backend = if route_match.exact {
+            None
+        } else {
+            snapshot.first_missing()
+        };
         Ok((
             route_match.backend,
             missing_backend.map(|index| self.backend_name(index)),

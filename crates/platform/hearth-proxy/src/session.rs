@@ -39,8 +39,10 @@ impl Session {
         public_url: Option<&str>,
     ) -> Result<Option<Self>, ApiError> {
         let headers = request.headers();
-        let applies = path.starts_with(API_PREFIX) && !headers.contains_key(header::AUTHORIZATION);
-        let Some(cookie) = session_cookie(headers).filter(|_| applies) else {
+        if !path.starts_with(API_PREFIX) || headers.contains_key(header::AUTHORIZATION) {
+            return Ok(None);
+        }
+        let Some(cookie) = session_cookie(headers) else {
             return Ok(None);
         };
         let denied = |message: &str| {
@@ -80,6 +82,7 @@ impl Session {
         if let Ok(address) = HeaderValue::try_from(client.to_string()) {
             exchange.headers_mut().insert(CLIENT_ADDRESS, address);
         }
+
         let response = aegis.call(exchange, EXCHANGE_TIMEOUT).await;
         let token = match response.map_err(|error| unavailable(AEGIS).source(error))? {
             (StatusCode::OK, token) => token,
@@ -93,6 +96,7 @@ impl Session {
                 return Err(ApiError::new(ErrorKind::Unavailable, message).hint("retry, or use another node"));
             }
         };
+
         let mut bearer = HeaderValue::try_from([b"Bearer ".as_slice(), &token].concat())
             .map_err(|error| ApiError::internal("reading a session's token", error))?;
         bearer.set_sensitive(true);
@@ -166,8 +170,15 @@ mod tests {
 
     const SAME_ORIGIN: (&str, &str) = ("origin", "https://cloud.test:8440");
 
-    /// Returns whether the session is used, or `None` if the request is rejected.
-    fn outcome(method: &str, path: &str, extra_headers: &[(&str, &str)]) -> Option<bool> {
+    /// What the proxy does with a request's session cookie.
+    #[derive(Debug, PartialEq)]
+    enum Outcome {
+        Used,
+        Ignored,
+        Refused,
+    }
+
+    fn outcome(method: &str, path: &str, extra_headers: &[(&str, &str)]) -> Outcome {
         let mut request = http::Request::builder().method(method).uri(path);
         let common_headers = [
             ("host", "cloud.test:8440"),
@@ -181,30 +192,38 @@ mod tests {
             path,
             Some("https://public.test/"),
         );
-        session.ok().map(|session| session.is_some())
+        match session {
+            Ok(Some(_)) => Outcome::Used,
+            Ok(None) => Outcome::Ignored,
+            Err(_) => Outcome::Refused,
+        }
     }
 
     #[test]
     fn writes_and_websockets_require_the_same_origin() {
         let websocket = ("upgrade", "websocket");
-        assert_eq!(outcome("POST", "/v1/x", &[SAME_ORIGIN]), Some(true));
+        assert_eq!(outcome("POST", "/v1/x", &[SAME_ORIGIN]), Outcome::Used);
         assert_eq!(
             outcome("POST", "/v1/x", &[("origin", "https://public.test")]),
-            Some(true)
+            Outcome::Used
         );
-        assert_eq!(outcome("GET", "/v1/x", &[SAME_ORIGIN, websocket]), Some(true));
-        assert_eq!(outcome("DELETE", "/v1/x", &[]), None);
-        assert_eq!(outcome("GET", "/v1/x", &[websocket]), None);
+        assert_eq!(outcome("GET", "/v1/x", &[SAME_ORIGIN, websocket]), Outcome::Used);
+        assert_eq!(outcome("DELETE", "/v1/x", &[]), Outcome::Refused);
+        assert_eq!(outcome("GET", "/v1/x", &[websocket]), Outcome::Refused);
         for other in [
             "null",
             "https://cloud.test",
             "http://cloud.test:8440",
             "https://vm.cloud.test:8440",
         ] {
-            assert_eq!(outcome("POST", "/v1/x", &[("origin", other)]), None, "{other}");
+            assert_eq!(
+                outcome("POST", "/v1/x", &[("origin", other)]),
+                Outcome::Refused,
+                "{other}"
+            );
             assert_eq!(
                 outcome("GET", "/v1/x", &[("origin", other), websocket]),
-                None,
+                Outcome::Refused,
                 "{other}"
             );
         }
@@ -213,10 +232,10 @@ mod tests {
     #[test]
     fn reads_from_other_sites_are_refused() {
         for (site, expected) in [
-            ("same-origin", Some(true)),
-            ("none", Some(true)),
-            ("same-site", None),
-            ("cross-site", None),
+            ("same-origin", Outcome::Used),
+            ("none", Outcome::Used),
+            ("same-site", Outcome::Refused),
+            ("cross-site", Outcome::Refused),
         ] {
             assert_eq!(
                 outcome("GET", "/v1/x", &[("sec-fetch-site", site)]),
@@ -230,13 +249,13 @@ mod tests {
     fn the_session_is_only_for_api_requests_without_other_credentials() {
         assert_eq!(
             outcome("POST", "/v1/x", &[("authorization", "Bearer x")]),
-            Some(false)
+            Outcome::Ignored
         );
-        assert_eq!(outcome("POST", "/oauth2/token", &[SAME_ORIGIN]), Some(false));
+        assert_eq!(outcome("POST", "/oauth2/token", &[SAME_ORIGIN]), Outcome::Ignored);
         assert_eq!(
             outcome("GET", "/v1/x", &[("cookie", "__Host-hearth=second")]),
-            Some(false)
+            Outcome::Ignored
         );
-        assert_eq!(outcome("POST", TOKENS_PATH, &[SAME_ORIGIN]), None);
+        assert_eq!(outcome("POST", TOKENS_PATH, &[SAME_ORIGIN]), Outcome::Refused);
     }
 }

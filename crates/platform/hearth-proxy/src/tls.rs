@@ -40,7 +40,10 @@ impl PublicCertificate {
     /// Returns the load error if no certificate has been loaded since startup.
     pub(crate) fn problem(&self) -> Option<String> {
         let state = self.state();
-        state.error.clone().filter(|_| state.current.is_none())
+        if state.current.is_some() {
+            return None;
+        }
+        state.error.clone()
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -124,7 +127,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let first = issue(NAME, 3000);
         let second = issue(NAME, 3000);
-        let public = PublicCertificate::new(write(directory.path(), "", &first.1));
+        let public = PublicCertificate::new(write(directory.path(), "", &first.key));
         assert!(public.problem().unwrap().contains("no PEM certificate"));
         let served_after = |certificate: &str, key: &str| {
             write(directory.path(), certificate, key);
@@ -132,8 +135,8 @@ mod tests {
             assert_eq!(public.problem(), None);
             public.state().current.clone().unwrap().cert.clone()
         };
-        let old = served_after(&first.0, &first.1);
-        assert_eq!(served_after(&second.0, &first.1), old);
-        assert_ne!(served_after(&second.0, &second.1), old);
+        let old = served_after(&first.certificate, &first.key);
+        assert_eq!(served_after(&second.certificate, &first.key), old);
+        assert_ne!(served_after(&second.certificate, &second.key), old);
     }
 }

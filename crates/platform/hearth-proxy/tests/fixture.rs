@@ -8,6 +8,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use hearth_proxy::Config;
 use hearth_service::config::TlsConfig;
+use hearth_service::http_client;
 use hearth_service::pki::{Authority, LEAF_LIFETIME, LeafRequest};
 use hearth_service::server::{Listener, ServeOptions, serve};
 use hearth_service::tasks::{Kind, Tasks};
@@ -108,7 +109,7 @@ impl Fixture {
 
     /// Returns a client that trusts the CA file `ca` and resolves `cloud.example.com` to the proxy.
     pub(crate) fn client(&self, ca: &str) -> reqwest::Client {
-        reqwest::Client::builder()
+        http_client::internet()
             .tls_backend_preconfigured(rustls::ClientConfig::clone(&self.tls(ca)))
             .resolve("cloud.example.com", self.address)
             .no_proxy()
@@ -118,6 +119,16 @@ impl Fixture {
 
     pub(crate) fn url(&self, path: &str) -> String {
         format!("https://{}{path}", self.address)
+    }
+
+    pub(crate) async fn get_status(&self, path: &str) -> u16 {
+        let (status, _) = self.get(path).await;
+        status
+    }
+
+    pub(crate) async fn get_body(&self, path: &str) -> String {
+        let (_, body) = self.get(path).await;
+        body
     }
 
     pub(crate) async fn get(&self, path: &str) -> (u16, String) {

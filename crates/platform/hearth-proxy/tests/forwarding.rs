@@ -46,11 +46,13 @@ async fn routes_are_learned_from_services_that_start_later() {
     fixture
         .start_proxy(&[("aegis", aegis), ("flashdns", dns)], json!({}))
         .await;
+
+    // While FlashDNS is down, Aegis's routes work and whatever needs FlashDNS is unavailable.
     assert_eq!(
         fixture.get("/v1/keys?a=%2F").await,
         (200, "aegis /v1/keys?a=%2F".into())
     );
-    assert_eq!(fixture.get("/healthz").await.0, 200);
+    assert_eq!(fixture.get_status("/healthz").await, 200);
     for path in [
         "/v1/zones/z",
         "/readyz",
@@ -64,29 +66,29 @@ async fn routes_are_learned_from_services_that_start_later() {
         );
     }
 
+    // Once FlashDNS runs, its routes work too. Aegis keeps the path that both have.
     let router = echo_router("dns", "/v1/keys").merge(echo_router("dns", "/v1/zones/{zone}"));
     fixture
         .start_service("flashdns", dns, &["/v1/keys", "/v1/zones/{zone}"], router)
         .await;
     wait::until_async("the proxy is ready", Duration::from_secs(60), async || {
-        fixture.get("/readyz").await.0 == 200 && fixture.get("/openapi.json").await.0 == 200
+        fixture.get_status("/readyz").await == 200 && fixture.get_status("/openapi.json").await == 200
     })
     .await;
-    assert_eq!(fixture.get("/v1/zones/z").await.1, "dns /v1/zones/z");
-    assert_eq!(fixture.get("/v1/keys").await.1, "aegis /v1/keys");
+    assert_eq!(fixture.get_body("/v1/zones/z").await, "dns /v1/zones/z");
+    assert_eq!(fixture.get_body("/v1/keys").await, "aegis /v1/keys");
     assert_eq!(
-        fixture.get("/services/flashdns/v1/keys?b").await.1,
+        fixture.get_body("/services/flashdns/v1/keys?b").await,
         "dns /v1/keys?b"
     );
     assert!(
         fixture
-            .get("/openapi.json")
+            .get_body("/openapi.json")
             .await
-            .1
             .contains("/services/flashdns/v1/keys")
     );
     let dns_document: Value =
-        serde_json::from_str(&fixture.get("/services/flashdns/openapi.json").await.1).unwrap();
+        serde_json::from_str(&fixture.get_body("/services/flashdns/openapi.json").await).unwrap();
     assert_eq!(dns_document["servers"][0]["url"], "/services/flashdns");
     for path in [
         "/v1/nothing",
@@ -94,9 +96,10 @@ async fn routes_are_learned_from_services_that_start_later() {
         "/services/aegis",
         "/services/aegis/metrics",
     ] {
-        assert_eq!(fixture.get(path).await.0, 404, "{path}");
+        assert_eq!(fixture.get_status(path).await, 404, "{path}");
     }
-    let metrics = fixture.get("/metrics").await.1;
+
+    let metrics = fixture.get_body("/metrics").await;
     assert!(
         metrics.contains(r#"api_requests_total{service="aegis",code="200"} 2"#),
         "{metrics}"
@@ -126,6 +129,7 @@ async fn a_service_sees_the_clients_address_and_not_the_proxys_identity() {
         fixture
             .start_proxy(&[("aegis", aegis)], json!({ "trusted_proxies": trusted }))
             .await;
+
         let stream = TokioIo::new(connect(&fixture, b"h2").await);
         let (mut sender, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), stream)
             .await
@@ -141,6 +145,7 @@ async fn a_service_sees_the_clients_address_and_not_the_proxys_identity() {
                 .unwrap()
         };
         let calls = async move {
+            // Status 12 is `UNIMPLEMENTED`.
             let grpc = sender.send_request(request("application/grpc")).await.unwrap();
             assert_eq!(grpc.headers()["grpc-status"], "12");
             let response = sender.send_request(request("text/plain")).await.unwrap();
@@ -170,12 +175,11 @@ async fn identities_are_checked_on_both_sides() {
         .start_service("metrics", aegis, &["/a"], echo_router("metrics", "/a"))
         .await;
     fixture.start_proxy(&[("aegis", aegis)], json!({})).await;
-    assert_eq!(fixture.get("/services/aegis/a").await.0, 503);
+    assert_eq!(fixture.get_status("/services/aegis/a").await, 503);
     assert!(
         fixture
-            .get("/readyz")
+            .get_body("/readyz")
             .await
-            .1
             .contains("served by `service/metrics`")
     );
 }
@@ -259,5 +263,5 @@ async fn the_operator_certificate_is_served_only_for_the_public_name() {
     let ca = std::fs::read_to_string(fixture.directory.path().join("ca.crt")).unwrap();
     let expected = json!({"url": url, "ready": true, "nodes": [], "services": ["aegis"], "ca": ca});
     assert_eq!(discovery, expected);
-    assert_eq!(fixture.get("/readyz").await.0, 200);
+    assert_eq!(fixture.get_status("/readyz").await, 200);
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use chainfire_client::{Client, ClientConfig};
 use hearth_service::config::TlsConfig;
+use hearth_service::http_client;
 use hearth_service::pki::{Authority, IssuedLeaf, LEAF_LIFETIME, LeafRequest};
 use hearth_service::tls::{Identity, anonymous_client_config};
 use tempfile::TempDir;
@@ -83,7 +84,7 @@ impl Pki {
     /// Creates an HTTP client that trusts the CA and has no client certificate.
     pub fn browser(&self) -> reqwest::Client {
         let tls = anonymous_client_config(&self.ca()).unwrap();
-        let builder = reqwest::Client::builder().tls_backend_preconfigured(tls);
+        let builder = http_client::internet().tls_backend_preconfigured(tls);
         builder.build().unwrap()
     }
 

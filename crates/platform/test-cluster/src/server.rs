@@ -117,7 +117,7 @@ impl Server {
         self.is_started() && !self.has_exited()
     }
 
-    /// Panics with the tail of the log if the process [has exited](Server::has_ended).
+    /// Panics with the tail of the log if the process [has exited](Server::has_exited).
     pub fn assert_alive(&mut self) {
         if let Some(Err(error)) = self.process.as_mut().map(Process::check_alive) {
             panic!("{error}");

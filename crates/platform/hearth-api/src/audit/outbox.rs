@@ -73,6 +73,12 @@ struct TenantUsage {
     first_refusal_at: Option<Instant>,
 }
 
+impl State {
+    fn queued_count(&self, tenant: &str) -> usize {
+        self.queue.iter().filter(|queued| queued.tenant == tenant).count()
+    }
+}
+
 impl TenantUsage {
     fn count_refusal(&mut self) -> u32 {
         if self
@@ -209,6 +215,7 @@ impl Outbox {
                 _ => return None,
             }
         }
+
         let (done, receipt) = oneshot::channel();
         let mut queued = QueuedEvent {
             tenant,
@@ -219,18 +226,12 @@ impl Outbox {
         if state.last_failure == Some(ErrorKind::ResourceExhausted) {
             queued.release();
         }
-        if state.last_failure.is_some()
-            && state
-                .queue
-                .iter()
-                .filter(|other| other.tenant == queued.tenant)
-                .count()
-                >= MAX_QUEUED
-        {
+        if state.last_failure.is_some() && state.queued_count(&queued.tenant) >= MAX_QUEUED {
             tracing::warn!(event = ?queued.event, "cannot store an audit record");
         } else {
             state.queue.push_back(queued);
         }
+
         let was_writing = std::mem::replace(&mut state.is_writing, true);
         drop(state);
         // Requests are also dropped while the runtime shuts down, when no task can be spawned.
@@ -246,11 +247,16 @@ impl Outbox {
         Some(Receipt(receipt))
     }
 
+    /// Takes the next batch, or marks the writer as stopped. Both happen under one lock, so an event that is
+    /// queued at the same moment is either in the batch or starts a new writer.
     fn next_batch(&self) -> Option<Vec<QueuedEvent>> {
         let mut state = self.state();
         let count = state.queue.len().min(MAX_TXN_EVENTS);
         state.is_writing = count > 0;
-        (count > 0).then(|| state.queue.drain(..count).collect())
+        if count == 0 {
+            return None;
+        }
+        Some(state.queue.drain(..count).collect())
     }
 
     /// Writes a batch and releases its requests. If the server shuts down first, logs all unwritten records

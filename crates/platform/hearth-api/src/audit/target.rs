@@ -7,6 +7,7 @@ use serde::Deserialize;
 use crate::routes::is_parameter;
 
 const MAX_NAME_BYTES: usize = 253;
+const MIN_SECRET_BYTES: usize = 32;
 
 /// Returns the value of each path parameter, paired with the preceding template segment, which names its
 /// collection.
@@ -26,8 +27,7 @@ fn parameters<'a>(template: &'a str, path: &'a str) -> impl Iterator<Item = (&'a
 /// Prepares user input for the audit log: limits its length, replaces control characters, and redacts a
 /// credential that was passed in place of its ID.
 fn sanitize(name: &str) -> String {
-    let is_secret = matches!(name.split('.').collect::<Vec<_>>()[..], [kind, _, secret] if kind.starts_with("hearth-") && secret.len() >= 32);
-    if is_secret {
+    if is_credential(name) {
         return "REDACTED".to_owned();
     }
     let truncated = name
@@ -37,6 +37,15 @@ fn sanitize(name: &str) -> String {
     truncated
         .map(|(_, character)| if character.is_control() { '?' } else { character })
         .collect()
+}
+
+/// Returns whether `text` has the form of a credential, `hearth-KIND.ID.SECRET`.
+fn is_credential(text: &str) -> bool {
+    let parts: Vec<&str> = text.split('.').collect();
+    let [kind, _id, secret] = parts[..] else {
+        return false;
+    };
+    kind.starts_with("hearth-") && secret.len() >= MIN_SECRET_BYTES
 }
 
 fn singular(collection: &str) -> &str {
@@ -66,9 +75,14 @@ pub(crate) fn resource(template: &str, path: &str, is_create: bool) -> String {
             }
         })
         .collect();
-    parts.extend(is_create.then(|| singular(last).to_owned()));
+    if is_create {
+        parts.push(singular(last).to_owned());
+    }
     if parts.is_empty() {
-        return project(template, path).map_or_else(|| last.to_owned(), |name| format!("project/{name}"));
+        return match project(template, path) {
+            Some(name) => format!("project/{name}"),
+            None => last.to_owned(),
+        };
     }
     parts.join("/")
 }
@@ -81,8 +95,9 @@ pub(crate) fn name_from_body(body: &[u8]) -> Option<String> {
         id: Option<String>,
     }
     // Accept only an object, because serde would also fill the struct from an array by position.
-    let fields: NameFields = serde_json::from_slice(body)
-        .ok()
-        .filter(|_| body.trim_ascii_start().starts_with(b"{"))?;
+    if !body.trim_ascii_start().starts_with(b"{") {
+        return None;
+    }
+    let fields: NameFields = serde_json::from_slice(body).ok()?;
     fields.name.or(fields.id).map(|name| sanitize(&name))
 }

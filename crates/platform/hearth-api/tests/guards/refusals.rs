@@ -18,7 +18,7 @@ async fn a_response_is_replayed_only_for_the_same_request_of_a_valid_caller() {
 
     service
         .world
-        .revoke_credentials(service.users[ADA].0, "ada")
+        .revoke_credentials(service.users[ADA].id, "ada")
         .unwrap();
     assert_eq!(send(PUT_THING).await.status(), 401);
 }
