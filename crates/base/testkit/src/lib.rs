@@ -4,7 +4,7 @@
 //! # What it is
 //! - [`sim`]: a seeded simulator. Whole clusters of the real `raft-host` core run in one thread under a
 //!   virtual clock, with a faulty network and faulty disks. Histories are checked for linearizability.
-//! - [`process`], [`netns`], [`namespace`]: real processes, network namespaces, network partitions and full
+//! - [`process`], [`netns`], [`isolation`]: real processes, network namespaces, network partitions and full
 //!   disks for black-box tests.
 //!
 //! # What it does not know

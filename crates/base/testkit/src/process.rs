@@ -57,12 +57,11 @@ impl Process {
         log: &Path,
     ) -> Result<Process, ProcessError> {
         let command: &mut Command = command.borrow_mut();
-        let start = || -> io::Result<Child> {
+        let mut start = || -> io::Result<Child> {
             let out = File::options().create(true).append(true).open(log)?;
             let err = out.try_clone()?;
             command.stdin(Stdio::null()).stdout(out).stderr(err).spawn()
         };
-        let mut start = start;
         let child = start().map_err(|source| ProcessError::Io {
             name: name.to_owned(),
             source,
@@ -308,7 +307,8 @@ mod tests {
     fn a_bounded_command_gives_its_output_or_is_killed() {
         let (status, output) =
             run_bounded("echo", shell("echo hello; exit 2"), Duration::from_secs(10)).unwrap();
-        assert_eq!((status.code(), output.as_str()), (Some(2), "hello\n"));
+        assert_eq!(status.code(), Some(2));
+        assert_eq!(output.as_str(), "hello\n");
         let started_at = Instant::now();
         run_bounded("sleep", shell("exec sleep 60"), Duration::from_millis(100)).unwrap_err();
         assert!(started_at.elapsed() < Duration::from_secs(20));

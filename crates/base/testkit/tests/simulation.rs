@@ -4,10 +4,17 @@
 
 use testkit::sim::registers::{self as sim, Bug};
 
+/// Runs `seeds` on one thread, and panics at the first violation.
+fn run_seeds(seeds: std::ops::Range<u64>, members: u64) -> testkit::sim::Summary {
+    let count = seeds.end - seeds.start;
+    let jobs = 1;
+    sim::run_many(seeds.start, count, members, jobs, |_| {}).unwrap_or_else(|error| panic!("{error}"))
+}
+
 #[test]
 fn three_member_cluster_has_no_violations() {
     let seeds = test_env::size(16, 40);
-    let summary = sim::run_many(0, seeds, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
+    let summary = run_seeds(0..seeds, 3);
     assert_eq!(summary.seeds, seeds);
     assert!(summary.operations > 4_000, "{summary:?}");
 }
@@ -15,7 +22,7 @@ fn three_member_cluster_has_no_violations() {
 #[test]
 fn five_member_cluster_has_no_violations() {
     let seeds = test_env::size(10, 20);
-    let summary = sim::run_many(1_000, seeds, 5, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
+    let summary = run_seeds(1_000..1_000 + seeds, 5);
     assert_eq!(summary.seeds, seeds);
 }
 
@@ -47,6 +54,6 @@ fn regression_seeds_pass() {
         (3804, 3),
     ];
     for (seed, members) in regression_seeds {
-        sim::run_many(seed, 1, members, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
+        run_seeds(seed..seed + 1, members);
     }
 }

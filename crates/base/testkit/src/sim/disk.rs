@@ -180,12 +180,8 @@ impl Disk {
             offset
         };
         let bit = rng.below(8);
-        for content in [0, 1] {
-            let bytes = if content == 0 {
-                &mut file.durable
-            } else {
-                &mut file.current
-            };
+        let File { durable, current, .. } = &mut *file;
+        for bytes in [durable, current] {
             if let Some(byte) = bytes.get_mut(offset) {
                 *byte ^= 1 << bit;
             }

@@ -31,7 +31,7 @@ pub use rng::SimRng;
 pub use service::{BootContext, Service, Totals};
 pub use world::{MS, World};
 
-use node::{State};
+use node::State;
 
 /// Seeds that are a multiple of this number run twice, to check that runs are deterministic.
 const DETERMINISM_CHECK_INTERVAL: u64 = 100;
@@ -88,18 +88,7 @@ pub fn run<S: Service>(
     let mut world = World::new(options, dir.path(), service);
     world.run(options.chaos_ms * MS, |_| false);
     world.heal();
-    let target = world.service.successes() + REQUIRED_SUCCESSES;
-    let deadline = world.now + options.heal_ms * MS;
-    world.run(deadline, |w| w.service.successes() >= target);
-    if world.violation().is_none() && world.service.successes() < target {
-        let successes = world.service.successes() + REQUIRED_SUCCESSES - target;
-        world.fail(format!(
-            "no progress: {successes} of {REQUIRED_SUCCESSES} operations in {} ms after healing, leader {:?}\n{}",
-            options.heal_ms,
-            world.leader(),
-            world.describe_members()
-        ));
-    }
+    check_progress(&mut world, options);
     if options.mode == Mode::Safety && world.violation().is_none() {
         let deadline = world.now + options.agree_ms * MS;
         world.service.quiesce_clients();
@@ -124,6 +113,22 @@ pub fn run<S: Service>(
         entries,
         trace: world.trace,
     })
+}
+
+/// Records a violation unless enough operations succeed after healing.
+fn check_progress<S: Service>(world: &mut World<'_, S>, options: &Options) {
+    let target = world.service.successes() + REQUIRED_SUCCESSES;
+    let deadline = world.now + options.heal_ms * MS;
+    world.run(deadline, |w| w.service.successes() >= target);
+    if world.violation().is_none() && world.service.successes() < target {
+        let successes = world.service.successes() + REQUIRED_SUCCESSES - target;
+        world.fail(format!(
+            "no progress: {successes} of {REQUIRED_SUCCESSES} operations in {} ms after healing, leader {:?}\n{}",
+            options.heal_ms,
+            world.leader(),
+            world.describe_members()
+        ));
+    }
 }
 
 impl Summary {
@@ -195,7 +200,9 @@ pub fn run_many(
             match (&mut *outcome, result) {
                 (Ok(summary), Ok((report, is_repeated))) => {
                     summary.add(&report);
-                    summary.repeated += u64::from(is_repeated);
+                    if is_repeated {
+                        summary.repeated += 1;
+                    }
                     progress(&report);
                 }
                 (Ok(_), Err(failure)) => {
@@ -235,7 +242,6 @@ fn failure_message(report: &Report, violation: &str, repro_command: &str) -> Str
         report.options
     )
 }
-
 
 impl<S: Service> World<'_, S> {
     /// Returns each member's id and applied index.

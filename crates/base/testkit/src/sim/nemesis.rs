@@ -15,6 +15,16 @@ use super::world::{Event, MS, World};
 
 /// The administrator adds no learner once the group has this many members.
 const MAX_MEMBERS: usize = 7;
+/// The number of the partition that never ends. All others are numbered from 1.
+const PERMANENT_PARTITION: u64 = 0;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CrashKind {
+    /// The page cache survives, so no write is lost.
+    ProcessKill,
+    /// Unsynced writes may be lost.
+    PowerCut,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AdminAction {
@@ -66,84 +76,92 @@ impl<S: Service> World<'_, S> {
         let delay_us = self.nemesis.rng.between(interval_ms / 2, interval_ms * 3 / 2) * MS;
         self.enqueue(self.now + delay_us, Event::Nemesis);
         let running_nodes = self.running_nodes();
-        let Some(victim) = self.nemesis.rng.pick(&running_nodes).copied() else {
+        let Some(random_node) = self.nemesis.rng.pick(&running_nodes).copied() else {
             return;
         };
         // Target the leader more often, because it runs most of the protocol.
-        let victim = self
-            .leader()
-            .filter(|_| self.nemesis.rng.chance(400))
-            .unwrap_or(victim);
+        let victim = match self.leader() {
+            Some(leader) if self.nemesis.rng.chance(400) => leader,
+            _ => random_node,
+        };
         let duration_us = self.nemesis.rng.between(300, 4_000) * MS;
+
+        // The width of each range is the fault's weight.
         match self.nemesis.rng.below(20) {
             0..=3 => self.partition(victim, duration_us),
             4..=5 => {
                 self.faults.add(Fault::ProcessKilled, 1);
-                self.crash(victim, false, duration_us);
+                self.crash(victim, CrashKind::ProcessKill, duration_us);
             }
             6..=9 => {
                 self.faults.add(Fault::PowerCut, 1);
-                self.crash(victim, true, duration_us);
+                self.crash(victim, CrashKind::PowerCut, duration_us);
             }
             10 => {
                 self.faults.add(Fault::PowerCutAll, 1);
                 for node in running_nodes {
                     let duration_us = self.nemesis.rng.between(300, 2_000) * MS;
-                    self.crash(node, true, duration_us);
+                    self.crash(node, CrashKind::PowerCut, duration_us);
                 }
             }
             11 => {
                 self.faults.add(Fault::DiskFull, 1);
-                self.with_node(victim, |n| n.disk.set_full(true));
+                self.with_node(victim, |node| node.disk.set_full(true));
                 self.enqueue(self.now + duration_us, Event::EndDiskFull { node: victim });
             }
             12 => {
                 self.faults.add(Fault::SyncFailed, 1);
-                self.with_node(victim, |n| n.disk.fail_sync());
+                self.with_node(victim, |node| node.disk.fail_sync());
             }
             13..=14 => {
                 self.faults.add(Fault::SyncSlow, 1);
                 let delay = Duration::from_millis(self.nemesis.rng.between(5, 400));
-                self.with_node(victim, |n| n.disk.set_sync_delay(delay));
+                self.with_node(victim, |node| node.disk.set_sync_delay(delay));
                 self.enqueue(self.now + duration_us, Event::EndSlowSync { node: victim });
             }
             15 => self.flip_bit(victim),
             _ => {
                 self.faults.add(Fault::Paused, 1);
                 let until = self.now + duration_us;
-                self.with_node(victim, |n| n.paused_until = until);
+                self.with_node(victim, |node| node.paused_until = until);
                 self.wake(victim);
             }
         }
     }
 
-    fn crash(&mut self, id: u64, is_power_cut: bool, downtime_us: u64) {
+    fn crash(&mut self, id: u64, kind: CrashKind, downtime_us: u64) {
         self.kill(id, State::Down);
-        if is_power_cut {
+        if kind == CrashKind::PowerCut {
             self.cut_power(id);
         } else {
-            self.with_node(id, |n| {
-                n.disk.flush_all();
-                n.state_disk.crash(usize::MAX);
+            self.with_node(id, |node| {
+                node.disk.flush_all();
+                node.state_disk.crash(usize::MAX);
             });
         }
-        let generation = self.nodes.get(&id).map_or(0, |n| n.generation);
+        let generation = self.generation(id);
         self.enqueue(self.now + downtime_us, Event::Restart { node: id, generation });
     }
 
     fn partition(&mut self, victim: u64, duration_us: u64) {
         let node_ids: Vec<u64> = self.nodes.keys().copied().collect();
-        let others = || node_ids.iter().copied().filter(|o| *o != victim);
+        let others = || node_ids.iter().copied().filter(|other| *other != victim);
         let mut blocked_links = BTreeSet::new();
         match self.nemesis.rng.below(4) {
             0 | 1 => {
                 self.faults.add(Fault::PartitionIsolate, 1);
-                blocked_links.extend(others().flat_map(|o| [(victim, o), (o, victim)]));
+                blocked_links.extend(others().flat_map(|other| [(victim, other), (other, victim)]));
             }
             2 => {
                 self.faults.add(Fault::PartitionOneWay, 1);
                 let is_outbound = self.nemesis.rng.chance(500);
-                blocked_links.extend(others().map(|o| if is_outbound { (victim, o) } else { (o, victim) }));
+                blocked_links.extend(others().map(|other| {
+                    if is_outbound {
+                        (victim, other)
+                    } else {
+                        (other, victim)
+                    }
+                }));
             }
             _ => {
                 self.faults.add(Fault::PartitionSplit, 1);
@@ -176,11 +194,11 @@ impl<S: Service> World<'_, S> {
         let has_corrupt_node = self
             .nodes
             .values()
-            .any(|n| (n.state == State::Dead || n.has_flipped_bit) && n.state != State::Removed);
+            .any(|node| (node.state == State::Dead || node.has_flipped_bit) && node.state != State::Removed);
         if has_corrupt_node || self.nemesis.members.voters().count() < 3 {
             return;
         }
-        self.crash(id, false, 200 * MS);
+        self.crash(id, CrashKind::ProcessKill, 200 * MS);
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
@@ -215,6 +233,8 @@ impl<S: Service> World<'_, S> {
             }
             return;
         }
+
+        // Choose a weighted random action, preferring the removal of a member whose log is corrupt.
         let action = match (dead, self.nemesis.rng.below(10)) {
             (Some(_), 0..=5) => AdminAction::Remove,
             (_, 0..=3) => AdminAction::Transfer,
@@ -270,7 +290,9 @@ impl<S: Service> World<'_, S> {
             }
             AdminAction::Joint => {
                 let victim = rng.pick(&voters).copied().filter(|v| *v != leader);
-                if let Some(victim) = victim.filter(|_| voters.len() >= 3) {
+                if let Some(victim) = victim
+                    && voters.len() >= 3
+                {
                     let peer = self.spare_peer();
                     self.set_pending_action(action);
                     let changes = vec![ConfChange::AddVoter(peer), ConfChange::Remove(victim)];
@@ -288,13 +310,13 @@ impl<S: Service> World<'_, S> {
     fn spare_peer(&mut self) -> Peer {
         let members = &self.nemesis.members;
         let all_time_members = &self.nemesis.all_time_members;
-        let idle = self.nodes.values().find(|n| {
-            n.state == State::Up
-                && !n.has_flipped_bit
-                && members.get(n.id).is_none()
-                && !all_time_members.contains(&n.id)
+        let idle = self.nodes.values().find(|node| {
+            node.state == State::Up
+                && !node.has_flipped_bit
+                && members.get(node.id).is_none()
+                && !all_time_members.contains(&node.id)
         });
-        let id = idle.map(|n| n.id);
+        let id = idle.map(|node| node.id);
         let id = id.unwrap_or_else(|| self.add_node(Vec::new()));
         Peer {
             id,
@@ -303,7 +325,7 @@ impl<S: Service> World<'_, S> {
     }
 
     fn is_dead(&self, id: u64) -> bool {
-        self.nodes.get(&id).is_some_and(|n| n.state == State::Dead)
+        self.nodes.get(&id).is_some_and(|node| node.state == State::Dead)
     }
 
     /// Reads the membership from the leader, and stops the nodes that are no longer members.
@@ -311,7 +333,7 @@ impl<S: Service> World<'_, S> {
         let status = self
             .nodes
             .get(&leader)
-            .and_then(|n| n.host.as_ref())
+            .and_then(|node| node.host.as_ref())
             .and_then(|h| h.status(GROUP));
         let Some(status) = status.filter(|s| s.applied >= self.nemesis.members_index) else {
             return;
@@ -327,7 +349,11 @@ impl<S: Service> World<'_, S> {
             .collect();
         self.nemesis.all_time_members.extend(members);
         for id in removed {
-            if self.nodes.get(&id).is_some_and(|n| n.state != State::Removed) {
+            if self
+                .nodes
+                .get(&id)
+                .is_some_and(|node| node.state != State::Removed)
+            {
                 self.kill(id, State::Removed);
             }
         }
@@ -352,7 +378,9 @@ impl<S: Service> World<'_, S> {
             AdminAction::Remove => Fault::MemberRemoved,
             AdminAction::Joint => Fault::JointChange,
         };
-        self.faults.add(fault, u64::from(succeeded));
+        if succeeded {
+            self.faults.add(fault, 1);
+        }
     }
 
     /// Ends all faults. In liveness mode, then injects one permanent fault.
@@ -361,11 +389,11 @@ impl<S: Service> World<'_, S> {
         self.partitions.clear();
         let ids: Vec<u64> = self.nodes.keys().copied().collect();
         for id in ids {
-            self.with_node(id, |n| {
-                n.disk.heal();
-                n.paused_until = 0;
+            self.with_node(id, |node| {
+                node.disk.heal();
+                node.paused_until = 0;
             });
-            if self.nodes.get(&id).is_some_and(|n| n.state == State::Down) {
+            if self.nodes.get(&id).is_some_and(|node| node.state == State::Down) {
                 self.start(id);
             }
             self.wake(id);
@@ -388,26 +416,34 @@ impl<S: Service> World<'_, S> {
         // non-voter counts too, because a pending change may promote it.
         let can_lose_voter = members.outgoing.is_empty()
             && voters.len() >= 3
-            && self.nodes.values().all(|n| n.state != State::Dead)
+            && self.nodes.values().all(|node| node.state != State::Dead)
             && voters.iter().all(|v| {
                 self.nodes
                     .get(v)
-                    .is_some_and(|n| n.state == State::Up && !n.has_flipped_bit)
+                    .is_some_and(|node| node.state == State::Up && !node.has_flipped_bit)
             });
-        let Some(victim) = self.nemesis.rng.pick(&voters).copied().filter(|_| can_lose_voter) else {
+        let Some(victim) = self.nemesis.rng.pick(&voters).copied() else {
             return;
         };
-        let other_ids: Vec<u64> = self.nodes.keys().copied().filter(|o| *o != victim).collect();
+        if !can_lose_voter {
+            return;
+        }
+        let other_ids: Vec<u64> = self
+            .nodes
+            .keys()
+            .copied()
+            .filter(|other| *other != victim)
+            .collect();
         match self.nemesis.rng.below(3) {
             0 => self.kill(victim, State::Removed),
-            1 => drop(
-                self.partitions
-                    .insert(0, other_ids.iter().map(|o| (victim, *o)).collect()),
-            ),
-            _ => drop(
-                self.partitions
-                    .insert(0, other_ids.iter().map(|o| (*o, victim)).collect()),
-            ),
+            1 => {
+                let outbound = other_ids.iter().map(|other| (victim, *other)).collect();
+                self.partitions.insert(PERMANENT_PARTITION, outbound);
+            }
+            _ => {
+                let inbound = other_ids.iter().map(|other| (*other, victim)).collect();
+                self.partitions.insert(PERMANENT_PARTITION, inbound);
+            }
         }
     }
 }

@@ -17,6 +17,8 @@ use super::service::{BootContext, Service};
 
 /// The id of the Raft group that runs on all members.
 pub const GROUP: u64 = 1;
+/// The length of a tick on a member whose clock is not skewed.
+pub(crate) const NOMINAL_TICK_US: u64 = 100_000;
 
 thread_local! {
     /// Set while host code runs. Injected faults make hosts panic, and those panics are not printed.
@@ -125,7 +127,7 @@ impl<S: Service> Node<S> {
             wake_at: None,
             busy_until: 0,
             paused_until: 0,
-            tick_us: 100_000,
+            tick_us: NOMINAL_TICK_US,
             waiting: BTreeMap::new(),
             has_flipped_bit: false,
             first_index: 0,
@@ -219,7 +221,9 @@ impl<S: Service> Node<S> {
         super::block_cache::evict()?;
         let mut inputs = std::mem::take(&mut self.inbox);
         // The node's clock is skewed by the same factor as its ticks.
-        inputs.push(Input::Clock(Duration::from_micros(now * 100_000 / self.tick_us)));
+        inputs.push(Input::Clock(Duration::from_micros(
+            now * NOMINAL_TICK_US / self.tick_us,
+        )));
         let Some(host) = &mut self.host else {
             return Err("not running".to_owned());
         };

@@ -112,10 +112,11 @@ pub trait Service: Sized {
 
     /// Describes how the members differ, or returns `None` if they have converged.
     fn difference(world: &World<'_, Self>) -> Option<String> {
-        (!world.members_agree()).then(|| {
-            let reason = Self::pending_work(world).unwrap_or("their states differ");
-            format!("{reason}, applied {:?}", world.applied_indexes())
-        })
+        if world.members_agree() {
+            return None;
+        }
+        let reason = Self::pending_work(world).unwrap_or("their states differ");
+        Some(format!("{reason}, applied {:?}", world.applied_indexes()))
     }
 
     /// Returns a checksum of a member's whole state, for comparing members.

@@ -11,13 +11,17 @@ use raft_host::{
 use super::faults::{Fault, Faults};
 use super::journal::SharedJournal;
 use super::nemesis::Nemesis;
-use super::node::{GROUP, Node, State, Waiter};
+use super::node::{GROUP, NOMINAL_TICK_US, Node, State, Waiter};
 use super::options::Options;
 use super::rng::SimRng;
 use super::service::Service;
 
 /// Ticks between two trims of a node's log.
 const TRIM_TICKS: u64 = 20;
+/// The time that a round takes in addition to its syncs.
+const ROUND_CPU_US: u64 = 30;
+/// The shortest time that a message spends on the network.
+const MIN_DELAY_US: u64 = 100;
 
 /// Microseconds in a millisecond.
 pub const MS: u64 = 1_000;
@@ -211,15 +215,19 @@ impl<'a, S: Service> World<'a, S> {
     fn step(&mut self, event: Event<S::Event>) {
         match event {
             Event::Tick { node, generation } => {
-                let Some(n) = self.nodes.get_mut(&node).filter(|n| n.generation == generation) else {
+                let Some(member) = self
+                    .nodes
+                    .get_mut(&node)
+                    .filter(|member| member.generation == generation)
+                else {
                     return;
                 };
-                let tick_interval_us = n.tick_us;
+                let tick_interval_us = member.tick_us;
                 // A paused process gets no ticks, and the missed ones are not delivered later.
-                if self.now >= n.paused_until {
-                    n.inbox.push(Input::Tick);
+                if self.now >= member.paused_until {
+                    member.inbox.push(Input::Tick);
                     if (self.now / tick_interval_us).is_multiple_of(TRIM_TICKS) {
-                        n.inbox.push(Input::TrimLog);
+                        member.inbox.push(Input::TrimLog);
                     }
                     self.wake(node);
                 }
@@ -231,7 +239,7 @@ impl<'a, S: Service> World<'a, S> {
                 if self
                     .nodes
                     .get(&node)
-                    .is_some_and(|n| n.generation == generation && n.state == State::Down)
+                    .is_some_and(|member| member.generation == generation && member.state == State::Down)
                 {
                     self.start(node);
                 }
@@ -240,9 +248,9 @@ impl<'a, S: Service> World<'a, S> {
             Event::Nemesis => self.inject_fault(),
             Event::Admin => self.run_admin_step(),
             Event::EndPartition { number } => drop(self.partitions.remove(&number)),
-            Event::EndDiskFull { node } => self.with_node(node, |n| n.disk.set_full(false)),
+            Event::EndDiskFull { node } => self.with_node(node, |member| member.disk.set_full(false)),
             Event::EndSlowSync { node } => {
-                self.with_node(node, |n| n.disk.set_sync_delay(Default::default()))
+                self.with_node(node, |member| member.disk.set_sync_delay(Default::default()))
             }
         }
     }
@@ -256,15 +264,15 @@ impl<'a, S: Service> World<'a, S> {
     /// Schedules a round for the member as soon as it is neither busy nor paused.
     pub(crate) fn wake(&mut self, node: u64) {
         let now = self.now;
-        let Some(n) = self.nodes.get_mut(&node) else {
+        let Some(member) = self.nodes.get_mut(&node) else {
             return;
         };
-        let at = now.max(n.busy_until).max(n.paused_until);
-        if n.state != State::Up || n.wake_at.is_some_and(|w| w <= at) {
+        let at = now.max(member.busy_until).max(member.paused_until);
+        if member.state != State::Up || member.wake_at.is_some_and(|w| w <= at) {
             return;
         }
-        n.wake_at = Some(at);
-        let generation = n.generation;
+        member.wake_at = Some(at);
+        let generation = member.generation;
         self.enqueue(at, Event::Wake { node, generation });
     }
 
@@ -296,7 +304,11 @@ impl<'a, S: Service> World<'a, S> {
     }
 
     fn run_round(&mut self, id: u64, generation: u64) {
-        let Some(node) = self.nodes.get_mut(&id).filter(|n| n.generation == generation) else {
+        let Some(node) = self
+            .nodes
+            .get_mut(&id)
+            .filter(|member| member.generation == generation)
+        else {
             return;
         };
         node.wake_at = None;
@@ -313,8 +325,9 @@ impl<'a, S: Service> World<'a, S> {
         };
         let mut early_messages = Vec::new();
         let now = self.now;
-        let time_after =
-            |elapsed: std::time::Duration| now + 30 + u64::try_from(elapsed.as_micros()).unwrap_or(0);
+        let time_after = |elapsed: std::time::Duration| {
+            now + ROUND_CPU_US + u64::try_from(elapsed.as_micros()).unwrap_or(0)
+        };
         let outcome = node.round(now, &mut early_messages);
         // Messages that left before the sync are delivered even if the sync then failed.
         for (message, elapsed) in early_messages {
@@ -348,7 +361,7 @@ impl<'a, S: Service> World<'a, S> {
         // After a failed sync, any unsynced write may or may not have reached the disk. Model that as a power
         // cut.
         self.cut_power(id);
-        let generation = self.nodes.get(&id).map_or(0, |n| n.generation);
+        let generation = self.generation(id);
         let restart_delay = self.rng.between(300, 2_000) * MS;
         self.enqueue(self.now + restart_delay, Event::Restart { node: id, generation });
     }
@@ -421,7 +434,7 @@ impl<'a, S: Service> World<'a, S> {
 
     fn dispatch_reply(&mut self, id: u64, reply: Reply, at: u64) {
         let node = self.nodes.get_mut(&id);
-        match node.and_then(|n| n.waiting.remove(&reply.id())) {
+        match node.and_then(|member| member.waiting.remove(&reply.id())) {
             Some(Waiter::Service(context)) => S::on_reply(self, context, id, reply, at),
             Some(Waiter::Admin) => self.on_admin_reply(&reply),
             None => {}
@@ -457,9 +470,12 @@ impl<'a, S: Service> World<'a, S> {
             return;
         }
         let is_duplicated = faulty && self.rng.chance(self.options.duplicate_per_mille);
-        self.faults.add(Fault::MessageDoubled, u64::from(is_duplicated));
-        for _ in 0..=u64::from(is_duplicated) {
-            let mut delay = 100 + self.rng.below(self.options.delay_us);
+        if is_duplicated {
+            self.faults.add(Fault::MessageDoubled, 1);
+        }
+        let copies = if is_duplicated { 2 } else { 1 };
+        for _ in 0..copies {
+            let mut delay = MIN_DELAY_US + self.rng.below(self.options.delay_us);
             if faulty && self.rng.chance(self.options.late_per_mille) {
                 delay += self.rng.between(300, 3_000) * MS;
                 self.faults.add(Fault::MessageLate, 1);
@@ -468,18 +484,15 @@ impl<'a, S: Service> World<'a, S> {
             let last_arrival = self.last_delivery.entry(link).or_default();
             let reordered = arrival_time < *last_arrival;
             *last_arrival = arrival_time.max(*last_arrival);
-            self.faults.add(Fault::MessageReordered, u64::from(reordered));
+            if reordered {
+                self.faults.add(Fault::MessageReordered, 1);
+            }
             self.enqueue(arrival_time, Event::Deliver(Box::new(message.clone())));
         }
     }
 
     fn deliver(&mut self, message: Box<PeerMessage>) {
-        let link = (message.from, message.to);
-        if self
-            .partitions
-            .values()
-            .any(|blocked_links| blocked_links.contains(&link))
-        {
+        if !self.connected(message.from, message.to) {
             return;
         }
         let Some(node) = self.nodes.get_mut(&message.to) else {
@@ -501,9 +514,9 @@ impl<'a, S: Service> World<'a, S> {
     ) {
         let id = self.next_request;
         self.next_request += 1;
-        self.with_node(node, |n| {
-            n.waiting.insert(id, waiter);
-            n.inbox.push(input(id));
+        self.with_node(node, |member| {
+            member.waiting.insert(id, waiter);
+            member.inbox.push(input(id));
         });
         self.wake(node);
     }
@@ -520,8 +533,8 @@ impl<'a, S: Service> World<'a, S> {
     pub fn running_nodes(&self) -> Vec<u64> {
         self.nodes
             .values()
-            .filter(|n| n.state == State::Up)
-            .map(|n| n.id)
+            .filter(|member| member.state == State::Up)
+            .map(|member| member.id)
             .collect()
     }
 
@@ -530,7 +543,7 @@ impl<'a, S: Service> World<'a, S> {
         let leading = self
             .nodes
             .values()
-            .filter_map(|n| n.leader_term().map(|term| (term, n.id)));
+            .filter_map(|member| member.leader_term().map(|term| (term, member.id)));
         leading.max().map(|(_, id)| id)
     }
 
@@ -576,7 +589,7 @@ impl<'a, S: Service> World<'a, S> {
 
     /// Sends a member's host an input that has no reply.
     pub fn send_input(&mut self, node: u64, input: Input) {
-        self.with_node(node, |n| n.inbox.push(input));
+        self.with_node(node, |member| member.inbox.push(input));
         self.wake(node);
     }
 
@@ -606,7 +619,10 @@ impl<'a, S: Service> World<'a, S> {
         id: u64,
         action: impl FnOnce(&mut raft_host::Host<super::disk::SimFileSystem>) -> Result<T, String>,
     ) -> Option<T> {
-        let node = self.nodes.get_mut(&id).filter(|n| n.state == State::Up)?;
+        let node = self
+            .nodes
+            .get_mut(&id)
+            .filter(|member| member.state == State::Up)?;
         match node.with_host(action) {
             Ok(value) => Some(value),
             Err(reason) => {
@@ -618,43 +634,53 @@ impl<'a, S: Service> World<'a, S> {
 
     /// Returns the status of `group` on a running member.
     pub fn status(&self, node: u64, group: GroupId) -> Option<Status> {
-        let node = self.nodes.get(&node).filter(|n| n.state == State::Up)?;
+        let node = self.nodes.get(&node).filter(|member| member.state == State::Up)?;
         node.host.as_ref()?.status(group)
     }
 
     /// Returns the view of a member's state, if its process is running.
     pub fn view(&self, node: u64) -> Option<&S::View> {
-        let node = self.nodes.get(&node).filter(|n| n.state == State::Up)?;
+        let node = self.nodes.get(&node).filter(|member| member.state == State::Up)?;
         node.view.as_ref()
     }
 
     /// Like [`World::view`], but mutable and together with the service.
     pub fn view_mut(&mut self, node: u64) -> Option<(&mut S::View, &mut S)> {
-        let node = self.nodes.get_mut(&node).filter(|n| n.state == State::Up)?;
+        let node = self
+            .nodes
+            .get_mut(&node)
+            .filter(|member| member.state == State::Up)?;
         Some((node.view.as_mut()?, &mut self.service))
     }
 
     /// Returns the generation of a member's process, which changes on every start and stop.
     pub fn generation(&self, node: u64) -> u64 {
-        self.nodes.get(&node).map_or(0, |n| n.generation)
+        self.nodes.get(&node).map_or(0, |member| member.generation)
     }
 
     /// Returns the earliest time at which a member can run again. It may be paused or waiting for its disk.
     pub fn free_at(&self, node: u64) -> u64 {
-        let busy = self.nodes.get(&node).map(|n| n.busy_until.max(n.paused_until));
+        let busy = self
+            .nodes
+            .get(&node)
+            .map(|member| member.busy_until.max(member.paused_until));
         busy.unwrap_or(0).max(self.now)
     }
 
     /// Returns the simulation time, in microseconds, that passes while a member's clock advances by 100 ms.
     pub fn tick_us(&self, node: u64) -> u64 {
-        self.nodes.get(&node).map_or(100_000, |n| n.tick_us)
+        self.nodes
+            .get(&node)
+            .map_or(NOMINAL_TICK_US, |member| member.tick_us)
     }
 
     /// Pauses a member's process for `duration_us` microseconds.
     pub fn pause(&mut self, node: u64, duration_us: u64) {
         self.faults.add(Fault::Paused, 1);
         let until = self.now + duration_us;
-        self.with_node(node, |n| n.paused_until = until.max(n.paused_until));
+        self.with_node(node, |member| {
+            member.paused_until = until.max(member.paused_until)
+        });
         self.wake(node);
     }
 
@@ -665,7 +691,7 @@ impl<'a, S: Service> World<'a, S> {
 
     /// Returns the leader of `group` according to a member.
     pub fn leader_in(&self, node: u64, group: GroupId) -> Option<LeaderInfo> {
-        let node = self.nodes.get(&node).filter(|n| n.state == State::Up)?;
+        let node = self.nodes.get(&node).filter(|member| member.state == State::Up)?;
         node.host.as_ref()?.leader(group)
     }
 
@@ -688,7 +714,7 @@ impl<'a, S: Service> World<'a, S> {
         if !self.connected(from, to) || (!self.healed && self.rng.chance(self.options.loss_per_mille)) {
             return None;
         }
-        Some(at + 100 + self.rng.below(self.options.delay_us))
+        Some(at + MIN_DELAY_US + self.rng.below(self.options.delay_us))
     }
 
     /// Returns whether a node belongs to the group, according to the membership that the administrator last

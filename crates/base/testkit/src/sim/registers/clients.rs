@@ -22,6 +22,8 @@ const REQUEST_TIMEOUT_US: u64 = 3_500 * MS;
 /// for the rest of the run.
 const ACTIVE_KEYS: u64 = 3;
 const KEY_EPOCH_US: u64 = 4_000 * MS;
+/// The extra time that a client waits after an operation that did not succeed.
+const FAILURE_PAUSE_US: u64 = 50 * MS;
 
 #[derive(Clone, Copy, Debug)]
 enum OpRequest {
@@ -120,14 +122,22 @@ impl World<'_, Registers> {
         if !is_idle || self.service.clients.is_quiescing {
             return;
         }
+
+        // Choose a member, with a bias towards the leader.
         let running_nodes = self.running_nodes();
         let leader = self.leader();
         let clients = &mut self.service.clients;
-        let preferred_node = leader.filter(|_| clients.rng.chance(500));
-        let Some(node) = preferred_node.or_else(|| clients.rng.pick(&running_nodes).copied()) else {
+        let target = if leader.is_some() && clients.rng.chance(500) {
+            leader
+        } else {
+            clients.rng.pick(&running_nodes).copied()
+        };
+        let Some(node) = target else {
             self.schedule(self.now + 100 * MS, Event::StartOperation { client });
             return;
         };
+
+        // Choose a register and an operation. A write stores the operation's unique number.
         let slot = clients.rng.below(ACTIVE_KEYS);
         let key = self.now / KEY_EPOCH_US * ACTIVE_KEYS + slot;
         let op = clients.next_op;
@@ -150,10 +160,13 @@ impl World<'_, Registers> {
             });
         }
         self.schedule(self.now + REQUEST_TIMEOUT_US, Event::Timeout { client, op });
+
+        // With the planted bug, a read does not consult the leader.
         if matches!(request, OpRequest::Get) && self.service.stale_reads {
             self.finish_read(client, op, node, self.now + 50);
             return;
         }
+
         let waiter = PendingRequest {
             client,
             op,
@@ -225,11 +238,11 @@ impl World<'_, Registers> {
             Reply::Proposed(_, Err(_)) => {
                 self.service.clients.rejected.insert(op);
                 self.service.clients.take(client, op);
-                self.schedule_next_operation(client, at + 50 * MS);
+                self.schedule_next_operation(client, at + FAILURE_PAUSE_US);
             }
             _ => {
                 self.service.clients.take(client, op);
-                self.schedule_next_operation(client, at + 50 * MS);
+                self.schedule_next_operation(client, at + FAILURE_PAUSE_US);
             }
         }
     }
@@ -240,8 +253,10 @@ impl World<'_, Registers> {
             return;
         };
         let is_recorded = self.service.clients.record_unknown_outcome(client, running);
-        self.faults.add(Fault::OutcomeUnknown, u64::from(is_recorded));
-        self.schedule_next_operation(client, self.now + 50 * MS);
+        if is_recorded {
+            self.faults.add(Fault::OutcomeUnknown, 1);
+        }
+        self.schedule_next_operation(client, self.now + FAILURE_PAUSE_US);
     }
 
     pub(crate) fn on_client_timeout(&mut self, client: u32, op: u64) {

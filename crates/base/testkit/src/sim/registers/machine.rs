@@ -10,6 +10,9 @@ use raft_host::{Committed, MachineError, Payload, SnapshotSink, SnapshotSource, 
 
 use crate::sim::journal::SharedJournal;
 
+const KIND_PUT: u64 = 0;
+const KIND_CAS: u64 = 1;
+
 /// A register command. `op` is the operation's unique number, which is used to detect a command that is
 /// applied twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,8 +28,8 @@ impl Command {
     pub fn encode(self) -> Bytes {
         let mut bytes = BytesMut::new();
         let numbers = match self {
-            Command::Put { op, key, value } => [0, op, key, value, 0],
-            Command::Cas { op, key, old, new } => [1, op, key, old, new],
+            Command::Put { op, key, value } => [KIND_PUT, op, key, value, 0],
+            Command::Cas { op, key, old, new } => [KIND_CAS, op, key, old, new],
         };
         numbers.into_iter().for_each(|n| bytes.put_u64(n));
         bytes.freeze()
@@ -38,15 +41,9 @@ impl Command {
         for number in &mut numbers {
             *number = bytes.try_get_u64()?;
         }
-        let [kind, op, key, a, b] = numbers;
-        Ok(match kind {
-            0 => Command::Put { op, key, value: a },
-            _ => Command::Cas {
-                op,
-                key,
-                old: a,
-                new: b,
-            },
+        Ok(match numbers {
+            [KIND_PUT, op, key, value, _] => Command::Put { op, key, value },
+            [_, op, key, old, new] => Command::Cas { op, key, old, new },
         })
     }
 
@@ -171,6 +168,7 @@ impl StateMachine for RegisterMachine {
         let mut pending = BTreeMap::new();
         let mut responses = Vec::new();
         for entry in entries {
+            // Entries without a command get an arbitrary fixed checksum.
             let content = match entry.payload {
                 Payload::Command(bytes) => crc32fast::hash(bytes),
                 Payload::Noop => 1,
@@ -197,6 +195,8 @@ impl StateMachine for RegisterMachine {
             self.applied = entry.index;
             responses.push(response);
         }
+
+        // The registers and the applied index change in one atomic write.
         let mut batch = Batch::new();
         for (key, value) in pending {
             batch.put(
@@ -237,7 +237,8 @@ impl StateMachine for RegisterMachine {
         self.load()?;
         // No state machine applies a group's first entry, so an empty one corresponds to a snapshot at index
         // 1.
-        if self.applied != index && !(self.applied == 0 && index == 1) {
+        let is_initial_snapshot = self.applied == 0 && index == 1;
+        if self.applied != index && !is_initial_snapshot {
             return Err(format!("the snapshot is of entry {}, not {index}", self.applied).into());
         }
         let mut journal = self.journal.lock();
@@ -268,6 +269,7 @@ impl SnapshotSource for Source {
     }
 }
 
+/// Folds `numbers` into a rolling checksum.
 fn mix(state: u64, numbers: &[u64]) -> u64 {
     numbers.iter().fold(state, |s, n| {
         (s ^ n).wrapping_mul(0x0100_0000_01B3).rotate_left(23) ^ 0x9E37

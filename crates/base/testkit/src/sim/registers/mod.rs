@@ -16,6 +16,11 @@ use super::service::{BootContext, Service, Totals};
 use super::world::{MS, World};
 use super::{Report, Summary};
 
+/// The member on which [`Bug::LostApply`] is planted.
+const LOSSY_NODE: u64 = 2;
+/// That member loses each command whose log index is a multiple of this number.
+const LOST_APPLY_INTERVAL: u64 = 23;
+
 /// A bug that is planted to prove that the simulator detects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
@@ -120,7 +125,11 @@ struct BuiltinBackend {
 
 impl Backend for BuiltinBackend {
     fn open(&self, boot: &BootContext<'_>) -> Result<OpenedMachine, String> {
-        let lose_every = (self.lost_applies && boot.node == 2).then_some(23);
+        let lose_every = if self.lost_applies && boot.node == LOSSY_NODE {
+            Some(LOST_APPLY_INTERVAL)
+        } else {
+            None
+        };
         let (machine, view) = RegisterMachine::open(boot.node, boot.disk, boot.journal.clone(), lose_every)
             .map_err(|e| e.to_string())?;
         Ok((Box::new(machine), Box::new(view)))
