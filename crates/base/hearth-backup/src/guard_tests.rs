@@ -9,7 +9,7 @@ use hearth_service::clock::now_ms;
 use serde_json::{Value, json};
 
 use crate::chunk::{ChunkId, object_name};
-use crate::lock::Lock;
+use crate::lock::{Lock, LockMode};
 use crate::{BackupError, Location, Manifest, Repository};
 
 const PASSPHRASE: &str = "correct horse";
@@ -94,6 +94,7 @@ async fn damage_is_detected_and_never_causes_other_backups_to_lose_chunks() {
             .exists()
     );
 
+    // A manifest of a newer format stops garbage collection.
     let mut newer = second.clone();
     newer.version += 1;
     put_sealed(
@@ -117,6 +118,7 @@ async fn damage_is_detected_and_never_causes_other_backups_to_lose_chunks() {
     )
     .await;
 
+    // So does a damaged index.
     let index = directory
         .path()
         .join(object_name(PROJECT, &second.files[0].index[0].id));
@@ -135,18 +137,24 @@ async fn a_lock_excludes_others_until_it_has_expired() {
     let (_directory, repository) = new_repository().await;
     back_up(&repository, "first", b"one").await;
     let object = format!("locks/{PROJECT}/other");
-    for (is_held_exclusively, age_minutes, wants_exclusive, is_granted) in [
-        (false, 0, false, true),
-        (false, 0, true, false),
-        (true, 0, false, false),
-        (true, 0, true, false),
-        (false, 14, true, false),
-        (true, 16, true, true),
+    for (held, age_minutes, requested, is_granted) in [
+        (LockMode::Shared, 0, LockMode::Shared, true),
+        (LockMode::Shared, 0, LockMode::Exclusive, false),
+        (LockMode::Exclusive, 0, LockMode::Shared, false),
+        (LockMode::Exclusive, 0, LockMode::Exclusive, false),
+        // A lock expires after 15 minutes.
+        (LockMode::Shared, 14, LockMode::Exclusive, false),
+        (LockMode::Exclusive, 16, LockMode::Exclusive, true),
     ] {
         let refreshed_at_ms = now_ms() - age_minutes * 60_000;
-        let record = json!({"exclusive": is_held_exclusively, "holder": "other", "process": "1", "refreshed_at_ms": refreshed_at_ms});
+        let record = json!({
+            "exclusive": held == LockMode::Exclusive,
+            "holder": "other",
+            "process": "1",
+            "refreshed_at_ms": refreshed_at_ms,
+        });
         put_sealed(&repository, &object, record.to_string().into_bytes()).await;
-        let outcomes = if wants_exclusive {
+        let outcomes = if requested == LockMode::Exclusive {
             vec![repository.collect_garbage(PROJECT).await.map(drop)]
         } else {
             let begin_result = match repository.begin(PROJECT, "second").await {
@@ -175,7 +183,7 @@ async fn a_lock_excludes_others_until_it_has_expired() {
         .await
         .unwrap();
     assert!(matches!(
-        Lock::acquire(&repository, PROJECT, true).await,
+        Lock::acquire(&repository, PROJECT, LockMode::Exclusive).await,
         Err(BackupError::Damaged { .. })
     ));
 }
@@ -197,6 +205,7 @@ async fn nothing_is_written_to_a_replaced_unmounted_or_read_only_repository() {
         Err(BackupError::Refused(_))
     ));
 
+    // Another repository has replaced this one.
     let key_file = directory.path().join("repository.json");
     let original_key_file = fs::read_to_string(&key_file).unwrap();
     fs::write(&key_file, original_key_file.replace(repository.id(), "another")).unwrap();
@@ -214,6 +223,7 @@ async fn nothing_is_written_to_a_replaced_unmounted_or_read_only_repository() {
         );
     }
 
+    // The repository is unmounted during a backup.
     fs::write(&key_file, &original_key_file).unwrap();
     let backup = repository.begin(PROJECT, "second").await.unwrap();
     fs::remove_file(&key_file).unwrap();
@@ -251,6 +261,7 @@ async fn backup_with_an_invalid_or_failed_write_is_never_committed() {
     drop(file);
     backup.commit(Value::Null).await.unwrap_err();
 
+    // A directory in place of the chunk makes its upload fail.
     let mut backup = repository.begin(PROJECT, "failed").await.unwrap();
     let chunk = object_name(PROJECT, &chunk_id(&repository, b"data"));
     fs::create_dir_all(directory.path().join(chunk)).unwrap();

@@ -35,7 +35,7 @@ fn derive_passphrase_key(passphrase: &str, salt: &[u8]) -> Result<MasterKey> {
     Ok(MasterKey(key))
 }
 
-fn unreadable_error<E>(_: E) -> BackupError {
+fn unreadable_error() -> BackupError {
     BackupError::damaged(
         KEY_FILE,
         "is unreadable; restore it from a copy of the repository",
@@ -50,10 +50,11 @@ impl KeyFile {
             )));
         }
         let salt = random::<16>()?;
+        let sealed_key = derive_passphrase_key(passphrase, &salt)?.seal(&id, key.0.to_vec())?;
         let file = Self {
             version: 1,
             salt: hex::encode(salt),
-            sealed_key: hex::encode(derive_passphrase_key(passphrase, &salt)?.seal(&id, key.0.to_vec())?),
+            sealed_key: hex::encode(sealed_key),
             id,
         };
         serde_json::to_vec_pretty(&file).map_err(BackupError::internal)
@@ -61,20 +62,18 @@ impl KeyFile {
 
     pub(crate) fn decode(bytes: &[u8], location: &str) -> Result<Self> {
         // Check the version before the other fields, so that a newer format is not reported as damage.
-        let fields: serde_json::Value = serde_json::from_slice(bytes).map_err(unreadable_error)?;
-        FORMAT.check(
-            location,
-            fields["version"].as_u64().ok_or(()).map_err(unreadable_error)?,
-        )?;
-        serde_json::from_value(fields).map_err(unreadable_error)
+        let fields: serde_json::Value = serde_json::from_slice(bytes).map_err(|_| unreadable_error())?;
+        let version = fields["version"].as_u64().ok_or_else(unreadable_error)?;
+        FORMAT.check(location, version)?;
+        serde_json::from_value(fields).map_err(|_| unreadable_error())
     }
 
     pub(crate) fn unlock(&self, passphrase: &str, location: &str) -> Result<MasterKey> {
-        let salt = hex::decode(&self.salt).map_err(unreadable_error)?;
-        let sealed = hex::decode(&self.sealed_key).map_err(unreadable_error)?;
+        let salt = hex::decode(&self.salt).map_err(|_| unreadable_error())?;
+        let sealed = hex::decode(&self.sealed_key).map_err(|_| unreadable_error())?;
         let key = derive_passphrase_key(passphrase, &salt)?
             .open(&self.id, sealed)
             .map_err(|_| BackupError::WrongPassphrase(location.to_owned()))?;
-        key.try_into().map(MasterKey).map_err(unreadable_error)
+        key.try_into().map(MasterKey).map_err(|_| unreadable_error())
     }
 }

@@ -45,6 +45,14 @@ impl LockRecord {
     }
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LockMode {
+    /// For writing backups. Conflicts only with an exclusive lock.
+    Shared,
+    /// For garbage collection. Conflicts with every other lock.
+    Exclusive,
+}
+
 /// A held lock. Dropping it releases it in the background.
 #[derive(Debug)]
 pub(crate) struct Lock {
@@ -54,17 +62,18 @@ pub(crate) struct Lock {
 }
 
 impl Lock {
-    pub(crate) async fn acquire(repository: &Repository, namespace: &str, exclusive: bool) -> Result<Self> {
+    pub(crate) async fn acquire(repository: &Repository, namespace: &str, mode: LockMode) -> Result<Self> {
         static PROCESS: OnceLock<String> = OnceLock::new();
         let name = hex::encode(random::<16>()?);
         let object = format!("locks/{namespace}/{name}");
         let record = LockRecord {
-            exclusive,
+            exclusive: mode == LockMode::Exclusive,
             holder: repository.holder().to_owned(),
             process: PROCESS.get_or_init(|| name).clone(),
             refreshed_at_ms: now_ms(),
         };
         write(repository, &object, &record).await?;
+
         let refreshed_at_ms = Arc::new(AtomicU64::new(record.refreshed_at_ms));
         let (stop, stopped) = oneshot::channel();
         let refresh = refresh(
@@ -96,8 +105,10 @@ impl Lock {
     /// Fails if the lock has not been refreshed recently enough. Call this before each step that relies on
     /// the lock.
     pub(crate) fn check(&self) -> Result<()> {
-        let is_valid = now_ms().saturating_sub(self.refreshed_at_ms.load(Ordering::Relaxed)) <= VALIDITY_MS;
-        is_valid.then_some(()).ok_or(BackupError::LockLost)
+        if !is_within_validity(&self.refreshed_at_ms) {
+            return Err(BackupError::LockLost);
+        }
+        Ok(())
     }
 
     pub(crate) async fn release(self) {
@@ -105,6 +116,10 @@ impl Lock {
         // If the refresh task cannot delete the lock object, the lock expires on its own.
         let _ = self.refresher.await;
     }
+}
+
+fn is_within_validity(refreshed_at_ms: &AtomicU64) -> bool {
+    now_ms().saturating_sub(refreshed_at_ms.load(Ordering::Relaxed)) <= VALIDITY_MS
 }
 
 async fn write(repository: &Repository, object: &str, record: &LockRecord) -> Result<()> {
@@ -127,9 +142,7 @@ async fn refresh(
         record.refreshed_at_ms = now_ms();
         // Once the lock has gone unrefreshed for too long, another holder may have treated it as expired. The
         // timestamp is then never advanced again, so `Lock::check` keeps failing.
-        if write(&repository, &object, &record).await.is_ok()
-            && now_ms().saturating_sub(refreshed_at_ms.load(Ordering::Relaxed)) <= VALIDITY_MS
-        {
+        if write(&repository, &object, &record).await.is_ok() && is_within_validity(&refreshed_at_ms) {
             refreshed_at_ms.store(record.refreshed_at_ms, Ordering::Relaxed);
         }
     }

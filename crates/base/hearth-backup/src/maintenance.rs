@@ -6,7 +6,7 @@ use futures::stream::{self, StreamExt, TryStreamExt};
 
 use crate::chunk::{self, ChunkId, PARALLEL_CHUNKS};
 use crate::error::{BackupError, Result};
-use crate::lock::Lock;
+use crate::lock::{Lock, LockMode};
 use crate::manifest::{self, BackupFile, check_name};
 use crate::{Manifest, Repository};
 
@@ -153,7 +153,7 @@ impl Repository {
     pub async fn collect_garbage(&self, namespace: &str) -> Result<GcStats> {
         check_name("namespace", namespace)?;
         self.check().await?;
-        let lock = Lock::acquire(self, namespace, true).await?;
+        let lock = Lock::acquire(self, namespace, LockMode::Exclusive).await?;
         let result = self.sweep(namespace, &lock).await;
         lock.release().await;
         result

@@ -79,10 +79,8 @@ impl Repository {
     ) -> Result<BoxStream<'static, Result<Bytes>>> {
         // An empty chunk at the end of the range, so that a trailing hole is filled with zeroes like any
         // other gap.
-        let end_marker = (
-            backup.file(name).map_or(0, |file| file.size_bytes).min(range.end),
-            Bytes::new(),
-        );
+        let file_size = backup.file(name).map_or(0, |file| file.size_bytes);
+        let end_marker = (file_size.min(range.end), Bytes::new());
         let mut position = range.start;
         let chunks = self.read_chunks(backup, name, range).await?;
         let filled = chunks

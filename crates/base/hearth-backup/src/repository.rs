@@ -13,7 +13,7 @@ use crate::chunk::{CHUNK_BYTES, PARALLEL_CHUNKS};
 use crate::crypto::{MasterKey, random};
 use crate::error::{BackupError, Result, run_blocking};
 use crate::key_file::{KEY_FILE, KeyFile};
-use crate::lock::Lock;
+use crate::lock::{Lock, LockMode};
 use crate::manifest::{self, Listing, Manifest, check_name};
 use crate::store::{Location, Store};
 
@@ -215,7 +215,7 @@ impl Repository {
     #[hearth_service::boxed]
     pub async fn set_metadata(&self, namespace: &str, id: &str, metadata: Value) -> Result<Manifest> {
         check_name("namespace", namespace)?;
-        let lock = Lock::acquire(self, namespace, false).await?;
+        let lock = Lock::acquire(self, namespace, LockMode::Shared).await?;
         let update = async {
             let manifest = Manifest {
                 metadata,
@@ -270,14 +270,18 @@ impl Repository {
                 backup.id
             )));
         };
+
         let start = range.start;
         let end = range.end.min(file.size_bytes);
         let throttled = file.size_bytes > SMALL_FILE_BYTES;
         let offset_of = |number: u32| u64::from(number) * CHUNK_BYTES as u64;
         let mut index = self.read_index(&backup.namespace, file).await?;
         index.retain(|number, _| {
-            offset_of(*number).max(start) < end.min(offset_of(*number) + CHUNK_BYTES as u64)
+            let overlap_start = start.max(offset_of(*number));
+            let overlap_end = end.min(offset_of(*number) + CHUNK_BYTES as u64);
+            overlap_start < overlap_end
         });
+
         let repository = self.clone();
         let namespace = backup.namespace.clone();
         let chunks = stream::iter(index).map(move |(number, chunk)| {

@@ -1,4 +1,5 @@
-//! Writing a backup.
+//! Writes a backup: splits its files into chunks, uploads those that the repository lacks, and commits the
+//! manifest. An incremental backup starts each file from its base, the same file in an earlier backup.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,7 +11,7 @@ use crate::Repository;
 use crate::chunk::{self, CHUNK_BYTES, ChunkId, ChunkRef, Index, PARALLEL_CHUNKS, ZSTD_LEVEL};
 use crate::crypto::SEAL_OVERHEAD;
 use crate::error::{BackupError, Result, run_blocking};
-use crate::lock::Lock;
+use crate::lock::{Lock, LockMode};
 use crate::manifest::{self, BackupFile, Manifest};
 use crate::repository::checked_object_name;
 
@@ -48,13 +49,15 @@ impl Uploader {
             let stored_bytes = u32::try_from(size).map_err(BackupError::internal)?;
             Ok::<_, BackupError>(ChunkRef { id, stored_bytes })
         };
-        let (stored_size, intact) = {
+        {
             let inventory = self.inventory();
-            (inventory.sizes.get(&id).copied(), inventory.intact.contains(&id))
-        };
-        if let (Some(size), true) = (stored_size, intact) {
-            return Ok((chunk_ref(size)?, None));
+            if inventory.intact.contains(&id)
+                && let Some(&size) = inventory.sizes.get(&id)
+            {
+                return Ok((chunk_ref(size)?, None));
+            }
         }
+
         let compressed = zstd::bulk::compress(contents, ZSTD_LEVEL).map_err(BackupError::internal)?;
         let size = (compressed.len() + SEAL_OVERHEAD) as u64;
         let mut inventory = self.inventory();
@@ -107,7 +110,7 @@ impl Repository {
         if self.store().get(&object).await?.is_some() {
             return Err(BackupError::AlreadyExists(id.to_owned()));
         }
-        let lock = Lock::acquire(self, namespace, false).await?;
+        let lock = Lock::acquire(self, namespace, LockMode::Shared).await?;
         // List the chunks only while holding the lock, so that garbage collection cannot delete one that this
         // backup reuses.
         let inventory = ChunkInventory {
@@ -271,12 +274,15 @@ impl FileWriter<'_> {
                 self.name
             )));
         }
+
+        // Each iteration handles the part of the range that lies within one chunk.
         self.position = offset;
         while self.position < end {
             let number = u32::try_from(self.position / CHUNK_BYTES_U64).map_err(BackupError::internal)?;
             let start = (self.position % CHUNK_BYTES_U64) as usize;
             let count = (end - self.position).min(CHUNK_BYTES_U64 - start as u64) as usize;
             self.position += count as u64;
+
             if self
                 .current_chunk
                 .as_ref()
@@ -292,6 +298,7 @@ impl FileWriter<'_> {
             if data.is_none() && self.current_chunk.is_none() && !self.index.contains_key(&number) {
                 continue;
             }
+
             let range = &mut self.buffer(number).await?[start..start + count];
             match &mut data {
                 Some(rest) => {
@@ -324,7 +331,8 @@ impl FileWriter<'_> {
                 (number, buffer)
             }
         };
-        Ok(&mut self.current_chunk.insert(current).1)
+        let (_, buffer) = self.current_chunk.insert(current);
+        Ok(buffer)
     }
 
     /// Starts uploading the current chunk without its trailing zeroes. An all-zero chunk is not stored.

@@ -42,7 +42,8 @@ async fn verification_finds_a_flipped_bit_and_the_next_backup_repairs_it() {
     let first = back_up(&repository, "first", &disk).await;
     flip_a_bit(&files(directory.path())[0]);
     let report = repository.verify(&first).await.unwrap();
-    assert_eq!((report.chunks, report.damaged_chunks), (2, 1));
+    assert_eq!(report.chunks, 2);
+    assert_eq!(report.damaged_chunks, 1);
     assert!(
         report.problems[0].contains("is truncated or modified"),
         "{report:?}"
@@ -60,10 +61,8 @@ async fn an_unreadable_manifest_is_listed_and_blocks_garbage_collection() {
     // A manifest is authenticated together with its name, so the copy is unreadable.
     fs::copy(backups.join("a"), backups.join("b")).unwrap();
     let listing = repository.list(PROJECT).await.unwrap();
-    assert_eq!(
-        (listing.backups[0].id.as_str(), listing.unreadable[0].0.as_str()),
-        ("a", "b")
-    );
+    assert_eq!(listing.backups[0].id.as_str(), "a");
+    assert_eq!(listing.unreadable[0].0.as_str(), "b");
     assert!(matches!(
         repository.collect_garbage(PROJECT).await,
         Err(BackupError::Damaged { .. })

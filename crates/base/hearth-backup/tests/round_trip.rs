@@ -1,11 +1,37 @@
 //! Round-trip tests: backups restore to exactly what was written.
 
-use hearth_backup::{BackupError, CHUNK_BYTES, Keyring, Location, Manifest, Repository, Sealer};
+use hearth_backup::{BackupError, CHUNK_BYTES, FileWriter, Keyring, Location, Manifest, Repository, Sealer};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use crate::support::{MIB, PASSPHRASE, PROJECT, back_up, files, noise, restore, temp_repository};
+
+/// Writes the same random ranges of data and zeroes to `file` and to its in-memory copy `disk`.
+async fn write_random_ranges(rng: &mut StdRng, file: &mut FileWriter<'_>, disk: &mut [u8]) {
+    let mut offset = 0;
+    loop {
+        let to_next_chunk = CHUNK_BYTES - offset % CHUNK_BYTES;
+        let gaps = [0, 1, 70_000, to_next_chunk];
+        offset += gaps[rng.random_range(0..gaps.len())];
+        if offset >= disk.len() {
+            break;
+        }
+
+        let lengths = [1, 4097, MIB, CHUNK_BYTES];
+        let length = lengths[rng.random_range(0..lengths.len())].min(disk.len() - offset);
+        let data = if rng.random_bool(0.4) {
+            file.zero(offset as u64, length as u64).await.unwrap();
+            vec![0; length]
+        } else {
+            let data = noise(rng.random(), length);
+            file.write(offset as u64, &data).await.unwrap();
+            data
+        };
+        disk[offset..offset + length].copy_from_slice(&data);
+        offset += length;
+    }
+}
 
 /// Takes incremental backups of a growing disk, deletes them in random order, and compares each restore with
 /// an in-memory copy.
@@ -19,26 +45,11 @@ pub(crate) async fn check_random_history(repository: &Repository, seed: u64, rou
         let mut backup = repository.begin(PROJECT, &format!("b{round}")).await.unwrap();
         let base_file = base.as_ref().and_then(|base| base.file("disk"));
         let mut file = backup.file("disk", disk.len() as u64, base_file).await.unwrap();
-        let mut offset = 0;
-        loop {
-            offset += [0, 1, 70_000, CHUNK_BYTES - offset % CHUNK_BYTES][rng.random_range(0..4)];
-            if offset >= disk.len() {
-                break;
-            }
-            let length = [1, 4097, MIB, CHUNK_BYTES][rng.random_range(0..4)].min(disk.len() - offset);
-            let data = if rng.random_bool(0.4) {
-                file.zero(offset as u64, length as u64).await.unwrap();
-                vec![0; length]
-            } else {
-                let data = noise(rng.random(), length);
-                file.write(offset as u64, &data).await.unwrap();
-                data
-            };
-            disk[offset..offset + length].copy_from_slice(&data);
-            offset += length;
-        }
+        write_random_ranges(&mut rng, &mut file, &mut disk).await;
         file.finish().await.unwrap();
         base = Some(backup.commit(json!(round)).await.unwrap());
+
+        // Read ranges that are empty, unaligned, across a chunk boundary, and past the end.
         for (start, length) in [
             (0, 0),
             (70_001, CHUNK_BYTES),
@@ -58,6 +69,8 @@ pub(crate) async fn check_random_history(repository: &Repository, seed: u64, rou
                 "seed {seed}, round {round}: at {start}"
             );
         }
+
+        // Deleting a random older backup must leave the others intact.
         if retained.len() > 1 {
             let (id, _) = retained.remove(rng.random_range(0..retained.len()));
             repository.delete(PROJECT, &id).await.unwrap();
@@ -71,6 +84,8 @@ pub(crate) async fn check_random_history(repository: &Repository, seed: u64, rou
             );
         }
     }
+
+    // Verify and delete the remaining backups. One garbage collection frees everything.
     assert_eq!(repository.namespaces().await.unwrap(), [PROJECT]);
     let listing = repository.list(PROJECT).await.unwrap();
     assert_eq!(listing.backups.len(), retained.len());
@@ -108,6 +123,8 @@ async fn data_is_deduplicated_compressed_and_encrypted() {
     assert_eq!(back_up(&repository, "same", &disk).await.added_bytes, 0);
     disk[CHUNK_BYTES..][..11].copy_from_slice(b"secret-data");
     assert!((1..1024).contains(&back_up(&repository, "changed", &disk).await.added_bytes));
+
+    // No stored file contains plaintext.
     for path in files(directory.path()) {
         let text = String::from_utf8_lossy(&std::fs::read(&path).unwrap()).into_owned();
         assert!(
@@ -115,6 +132,7 @@ async fn data_is_deduplicated_compressed_and_encrypted() {
             "{path:?}"
         );
     }
+
     assert!(repository.list("other").await.unwrap().backups.is_empty());
     let duplicate = repository.begin(PROJECT, "first").await;
     assert!(matches!(duplicate, Err(BackupError::AlreadyExists(_))));

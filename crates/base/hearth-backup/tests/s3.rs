@@ -1,6 +1,6 @@
 //! Tests of a repository on a real S3 server (SeaweedFS).
 
-use hearth_backup::{BackupError, Location, Repository, S3Location};
+use hearth_backup::{BackupError, CHUNK_BYTES, Location, Repository, S3Location};
 use test_env::S3Server;
 
 use crate::round_trip::check_random_history;
@@ -29,9 +29,12 @@ async fn a_real_s3_server_holds_a_repository() {
     // At the full test size, there are more objects than fit on one page of a listing.
     let count = test_env::size(3, 1100_u64);
     let mut backup = repository.begin(PROJECT, "many").await.unwrap();
-    let mut file = backup.file("disk", count << 22, None).await.unwrap();
+    let mut file = backup
+        .file("disk", count * CHUNK_BYTES as u64, None)
+        .await
+        .unwrap();
     for number in 0..count {
-        file.write(number << 22, &(number + 1).to_be_bytes())
+        file.write(number * CHUNK_BYTES as u64, &(number + 1).to_be_bytes())
             .await
             .unwrap();
     }

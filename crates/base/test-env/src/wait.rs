@@ -7,6 +7,8 @@
 use std::fmt::{self, Display};
 use std::time::{Duration, Instant};
 
+use hearth_types::Backoff;
+
 const INITIAL_BACKOFF: Duration = Duration::from_millis(2);
 /// The pause between checks doubles up to this length.
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
@@ -26,7 +28,7 @@ impl Outcome for bool {
     type Value = ();
 
     fn into_result(self) -> Result<(), Option<String>> {
-        self.then_some(()).ok_or(None)
+        if self { Ok(()) } else { Err(None) }
     }
 }
 
@@ -143,7 +145,7 @@ struct Schedule<'a> {
     description: &'a str,
     limit: Duration,
     started: Instant,
-    backoff: Duration,
+    backoff: Backoff,
     last_error: Option<String>,
 }
 
@@ -153,7 +155,7 @@ impl<'a> Schedule<'a> {
             description,
             limit,
             started: Instant::now(),
-            backoff: INITIAL_BACKOFF,
+            backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF),
             last_error: None,
         }
     }
@@ -174,8 +176,8 @@ impl<'a> Schedule<'a> {
         // Checks often spawn a program. Scale the pause by the check's duration and by the time already
         // waited, so that a long wait uses an ever smaller share of a CPU.
         let factor = u32::try_from(2 + waited.as_secs()).unwrap_or(u32::MAX);
-        let pause = check_time.saturating_mul(factor).clamp(self.backoff, MAX_PAUSE);
-        self.backoff = (2 * self.backoff).min(MAX_BACKOFF);
+        let min_pause = self.backoff.next_delay();
+        let pause = check_time.saturating_mul(factor).clamp(min_pause, MAX_PAUSE);
         Ok(pause.min(remaining))
     }
 }

@@ -18,7 +18,9 @@ async fn a_lock_that_was_not_refreshed_in_time_commits_no_backup_and_collects_no
         .commit(serde_json::Value::Null)
         .await
         .unwrap();
-    let lock = Lock::acquire(&repository, "project", false).await.unwrap();
+    let lock = Lock::acquire(&repository, "project", LockMode::Shared)
+        .await
+        .unwrap();
     repository.write_manifest(&manifest, &lock).await.unwrap();
     // Age the lock by half of the expiry time: others still respect it, but its holder must no longer rely on
     // it.

@@ -9,8 +9,8 @@ use std::fmt;
 use std::path::PathBuf;
 
 use self::directory::Directory;
-use self::s3::S3;
 pub use self::s3::S3Location;
+use self::s3::{Depth, IfExists, S3};
 use self::throttle::Throttle;
 use crate::error::{BackupError, Result, run_blocking};
 use crate::key_file::KEY_FILE;
@@ -96,9 +96,10 @@ impl Store {
     }
 
     pub(crate) fn check_writable(&self) -> Result<()> {
-        self.read_only
-            .clone()
-            .map_or(Ok(()), |reason| Err(BackupError::Refused(reason)))
+        match &self.read_only {
+            Some(reason) => Err(BackupError::Refused(reason.clone())),
+            None => Ok(()),
+        }
     }
 
     /// Prevents systemd-tmpfiles from deleting old objects of a repository in a temporary directory.
@@ -126,7 +127,7 @@ impl Store {
                 let directory = directory.clone();
                 run_blocking(move || directory.create(&key_file)).await
             }
-            Backend::S3(s3) => s3.put(KEY_FILE, key_file, true).await,
+            Backend::S3(s3) => s3.put(KEY_FILE, key_file, IfExists::Keep).await,
         }
     }
 
@@ -149,7 +150,7 @@ impl Store {
                     .run(name, move |this, name| this.put(name, &contents))
                     .await
             }
-            Backend::S3(s3) => s3.put(name, contents, false).await,
+            Backend::S3(s3) => s3.put(name, contents, IfExists::Replace).await,
         }
     }
 
@@ -166,7 +167,7 @@ impl Store {
     pub(crate) async fn list(&self, prefix: &str) -> Result<Vec<Object>> {
         match &self.backend {
             Backend::Directory(directory) => directory.run(prefix, Directory::list).await,
-            Backend::S3(s3) => Ok(s3.list(prefix, false).await?.0),
+            Backend::S3(s3) => Ok(s3.list(prefix, Depth::Recursive).await?.objects),
         }
     }
 
@@ -174,7 +175,7 @@ impl Store {
     pub(crate) async fn directories(&self, prefix: &str) -> Result<Vec<String>> {
         match &self.backend {
             Backend::Directory(directory) => directory.run(prefix, Directory::directories).await,
-            Backend::S3(s3) => Ok(s3.list(prefix, true).await?.1),
+            Backend::S3(s3) => Ok(s3.list(prefix, Depth::Children).await?.directories),
         }
     }
 }

@@ -5,6 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hearth_service::http_client;
 use reqwest::header::IF_NONE_MATCH;
 use reqwest::{Client, RequestBuilder, StatusCode};
 use rusty_s3::actions::ListObjectsV2;
@@ -69,6 +70,7 @@ impl S3Location {
             .ok_or_else(|| {
                 invalid("the endpoint must be a URL such as `https://s3.example.org`, without credentials")
             })?;
+
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
         if !(3..=63).contains(&self.bucket.len()) || !self.bucket.chars().all(is_allowed) {
             return Err(invalid(
@@ -83,6 +85,7 @@ impl S3Location {
         {
             return Err(invalid("the prefix must not contain `//`, `.` or `..`"));
         }
+
         // AWS prefers virtual-hosted URLs, but its certificate does not cover bucket names with a dot. Other
         // servers expect path-style URLs.
         let is_aws = endpoint
@@ -103,9 +106,7 @@ impl S3Location {
     }
 
     fn client(&self) -> Result<Client> {
-        // Fails only if a provider is installed already.
-        let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-        let mut builder = Client::builder()
+        let mut builder = http_client::internet()
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(REQUEST_TIMEOUT);
@@ -135,6 +136,27 @@ pub(crate) struct S3 {
     /// Empty, or ending with `/`.
     prefix: String,
     client: Client,
+}
+
+/// What a write does if the object exists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum IfExists {
+    Replace,
+    /// Leaves the object unchanged, provided that the server supports conditional writes.
+    Keep,
+}
+
+/// How far below its prefix a listing reaches.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Depth {
+    Recursive,
+    Children,
+}
+
+pub(super) struct Listing {
+    pub(super) objects: Vec<Object>,
+    /// The names of the subdirectories. Only a listing of [`Depth::Children`] has any.
+    pub(super) directories: Vec<String>,
 }
 
 struct Response {
@@ -211,21 +233,17 @@ impl S3 {
         let mut delays = RETRY_DELAYS_MS.iter();
         loop {
             let result = send_once(request()).await;
-            let retry = result
-                .as_ref()
-                .map_or(true, |response| is_transient(response.status));
-            match delays.next().filter(|_| retry) {
-                Some(delay) => tokio::time::sleep(Duration::from_millis(*delay)).await,
-                None => {
-                    return result.map_err(|error| {
-                        BackupError::Unavailable(format!(
-                            "cannot reach {}: {}",
-                            self.location,
-                            describe(error)
-                        ))
-                    });
-                }
+            let is_retryable = match &result {
+                Ok(response) => is_transient(response.status),
+                Err(_) => true,
+            };
+            if is_retryable && let Some(delay_ms) = delays.next() {
+                tokio::time::sleep(Duration::from_millis(*delay_ms)).await;
+                continue;
             }
+            return result.map_err(|error| {
+                BackupError::Unavailable(format!("cannot reach {}: {}", self.location, describe(error)))
+            });
         }
     }
 
@@ -288,17 +306,15 @@ impl S3 {
         self.expect_success("read", name, response).map(Some)
     }
 
-    /// Writes an object. With `keep_existing`, an existing object is left unchanged if the server supports
-    /// conditional writes.
     #[hearth_service::boxed]
-    pub(super) async fn put(&self, name: &str, contents: Vec<u8>, keep_existing: bool) -> Result<()> {
+    pub(super) async fn put(&self, name: &str, contents: Vec<u8>, if_exists: IfExists) -> Result<()> {
         let url = self
             .bucket
             .put_object(Some(&self.credentials), &self.key(name))
             .sign(SIGNATURE_VALIDITY);
         let contents = Bytes::from(contents);
         let request = || self.client.put(url.clone()).body(contents.clone());
-        if keep_existing {
+        if if_exists == IfExists::Keep {
             let response = self.send(&|| request().header(IF_NONE_MATCH, "*")).await?;
             match response.status {
                 StatusCode::PRECONDITION_FAILED => return Ok(()),
@@ -322,9 +338,8 @@ impl S3 {
         self.expect_success("delete", name, response).map(drop)
     }
 
-    /// Lists the objects under `prefix`. If `shallow` is set, lists only its direct children, and also
-    /// returns the names of its subdirectories.
-    pub(super) async fn list(&self, prefix: &str, shallow: bool) -> Result<(Vec<Object>, Vec<String>)> {
+    /// Lists the objects under `prefix`, reading all pages.
+    pub(super) async fn list(&self, prefix: &str, depth: Depth) -> Result<Listing> {
         let full_prefix = self.key(prefix);
         let mut objects = Vec::new();
         let mut directories = Vec::new();
@@ -332,7 +347,7 @@ impl S3 {
         loop {
             let mut action = self.bucket.list_objects_v2(Some(&self.credentials));
             action.with_prefix(full_prefix.as_str());
-            if shallow {
+            if depth == Depth::Children {
                 action.with_delimiter("/");
             }
             if let Some(token) = token.clone() {
@@ -349,6 +364,7 @@ impl S3 {
             };
             let page = ListObjectsV2::parse_response(&String::from_utf8_lossy(&body))
                 .map_err(|error| unreadable(&error))?;
+
             for object in page.contents {
                 // A key outside the prefix is an error: skipping it could hide a backup from garbage
                 // collection.
@@ -368,8 +384,9 @@ impl S3 {
                 .iter()
                 .filter_map(|entry| entry.prefix.strip_prefix(&full_prefix));
             directories.extend(names.map(|name| name.trim_end_matches('/').to_owned()));
+
             match page.next_continuation_token.filter(|next| !next.is_empty()) {
-                None => return Ok((objects, directories)),
+                None => return Ok(Listing { objects, directories }),
                 next if next == token => return Err(unreadable(&"the same page twice")),
                 next => token = next,
             }

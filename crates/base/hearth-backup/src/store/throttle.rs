@@ -21,8 +21,9 @@ impl Throttle {
     /// Sleeps for as long as transferring `bytes` takes at the limit.
     pub(crate) async fn admit(&self, bytes: usize) {
         let _guard = self.queue.lock().await;
-        if let Some(micros) = (bytes as u64 * 1_000_000).checked_div(self.bytes_per_s.load(Ordering::Relaxed))
-        {
+        let bytes_per_s = self.bytes_per_s.load(Ordering::Relaxed);
+        // Without a limit the divisor is 0, and there is no delay.
+        if let Some(micros) = (bytes as u64 * 1_000_000).checked_div(bytes_per_s) {
             tokio::time::sleep(Duration::from_micros(micros)).await;
         }
     }

@@ -112,6 +112,7 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
+    /// Applies `call` to the model. Returns `None` if the model does not know its path.
     fn apply(&mut self, call: &Call) -> Option<()> {
         let files = &mut self.files;
         match call {
@@ -266,11 +267,15 @@ fn matches_any(patterns: &[&str], path: &Path) -> bool {
     candidates.any(|candidate| patterns.iter().any(|pattern| matches(pattern, candidate)))
 }
 
+/// Matches `text` against a pattern in which `*` stands for any text.
 fn matches(pattern: &str, text: &str) -> bool {
-    let Some((literal, pattern)) = pattern.split_once('*') else {
+    let Some((literal, after_star)) = pattern.split_once('*') else {
         return pattern == text;
     };
-    text.strip_prefix(literal).is_some_and(|text| {
-        (0..=text.len()).any(|skipped| text.get(skipped..).is_some_and(|rest| matches(pattern, rest)))
-    })
+    let Some(after_literal) = text.strip_prefix(literal) else {
+        return false;
+    };
+    (0..=after_literal.len())
+        .filter_map(|skipped| after_literal.get(skipped..))
+        .any(|rest| matches(after_star, rest))
 }

@@ -57,22 +57,27 @@ fn acknowledgement_of_unsynced_changes_is_reported() {
         sync(dir);
         scenario.acknowledge("file");
         scenario.assume_durable();
+
         write_synced(&dir.join("b"));
         scenario.acknowledge("name");
         scenario.assume_durable();
+
         fs::create_dir(dir.join("sub")).unwrap();
         sync(&dir.join("sub"));
         scenario.acknowledge("parent");
         scenario.assume_durable();
+
         fs::rename(dir.join("b"), dir.join("sub/b")).unwrap();
         sync(&dir.join("sub"));
         scenario.acknowledge("source");
         scenario.assume_durable();
+
         let file = File::options().write(true).open(dir.join("sub/b")).unwrap();
         file.sync_all().unwrap();
         file.set_len(1).unwrap();
         scenario.acknowledge("late write");
         scenario.assume_durable();
+
         scenario.acknowledge("idle");
     });
 }
@@ -92,16 +97,20 @@ fn wrong_order_is_reported_even_if_everything_is_eventually_synced() {
         sync(&dir.join("a"));
         sync(dir);
         scenario.acknowledge("rename");
+
         write_synced(&dir.join("data"));
         fs::rename(dir.join("a"), dir.join("b")).unwrap();
         sync(dir);
         scenario.acknowledge("commit");
+
         write_synced(&dir.join("c"));
         fs::remove_file(dir.join("b")).unwrap();
         sync(dir);
         scenario.acknowledge("remove");
+
         write_synced(&dir.join("c"));
         scenario.acknowledge("truncate");
+
         scenario.protect("c*");
         fs::remove_file(dir.join("c")).unwrap();
         write_synced(&dir.join("c2"));

@@ -85,6 +85,8 @@ impl<'a> Line<'a> {
         })
     }
 
+    /// Returns the calls that this line stands for, or `None` if it is not understood. The numbers are the
+    /// positions of the arguments that name the affected file.
     fn calls(&self) -> Option<Vec<Call>> {
         let call = match self.name {
             "open" | "openat" | "creat" => return Some(self.open()),
@@ -179,6 +181,10 @@ impl<'a> Line<'a> {
 
 /// Extracts the path from a descriptor such as `3</path>`. Returns `None` if the file has been deleted.
 fn descriptor_path(text: &str) -> Option<PathBuf> {
-    let path = text.split_once('<')?.1.strip_suffix('>')?;
-    (!path.ends_with(" (deleted)")).then(|| path.into())
+    let (_number, rest) = text.split_once('<')?;
+    let path = rest.strip_suffix('>')?;
+    if path.ends_with(" (deleted)") {
+        return None;
+    }
+    Some(path.into())
 }

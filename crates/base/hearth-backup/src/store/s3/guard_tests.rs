@@ -4,9 +4,9 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 
-use reqwest::Client;
+use hearth_service::http_client;
 
-use super::{S3, S3Location};
+use super::{Depth, IfExists, Listing, S3, S3Location};
 
 fn location(endpoint: &str) -> S3Location {
     S3Location {
@@ -38,7 +38,7 @@ fn mock_store(respond: impl Fn(&str) -> (u16, String) + Send + 'static) -> S3 {
         }
     });
     let mut store = S3::new(&location(&endpoint)).unwrap();
-    store.client = Client::builder().no_proxy().tls_certs_only([]).build().unwrap();
+    store.client = http_client::direct().tls_certs_only([]).build().unwrap();
     store
 }
 
@@ -58,16 +58,30 @@ async fn only_not_found_means_that_an_object_is_absent() {
     let missing = mock_store(|_| (404, String::new()));
     assert_eq!(missing.get("object").await.unwrap(), None);
     missing.delete("object").await.unwrap();
-    assert!(missing.put("object", Vec::new(), false).await.is_err());
-    assert!(missing.list("backups/", false).await.is_err());
+    assert!(
+        missing
+            .put("object", Vec::new(), IfExists::Replace)
+            .await
+            .is_err()
+    );
+    assert!(missing.list("backups/", Depth::Recursive).await.is_err());
 
     for status in [301, 400, 403, 409] {
         let store = mock_store(move |_| (status, page("site/backups/a", None)));
         assert!(store.get("object").await.is_err(), "{status}");
         assert!(store.delete("object").await.is_err(), "{status}");
-        assert!(store.put("object", Vec::new(), false).await.is_err(), "{status}");
-        assert!(store.put("object", Vec::new(), true).await.is_err(), "{status}");
-        assert!(store.list("backups/", false).await.is_err(), "{status}");
+        assert!(
+            store.put("object", Vec::new(), IfExists::Replace).await.is_err(),
+            "{status}"
+        );
+        assert!(
+            store.put("object", Vec::new(), IfExists::Keep).await.is_err(),
+            "{status}"
+        );
+        assert!(
+            store.list("backups/", Depth::Recursive).await.is_err(),
+            "{status}"
+        );
     }
 }
 
@@ -80,8 +94,8 @@ async fn a_write_that_keeps_an_existing_object_is_conditional() {
             let status = if is_conditional { conditional_status } else { 403 };
             (status, String::new())
         });
-        store.put("object", Vec::new(), true).await.unwrap();
-        assert!(store.put("object", Vec::new(), false).await.is_err());
+        store.put("object", Vec::new(), IfExists::Keep).await.unwrap();
+        assert!(store.put("object", Vec::new(), IfExists::Replace).await.is_err());
     }
 }
 
@@ -101,8 +115,8 @@ async fn a_listing_is_complete_or_fails() {
                 (200, page("site/backups/a", Some("second")))
             }
         });
-        let outcome = match store.list("backups/", false).await {
-            Ok((objects, _)) => {
+        let outcome = match store.list("backups/", Depth::Recursive).await {
+            Ok(Listing { objects, .. }) => {
                 let names: Vec<String> = objects.into_iter().map(|object| object.name).collect();
                 names.join(" ")
             }
