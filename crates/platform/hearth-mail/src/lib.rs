@@ -11,6 +11,8 @@ use std::fmt;
 use std::time::Duration;
 
 use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::http_client::install_tls_provider;
+use hearth_text::format::truncate;
 use iam_client::wire::settings::{SmtpSecurity, SmtpSettings};
 use lettre::message::Mailbox;
 use lettre::message::header::ContentType;
@@ -27,6 +29,11 @@ use uuid::Uuid;
 /// Time limit for sending one message.
 const SEND_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_SENDER_BYTES: usize = 500;
+const MAX_ERROR_CHARS: usize = 300;
+
+const PLAINTEXT_PORT: u16 = 25;
+const TLS_PORT: u16 = 465;
+const STARTTLS_PORT: u16 = 587;
 
 /// Validated SMTP settings. They include the password, so callers store them encrypted.
 #[derive(Clone, Serialize, Deserialize)]
@@ -72,12 +79,6 @@ pub fn is_address(text: &str) -> bool {
     text.parse::<lettre::Address>().is_ok()
 }
 
-/// Sets the process's default TLS provider, which client libraries use.
-pub fn install_tls_provider() {
-    // This fails only if a provider is already installed, which is fine.
-    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-}
-
 /// Parses the CA certificates of a server outside the cluster.
 ///
 /// # Errors
@@ -109,13 +110,13 @@ impl SmtpServer {
             ));
         }
         let security = settings.security.unwrap_or(match settings.port {
-            Some(465) => SmtpSecurity::Tls,
+            Some(TLS_PORT) => SmtpSecurity::Tls,
             _ => SmtpSecurity::Starttls,
         });
         let port = settings.port.unwrap_or(match security {
-            SmtpSecurity::Plaintext => 25,
-            SmtpSecurity::Tls => 465,
-            _ => 587,
+            SmtpSecurity::Plaintext => PLAINTEXT_PORT,
+            SmtpSecurity::Tls => TLS_PORT,
+            _ => STARTTLS_PORT,
         });
         let from = settings.from.trim().to_owned();
         if from.len() > MAX_SENDER_BYTES
@@ -133,12 +134,15 @@ impl SmtpServer {
             [Some(username), Some(password)] => Some((username, password)),
             _ => return Err(invalid("`username` and its password must be given together")),
         };
-        if port == 0 || login.is_some() && security == SmtpSecurity::Plaintext {
+        let exposes_password = login.is_some() && security == SmtpSecurity::Plaintext;
+        if port == 0 || exposes_password {
             return Err(invalid(
                 "the port must not be 0, and a password requires `starttls` or `tls`",
             ));
         }
-        settings.ca.as_deref().map(parse_ca).transpose()?;
+        if let Some(ca) = &settings.ca {
+            parse_ca(ca)?;
+        }
         Ok(Self {
             host,
             port,
@@ -202,14 +206,7 @@ impl SmtpServer {
         let result = tokio::time::timeout(SEND_TIMEOUT, self.submit(mail)).await;
         result
             .map_err(|_| "the SMTP server did not respond in time")?
-            .map_err(|error| {
-                error
-                    .to_string()
-                    .chars()
-                    .take(300)
-                    .filter(|c| !c.is_control())
-                    .collect()
-            })
+            .map_err(|error| truncate(&error.to_string(), MAX_ERROR_CHARS).replace(char::is_control, ""))
     }
 
     async fn submit(&self, mail: Mail<'_>) -> Result<(), Box<dyn Error + Send + Sync>> {
