@@ -64,7 +64,8 @@ pub(crate) fn spawn_lapse_check(layout: Layout, process: &Process, tasks: &Tasks
                 outcome = renew_lapsed(&layout, &identity) => outcome,
                 () = stop.stopping() => break,
             };
-            if let (Err(error), false) = (&outcome, has_failed) {
+            // Log only the first of consecutive failures.
+            if !has_failed && let Err(error) = &outcome {
                 tracing::error!(
                     error = format!("{error:#}"),
                     "the certificate is not valid now; check the clock"

@@ -212,6 +212,7 @@ fn utc_timestamp(now: SystemTime) -> String {
 /// Converts days since 1970-01-01 to a Gregorian year, month and day. The calculation uses years that begin
 /// in March, so that the leap day comes last.
 fn civil_from_days(days: u64) -> (u64, u64, u64) {
+    // Count from 0000-03-01. An era is the 400 years, or 146 097 days, after which the calendar repeats.
     let days = days + 719_468;
     let era = days / 146_097;
     let day_of_era = days % 146_097;
@@ -219,12 +220,13 @@ fn civil_from_days(days: u64) -> (u64, u64, u64) {
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
     let months_since_march = (5 * day_of_year + 2) / 153;
     let day = day_of_year - (153 * months_since_march + 2) / 5 + 1;
-    let month = if months_since_march < 10 {
-        months_since_march + 3
+    let year = era * 400 + year_of_era;
+    if months_since_march < 10 {
+        (year, months_since_march + 3, day)
     } else {
-        months_since_march - 9
-    };
-    (era * 400 + year_of_era + u64::from(month <= 2), month, day)
+        // January and February belong to the next calendar year.
+        (year + 1, months_since_march - 9, day)
+    }
 }
 
 #[cfg(test)]

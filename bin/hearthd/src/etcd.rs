@@ -14,7 +14,10 @@ const NAME: &str = "etcd";
 pub(crate) fn arguments() -> Option<Vec<OsString>> {
     let mut arguments = std::env::args_os();
     let is_linked = Path::new(&arguments.next()?).file_name()? == NAME;
-    (is_linked || arguments.next()? == NAME).then(|| arguments.collect())
+    if !is_linked && arguments.next()? != NAME {
+        return None;
+    }
+    Some(arguments.collect())
 }
 
 /// Returns the subcommand's entry for `hearthd --help`.

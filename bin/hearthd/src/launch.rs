@@ -18,8 +18,8 @@ use crate::source::{self, Source};
 use crate::{RoleArgs, certificate, roles, store_check, supervise};
 
 /// Roles that run on a single-threaded runtime. They have little work and no deadlines, so several workers
-/// would only wake each other. The guard is excluded, because a certificate renewal on a slow disk would
-/// block its lease renewals.
+/// would only wake each other. The guard (fencing agent) is excluded, because a certificate renewal on a slow
+/// disk would block its lease renewals.
 const SINGLE_THREADED_ROLES: [&str; 3] = ["metrics", "monitor", "node-monitor"];
 
 /// An action to perform on a process's configuration. `roles::dispatch` supplies the configuration's type.
@@ -74,9 +74,14 @@ pub(crate) fn run(role: &'static Role, args: &RoleArgs) -> Result<()> {
 /// Implements `hearthd validate`.
 pub(crate) fn validate(spec: &Path, data: Option<&Path>, spec_only: bool) -> Result<()> {
     let layout = source::load_node(spec, data)?;
+    let edits = if spec_only {
+        source::FileEdits::Ignore
+    } else {
+        source::FileEdits::Apply
+    };
     let processes = layout.processes();
     for process in &processes {
-        let source = Source::node(layout.clone(), process.clone(), !spec_only);
+        let source = Source::node(layout.clone(), process.clone(), edits);
         roles::dispatch(Job {
             role: process.role,
             source: &source,
@@ -151,13 +156,17 @@ impl Job<'_> {
             Source::Node(node) => Some(node),
             Source::File(_) => None,
         };
-        if let Some(Err(error)) = node.map(|node| node.record_config()) {
+        if let Some(node) = node
+            && let Err(error) = node.record_config()
+        {
             tracing::warn!(
                 error = format!("{error:#}"),
                 "cannot record the configuration for `hearth config apply`"
             );
         }
-        if let Some(node) = node.filter(|node| node.layout.tls(&node.process.name) == tls) {
+        // The node manages the certificate only if the configuration does not point to other files.
+        let managing_node = node.filter(|node| node.layout.tls(&node.process.name) == tls);
+        if let Some(node) = managing_node {
             runtime.block_on(certificate::ensure(&node.layout, &node.process))?;
         }
         let outcome = runtime.block_on(async {
@@ -169,10 +178,13 @@ impl Job<'_> {
                     Err(error) => tracing::debug!(%error, "no renewal"),
                 }
             }
-            if let Some(node) = node.filter(|_| supervised && self.role.name == supervise::KINDLING) {
+            if let Some(node) = node
+                && supervised
+                && self.role.name == supervise::KINDLING
+            {
                 supervise::spawn_added_roles(&node.layout.data, &tasks);
             }
-            if let Some(node) = node.filter(|node| node.layout.tls(&node.process.name) == tls) {
+            if let Some(node) = managing_node {
                 certificate::spawn_lapse_check(node.layout.clone(), &node.process, &tasks);
             }
             if let Some(node) = node {

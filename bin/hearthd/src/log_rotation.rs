@@ -50,7 +50,8 @@ pub(crate) fn start() {
         loop {
             std::thread::park_timeout(MAX_CHECK_INTERVAL);
             let outcome = rotate_if_large(&log).and_then(|()| reopen_if_moved(&log));
-            if let (Err(error), false) = (&outcome, failing) {
+            // Log only the first of consecutive failures.
+            if !failing && let Err(error) = &outcome {
                 tracing::warn!(%error, "cannot rotate the log");
             }
             failing = outcome.is_err();

@@ -167,18 +167,11 @@ fn run() -> Result<ExitCode> {
             guest_timeout,
             timeout,
         } => {
-            let [guest, total] =
-                [guest_timeout, timeout].map(|seconds| std::time::Duration::from_secs(seconds.into()));
-            let config: plasmavmc_agent::Config = hearth_service::config::load(&config)?;
-            hearth_service::telemetry::init(&config.service);
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()?;
-            let report = runtime.block_on(plasmavmc_agent::stop_guests(
-                config,
-                plasmavmc_agent::ShutdownLimits { guest, total },
-            ))?;
-            println!("{}", serde_json::to_string(&report)?);
+            let limits = plasmavmc_agent::ShutdownLimits {
+                guest: std::time::Duration::from_secs(guest_timeout.into()),
+                total: std::time::Duration::from_secs(timeout.into()),
+            };
+            stop_guests(&config, limits)?;
         }
         Command::ChainfireTool(tool) => {
             // The tool has already printed the error as JSON for its caller.
@@ -188,6 +181,17 @@ fn run() -> Result<ExitCode> {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn stop_guests(config_file: &std::path::Path, limits: plasmavmc_agent::ShutdownLimits) -> Result<()> {
+    let config: plasmavmc_agent::Config = hearth_service::config::load(config_file)?;
+    hearth_service::telemetry::init(&config.service);
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let report = runtime.block_on(plasmavmc_agent::stop_guests(config, limits))?;
+    println!("{}", serde_json::to_string(&report)?);
+    Ok(())
 }
 
 fn main() -> ExitCode {

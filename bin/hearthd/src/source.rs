@@ -17,8 +17,14 @@ pub(crate) enum Source {
 pub(crate) struct NodeProcess {
     pub(crate) layout: Layout,
     pub(crate) process: Process,
-    /// Whether edits in `conf/NAME.toml` apply.
-    pub(crate) with_edits: bool,
+    edits: FileEdits,
+}
+
+/// Whether manual edits in `conf/NAME.toml` override what is derived from the node spec.
+#[derive(Clone, Copy)]
+pub(crate) enum FileEdits {
+    Apply,
+    Ignore,
 }
 
 impl NodeProcess {
@@ -65,11 +71,11 @@ pub(crate) fn load_node(spec: &Path, data: Option<&Path>) -> Result<Layout> {
 }
 
 impl Source {
-    pub(crate) fn node(layout: Layout, process: Process, with_edits: bool) -> Self {
+    pub(crate) fn node(layout: Layout, process: Process, edits: FileEdits) -> Self {
         Self::Node(Box::new(NodeProcess {
             layout,
             process,
-            with_edits,
+            edits,
         }))
     }
 
@@ -84,7 +90,7 @@ impl Source {
                 .process(&name)
                 .filter(|process| process.role.name == role.name)
             {
-                return Ok(Self::node(layout, process, true));
+                return Ok(Self::node(layout, process, FileEdits::Apply));
             }
         }
         Ok(Self::File(file.to_owned()))
@@ -108,23 +114,22 @@ impl Source {
         };
         let process =
             process.with_context(|| format!("select one of {} with --process", names.join(", ")))?;
-        Ok(Self::node(layout, process.clone(), true))
+        Ok(Self::node(layout, process.clone(), FileEdits::Apply))
     }
 
     pub(crate) fn load<C: DeserializeOwned>(&self) -> Result<C> {
         let NodeProcess {
             layout,
             process,
-            with_edits,
+            edits,
         } = match self {
             Self::File(path) => return Ok(config::load(path)?),
             Self::Node(node) => &**node,
         };
         let from_spec = layout.config_from_spec(process);
-        let table = if *with_edits {
-            layout.config(process)?
-        } else {
-            from_spec.clone()
+        let table = match edits {
+            FileEdits::Apply => layout.config(process)?,
+            FileEdits::Ignore => from_spec.clone(),
         };
         let one_line = |error: toml::de::Error| error.to_string().trim_end().replace('\n', " ");
         table.try_into().map_err(|error| {

@@ -31,16 +31,17 @@ pub(crate) fn wait_for_store(role: &Role, source: &Source, service: &ServiceConf
     tracing::error!("waiting: {cause}; {fix}");
     let mut last_size = None;
     loop {
-        let size = missing().is_none().then(|| size_of_tree(&service.data_dir));
-        if size.is_some() && size == last_size {
+        if missing().is_some() {
+            last_size = None;
+            std::thread::sleep(POLL_INTERVAL);
+            continue;
+        }
+        let size = size_of_tree(&service.data_dir);
+        if last_size == Some(size) {
             return;
         }
-        last_size = size;
-        std::thread::sleep(if size.is_some() {
-            SETTLE_TIME
-        } else {
-            POLL_INTERVAL
-        });
+        last_size = Some(size);
+        std::thread::sleep(SETTLE_TIME);
     }
 }
 

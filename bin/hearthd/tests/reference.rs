@@ -19,6 +19,7 @@ const MARKER: &str =
 const CONTROL_PLANE_SPEC: &str = "name = 'node01'\naddress = '10.0.0.1'";
 const COMPUTE_SPEC: &str = "name = 'node02'\naddress = '10.0.0.2'\nroles = ['compute']\njoined = true\n\
                        peers = [{ name = 'node01', address = '10.0.0.1' }]";
+const HEADER: &str = "\n| key | default | description |\n|---|---|---|\n";
 const SHARED_TABLES: [&str; 3] = ["service", "tls", "chainfire_client"];
 
 fn root() -> PathBuf {
@@ -36,7 +37,9 @@ fn children(directory: &Path) -> Vec<PathBuf> {
 }
 
 /// The files of the workspace that define configuration types.
-struct Sources(Vec<(PathBuf, Vec<Item>)>);
+struct Sources {
+    files: Vec<(PathBuf, Vec<Item>)>,
+}
 
 impl Sources {
     fn read() -> Self {
@@ -52,7 +55,7 @@ impl Sources {
                 files.push((path, syn::parse_file(&text).unwrap().items));
             }
         }
-        Self(files)
+        Self { files }
     }
 
     /// Finds the deserializable type `name` whose file shares the longest path prefix with `near`. Ties go to
@@ -68,7 +71,7 @@ impl Sources {
             _ => false,
         };
         let candidates = self
-            .0
+            .files
             .iter()
             .filter_map(|(path, items)| Some((path.as_path(), items.iter().find(defines)?)));
         candidates.max_by_key(|(path, _)| {
@@ -83,7 +86,7 @@ impl Sources {
 
     fn crate_source(&self, name: &str) -> PathBuf {
         let suffix = format!("{}/src", name.replace('_', "-"));
-        let mut directories = self.0.iter().flat_map(|(path, _)| path.ancestors());
+        let mut directories = self.files.iter().flat_map(|(path, _)| path.ancestors());
         directories
             .find(|path| path.ends_with(&suffix))
             .unwrap()
@@ -178,6 +181,7 @@ fn write_key_rows(
             "`{prefix}{key}` in {} has no description",
             file.display()
         );
+        // A struct that rejects unknown fields is a nested table, and an enum lists its choices.
         let inner = sources.find(&name, file);
         let table = inner.filter(|(_, item)| {
             matches!(item, Item::Struct(item) if attribute_text(&item.attrs, "serde").contains("deny_unknown_fields"))
@@ -276,13 +280,8 @@ fn config_of<'a>(sources: &'a Sources, role: &Role) -> (&'a Path, &'a Item) {
     let (_, arm) = include_str!("../src/roles.rs")
         .split_once(&format!("\"{}\" =>", role.name))
         .unwrap();
-    let module = arm
-        .split_once("::run")
-        .unwrap()
-        .0
-        .rsplit([' ', '\n'])
-        .next()
-        .unwrap();
+    let (before_run, _) = arm.split_once("::run").unwrap();
+    let module = before_run.rsplit([' ', '\n']).next().unwrap();
     let mut path = module.split("::");
     let source = sources.crate_source(path.next().unwrap());
     // A server may re-export the configuration of one of its parts.
@@ -297,10 +296,7 @@ fn config_of<'a>(sources: &'a Sources, role: &Role) -> (&'a Path, &'a Item) {
         .unwrap()
 }
 
-#[test]
-fn the_reference_is_up_to_date() {
-    const HEADER: &str = "\n| key | default | description |\n|---|---|---|\n";
-    let sources = Sources::read();
+fn roles_section() -> String {
     let mut page =
         "\n## Processes\n\n| role | selected by | ports | identity | start stage |\n|---|---|---|---|---|\n"
             .to_owned();
@@ -319,16 +315,20 @@ fn the_reference_is_up_to_date() {
         .unwrap();
     }
 
+    page
+}
+
+fn node_spec_section(sources: &Sources) -> String {
     let mut spec = Table::try_from(hearth_node::NodeSpec::new("node01".parse().unwrap())).unwrap();
     spec.remove("name");
     spec.insert("joined".to_owned(), false.into());
     let spec = Value::Table(spec);
-    write!(page, "\n## Keys of the node spec\n{HEADER}").unwrap();
+    let mut page = format!("\n## Keys of the node spec\n{HEADER}");
     let item = sources
         .find("NodeSpec", &sources.crate_source("hearth-node"))
         .unwrap();
     write_key_rows(
-        &sources,
+        sources,
         item,
         "",
         Values {
@@ -338,7 +338,13 @@ fn the_reference_is_up_to_date() {
         &mut page,
     );
 
-    page.push_str("\n## Keys of the processes\n\nDerived values are those of a node `node01` at 10.0.0.1.\n");
+    page
+}
+
+fn process_keys_section(sources: &Sources) -> String {
+    let mut page = String::from(
+        "\n## Keys of the processes\n\nDerived values are those of a node `node01` at 10.0.0.1.\n",
+    );
     let mut shared = BTreeMap::new();
     for role in ROLES {
         let (effective, derived) = example_config(role);
@@ -346,7 +352,7 @@ fn the_reference_is_up_to_date() {
             effective: Some(&effective),
             derived: Some(&derived),
         };
-        let (file, Item::Struct(config)) = config_of(&sources, role) else {
+        let (file, Item::Struct(config)) = config_of(sources, role) else {
             unreachable!()
         };
         let heading = format!(
@@ -356,10 +362,11 @@ fn the_reference_is_up_to_date() {
         page.push_str(&heading);
         for field in &config.fields {
             let table = field.ident.as_ref().unwrap().to_string();
-            let item = sources.find(&unwrap_type(&field.ty).0, file).unwrap();
+            let (type_name, _) = unwrap_type(&field.ty);
+            let item = sources.find(&type_name, file).unwrap();
             if !SHARED_TABLES.contains(&table.as_str()) {
                 write_key_rows(
-                    &sources,
+                    sources,
                     item,
                     &format!("{}.", role.name),
                     values.get(&table),
@@ -367,13 +374,7 @@ fn the_reference_is_up_to_date() {
                 );
             } else if role.name == "flashdns" {
                 let rows = shared.entry(table.clone()).or_default();
-                write_key_rows(
-                    &sources,
-                    item,
-                    &format!("ROLE.{table}."),
-                    values.get(&table),
-                    rows,
-                );
+                write_key_rows(sources, item, &format!("ROLE.{table}."), values.get(&table), rows);
             }
         }
     }
@@ -387,6 +388,18 @@ fn the_reference_is_up_to_date() {
     )
     .unwrap();
 
+    page
+}
+
+#[test]
+fn the_reference_is_up_to_date() {
+    let sources = Sources::read();
+    let page = [
+        roles_section(),
+        node_spec_section(&sources),
+        process_keys_section(&sources),
+    ]
+    .concat();
     let path = root().join("docs/guides/configuration.md");
     let current = fs::read_to_string(&path).unwrap();
     let (prose, _) = current.split_once(MARKER).unwrap();

@@ -45,14 +45,14 @@ impl TestNode {
         fs::write(data.join("ca.crt"), authority.cert_pem()).unwrap();
         fs::write(data.join("root.crt"), issued.cert_pem).unwrap();
         fs::write(data.join("root.key"), issued.key_pem).unwrap();
-        let d = data.display();
+        let root = data.display();
         let process = |name: &str, stage: u32, ready: &str| {
             format!(
-                "[[process]]\nname='{name}'\nstage={stage}\nready='unix:{d}/{ready}'\nprogram='/bin/sh'\n\
+                "[[process]]\nname='{name}'\nstage={stage}\nready='unix:{root}/{ready}'\nprogram='/bin/sh'\n\
                  args=['-c','echo {name} is here; {script}']\n"
             )
         };
-        let plan = format!("[tls]\nca='{d}/ca.crt'\ncert='{d}/root.crt'\nkey='{d}/root.key'\n")
+        let plan = format!("[tls]\nca='{root}/ca.crt'\ncert='{root}/root.crt'\nkey='{root}/root.key'\n")
             + &process("late", 2, "late.sock")
             + &process("first", 1, "first.sock")
             + &process("second", 1, "first.sock");
@@ -120,8 +120,13 @@ fn signal(pid: u32, signal: Signal) {
 /// Returns the start time of a process, or `None` if it has exited.
 fn start_time(pid: u32) -> Option<String> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
-    fields.next().filter(|state| *state != "Z")?;
+    let (_, after_name) = stat.rsplit_once(')')?;
+    let mut fields = after_name.split_whitespace();
+    let is_zombie = fields.next()? == "Z";
+    if is_zombie {
+        return None;
+    }
+    // The state is field 3, and the start time is field 22.
     fields.nth(18).map(str::to_owned)
 }
 
@@ -151,7 +156,8 @@ fn starts_stages_in_order_restarts_exited_processes_and_stops_all() {
 
     signal(first, Signal::SIGKILL);
     let restarted = node.wait_for_pid("first", Some(first));
-    assert!(is_alive(restarted) && is_alive(late));
+    assert!(is_alive(restarted));
+    assert!(is_alive(late));
 
     signal(supervisor, Signal::SIGTERM);
     let status = node.supervisors.remove(0).wait().unwrap();
@@ -263,7 +269,8 @@ fn process_can_run_without_the_supervisor() {
     ] {
         let output = process_command(name, node.dir.path()).output().unwrap();
         let stderr = String::from_utf8(output.stderr).unwrap();
-        assert!(!output.status.success() && stderr.contains(expected), "{stderr}");
+        assert!(!output.status.success(), "{stderr}");
+        assert!(stderr.contains(expected), "{stderr}");
     }
 
     // A supervisor that is started later adopts the running process.
@@ -303,6 +310,7 @@ fn upgrade_starts_added_processes_and_rollback_removes_them() {
         stream.read_to_string(&mut response).unwrap();
         response
     };
+    // Installs a shell script as a release, tries it, and returns the status afterwards.
     let upgrade = |release: &str, script: &str| {
         let program = releases.join(release);
         fs::write(&program, format!("#!/bin/sh\n{script}\n")).unwrap();
@@ -315,14 +323,14 @@ fn upgrade_starts_added_processes_and_rollback_removes_them() {
     let refusal = request(r#"{"release":"000000000000000f"}"#);
     assert!(refusal.contains("has no release"), "{refusal}");
 
+    // A release whose added process exits is rolled back and deleted.
     let status = upgrade("000000000000000a", &with_added("exit 1"));
-    assert!(
-        status.contains("`added`") && status.contains(r#""running":"installed""#),
-        "{status}"
-    );
+    assert!(status.contains("`added`"), "{status}");
+    assert!(status.contains(r#""running":"installed""#), "{status}");
     assert_eq!(node.pid("added"), None);
     assert!(!releases.join("000000000000000a").exists());
 
+    // A release whose added process keeps running is selected.
     let status = upgrade("000000000000000b", &with_added("exec sleep 1000"));
     assert!(status.contains(r#""running":"000000000000000b""#), "{status}");
     let pid = node.wait_for_pid("added", None);
@@ -331,7 +339,8 @@ fn upgrade_starts_added_processes_and_rollback_removes_them() {
     // Simulate release 0.1.0, which has no `plan` subcommand.
     let status = upgrade("000000000000000c", "exit 2");
     assert!(status.contains(r#""running":"000000000000000c""#), "{status}");
-    assert!(!is_alive(pid) && node.pid("added").is_none());
+    assert!(!is_alive(pid));
+    assert!(node.pid("added").is_none());
     assert!(status.contains(r#""previous":"000000000000000b""#), "{status}");
     assert!(releases.join("000000000000000b").exists());
     assert!(!status.contains("interrupted"), "{status}");

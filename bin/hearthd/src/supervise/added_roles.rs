@@ -31,9 +31,9 @@ pub(crate) fn spawn_added_roles(data_dir: &Path, tasks: &Tasks) {
     tasks.spawn("added-roles", Kind::Background, async move {
         // Once a newer supervisor runs, it adopts the processes and this task can exit.
         while !supervisor_follows_spec(&data_dir) {
-            processes
-                .iter_mut()
-                .for_each(|process| process.tick(Instant::now()));
+            for process in &mut processes {
+                process.tick(Instant::now());
+            }
             if tokio::time::timeout(5 * TICK, group.stopping()).await.is_ok() {
                 stop_all(&mut processes).await;
                 break;

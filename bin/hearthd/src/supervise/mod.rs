@@ -180,9 +180,8 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Starts the stages in order, then keeps all processes running. This future never completes; drop it to
-    /// stop.
-    async fn supervise(&mut self, requests: Option<UnixListener>, mut exits: Signal) {
+    /// Starts each stage once the previous one is ready or has timed out.
+    async fn start_stages(&mut self) {
         let stages: BTreeSet<u32> = self.processes.iter().map(|process| process.entry.stage).collect();
         for stage in stages {
             let stage_start = Instant::now();
@@ -218,9 +217,15 @@ impl Supervisor {
         if let Err(error) = fs::write(self.data_dir.join("run/started"), b"all stages were started\n") {
             tracing::warn!(%error, "cannot write run/started");
         }
+    }
+
+    /// Starts the stages in order, then keeps all processes running. This future never completes; drop it to
+    /// stop.
+    async fn supervise(&mut self, requests: Option<UnixListener>, mut exits: Signal) {
+        self.start_stages().await;
         self.roll_back_interrupted_trial().await;
         loop {
-            self.tick(u32::MAX);
+            self.tick_all();
             // The exit of an adopted process sends no SIGCHLD, so such processes must be polled.
             let all_are_children = self.processes.iter().all(Process::is_running_child);
             let pause = if all_are_children { IDLE_TICK } else { TICK };
@@ -238,6 +243,10 @@ impl Supervisor {
                 tracing::debug!(error = format!("{error:#}"), "cannot handle an upgrade request");
             }
         }
+    }
+
+    fn tick_all(&mut self) {
+        self.tick(u32::MAX);
     }
 
     /// Polls the processes up to and including `last_stage`, and starts those that are not running.

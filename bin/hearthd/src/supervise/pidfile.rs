@@ -48,6 +48,7 @@ pub(crate) fn write(path: &Path, pid: u32) -> Result<()> {
     let write = || fs::write(&temp_path, format!("{} {}\n", process.pid, process.start_ticks));
     write()
         .or_else(|_| {
+            // The file is in `DATA/run/`.
             if let Some(data_dir) = path.ancestors().nth(2) {
                 crate::store_check::release_disk_reserves(data_dir, chainfire_server::release_for_pid_file);
             }

@@ -1,4 +1,4 @@
-//! Readiness probes.
+//! Checks whether a supervised process is ready, and whether it is connected to the cluster.
 
 use std::path::Path;
 use std::time::Duration;
@@ -24,11 +24,7 @@ impl Probe {
     /// Sends a GET request with a new client, which picks up the current certificates. The supervisor runs
     /// for longer than they are valid.
     async fn get(&self, url: &str) -> reqwest::Result<reqwest::Response> {
-        let mut config = rustls::ClientConfig::clone(&self.identity.client_config());
-        config.alpn_protocols.clear();
-        let http = reqwest::Client::builder()
-            .tls_backend_preconfigured(config)
-            .no_proxy()
+        let http = hearth_service::http_client::direct_with_tls(&self.identity.client_config())
             .timeout(PROBE_TIMEOUT);
         http.build()?.get(url).send().await
     }

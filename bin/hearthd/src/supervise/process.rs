@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use hearth_node::plan::PlanEntry;
+use hearth_types::Backoff;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -40,7 +41,7 @@ pub(crate) struct Process {
     /// The `hearthd` binary that is used for the next start.
     pub(crate) hearthd: PathBuf,
     state: State,
-    restart_delay: Duration,
+    restart_backoff: Backoff,
     pid_file: PathBuf,
     log: PathBuf,
 }
@@ -53,7 +54,7 @@ impl Process {
             entry,
             hearthd,
             state: State::Down,
-            restart_delay: MIN_RESTART_DELAY,
+            restart_backoff: Backoff::new(MIN_RESTART_DELAY, MAX_RESTART_DELAY),
             pid_file,
             log,
         }
@@ -149,16 +150,15 @@ impl Process {
             "exited; restarting it"
         );
         if uptime > BACKOFF_RESET_UPTIME {
-            self.restart_delay = MIN_RESTART_DELAY;
+            self.restart_backoff.reset();
         }
         self.schedule_restart(now);
     }
 
     fn schedule_restart(&mut self, now: Instant) {
         self.state = State::Waiting {
-            until: now + self.restart_delay,
+            until: now + self.restart_backoff.next_delay(),
         };
-        self.restart_delay = (self.restart_delay * 2).min(MAX_RESTART_DELAY);
     }
 
     pub(crate) fn is_alive(&mut self) -> bool {

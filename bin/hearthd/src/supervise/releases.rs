@@ -26,7 +26,7 @@ pub(super) struct Selection {
     pub(super) running: Release,
     pub(super) previous: Option<Release>,
     pub(super) failure: Option<String>,
-    /// Whether a trial is in progress, so that some processes may run a release other than `running`.
+    /// Whether another release is being tried, so that some processes may not run `running`.
     pub(super) is_trying: bool,
 }
 

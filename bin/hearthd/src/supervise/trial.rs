@@ -52,19 +52,24 @@ impl Supervisor {
         stream.write_all(&serde_json::to_vec(&response)?).await?;
         drop(stream);
         if let (Some(Trial { release }), Ok(_)) = (trial, response) {
-            let previous_entries = self.entries();
-            let mut restarted = Vec::new();
-            let connected = self.connected_processes().await;
-            match self.try_release(&release, &connected, &mut restarted).await {
-                Ok(()) => tracing::info!(%release, "upgrade complete"),
-                Err(error) => {
-                    self.roll_back(previous_entries, &connected, &restarted, format!("{error:#}"))
-                        .await
-                }
-            }
-            self.releases.prune();
+            self.run_trial(&release).await;
         }
         Ok(())
+    }
+
+    /// Tries `release`, and rolls back if it fails.
+    async fn run_trial(&mut self, release: &Release) {
+        let previous_entries = self.entries();
+        let mut restarted = Vec::new();
+        let connected = self.connected_processes().await;
+        match self.try_release(release, &connected, &mut restarted).await {
+            Ok(()) => tracing::info!(%release, "upgrade complete"),
+            Err(error) => {
+                self.roll_back(previous_entries, &connected, &restarted, format!("{error:#}"))
+                    .await
+            }
+        }
+        self.releases.prune();
     }
 
     /// Rolls back if the previous supervisor exited during a trial.
@@ -227,7 +232,7 @@ impl Supervisor {
                 "`{name}` is not {unmet_condition} after {READY_TIMEOUT:?}"
             );
             tokio::time::sleep(TICK).await;
-            self.tick(u32::MAX);
+            self.tick_all();
         }
     }
 }
