@@ -408,9 +408,8 @@ impl Context {
 
     /// Returns a Kindling client for the signed-in user.
     pub(crate) async fn kindling(&self) -> Result<KindlingClient> {
-        let client = self
-            .kindling_at(&self.urls_and_ca(Service::Kindling).await?.0)
-            .await?;
+        let (urls, _) = self.urls_and_ca(Service::Kindling).await?;
+        let client = self.kindling_at(&urls).await?;
         Ok(self.apply_idempotency_key(client, |client, key| client.with_idempotency_key(key)))
     }
 
@@ -482,8 +481,13 @@ fn config_path() -> PathBuf {
     if let Some(path) = std::env::var_os("HEARTH_CONFIG") {
         return path.into();
     }
+    let app_data = if cfg!(windows) {
+        std::env::var_os("APPDATA")
+    } else {
+        None
+    };
     let base = std::env::var_os("XDG_CONFIG_HOME")
-        .or_else(|| std::env::var_os("APPDATA").filter(|_| cfg!(windows)))
+        .or(app_data)
         .map(PathBuf::from)
         .or_else(|| std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".config")));
     base.unwrap_or_else(|| "/etc".into()).join("hearth/config.toml")

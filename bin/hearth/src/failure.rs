@@ -10,6 +10,10 @@ use serde_json::json;
 
 use crate::output::{Format, escape, escape_lines};
 
+const USAGE_EXIT_CODE: u8 = 2;
+/// The status that a shell reports after SIGINT.
+const INTERRUPTED_EXIT_CODE: u8 = 130;
+
 /// An error that the CLI detected itself, as opposed to one that a server returned.
 #[derive(Debug)]
 pub(crate) struct Failure {
@@ -158,7 +162,7 @@ pub(crate) fn report(error: &anyhow::Error, format: Format) -> ExitCode {
         } else {
             to_stderr!("\n{error}\n");
         }
-        return ExitCode::from(130);
+        return ExitCode::from(INTERRUPTED_EXIT_CODE);
     }
     print(error, format);
     ExitCode::from(kind(error).map_or(1, exit_code))
@@ -190,7 +194,7 @@ pub(crate) fn report_usage(error: &clap::Error) -> ExitCode {
         ),
         Format::Json,
     );
-    ExitCode::from(2)
+    ExitCode::from(USAGE_EXIT_CODE)
 }
 
 /// Prints the failure to standard error; as JSON, on one line and in the shape of the API's errors.

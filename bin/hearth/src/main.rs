@@ -5,7 +5,7 @@
 //!
 //! It does not know how any server works, and depends only on clients and pure input parsers.
 //!
-//! Entry points: `cli::Cli` (the command-line syntax) and `commands` (one file per subject).
+//! Entry points: `cli::Cli` (the command-line syntax) and `commands` (one module per resource).
 //!
 //! Invariants:
 //! - data goes to standard output, and everything else to standard error;
@@ -40,16 +40,16 @@ mod terminal;
 mod tolerance_tests;
 mod vm_wait;
 
+fn parse_arguments() -> Result<(cli::Cli, output::TableOptions), clap::Error> {
+    let matches = cli::command().try_get_matches()?;
+    let cli = cli::Cli::from_arg_matches(&matches)?;
+    Ok((cli, cli::listing::table_options(&matches)))
+}
+
 fn main() -> ExitCode {
     hearth_service::set_version(env!("HEARTH_VERSION"));
     hearth_service::rest::tolerance::observe(output::unknown::record);
-    let parsed = cli::command().try_get_matches();
-    let (cli, table) = match parsed.and_then(|matches| {
-        Ok((
-            cli::Cli::from_arg_matches(&matches)?,
-            cli::listing::table_options(&matches),
-        ))
-    }) {
+    let (cli, table) = match parse_arguments() {
         Ok(parsed) => parsed,
         Err(error) => return failure::report_usage(&error),
     };

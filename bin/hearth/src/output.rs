@@ -16,6 +16,8 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use serde_json::Value;
 
+pub(crate) use hearth_text::format::size as bytes;
+
 pub(crate) use self::columns::TableOptions;
 use self::unknown::{as_sent, has_unknown_values, restore_in_cells};
 use crate::failure::fail;
@@ -261,23 +263,6 @@ impl Drop for Progress {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();
         }
-    }
-}
-
-/// Formats a size, such as `256 MiB`, in the largest unit that divides it exactly. Other sizes are rounded
-/// down to MiB or KiB, or printed in bytes if they are below 10 KiB.
-pub(crate) fn bytes(n: u64) -> String {
-    for (unit, shift) in [("GiB", 30), ("MiB", 20), ("KiB", 10)] {
-        if n >= 1 << shift && n.trailing_zeros() >= shift {
-            return format!("{} {unit}", n >> shift);
-        }
-    }
-    if n >= 10 << 20 {
-        format!("{} MiB", n >> 20)
-    } else if n >= 10 << 10 {
-        format!("{} KiB", n >> 10)
-    } else {
-        format!("{n} B")
     }
 }
 

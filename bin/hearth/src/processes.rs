@@ -50,7 +50,8 @@ fn find_listener(port: u16) -> Option<PortHolder> {
             let (_, port_hex) = fields.get(1)?.rsplit_once(':')?;
             // State `0A` is TCP_LISTEN, and field 9 is the inode.
             let is_listener = *fields.get(3)? == "0A" && u16::from_str_radix(port_hex, 16).ok()? == port;
-            is_listener.then(|| fields.get(9).map(|i| (*i).to_owned()))?
+            let inode = *fields.get(9)?;
+            is_listener.then(|| inode.to_owned())
         })
     })?;
     let socket_link = format!("socket:[{inode}]");

@@ -1,5 +1,7 @@
 //! Checks that every API operation and CLI command tolerates unknown fields and enum values from newer
 //! releases. These tests are in the CLI because it links every client crate.
+//!
+//! A `WriteBack` rule makes a client send back the unknown fields of an object that it has read and changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -73,11 +75,12 @@ fn every_read_modify_write_request_has_a_write_back_rule() {
         let rules = tolerance_of(&service).write_backs;
         let mut matched_rules = BTreeSet::new();
         for (path, operations) in document["paths"].as_object().unwrap() {
-            let parent = path.rsplit_once('/').unwrap().0;
+            let (parent, _) = path.rsplit_once('/').unwrap();
             let has_get = operations.get("get").is_some();
             let resource = response_schemas(&document, if has_get { path } else { parent });
             for method in ["PUT", "PATCH", "POST"] {
                 let request = body_schemas(&document, &operations[method.to_lowercase()]["requestBody"]);
+                // Each rule for this operation must connect two parts that have the same schema.
                 let mut covered_pointers = BTreeSet::new();
                 for (index, rule) in rules.iter().enumerate() {
                     if rule.write_path == path && rule.applies_to(method, path) && !request.is_empty() {
@@ -92,6 +95,8 @@ fn every_read_modify_write_request_has_a_write_back_rule() {
                         covered_pointers.insert(rule.request_part);
                     }
                 }
+                // Any other part that the request shares with the resource lacks a rule. The empty pointer
+                // stands for the whole body.
                 let is_create = method == "POST" && has_get;
                 if is_create || covered_pointers.contains("") || NOT_WRITTEN_BACK.contains(&path.as_str()) {
                     continue;

@@ -131,15 +131,17 @@ pub(crate) struct Download {
 }
 
 fn parse_guest_path(text: &str) -> Result<String, &'static str> {
-    text.starts_with('/')
-        .then(|| text.to_owned())
-        .ok_or("give an absolute path with forward slashes, such as /etc/hosts or /Users")
+    if !text.starts_with('/') {
+        return Err("give an absolute path with forward slashes, such as /etc/hosts or /Users");
+    }
+    Ok(text.to_owned())
 }
 
 fn parse_device(text: &str) -> Result<String, &'static str> {
-    (text.starts_with("/dev/") || text.starts_with("btrfsvol:/dev/"))
-        .then(|| text.to_owned())
-        .ok_or("give a device that `hearth backup files BACKUP-ID` lists")
+    if !text.starts_with("/dev/") && !text.starts_with("btrfsvol:/dev/") {
+        return Err("give a device that `hearth backup files BACKUP-ID` lists");
+    }
+    Ok(text.to_owned())
 }
 
 fn parse_bandwidth(text: &str) -> Result<u64, String> {

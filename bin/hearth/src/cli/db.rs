@@ -157,12 +157,14 @@ pub(crate) enum Db {
 
 /// Parses a GC life time into seconds. `default` becomes 0, which selects the cluster's setting.
 fn parse_gc_life_time(text: &str) -> Result<u64, String> {
-    match text {
-        "default" => Ok(0),
-        _ => Some(seconds(text)?)
-            .filter(|seconds| *seconds > 0)
-            .ok_or_else(|| "use at least 1s, or default".to_owned()),
+    if text == "default" {
+        return Ok(0);
     }
+    let life_time_s = seconds(text)?;
+    if life_time_s == 0 {
+        return Err("use at least 1s, or default".to_owned());
+    }
+    Ok(life_time_s)
 }
 
 #[derive(Clone, Copy, Default, ValueEnum)]

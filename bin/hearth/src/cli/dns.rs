@@ -133,15 +133,13 @@ pub(crate) enum Dns {
 }
 
 fn parse_algorithm(text: &str) -> Result<Algorithm, String> {
-    let all = || Algorithm::ALL.iter().copied();
-    all()
-        .find(|known| text.eq_ignore_ascii_case(&known.name()) || text.parse() == Ok(known.number()))
-        .ok_or_else(|| {
-            format!(
-                "use one of {}",
-                Vec::from_iter(all().map(Algorithm::name)).join(", ")
-            )
-        })
+    for algorithm in Algorithm::ALL.iter().copied() {
+        if text.eq_ignore_ascii_case(&algorithm.name()) || text.parse() == Ok(algorithm.number()) {
+            return Ok(algorithm);
+        }
+    }
+    let names: Vec<_> = Algorithm::ALL.iter().copied().map(Algorithm::name).collect();
+    Err(format!("use one of {}", names.join(", ")))
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]

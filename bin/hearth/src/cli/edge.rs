@@ -295,20 +295,19 @@ mod tests {
     #[test]
     fn ports_listeners_and_checks_are_parsed() {
         let range = parse_ports("UDP:5000-5100").unwrap();
-        assert_eq!(
-            (range.protocol, range.first, range.last),
-            (TransportProtocol::Udp, 5000, Some(5100))
-        );
+        assert_eq!(range.protocol, TransportProtocol::Udp);
+        assert_eq!(range.first, 5000);
+        assert_eq!(range.last, Some(5100));
         assert_eq!(parse_target("web:22"), Ok(("web".to_owned(), Some(22))));
         let remapped = parse_listener("tcp:80:8080").unwrap();
-        assert_eq!((remapped.port, remapped.target_port), (80, Some(8080)));
+        assert_eq!(remapped.port, 80);
+        assert_eq!(remapped.target_port, Some(8080));
         let http = parse_health_check("http:8080/a:b").unwrap();
-        assert_eq!((http.port, http.path.as_deref()), (Some(8080), Some("/a:b")));
+        assert_eq!(http.port, Some(8080));
+        assert_eq!(http.path.as_deref(), Some("/a:b"));
         for text in ["80", "sctp:80", "tcp:0", "tcp:65536", "tcp:80-", "tcp:"] {
-            assert!(
-                parse_ports(text).is_err() && parse_listener(text).is_err(),
-                "{text}"
-            );
+            assert!(parse_ports(text).is_err(), "{text}");
+            assert!(parse_listener(text).is_err(), "{text}");
         }
         assert!(parse_health_check("https:443").is_err());
     }

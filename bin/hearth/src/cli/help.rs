@@ -82,11 +82,12 @@ pub(crate) fn command() -> Command {
     command.help_template(template)
 }
 
+/// Adds the aliases in [`ALIASES`] throughout the tree, except where a command declares its alias itself.
 fn with_aliases(command: Command) -> Command {
-    let alias = ALIASES.iter().find(|(name, _)| *name == command.get_name());
-    let missing_alias = alias.filter(|(_, alias)| !command.get_all_aliases().any(|known| known == *alias));
-    match missing_alias {
-        Some((_, alias)) => command.visible_alias(alias),
-        None => command.mut_subcommands(with_aliases),
+    for (name, alias) in ALIASES {
+        if command.get_name() == name && !command.get_all_aliases().any(|known| known == alias) {
+            return command.visible_alias(alias);
+        }
     }
+    command.mut_subcommands(with_aliases)
 }

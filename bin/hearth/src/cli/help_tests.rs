@@ -108,13 +108,13 @@ fn hints_and_docs_name_only_commands_that_exist() {
         collect_source_and_doc_files(&workspace_root().join(path), &mut files);
     }
     assert!(files.len() > 500, "only {} files were found", files.len());
-    let unknown = files.iter().flat_map(|file| {
-        let unknown_in_file = unknown_commands(&command, &fs::read_to_string(file).unwrap());
-        unknown_in_file
-            .into_iter()
-            .map(move |mention| format!("{}: {mention}", file.display()))
-    });
-    assert_eq!(unknown.collect::<Vec<_>>(), Vec::<String>::new());
+    let mut unknown = vec![];
+    for file in &files {
+        for mention in unknown_commands(&command, &fs::read_to_string(file).unwrap()) {
+            unknown.push(format!("{}: {mention}", file.display()));
+        }
+    }
+    assert_eq!(unknown, Vec::<String>::new());
 }
 
 /// Appends the reference section for `command` and its subcommands to `page`.
@@ -133,6 +133,7 @@ fn write_reference(command: &Command, path: &str, page: &mut String) {
     if !aliases.is_empty() {
         writeln!(page, "\nAlias: {}", aliases.join(", ")).unwrap();
     }
+    // Global options are documented once at the root, and table options once at `hearth vm list`.
     let is_documented = |arg: &&clap::Arg| {
         let is_inherited = arg.get_help_heading() == Some(super::GLOBAL_OPTIONS_HEADING) && path != "hearth";
         let is_shared =
@@ -144,7 +145,9 @@ fn write_reference(command: &Command, path: &str, page: &mut String) {
             page.push_str("\n| argument | description |\n|---|---|\n");
         }
         let mut help = arg.get_help().map(ToString::to_string).unwrap_or_default();
-        if let (true, [default]) = (arg.get_action().takes_values(), arg.get_default_values()) {
+        if arg.get_action().takes_values()
+            && let [default] = arg.get_default_values()
+        {
             write!(help, " (default: `{}`)", default.display()).unwrap();
         }
         writeln!(page, "| `{arg}` | {} |", help.trim().replace('|', "\\|")).unwrap();

@@ -30,9 +30,11 @@ pub(super) fn with_table_options(command: Command) -> Command {
     ])
 }
 
+/// Returns the table options of the `list` command in `matches`, or the defaults for any other command.
 pub(crate) fn table_options(matches: &ArgMatches) -> TableOptions {
     match matches.subcommand() {
         Some(("list", list)) => TableOptions {
+            // Leaking the list, once per process, lets the options be `Copy`.
             columns: Vec::from_iter(list.get_many::<String>("columns").into_iter().flatten().cloned()).leak(),
             no_header: list.get_flag("no-header"),
         },

@@ -114,7 +114,8 @@ fn parse_tftp_root(text: &str) -> Result<String, &'static str> {
         && text
             .chars()
             .all(|c| c.is_ascii_alphanumeric() || "/._-+".contains(c));
-    is_plain
-        .then(|| text.to_owned())
-        .ok_or("use an absolute path of letters, digits and `/._-+`")
+    if !is_plain {
+        return Err("use an absolute path of letters, digits and `/._-+`");
+    }
+    Ok(text.to_owned())
 }

@@ -104,7 +104,7 @@ impl Global {
     pub(crate) fn project_flag(&self) -> Option<&Name> {
         let is_flag = |word: &str| word == "--project" || word.starts_with("--project=");
         let has_flag = std::env::args_os().any(|word| word.to_str().is_some_and(is_flag));
-        self.project.as_ref().filter(|_| has_flag)
+        if has_flag { self.project.as_ref() } else { None }
     }
 }
 

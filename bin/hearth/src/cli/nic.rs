@@ -160,42 +160,58 @@ pub(crate) fn format_rate(bits_per_second: u64) -> String {
     format!("{}{unit}", bits_per_second / factor)
 }
 
+/// Parses the `KEY=VALUE` items of `--nic`. An item without `=` names the network.
 fn parse_nic(text: &str) -> Result<NicCreate, String> {
-    fn set_once<T>(field: &mut Option<T>, value: Result<T, impl ToString>) -> Result<(), String> {
-        match field.replace(value.map_err(|error| error.to_string())?) {
-            None => Ok(()),
-            Some(_) => Err("it is given twice".to_owned()),
-        }
-    }
     let mut nic = NicCreate::default();
     let mut unfiltered = None;
     // An empty string describes a NIC in the shared network.
     for item in text.split_terminator(',') {
         let (key, value) = item.split_once('=').unwrap_or(("network", item));
-        let result = match key {
-            "network" => set_once(&mut nic.network, value.parse::<String>()),
-            "index" => set_once(&mut nic.index, value.parse::<u8>()),
-            "address" => set_once(&mut nic.address, value.parse::<Ipv4Addr>()),
-            "ipv6-address" => set_once(&mut nic.ipv6_address, value.parse::<Ipv6Addr>()),
-            "unfiltered" => set_once(&mut unfiltered, value.parse::<bool>()),
-            "trunk-vlan" => value.parse::<u16>().map(|vlan| nic.trunk_vlans.push(vlan)).map_err(|error| error.to_string()),
-            "mac" => set_once(&mut nic.mac, value.parse::<String>()),
-            "mtu" => set_once(&mut nic.mtu, value.parse::<u16>()),
-            "ingress-limit" => set_once(&mut nic.ingress_bits_per_second, parse_rate(value)),
-            "egress-limit" => set_once(&mut nic.egress_bits_per_second, parse_rate(value)),
-            "security-group" => {
-                nic.security_groups.push(value.to_owned());
-                Ok(())
-            }
-            "allow-address" => parse_allowed_address(value).map(|allowed| nic.allowed_addresses.push(allowed)),
-            _ => Err("unknown key; use network, index, address, mac, security-group, allow-address, mtu, ingress-limit, \
-                      egress-limit, ipv6-address, trunk-vlan or unfiltered"
-                .to_owned()),
-        };
-        result.map_err(|reason| format!("`{key}`: {reason}"))?;
+        set_nic_option(&mut nic, &mut unfiltered, key, value)
+            .map_err(|reason| format!("`{key}`: {reason}"))?;
     }
     nic.unfiltered = unfiltered.unwrap_or(false);
     Ok(nic)
+}
+
+/// Applies one item of `--nic`. `unfiltered` is kept apart from `nic` so that a repeated key is detected.
+fn set_nic_option(
+    nic: &mut NicCreate,
+    unfiltered: &mut Option<bool>,
+    key: &str,
+    value: &str,
+) -> Result<(), String> {
+    match key {
+        "network" => set_once(&mut nic.network, value.parse::<String>())?,
+        "index" => set_once(&mut nic.index, value.parse::<u8>())?,
+        "address" => set_once(&mut nic.address, value.parse::<Ipv4Addr>())?,
+        "ipv6-address" => set_once(&mut nic.ipv6_address, value.parse::<Ipv6Addr>())?,
+        "unfiltered" => set_once(unfiltered, value.parse::<bool>())?,
+        "trunk-vlan" => {
+            let vlan = value.parse::<u16>().map_err(|error| error.to_string())?;
+            nic.trunk_vlans.push(vlan);
+        }
+        "mac" => set_once(&mut nic.mac, value.parse::<String>())?,
+        "mtu" => set_once(&mut nic.mtu, value.parse::<u16>())?,
+        "ingress-limit" => set_once(&mut nic.ingress_bits_per_second, parse_rate(value))?,
+        "egress-limit" => set_once(&mut nic.egress_bits_per_second, parse_rate(value))?,
+        "security-group" => nic.security_groups.push(value.to_owned()),
+        "allow-address" => nic.allowed_addresses.push(parse_allowed_address(value)?),
+        _ => {
+            let message = "unknown key; use network, index, address, mac, security-group, allow-address, \
+                           mtu, ingress-limit, egress-limit, ipv6-address, trunk-vlan or unfiltered";
+            return Err(message.to_owned());
+        }
+    }
+    Ok(())
+}
+
+fn set_once<T>(field: &mut Option<T>, parsed: Result<T, impl ToString>) -> Result<(), String> {
+    let value = parsed.map_err(|error| error.to_string())?;
+    if field.replace(value).is_some() {
+        return Err("it is given twice".to_owned());
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -15,12 +15,9 @@ pub(crate) struct Selector {
 
 impl Selector {
     pub(crate) fn matches(&self, labels: &Labels) -> bool {
-        self.selector.iter().all(|Requirement { key, value, negated }| {
-            labels
-                .get(key)
-                .is_some_and(|actual| value.as_ref().is_none_or(|value| value == actual))
-                != *negated
-        })
+        self.selector
+            .iter()
+            .all(|requirement| requirement.matches(labels))
     }
 }
 
@@ -32,18 +29,31 @@ struct Requirement {
     negated: bool,
 }
 
+impl Requirement {
+    fn matches(&self, labels: &Labels) -> bool {
+        let has_label = match labels.get(&self.key) {
+            Some(actual) => self.value.as_ref().is_none_or(|value| value == actual),
+            None => false,
+        };
+        if self.negated { !has_label } else { has_label }
+    }
+}
+
 impl FromStr for Requirement {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         let text = text.trim();
-        let (key, negated_key, value) = match text.split_once('=') {
-            Some((key, value)) => (
-                key,
-                key.strip_suffix('!'),
-                Some(value.strip_prefix('=').unwrap_or(value).trim()),
-            ),
-            None => (text, text.strip_prefix('!'), None),
+        let (key, value) = match text.split_once('=') {
+            // `==` means the same as `=`.
+            Some((key, value)) => (key, Some(value.strip_prefix('=').unwrap_or(value).trim())),
+            None => (text, None),
+        };
+        // The `!` follows the key in `KEY!=VALUE`, and precedes it in `!KEY`.
+        let negated_key = if value.is_some() {
+            key.strip_suffix('!')
+        } else {
+            key.strip_prefix('!')
         };
         // Reject an empty value: `env!=$UNSET`, with an unset shell variable, would select nearly everything.
         if negated_key.is_some() && value == Some("") {

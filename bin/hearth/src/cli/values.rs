@@ -66,12 +66,21 @@ pub(crate) fn duration_in<T: TryFrom<u64>>(
 
 /// Parses Unix seconds, an RFC 3339 time or a duration before now, and returns Unix seconds.
 pub(crate) fn point_in_time(text: &str) -> Result<u64, String> {
-    let timestamp = OffsetDateTime::parse(text, &Rfc3339).ok();
-    let timestamp = timestamp.and_then(|time| u64::try_from(time.unix_timestamp()).ok());
-    let parse_relative = || Some(clock::now_s().saturating_sub(seconds(text).ok()?));
-    text.parse().ok().or(timestamp).or_else(parse_relative).ok_or_else(|| {
-        "use a duration before now (90m, 12h, 7d), an RFC 3339 time (2030-01-31T08:00:00Z) or Unix seconds".to_owned()
-    })
+    if let Ok(unix_s) = text.parse() {
+        return Ok(unix_s);
+    }
+    if let Ok(time) = OffsetDateTime::parse(text, &Rfc3339)
+        && let Ok(unix_s) = u64::try_from(time.unix_timestamp())
+    {
+        return Ok(unix_s);
+    }
+    if let Ok(age_s) = seconds(text) {
+        return Ok(clock::now_s().saturating_sub(age_s));
+    }
+    Err(
+        "use a duration before now (90m, 12h, 7d), an RFC 3339 time (2030-01-31T08:00:00Z) or Unix seconds"
+            .to_owned(),
+    )
 }
 
 /// Parses a size such as `256MiB`, `1.5GiB`, `2GB`, `2Gi`, `2G` or a number of bytes.
@@ -80,15 +89,16 @@ pub(crate) fn point_in_time(text: &str) -> Result<u64, String> {
 /// allocated in whole MiB, so a fraction of a larger unit is rounded up to the next MiB.
 pub(crate) fn size(text: &str) -> Result<u64, String> {
     const MAX_DECIMALS: usize = 9;
+    const MIB: u128 = 1 << 20;
     let text = text.trim();
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let unit = text.get(digits.len()..).unwrap_or_default();
-    let shift = match unit.to_ascii_lowercase().as_str() {
-        "" | "b" => 0,
-        "k" | "kb" | "ki" | "kib" => 10,
-        "m" | "mb" | "mi" | "mib" => 20,
-        "g" | "gb" | "gi" | "gib" => 30,
-        "t" | "tb" | "ti" | "tib" => 40,
+    let unit_bytes: u128 = match unit.to_ascii_lowercase().as_str() {
+        "" | "b" => 1,
+        "k" | "kb" | "ki" | "kib" => 1 << 10,
+        "m" | "mb" | "mi" | "mib" => MIB,
+        "g" | "gb" | "gi" | "gib" => 1 << 30,
+        "t" | "tb" | "ti" | "tib" => 1 << 40,
         _ => {
             return Err(format!(
                 "`{unit}` is not a unit; use KiB, MiB, GiB or TiB, as in 256MiB"
@@ -99,18 +109,19 @@ pub(crate) fn size(text: &str) -> Result<u64, String> {
         return Err("a comma is ambiguous; write 1.5GiB or 1536MiB".to_owned());
     }
     let (whole, fraction) = digits.trim().split_once('.').unwrap_or((digits.trim(), ""));
-    if shift == 0 && !fraction.is_empty() {
+    if unit_bytes == 1 && !fraction.is_empty() {
         return Err("a fraction needs a unit, as in 1.5GiB".to_owned());
     }
     // Avoid floating point: parse the digits without the decimal point, and divide by the power of ten
     // afterwards.
-    let scaled: u64 = Some(format!("{whole}{fraction}"))
-        .filter(|_| fraction.len() <= MAX_DECIMALS && fraction.bytes().all(|b| b.is_ascii_digit()))
-        .and_then(|number| number.parse().ok())
-        .ok_or_else(|| "use a size such as 256MiB or 2GiB".to_owned())?;
-    let divisor = fraction.bytes().fold(1_u128, |divisor, _| divisor * 10);
-    let bytes = (u128::from(scaled) << shift).div_ceil(divisor);
-    let step = if shift > 20 { 1 << 20 } else { 1 };
+    let is_valid_fraction = fraction.len() <= MAX_DECIMALS && fraction.bytes().all(|b| b.is_ascii_digit());
+    let scaled = match format!("{whole}{fraction}").parse::<u64>() {
+        Ok(scaled) if is_valid_fraction => scaled,
+        _ => return Err("use a size such as 256MiB or 2GiB".to_owned()),
+    };
+    let divisor = 10_u128.pow(fraction.len() as u32);
+    let bytes = (u128::from(scaled) * unit_bytes).div_ceil(divisor);
+    let step = if unit_bytes > MIB { MIB } else { 1 };
     u64::try_from(bytes.next_multiple_of(step)).map_err(|_| "the size is too large".to_owned())
 }
 
@@ -160,13 +171,15 @@ mod tests {
 
     #[test]
     fn times_have_units() {
-        assert_eq!(
-            (seconds("90s"), seconds("1h"), seconds("2d")),
-            (Ok(90), Ok(3600), Ok(172_800))
-        );
-        assert_eq!((seconds("1h30m"), seconds("1w")), (Ok(5400), Ok(604_800)));
-        assert_eq!((duration("300"), duration("5m")), (Ok(300_u32), Ok(300_u64)));
-        assert!(duration::<u32>("200years").is_err() && duration_in::<u32>(1..=3600)("2h").is_err());
+        assert_eq!(seconds("90s"), Ok(90));
+        assert_eq!(seconds("1h"), Ok(3600));
+        assert_eq!(seconds("2d"), Ok(172_800));
+        assert_eq!(seconds("1h30m"), Ok(5400));
+        assert_eq!(seconds("1w"), Ok(604_800));
+        assert_eq!(duration("300"), Ok(300_u32));
+        assert_eq!(duration("5m"), Ok(300_u64));
+        assert!(duration::<u32>("200years").is_err());
+        assert!(duration_in::<u32>(1..=3600)("2h").is_err());
         for bad in ["", "h", "1", "1x", "-1h", "1é", "30M", "500ms"] {
             assert!(seconds(bad).is_err(), "{bad}");
         }
@@ -174,15 +187,14 @@ mod tests {
 
     #[test]
     fn a_point_in_time_is_absolute_or_relative() {
-        assert_eq!(
-            (point_in_time("3600"), point_in_time("1970-01-01T02:00:00+01:00")),
-            (Ok(3600), Ok(3600))
-        );
+        assert_eq!(point_in_time("3600"), Ok(3600));
+        assert_eq!(point_in_time("1970-01-01T02:00:00+01:00"), Ok(3600));
         let before = clock::now_s();
         let day_ago = point_in_time("1d").unwrap();
         let after = clock::now_s();
         assert!((before..=after).contains(&(day_ago + 86_400)));
-        assert!(point_in_time("2030-01-31").is_err() && point_in_time("yesterday").is_err());
+        assert!(point_in_time("2030-01-31").is_err());
+        assert!(point_in_time("yesterday").is_err());
     }
 
     #[test]
@@ -192,6 +204,7 @@ mod tests {
             Ok(("rack".to_owned(), Some("a-".to_owned())))
         );
         assert_eq!(label_change("rack-"), Ok(("rack".to_owned(), None)));
-        assert!(label_change("rack").is_err() && key_value_pair("rack").is_err());
+        assert!(label_change("rack").is_err());
+        assert!(key_value_pair("rack").is_err());
     }
 }

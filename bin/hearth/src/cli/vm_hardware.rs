@@ -68,15 +68,18 @@ pub(super) fn nic_model() -> impl TypedValueParser<Value = NicModel> {
 
 impl HardwareArgs {
     /// Returns the names of the settings that these options reset to their defaults.
-    pub(super) fn settings_to_reset(&self) -> impl Iterator<Item = &'static str> {
-        let candidates = [
-            ("volume_buses", self.volume_bus == [DiskBus::Virtio]),
-            ("no_cloud_init", self.cloud_init == Some(true)),
-            ("devices", self.no_devices),
-        ];
-        candidates
-            .into_iter()
-            .filter_map(|(name, is_reset)| is_reset.then_some(name))
+    pub(super) fn settings_to_reset(&self) -> Vec<&'static str> {
+        let mut names = vec![];
+        if self.volume_bus == [DiskBus::Virtio] {
+            names.push("volume_buses");
+        }
+        if self.cloud_init == Some(true) {
+            names.push("no_cloud_init");
+        }
+        if self.no_devices {
+            names.push("devices");
+        }
+        names
     }
 
     /// Applies the specified options to `settings`, leaving the other settings unchanged.
@@ -94,7 +97,9 @@ impl HardwareArgs {
         settings.disk_bus = self.disk_bus.or(settings.disk_bus);
         settings.nic_model = self.nic_model.or(settings.nic_model);
         settings.cdrom_drives = self.cdrom_drives.or(settings.cdrom_drives);
-        settings.no_cloud_init = self.cloud_init.map_or(settings.no_cloud_init, |on| !on);
+        if let Some(enabled) = self.cloud_init {
+            settings.no_cloud_init = !enabled;
+        }
         if !self.volume_bus.is_empty() {
             settings.volume_buses.clone_from(&self.volume_bus);
         }
@@ -120,6 +125,7 @@ pub(crate) fn format_setting(value: &impl Serialize) -> String {
 /// Returns the hardware rows for `hearth vm show` and `hearth image show`.
 pub(crate) fn rows(settings: &VmSettings) -> [(&'static str, String); 11] {
     let boot_order: Vec<_> = settings.boot_order.iter().map(format_setting).collect();
+    let cloud_init = if settings.no_cloud_init { "off" } else { "" };
     [
         ("os", format_setting(&settings.os)),
         ("firmware", format_setting(&settings.firmware)),
@@ -130,10 +136,7 @@ pub(crate) fn rows(settings: &VmSettings) -> [(&'static str, String); 11] {
             "volume buses",
             Vec::from_iter(settings.volume_buses.iter().map(format_setting)).join(","),
         ),
-        (
-            "cloud-init",
-            format_setting(&settings.no_cloud_init.then_some(false)),
-        ),
+        ("cloud-init", cloud_init.to_owned()),
         ("devices", settings.devices.join(", ")),
         ("nic model", format_setting(&settings.nic_model)),
         ("boot order", boot_order.join(",")),

@@ -36,22 +36,28 @@ pub(crate) struct SettingsArgs {
 
 /// A number, or `default` to unset the setting.
 #[derive(Clone, Copy)]
-struct NumberOrDefault(Option<u32>);
+struct NumberOrDefault {
+    number: Option<u32>,
+}
 
 impl std::str::FromStr for NumberOrDefault {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let number = (text != "default").then(|| text.parse()).transpose();
-        number.map(Self).map_err(|_| "use a whole number, or `default`")
+        if text == "default" {
+            return Ok(Self { number: None });
+        }
+        let number = text.parse().map_err(|_| "use a whole number, or `default`")?;
+        Ok(Self { number: Some(number) })
     }
 }
 
 fn duration_or_default(text: &str) -> Result<NumberOrDefault, String> {
-    (text != "default")
-        .then(|| super::values::duration(text))
-        .transpose()
-        .map(NumberOrDefault)
+    let number = match text {
+        "default" => None,
+        _ => Some(super::values::duration(text)?),
+    };
+    Ok(NumberOrDefault { number })
 }
 
 impl SettingsArgs {
@@ -61,11 +67,9 @@ impl SettingsArgs {
         let mut settings = VmSettings::default();
         self.apply(&mut settings)?;
         let mut patch = settings.to_map();
-        patch.extend(
-            self.hardware
-                .settings_to_reset()
-                .map(|name| (name.to_owned(), serde_json::Value::Null)),
-        );
+        for name in self.hardware.settings_to_reset() {
+            patch.insert(name.to_owned(), serde_json::Value::Null);
+        }
         // `to_map` omits `false` because it is the default, so insert the value explicitly.
         if let Some(protected) = self.deletion_protection {
             patch.insert("deletion_protection".to_owned(), protected.into());
@@ -75,7 +79,9 @@ impl SettingsArgs {
             ("start_delay_s", self.start_delay),
             ("shutdown_timeout_s", self.shutdown_timeout),
         ] {
-            patch.extend(option.map(|value| (name.to_owned(), value.0.into())));
+            if let Some(option) = option {
+                patch.insert(name.to_owned(), option.number.into());
+            }
         }
         Ok(patch)
     }
@@ -89,11 +95,15 @@ impl SettingsArgs {
         if let Some(protected) = self.deletion_protection {
             settings.deletion_protection = protected;
         }
-        settings.start_order = self.start_order.map_or(settings.start_order, |option| option.0);
-        settings.start_delay_s = self.start_delay.map_or(settings.start_delay_s, |option| option.0);
-        settings.shutdown_timeout_s = self
-            .shutdown_timeout
-            .map_or(settings.shutdown_timeout_s, |option| option.0);
+        if let Some(order) = self.start_order {
+            settings.start_order = order.number;
+        }
+        if let Some(delay) = self.start_delay {
+            settings.start_delay_s = delay.number;
+        }
+        if let Some(timeout) = self.shutdown_timeout {
+            settings.shutdown_timeout_s = timeout.number;
+        }
         self.hardware.apply(settings);
         Ok(())
     }

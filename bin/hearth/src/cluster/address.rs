@@ -66,9 +66,12 @@ pub(crate) async fn change(data: &Path, address: IpAddr) -> Result<()> {
 /// Sends a pending address change to Chainfire, retrying until it is accepted. This node's member must be
 /// running.
 pub(crate) async fn announce(layout: &Layout) -> Result<()> {
-    let Some(address) = layout.spec.address.filter(|_| marker_path(layout).exists()) else {
+    let Some(address) = layout.spec.address else {
         return Ok(());
     };
+    if !marker_path(layout).exists() {
+        return Ok(());
+    }
     let started = Instant::now();
     let mut progress = Progress::new();
     while let Err(error) = update_member(layout, address).await {
@@ -96,6 +99,7 @@ async fn update_member(layout: &Layout, address: IpAddr) -> Result<()> {
         .await?
         .into_inner();
     let own_id = response.header.map_or(0, |header| header.member_id);
+    // Send the update through the other members if possible, and through the local one last.
     let others = response.members.iter().filter(|member| member.id != own_id);
     let mut endpoints: Vec<String> = others
         .flat_map(|member| &member.client_ur_ls)

@@ -60,13 +60,13 @@ impl BootImage {
         // variables.
         let words = words.filter(|word| !word.starts_with("initrd=") && !word.starts_with("${"));
         let kernel_args: Vec<String> = words.map(str::to_owned).collect();
-        kernel_args
-            .iter()
-            .any(|word| word.starts_with("init="))
-            .then(|| Self {
-                files: vec![(KERNEL, kernel), (INITRD, directory.join(INITRD))],
-                kernel_args,
-            })
+        if !kernel_args.iter().any(|word| word.starts_with("init=")) {
+            return None;
+        }
+        Some(Self {
+            files: vec![(KERNEL, kernel), (INITRD, directory.join(INITRD))],
+            kernel_args,
+        })
     }
 }
 

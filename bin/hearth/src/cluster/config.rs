@@ -1,4 +1,5 @@
-//! `hearth config`: shows, changes and validates the node spec.
+//! `hearth config`: shows, changes and validates the node spec (conf/node.toml), from which the
+//! configuration of each of the node's processes is derived.
 
 use std::fs::File;
 use std::path::Path;
@@ -120,11 +121,18 @@ fn parse_pairs(words: &[String]) -> Result<Vec<(&str, &str)>> {
     let mut words = words.iter();
     let mut pairs = vec![];
     while let Some(word) = words.next() {
-        let pair = word.split_once('=').or_else(|| Some((word, words.next()?)));
-        pairs.push(pair.ok_or_else(|| {
+        if let Some(pair) = word.split_once('=') {
+            pairs.push(pair);
+        } else if let Some(value) = words.next() {
+            pairs.push((word.as_str(), value.as_str()));
+        } else {
             let hint = "write KEY VALUE or KEY=VALUE; `hearth config unset` removes a setting";
-            fail(ErrorKind::InvalidArgument, format!("`{word}` has no value"), hint)
-        })?);
+            return Err(fail(
+                ErrorKind::InvalidArgument,
+                format!("`{word}` has no value"),
+                hint,
+            ));
+        }
     }
     Ok(pairs)
 }
@@ -181,15 +189,11 @@ fn check_spec(old: &Layout, file: &SpecFile) -> Result<Layout> {
             "delete all VMs, run `hearth down`, then edit `[networks]` in conf/node.toml on every node",
         ));
     }
-    for path in new
-        .spec
-        .public
-        .certificate
-        .iter()
-        .chain(&new.spec.public.key)
-        .filter(|_| new.spec.public != old.spec.public)
-    {
-        File::open(path).with_context(|| format!("cannot read `{}`", path.display()))?;
+    let public = &new.spec.public;
+    if *public != old.spec.public {
+        for path in public.certificate.iter().chain(&public.key) {
+            File::open(path).with_context(|| format!("cannot read `{}`", path.display()))?;
+        }
     }
     let candidate = old.data.join("conf/node.toml.candidate");
     write_private(&candidate, file.text().as_bytes())?;
@@ -218,7 +222,9 @@ fn set_first_accepted(
                 *file = changed;
                 return Ok(());
             }
-            Err(error) => drop(first_error.get_or_insert(error)),
+            Err(error) => {
+                first_error.get_or_insert(error);
+            }
         }
     }
     Err(first_error.unwrap_or_else(|| anyhow::anyhow!("`{key}` has no value")))
@@ -255,16 +261,12 @@ fn check_directories(old: &Layout, new: &Layout) -> Result<()> {
             _ => continue,
         };
         let setting = |layout: &Layout| {
-            Some(
-                layout
-                    .config_from_spec(&process)
-                    .get(process.role.table)?
-                    .get(key)?
-                    .as_str()?
-                    .to_owned(),
-            )
+            let config = layout.config_from_spec(&process);
+            let value = config.get(process.role.table)?.get(key)?;
+            value.as_str().map(str::to_owned)
         };
-        if let Some(directory) = setting(new).filter(|directory| Some(directory) != setting(old).as_ref())
+        if let Some(directory) = setting(new)
+            && setting(old).as_ref() != Some(&directory)
             && let Some(reason) = Volatility::relative_to(Path::new(&directory), &new.data)
         {
             let message = format!("data in `{directory}` would be lost: it is {reason}");
@@ -298,6 +300,17 @@ async fn change(data: &Path, changes: &[(&str, Option<&str>)], restart: bool) ->
     init::complete_setup(&new)?;
     drop(lock);
 
+    warn_about_hidden_changes(&old, &new);
+    note("saved");
+    if restart {
+        return apply(&new).await;
+    }
+    print_restart_advice(&old, &new);
+    Ok(())
+}
+
+/// Warns about new values that have no effect, because a manual edit of a generated file overrides them.
+fn warn_about_hidden_changes(old: &Layout, new: &Layout) {
     for process in &new.processes() {
         let old_config = old.config_from_spec(process);
         let new_config = new.config_from_spec(process);
@@ -310,11 +323,10 @@ async fn change(data: &Path, changes: &[(&str, Option<&str>)], restart: bool) ->
             ));
         }
     }
-    note("saved");
-    if restart {
-        return apply(&new).await;
-    }
-    let outdated = outdated_processes(&new);
+}
+
+fn print_restart_advice(old: &Layout, new: &Layout) {
+    let outdated = outdated_processes(new);
     if !outdated.is_empty() {
         note(format!(
             "these processes must be restarted: {}; run `hearth config apply`",
@@ -326,7 +338,6 @@ async fn change(data: &Path, changes: &[(&str, Option<&str>)], restart: bool) ->
             "the node's set of processes has changed; `hearth config apply` or `hearth up` starts and stops them",
         );
     }
-    Ok(())
 }
 
 /// Returns the running processes whose configuration has changed since they started, in start order.

@@ -27,7 +27,8 @@ use crate::processes::{ProcessHandle, port_holder};
 
 /// Health checks whose critical findings mean that the API is down.
 const API_OUTAGE_CHECKS: [&str; 2] = ["chainfire-no-quorum", "services-stopped"];
-const MIN_FREE_DISK_BYTES: u64 = 5 << 30;
+const GIB: u64 = 1 << 30;
+const MIN_FREE_DISK_BYTES: u64 = 5 * GIB;
 const MIN_MEMORY_MIB: u64 = 2048;
 /// 2026-01-01. A clock that reads earlier than this is wrong, and makes certificates invalid.
 const EARLIEST_CLOCK_S: u64 = 1_767_225_600;
@@ -115,10 +116,11 @@ pub(crate) async fn run(
 fn cluster_findings(report: HealthReport) -> Vec<Finding> {
     let names: Vec<&str> = report.nodes.iter().map(|node| node.name.as_str()).collect();
     let summary = format!("no critical problem on {}", names.join(", "));
-    let summary = report
-        .healthy
-        .then(|| finding("cluster", Verdict::Ok, summary, ""));
-    let findings = report.findings.into_iter().map(|reported| Finding {
+    let mut findings = vec![];
+    if report.healthy {
+        findings.push(finding("cluster", Verdict::Ok, summary, ""));
+    }
+    let problems = report.findings.into_iter().map(|reported| Finding {
         check: reported.check,
         verdict: match reported.severity {
             Severity::Critical => Verdict::Fault,
@@ -128,7 +130,8 @@ fn cluster_findings(report: HealthReport) -> Vec<Finding> {
         fix: reported.fix,
         node: reported.node,
     });
-    summary.into_iter().chain(findings).collect()
+    findings.extend(problems);
+    findings
 }
 
 /// Checks this machine and, if it has a node, its cluster.
@@ -268,7 +271,8 @@ fn check_disk(data: &Path) -> Finding {
             } else {
                 Verdict::Ok
             };
-            let details = format!("{} free at {}", bytes(free >> 30 << 30), dir.display());
+            let rounded_down = free - free % GIB;
+            let details = format!("{} free at {}", bytes(rounded_down), dir.display());
             finding(
                 "disk",
                 verdict,
@@ -338,7 +342,7 @@ fn check_ports(layout: &Layout) -> Vec<Finding> {
     findings
 }
 
-/// Checks each guard that is running on this machine.
+/// Checks each guard (fencing agent) that is running on this machine.
 async fn check_guards(layout: &Layout) -> Vec<Finding> {
     let mut findings = vec![];
     for process in layout.processes_of("guard") {

@@ -29,27 +29,42 @@ pub(crate) async fn run(data: &Path, options: &Down) -> Result<()> {
     let mut progress = Progress::new();
     let started = Instant::now();
     let guest_timeout_s = options.guest_timeout;
-    let deadline = started
-        + Duration::from_secs(
-            options
-                .timeout
-                .unwrap_or_else(|| guest_timeout_s.max(ALL_GUESTS_TIMEOUT_S)),
-        );
+    let total_timeout_s = options
+        .timeout
+        .unwrap_or(guest_timeout_s.max(ALL_GUESTS_TIMEOUT_S));
+    let deadline = started + Duration::from_secs(total_timeout_s);
     progress.show("stopping the guests");
     stop_guests::run(&layout, guest_timeout_s, deadline, &mut progress).await;
-    if let Err(error) = quorum_hold::wait(
-        &layout,
-        options.host_shutdown.then_some(started),
-        deadline,
-        &mut progress,
-    )
-    .await
-    {
+    let host_shutdown = options.host_shutdown.then_some(started);
+    if let Err(error) = quorum_hold::wait(&layout, host_shutdown, deadline, &mut progress).await {
         progress.done(format!(
             "warning: cannot check whether other nodes are shutting down: {error:#}"
         ));
     }
     progress.show("stopping the services");
+    stop_processes(&layout).await;
+    if let Some(units) = Units::for_node(&layout)
+        && let Err(error) = units.stop()
+    {
+        progress.done(format!("warning: {error:#}"));
+    }
+
+    // Stop the guests that the agent failed to stop, or that a restarted agent has started again.
+    let retry_deadline = deadline.max(Instant::now() + Duration::from_secs(guest_timeout_s));
+    stop_guests::run(&layout, guest_timeout_s, retry_deadline, &mut progress).await;
+    drop(progress);
+
+    verify_all_stopped(&layout)?;
+    restore_host(&layout)?;
+    note(format!(
+        "all services have stopped; the data remains in {}",
+        layout.data.display()
+    ));
+    Ok(())
+}
+
+/// Stops the supervisor, and then every process that has a pid file.
+async fn stop_processes(layout: &Layout) {
     if let Some(supervisor) = ProcessHandle::from_file(&layout.pid_file("supervisor")) {
         supervisor.signal(Signal::SIGTERM);
         wait_for_exit(supervisor, SUPERVISOR_STOP_TIMEOUT).await;
@@ -77,20 +92,6 @@ pub(crate) async fn run(data: &Path, options: &Down) -> Result<()> {
             }
         }
     }
-    if let Some(Err(error)) = Units::for_node(&layout).map(|units| units.stop()) {
-        progress.done(format!("warning: {error:#}"));
-    }
-    // Stop the guests that the agent failed to stop, or that a restarted agent has started again.
-    let deadline = deadline.max(Instant::now() + Duration::from_secs(guest_timeout_s));
-    stop_guests::run(&layout, guest_timeout_s, deadline, &mut progress).await;
-    drop(progress);
-    verify_all_stopped(&layout)?;
-    restore_host(&layout)?;
-    note(format!(
-        "all services have stopped; the data remains in {}",
-        layout.data.display()
-    ));
-    Ok(())
 }
 
 /// Returns whether the process exited within the timeout.

@@ -31,10 +31,7 @@ pub(crate) fn check(spec: &NodeSpec) -> Result<()> {
     let hint = if spec.joined {
         "the range is the same on all nodes; give this machine's network other addresses".to_owned()
     } else {
-        let candidates = (78..=99).map(|n| [10, n]).chain((20..=31).map(|n| [172, n]));
-        let free = candidates
-            .map(|[a, b]| Ipv4Net::new_assert(Ipv4Addr::new(a, b, 0, 0), 16))
-            .find(|candidate| find_conflict(&host_routes, *candidate, is_attached_subnet).is_none());
+        let free = find_free_range(&host_routes);
         let free = free.map_or_else(|| "CIDR".to_owned(), |free| free.to_string());
         format!("choose another with `hearth up --guest-network {free}`")
     };
@@ -43,6 +40,16 @@ pub(crate) fn check(spec: &NodeSpec) -> Result<()> {
         route.network, route.interface
     );
     Err(fail(ErrorKind::FailedPrecondition, message, hint))
+}
+
+/// Returns a private /16 that conflicts with no route, to suggest in place of the default 10.77.0.0/16.
+fn find_free_range(routes: &[Route<'_>]) -> Option<Ipv4Net> {
+    let in_10 = (78..=99).map(|octet| Ipv4Addr::new(10, octet, 0, 0));
+    let in_172 = (20..=31).map(|octet| Ipv4Addr::new(172, octet, 0, 0));
+    in_10
+        .chain(in_172)
+        .map(|address| Ipv4Net::new_assert(address, 16))
+        .find(|range| find_conflict(routes, *range, is_attached_subnet).is_none())
 }
 
 /// Returns whether the route's interface has an address in the route's network.
@@ -81,11 +88,11 @@ fn find_conflict<'a>(
     is_attached: impl Fn(&Route<'_>) -> bool,
 ) -> Option<&'a Route<'a>> {
     routes.iter().find(|route| {
+        let routes_range_elsewhere = route.network == guest_range && route.has_gateway;
         if route.interface.starts_with("hv") {
             // The route leads to a guest of another cluster on this host.
             false
-        } else if route.network.contains(&guest_range) && !(route.network == guest_range && route.has_gateway)
-        {
+        } else if route.network.contains(&guest_range) && !routes_range_elsewhere {
             // A route that covers the whole range is usually a default route, a summary route or one that an
             // earlier version of Hearth left behind. It conflicts only if it is a directly attached subnet.
             route.network.prefix_len() >= 8 && is_attached(route)

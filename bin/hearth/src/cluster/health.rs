@@ -28,9 +28,10 @@ pub(crate) fn is_remote(data: &Path, context: &Context) -> bool {
 
 /// Opens a probe for the node in `data`, or returns `None` if the API should be used.
 pub(crate) fn local_probe(data: &Path, context: &Context) -> Result<Option<Probe>> {
-    Ok((!is_remote(data, context))
-        .then(|| Probe::open(data))
-        .transpose()?)
+    if is_remote(data, context) {
+        return Ok(None);
+    }
+    Ok(Some(Probe::open(data)?))
 }
 
 /// Returns the cluster's health, from the local probe if there is one and from the API otherwise. A

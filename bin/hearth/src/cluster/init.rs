@@ -21,6 +21,8 @@ use crate::cli::ClusterOptions;
 use crate::failure::fail;
 
 const DEFAULT_NAME: &str = "node01";
+/// Gives about 256 bits of entropy.
+const BOOTSTRAP_TOKEN_LENGTH: usize = 43;
 /// Agents use the directory of shared volumes only while it contains this file.
 const SHARED_MARKER_FILE: &str = ".hearth-shared";
 const SHARED_MARKER_TEXT: &str =
@@ -42,7 +44,9 @@ pub(crate) fn run(data: &Path, options: &ClusterOptions) -> Result<(Layout, bool
             ));
         }
         super::missing_data::check_unused(&layout)?;
-        layout.spec.address.map(check_own_address).transpose()?;
+        if let Some(address) = layout.spec.address {
+            check_own_address(address)?;
+        }
         super::supervisor::check_ports_are_free(&layout)?;
         super::guest_network::check(&layout.spec)?;
     }
@@ -65,7 +69,10 @@ pub(crate) fn resolve(data: &Path, options: &ClusterOptions) -> Result<Layout> {
 }
 
 fn new_spec(options: &ClusterOptions) -> Result<NodeSpec> {
-    let name = options.name.clone().map_or_else(|| DEFAULT_NAME.parse(), Ok)?;
+    let name = match &options.name {
+        Some(name) => name.clone(),
+        None => DEFAULT_NAME.parse()?,
+    };
     let mut spec = NodeSpec::new(name);
     let simulates_cluster = options.address.is_none() && options.only.is_empty();
     spec.local_nodes = options.nodes.unwrap_or(if simulates_cluster { 3 } else { 1 });
@@ -108,7 +115,9 @@ fn check_options(layout: &Layout, options: &ClusterOptions) -> Result<()> {
         (!names.is_empty()).then(|| Vec::from_iter(names).join(","))
     };
     let spec = &layout.spec;
-    for (flag, key, requested, current) in [
+    // Each row has a flag, the key with which `hearth config set` can change it (if any), the requested value
+    // and the current value.
+    let comparisons = [
         (
             "--name",
             None,
@@ -138,14 +147,16 @@ fn check_options(layout: &Layout, options: &ClusterOptions) -> Result<()> {
             options.public_name.clone(),
             spec.public.name.clone(),
         ),
-    ] {
-        let Some(requested) = requested.filter(|requested| Some(requested) != current.as_ref()) else {
+    ];
+    for (flag, key, requested, current) in comparisons {
+        if requested == current {
             continue;
+        }
+        let Some(requested) = requested else { continue };
+        let current = match current {
+            Some(value) => format!("with {flag} {value}"),
+            None => format!("without {flag}"),
         };
-        let current = current.map_or_else(
-            || format!("without {flag}"),
-            |current| format!("with {flag} {current}"),
-        );
         let alternative = match key {
             Some(key) => format!("change it with `hearth config set {key} {requested}`"),
             None => "stop it with `hearth down` and create another with --data-dir".to_owned(),
@@ -180,11 +191,11 @@ pub(crate) fn create_directories(layout: &Layout) -> Result<()> {
         durable::create_dir_all(&path, durable::DEFAULT_DIR_MODE)
             .with_context(|| format!("cannot create the directory `{}`", path.display()))?;
     }
-    for (name, make_private) in [("", is_new), ("pki", true)] {
-        if make_private {
-            fs::set_permissions(layout.data.join(name), fs::Permissions::from_mode(0o700))?;
-        }
+    let private = || fs::Permissions::from_mode(0o700);
+    if is_new {
+        fs::set_permissions(&layout.data, private())?;
     }
+    fs::set_permissions(layout.data.join("pki"), private())?;
     // With several machines, the directory is shared only if the operator mounts it on all of them, so the
     // marker is not created automatically.
     let marker = layout.shared_dir().join(SHARED_MARKER_FILE);
@@ -214,7 +225,7 @@ fn create_secrets(layout: &Layout) -> Result<()> {
     pki::ensure_operator(layout)?;
     write_secret_if_missing(&layout.pki("seal.key"), &rand::random::<[u8; 32]>())?;
     write_secret_if_missing(&layout.pki("dns-seal.key"), &rand::random::<[u8; 32]>())?;
-    let token = Alphanumeric.sample_string(&mut rand::rng(), 43);
+    let token = Alphanumeric.sample_string(&mut rand::rng(), BOOTSTRAP_TOKEN_LENGTH);
     write_secret_if_missing(&layout.pki("bootstrap.token"), token.as_bytes())
 }
 
@@ -297,7 +308,7 @@ mod tests {
             .iter()
             .zip(&second)
             .filter(|(a, b)| a != b)
-            .map(|(a, _)| &a.0)
+            .map(|((name, _), _)| name)
             .collect();
         assert_eq!(changed, ["plasmavmc.crt", "plasmavmc.key"]);
     }
@@ -344,10 +355,9 @@ mod tests {
         let port = options.base_port.unwrap() + 10;
         let _listener = std::net::TcpListener::bind(("127.0.0.1", port)).unwrap();
         let error = run(&dir.path().join("data"), &options).unwrap_err().to_string();
-        assert!(
-            error.contains(&port.to_string()) && error.contains("aegis") && error.contains("pid"),
-            "{error}"
-        );
+        assert!(error.contains(&port.to_string()), "{error}");
+        assert!(error.contains("aegis"), "{error}");
+        assert!(error.contains("pid"), "{error}");
         assert!(!dir.path().join("data").exists());
     }
 

@@ -1,7 +1,7 @@
 //! `hearth join`: adds this machine to an existing cluster.
 //!
 //! 1. Fetch the cluster's CA certificate and verify it against the hash in the join token.
-//! 2. Ask Kindling which roles the token grants.
+//! 2. Ask Kindling, the service that admits new machines, which roles the token grants.
 //! 3. Generate keys locally and exchange the token for their certificates.
 //! 4. Write the node spec, then conf/cluster.toml. From here on, `hearth up` also resumes the join.
 //! 5. Add this node's Chainfire member as a learner.
@@ -91,6 +91,7 @@ fn load_joined_node(data: &Path, token: &Token) -> Result<Layout> {
 
 /// Starts a joined node that has its certificates. `hearth up` also calls this.
 pub(crate) async fn start(layout: &Layout, image: Option<&Path>, context: &Context) -> Result<()> {
+    // Create a context for this cluster, unless the user has one already.
     if context.settings().is_err() && (context.is_named() || !context.has_ca(&layout.pki("ca.crt"))) {
         context.save_cluster(&super::sign_in::context_settings(layout, None))?;
     }
@@ -138,6 +139,7 @@ async fn enroll(data: &Path, options: &Options) -> Result<Layout> {
         ..NodeSpec::new(token.node.clone())
     };
     let mut layout = Layout::new(data, spec)?;
+    // Fetch the CA certificate, which must match the hash in the token.
     let url = format!("https://{server}");
     let authority = kindling_client::authority(&url, &token.authority).await?;
     init::create_directories(&layout)?;
@@ -145,6 +147,7 @@ async fn enroll(data: &Path, options: &Options) -> Result<Layout> {
     write_private(&ca, authority.as_bytes())?;
     fs::set_permissions(&ca, fs::Permissions::from_mode(0o644))?;
 
+    // Check that this machine can run the granted roles before the token is used.
     let kindling = KindlingClient::new(&url, &ca, None)?;
     let plan = fetch_plan(&kindling, token).await?;
     let roles = plan.roles.iter().map(|role| role.parse::<RoleSet>());
@@ -162,6 +165,7 @@ async fn enroll(data: &Path, options: &Options) -> Result<Layout> {
             .context("the cluster's guest range")?;
     }
     super::guest_network::check(existing_spec.as_ref().unwrap_or(&layout.spec))?;
+    // Exchange the token for certificates.
     let request = JoinRequest {
         node: token.node.clone(),
         secret: token.secret.clone(),
@@ -170,6 +174,7 @@ async fn enroll(data: &Path, options: &Options) -> Result<Layout> {
     };
     let response = retry_while_unavailable(async || kindling.join(&request).await).await?;
     store_credentials(&layout, &url, &response).await?;
+    // Keep an existing spec, or derive a new one from the cluster's settings.
     match existing_spec {
         Some(existing_spec) if existing_spec.domain != response.domain => {
             return Err(mismatch_error("domain", &existing_spec.domain, &response.domain));
@@ -235,13 +240,12 @@ fn check_spec(existing: &NodeSpec, required: &NodeSpec) -> Result<()> {
             ),
         ]
     };
-    let differing = fields(existing)
-        .into_iter()
-        .zip(fields(required))
-        .find(|(existing, required)| existing != required);
-    differing.map_or(Ok(()), |((key, existing), (_, required))| {
-        Err(mismatch_error(key, &existing, &required))
-    })
+    for ((key, actual), (_, expected)) in fields(existing).into_iter().zip(fields(required)) {
+        if actual != expected {
+            return Err(mismatch_error(key, &actual, &expected));
+        }
+    }
+    Ok(())
 }
 
 /// Writes the certificates, and fetches the seal key of each service that has one.
@@ -318,7 +322,9 @@ fn inherit_cluster_settings(
             ("election_timeout_ms", settings.chainfire_election_timeout_ms),
         ];
         for (key, ms) in timing {
-            if let Some(ms) = ms.filter(|_| spec.runs("chainfire")) {
+            if let Some(ms) = ms
+                && spec.runs("chainfire")
+            {
                 let overrides = spec.overrides.entry("chainfire".to_owned()).or_default();
                 overrides.insert(key.to_owned(), i64::from(ms).into());
             }
@@ -434,7 +440,8 @@ async fn add_learner(layout: &Layout) -> Result<()> {
         if find_member(&client.member_list().await?, &url).is_some() {
             return Ok(true);
         }
-        client.member_add(std::slice::from_ref(&url), true).await?;
+        let as_learner = true;
+        client.member_add(std::slice::from_ref(&url), as_learner).await?;
         Ok(true)
     })
     .await
@@ -552,10 +559,8 @@ mod tests {
         let error = check_spec(&with_roles(&[RoleSet::Compute]), &required)
             .unwrap_err()
             .to_string();
-        assert!(
-            error.contains("`roles` is `compute`") && error.contains("`compute,control-plane`"),
-            "{error}"
-        );
+        assert!(error.contains("`roles` is `compute`"), "{error}");
+        assert!(error.contains("`compute,control-plane`"), "{error}");
     }
 
     #[test]

@@ -33,6 +33,8 @@ const IPXE_UEFI: [&str; 2] = ["snponly.efi", "ipxe-snponly-x86_64.efi"];
 /// How long a process may take to exit or to restart.
 const PROCESS_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// dnsmasq counts as started once it has run for this long.
+const MIN_DNSMASQ_UPTIME_S: u64 = 2;
 const COPY_BUFFER_BYTES: usize = 1 << 20;
 
 /// Copies the installer's files into the data directory, signs their manifest, and configures Kindling to
@@ -53,24 +55,48 @@ pub(crate) async fn publish(data: &Path, source_dir: &Path, kernel_args: &str) -
     // already has the one from its inventory.
     let omit_default_args =
         kernel_args == crate::cli::metal::DEFAULT_KERNEL_ARGS && !image.kernel_args.is_empty();
-    let extra_args = Some(kernel_args.to_owned()).filter(|_| !omit_default_args);
-    let kernel_args = image
-        .kernel_args
-        .into_iter()
-        .chain(extra_args)
-        .collect::<Vec<_>>()
-        .join(" ");
-    let seed = layout.pki("metal.key");
-    init::write_secret_if_missing(&seed, &rand::random::<[u8; 32]>())?;
-    let seed = fs::read(&seed).with_context(|| format!("cannot read `{}`", seed.display()))?;
-    let key = ManifestKey::from_seed(&seed)?;
+    let mut all_args = image.kernel_args.clone();
+    if !omit_default_args {
+        all_args.push(kernel_args.to_owned());
+    }
 
+    let key = load_or_create_manifest_key(&layout)?;
     let dir = layout.data.join("metal");
-    durable::create_dir_all(&dir, durable::DEFAULT_DIR_MODE)
+    copy_and_sign(&image, &dir, &key)?;
+
+    let netboot = toml::Table::from_iter(
+        [
+            ("listen", SocketAddr::new(address, NETBOOT_PORT).to_string()),
+            ("artifacts", dir.display().to_string()),
+            ("key", key.public()),
+            ("kernel_args", all_args.join(" ")),
+        ]
+        .map(|(key, value)| (key.to_owned(), value.into())),
+    );
+    if set_netboot(&mut layout, netboot)? {
+        restart_kindling(&layout).await?;
+    }
+    note(format!(
+        "serving http://{}/boot.ipxe; point DHCP at it with `hearth metal dhcp`",
+        SocketAddr::new(address, NETBOOT_PORT)
+    ));
+    Ok(())
+}
+
+fn load_or_create_manifest_key(layout: &Layout) -> Result<ManifestKey> {
+    let path = layout.pki("metal.key");
+    init::write_secret_if_missing(&path, &rand::random::<[u8; 32]>())?;
+    let seed = fs::read(&path).with_context(|| format!("cannot read `{}`", path.display()))?;
+    Ok(ManifestKey::from_seed(&seed)?)
+}
+
+/// Copies the image's files into `dir`, and writes their signed manifest.
+fn copy_and_sign(image: &BootImage, dir: &Path, key: &ManifestKey) -> Result<()> {
+    durable::create_dir_all(dir, durable::DEFAULT_DIR_MODE)
         .with_context(|| format!("cannot create the directory `{}`", dir.display()))?;
     let mut artifacts = vec![];
     for (name, file) in &image.files {
-        artifacts.push(copy_artifact(file, &dir, name)?);
+        artifacts.push(copy_artifact(file, dir, name)?);
     }
     // Write the manifest after the files. A machine that downloads a file which does not match the manifest
     // retries.
@@ -81,35 +107,23 @@ pub(crate) async fn publish(data: &Path, source_dir: &Path, kernel_args: &str) -
         key.public().as_bytes(),
     )?;
     write_private(&dir.join(SIGNATURE), key.sign(&text).as_bytes())?;
+    Ok(())
+}
 
-    let netboot = toml::Table::from_iter(
-        [
-            ("listen", SocketAddr::new(address, NETBOOT_PORT).to_string()),
-            ("artifacts", dir.display().to_string()),
-            ("key", key.public()),
-            ("kernel_args", kernel_args),
-        ]
-        .map(|(key, value)| (key.to_owned(), value.into())),
-    );
-    if set_netboot(&mut layout, netboot)? {
-        let is_supervised = ProcessHandle::from_file(&layout.pid_file("supervisor")).is_some();
-        match ProcessHandle::from_file(&layout.pid_file("kindling")) {
-            // The supervisor restarts Kindling with the new configuration.
-            Some(kindling) if is_supervised => {
-                terminate(kindling).await;
-                supervisor::wait_ready(&layout).await?;
-            }
-            Some(_) if super::systemd::runs_per_process_units(&layout) => {
-                super::services::restart(&layout, &layout.processes_of("kindling")).await?
-            }
-            Some(_) => note("restart Kindling to apply this"),
-            None => {}
-        }
+/// Restarts Kindling if it is running, so that it reads its new configuration.
+async fn restart_kindling(layout: &Layout) -> Result<()> {
+    let is_supervised = ProcessHandle::from_file(&layout.pid_file("supervisor")).is_some();
+    let Some(kindling) = ProcessHandle::from_file(&layout.pid_file("kindling")) else {
+        return Ok(());
+    };
+    if is_supervised {
+        terminate(kindling).await;
+        supervisor::wait_ready(layout).await?;
+    } else if super::systemd::runs_per_process_units(layout) {
+        super::services::restart(layout, &layout.processes_of("kindling")).await?;
+    } else {
+        note("restart Kindling to apply this");
     }
-    note(format!(
-        "serving http://{}/boot.ipxe; point DHCP at it with `hearth metal dhcp`",
-        SocketAddr::new(address, NETBOOT_PORT)
-    ));
     Ok(())
 }
 
@@ -155,6 +169,7 @@ pub(crate) async fn serve_dhcp(data: &Path, options: &Dhcp) -> Result<()> {
     if !processes.contains("\nname = \"dhcp\"\n") {
         write_private(&process_list, (processes + &entry).as_bytes())?;
     }
+    // Restart dnsmasq with the new configuration, and check that it stays up.
     let running = || ProcessHandle::from_file(&layout.pid_file("dhcp"));
     if let Some(old) = running() {
         terminate(old).await;
@@ -163,7 +178,7 @@ pub(crate) async fn serve_dhcp(data: &Path, options: &Dhcp) -> Result<()> {
     let started = Instant::now();
     while running()
         .and_then(ProcessHandle::age_s)
-        .is_none_or(|age_s| age_s < 2)
+        .is_none_or(|age_s| age_s < MIN_DNSMASQ_UPTIME_S)
     {
         if started.elapsed() > PROCESS_TIMEOUT {
             return Err(fail(
@@ -180,17 +195,14 @@ pub(crate) async fn serve_dhcp(data: &Path, options: &Dhcp) -> Result<()> {
 
 /// Returns the address at which other machines reach this node's Kindling.
 fn kindling_address(layout: &Layout) -> Result<IpAddr> {
-    layout
-        .spec
-        .address
-        .filter(|_| layout.spec.runs("kindling"))
-        .ok_or_else(|| {
-            fail(
-                ErrorKind::FailedPrecondition,
-                "this node does not run Kindling, so machines cannot join through it",
-                "use a control-plane node of a cluster that was created with `hearth up --address IP`",
-            )
-        })
+    match layout.spec.address {
+        Some(address) if layout.spec.runs("kindling") => Ok(address),
+        _ => Err(fail(
+            ErrorKind::FailedPrecondition,
+            "this node does not run Kindling, so machines cannot join through it",
+            "use a control-plane node of a cluster that was created with `hearth up --address IP`",
+        )),
+    }
 }
 
 /// Copies a file atomically to `name` in the directory, and returns its size and digest.

@@ -108,14 +108,10 @@ pub(super) fn accept_data_loss(layout: &Layout, names: &[String]) -> Result<()> 
         let config = layout.config(&process)?;
         // A Chainfire member that is not configured to join an existing cluster would bootstrap a new, empty
         // one. Refuse that.
-        let cluster_state = config.get("chainfire").map(|table| {
-            table
-                .get("initial_cluster_state")
-                .and_then(|cluster_state| cluster_state.as_str())
+        let would_bootstrap = config.get("chainfire").is_some_and(|table| {
+            table.get("initial_cluster_state").and_then(toml::Value::as_str) != Some("existing")
         });
-        if cluster_state.is_some_and(|cluster_state| cluster_state != Some("existing"))
-            && layout.missing_store(&process).is_some()
-        {
+        if would_bootstrap && layout.missing_store(&process).is_some() {
             return Err(fail(
                 ErrorKind::FailedPrecondition,
                 format!("`{name}` would start an empty cluster beside this node's other data"),
@@ -131,13 +127,15 @@ pub(super) fn accept_data_loss(layout: &Layout, names: &[String]) -> Result<()> 
 /// services and returns an error.
 pub(super) fn report(layout: &Layout) -> Result<()> {
     let mut missing = layout.missing_stores();
-    missing.iter().for_each(|missing| print_finding(layout, missing));
-    missing.retain(|missing| !missing.may_join);
+    for store in &missing {
+        print_finding(layout, store);
+    }
+    missing.retain(|store| !store.may_join);
     if missing.is_empty() {
         return Ok(());
     }
     super::supervisor::start(layout)?;
-    let names = Vec::from_iter(missing.into_iter().map(|missing| missing.process));
+    let names = Vec::from_iter(missing.into_iter().map(|store| store.process));
     Err(fail(
         ErrorKind::Unavailable,
         format!("waiting for the data of {}", names.join(", ")),

@@ -1,5 +1,6 @@
 //! Reports orphaned resources after a cluster restore, and the nodes that have not reported since, for
-//! `hearth up` and `hearth doctor`.
+//! `hearth up` and `hearth doctor`. An orphan is a VM, volume or database that the restored backup does not
+//! know about.
 
 use std::time::{Duration, Instant};
 
@@ -30,12 +31,16 @@ pub(crate) fn awaited_nodes_message(nodes: &[Name]) -> String {
 /// Lists the orphaned VMs and volumes. Returns `None` unless this node runs PlasmaVMC, an administrator is
 /// signed in and the request succeeds.
 async fn list_node_orphans(layout: &Layout, context: &Context) -> Option<OrphanList> {
-    layout.spec.runs("plasmavmc").then_some(())?;
+    if !layout.spec.runs("plasmavmc") {
+        return None;
+    }
     context.plasmavmc().await.ok()?.list_orphans().await.ok()
 }
 
 async fn count_orphaned_databases(layout: &Layout) -> Option<usize> {
-    layout.spec.runs("flaredb-pd").then_some(())?;
+    if !layout.spec.runs("flaredb-pd") {
+        return None;
+    }
     let response = database::placement_driver(layout).ok()?.orphans().await.ok()?;
     Some(response.orphans.len())
 }
@@ -63,19 +68,19 @@ pub(crate) async fn findings(layout: &Layout, context: &Context) -> Vec<String> 
         .filter(|(count, _)| *count > 0)
         .map(|(count, kind)| format!("{count} {kind}{}", if count == 1 { "" } else { "s" }))
         .collect();
-    let orphans = (!counts.is_empty()).then(|| {
-        format!(
+    let mut messages = vec![];
+    if !counts.is_empty() {
+        messages.push(format!(
             "orphans, newer than the restored backup and in no project: {}",
             counts.join(", ")
-        )
-    });
-    let awaited = node_orphans
-        .map(|list| list.awaited_nodes)
-        .filter(|nodes| !nodes.is_empty());
-    orphans
-        .into_iter()
-        .chain(awaited.as_deref().map(awaited_nodes_message))
-        .collect()
+        ));
+    }
+    if let Some(list) = node_orphans
+        && !list.awaited_nodes.is_empty()
+    {
+        messages.push(awaited_nodes_message(&list.awaited_nodes));
+    }
+    messages
 }
 
 /// Waits up to [`REPORT_TIMEOUT`] for the nodes' reports, then prints the findings as warnings.
@@ -90,9 +95,9 @@ pub(crate) async fn report(layout: &Layout, context: &Context) {
     }
     let findings = findings(layout, context).await;
     if !findings.is_empty() {
-        findings
-            .iter()
-            .for_each(|finding| note(format!("warning: {finding}")));
+        for finding in findings {
+            note(format!("warning: {finding}"));
+        }
         note(ORPHAN_HINT);
     }
 }

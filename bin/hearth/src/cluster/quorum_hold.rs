@@ -32,38 +32,33 @@ pub(super) async fn wait(
     deadline: Instant,
     progress: &mut Progress,
 ) -> Result<()> {
-    let mut members = layout.processes_of("chainfire").into_iter();
-    if layout.spec.address.is_none()
-        || !members.any(|member| {
-            crate::processes::ProcessHandle::from_file(&layout.pid_file(&member.name)).is_some()
-        })
-    {
+    if layout.spec.address.is_none() || !has_running_member(layout) {
         return Ok(());
     }
     let identity = Identity::load(&layout.tls(&layout.operator()))?;
     let client = Client::connect(&ClientConfig::new(layout.chainfire_endpoints()), Some(identity))?
         .with_deadline(READ_TIMEOUT);
     let own_session_key = format!("{SESSIONS}{}", layout.spec.name);
-    let mut retry_until = Instant::now() + host_shutdown.map_or(Duration::ZERO, |_| OUTAGE_TIMEOUT);
+    let mut retry_until = Instant::now();
+    if host_shutdown.is_some() {
+        retry_until += OUTAGE_TIMEOUT;
+    }
     while Instant::now() < deadline {
         if let Ok(sessions) = client.list(SESSIONS).await {
             retry_until = Instant::now() + OUTAGE_TIMEOUT;
-            let others = sessions
+            let other_ha_nodes: Vec<Session> = sessions
                 .kvs
                 .iter()
-                .filter(|entry| entry.key_text() != own_session_key);
-            let others = others.filter_map(|entry| serde_json::from_slice::<Session>(&entry.value).ok());
-            // `None`: no other node has HA guests. `Some(true)`: at least one such node is stopping.
-            match others
-                .filter(|other| other.has_ha_guests)
-                .map(|other| other.is_stopping)
-                .max()
-            {
-                Some(true) => progress.show("waiting for other nodes to shut their HA guests down"),
-                Some(false) if is_within_grace_period(layout, host_shutdown).await? => {
-                    progress.show("waiting in case other nodes shut down too")
-                }
-                _ => break,
+                .filter(|entry| entry.key_text() != own_session_key)
+                .filter_map(|entry| serde_json::from_slice::<Session>(&entry.value).ok())
+                .filter(|session| session.has_ha_guests)
+                .collect();
+            if other_ha_nodes.iter().any(|session| session.is_stopping) {
+                progress.show("waiting for other nodes to shut their HA guests down");
+            } else if !other_ha_nodes.is_empty() && is_within_grace_period(layout, host_shutdown).await? {
+                progress.show("waiting in case other nodes shut down too");
+            } else {
+                break;
             }
         } else if Instant::now() >= retry_until {
             break;
@@ -76,15 +71,26 @@ pub(super) async fn wait(
 /// Returns whether other nodes may still begin to shut down. The longer period applies if no member can be
 /// spared, or if the members cannot be listed.
 async fn is_within_grace_period(layout: &Layout, host_shutdown: Option<Instant>) -> Result<bool> {
-    let Some(waited) = host_shutdown
-        .map(|started| started.elapsed())
-        .filter(|waited| *waited < LAST_MEMBER_GRACE_PERIOD)
-    else {
+    let Some(started) = host_shutdown else {
         return Ok(false);
     };
-    Ok(waited < SHUTDOWN_GRACE_PERIOD
-        || Prober::new(layout)?
-            .count_members(layout)
-            .await
-            .is_none_or(|(up, total)| up <= total / 2 + 1))
+    let waited = started.elapsed();
+    if waited < SHUTDOWN_GRACE_PERIOD {
+        return Ok(true);
+    }
+    if waited >= LAST_MEMBER_GRACE_PERIOD {
+        return Ok(false);
+    }
+    let Some((up, total)) = Prober::new(layout)?.count_members(layout).await else {
+        return Ok(true);
+    };
+    let quorum = total / 2 + 1;
+    Ok(up <= quorum)
+}
+
+fn has_running_member(layout: &Layout) -> bool {
+    let members = layout.processes_of("chainfire");
+    members
+        .iter()
+        .any(|member| crate::processes::ProcessHandle::from_file(&layout.pid_file(&member.name)).is_some())
 }

@@ -126,8 +126,12 @@ fn entries_to_delete(layout: &Layout) -> BTreeSet<String> {
     let is_local = !may_be_production
         && layout.spec.address.is_none()
         && device(&layout.shared_dir()) == device(&layout.data);
-    let fixed = FIXED_ENTRIES.iter().copied().chain(is_local.then_some("shared"));
-    fixed.map(str::to_owned).chain(current).chain(former).collect()
+    let fixed = FIXED_ENTRIES.iter().copied().map(str::to_owned);
+    let mut entries: BTreeSet<String> = fixed.chain(current).chain(former).collect();
+    if is_local {
+        entries.insert("shared".to_owned());
+    }
+    entries
 }
 
 /// Deletes a file or a directory tree, except for any backup repositories in it.

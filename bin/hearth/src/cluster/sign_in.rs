@@ -54,7 +54,8 @@ pub(crate) async fn run(layout: &Layout, context: &Context) -> Result<bool> {
 
 /// Returns the context settings that point to this node's services.
 pub(crate) fn context_settings(layout: &Layout, session: Option<Session>) -> Settings {
-    // A witness neither runs nor relays these services, so it uses its peers' endpoints.
+    // A witness (a node that only adds a vote) neither runs nor relays these services, so it uses its peers'
+    // endpoints.
     let is_witness = layout.spec.roles.contains(&hearth_node::RoleSet::Witness);
     let service_url = |port| {
         let peers = layout

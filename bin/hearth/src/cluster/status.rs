@@ -73,9 +73,9 @@ impl Row for ProcessStatus {
                 .map_or_else(|| self.name.clone(), |node| format!("{node}/{}", self.name)),
             state.to_owned(),
             self.pid.map_or_else(|| "-".to_owned(), |p| p.to_string()),
-            self.uptime_s.map_or_else(|| "-".to_owned(), format_duration),
-            self.memory_bytes
-                .map_or_else(|| "-".to_owned(), |b| bytes(b >> 20 << 20)),
+            self.uptime_s
+                .map_or_else(|| "-".to_owned(), hearth_text::format::compact_duration),
+            self.memory_bytes.map_or_else(|| "-".to_owned(), format_memory),
             self.version.clone().unwrap_or_else(|| "-".to_owned()),
             ports.join(","),
             self.detail.clone(),
@@ -83,13 +83,10 @@ impl Row for ProcessStatus {
     }
 }
 
-fn format_duration(seconds: u64) -> String {
-    match seconds {
-        0..=119 => format!("{seconds}s"),
-        120..=7199 => format!("{}m", seconds / 60),
-        7200..=172_799 => format!("{}h", seconds / 3600),
-        _ => format!("{}d", seconds / 86400),
-    }
+/// Formats a process's memory, rounded down to whole MiB.
+fn format_memory(memory_bytes: u64) -> String {
+    const MIB: u64 = 1 << 20;
+    bytes(memory_bytes - memory_bytes % MIB)
 }
 
 /// Queries this node's processes, using the operator certificate.
@@ -195,6 +192,7 @@ async fn describe_agents(layout: &Layout, rows: &mut [ProcessStatus]) {
     }
 }
 
+/// Adds the state of its lease and HA guests to the row of each guard (fencing agent).
 async fn describe_guards(layout: &Layout, rows: &mut [ProcessStatus]) {
     for guard in layout.processes_of("guard") {
         if let Some(row) = rows.iter_mut().find(|row| row.ready && row.name == guard.name) {
@@ -233,7 +231,9 @@ pub(crate) async fn run(data: &Path, local: bool, context: &Context, out: Output
         }
     }
     out.list(&rows)?;
-    layout.into_iter().for_each(describe_node);
+    if let Some(layout) = layout {
+        describe_node(layout);
+    }
     health::show(&report, out)?;
     health::require_healthy(&report)
 }

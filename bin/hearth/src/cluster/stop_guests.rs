@@ -29,10 +29,10 @@ pub(super) async fn run(layout: &Layout, guest_timeout_s: u64, deadline: Instant
         (agent.name, report)
     });
     for (agent, report) in join_all(stops).await {
-        let lines = report.map_or_else(
-            |error| vec![format!("cannot stop its guests: {error:#}")],
-            |report| report_lines(&report),
-        );
+        let lines = match report {
+            Ok(report) => report_lines(&report),
+            Err(error) => vec![format!("cannot stop its guests: {error:#}")],
+        };
         for line in lines {
             progress.done(format!("{agent}: {line}"));
         }
@@ -78,12 +78,17 @@ async fn stop_without_agent(
 ) -> Result<StopReport> {
     // Prefer the configuration that the agent last ran with, because a mistake in the node spec may be the
     // reason that it is down.
-    let last_config =
-        Some(layout.running_config(agent)).filter(|file| file.metadata().is_ok_and(|file| file.len() > 0));
+    let last_config = layout.running_config(agent);
+    let has_last_config = last_config.metadata().is_ok_and(|file| file.len() > 0);
+    let config = if has_last_config {
+        last_config
+    } else {
+        layout.conf(agent)
+    };
     let mut command = std::process::Command::new(supervisor::hearthd_path()?);
     command
         .args(["stop-guests", "--config"])
-        .arg(last_config.unwrap_or_else(|| layout.conf(agent)))
+        .arg(config)
         .args([
             format!("--guest-timeout={guest_timeout_s}"),
             format!("--timeout={total_timeout_s}"),
@@ -108,21 +113,20 @@ async fn stop_without_agent(
 
 fn report_lines(report: &StopReport) -> Vec<String> {
     let stopped = report.stopped.len();
-    let mut lines = Vec::from_iter((stopped > 0).then(|| format!("{stopped} guests shut down")));
-    lines.extend(
-        report
-            .forced
-            .iter()
-            .map(|vm| format!("guest {vm} did not shut down in time and was powered off")),
-    );
+    let mut lines = vec![];
+    if stopped > 0 {
+        lines.push(format!("{stopped} guests shut down"));
+    }
+    for vm in &report.forced {
+        lines.push(format!(
+            "guest {vm} did not shut down in time and was powered off"
+        ));
+    }
     for vm in &report.unannounced {
         lines.push(format!("warning: the control plane is unreachable; if it still runs, HA may restart guest {vm} from its image"));
     }
-    lines.extend(
-        report
-            .failed
-            .iter()
-            .map(|vm| format!("guest {vm} could not be stopped")),
-    );
+    for vm in &report.failed {
+        lines.push(format!("guest {vm} could not be stopped"));
+    }
     lines
 }

@@ -24,6 +24,11 @@ pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(180);
 const FLAREDB_STORE_TIMEOUT: Duration = Duration::from_secs(30);
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a new supervisor may take to write its pid file.
+const SUPERVISOR_START_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of processes whose logs are shown after a failed start.
+const MAX_LOGS: usize = 3;
 /// Number of log lines shown for a process that does not become ready.
 const LOG_LINES: usize = 12;
 
@@ -32,17 +37,7 @@ const LOG_LINES: usize = 12;
 pub(crate) fn start(layout: &Layout) -> Result<()> {
     if let Some(running) = ProcessHandle::from_file(&layout.pid_file("supervisor")) {
         if supervisor_follows_spec(&layout.data) {
-            let request = layout.data.join(RELOAD_FILE);
-            std::fs::write(&request, "").context("cannot ask the supervisor to reload")?;
-            // SIGCHLD wakes a supervisor of any release, whereas SIGHUP would terminate an older one.
-            running.signal(nix::sys::signal::Signal::SIGCHLD);
-            // The supervisor removes the file when the reload begins. Wait only briefly, because a supervisor
-            // that is still starting does this later.
-            let started = Instant::now();
-            while request.exists() && started.elapsed() < Duration::from_secs(1) {
-                std::thread::sleep(Duration::from_millis(20));
-            }
-            return Ok(());
+            return request_reload(layout, running);
         }
         // The supervisor of release 0.1.0 cannot reload, so replace it. Its processes keep running, and the
         // new supervisor adopts them.
@@ -66,6 +61,24 @@ pub(crate) fn start(layout: &Layout) -> Result<()> {
     {
         return Ok(());
     }
+    spawn_detached(layout)
+}
+
+fn request_reload(layout: &Layout, supervisor: ProcessHandle) -> Result<()> {
+    let request = layout.data.join(RELOAD_FILE);
+    std::fs::write(&request, "").context("cannot ask the supervisor to reload")?;
+    // SIGCHLD wakes a supervisor of any release, whereas SIGHUP would terminate an older one.
+    supervisor.signal(nix::sys::signal::Signal::SIGCHLD);
+    // The supervisor removes the file when the reload begins. Wait only briefly, because a supervisor that is
+    // still starting does this later.
+    let started = Instant::now();
+    while request.exists() && started.elapsed() < Duration::from_secs(1) {
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    Ok(())
+}
+
+fn spawn_detached(layout: &Layout) -> Result<()> {
     let program = hearthd_path()?;
     let log = File::options()
         .create(true)
@@ -149,7 +162,12 @@ pub(crate) async fn wait_for(layout: &Layout, processes: &[Process]) -> Result<(
         }
         let supervised = ProcessHandle::from_file(&layout.pid_file("supervisor")).is_some()
             || units.as_ref().is_some_and(Units::is_active);
-        if started.elapsed() > READY_TIMEOUT || (!supervised && started.elapsed() > Duration::from_secs(5)) {
+        let timeout = if supervised {
+            READY_TIMEOUT
+        } else {
+            SUPERVISOR_START_TIMEOUT
+        };
+        if started.elapsed() > timeout {
             drop(progress);
             return Err(report_not_ready(layout, &waiting, supervised));
         }
@@ -157,13 +175,13 @@ pub(crate) async fn wait_for(layout: &Layout, processes: &[Process]) -> Result<(
         progress.show(format!("waiting for {}", names.join(", ")));
         // Scale the interval with the time that a poll takes, so that on a slow machine polling does not
         // starve the services.
-        tokio::time::sleep((4 * poll_started.elapsed()).clamp(POLL_INTERVAL, 25 * POLL_INTERVAL)).await;
+        tokio::time::sleep((4 * poll_started.elapsed()).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
     }
 }
 
 /// Prints the ends of the relevant logs, and returns the error for the processes that are not ready.
 fn report_not_ready(layout: &Layout, waiting: &[&ProcessStatus], supervised: bool) -> anyhow::Error {
-    let mut logs: Vec<String> = waiting.iter().take(3).map(|p| p.name.clone()).collect();
+    let mut logs: Vec<String> = waiting.iter().take(MAX_LOGS).map(|p| p.name.clone()).collect();
     if !supervised {
         logs.insert(0, "supervisor".to_owned());
     }

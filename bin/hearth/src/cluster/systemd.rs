@@ -81,21 +81,26 @@ impl Units {
             return None;
         }
         let is_target = !is_active(SERVICE_UNIT) && (is_active(TARGET_UNIT) || is_enabled(TARGET_UNIT));
-        let command = property(
-            if is_target {
-                "hearth@any.service"
-            } else {
-                SERVICE_UNIT
-            },
-            "ExecStart",
-        );
-        let word_after = |marker| command.split_once(marker)?.1.split(' ').next().map(PathBuf::from);
-        let units = Self {
-            name: if is_target { TARGET_UNIT } else { SERVICE_UNIT },
-            program: word_after("path=")?,
+        // A target has no command, so read that of an arbitrary instance of its template unit.
+        let service = if is_target {
+            "hearth@any.service"
+        } else {
+            SERVICE_UNIT
         };
-        (word_after(" --data-dir ")?.canonicalize().ok()? == layout.data.canonicalize().ok()?)
-            .then_some(units)
+        let command = property(service, "ExecStart");
+        let path_after = |marker| {
+            let (_, rest) = command.split_once(marker)?;
+            rest.split(' ').next().map(PathBuf::from)
+        };
+        let program = path_after("path=")?;
+        let units_data_dir = path_after(" --data-dir ")?.canonicalize().ok()?;
+        if units_data_dir != layout.data.canonicalize().ok()? {
+            return None;
+        }
+        Some(Self {
+            name: if is_target { TARGET_UNIT } else { SERVICE_UNIT },
+            program,
+        })
     }
 
     pub(super) fn is_per_process(&self) -> bool {

@@ -55,8 +55,11 @@ impl InstallUnits {
 
 /// If requested, installs or updates the units and moves running services into them. Guests keep running.
 pub(super) async fn prepare(layout: &Layout, choice: InstallUnits, is_new: bool) -> Result<()> {
-    let should_install = choice == InstallUnits::Yes
-        || (choice == InstallUnits::Ask && is_new && check_host(layout).is_ok() && confirm_install()?);
+    let should_install = match choice {
+        InstallUnits::Yes => true,
+        InstallUnits::Ask => is_new && check_host(layout).is_ok() && confirm_install()?,
+        InstallUnits::No => false,
+    };
     if should_install && Units::for_node(layout).is_none() {
         check_host(layout)?;
         install(layout)?;
@@ -212,11 +215,19 @@ fn install(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-/// Returns a binary's size and modification time, by which the supervisor also distinguishes builds.
-fn build_stamp(program: &Path) -> io::Result<(u64, std::time::SystemTime)> {
-    program
-        .metadata()
-        .and_then(|file| Ok((file.len(), file.modified()?)))
+/// A binary's size and modification time, by which the supervisor also distinguishes builds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct BuildStamp {
+    size_bytes: u64,
+    modified: std::time::SystemTime,
+}
+
+fn build_stamp(program: &Path) -> io::Result<BuildStamp> {
+    let metadata = program.metadata()?;
+    Ok(BuildStamp {
+        size_bytes: metadata.len(),
+        modified: metadata.modified()?,
+    })
 }
 
 /// Copies a binary atomically, preserving its modification time. Returns `false` if the copy was already up
@@ -230,7 +241,7 @@ fn copy_program(from: &Path, to: &Path) -> io::Result<bool> {
     durable::write_via(&to.with_extension("new"), to, 0o755, |file| {
         io::copy(&mut File::open(from)?, file)?;
         file.set_permissions(fs::Permissions::from_mode(0o755))?;
-        file.set_modified(source.1)
+        file.set_modified(source.modified)
     })?;
     Ok(true)
 }

@@ -33,14 +33,15 @@ pub(crate) struct Options {
 
 pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Result<()> {
     let started = Instant::now();
+
+    // Create or update the node's files.
     check_restore_finished(data)?;
     missing_data::check_data_directory(data, &options.accept_data_loss, context)?;
     if let Some(address) = options.cluster.address {
         // Giving a node its first address renames its Chainfire member and the member's directory. A missing
         // directory would not be renamed, so check for missing data first.
-        if let Some(old_layout) = Layout::load(data)
-            .ok()
-            .filter(|old_layout| old_layout.spec.address.is_none())
+        if let Ok(old_layout) = Layout::load(data)
+            && old_layout.spec.address.is_none()
         {
             missing_data::accept_data_loss(&old_layout, &options.accept_data_loss)?;
             missing_data::report(&old_layout)?;
@@ -57,6 +58,7 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     if layout.spec.joined {
         return join::start(&layout, options.image.as_deref(), context).await;
     }
+    // Start the services.
     let runs_guests = layout.spec.runs("agent");
     let tiny_image_path = if runs_guests {
         super::tiny_image::ensure_image(&layout, options.image.as_deref())?
@@ -73,6 +75,7 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
         started.elapsed().as_secs_f64()
     ));
     supervisor::wait_registered(&layout).await;
+    // Sign in and, on a node that runs guests, boot the example VM.
     let signed_in = layout.spec.runs("aegis") && sign_in::run(&layout, context).await?;
     if !(signed_in && runs_guests) {
         super::orphans::report(&layout, context).await;
@@ -186,6 +189,7 @@ fn print_summary(layout: &Layout, vm: Option<&Vm>) -> Result<()> {
             std::net::SocketAddr::new(host, layout.port(roles::API))
         )
     });
+    // Each row has a role, a label and a value, and is printed only if this node runs the role.
     let services = [
         ("api", "web console", api.clone()),
         ("api", "API", api),

@@ -29,6 +29,7 @@ use crate::failure::fail;
 use crate::output::{Row, note, print};
 
 const SAVED_CHECKPOINT_FORMAT: Format = Format::new("the saved audit checkpoint", 1);
+const MAX_PAGE_ENTRIES: u32 = 1000;
 /// Maximum number of verification attempts. An attempt is repeated only if it failed and the server deleted
 /// old records while it ran.
 const MAX_VERIFY_ATTEMPTS: usize = 3;
@@ -125,7 +126,11 @@ pub(crate) async fn list(env: &Env, list: AuditList) -> Result<()> {
     filter.since_s = list.since;
     filter.until_s = list.until;
     filter.result = serde_json::from_value(list.result.into())?;
-    filter.limit = Some(u32::try_from(list.limit).unwrap_or(u32::MAX).clamp(1, 1000));
+    filter.limit = Some(
+        u32::try_from(list.limit)
+            .unwrap_or(u32::MAX)
+            .clamp(1, MAX_PAGE_ENTRIES),
+    );
     // Only `--project` filters the records: HEARTH_PROJECT must not silently hide any.
     let project_flag = env.global.project_flag();
     filter.project = list
@@ -142,7 +147,7 @@ pub(crate) async fn list(env: &Env, list: AuditList) -> Result<()> {
             ..
         })
     ) && filter.project.is_none()
-        && let Ok(project) = env.context.project(env.global.project.as_ref())
+        && let Ok(project) = env.project()
     {
         filter.project = Some(project.to_string());
         if let Ok(project_entries) = aegis.audit_entries(filter, list.limit).await {
@@ -262,6 +267,7 @@ async fn verify(env: &Env, key: Option<LogKey>, mut earlier_checkpoints: Vec<Str
     }
     earlier_checkpoints.extend(saved.map(|saved| saved.checkpoint));
     let earlier_checkpoints = open_checkpoints(&key, &earlier_checkpoints)?;
+    // Verify the records, and start again if retention deleted some of them meanwhile.
     let mut attempts = 1;
     let verified = loop {
         let outcome = verify_records(env, &key, &state, earlier_checkpoints.clone()).await?;

@@ -145,10 +145,7 @@ pub(super) fn parse_condition(args: ConditionArgs) -> Result<Option<Condition>> 
 pub(super) fn scope_or_current_project(env: &Env, place: ScopeArgs) -> Result<String> {
     match place.on {
         Some(on) => Ok(on),
-        None => Ok(format!(
-            "project/{}",
-            env.context.project(env.global.project.as_ref())?
-        )),
+        None => Ok(format!("project/{}", env.project()?)),
     }
 }
 

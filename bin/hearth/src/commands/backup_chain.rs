@@ -14,6 +14,9 @@ use sha2::{Digest, Sha256};
 use time::OffsetDateTime;
 
 const QCOW2_MAGIC: [u8; 4] = *b"QFI\xfb";
+/// Positions in a qcow2 header of the two fields that locate the backing file's name.
+const BACKING_NAME_OFFSET_FIELD: u64 = 8;
+const BACKING_NAME_LENGTH_FIELD: u64 = 16;
 /// The qcow2 specification's limit on the length of a backing file's name.
 const MAX_BACKING_NAME_BYTES: u32 = 1023;
 /// Enough for a chain of 80 000 backups.
@@ -38,14 +41,25 @@ pub(super) enum ChainError {
 
 /// A verified chain, newest backup first. The default is the empty one, which a full backup starts from.
 #[derive(Debug, Default)]
-pub(super) struct Chain(Vec<Link>);
+pub(super) struct Chain {
+    links: Vec<Link>,
+}
 
 #[derive(Debug)]
 struct Link {
     name: String,
     sha256: String,
-    /// The file's inode, size and modification time (seconds and nanoseconds) when it was verified.
-    identity: [i128; 4],
+    /// The file's metadata when it was verified.
+    identity: FileIdentity,
+}
+
+/// The metadata that changes when a file is replaced or written to.
+#[derive(Debug, PartialEq, Eq)]
+struct FileIdentity {
+    inode: u64,
+    size_bytes: u64,
+    /// Time since the Unix epoch.
+    modified: std::time::Duration,
 }
 
 /// The name of a backup of `disk`. Names sort by age.
@@ -77,8 +91,8 @@ pub(super) fn backing_file(file: &File) -> io::Result<Option<String>> {
     let mut offset = [0; 8];
     let mut length = [0; 4];
     file.read_exact_at(&mut magic, 0)?;
-    file.read_exact_at(&mut offset, 8)?;
-    file.read_exact_at(&mut length, 16)?;
+    file.read_exact_at(&mut offset, BACKING_NAME_OFFSET_FIELD)?;
+    file.read_exact_at(&mut length, BACKING_NAME_LENGTH_FIELD)?;
     let offset = u64::from_be_bytes(offset);
     let length = u32::from_be_bytes(length);
     if magic != QCOW2_MAGIC || length > MAX_BACKING_NAME_BYTES {
@@ -120,17 +134,17 @@ impl Chain {
                 identity,
             });
         }
-        Ok(Self(links))
+        Ok(Self { links })
     }
 
     /// The backup that the next one builds on.
     pub(super) fn newest(&self) -> Option<&str> {
-        self.0.first().map(|link| link.name.as_str())
+        self.links.first().map(|link| link.name.as_str())
     }
 
     /// Checks that no file was removed or written to since the chain was verified.
     pub(super) fn check_untouched(&self, directory: &Path) -> Result<(), ChainError> {
-        for link in &self.0 {
+        for link in &self.links {
             if file_identity(directory, &link.name)? != link.identity {
                 return Err(ChainError::Changed(link.name.clone()));
             }
@@ -141,7 +155,7 @@ impl Chain {
     /// Writes the checksum file of a new backup on top of this chain.
     pub(super) fn write_checksums(&self, directory: &Path, name: &str, sha256: &str) -> io::Result<()> {
         let earlier = self
-            .0
+            .links
             .iter()
             .rev()
             .map(|link| (link.sha256.as_str(), link.name.as_str()));
@@ -176,7 +190,7 @@ fn read_checksums(directory: &Path, backup: &str) -> Result<BTreeMap<String, Str
         .collect())
 }
 
-fn file_identity(directory: &Path, name: &str) -> Result<[i128; 4], ChainError> {
+fn file_identity(directory: &Path, name: &str) -> Result<FileIdentity, ChainError> {
     match fs::metadata(directory.join(name)) {
         Ok(metadata) if metadata.is_file() => {
             let modified = metadata
@@ -184,12 +198,11 @@ fn file_identity(directory: &Path, name: &str) -> Result<[i128; 4], ChainError> 
                 .ok()
                 .and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok())
                 .unwrap_or_default();
-            Ok([
-                metadata.ino().into(),
-                metadata.len().into(),
-                modified.as_secs().into(),
-                modified.subsec_nanos().into(),
-            ])
+            Ok(FileIdentity {
+                inode: metadata.ino(),
+                size_bytes: metadata.len(),
+                modified,
+            })
         }
         Ok(_) => Err(ChainError::Foreign(name.to_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(ChainError::Missing(name.to_owned())),
@@ -248,7 +261,7 @@ mod tests {
         }
         assert_eq!(newest(dir.path(), "web").unwrap().as_ref(), names.last());
         let chain = Chain::verify(dir.path(), &names[2]).unwrap();
-        assert_eq!(chain.0.len(), 3);
+        assert_eq!(chain.links.len(), 3);
         chain.check_untouched(dir.path()).unwrap();
         let mut check = Command::new("sha256sum");
         let output = check
@@ -290,10 +303,8 @@ mod tests {
                 let path = dir.path().join(&names[link]);
                 damage(&path, fs::read(&path).unwrap()).unwrap();
                 let error = Chain::verify(dir.path(), &names[2]).unwrap_err().to_string();
-                assert!(
-                    error.contains(expected) && error.contains(&names[link]),
-                    "{error}"
-                );
+                assert!(error.contains(expected), "{error}");
+                assert!(error.contains(&names[link]), "{error}");
             }
         }
     }

@@ -68,7 +68,7 @@ impl Row for BridgedNetwork {
 
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
-    let project = || env.context.project(env.global.project.as_ref());
+    let project = || env.project();
     match command {
         Command::List => {
             let list = match client.list_bridged_networks(env.global.project.as_ref()).await {
@@ -104,8 +104,12 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         } => {
             let network = client.get_bridged_network(&name).await?;
             let mut config = network.config;
-            config.vlan.take_if(|_| untagged);
-            config.addresses.take_if(|_| lan_dhcp);
+            if untagged {
+                config.vlan = None;
+            }
+            if lan_dhcp {
+                config.addresses = None;
+            }
             for list in clear {
                 let grants = config.grants.get_or_insert_with(|| network.grants.clone());
                 match list {
@@ -163,13 +167,16 @@ fn apply_settings(
         config.projects = settings.allow_project;
     }
     config.vlan = settings.vlan.or(config.vlan);
+    // Grants are the extra addresses, VLANs and privileges that the network allows its projects.
     let mut grants = config.grants.take().unwrap_or_else(|| current_grants.clone());
     replace_unless_empty(&mut grants.static_ranges, settings.static_range);
     replace_unless_empty(&mut grants.ipv6_prefixes, settings.ipv6_prefix);
     replace_unless_empty(&mut grants.trunk_vlans, settings.trunk_vlan);
     replace_unless_empty(&mut grants.trusted_projects, settings.trust_project);
     // Send the grants only if they changed, because older servers reject the field.
-    config.grants = Some(grants).filter(|grants| *grants != current_grants);
+    if grants != current_grants {
+        config.grants = Some(grants);
+    }
     config.custom_macs = settings.custom_macs.unwrap_or(config.custom_macs);
     if settings.range.is_some()
         || settings.subnet.is_some()
@@ -247,13 +254,12 @@ fn show(env: &Env, network: &BridgedNetwork) -> Result<()> {
     ]);
     for node in &network.nodes {
         let mut state = node.state.clone();
-        state.extend(
-            config
-                .node_interfaces
-                .get(&node.node)
-                .map(|interface| format!(" ({interface})")),
-        );
-        state.extend(node.reason.as_ref().map(|reason| format!(": {reason}")));
+        if let Some(interface) = config.node_interfaces.get(&node.node) {
+            state += &format!(" ({interface})");
+        }
+        if let Some(reason) = &node.reason {
+            state += &format!(": {reason}");
+        }
         fields.push((&node.node, state));
     }
     env.out.show(network, &fields)

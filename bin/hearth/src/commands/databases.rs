@@ -210,7 +210,9 @@ fn show_view(env: &Env, database: &DatabaseView, gc_life_time_s: Option<u64>) ->
         fields.push(("identities", database.identities.join(", ")));
     }
     let life_time = gc_life_time_s.map(|seconds| humantime::format_duration(Duration::from_secs(seconds)));
-    fields.extend(life_time.map(|time| ("GC life time", time.to_string())));
+    if let Some(time) = life_time {
+        fields.push(("GC life time", time.to_string()));
+    }
     env.out.show(
         &DatabaseWithSettings {
             database,

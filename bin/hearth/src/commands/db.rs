@@ -25,6 +25,11 @@ const PD_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAIN_STALL_TIMEOUT: Duration = Duration::from_secs(600);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The quota that the placement driver treats as no limit.
+const UNLIMITED: u64 = 0;
+/// The GC life time that selects the cluster's setting.
+const CLUSTER_GC_LIFE_TIME: u64 = 0;
+
 pub(crate) async fn run(env: &Env, command: Db) -> Result<()> {
     let pd = || connect_as_operator(env).map(|(pd, _)| pd);
     // A user without the cluster's keys goes through the gateway instead, and sees only what Aegis permits.
@@ -50,9 +55,9 @@ pub(crate) async fn run(env: &Env, command: Db) -> Result<()> {
             let request = CreateRequest {
                 name: name.to_string(),
                 identities: identity,
-                quota_bytes: quota_bytes.unwrap_or(0),
-                quota_rps: quota_rps.unwrap_or(0),
-                gc_life_time_s: gc_life_time.unwrap_or(0),
+                quota_bytes: quota_bytes.unwrap_or(UNLIMITED),
+                quota_rps: quota_rps.unwrap_or(UNLIMITED),
+                gc_life_time_s: gc_life_time.unwrap_or(CLUSTER_GC_LIFE_TIME),
                 project: databases::resolve_project(env, project).await?,
             };
             databases::create(env, &pd()?, request).await
@@ -69,7 +74,7 @@ pub(crate) async fn run(env: &Env, command: Db) -> Result<()> {
             revoke_credentials,
             identity,
         } => {
-            let limit = |requested: Limit| requested.0.unwrap_or(0);
+            let limit = |Limit(requested)| requested.unwrap_or(UNLIMITED);
             let request = ChangeRequest {
                 name: name.to_string(),
                 quota_bytes: quota_bytes.map(limit),
@@ -263,15 +268,21 @@ struct Region {
     bytes: u64,
 }
 
+#[derive(Clone, Copy, Default)]
+struct KeyspaceSize {
+    regions: usize,
+    bytes: u64,
+}
+
 impl Status {
     fn from_reply(reply: &StatusReply) -> Status {
         let (regions, covered) = summary::regions(reply);
-        let mut sizes: BTreeMap<u32, (usize, u64)> = BTreeMap::new();
+        let mut sizes: BTreeMap<u32, KeyspaceSize> = BTreeMap::new();
         for region in &regions {
             if let Some(id) = region.keyspace {
                 let size = sizes.entry(id).or_default();
-                size.0 += 1;
-                size.1 += region.bytes;
+                size.regions += 1;
+                size.bytes += region.bytes;
             }
         }
         Status {
@@ -298,7 +309,8 @@ impl Status {
                 .keyspaces
                 .iter()
                 .map(|keyspace| {
-                    let (regions, bytes) = sizes.get(&keyspace.id).copied().unwrap_or_default();
+                    let KeyspaceSize { regions, bytes } =
+                        sizes.get(&keyspace.id).copied().unwrap_or_default();
                     Keyspace {
                         id: keyspace.id,
                         name: keyspace.name.clone(),
@@ -339,6 +351,15 @@ impl Status {
     }
 
     fn show(&self, with_regions: bool) -> Result<()> {
+        self.print_stores()?;
+        self.print_keyspaces()?;
+        if with_regions {
+            self.print_regions()?;
+        }
+        self.print_summary()
+    }
+
+    fn print_stores(&self) -> Result<()> {
         let stores = self.stores.iter().map(|store| {
             let last_seen = store
                 .last_seen_ago_s
@@ -368,7 +389,10 @@ impl Status {
             "REPLICAS",
             "USED",
         ];
-        print(table(&header, stores).trim_end())?;
+        print(table(&header, stores).trim_end())
+    }
+
+    fn print_keyspaces(&self) -> Result<()> {
         let now_s = hearth_service::clock::now_s();
         let keyspaces = self.keyspaces.iter().map(|keyspace| {
             vec![
@@ -390,28 +414,34 @@ impl Status {
             "COLLECTED UP TO",
             "HELD BY",
         ];
-        print(table(&header, keyspaces).trim_end())?;
-        if with_regions {
-            let regions = self.regions.iter().map(|region| {
-                let stores: Vec<String> = region.stores.iter().map(u64::to_string).collect();
-                vec![
-                    region.region.to_string(),
-                    region.start.clone(),
-                    region.end.clone(),
-                    region.leader.to_string(),
-                    stores.join(","),
-                    region.keys.to_string(),
-                    bytes(region.bytes),
-                ]
-            });
-            let header = ["REGION", "START", "END", "LEADER", "STORES", "KEYS", "SIZE"];
-            print(table(&header, regions).trim_end())?;
-        }
+        print(table(&header, keyspaces).trim_end())
+    }
+
+    fn print_regions(&self) -> Result<()> {
+        let regions = self.regions.iter().map(|region| {
+            let stores: Vec<String> = region.stores.iter().map(u64::to_string).collect();
+            vec![
+                region.region.to_string(),
+                region.start.clone(),
+                region.end.clone(),
+                region.leader.to_string(),
+                stores.join(","),
+                region.keys.to_string(),
+                bytes(region.bytes),
+            ]
+        });
+        let header = ["REGION", "START", "END", "LEADER", "STORES", "KEYS", "SIZE"];
+        print(table(&header, regions).trim_end())
+    }
+
+    /// Prints the planned operations, and one line about the whole cluster.
+    fn print_summary(&self) -> Result<()> {
         if !self.planned.is_empty() {
-            let planned = self.planned.iter();
-            let planned =
-                planned.map(|planned| vec![planned.region.to_string(), planned.description.clone()]);
-            print(table(&["REGION", "PLANNED"], planned).trim_end())?;
+            let rows = self
+                .planned
+                .iter()
+                .map(|operation| vec![operation.region.to_string(), operation.description.clone()]);
+            print(table(&["REGION", "PLANNED"], rows).trim_end())?;
         }
         let with_leader = self.regions.iter().filter(|region| region.leader != 0).count();
         let state = match (self.bootstrapped, self.covered) {

@@ -1,4 +1,4 @@
-//! `hearth device`: PCI and USB passthrough.
+//! `hearth device`: PCI and USB passthrough. A mapping offers interchangeable devices under one name.
 
 use anyhow::Result;
 use hearth_types::ErrorKind;
@@ -56,7 +56,7 @@ impl Row for DeviceMapping {
 
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
-    let project = || env.context.project(env.global.project.as_ref());
+    let project = || env.project();
     match command {
         Command::Scan { node } => env.out.list(&client.get_node_host(&node).await?.devices),
         Command::List => {
@@ -85,18 +85,19 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
                             .iter()
                             .all(|address| device.addresses.contains(address))
                 });
-                let message = format!(
-                    "the mapping has no device {}={}",
-                    removal.node,
-                    removal.addresses.join(",")
-                );
-                config.devices.remove(index.ok_or_else(|| {
-                    fail(
+                let Some(index) = index else {
+                    let message = format!(
+                        "the mapping has no device {}={}",
+                        removal.node,
+                        removal.addresses.join(",")
+                    );
+                    return Err(fail(
                         ErrorKind::NotFound,
                         message,
                         "`hearth device show` lists its devices",
-                    )
-                })?);
+                    ));
+                };
+                config.devices.remove(index);
             }
             apply_settings(&settings, &mut config);
             show(env, &client.update_device_mapping(&settings.name, &config).await?)

@@ -26,7 +26,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Record(command) => record::run(env, &client, command).await,
         Command::Key(command) => key::run(env, &client, command).await,
         Command::Export(args) => import::export(env, args).await,
-        Command::Import(args) => import::import(env, args, false).await,
+        Command::Import(args) => import::import(env, args, import::MissingZone::Fail).await,
         Command::ImportServer(args) => import::server::run(env, &args).await,
         Command::History { zone, limit, before } => {
             let history = client.history(&zone, limit, before.as_deref()).await?;
@@ -123,7 +123,9 @@ fn show_denial(env: &Env, denial: &Denial) -> Result<()> {
             ("salt", denial.salt.clone()),
         ]);
     }
-    fields.extend(denial.chain.then(|| ("chain", "yes".to_owned())));
+    if denial.chain {
+        fields.push(("chain", "yes".to_owned()));
+    }
     env.out.show(denial, &fields)
 }
 

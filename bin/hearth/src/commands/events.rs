@@ -15,7 +15,7 @@ use crate::output::{Format, escape, note};
 
 /// Prints events until the command is interrupted or standard output is closed.
 pub(crate) async fn run(env: &Env, after: Option<String>) -> Result<()> {
-    let project = env.context.project(env.global.project.as_ref())?;
+    let project = env.project()?;
     let mut events = env.plasmavmc().await?.events(&project, after);
     let mut names = BTreeMap::new();
     loop {

@@ -43,7 +43,8 @@ impl Drop for DownloadedFile {
 /// Plain HTTP is allowed only if `has_checksum` is set, which means that the caller verifies the file's
 /// digest afterwards.
 pub(super) async fn fetch(url: &str, has_checksum: bool) -> Result<DownloadedFile> {
-    if !(url.starts_with("https://") || (has_checksum && url.starts_with("http://"))) {
+    let is_authenticated = url.starts_with("https://") || (has_checksum && url.starts_with("http://"));
+    if !is_authenticated {
         let hint = "use an https:// URL, or http:// together with --checksum, --sha256 or --sha512";
         let message = format!("`{url}` cannot be downloaded securely");
         return Err(fail(ErrorKind::InvalidArgument, message, hint));
@@ -69,7 +70,9 @@ pub(super) async fn fetch(url: &str, has_checksum: bool) -> Result<DownloadedFil
     let mut downloaded_bytes = 0;
     loop {
         let mut request = client.get(url);
-        if let Some(etag) = etag.as_ref().filter(|_| downloaded_bytes > 0) {
+        if let Some(etag) = etag.as_ref()
+            && downloaded_bytes > 0
+        {
             request = request
                 .header(RANGE, format!("bytes={downloaded_bytes}-"))
                 .header(IF_RANGE, etag);
@@ -79,6 +82,7 @@ pub(super) async fn fetch(url: &str, has_checksum: bool) -> Result<DownloadedFil
             Ok(response) => {
                 let response = ensure_success(url, response)?;
                 if response.status() != StatusCode::PARTIAL_CONTENT {
+                    // The server sends the whole file, so discard what earlier attempts have written.
                     downloaded_bytes = 0;
                     file.set_len(0)
                         .and_then(|()| file.rewind())
@@ -95,11 +99,10 @@ pub(super) async fn fetch(url: &str, has_checksum: bool) -> Result<DownloadedFil
             }
             Err(error) => error,
         };
-        attempts = if downloaded_bytes > bytes_before_attempt {
-            1
-        } else {
-            attempts + 1
-        };
+        if downloaded_bytes > bytes_before_attempt {
+            attempts = 0;
+        }
+        attempts += 1;
         if attempts >= MAX_ATTEMPTS {
             return Err(transfer_error).with_context(|| format!("cannot download `{url}`"));
         }
@@ -133,9 +136,7 @@ fn client(https_only: bool) -> Result<reqwest::Client> {
 
 /// Returns a client builder for servers outside the cluster.
 pub(super) fn client_builder() -> reqwest::ClientBuilder {
-    // This fails only if a provider is already installed, which is fine.
-    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-    reqwest::Client::builder()
+    hearth_service::http_client::internet()
         .connect_timeout(CONNECT_TIMEOUT)
         .read_timeout(READ_TIMEOUT)
 }
@@ -188,6 +189,7 @@ async fn write_body(
         };
         file.write_all(&chunk)?;
         *downloaded_bytes += chunk.len() as u64;
+        // The percentage advances in steps of ten.
         progress.show(match total_bytes {
             Some(total_bytes) => format!(
                 "downloading: {} %",
@@ -244,11 +246,8 @@ mod tests {
         assert_eq!(std::fs::read_to_string(download.path()).unwrap(), CONTENT);
         let heads = heads.join().unwrap();
         assert!(!heads[0].contains("range"), "{}", heads[0]);
-        assert!(
-            heads[2].contains("range: bytes=4-") && heads[2].contains("if-range: \"one\""),
-            "{}",
-            heads[2]
-        );
+        assert!(heads[2].contains("range: bytes=4-"), "{}", heads[2]);
+        assert!(heads[2].contains("if-range: \"one\""), "{}", heads[2]);
         let path = download.path().to_owned();
         drop(download);
         assert!(!path.exists());

@@ -22,7 +22,7 @@ impl Row for Group {
 
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
-    let project = env.context.project(env.global.project.as_ref())?;
+    let project = env.project()?;
     match command {
         Command::List(projects) => {
             crate::commands::listing::print(env, projects, async |project| {

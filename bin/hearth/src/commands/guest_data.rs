@@ -9,8 +9,6 @@ use plasmavmc_core::{Explain, Explanation, Limits, UserData, decode_text, parse_
 use crate::failure::fail;
 use crate::output::note;
 
-/// Larger than any valid file, even in UTF-16.
-const MAX_FILE_BYTES: u64 = 2 << 20;
 const SMALLEST_USER_DATA_LIMIT: usize = 32 << 10;
 
 /// Returns the distinct keys of all files as `authorized_keys` lines.
@@ -26,7 +24,7 @@ pub(super) fn ssh_keys(files: &[PathBuf]) -> Result<Vec<String>> {
                 "for example, --ssh-key ~/.ssh/id_ed25519.pub",
             ));
         }
-        let text = decode_text(&read(FILE_KIND, file)?)
+        let text = decode_text(&read_small_file(FILE_KIND, file)?)
             .map_err(|error| invalid_file_error(FILE_KIND, file, error))?;
         let keys = parse_ssh_keys(&text).map_err(|error| invalid_file_error(FILE_KIND, file, error))?;
         if keys.is_empty() {
@@ -51,7 +49,7 @@ pub(super) fn ssh_keys(files: &[PathBuf]) -> Result<Vec<String>> {
 /// Reads a user data file and returns the value for the request's `user_data`.
 pub(super) fn user_data(file: &Path) -> Result<String> {
     const FILE_KIND: &str = "user data file";
-    let bytes = read(FILE_KIND, file)?;
+    let bytes = read_small_file(FILE_KIND, file)?;
     // Only the server knows its size limit. Try increasing limits, so that compressed data is decompressed no
     // further than necessary.
     let data = UserData::from_bytes(&bytes, SMALLEST_USER_DATA_LIMIT)
@@ -64,8 +62,9 @@ pub(super) fn user_data(file: &Path) -> Result<String> {
     Ok(data.into_stored())
 }
 
-pub(super) fn read(file_kind: &str, file: &Path) -> Result<Vec<u8>> {
-    super::text_file::read_bytes(file_kind, file, MAX_FILE_BYTES)
+/// Like `read_bytes`, with the default size limit.
+pub(super) fn read_small_file(file_kind: &str, file: &Path) -> Result<Vec<u8>> {
+    super::text_file::read_bytes(file_kind, file, super::text_file::DEFAULT_MAX_BYTES)
 }
 
 pub(super) fn invalid_file_error(file_kind: &str, file: &Path, reason: impl Explain) -> anyhow::Error {

@@ -55,10 +55,11 @@ impl Row for ServiceAccountView {
 /// Formats a duration in whole minutes, hours or days.
 fn format_duration(ms: u64) -> String {
     let minutes = ms / 60_000;
-    match minutes {
-        0..60 => format!("{minutes} min"),
-        60..2880 => format!("{} h", minutes / 60),
-        _ => format!("{} d", minutes / 1440),
+    let hours = minutes / 60;
+    match hours {
+        0 => format!("{minutes} min"),
+        1..48 => format!("{hours} h"),
+        _ => format!("{} d", hours / 24),
     }
 }
 
@@ -211,7 +212,7 @@ fn public_keys(files: &[PathBuf]) -> Result<PublicKeys> {
 
 async fn service_account(env: &Env, command: ServiceAccount) -> Result<()> {
     let aegis = env.context.aegis().await?;
-    let project = env.context.project(env.global.project.as_ref())?.to_string();
+    let project = env.project()?.to_string();
     match command {
         ServiceAccount::List => env.out.list(&aegis.service_accounts(&project).await?),
         ServiceAccount::Create { name } => {

@@ -21,9 +21,8 @@ pub(super) async fn run(env: &Env, args: Inventory) -> Result<()> {
     .await?;
     let mut vms = Vec::from_iter(project_vms.into_iter().map(|(_, vm)| vm));
     vms.retain(|vm| vm.state != VmState::Deleting);
-    let document = match args.host.filter(|_| !args.list) {
-        None => inventory(&vms),
-        Some(host) => {
+    let document = match args.host {
+        Some(host) if !args.list => {
             let vm = vms.iter().find(|vm| vm.dns_name == host);
             host_variables(vm.ok_or_else(|| {
                 fail(
@@ -33,6 +32,7 @@ pub(super) async fn run(env: &Env, args: Inventory) -> Result<()> {
                 )
             })?)
         }
+        _ => inventory(&vms),
     };
     let format = match env.out.format {
         Format::Table => Format::Json,
@@ -68,7 +68,9 @@ fn groups(vm: &VmDetails) -> Vec<String> {
     groups.extend(vm.node.iter().map(|node| format!("node_{node}")));
     for (key, value) in vm.labels.iter() {
         groups.push(format!("label_{key}"));
-        groups.extend((!value.is_empty()).then(|| format!("label_{key}_{value}")));
+        if !value.is_empty() {
+            groups.push(format!("label_{key}_{value}"));
+        }
     }
     // Ansible's group names are Python identifiers.
     let identifier = |group: &String| group.replace(|c: char| !c.is_ascii_alphanumeric(), "_");

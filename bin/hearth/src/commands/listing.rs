@@ -17,17 +17,10 @@ pub(super) async fn collect<T>(
     list: impl AsyncFn(&Name) -> Result<Vec<T>, ClientError>,
 ) -> Result<Vec<(Name, T)>> {
     let names = if projects.all_projects {
-        Vec::from_iter(
-            env.context
-                .aegis()
-                .await?
-                .projects()
-                .await?
-                .into_iter()
-                .map(|project| project.name),
-        )
+        let visible = env.context.aegis().await?.projects().await?;
+        visible.into_iter().map(|project| project.name).collect()
     } else {
-        vec![env.context.project(env.global.project.as_ref())?]
+        vec![env.project()?]
     };
     let mut items = Vec::new();
     for project in names {

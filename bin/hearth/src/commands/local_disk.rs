@@ -12,9 +12,12 @@ use crate::failure::fail;
 /// Creates a private temporary directory for disk-sized files. Prefers `/var/tmp`, because `/tmp` is often in
 /// memory.
 pub(super) fn work_dir(parent: Option<&Path>) -> Result<TempDir> {
-    let var_tmp =
-        Some(Path::new("/var/tmp")).filter(|path| path.is_dir() && std::env::var_os("TMPDIR").is_none());
-    let parent = parent.or(var_tmp).map_or_else(std::env::temp_dir, Path::to_owned);
+    let var_tmp = Path::new("/var/tmp");
+    let parent = match parent {
+        Some(parent) => parent.to_owned(),
+        None if var_tmp.is_dir() && std::env::var_os("TMPDIR").is_none() => var_tmp.to_owned(),
+        None => std::env::temp_dir(),
+    };
     let mut builder = tempfile::Builder::new();
     #[cfg(unix)]
     builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
@@ -66,10 +69,10 @@ pub(super) async fn until_terminated(work: impl Future<Output = Result<()>>) -> 
     let ignored_mask = status
         .lines()
         .find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-    let mut hangup = ignored_mask
-        .filter(|mask| mask & 1 == 0)
-        .map(|_| signal(SignalKind::hangup()))
-        .transpose()?;
+    let mut hangup = match ignored_mask {
+        Some(mask) if mask & 1 == 0 => Some(signal(SignalKind::hangup())?),
+        _ => None,
+    };
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
         outcome = work => outcome,

@@ -35,11 +35,10 @@ pub(crate) async fn run(env: &Env, data: &Path, args: Logs) -> Result<()> {
     query.since_ms = args
         .since
         .map(|seconds| seconds.saturating_mul(1000).min(MAX_SINCE_MS));
-    let mut last_page = fetch(env, probe.as_ref(), &query).await?;
-    last_page
-        .errors
-        .iter()
-        .for_each(|error| note(format!("warning: {error}")));
+    let last_page = fetch(env, probe.as_ref(), &query).await?;
+    for error in &last_page.errors {
+        note(format!("warning: {error}"));
+    }
     if !args.follow && env.out.format != Format::Table {
         return env.out.show(&last_page.entries, &[]);
     }
@@ -47,6 +46,11 @@ pub(crate) async fn run(env: &Env, data: &Path, args: Logs) -> Result<()> {
     if !args.follow {
         return Ok(());
     }
+    follow(env, probe.as_ref(), query, last_page).await
+}
+
+/// Polls for entries that come after `last_page` and prints them, until the command is interrupted.
+async fn follow(env: &Env, probe: Option<&Probe>, mut query: LogQuery, mut last_page: LogPage) -> Result<()> {
     let start = last_page
         .entries
         .first()
@@ -57,12 +61,14 @@ pub(crate) async fn run(env: &Env, data: &Path, args: Logs) -> Result<()> {
         tokio::time::sleep(POLL_INTERVAL).await;
         let newest = last_page.entries.last().and_then(|entry| time_ms(&entry.time));
         query.since_ms = query.since_ms.max(newest.map(|ms| ms.saturating_sub(OVERLAP_MS)));
-        let page = fetch(env, probe.as_ref(), &query).await?;
+        let page = fetch(env, probe, &query).await?;
         let new_errors = page
             .errors
             .iter()
             .filter(|error| !last_page.errors.contains(error));
-        new_errors.for_each(|error| note(format!("warning: {error}")));
+        for error in new_errors {
+            note(format!("warning: {error}"));
+        }
         show(env, &unseen_entries(&last_page.entries, &page.entries, &start))?;
         last_page = page;
     }
@@ -76,15 +82,20 @@ fn time_ms(time: &str) -> Option<u64> {
 /// Returns the entries of `page` that are not in `seen` and not older than `start`. Duplicates are counted,
 /// so a line that was logged twice is returned twice.
 fn unseen_entries(seen: &[LogEntry], page: &[LogEntry], start: &str) -> Vec<LogEntry> {
-    let mut counts: BTreeMap<&LogEntry, i64> = BTreeMap::new();
-    seen.iter()
-        .for_each(|entry| *counts.entry(entry).or_default() += 1);
-    let new = page.iter().filter(|entry| {
-        let count = counts.entry(*entry).or_default();
-        *count -= 1;
-        *count < 0 && entry.time.as_str() >= start
-    });
-    new.cloned().collect()
+    let mut seen_counts: BTreeMap<&LogEntry, usize> = BTreeMap::new();
+    for entry in seen {
+        *seen_counts.entry(entry).or_default() += 1;
+    }
+    let mut unseen = vec![];
+    for entry in page {
+        let count = seen_counts.entry(entry).or_default();
+        if *count > 0 {
+            *count -= 1;
+        } else if entry.time.as_str() >= start {
+            unseen.push(entry.clone());
+        }
+    }
+    unseen
 }
 
 async fn fetch(env: &Env, probe: Option<&Probe>, query: &LogQuery) -> Result<LogPage> {

@@ -37,7 +37,11 @@ impl Row for MetalMachine {
                     .as_ref()
                     .map(|last| format!("{} {}", last.step, last.outcome)),
             ),
-            or_none(Some(disks.join(" + ")).filter(|disks| !disks.is_empty())),
+            if disks.is_empty() {
+                "-".to_owned()
+            } else {
+                disks.join(" + ")
+            },
             format!("{} MiB", self.facts.memory_bytes >> 20),
             self.facts.model.clone(),
         ]
@@ -150,15 +154,7 @@ async fn watch(env: &Env, filter: Option<&Mac>) -> Result<()> {
             {
                 for entry in kindling.metal_log(&machine.machine, last_printed).await?.entries {
                     last_printed = entry.number;
-                    let failure_log = match entry.outcome {
-                        Outcome::Failed => entry.log.as_str(),
-                        _ => "",
-                    };
-                    let line = format!(
-                        "{}  {} {} {failure_log}",
-                        machine.machine, entry.step, entry.outcome
-                    );
-                    print(&escape_lines(line.trim_end()))?;
+                    print_log_entry(&machine.machine, &entry)?;
                 }
             }
             if previous.is_none_or(|(state, _)| state != machine.state) {
@@ -175,6 +171,16 @@ async fn watch(env: &Env, filter: Option<&Mac>) -> Result<()> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Prints an installation step, with its log if it failed.
+fn print_log_entry(machine: &Mac, entry: &LogEntry) -> Result<()> {
+    let failure_log = match entry.outcome {
+        Outcome::Failed => entry.log.as_str(),
+        _ => "",
+    };
+    let line = format!("{machine}  {} {} {failure_log}", entry.step, entry.outcome);
+    print(&escape_lines(line.trim_end()))
 }
 
 #[derive(Serialize)]

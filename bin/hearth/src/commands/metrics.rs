@@ -111,19 +111,24 @@ fn format_value(value: Option<f64>) -> String {
 /// Returns the per-second rate between consecutive samples. A decrease means that the process restarted and
 /// the counter began again at zero.
 fn rates(samples: &[(u64, f64)]) -> Vec<(u64, f64)> {
-    let pairs = samples.iter().zip(samples.iter().skip(1));
-    let rates = pairs.filter(|((previous_ms, _), (time_ms, _))| time_ms > previous_ms);
+    let mut rates = vec![];
+    for (&(previous_ms, previous), &(time_ms, value)) in samples.iter().zip(samples.iter().skip(1)) {
+        if time_ms > previous_ms {
+            let increase = if value >= previous {
+                value - previous
+            } else {
+                value
+            };
+            rates.push((time_ms, increase * 1_000.0 / (time_ms - previous_ms) as f64));
+        }
+    }
     rates
-        .map(|((previous_ms, from), (time_ms, to))| {
-            let increase = if to >= from { to - from } else { *to };
-            (*time_ms, increase * 1_000.0 / (time_ms - previous_ms) as f64)
-        })
-        .collect()
 }
 
 /// Draws the samples between `since_ms` and `now_ms` as a sparkline. Each column shows the mean of its
 /// samples, or is blank if it has none.
 pub(super) fn sparkline(samples: &[(u64, f64)], since_ms: u64, now_ms: u64) -> String {
+    // Sum and count the samples of each column.
     let mut columns = [(0.0, 0_u32); SPARKLINE_COLUMNS];
     let span = now_ms.saturating_sub(since_ms).max(1);
     for (time_ms, value) in samples {
@@ -139,6 +144,7 @@ pub(super) fn sparkline(samples: &[(u64, f64)], since_ms: u64, now_ms: u64) -> S
             *count += 1;
         }
     }
+    // Scale the means so that the lowest gets the first symbol and the highest the last.
     let means = columns.map(|(sum, count)| (count > 0).then(|| sum / f64::from(count)));
     let min = means.iter().flatten().copied().fold(f64::INFINITY, f64::min);
     let max = means.iter().flatten().copied().fold(f64::NEG_INFINITY, f64::max);
@@ -173,7 +179,8 @@ mod tests {
         let samples = [(0, 0.0), (500, 7.0), (999, 3.5), (1_000, 3.5)];
         let line = sparkline(&samples, 0, 1_000);
         assert_eq!(line.chars().count(), SPARKLINE_COLUMNS);
-        assert!(line.starts_with("▁ ") && line.ends_with('▅'), "{line}");
+        assert!(line.starts_with("▁ "), "{line}");
+        assert!(line.ends_with('▅'), "{line}");
         assert_eq!(line.chars().nth(12), Some('█'));
         assert_eq!(sparkline(&[(1, 5.0)], 0, 1_000).trim_end(), "▁");
     }

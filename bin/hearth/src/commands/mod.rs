@@ -72,6 +72,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
+use hearth_types::Name;
 use plasmavmc_client::PlasmaClient;
 
 use crate::cli::{Cli, Cluster, Command, Global, Join, Node, TOKEN_VARIABLE, Up};
@@ -95,14 +96,24 @@ impl Env {
     pub(crate) async fn plasmavmc(&self) -> Result<PlasmaClient> {
         self.context.plasmavmc().await
     }
+
+    /// Returns the project that the user selected, or else the context's default project.
+    pub(crate) fn project(&self) -> Result<Name> {
+        self.context.project(self.global.project.as_ref())
+    }
 }
 
-pub(crate) async fn run(cli: Cli, out: Output) -> Result<()> {
+/// Returns the context that the command runs in.
+fn context_for(cli: &Cli) -> Context {
     // These commands ignore the idempotency key: they make many unrelated changes, and are safe to repeat
     // without one.
     let is_setup = matches!(cli.command, Command::Up(_) | Command::Join(_));
     let ignores_key = is_setup || matches!(cli.command, Command::Node(Node::Remove { .. }));
-    let idempotency_key = cli.global.idempotency_key.clone().filter(|_| !ignores_key);
+    let idempotency_key = if ignores_key {
+        None
+    } else {
+        cli.global.idempotency_key.clone()
+    };
     let context = Context::new(cli.global.context.clone()).with_idempotency_key(idempotency_key);
     let edits_context = is_setup
         || matches!(
@@ -116,13 +127,17 @@ pub(crate) async fn run(cli: Cli, out: Output) -> Result<()> {
     if edits_context && std::env::var_os("HEARTH_API_KEY").is_some() {
         note("this command uses the saved context; the others use HEARTH_API_KEY while it is set");
     }
+    if edits_context {
+        context
+    } else {
+        context.with_environment()
+    }
+}
+
+pub(crate) async fn run(cli: Cli, out: Output) -> Result<()> {
     let env = Env {
         out,
-        context: if edits_context {
-            context
-        } else {
-            context.with_environment()
-        },
+        context: context_for(&cli),
         global: cli.global,
     };
     let data = data_dir(&env.global);
@@ -297,6 +312,7 @@ fn data_dir(global: &Global) -> PathBuf {
 
 /// Reads a secret from standard input and strips the trailing newline.
 pub(crate) fn secret_from_stdin() -> Result<String> {
-    let text = text_file::read_up_to("secret on standard input", "-".as_ref(), 8 << 10)?;
+    const MAX_SECRET_BYTES: u64 = 8 << 10;
+    let text = text_file::read_up_to("secret on standard input", "-".as_ref(), MAX_SECRET_BYTES)?;
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }

@@ -18,7 +18,7 @@ impl Row for Network {
 
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
-    let project = env.context.project(env.global.project.as_ref())?;
+    let project = env.project()?;
     match command {
         Command::List(projects) => {
             crate::commands::listing::print(env, projects, async |project| {
@@ -50,8 +50,9 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         } => {
             let mut update = NetworkUpdate::default();
             update.mtu = mtu;
-            update.secondary_ranges =
-                Some(secondary_range).filter(|ranges| clear_secondary_ranges || !ranges.is_empty());
+            if clear_secondary_ranges || !secondary_range.is_empty() {
+                update.secondary_ranges = Some(secondary_range);
+            }
             show(env, &client.update_network(&project, &name, &update).await?)
         }
         Command::Trace {

@@ -126,11 +126,13 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
         } => {
             let mut update = NicUpdate::default();
             update.security_groups = Some(options.security_group).filter(|groups| !groups.is_empty());
-            update.allowed_addresses =
-                Some(options.allow_address).filter(|allowed| clear_allowed_addresses || !allowed.is_empty());
+            if clear_allowed_addresses || !options.allow_address.is_empty() {
+                update.allowed_addresses = Some(options.allow_address);
+            }
             update.mtu = options.mtu;
-            update.trunk_vlans =
-                Some(options.trunk_vlan).filter(|vlans| clear_trunk_vlans || !vlans.is_empty());
+            if clear_trunk_vlans || !options.trunk_vlan.is_empty() {
+                update.trunk_vlans = Some(options.trunk_vlan);
+            }
             update.unfiltered = options.unfiltered;
             update.ingress_bits_per_second = options.ingress_limit;
             update.egress_bits_per_second = options.egress_limit;

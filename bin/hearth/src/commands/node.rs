@@ -16,6 +16,7 @@ use crate::failure::fail;
 use crate::host_features;
 use crate::output::{Format, Progress, Row, bytes, note, print};
 
+const MIB: u64 = 1 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a listing waits for Kindling.
@@ -86,7 +87,7 @@ impl Row for NodeWithRoles {
             format!(
                 "{}/{}",
                 bytes(node.memory_bytes_claimed),
-                bytes(node.memory_bytes >> 20 << 20)
+                bytes(node.memory_bytes - node.memory_bytes % MIB)
             ),
             node.network_mode.clone(),
             node.accelerator.clone(),
@@ -129,7 +130,7 @@ async fn create_token(env: &Env, request: &TokenRequest) -> Result<()> {
 
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
-    let cordon = |schedulable| NodeUpdate {
+    let set_schedulable = |schedulable| NodeUpdate {
         schedulable: Some(schedulable),
         ..NodeUpdate::default()
     };
@@ -171,8 +172,12 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             &client.node_metrics(&query.name, query.since).await?,
             query.since,
         ),
-        Command::Cordon { name } => show(env, client.update_node(&name, &cordon(false)).await?).await,
-        Command::Uncordon { name } => show(env, client.update_node(&name, &cordon(true)).await?).await,
+        Command::Cordon { name } => {
+            show(env, client.update_node(&name, &set_schedulable(false)).await?).await
+        }
+        Command::Uncordon { name } => {
+            show(env, client.update_node(&name, &set_schedulable(true)).await?).await
+        }
         Command::Drain { name, wait } => drain(env, &client, &name, &wait).await,
         Command::Maintenance(command) => super::maintenance::run(env, &client, command).await,
         Command::Label { name, labels } => {

@@ -112,6 +112,10 @@ async fn target(env: &Env, client: &MonitorClient, command: cli::Target) -> Resu
             return Ok(());
         }
     };
+    show_target(env, &target)
+}
+
+fn show_target(env: &Env, target: &NotificationTarget) -> Result<()> {
     let mut fields: Vec<_> = NotificationTarget::HEADER
         .iter()
         .copied()
@@ -136,18 +140,17 @@ async fn target(env: &Env, client: &MonitorClient, command: cli::Target) -> Resu
         ("error", target.error.clone().unwrap_or_default()),
     ]);
     fields.retain(|(_, value)| !value.is_empty());
-    env.out.show(&target, &fields)
+    env.out.show(target, &fields)
 }
 
 fn read_settings(args: cli::Settings) -> Result<NotificationSettings> {
     let mut settings = NotificationSettings::default();
     let ca = read_ca(args.ca)?;
-    if let Some(url) = args
-        .url_file
-        .map(|file| load_text("URL file", &file))
-        .transpose()?
-        .or(args.url)
-    {
+    let url = match args.url_file {
+        Some(file) => Some(load_text("URL file", &file)?),
+        None => args.url,
+    };
+    if let Some(url) = url {
         let mut endpoint = NotificationEndpoint::default();
         endpoint.url = url;
         endpoint.ca = ca;
@@ -162,11 +165,9 @@ fn read_settings(args: cli::Settings) -> Result<NotificationSettings> {
         smtp.from = from;
         smtp.port = args.smtp_port;
         smtp.ca = ca;
-        smtp.password = args
-            .smtp_username
-            .as_ref()
-            .map(|_| prompt::password("SMTP password"))
-            .transpose()?;
+        if args.smtp_username.is_some() {
+            smtp.password = Some(prompt::password("SMTP password")?);
+        }
         smtp.username = args.smtp_username;
         smtp.security = args.smtp_security.map(Into::into);
         settings.smtp = Some(smtp);

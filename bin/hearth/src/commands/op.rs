@@ -42,7 +42,7 @@ impl Row for Operation {
 
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
-    let project = env.context.project(env.global.project.as_ref())?;
+    let project = env.project()?;
     match command {
         Command::List { cluster: true, .. } => env.out.list(&client.cluster_operations(LIST_LIMIT).await?),
         Command::List { vm, .. } => {
@@ -50,7 +50,10 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             operations.retain(|op| vm.as_ref().is_none_or(|vm| op.vm.as_str() == vm));
             env.out.list(&operations)
         }
-        Command::Show { id } => show(env, &find(&client, &project, &id).await?.1),
+        Command::Show { id } => {
+            let (_, operation) = find(&client, &project, &id).await?;
+            show(env, &operation)
+        }
         Command::Cancel { id, wait } => {
             let (owner, _) = find(&client, &project, &id).await?;
             let mut operation = client.cancel_operation(owner, &id).await?;
@@ -61,7 +64,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
                     return Err(timed_out(&id, limit));
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
-                operation = find(&client, &project, &id).await?.1;
+                (_, operation) = find(&client, &project, &id).await?;
             }
             show(env, &operation)
         }
@@ -137,25 +140,7 @@ pub(crate) async fn wait(
             Ok(operation) if operation.state == OperationState::Done => return Ok(operation),
             Ok(operation) => {
                 let kind = &operation.kind;
-                let vm = &operation.vm;
-                let target = match &operation.volume {
-                    Some(volume) => format!("volume `{volume}`"),
-                    None if kind.ends_with("_image") => format!("image `{vm}`"),
-                    None if kind == "backup_database" => format!("database `{vm}`"),
-                    None if kind == "drain" => format!("node `{vm}`"),
-                    None if kind.starts_with("cluster_") => "cluster".to_owned(),
-                    None => format!("VM `{vm}`"),
-                };
-                let (show_command, delete_command) = match &operation.volume {
-                    Some(volume) => (
-                        format!("`hearth volume show {volume}`"),
-                        format!("`hearth volume delete {volume}`"),
-                    ),
-                    None => (
-                        format!("`hearth vm show {vm}`"),
-                        format!("`hearth vm delete {vm}`"),
-                    ),
-                };
+                let target = describe_target(&operation);
                 let reason = operation.error.clone().unwrap_or_default();
                 if operation.state == OperationState::Failed {
                     return Err(fail(
@@ -178,9 +163,7 @@ pub(crate) async fn wait(
                     return Err(fail(
                         ErrorKind::FailedPrecondition,
                         format!("the {target} did not reach the requested state: {reason}"),
-                        format!(
-                            "its node keeps retrying; check with {show_command}, or cancel with {delete_command}"
-                        ),
+                        retry_hint(&operation),
                     ));
                 }
             }
@@ -192,6 +175,35 @@ pub(crate) async fn wait(
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Err(timed_out(id, limit))
+}
+
+/// Names the resource that an operation acts on. The API's `vm` field also holds the names of other resources.
+fn describe_target(operation: &Operation) -> String {
+    let kind = &operation.kind;
+    let name = &operation.vm;
+    match &operation.volume {
+        Some(volume) => format!("volume `{volume}`"),
+        None if kind.ends_with("_image") => format!("image `{name}`"),
+        None if kind == "backup_database" => format!("database `{name}`"),
+        None if kind == "drain" => format!("node `{name}`"),
+        None if kind.starts_with("cluster_") => "cluster".to_owned(),
+        None => format!("VM `{name}`"),
+    }
+}
+
+fn retry_hint(operation: &Operation) -> String {
+    let vm = &operation.vm;
+    let (show_command, delete_command) = match &operation.volume {
+        Some(volume) => (
+            format!("`hearth volume show {volume}`"),
+            format!("`hearth volume delete {volume}`"),
+        ),
+        None => (
+            format!("`hearth vm show {vm}`"),
+            format!("`hearth vm delete {vm}`"),
+        ),
+    };
+    format!("its node keeps retrying; check with {show_command}, or cancel with {delete_command}")
 }
 
 fn timed_out(id: &str, limit: Duration) -> anyhow::Error {

@@ -97,7 +97,9 @@ fn details(orphan: &Orphan) -> String {
         ],
         None => vec![bytes(orphan.disk_bytes), format!("created {}", orphan.created_at)],
     };
-    parts.extend(orphan.attached_to.as_ref().map(|vm| format!("attached to {vm}")));
+    if let Some(vm) = orphan.attached_to.as_ref() {
+        parts.push(format!("attached to {vm}"));
+    }
     if orphan.conflict {
         parts.push("stopped: its address or network is in use".to_owned());
     }

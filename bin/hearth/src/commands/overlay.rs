@@ -59,17 +59,14 @@ fn show(env: &Env, overlay: &Overlay) -> Result<()> {
     ];
     for node in &overlay.nodes {
         let mut state = node.transport.clone();
-        state.extend(node.address.as_ref().map(|address| format!(" from {address}")));
-        let encryption_problem = node
-            .cannot_encrypt
-            .as_ref()
-            .map(|reason| format!("cannot encrypt: {reason}"));
-        state.extend(
-            node.error
-                .clone()
-                .or(encryption_problem)
-                .map(|problem| format!("; {problem}")),
-        );
+        if let Some(address) = &node.address {
+            state += &format!(" from {address}");
+        }
+        if let Some(error) = &node.error {
+            state += &format!("; {error}");
+        } else if let Some(reason) = &node.cannot_encrypt {
+            state += &format!("; cannot encrypt: {reason}");
+        }
         fields.push((&node.node, state));
     }
     env.out.show(overlay, &fields)

@@ -12,7 +12,7 @@ impl Row for StoragePool {
     const HEADER: &'static [&'static str] = &["node", "name", "size", "allocated", "used", "path", "error"];
 
     fn cells(&self) -> Vec<String> {
-        let bytes = |bytes: u64| super::usage::format_size(bytes as f64);
+        let bytes = |size: u64| hearth_text::format::fractional_size(size as f64);
         vec![
             self.node.clone(),
             self.name.clone(),

@@ -49,7 +49,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
 
 /// Applies the settings, if any, to the current project, and prints its quotas.
 async fn apply_and_show_project(env: &Env, settings: &Settings) -> Result<()> {
-    let project = env.context.project(env.global.project.as_ref())?;
+    let project = env.project()?;
     let is_compute = |(kind, _): &(Kind, QuotaSetting)| kind.info().limit_route.is_some();
     let mut compute = None;
     if settings.iter().any(is_compute) {
@@ -58,7 +58,8 @@ async fn apply_and_show_project(env: &Env, settings: &Settings) -> Result<()> {
     // Aegis receives every setting except the numeric limits that PlasmaVMC has just stored.
     let mut aegis_settings = settings.to_vec();
     aegis_settings.retain(|setting| {
-        !(is_compute(setting) && matches!(setting.1, QuotaSetting::Explicit(Limit(Some(_)))))
+        let is_numeric = matches!(setting, (_, QuotaSetting::Explicit(Limit(Some(_)))));
+        !(is_compute(setting) && is_numeric)
     });
     let quotas = match apply_in_aegis(env, Some(&project), &aegis_settings).await {
         Ok(quotas) => Ok(quotas),
@@ -72,13 +73,15 @@ async fn apply_and_show_project(env: &Env, settings: &Settings) -> Result<()> {
         }
         Err(error) => return Err(error),
     };
-    let has_compute = |quotas: &ResourceQuotas| {
-        quotas
+    // Read PlasmaVMC's limits too, unless Aegis's list shows that the cluster has no PlasmaVMC.
+    let may_have_compute = match &quotas {
+        Ok(quotas) => quotas
             .resources
             .iter()
-            .any(|resource| resource.kind == Kind::Vms.info().name)
+            .any(|resource| resource.kind == Kind::Vms.info().name),
+        Err(_) => true,
     };
-    if compute.is_none() && quotas.as_ref().map_or(true, has_compute) {
+    if compute.is_none() && may_have_compute {
         compute = Some(apply_in_plasmavmc(env, &project, &[]).await?);
     }
     let (resources, warnings) = match quotas {
@@ -137,7 +140,9 @@ async fn apply_in_aegis(env: &Env, project: Option<&Name>, settings: &Settings) 
         match *setting {
             QuotaSetting::Default => update.reset.push(name),
             QuotaSetting::Explicit(Limit(None)) => update.unlimited.push(name),
-            QuotaSetting::Explicit(Limit(Some(limit))) => update.limits.extend([(name, limit)]),
+            QuotaSetting::Explicit(Limit(Some(limit))) => {
+                update.limits.insert(name, limit);
+            }
         }
     }
     Ok(aegis.update_quotas(project, &update).await?)
@@ -157,7 +162,7 @@ async fn apply_in_plasmavmc(env: &Env, project: &Name, settings: &Settings) -> R
     for (kind, setting) in settings {
         let limit = match setting {
             QuotaSetting::Default => None,
-            QuotaSetting::Explicit(limit) => limit.0,
+            QuotaSetting::Explicit(Limit(limit)) => *limit,
         };
         let count = limit.map(u32::try_from).transpose();
         match kind {
@@ -234,10 +239,13 @@ fn label(resource: &ResourceQuota) -> String {
 }
 
 fn format_amount(resource: &ResourceQuota, value: u64) -> String {
-    match value {
-        _ if !resource.kind.ends_with("_bytes") => value.to_string(),
-        1.. if value.is_multiple_of(1 << 40) => format!("{} TiB", value >> 40),
-        _ => bytes(value),
+    const TIB: u64 = 1 << 40;
+    if !resource.kind.ends_with("_bytes") {
+        value.to_string()
+    } else if value > 0 && value.is_multiple_of(TIB) {
+        hearth_text::format::exact_size(value)
+    } else {
+        bytes(value)
     }
 }
 

@@ -33,8 +33,10 @@ fn describe(status: &RotationStatus) -> String {
     };
     match status.waiting_for.as_slice() {
         [] => step.to_owned(),
-        [only] => format!("{step}; waiting for {only}"),
-        [first, others @ ..] => format!("{step}; waiting for {first} and {} more", others.len()),
+        waiting_for => format!(
+            "{step}; waiting for {}",
+            hearth_text::format::list(waiting_for, 1)
+        ),
     }
 }
 

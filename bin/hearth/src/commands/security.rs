@@ -53,8 +53,8 @@ fn build_rules(args: &Rules) -> Vec<SecurityRule> {
 
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
-    let project = env.context.project(env.global.project.as_ref())?;
-    let change = |add, remove| SecurityRulesChange { add, remove };
+    let project = env.project()?;
+
     match command {
         Command::List(projects) => {
             crate::commands::listing::print(env, projects, async |project| {
@@ -76,14 +76,20 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             show(env, &client.create_security_group(&project, &group).await?)
         }
         Command::Allow { name, rules: args } => {
-            let change = change(build_rules(&args), Vec::new());
+            let change = SecurityRulesChange {
+                add: build_rules(&args),
+                remove: Vec::new(),
+            };
             show(
                 env,
                 &client.change_security_rules(&project, &name, &change).await?,
             )
         }
         Command::Revoke { name, rules: args } => {
-            let change = change(Vec::new(), build_rules(&args));
+            let change = SecurityRulesChange {
+                add: Vec::new(),
+                remove: build_rules(&args),
+            };
             show(
                 env,
                 &client.change_security_rules(&project, &name, &change).await?,

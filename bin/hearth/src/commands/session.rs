@@ -35,13 +35,16 @@ pub(crate) async fn login(env: &Env, login: Login) -> Result<()> {
             let ca = login.ca.as_deref().map(read_ca).transpose()?;
             env.context.save_cluster(settings)?;
             env.context.save_discovery(settings, discovery.as_ref())?;
-            ca.map_or(Ok(()), |pem| env.context.save_ca_copy(&pem))?;
+            if let Some(pem) = ca {
+                env.context.save_ca_copy(&pem)?;
+            }
         } else {
             env.context.save(settings)?;
         }
-        env.global
-            .project_flag()
-            .map_or(Ok(()), |project| env.context.set_project(project))
+        if let Some(project) = env.global.project_flag() {
+            env.context.set_project(project)?;
+        }
+        anyhow::Ok(())
     };
     if login.api_key_stdin {
         let key = secret_from_stdin()?;
@@ -73,10 +76,8 @@ pub(crate) async fn login(env: &Env, login: Login) -> Result<()> {
 
 fn suggest_project(env: &Env, identity: &WhoAmI) -> Result<()> {
     let project = env.context.settings()?.project;
-    if let Some(other) = identity
-        .projects
-        .first()
-        .filter(|_| !identity.projects.contains(&project))
+    if let Some(other) = identity.projects.first()
+        && !identity.projects.contains(&project)
     {
         note(format!(
             "you have no role in the project `{project}`; select one with `hearth context set-project {other}`"

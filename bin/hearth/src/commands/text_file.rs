@@ -11,13 +11,13 @@ use plasmavmc_core::Explanation;
 use super::guest_data::invalid_file_error;
 
 /// The default size limit: larger than any key, certificate or password, even in UTF-16.
-const DEFAULT_MAX_BYTES: u64 = 2 << 20;
+pub(super) const DEFAULT_MAX_BYTES: u64 = 2 << 20;
 
 /// Reads `file`, or standard input if it is `-`. `file_kind` describes the file in error messages.
 pub(crate) fn read_bytes(file_kind: &str, file: &Path, max_bytes: u64) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let mut read = |source: &mut dyn Read| source.take(max_bytes + 1).read_to_end(&mut bytes);
-    let length = if file == Path::new("-") {
+    let result = if file == Path::new("-") {
         static STDIN_CONSUMED: AtomicBool = AtomicBool::new(false);
         if STDIN_CONSUMED.swap(true, Ordering::Relaxed) {
             return Err(invalid_file_error(
@@ -31,7 +31,8 @@ pub(crate) fn read_bytes(file_kind: &str, file: &Path, max_bytes: u64) -> Result
     } else {
         File::open(file).and_then(|mut handle| read(&mut handle))
     };
-    if length.with_context(|| format!("cannot read `{}`", file.display()))? as u64 > max_bytes {
+    let length = result.with_context(|| format!("cannot read `{}`", file.display()))?;
+    if length as u64 > max_bytes {
         let limit = match max_bytes >> 20 {
             0 => format!("{} KiB", max_bytes >> 10),
             mib => format!("{mib} MiB"),

@@ -34,7 +34,7 @@ impl Row for TrashItem {
 
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
-    let project = env.context.project(env.global.project.as_ref())?;
+    let project = env.project()?;
     let trash = client.list_trash(&project).await?;
     match command {
         Command::List => env.out.list(&trash),
@@ -90,7 +90,8 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
                 } else if all || selected.contains(&item) {
                     match client.purge_trash_item(&project, &item.id).await {
                         Err(error) if all && error.is_not_found() => {}
-                        result => result.map(|()| note(format!("purged `{}` ({})", item.name, item.id)))?,
+                        Err(error) => return Err(error.into()),
+                        Ok(()) => note(format!("purged `{}` ({})", item.name, item.id)),
                     }
                 }
             }

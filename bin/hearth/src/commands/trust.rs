@@ -24,7 +24,11 @@ impl Row for wire::IssuerView {
         vec![
             self.url.clone(),
             self.current.to_string(),
-            expires.filter(|_| !self.current).unwrap_or_default(),
+            if self.current {
+                String::new()
+            } else {
+                expires.unwrap_or_default()
+            },
         ]
     }
 }

@@ -191,11 +191,8 @@ impl Row for UnreadableRecords {
 /// been rolled back yet, because only the newer build knows its own formats.
 async fn check_records(env: &Env, machines: &[Machine], release: &Release) -> Result<()> {
     for machine in machines.iter().filter(|machine| !machine.compute_only) {
-        if retry_for(HEALTH_TIMEOUT, async || machine.releases(env).await)
-            .await?
-            .running
-            == *release
-        {
+        let releases = retry_for(HEALTH_TIMEOUT, async || machine.releases(env).await).await?;
+        if releases.running == *release {
             continue;
         }
         let unreadable = match machine.kindling(env).await?.compatibility(release).await {

@@ -1,6 +1,7 @@
 //! The output of `hearth vm metrics` and `hearth node metrics`.
 
 use anyhow::Result;
+use hearth_text::format::fractional_size;
 use plasmavmc_client::metrics::{MetricHistory, MetricPoint};
 
 use super::Env;
@@ -17,7 +18,7 @@ const SERIES: [Series; 9] = [
         |point| Some(point.cpus_used? / point.cpus?),
         format_percent,
     ),
-    ("memory", |point| point.memory_used_bytes, format_size),
+    ("memory", |point| point.memory_used_bytes, fractional_size),
     (
         "disk read",
         |point| point.disk_read_bytes_per_s,
@@ -40,7 +41,7 @@ const SERIES: [Series; 9] = [
         |point| point.network_transmit_bytes_per_s,
         format_throughput,
     ),
-    ("storage", |point| point.storage_used_bytes, format_size),
+    ("storage", |point| point.storage_used_bytes, fractional_size),
 ];
 
 fn format_percent(share: f64) -> String {
@@ -52,18 +53,7 @@ fn format_rate(per_s: f64) -> String {
 }
 
 fn format_throughput(bytes_per_s: f64) -> String {
-    format_size(bytes_per_s) + "/s"
-}
-
-pub(super) fn format_size(bytes: f64) -> String {
-    let units = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
-    let mut scaled = units
-        .into_iter()
-        .map(|(unit, shift)| (unit, bytes / 2_f64.powi(shift)));
-    match scaled.find(|(_, value)| *value >= 1.0) {
-        Some((unit, value)) => format!("{value:.1} {unit}"),
-        None => format!("{bytes:.0} B"),
-    }
+    fractional_size(bytes_per_s) + "/s"
 }
 
 pub(super) fn show(env: &Env, history: &MetricHistory, since_s: u64) -> Result<()> {

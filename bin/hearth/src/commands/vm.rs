@@ -81,7 +81,7 @@ fn state_label(vm: &Vm) -> String {
 
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
-    let project = env.context.project(env.global.project.as_ref())?;
+    let project = env.project()?;
     let batch = |vms, action, wait| vm_batch::run(env, &client, &project, vms, action, wait);
     match command {
         Command::Create(args) => create(env, &client, &project, *args).await,

@@ -66,13 +66,13 @@ pub(super) async fn run(
 ) -> Result<()> {
     if let [name] = &vms.names[..] {
         let vm = action.request(client, project, &vm::parse_vm_name(name)?).await?;
-        return match &action {
-            Action::Start(boot) => vm::boot_and_show(env, client, vm, &wait, boot).await,
-            _ => action
-                .finish(client, vm, &wait)
-                .await?
-                .map_or(Ok(()), |vm| vm::show(env, &vm)),
-        };
+        if let Action::Start(boot) = &action {
+            return vm::boot_and_show(env, client, vm, &wait, boot).await;
+        }
+        if let Some(vm) = action.finish(client, vm, &wait).await? {
+            vm::show(env, &vm)?;
+        }
+        return Ok(());
     }
     let names = select(client, project, &vms).await?;
     let mut requested = Vec::new();

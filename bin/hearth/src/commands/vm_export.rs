@@ -16,7 +16,8 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     let partial = PartialDownload::create(&path, args.force)?;
     let write_error = || format!("cannot write `{}`", path.display());
     let mut export = client.export_vm(project, &name).await?;
-    let vm = Description::from_header(&export.next().await?.unwrap_or_default().1)?;
+    let (_, header) = export.next().await?.unwrap_or_default();
+    let vm = Description::from_header(&header)?;
     let mut writer = OvaWriter::new(partial.file.try_clone()?, vm.clone());
     let mut progress = Progress::new();
     let progress_label = format!("exporting `{name}`");
@@ -28,9 +29,9 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     drop(progress);
     let file = writer.finish().with_context(write_error)?;
     partial.commit(&path, args.force)?;
-    vm.warnings
-        .iter()
-        .for_each(|warning| note(format!("warning: {warning}")));
+    for warning in &vm.warnings {
+        note(format!("warning: {warning}"));
+    }
     let size_bytes = file.metadata()?.len();
     let file = path.display().to_string();
     let summary =

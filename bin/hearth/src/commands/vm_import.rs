@@ -1,4 +1,4 @@
-//! `hearth vm import`.
+//! `hearth vm import`: uploads a VM from the files of another hypervisor.
 //!
 //! A blocking thread opens the source and sends back the VM's description. The server validates that
 //! description in a dry run, and only then does the thread unpack the disks for the upload.
@@ -49,7 +49,9 @@ pub(super) async fn run(env: &Env, project: &Name, args: vm_transfer::VmImport) 
         read_source(&file, &work_dir, &lookup, description_tx, approval_rx)
     });
     if let Ok(vm) = description_rx.await {
-        let plan = upload(env, project, &query(&args, true), vm, Stream::default()).await?;
+        let mut trial = query(&args);
+        trial.dry_run = true;
+        let plan = upload(env, project, &trial, vm, Stream::default()).await?;
         if args.dry_run {
             return show(env, &plan);
         }
@@ -59,7 +61,7 @@ pub(super) async fn run(env: &Env, project: &Name, args: vm_transfer::VmImport) 
     let (vm, contents) = reader
         .await?
         .map_err(|error| local_disk::import_failure(&args.file, &error))?;
-    let imported = upload(env, project, &query(&args, false), vm, contents).await?;
+    let imported = upload(env, project, &query(&args), vm, contents).await?;
     show(env, &imported)?;
     note(format!(
         "imported the VM `{0}`; keep its original off, and run `hearth vm start {0}`",
@@ -68,7 +70,7 @@ pub(super) async fn run(env: &Env, project: &Name, args: vm_transfer::VmImport) 
     Ok(())
 }
 
-fn query(args: &vm_transfer::VmImport, dry_run: bool) -> VmImportQuery {
+fn query(args: &vm_transfer::VmImport) -> VmImportQuery {
     let mut query = VmImportQuery::default();
     query.pool.clone_from(&args.pool);
     query.name = args.name.clone();
@@ -79,7 +81,6 @@ fn query(args: &vm_transfer::VmImport, dry_run: bool) -> VmImportQuery {
     query.disk_bus = args.disk_bus;
     query.nic_model = args.nic_model;
     query.new_identity = args.new_identity;
-    query.dry_run = dry_run;
     query.sparse = true;
     query
 }

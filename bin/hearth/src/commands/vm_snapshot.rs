@@ -115,7 +115,10 @@ async fn wait_if_requested(
     snapshot: &VmSnapshot,
     wait: &Wait,
 ) -> Result<bool> {
-    let Some(operation) = snapshot.operation.as_ref().filter(|_| wait.wait) else {
+    if !wait.wait {
+        return Ok(false);
+    }
+    let Some(operation) = &snapshot.operation else {
         return Ok(false);
     };
     let limit = Duration::from_secs(wait.timeout);

@@ -23,9 +23,10 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     update.disk_bytes = args.disk;
     update.restart = args.restart;
     update.ha = args.ha;
-    update
-        .labels
-        .extend(args.remove_label.into_iter().map(|key| (key, None)));
+    // A label without a value is removed.
+    for key in args.remove_label {
+        update.labels.insert(key, None);
+    }
     for (key, value) in args.label {
         if update.labels.insert(key.clone(), Some(value)) == Some(None) {
             let message = format!("the label `{key}` is both set and removed");
@@ -41,7 +42,8 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     }
     update.user_data = match &args.user_data {
         Some(file) => Some(guest_data::user_data(file)?),
-        None => args.clear_user_data.then(String::new),
+        None if args.clear_user_data => Some(String::new()),
+        None => None,
     };
     update.settings = args.settings.patch()?;
     let vm = client.update_vm(project, &name, &update, None).await?;
@@ -78,11 +80,17 @@ fn describe(change: &PendingChange) -> String {
         return "SSH keys and user data".to_owned();
     }
     let size_field = field.strip_suffix("_bytes");
-    let text = |value: &Value| match (value, value.as_u64().filter(|_| size_field.is_some())) {
-        (_, Some(size_field)) => bytes(size_field),
-        (Value::Null, _) => "default".to_owned(),
-        (Value::String(text), _) => text.clone(),
-        (other, _) => other.to_string(),
+    let text = |value: &Value| {
+        if size_field.is_some()
+            && let Some(size) = value.as_u64()
+        {
+            return bytes(size);
+        }
+        match value {
+            Value::Null => "default".to_owned(),
+            Value::String(text) => text.clone(),
+            other => other.to_string(),
+        }
     };
     let name = size_field
         .unwrap_or(field)

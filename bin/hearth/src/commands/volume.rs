@@ -43,7 +43,7 @@ const fn kind_label(volume: &Volume) -> &'static str {
 
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
-    let project = env.context.project(env.global.project.as_ref())?;
+    let project = env.project()?;
     match command {
         Command::List(projects) => {
             super::listing::print(env, projects, async |project| {

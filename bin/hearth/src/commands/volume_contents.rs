@@ -40,7 +40,8 @@ pub(super) async fn upload(
     let flattened = if args.raw {
         None
     } else {
-        super::local_disk::flatten_if_needed(&args.file, false).await?
+        let compact = false;
+        super::local_disk::flatten_if_needed(&args.file, compact).await?
     };
     let file = flattened.as_ref().map_or(&args.file, |(path, _)| path);
     let label = format!("uploading into `{name}`");

@@ -20,6 +20,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long only the context's own address is probed, before the other nodes are probed too.
 const PROBE_FANOUT_DELAY: Duration = Duration::from_secs(1);
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
+const MAX_READINESS_CHARS: usize = 500;
 
 /// Paths at which operating systems provide their trust store as one PEM file.
 const TRUST_STORES: [&str; 4] = [
@@ -58,10 +59,7 @@ pub(crate) fn system_trust_store() -> Result<PathBuf> {
 pub(super) fn client(ca: &Path) -> Result<reqwest::Client> {
     let tls =
         anonymous_client_config(ca).with_context(|| format!("cannot use the CA file `{}`", ca.display()))?;
-    reqwest::Client::builder()
-        .tls_backend_preconfigured(tls)
-        .redirect(reqwest::redirect::Policy::none())
-        .no_proxy()
+    hearth_service::http_client::direct_with_tls(&tls)
         .build()
         .context("cannot set up the HTTP client")
 }
@@ -120,7 +118,7 @@ async fn read_readiness(request: reqwest::RequestBuilder) -> reqwest::Result<Rea
     Ok(Readiness {
         ready: response.status() != reqwest::StatusCode::SERVICE_UNAVAILABLE,
         waiting_for: header.and_then(|list| list.to_str().ok()).map(str::to_owned),
-        text: format!("{:.500}", response.text().await?.trim()),
+        text: hearth_text::format::truncate(response.text().await?.trim(), MAX_READINESS_CHARS),
     })
 }
 
@@ -137,13 +135,15 @@ pub(super) async fn first_ready(client: &reqwest::Client, urls: &[&str]) -> Opti
     let mut unstarted = probes.into_iter();
     let mut running: FuturesUnordered<_> = unstarted.next().into_iter().collect();
     let mut unready = vec![];
+    // `Some(None)` is a failed probe. A slow first probe is treated like one, but keeps running.
     let mut response = tokio::time::timeout(PROBE_FANOUT_DELAY, running.next())
         .await
         .unwrap_or(Some(None));
     while let Some(probe) = response {
         match probe {
-            Some(probe) if probe.1.ready => return Some(probe),
-            other => unready.extend(other),
+            Some((index, discovery)) if discovery.ready => return Some((index, discovery)),
+            Some(not_ready) => unready.push(not_ready),
+            None => {}
         }
         running.extend(unstarted.by_ref());
         response = running.next().await;

@@ -151,10 +151,11 @@ impl KnownNodes {
     /// Returns the path of a file with all CAs to trust. A combined bundle is rewritten when one of its
     /// sources has changed.
     fn trusted_cas(&self, file: &Path) -> Result<PathBuf> {
+        let (_, context_ca) = &self.context;
         let Some(cluster_ca) = &self.cluster_ca else {
-            return Ok(self.context.1.clone());
+            return Ok(context_ca.clone());
         };
-        let bundle = format!("{}\n{cluster_ca}", read_ca(&self.context.1)?);
+        let bundle = format!("{}\n{cluster_ca}", read_ca(context_ca)?);
         let path = file.with_added_extension("pem");
         if !fs::read_to_string(&path).is_ok_and(|old| old == bundle) {
             write_private(&path, bundle.as_bytes())?;
@@ -185,6 +186,7 @@ pub(super) fn save_discovery(settings: &Settings, discovery: Option<&Discovery>,
 
 #[derive(Debug)]
 pub(super) struct Endpoints {
+    /// The `aegis` and `ca` of the context that these endpoints were resolved for.
     context: (String, PathBuf),
     /// The node to try before the context's own address.
     preferred: Option<String>,
@@ -200,7 +202,9 @@ impl Endpoints {
         let mut updated = stored.clone();
         let mut preferred = None;
         let api = settings.api_url();
-        if let Some(api) = api.as_deref().filter(|_| now_s() >= stored.retry_at_s) {
+        if let Some(api) = api.as_deref()
+            && now_s() >= stored.retry_at_s
+        {
             let nodes = stored
                 .nodes
                 .iter()
@@ -211,7 +215,10 @@ impl Endpoints {
             match discovery::first_ready(&client, &urls).await {
                 Some((index, discovery)) => {
                     updated.update_from(&discovery);
-                    preferred = urls.get(index).filter(|_| index > 0).map(|url| (*url).to_owned());
+                    // The first URL is the context's own address.
+                    if index > 0 {
+                        preferred = urls.get(index).map(|url| (*url).to_owned());
+                    }
                 }
                 None if stored.nodes.is_empty() && !settings.is_api_address() => {
                     updated.retry_at_s = now_s() + DISCOVERY_RETRY_INTERVAL_S
@@ -240,7 +247,8 @@ impl Endpoints {
 
     /// Returns whether these endpoints were resolved for the same cluster as `settings`.
     pub(super) fn match_settings(&self, settings: &Settings) -> bool {
-        self.context.0 == settings.aegis && self.context.1 == settings.ca
+        let (aegis, ca) = &self.context;
+        *aegis == settings.aegis && *ca == settings.ca
     }
 
     /// Returns the API addresses of the context and of all known nodes.

@@ -52,14 +52,21 @@ impl Environment {
                 plasmavmc: base_url(url)?,
                 flashdns: None,
                 flaredb: None,
-                ca: self.ca_file.clone().map_or_else(system_trust_store, Ok)?,
+                ca: match &self.ca_file {
+                    Some(file) => file.clone(),
+                    None => system_trust_store()?,
+                },
                 project: "default".to_owned(),
                 session: None,
             },
             (None, _) => saved()?,
         };
-        settings.ca = self.ca_file.clone().unwrap_or(settings.ca);
-        settings.session = self.api_key.clone().map(Session::of_api_key).or(settings.session);
+        if let Some(file) = &self.ca_file {
+            settings.ca = file.clone();
+        }
+        if let Some(key) = &self.api_key {
+            settings.session = Some(Session::of_api_key(key.clone()));
+        }
         Ok(settings)
     }
 }

@@ -1,4 +1,7 @@
 //! Creates, lists, selects, renames and deletes the contexts of the context file.
+//!
+//! A context may also have side files next to the context file: its audit checkpoint, a copy of its CA and its
+//! cached node list.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -129,12 +132,11 @@ impl Context {
                 settings.project.clone_from(&saved.project);
             }
             file.contexts.insert(name.clone(), settings);
-            if self.name.is_none()
-                || file
-                    .current
-                    .as_ref()
-                    .is_none_or(|current| !file.contexts.contains_key(current))
-            {
+            let has_current = file
+                .current
+                .as_ref()
+                .is_some_and(|current| file.contexts.contains_key(current));
+            if self.name.is_none() || !has_current {
                 file.current = Some(name.clone());
             }
             Ok((previous, name))

@@ -30,9 +30,10 @@ impl TableOptions {
             )
         };
         if self.no_header {
-            return text
-                .split_once('\n')
-                .map_or(Ok(()), |(_, rows)| super::print(rows));
+            return match text.split_once('\n') {
+                Some((_header, body)) => super::print(body),
+                None => Ok(()),
+            };
         }
         super::print(&text)
     }
@@ -55,6 +56,7 @@ fn column(name: &str, header: &[&str], rows: &[Vec<String>], values: &[Value]) -
     // A label key may contain dots, and it is normal for no item to have the label.
     let label = name.strip_prefix("labels.");
     let pointer = match label {
+        // A JSON pointer writes a slash in a key as `~1`.
         Some(key) => format!("/labels/{}", key.replace('/', "~1")),
         None => format!("/{}", normalize(&name).replace('.', "/")),
     };

@@ -148,9 +148,12 @@ fn restore_in_cell(unknown: &UnknownValue, item: &Value, headings: &[&str], cell
         return true;
     }
     let mut candidates = cells.iter_mut().filter(|cell| **cell == unknown.fallback);
-    let Some(cell) = candidates.next().filter(|_| candidates.next().is_none()) else {
+    let Some(cell) = candidates.next() else {
         return false;
     };
+    if candidates.next().is_some() {
+        return false;
+    }
     cell.clone_from(&unknown.value);
     true
 }

@@ -283,20 +283,16 @@ mod tests {
     #[test]
     fn compound_values_are_split_where_users_expect() {
         let ops = parse_group_mapping("cn=ops,dc=corp=Site Admins").unwrap();
-        assert_eq!(
-            (ops.external.as_str(), ops.group.as_str()),
-            ("cn=ops,dc=corp", "Site Admins")
-        );
+        assert_eq!(ops.external.as_str(), "cn=ops,dc=corp");
+        assert_eq!(ops.group.as_str(), "Site Admins");
         let page = parse_resource("page/docs/home,status=draft").unwrap();
         assert_eq!(
             [page.kind.as_str(), &page.id, &page.tags["status"]],
             ["page", "docs/home", "draft"]
         );
         assert_eq!(parse_algorithm("es256"), Ok(IdTokenAlgorithm::Es256));
-        assert!(
-            parse_group_mapping("ops").is_err()
-                && parse_resource("page/a,b").is_err()
-                && parse_algorithm("none").is_err()
-        );
+        assert!(parse_group_mapping("ops").is_err());
+        assert!(parse_resource("page/a,b").is_err());
+        assert!(parse_algorithm("none").is_err());
     }
 }

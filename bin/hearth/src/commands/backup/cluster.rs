@@ -136,9 +136,10 @@ async fn follow_run(env: &Env, client: &PlasmaClient, started: &ClusterBackupRun
     if finished_run.state != "failed" {
         show(env, &client.get_cluster_backup(&finished_run.backup).await?)?;
     }
-    finished_run.error.map_or(Ok(()), |error| {
-        Err(fail(ErrorKind::FailedPrecondition, error, ""))
-    })
+    match finished_run.error {
+        Some(error) => Err(fail(ErrorKind::FailedPrecondition, error, "")),
+        None => Ok(()),
+    }
 }
 
 fn show(env: &Env, backup: &ClusterBackup) -> Result<()> {
@@ -182,17 +183,15 @@ fn show_status(env: &Env, status: &ClusterBackupStatus) -> Result<()> {
             .clone()
             .unwrap_or_else(|| "never".to_owned()),
     ));
-    rows.extend(status.runs.iter().map(|run| {
-        let detail = run
-            .error
-            .as_ref()
-            .or((run.state == "running").then_some(&run.step));
-        let detail = detail.map(|detail| format!(": {detail}")).unwrap_or_default();
-        (
-            run.kind.as_str(),
-            format!("{} {} {}{detail}", run.started_at, run.backup, run.state),
-        )
-    }));
+    for run in &status.runs {
+        let detail = match &run.error {
+            Some(error) => format!(": {error}"),
+            None if run.state == "running" => format!(": {}", run.step),
+            None => String::new(),
+        };
+        let summary = format!("{} {} {}{detail}", run.started_at, run.backup, run.state);
+        rows.push((run.kind.as_str(), summary));
+    }
     env.out.show(status, &rows)
 }
 
@@ -203,21 +202,12 @@ pub(crate) fn show_restore(out: Output, restore: &ClusterRestore) -> Result<()> 
         (false, _) => "incomplete",
     };
     let mut rows = vec![("backup", restore.backup.clone()), ("state", state.to_owned())];
-    rows.extend(restore.pending.iter().map(|pending| {
-        (
-            "pending",
-            format!(
-                "{}: {}",
-                pending.name,
-                pending.error.as_deref().unwrap_or("in progress")
-            ),
-        )
-    }));
-    rows.extend(
-        restore
-            .not_restored
-            .iter()
-            .map(|item| ("not restored", item.clone())),
-    );
+    for pending in &restore.pending {
+        let reason = pending.error.as_deref().unwrap_or("in progress");
+        rows.push(("pending", format!("{}: {reason}", pending.name)));
+    }
+    for item in &restore.not_restored {
+        rows.push(("not restored", item.clone()));
+    }
     out.show(restore, &rows)
 }

@@ -80,6 +80,7 @@ impl<'a> BackupSource<'a> {
             .await?)
     }
 
+    /// Lists the directory `path` in the guest or, without a path, the backup's file systems.
     pub(super) async fn list(&self, path: Option<&str>, filesystem: Option<&str>) -> Result<()> {
         let out = self.env.out;
         match path {
@@ -147,13 +148,15 @@ impl<'a> BackupSource<'a> {
         let mut offset = 0;
         let mut progress = Progress::new();
         let mut write = |data: &[u8]| {
-            if !data.chunks(ZEROS.len()).all(|page| ZEROS.starts_with(page)) {
+            let is_all_zeros = data.chunks(ZEROS.len()).all(|page| ZEROS.starts_with(page));
+            if !is_all_zeros {
                 file.seek(SeekFrom::Start(offset))?;
                 file.write_all(data)?;
             }
             offset += data.len() as u64;
-            if offset >> 30 > 0 {
-                progress.show(format!("downloading: {} GiB", offset >> 30));
+            let downloaded_gib = offset >> 30;
+            if downloaded_gib > 0 {
+                progress.show(format!("downloading: {downloaded_gib} GiB"));
             }
             Ok(())
         };

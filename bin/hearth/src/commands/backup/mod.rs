@@ -71,7 +71,7 @@ const fn verification_label(verification: &BackupVerification) -> &'static str {
 
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = &env.plasmavmc().await?;
-    let project = &env.context.project(env.global.project.as_ref())?;
+    let project = &env.project()?;
     match command {
         Command::Create {
             vm,
@@ -90,15 +90,8 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             request.description = description.unwrap_or_default();
             request.full = full;
             let job = client.create_backup(project, &request).await?;
-            follow_job(
-                env,
-                client,
-                project,
-                &job,
-                None,
-                wait.wait.then_some(wait.timeout),
-            )
-            .await
+            let timeout_s = wait.wait.then_some(wait.timeout);
+            follow_job(env, client, project, &job, None, timeout_s).await
         }
         Command::List {
             target,
@@ -156,15 +149,8 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             let job = client
                 .verify_backup(project, &backup.id, &locator_for(&backup), &options)
                 .await?;
-            follow_job(
-                env,
-                client,
-                project,
-                &job,
-                backup.from_vm,
-                (wait || !no_wait).then_some(timeout),
-            )
-            .await
+            let timeout_s = if wait || !no_wait { Some(timeout) } else { None };
+            follow_job(env, client, project, &job, backup.from_vm, timeout_s).await
         }
         Command::Cancel { operation } => {
             let operation = client.cancel_backup_job(project, &operation).await?;
@@ -181,7 +167,9 @@ pub(super) async fn restore(env: &Env, client: &PlasmaClient, project: &Name, ar
     options.name = args.name;
     options.overwrite = args.overwrite;
     options.new_identity = args.new_identity;
-    options.start = (args.start || args.no_start).then_some(args.start);
+    if args.start || args.no_start {
+        options.start = Some(args.start);
+    }
     options.network = args.network;
     options.shared_network = args.shared_network;
     options.security_groups = Some(args.security_group).filter(|groups| !groups.is_empty());
@@ -206,9 +194,9 @@ fn locator_for(backup: &BackupRef) -> BackupLocator {
 }
 
 fn print_warnings(warnings: &[String]) {
-    warnings
-        .iter()
-        .for_each(|warning| note(format!("warning: {warning}")));
+    for warning in warnings {
+        note(format!("warning: {warning}"));
+    }
 }
 
 /// With a timeout, waits for the job and shows its backup. Without one, shows the job.
@@ -286,7 +274,9 @@ fn show(env: &Env, backup: &Backup) -> Result<()> {
         ("cpus", backup.vcpus.to_string()),
         ("memory", bytes(backup.memory_bytes)),
     ];
-    rows.retain(|(name, _)| backup.database.is_none() || !["vm", "cpus", "memory"].contains(name));
+    if backup.database.is_some() {
+        rows.retain(|(name, _)| !["vm", "cpus", "memory"].contains(name));
+    }
     rows.extend(backup.disks.iter().map(|disk| match disk.kind.as_str() {
         "root" => ("root disk", bytes(disk.size_bytes)),
         kind => (kind, format!("{}, {}", disk.name, bytes(disk.size_bytes))),
@@ -302,16 +292,12 @@ fn show(env: &Env, backup: &Backup) -> Result<()> {
             bytes(backup.added_bytes)
         ),
     ));
-    rows.extend(backup.verification.iter().map(|last| {
-        (
+    if let Some(last) = &backup.verification {
+        let result = verification_label(last);
+        rows.push((
             "verified",
-            format!(
-                "{} at {}: {}",
-                verification_label(last),
-                last.verified_at,
-                last.detail
-            ),
-        )
-    }));
+            format!("{result} at {}: {}", last.verified_at, last.detail),
+        ));
+    }
     env.out.show(backup, &rows)
 }

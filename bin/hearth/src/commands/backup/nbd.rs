@@ -14,6 +14,11 @@ use tokio::net::{UnixListener, UnixStream};
 
 use super::download::BackupSource;
 
+/// The two magic strings of the handshake, followed by `NBD_FLAG_FIXED_NEWSTYLE`.
+const GREETING: &[u8] = b"NBDMAGICIHAVEOPT\0\x01";
+/// The reserved bytes that end the reply to `NBD_OPT_EXPORT_NAME`.
+const EXPORT_PADDING: [u8; 124] = [0; 124];
+const NO_ERROR: u32 = 0;
 const OPTION_REPLY_MAGIC: u64 = 0x3_e889_0455_65a9;
 const REQUEST_MAGIC: u32 = 0x2560_9513;
 const REPLY_MAGIC: u32 = 0x6744_6698;
@@ -38,8 +43,8 @@ pub(super) async fn serve(
 ) -> Result<()> {
     let connections = stream::poll_fn(|context| listener.poll_accept(context).map(Some));
     connections
-        .map(|accepted| Ok(accepted?.0))
-        .try_for_each_concurrent(MAX_CONNECTIONS, |stream| {
+        .map(|accepted| Ok(accepted?))
+        .try_for_each_concurrent(MAX_CONNECTIONS, |(stream, _)| {
             Connection {
                 source,
                 disk,
@@ -52,49 +57,76 @@ pub(super) async fn serve(
 
 /// Performs the handshake. Every option except `NBD_OPT_EXPORT_NAME` is rejected as unsupported.
 async fn negotiate(stream: &mut UnixStream, size_bytes: u64) -> io::Result<()> {
-    stream.write_all(b"NBDMAGICIHAVEOPT\0\x01").await?;
-    stream.read_u32().await?;
+    stream.write_all(GREETING).await?;
+    let _client_flags = stream.read_u32().await?;
     loop {
         let _magic = stream.read_u64().await?;
         let option = stream.read_u32().await?;
         let length = stream.read_u32().await?;
         tokio::io::copy(&mut stream.take(length.into()), &mut tokio::io::sink()).await?;
         if option == OPT_EXPORT_NAME {
-            return stream
-                .write_all(&[&size_bytes.to_be_bytes()[..], &READ_ONLY.to_be_bytes(), &[0; 124]].concat())
-                .await;
+            let export = [
+                &size_bytes.to_be_bytes()[..],
+                &READ_ONLY.to_be_bytes(),
+                &EXPORT_PADDING,
+            ]
+            .concat();
+            return stream.write_all(&export).await;
         }
-        stream
-            .write_all(
-                &[
-                    &OPTION_REPLY_MAGIC.to_be_bytes()[..],
-                    &option.to_be_bytes(),
-                    &REP_ERR_UNSUP.to_be_bytes(),
-                    &[0; 4],
-                ]
-                .concat(),
-            )
-            .await?;
+        let payload_length = 0_u32;
+        let rejection = [
+            &OPTION_REPLY_MAGIC.to_be_bytes()[..],
+            &option.to_be_bytes(),
+            &REP_ERR_UNSUP.to_be_bytes(),
+            &payload_length.to_be_bytes(),
+        ]
+        .concat();
+        stream.write_all(&rejection).await?;
     }
 }
 
-/// Returns the cookie, offset and length of the next read request. Any other command yields `None`, which
-/// ends the connection.
-async fn next_read(stream: &mut UnixStream) -> io::Result<Option<(u64, u64, u64)>> {
+struct ReadRequest {
+    /// The client's id for the request, which the reply repeats.
+    cookie: u64,
+    offset: u64,
+    length: u64,
+}
+
+/// Returns the next read request. Any other command yields `None`, which ends the connection.
+async fn next_read(stream: &mut UnixStream) -> io::Result<Option<ReadRequest>> {
     let magic = stream.read_u32().await?;
     let _flags = stream.read_u16().await?;
     let command = stream.read_u16().await?;
     let cookie = stream.read_u64().await?;
     let offset = stream.read_u64().await?;
     let length = u64::from(stream.read_u32().await?);
-    Ok((magic == REQUEST_MAGIC && command == CMD_READ).then_some((cookie, offset, length)))
+    if magic != REQUEST_MAGIC || command != CMD_READ {
+        return Ok(None);
+    }
+    Ok(Some(ReadRequest {
+        cookie,
+        offset,
+        length,
+    }))
+}
+
+/// A downloaded range of the disk.
+struct Extent {
+    start: u64,
+    data: Vec<u8>,
+}
+
+impl Extent {
+    fn end(&self) -> u64 {
+        self.start + self.data.len() as u64
+    }
 }
 
 struct Connection<'a> {
     source: &'a BackupSource<'a>,
     disk: &'a BackupDisk,
-    /// Downloaded ranges with their offsets, most recently used first.
-    cache: VecDeque<(u64, Vec<u8>)>,
+    /// The most recently used extent is first.
+    cache: VecDeque<Extent>,
 }
 
 impl Connection<'_> {
@@ -103,12 +135,17 @@ impl Connection<'_> {
     async fn run(mut self, mut stream: UnixStream) -> Result<()> {
         let mut io_result = negotiate(&mut stream, self.disk.size_bytes).await;
         while io_result.is_ok()
-            && let Ok(Some((cookie, mut offset, length))) = next_read(&mut stream).await
+            && let Ok(Some(request)) = next_read(&mut stream).await
         {
-            let end = offset.saturating_add(length);
-            io_result = stream
-                .write_all(&[&REPLY_MAGIC.to_be_bytes()[..], &[0; 4], &cookie.to_be_bytes()].concat())
-                .await;
+            let mut offset = request.offset;
+            let end = offset.saturating_add(request.length);
+            let header = [
+                &REPLY_MAGIC.to_be_bytes()[..],
+                &NO_ERROR.to_be_bytes(),
+                &request.cookie.to_be_bytes(),
+            ]
+            .concat();
+            io_result = stream.write_all(&header).await;
             while io_result.is_ok() && offset < end {
                 let data = self.bytes_at(offset).await?;
                 let data = data.get(..usize::try_from(end - offset)?).unwrap_or(data);
@@ -124,32 +161,30 @@ impl Connection<'_> {
         let cached = self
             .cache
             .iter()
-            .position(|(start, data)| (*start..start + data.len() as u64).contains(&offset));
+            .position(|extent| (extent.start..extent.end()).contains(&offset));
         let entry = match cached.and_then(|index| self.cache.remove(index)) {
             Some(entry) => entry,
             None => self.download(offset).await?,
         };
-        while self.cache.iter().map(|(_, data)| data.len()).sum::<usize>() > CACHE_BYTES {
+        while self.cache.iter().map(|extent| extent.data.len()).sum::<usize>() > CACHE_BYTES {
             self.cache.pop_back();
         }
-        let skipped = usize::try_from(offset - entry.0)?;
+        let skipped = usize::try_from(offset - entry.start)?;
         self.cache.push_front(entry);
         self.cache
             .front()
-            .and_then(|(_, data)| data.get(skipped..))
+            .and_then(|extent| extent.data.get(skipped..))
             .context("a download was lost")
     }
 
-    async fn download(&self, offset: u64) -> Result<(u64, Vec<u8>)> {
+    async fn download(&self, offset: u64) -> Result<Extent> {
         let start = offset - offset % CHUNK_BYTES;
         let mut data = Vec::new();
-        let previous = self
-            .cache
-            .iter()
-            .find(|(cached_start, data)| cached_start + data.len() as u64 == start);
-        let length = previous.map_or(CHUNK_BYTES, |(_, data)| {
-            MAX_DOWNLOAD_BYTES.min(2 * data.len() as u64)
-        });
+        let previous = self.cache.iter().find(|extent| extent.end() == start);
+        let length = match previous {
+            Some(previous) => MAX_DOWNLOAD_BYTES.min(2 * previous.data.len() as u64),
+            None => CHUNK_BYTES,
+        };
         let volume = (self.disk.kind == "volume").then_some(self.disk.name.as_str());
         let received = self
             .source
@@ -162,6 +197,6 @@ impl Connection<'_> {
             "guestfish read beyond the end of disk `{}`",
             self.disk.name
         );
-        Ok((start, data))
+        Ok(Extent { start, data })
     }
 }

@@ -101,8 +101,9 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             update.retention = retention(&options.keep);
             update.target = options.target;
             update.schedule = options.schedule;
-            update.exclude_volumes =
-                Some(options.exclude_volume).filter(|names| all_volumes || !names.is_empty());
+            if all_volumes || !options.exclude_volume.is_empty() {
+                update.exclude_volumes = Some(options.exclude_volume);
+            }
             update.verify = options.verify;
             update.enabled = enabled;
             client.update_backup_schedule(project, &name, &update).await?
@@ -144,10 +145,9 @@ async fn run_now(client: &PlasmaClient, project: &Name, name: &Name, wait: &Wait
     let start = Instant::now();
     let mut schedule = client.run_backup_schedule(project, name).await?;
     let show_command = format!("hearth backup schedule show {name}");
-    while let Some(run) = schedule
-        .last_run
-        .as_ref()
-        .filter(|run| wait.wait && run.state != "succeeded")
+    while wait.wait
+        && let Some(run) = &schedule.last_run
+        && run.state != "succeeded"
     {
         if run.state != "running" {
             let message = format!("the run failed: {}", run.errors.join("; "));
@@ -220,7 +220,9 @@ fn show(env: &Env, schedule: &BackupSchedule) -> Result<()> {
             ("last run", run.started_at.clone()),
             ("result", format_result(run)),
         ]);
-        rows.extend((run.missed_runs > 0).then(|| ("missed runs", run.missed_runs.to_string())));
+        if run.missed_runs > 0 {
+            rows.push(("missed runs", run.missed_runs.to_string()));
+        }
         rows.extend(run.errors.iter().map(|error| ("error", error.clone())));
     }
     rows.push(("created", schedule.created_at.clone()));

@@ -7,14 +7,14 @@ use plasmavmc_client::backups::BackupSecret;
 use plasmavmc_core::decode_text;
 use plasmavmc_core::{Explain, Explanation};
 
-use crate::commands::guest_data::{invalid_file_error, read};
+use crate::commands::guest_data::{invalid_file_error, read_small_file};
 
 pub(super) fn load(file_kind: &str, file: &Path) -> Result<BackupSecret> {
     load_text(file_kind, file).map(Into::into)
 }
 
 pub(crate) fn load_text(file_kind: &str, file: &Path) -> Result<String> {
-    parse(&read(file_kind, file)?).map_err(|reason| invalid_file_error(file_kind, file, reason))
+    parse(&read_small_file(file_kind, file)?).map_err(|reason| invalid_file_error(file_kind, file, reason))
 }
 
 /// Returns the file's only line. The encoding and line ending are not part of the secret, so that the same

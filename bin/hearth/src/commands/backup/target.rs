@@ -16,7 +16,7 @@ use super::{secret_file, sleep_or_time_out};
 use crate::cli::Wait;
 use crate::cli::backup::{S3Credentials, Target as Command, TargetCreate, TargetLocation};
 use crate::commands::Env;
-use crate::commands::guest_data::{invalid_file_error, read};
+use crate::commands::guest_data::{invalid_file_error, read_small_file};
 use crate::failure::fail;
 use crate::output::{Row, bytes, note};
 
@@ -139,8 +139,8 @@ pub(crate) fn request_for_location(args: &TargetLocation) -> Result<BackupTarget
 
 fn read_ca_certificate(file: &Path) -> Result<String> {
     const FILE_KIND: &str = "CA certificate file";
-    let text =
-        decode_text(&read(FILE_KIND, file)?).map_err(|error| invalid_file_error(FILE_KIND, file, error))?;
+    let text = decode_text(&read_small_file(FILE_KIND, file)?)
+        .map_err(|error| invalid_file_error(FILE_KIND, file, error))?;
     if text.contains("PRIVATE KEY-----") {
         return Err(invalid_file_error(
             FILE_KIND,

@@ -145,12 +145,7 @@ impl ClusterAccess {
                 ExternalTls::load(TlsSettings::default()).ok()?.client_config(),
             ),
         };
-        let mut config = rustls::ClientConfig::clone(&config);
-        config.alpn_protocols.clear();
-        let http = reqwest::Client::builder()
-            .tls_backend_preconfigured(config)
-            .no_proxy()
-            .timeout(REQUEST_TIMEOUT);
+        let http = hearth_service::http_client::direct_with_tls(&config).timeout(REQUEST_TIMEOUT);
         let request = http.build().ok()?.get(format!("{scheme}://{endpoint}/metrics"));
         request.send().await.ok()?.text().await.ok()
     }

@@ -15,6 +15,9 @@ use crate::cli::chainfire::{Recover, Restore};
 use crate::failure::fail;
 use crate::output::{Output, Progress, Row, note};
 
+/// The progress line is updated each time a download passes a multiple of this size.
+const PROGRESS_INTERVAL_BYTES: u64 = 32 << 20;
+
 /// A backup's metadata, as reported by `chainfire-tool`.
 #[derive(Debug, Serialize, Deserialize)]
 struct BackupInfo {
@@ -47,6 +50,7 @@ struct RestoreReport {
     missing: Vec<String>,
 }
 
+/// The state of one member's data directory.
 #[derive(Debug, Serialize, Deserialize)]
 struct Inspection {
     member: String,
@@ -233,7 +237,7 @@ pub(super) async fn backup(
     show(&info, file, out)
 }
 
-/// Takes a backup and converts it.
+/// Takes a backup and converts it to a snapshot that etcd can restore.
 pub(super) async fn export(access: &ClusterAccess, file: &Path, out: Output) -> Result<()> {
     let backup = file.with_added_extension("part");
     let result = match download(&access.any_member()?, &backup).await {
@@ -270,7 +274,7 @@ async fn download(client: &chainfire_client::Client, part_path: &Path) -> Result
     while let Some((chunk, remaining)) = chunks.next().await? {
         file.write_all(&chunk).with_context(write_error)?;
         received_bytes += chunk.len() as u64;
-        if received_bytes % (32 << 20) < chunk.len() as u64 {
+        if received_bytes % PROGRESS_INTERVAL_BYTES < chunk.len() as u64 {
             progress.show(format!(
                 "{} of {} MiB",
                 received_bytes >> 20,
@@ -405,13 +409,17 @@ pub(super) async fn recover(recover: &Recover, configs: &[PathBuf], out: Output)
         arguments.push("--force".into());
     }
     let recovered: RecoveryReport = run_tool(arguments).await?;
+    show_recovery(&recovered, out)
+}
+
+fn show_recovery(recovered: &RecoveryReport, out: Output) -> Result<()> {
     let old_dirs: Vec<String> = recovered
         .old_data_dirs
         .iter()
         .map(|path| path.display().to_string())
         .collect();
     out.show(
-        &recovered,
+        recovered,
         &[
             ("source member", recovered.survivor.clone().unwrap_or_default()),
             ("entries replayed", recovered.replayed.to_string()),

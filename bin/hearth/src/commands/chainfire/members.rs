@@ -12,6 +12,8 @@ use crate::output::{Output, Row, note};
 
 /// How often to try to get comparable hashes. A compaction that runs meanwhile makes them incomparable.
 const MAX_HASH_ATTEMPTS: u32 = 5;
+/// In etcd's API, revision 0 selects the newest revision.
+const LATEST_REVISION: i64 = 0;
 
 #[derive(Debug, Serialize)]
 struct MemberRow {
@@ -201,7 +203,7 @@ pub(super) async fn compact(access: &ClusterAccess, revision: Option<i64>) -> Re
     let revision = match revision {
         Some(revision) => revision,
         // The key does not matter: every response includes the current revision.
-        None => with_hint(client.get_at("compact", 0).await)?.revision,
+        None => with_hint(client.get_at("compact", LATEST_REVISION).await)?.revision,
     };
     with_hint(client.compact(revision).await)?;
     note(format!("compacted the history before revision {revision}"));
@@ -256,25 +258,15 @@ pub(super) fn revision_or_none(compacted: i64) -> String {
 async fn fetch_hashes(access: &ClusterAccess) -> Result<Vec<(String, StateHash)>> {
     let mut revision = i64::MAX;
     for endpoint in &access.endpoints {
-        let hash = with_hint(
-            access
-                .single_member_with_long_timeout(endpoint)?
-                .state_hash(0)
-                .await,
-        )?;
+        let member = access.single_member_with_long_timeout(endpoint)?;
+        let hash = with_hint(member.state_hash(LATEST_REVISION).await)?;
         revision = revision.min(hash.hash_revision);
     }
     let mut member_hashes = Vec::new();
     for endpoint in &access.endpoints {
-        member_hashes.push((
-            endpoint.clone(),
-            with_hint(
-                access
-                    .single_member_with_long_timeout(endpoint)?
-                    .state_hash(revision)
-                    .await,
-            )?,
-        ));
+        let member = access.single_member_with_long_timeout(endpoint)?;
+        let hash = with_hint(member.state_hash(revision).await)?;
+        member_hashes.push((endpoint.clone(), hash));
     }
     Ok(member_hashes)
 }

@@ -106,8 +106,10 @@ impl Row for MemberRow {
     }
 }
 
+/// Formats a size, rounded to the nearest MiB.
 fn mib(bytes: i64) -> String {
-    format!("{} MiB", (bytes + (1 << 19)) >> 20)
+    const MIB: i64 = 1 << 20;
+    format!("{} MiB", (bytes + MIB / 2).div_euclid(MIB))
 }
 
 /// Queries every member. Fails if any member does not respond or has no leader, so that scripts can poll this

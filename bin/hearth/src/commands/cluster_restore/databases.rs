@@ -62,7 +62,9 @@ pub(super) async fn restore(layout: &Layout, source: &RestoreSource) -> Result<V
             keyspace: KeyspaceId(keyspace.id),
         };
         let problem = restore_database(layout, source, &subject).await?;
-        lost.extend(problem.map(|reason| format!("the keys of database {}: {reason}", keyspace.name)));
+        if let Some(reason) = problem {
+            lost.push(format!("the keys of database {}: {reason}", keyspace.name));
+        }
     }
     Ok(lost)
 }

@@ -8,6 +8,8 @@
 //!
 //! The command can be interrupted at any point and run again. The marker files in the diagram record how far
 //! it got. The other machines join afterwards, under their old names.
+//!
+//! A drill (`--drill`) is a rehearsal: a restore beside the live cluster that must not disturb it.
 
 mod databases;
 mod leases;
@@ -70,13 +72,8 @@ impl RestoreChoices {
     }
 }
 
-pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> {
-    let mut target = target::request_for_location(&options.location)?;
-    let repository = source::open(&mut target).await?;
-    if options.list {
-        return env.out.list(&source::list(&repository).await?);
-    }
-    let resumed = RestoreChoices::read(data).filter(|_| Layout::exists(data));
+/// Fails unless the data directory is unused, or holds an earlier run of the same restore.
+fn check_data_directory(data: &Path, options: &Options, resumed: Option<&RestoreChoices>) -> Result<()> {
     let is_other_backup = |choices: &RestoreChoices| {
         options
             .backup
@@ -85,7 +82,7 @@ pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> 
     };
     let is_data_dir_in_use =
         Layout::exists(data) || (data.join("pki/ca.crt").exists() && !data.join(RESTORING_FILE).exists());
-    if is_data_dir_in_use && resumed.as_ref().is_none_or(is_other_backup) {
+    if is_data_dir_in_use && resumed.is_none_or(is_other_backup) {
         return Err(fail(
             ErrorKind::AlreadyExists,
             format!(
@@ -95,10 +92,7 @@ pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> 
             "a restore needs an empty one: run `hearth down`, then move the directory away or use --data-dir",
         ));
     }
-    if resumed
-        .as_ref()
-        .is_some_and(|choices| choices.drill != options.drill)
-    {
+    if resumed.is_some_and(|choices| choices.drill != options.drill) {
         let original_mode = if options.drill { "without" } else { "with" };
         return Err(fail(
             ErrorKind::FailedPrecondition,
@@ -109,11 +103,10 @@ pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> 
             format!("continue it {original_mode} --drill, or start again after `hearth reset`"),
         ));
     }
-    let backup_id = resumed
-        .as_ref()
-        .map(|choices| choices.backup.as_str())
-        .or(options.backup.as_deref());
-    let source = RestoreSource::choose(repository, backup_id).await?;
+    Ok(())
+}
+
+fn describe_backup(source: &RestoreSource) {
     let summary = source.metadata.summary(&source.manifest.id, 0);
     note(format!(
         "restoring the backup {} of {}",
@@ -125,6 +118,28 @@ pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> 
     for item in &source.metadata.omitted {
         note(format!("warning: this backup omits {item}"));
     }
+}
+
+pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> {
+    let mut target = target::request_for_location(&options.location)?;
+    let repository = source::open(&mut target).await?;
+    if options.list {
+        return env.out.list(&source::list(&repository).await?);
+    }
+
+    let resumed = if Layout::exists(data) {
+        RestoreChoices::read(data)
+    } else {
+        None
+    };
+    check_data_directory(data, &options, resumed.as_ref())?;
+    let backup_id = match &resumed {
+        Some(choices) => Some(choices.backup.as_str()),
+        None => options.backup.as_deref(),
+    };
+    let source = RestoreSource::choose(repository, backup_id).await?;
+    describe_backup(&source);
+
     let (layout, choices) = match resumed {
         Some(choices) => (Layout::load(data)?, choices),
         None => node::create(data, &options, &source).await?,
@@ -179,8 +194,8 @@ fn hand_over(
     handover.drill_node = choices.drill.then(|| layout.spec.name.to_string());
     handover.keep_shared_volumes = choices.keep_shared_volumes;
     handover.not_restored = [choices.not_restored.clone(), lost].concat();
-    // This marker tells Kindling that the recorded machines are lost. It is named after the incarnation, so
-    // that no other cluster acts on it.
+    // This marker tells Kindling that the recorded machines are lost. It is named after the incarnation
+    // (this restore's identity), so that no other cluster acts on it.
     let lost_machines_marker = pki::incarnation(layout)
         .map_or_else(|| RESTORED_FILE.to_owned(), |incarnation| incarnation.to_string());
     let mut files = vec![
@@ -188,7 +203,9 @@ fn hand_over(
         ("kindling", lost_machines_marker.as_str(), Vec::new()),
     ];
     // Without this file, and without a revocation snapshot, Aegis revokes every key and secret.
-    files.extend((!choices.revoke_credentials).then_some(("aegis", "keep-credentials", Vec::new())));
+    if !choices.revoke_credentials {
+        files.push(("aegis", "keep-credentials", Vec::new()));
+    }
     for (process, name, contents) in files {
         let directory = layout.state_dir(process);
         durable::create_dir_all(&directory, durable::DEFAULT_DIR_MODE)
@@ -264,7 +281,10 @@ fn print_next_steps(layout: &Layout, source: &RestoreSource, choices: &RestoreCh
             "warning: passwords, API keys and permissions are as in the backup; revoke again what was revoked since",
         );
     }
-    let Some(address) = layout.spec.address.filter(|_| !choices.single_node) else {
+    if choices.single_node {
+        return;
+    }
+    let Some(address) = layout.spec.address else {
         return;
     };
     for (node, roles) in source

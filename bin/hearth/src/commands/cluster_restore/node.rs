@@ -1,4 +1,6 @@
 //! Creates the restored node: its keys, its spec and its Chainfire member.
+//!
+//! In a drill (a rehearsal beside the live cluster), the node must not use that cluster's addresses or storage.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
@@ -56,7 +58,9 @@ fn choose_spec(specs: &[NodeSpec], options: &Options) -> Result<NodeSpec> {
 fn adapt_spec(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Result<Vec<String>> {
     let mut dropped = Vec::new();
     let old_address = spec.address;
-    spec.address = options.address.or(spec.address.filter(|_| !options.drill));
+    if options.drill || options.address.is_some() {
+        spec.address = options.address;
+    }
     if options.drill && std::mem::take(&mut spec.public) != Default::default() {
         dropped.push("the public name: it leads to the original cluster".to_owned());
     }
@@ -84,6 +88,14 @@ fn adapt_spec(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Resu
                 .to_owned(),
         );
     }
+    dropped.extend(adapt_overrides(spec, options));
+    spec.validate()?;
+    Ok(dropped)
+}
+
+/// Removes the configuration overrides that cannot apply on this machine, and returns their descriptions.
+fn adapt_overrides(spec: &mut NodeSpec, options: &Options) -> Vec<String> {
+    let mut dropped = Vec::new();
     for (target, mut settings) in std::mem::take(&mut spec.overrides) {
         // The network boot files are not in the backup, and Kindling does not start if the configured address
         // is missing.
@@ -106,8 +118,7 @@ fn adapt_spec(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Resu
             ));
         }
     }
-    spec.validate()?;
-    Ok(dropped)
+    dropped
 }
 
 fn keeps_shared_volumes(layout: &Layout, options: &Options, source: &RestoreSource) -> Result<bool> {
@@ -139,9 +150,10 @@ pub(super) async fn create(
     let original = Layout::new(data, choose_spec(&specs, options)?)?;
     let mut layout = original.clone();
     // A machine with an address runs only one node, so several local nodes are merged into one.
-    let single_node = options.single_node || (options.address.is_some() && original.spec.local_nodes > 1);
+    let merges_local_nodes = options.address.is_some() && original.spec.local_nodes > 1;
     // Other machines cannot join a drill that has no address.
-    let single_node = single_node || (options.drill && options.address.is_none());
+    let is_isolated_drill = options.drill && options.address.is_none();
+    let single_node = options.single_node || merges_local_nodes || is_isolated_drill;
     let mut not_restored = adapt_spec(&mut layout.spec, options, single_node)?;
     for other in specs
         .iter()
@@ -188,7 +200,8 @@ pub(super) async fn create(
     pki::record_incarnation(&layout, &Incarnation::new(id, options.drill))?;
     download_chainfire(&layout, source).await?;
     if layout.spec.address.is_some() {
-        // Use a new machine name, because the old machine's name is revoked.
+        // Use a new machine name, because the old machine's name is revoked. The node's name is cut so that
+        // the result has at most 63 characters.
         pki::name_machine(
             &layout,
             &format!("{:.54}-{:08x}", layout.spec.name.as_str(), rand::random::<u32>()),

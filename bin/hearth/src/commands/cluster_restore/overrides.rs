@@ -19,7 +19,7 @@ const ADDRESS_KEYS: &[&str] = &[
     "service.renew_certificate_at",
     "sign_at",
 ];
-/// Configuration keys for storage that the original cluster is still using during a drill.
+/// Configuration keys for storage that the original cluster is still using during a drill (a rehearsal).
 const STORAGE_KEYS: &[&str] = &["backup_dir", "ceph", "pools", "service.data_dir", "shared_dir"];
 
 fn remove_key(settings: &mut Table, key: &str) -> Option<toml::Value> {
@@ -32,11 +32,13 @@ fn remove_key(settings: &mut Table, key: &str) -> Option<toml::Value> {
 /// Removes the address keys, and in a drill the storage keys, from the overrides of one role or process.
 /// Returns the removed keys.
 pub(super) fn remove(settings: &mut Table, is_drill: bool) -> Vec<&'static str> {
-    let keys = ADDRESS_KEYS
-        .iter()
-        .chain(STORAGE_KEYS.iter().filter(|_| is_drill))
-        .copied();
-    let removed = keys.filter(|key| remove_key(settings, key).is_some()).collect();
+    let storage_keys = if is_drill { STORAGE_KEYS } else { &[] };
+    let mut removed = vec![];
+    for &key in ADDRESS_KEYS.iter().chain(storage_keys) {
+        if remove_key(settings, key).is_some() {
+            removed.push(key);
+        }
+    }
     settings.retain(|_, value| value.as_table().is_none_or(|table| !table.is_empty()));
     removed
 }

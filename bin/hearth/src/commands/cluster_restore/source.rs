@@ -12,6 +12,8 @@ use plasmavmc_client::backups::cluster::format::{Metadata, NAMESPACE_PREFIX};
 use crate::failure::fail;
 use crate::output::note;
 
+/// A backup that is dated further ahead than this may not really be the newest.
+const MAX_CLOCK_SKEW_MS: u64 = 3_600_000;
 const LIST_HINT: &str = "the same command with --list shows the backups";
 
 /// The cluster backup that is being restored.
@@ -42,9 +44,11 @@ pub(super) async fn open(target: &mut BackupTargetCreate) -> Result<Repository> 
             endpoint: bucket.endpoint,
             bucket: bucket.bucket,
             prefix: bucket.prefix,
-            region: Some(bucket.region)
-                .filter(|region| !region.is_empty())
-                .unwrap_or_else(|| "us-east-1".to_owned()),
+            region: if bucket.region.is_empty() {
+                "us-east-1".to_owned()
+            } else {
+                bucket.region
+            },
             secret_key: credentials.secret_key.expose().to_owned(),
             access_key: credentials.access_key,
             ca_certificate: bucket.ca_certificate,
@@ -79,9 +83,9 @@ async fn load_backups(repository: &Repository) -> Result<(Vec<(Manifest, Metadat
             }
         }
     }
-    problems
-        .iter()
-        .for_each(|problem| note(format!("warning: {problem}")));
+    for problem in &problems {
+        note(format!("warning: {problem}"));
+    }
     backups.sort_by_key(|(_, metadata)| metadata.created_at_ms);
     Ok((backups, problems.len()))
 }
@@ -93,12 +97,14 @@ pub(super) async fn list(repository: &Repository) -> Result<Vec<ClusterBackup>> 
             manifest.files.iter().map(|file| file.stored_bytes).sum(),
         )
     };
-    Ok(load_backups(repository).await?.0.iter().map(summary).collect())
+    let (backups, _) = load_backups(repository).await?;
+    Ok(backups.iter().map(summary).collect())
 }
 
 /// Fails, so that the user has to choose a backup, if the newest one is partial or lacks disks that an
 /// `older` one has.
 fn check_complete(id: &str, newest: &Metadata, older: &[(Manifest, Metadata)]) -> Result<()> {
+    // Backups rank first by whether they have disks, and then by whether they omit nothing.
     let completeness = |metadata: &Metadata| (metadata.disks, metadata.omitted.is_empty());
     let better = older
         .iter()
@@ -138,7 +144,7 @@ impl RestoreSource {
             return Err(fail(ErrorKind::NotFound, message, LIST_HINT));
         };
         let is_dated_in_future = u64::try_from(metadata.created_at_ms)
-            .is_ok_and(|created_at_ms| created_at_ms > hearth_service::clock::now_ms() + 3_600_000);
+            .is_ok_and(|created_at_ms| created_at_ms > hearth_service::clock::now_ms() + MAX_CLOCK_SKEW_MS);
         let doubts = [
             (clusters > 1, "the repository has backups of several clusters"),
             (
@@ -151,7 +157,9 @@ impl RestoreSource {
                 "the newest backup is dated ahead of this machine's clock",
             ),
         ];
-        if let Some((_, doubt)) = doubts.iter().find(|(applies, _)| *applies && backup_id.is_none()) {
+        if backup_id.is_none()
+            && let Some((_, doubt)) = doubts.iter().find(|(applies, _)| *applies)
+        {
             return Err(fail(
                 ErrorKind::FailedPrecondition,
                 *doubt,

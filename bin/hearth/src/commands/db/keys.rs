@@ -20,6 +20,7 @@ use crate::output::{Format, note, print, table};
 
 /// Size limit for standard input: a little more than twice the largest value, to allow for hexadecimal.
 const MAX_INPUT_BYTES: u64 = 17 << 20;
+const NO_TTL: u64 = 0;
 
 impl From<KeyMode> for Mode {
     fn from(mode: KeyMode) -> Mode {
@@ -105,6 +106,7 @@ impl KeyClient {
         Ok(bytes)
     }
 
+    /// Writes a key, or deletes it if `value` is `None`.
     async fn set(&self, target: &DbKey, value: Option<&[u8]>, ttl_s: u64) -> Result<()> {
         let key = self.key(target)?;
         match self {
@@ -127,6 +129,7 @@ impl KeyClient {
         let mut pairs: Vec<Pair> = Vec::new();
         match self {
             KeyClient::Direct(kv) => {
+                // Appending a zero byte gives the smallest key after `after`.
                 let next = after.map(|after| [after, &[0]].concat()).unwrap_or_default();
                 let mut content = kv.scan(prefix.max(&next), &prefix_end(prefix)).await?;
                 while let Some(item) = content.next().await? {
@@ -273,13 +276,13 @@ pub(super) async fn put(env: &Env, target: DbKey, value: Option<OsString>, ttl_s
         None => decode(&read_input()?, target.keys.hex)?,
     };
     let keys = KeyClient::open(env, &target.keys).await?;
-    keys.set(&target, Some(&value), ttl_s.unwrap_or(0)).await
+    keys.set(&target, Some(&value), ttl_s.unwrap_or(NO_TTL)).await
 }
 
 pub(super) async fn delete(env: &Env, target: DbKey) -> Result<()> {
     KeyClient::open(env, &target.keys)
         .await?
-        .set(&target, None, 0)
+        .set(&target, None, NO_TTL)
         .await
 }
 

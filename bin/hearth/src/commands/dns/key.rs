@@ -79,10 +79,12 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsKey) -> Resul
             key.zones = zones;
             key.names = names;
             key.types = types;
-            key.secret = secret_stdin.then(secret_from_stdin).transpose()?;
-            key.project = project_only
-                .then(|| env.context.project(env.global.project.as_ref()))
-                .transpose()?;
+            if secret_stdin {
+                key.secret = Some(secret_from_stdin()?);
+            }
+            if project_only {
+                key.project = Some(env.project()?);
+            }
             key.listed_only = listed_only;
             let created = create(env, client, &key).await?;
             let fields = [

@@ -31,17 +31,19 @@ pub(super) fn read(paths: &[PathBuf], role: Option<KeyRole>) -> Result<Vec<Impor
         key.role = role;
         let content = read_key_file(path)?;
         let is_private = content.contains("PRIVATE KEY") || content.contains("Private-key-format");
+        // A private key in a file such as `NAME.key` is another server's export, not one of BIND's files.
         if has_bind_extension && (*path == private || !is_private) {
             if !seen.insert(private.clone()) {
                 continue;
             }
             // An unreadable private key must be an error. Otherwise the key would silently be imported as
             // publish-only.
-            key.private_key = private
-                .try_exists()?
-                .then(|| read_key_file(&private))
-                .transpose()?;
-            key.dnskey = public.try_exists()?.then(|| read_key_file(&public)).transpose()?;
+            if private.try_exists()? {
+                key.private_key = Some(read_key_file(&private)?);
+            }
+            if public.try_exists()? {
+                key.dnskey = Some(read_key_file(&public)?);
+            }
         } else {
             key.private_key = Some(content);
         }

@@ -38,16 +38,17 @@ impl Row for Record {
 
 /// Returns the fully qualified form of a name that the user typed. `zone` may end in `@PROJECT`.
 fn qualify(name: &str, zone: &str) -> String {
-    let apex = zone.rsplit_once('@').map_or(zone, |(apex, _)| apex);
-    let zone = user_input::parse_zone(apex).ok();
-    let apex = zone.as_ref().map_or_else(
-        || format!("{}.", apex.trim_end_matches('.')),
-        |zone| user_input::unescape_classless(&zone.to_string()),
-    );
-    let is_address = apex.ends_with(".in-addr.arpa.") && name.parse::<Ipv4Addr>().is_ok()
-        || name.parse::<Ipv6Addr>().is_ok();
-    let is_in_zone = zone
-        .zip(user_input::parse_name(name).ok().or_else(|| name.parse().ok()))
+    let zone_name = zone.rsplit_once('@').map_or(zone, |(zone_name, _)| zone_name);
+    let parsed_zone = user_input::parse_zone(zone_name).ok();
+    let apex = match &parsed_zone {
+        Some(parsed) => user_input::unescape_classless(&parsed.to_string()),
+        None => format!("{}.", zone_name.trim_end_matches('.')),
+    };
+    let is_ipv4_in_reverse_zone = apex.ends_with(".in-addr.arpa.") && name.parse::<Ipv4Addr>().is_ok();
+    let is_address = is_ipv4_in_reverse_zone || name.parse::<Ipv6Addr>().is_ok();
+    let parsed_name = user_input::parse_name(name).ok().or_else(|| name.parse().ok());
+    let is_in_zone = parsed_zone
+        .zip(parsed_name)
         .is_some_and(|(zone, name)| name.is_within(&zone));
     match name {
         "@" => apex,
@@ -182,17 +183,27 @@ async fn apply_change(
     if action == RecordAction::Delete {
         return Ok(());
     }
-    let mut records = client
-        .list_records(&zone, Some(&name), (!follows_resource).then_some(&rtype))
-        .await?;
-    records.retain(|record| !follows_resource || record.vm.is_some() || record.floating_ip.is_some());
+    // Show the result. A name that follows a resource may have both A and AAAA records.
+    let type_filter = if follows_resource {
+        None
+    } else {
+        Some(rtype.as_str())
+    };
+    let mut records = client.list_records(&zone, Some(&name), type_filter).await?;
+    if follows_resource {
+        records.retain(|record| record.vm.is_some() || record.floating_ip.is_some());
+    }
     let is_empty = records.iter().all(|record| record.data.is_empty());
-    if let Some(ip) = floating_ip.filter(|_| is_empty) {
+    if let Some(ip) = floating_ip
+        && is_empty
+    {
         note(format!(
             "`{name}` has no address until the floating IP `{ip}` exists"
         ));
     }
-    if let Some(vm) = vm.filter(|_| is_empty) {
+    if let Some(vm) = vm
+        && is_empty
+    {
         note(format!(
             "`{name}` has no address until the VM `{vm}` runs; in a public zone, it must be on the routed network"
         ));

@@ -25,6 +25,7 @@ pub(super) async fn algorithm(
         Some(requested) => client.set_algorithm(zone, requested).await?,
         None => client.dnssec_status(zone).await?,
     };
+    // DNSKEY data has the form `FLAGS PROTOCOL ALGORITHM KEY`.
     let algorithm_number = status
         .keys
         .first()
@@ -75,16 +76,23 @@ fn file_stem(zone: &str) -> String {
     let mut stem = String::new();
     let mut rest = zone.as_bytes();
     while let [first, tail @ ..] = rest {
-        let digits = tail.get(..3).filter(|_| *first == b'\\');
-        let escaped = digits.and_then(|digits| std::str::from_utf8(digits).ok()?.parse::<u8>().ok());
         if first.is_ascii_alphanumeric() || b".-_".contains(first) {
             stem.push(char::from(*first));
+            rest = tail;
         } else {
-            stem += &format!("%{:02X}", escaped.unwrap_or(*first));
+            let (byte, after) = split_escape(rest).unwrap_or((*first, tail));
+            stem += &format!("%{byte:02X}");
+            rest = after;
         }
-        rest = &tail[escaped.map_or(0, |_| 3)..];
     }
     stem
+}
+
+/// If `text` starts with a `\DDD` escape, returns the byte that it encodes and the text after it.
+fn split_escape(text: &[u8]) -> Option<(u8, &[u8])> {
+    let (digits, rest) = text.strip_prefix(b"\\")?.split_at_checked(3)?;
+    let byte = std::str::from_utf8(digits).ok()?.parse().ok()?;
+    Some((byte, rest))
 }
 
 /// Writes the zone's DNSSEC keys to `directory` as BIND's `.key` and `.private` files.

@@ -23,16 +23,14 @@ fn kind_label(zone: &ZoneDetails) -> &'static str {
 }
 
 fn visibility_label(zone: &ZoneDetails) -> &'static str {
-    match zone
-        .primary
-        .as_ref()
-        .map(|primary| (primary.visibility, primary.approved))
-    {
-        None => "",
-        Some((Visibility::Private, _)) => "private",
-        Some((Visibility::Shared, _)) => "shared",
-        Some((_, true)) => "public",
-        Some((_, false)) => "public (not approved)",
+    let Some(primary) = &zone.primary else {
+        return "";
+    };
+    match primary.visibility {
+        Visibility::Private => "private",
+        Visibility::Shared => "shared",
+        _ if primary.approved => "public",
+        _ => "public (not approved)",
     }
 }
 
@@ -62,11 +60,9 @@ fn show(env: &Env, zone: &ZoneDetails) -> Result<()> {
     let yes_or_empty = |is_set: bool| if is_set { "yes" } else { "" }.to_owned();
     let mut fields: Vec<(&str, String)> = ZoneDetails::HEADER.iter().copied().zip(zone.cells()).collect();
     fields.push(("signed", if zone.signed { "yes" } else { "no" }.to_owned()));
-    fields.extend(
-        zone.copy
-            .iter()
-            .map(|copy| ("key", copy.key.clone().unwrap_or_default())),
-    );
+    if let Some(copy) = &zone.copy {
+        fields.push(("key", copy.key.clone().unwrap_or_default()));
+    }
     if let Some(primary) = &zone.primary {
         fields.extend([
             ("names", primary.names.to_string()),
@@ -111,17 +107,13 @@ fn show(env: &Env, zone: &ZoneDetails) -> Result<()> {
     env.out.show(zone, &fields)
 }
 
+/// Trims a list option's items and drops the empty ones, so that `--notify ''` clears the list.
+fn clean_list(items: Option<Vec<String>>) -> Option<Vec<String>> {
+    let trimmed = items?.into_iter().map(|item| item.trim().to_owned());
+    Some(trimmed.filter(|item| !item.is_empty()).collect())
+}
+
 fn to_zone_update(options: ZoneOptions) -> ZoneUpdate {
-    let clean_list = |items: Option<Vec<String>>| {
-        let trimmed = |items: Vec<String>| {
-            items
-                .iter()
-                .map(|item| item.trim().to_owned())
-                .filter(|item| !item.is_empty())
-                .collect()
-        };
-        items.map(trimmed)
-    };
     let mut update = ZoneUpdate::default();
     update.visibility = match options.visibility {
         None => options.private.then_some(Visibility::Private),
@@ -151,7 +143,7 @@ fn to_zone_update(options: ZoneOptions) -> ZoneUpdate {
 
 async fn create(env: &Env, client: &DnsClient, mut zone: CreateZone) -> Result<()> {
     if zone.primaries.is_none() {
-        zone.project = Some(env.context.project(env.global.project.as_ref())?);
+        zone.project = Some(env.project()?);
     }
     let created = client.create_zone_with(&zone).await?;
     let id = &created.id;
@@ -173,16 +165,22 @@ async fn create(env: &Env, client: &DnsClient, mut zone: CreateZone) -> Result<(
     env.out.list(&[created])
 }
 
+/// Returns whether the apex has more than the SOA and NS records that every zone has.
+async fn has_user_records_at_apex(client: &DnsClient, zone: &str, apex: &str) -> Result<bool> {
+    let records = client.list_records(zone, Some(apex), None).await?;
+    Ok(records
+        .iter()
+        .any(|record| !matches!(record.rtype.as_str(), "SOA" | "NS")))
+}
+
 async fn delete(client: &DnsClient, name: &str, force: bool) -> Result<()> {
     // If the zone cannot be read, skip the check below and let the delete request report the error.
     let zone = client.get_zone(name).await.ok();
-    let primary = zone.as_ref().filter(|zone| zone.primary.is_some());
-    if let Some(zone) = primary.filter(|_| !force) {
-        let has_records = zone.primary.as_ref().is_some_and(|primary| primary.names > 1) || {
-            let apex = client.list_records(name, Some(&zone.name), None).await?;
-            apex.iter()
-                .any(|record| !matches!(record.rtype.as_str(), "SOA" | "NS"))
-        };
+    if !force
+        && let Some(zone) = &zone
+        && let Some(primary) = &zone.primary
+    {
+        let has_records = primary.names > 1 || has_user_records_at_apex(client, name, &zone.name).await?;
         if has_records || zone.signed {
             return Err(fail(
                 ErrorKind::FailedPrecondition,
@@ -209,7 +207,7 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsZone) -> Resu
     match command {
         DnsZone::List => env.out.list(&client.list_zone_details().await?),
         DnsZone::Show { name } => show(env, &client.get_zone(&name).await?),
-        DnsZone::Import(args) => super::import::import(env, args, true).await,
+        DnsZone::Import(args) => super::import::import(env, args, super::import::MissingZone::Create).await,
         DnsZone::Export(args) => super::import::export(env, args).await,
         DnsZone::Create {
             name,
@@ -250,7 +248,7 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsZone) -> Resu
             options,
         } => {
             let mut promote = PromoteZone::default();
-            promote.project = Some(env.context.project(env.global.project.as_ref())?);
+            promote.project = Some(env.project()?);
             promote.keys = key_files::read(&key_file, None)?;
             promote.unsigned = unsigned;
             promote.options = Some(to_zone_update(options));

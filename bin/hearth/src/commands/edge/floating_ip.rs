@@ -83,7 +83,7 @@ impl Row for ForwardRow<'_> {
 
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
-    let project = env.context.project(env.global.project.as_ref())?;
+    let project = env.project()?;
     match command {
         Command::List(projects) => {
             crate::commands::listing::print(env, projects, async |project| {
@@ -130,7 +130,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
 
 pub(crate) async fn run_forward(env: &Env, command: ForwardCommand) -> Result<()> {
     let client = env.plasmavmc().await?;
-    let project = env.context.project(env.global.project.as_ref())?;
+    let project = env.project()?;
     match command {
         ForwardCommand::List { floating_ip } => {
             let ips = match floating_ip {
@@ -196,13 +196,12 @@ fn show(env: &Env, ip: &FloatingIp) -> Result<()> {
         ("node", ip.node.clone().unwrap_or_default()),
         ("created", ip.created_at.clone()),
     ];
-    fields.extend(ip.problem.clone().map(|problem| ("problem", problem)));
-    let forwards = ip.forwards.iter();
-    fields.extend(forwards.map(|forward| {
-        (
-            "forward",
-            format!("{} to {}", format_ports(forward), format_target(forward)),
-        )
-    }));
+    if let Some(problem) = ip.problem.clone() {
+        fields.push(("problem", problem));
+    }
+    for forward in &ip.forwards {
+        let text = format!("{} to {}", format_ports(forward), format_target(forward));
+        fields.push(("forward", text));
+    }
     env.out.show(ip, &fields)
 }

@@ -44,7 +44,7 @@ impl Row for IpPool {
 
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
-    let project = || env.context.project(env.global.project.as_ref());
+    let project = || env.project();
     match command {
         Command::List { all: true } => env.out.list(&client.list_ip_pools().await?.items),
         Command::List { all: false } => env

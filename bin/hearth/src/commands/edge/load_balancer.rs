@@ -1,4 +1,4 @@
-//! `hearth load-balancer`.
+//! `hearth load-balancer`: manages TCP and UDP load balancers and their health checks.
 
 use anyhow::Result;
 use plasmavmc_client::edge::{
@@ -46,8 +46,15 @@ fn merge_health_check(
     current: &LoadBalancerHealthCheck,
 ) -> LoadBalancerHealthCheck {
     let mut check = settings.check.as_ref().unwrap_or(current).clone();
+    // A disabled check does not inherit the current intervals and thresholds.
     let is_enabled = check.protocol != HealthCheckProtocol::None;
-    let choose = |requested: Option<u32>, current: Option<u32>| requested.or(current.filter(|_| is_enabled));
+    let choose = |requested: Option<u32>, current: Option<u32>| {
+        if is_enabled {
+            requested.or(current)
+        } else {
+            requested
+        }
+    };
     check.interval_s = choose(settings.check_interval, current.interval_s);
     check.timeout_s = choose(settings.check_timeout, current.timeout_s);
     check.healthy_threshold = choose(settings.healthy_threshold, current.healthy_threshold);
@@ -61,7 +68,7 @@ fn non_empty<T>(values: Vec<T>) -> Option<Vec<T>> {
 
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
-    let project = env.context.project(env.global.project.as_ref())?;
+    let project = env.project()?;
     match command {
         Command::List(projects) => {
             crate::commands::listing::print(env, projects, async |project| {
@@ -116,13 +123,10 @@ fn describe_check(check: &LoadBalancerHealthCheck) -> String {
         .path
         .as_ref()
         .map_or_else(|| format!("tcp:{port}"), |path| format!("http:{port}{path}"));
-    let [interval, timeout, rise, fall] = [
-        check.interval_s,
-        check.timeout_s,
-        check.healthy_threshold,
-        check.unhealthy_threshold,
-    ]
-    .map(Option::unwrap_or_default);
+    let interval = check.interval_s.unwrap_or_default();
+    let timeout = check.timeout_s.unwrap_or_default();
+    let rise = check.healthy_threshold.unwrap_or_default();
+    let fall = check.unhealthy_threshold.unwrap_or_default();
     format!("{kind} every {interval} s, timeout {timeout} s, healthy after {rise}, unhealthy after {fall}")
 }
 
@@ -155,7 +159,9 @@ fn show(env: &Env, balancer: &LoadBalancer) -> Result<()> {
         ("node", balancer.node.clone().unwrap_or_default()),
         ("created", balancer.created_at.clone()),
     ];
-    fields.extend(balancer.problem.clone().map(|problem| ("problem", problem)));
+    if let Some(problem) = balancer.problem.clone() {
+        fields.push(("problem", problem));
+    }
     fields.extend(
         balancer
             .backends

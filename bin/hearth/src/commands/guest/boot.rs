@@ -25,28 +25,45 @@ pub(crate) async fn wait(
     goal: Option<WaitFor>,
     timeout: Duration,
 ) -> Result<()> {
+    match goal {
+        None => {
+            warn_if_boot_fails(client, project, name, timeout).await;
+            Ok(())
+        }
+        Some(WaitFor::Running) => Ok(()),
+        Some(goal) => wait_for_goal(client, project, name, goal, timeout).await,
+    }
+}
+
+/// Polls briefly while the firmware runs, and prints a warning if it finds nothing to boot.
+async fn warn_if_boot_fails(client: &PlasmaClient, project: &Name, name: &Name, timeout: Duration) {
+    let started_at = Instant::now();
+    let progress = Progress::new();
+    while let Ok(guest) = client.guest_info(project, name).await {
+        if let Some(failure) = guest.boot_failure {
+            drop(progress);
+            note(format!(
+                "warning: the VM `{name}` is running but did not boot: {failure}"
+            ));
+            break;
+        }
+        if guest.boot != BootState::Firmware || started_at.elapsed() > timeout.min(FIRMWARE_TIMEOUT) {
+            break;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn wait_for_goal(
+    client: &PlasmaClient,
+    project: &Name,
+    name: &Name,
+    goal: WaitFor,
+    timeout: Duration,
+) -> Result<()> {
     let started_at = Instant::now();
     let mut progress = Progress::new();
     let inspect_hint = format!("look at it with `hearth vm console {name}` or `hearth vm vnc {name}`");
-    let Some(goal) = goal else {
-        while let Ok(guest) = client.guest_info(project, name).await {
-            if let Some(failure) = guest.boot_failure {
-                drop(progress);
-                note(format!(
-                    "warning: the VM `{name}` is running but did not boot: {failure}"
-                ));
-                break;
-            }
-            if guest.boot != BootState::Firmware || started_at.elapsed() > timeout.min(FIRMWARE_TIMEOUT) {
-                break;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        return Ok(());
-    };
-    if goal == WaitFor::Running {
-        return Ok(());
-    }
     loop {
         let (status, hint) = match client.guest_info(project, name).await {
             Ok(guest) if guest.agent == GuestAgentState::Connected => return Ok(()),

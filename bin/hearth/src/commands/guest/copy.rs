@@ -153,6 +153,7 @@ mod tests {
             [None, None, None]
         );
         assert_eq!(file_name(r"C:\Temp\a.txt").unwrap(), "a.txt");
-        assert!(file_name("/etc/..").is_err() && file_name("/etc/").is_err());
+        assert!(file_name("/etc/..").is_err());
+        assert!(file_name("/etc/").is_err());
     }
 }

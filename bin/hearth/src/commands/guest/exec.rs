@@ -124,7 +124,8 @@ fn relay(base64: &str, is_terminal: bool, writer: &mut dyn Write) -> Result<()> 
     }
 }
 
-/// Returns the exit status as a shell reports it. Codes above 255, which Windows can return, become 255.
+/// Returns the exit status as a shell reports it, where a signal counts as 128 plus its number. Codes above
+/// 255, which Windows can return, become 255.
 fn exit_status(exec: &Exec) -> u8 {
     let status = exec
         .exit_code

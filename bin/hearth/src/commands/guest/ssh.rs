@@ -1,4 +1,4 @@
-//! `hearth vm ssh`.
+//! `hearth vm ssh`: runs `ssh` with a VM's address and its distribution's default user.
 
 use std::ffi::OsString;
 use std::net::{IpAddr, TcpStream};
@@ -54,17 +54,21 @@ pub(super) async fn run(
     target: &str,
     args: &[OsString],
 ) -> Result<()> {
-    let (user, name) = target
-        .rsplit_once('@')
-        .map_or((None, target), |(user, name)| (Some(user), name));
+    let (user, name) = match target.rsplit_once('@') {
+        Some((user, name)) => (Some(user), name),
+        None => (None, target),
+    };
     let vm = client.get_vm(project, &parse_vm_name(name)?).await?;
-    let Some(address) = vm.address.filter(|_| vm.state == VmState::Running) else {
-        let hint = format!("start it with `hearth vm start {name} --wait`");
-        return Err(fail(
-            ErrorKind::FailedPrecondition,
-            format!("the VM `{name}` is not running"),
-            hint,
-        ));
+    let address = match vm.address {
+        Some(address) if vm.state == VmState::Running => address,
+        _ => {
+            let hint = format!("start it with `hearth vm start {name} --wait`");
+            return Err(fail(
+                ErrorKind::FailedPrecondition,
+                format!("the VM `{name}` is not running"),
+                hint,
+            ));
+        }
     };
     let user = match user {
         Some(user) => user.to_owned(),

@@ -1,4 +1,4 @@
-//! `hearth iam application`.
+//! `hearth iam application`: manages external applications that define their own permissions.
 
 use anyhow::Result;
 use iam_client::wire::{self, ApplicationSpec};

@@ -44,7 +44,14 @@ pub(super) fn list_change<T>(values: Vec<T>, clear: bool) -> Result<Option<Vec<T
             hint,
         ));
     }
-    Ok((clear || !values.is_empty()).then_some(values))
+    let is_changed = clear || !values.is_empty();
+    Ok(is_changed.then_some(values))
+}
+
+/// Like [`list_change`], for a single text. The API clears such a setting if it is empty.
+pub(super) fn text_change(value: Option<String>, clear: bool) -> Result<Option<String>> {
+    let change = list_change(Vec::from_iter(value), clear)?;
+    Ok(change.map(|mut values| values.pop().unwrap_or_default()))
 }
 
 pub(super) fn display_or_empty<T: ToString>(value: Option<&T>) -> String {
@@ -63,16 +70,14 @@ fn to_client_settings(args: ClientArgs, clear: &[ClientList]) -> Result<ClientSe
     settings.allowed_groups = change(args.allowed_group, ClientList::AllowedGroups)?;
     settings.allowed_origins = change(args.allowed_origin, ClientList::AllowedOrigins)?;
     settings.default_scopes = change(args.default_scope, ClientList::DefaultScopes)?;
-    let uri = change(
-        Vec::from_iter(args.backchannel_logout_uri),
-        ClientList::BackchannelLogoutUri,
+    settings.backchannel_logout_uri = text_change(
+        args.backchannel_logout_uri,
+        clear.contains(&ClientList::BackchannelLogoutUri),
     )?;
-    settings.backchannel_logout_uri = uri.map(|uri| uri.concat());
     settings.client_credentials = args.client_credentials;
     settings.audiences = change(args.audience, ClientList::Audiences)?;
     settings.service_groups = change(args.service_group, ClientList::ServiceGroups)?;
-    let url = change(Vec::from_iter(args.forward_auth), ClientList::ForwardAuth)?;
-    settings.forward_auth_url = url.map(|url| url.concat());
+    settings.forward_auth_url = text_change(args.forward_auth, clear.contains(&ClientList::ForwardAuth))?;
     let roles = args
         .role
         .into_iter()
@@ -94,7 +99,10 @@ fn changes_token_contents(args: &ClientArgs, clear: &[ClientList]) -> bool {
         ClientList::Claims,
         ClientList::ServiceGroups,
     ];
-    args.audience.len() + args.role.len() + args.claim.len() + args.service_group.len() > 0
+    !args.audience.is_empty()
+        || !args.role.is_empty()
+        || !args.claim.is_empty()
+        || !args.service_group.is_empty()
         || args.client_credentials.is_some()
         || lists.iter().any(|list| clear.contains(list))
 }
@@ -148,7 +156,7 @@ fn details(client: &OAuthClient) -> Vec<(&'static str, String)> {
         ("allow http", display_or_empty(settings.allow_http.as_ref())),
         (
             "old secret",
-            display_or_empty(client.has_old_secret.then_some(&"still valid")),
+            if client.has_old_secret { "still valid" } else { "" }.to_owned(),
         ),
     ]
 }

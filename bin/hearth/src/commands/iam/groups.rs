@@ -1,4 +1,4 @@
-//! `hearth iam group`.
+//! `hearth iam group`: manages groups and their members.
 
 use anyhow::Result;
 use hearth_types::ErrorKind;
@@ -73,7 +73,8 @@ async fn set_members(env: &Env, name: &str, members: Vec<String>) -> Result<wire
 pub(super) async fn run(env: &Env, command: Group) -> Result<()> {
     let mut aegis = env.context.aegis().await?;
     let mut update = GroupUpdate::default();
-    let group = match command {
+    // The commands that do not return early fill in `update`.
+    let group_name = match command {
         Group::List => return env.out.list(&aegis.list_groups().await?),
         Group::Show { name: group_name } => {
             let group = aegis.get_group(&group_name).await?;
@@ -109,5 +110,5 @@ pub(super) async fn run(env: &Env, command: Group) -> Result<()> {
             name
         }
     };
-    env.out.list(&[aegis.update_group(&group, &update).await?])
+    env.out.list(&[aegis.update_group(&group_name, &update).await?])
 }

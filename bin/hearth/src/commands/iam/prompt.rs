@@ -33,9 +33,9 @@ pub(crate) fn password(prompt: &str) -> Result<String> {
 
 /// Asks the user for confirmation. Returns `true` without asking if standard input is not a terminal.
 pub(crate) fn confirm(question: &str) -> Result<bool> {
-    Ok(!has_terminal()
-        || matches!(
-            read_line(&format!("{question} [y/N] "))?.trim(),
-            "y" | "Y" | "yes"
-        ))
+    if !has_terminal() {
+        return Ok(true);
+    }
+    let answer = read_line(&format!("{question} [y/N] "))?;
+    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }

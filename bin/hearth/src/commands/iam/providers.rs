@@ -6,7 +6,7 @@ use iam_client::wire::{
     IdentityProvider, IdentityProviderSpec, NewProvider, ProviderClient, ProviderSettings, ProviderView,
 };
 
-use super::clients::{display_or_empty, list_change};
+use super::clients::{display_or_empty, list_change, text_change};
 use crate::cli::iam::sso::{Provider, ProviderArgs, ProviderList};
 use crate::commands::session::aegis_for_credentials;
 use crate::commands::{Env, secret_from_stdin};
@@ -30,11 +30,10 @@ fn to_provider_settings(args: ProviderArgs, clear: &[ProviderList]) -> Result<Pr
     settings.trust_mfa = args.trust_mfa;
     settings.link_by_email = args.link_by_email;
     settings.trust_email = args.trust_email;
-    let claim = list_change(
-        Vec::from_iter(args.external_id_claim),
+    settings.external_id_claim = text_change(
+        args.external_id_claim,
         clear.contains(&ProviderList::ExternalIdClaim),
     )?;
-    settings.external_id_claim = claim.map(|claim| claim.concat());
     settings.groups_claim = args.groups_claim;
     settings.group_mappings = list_change(args.map_group, clear.contains(&ProviderList::GroupMappings))?;
     settings.extra_scopes = list_change(args.extra_scope, clear.contains(&ProviderList::ExtraScopes))?;

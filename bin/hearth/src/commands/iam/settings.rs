@@ -1,4 +1,4 @@
-//! `hearth iam settings`, `smtp` and `directory`.
+//! `hearth iam settings`, `smtp` and `directory`: the sign-in settings, the mail server and LDAP directories.
 
 use std::path::PathBuf;
 
@@ -29,7 +29,7 @@ impl From<SmtpSecurity> for wire::SmtpSecurity {
 pub(crate) fn read_ca(file: Option<PathBuf>) -> Result<Option<String>> {
     const FILE_KIND: &str = "CA file";
     let read = |file: PathBuf| {
-        decode_text(&guest_data::read(FILE_KIND, &file)?)
+        decode_text(&guest_data::read_small_file(FILE_KIND, &file)?)
             .map_err(|error| guest_data::invalid_file_error(FILE_KIND, &file, error))
     };
     file.map(read).transpose()
@@ -52,7 +52,9 @@ pub(super) async fn run(env: &Env, command: Settings) -> Result<()> {
         mfa,
     } = command
     {
-        let logo = logo.map(|file| guest_data::read("logo", &file)).transpose()?;
+        let logo = logo
+            .map(|file| guest_data::read_small_file("logo", &file))
+            .transpose()?;
         let aegis = aegis_for_credentials(env).await?;
         match logo {
             Some(image) => client_for_step(env, &aegis, "logo").set_logo(image).await?,
@@ -97,10 +99,9 @@ pub(super) async fn smtp(env: &Env, command: Smtp) -> Result<()> {
             settings.port = port;
             settings.ca = read_ca(ca)?;
             settings.security = security.map(Into::into);
-            settings.password = username
-                .as_ref()
-                .map(|_| prompt::password("SMTP password"))
-                .transpose()?;
+            if username.is_some() {
+                settings.password = Some(prompt::password("SMTP password")?);
+            }
             settings.username = username;
             aegis_for_credentials(env).await?.set_smtp(&settings).await?
         }
@@ -195,11 +196,9 @@ async fn set_directory(env: &Env, args: DirectorySet) -> Result<()> {
     settings.url = args.url;
     settings.allow_plaintext = args.allow_plaintext;
     settings.ca = read_ca(args.ca)?;
-    settings.bind_password = args
-        .bind_dn
-        .as_ref()
-        .map(|_| prompt::password("Bind password"))
-        .transpose()?;
+    if args.bind_dn.is_some() {
+        settings.bind_password = Some(prompt::password("Bind password")?);
+    }
     settings.bind_dn = args.bind_dn;
     settings.base_dn = args.base_dn;
     settings.group_base_dn = args.group_base_dn;
@@ -219,10 +218,10 @@ async fn set_directory(env: &Env, args: DirectorySet) -> Result<()> {
     // built from commit 2da93797 cannot read a directory that has this setting.
     if settings.primary_groups.is_none() {
         let existing = env.context.aegis().await?.directories().await?;
-        settings.primary_groups = existing
-            .iter()
-            .all(|other| other.name != args.name.as_str())
-            .then_some(true);
+        let is_new = existing.iter().all(|other| other.name != args.name.as_str());
+        if is_new {
+            settings.primary_groups = Some(true);
+        }
     }
     let mut directory = aegis.set_directory(args.name.as_str(), &settings).await?;
     directory.last_sync = Some(

@@ -13,6 +13,9 @@ use crate::commands::{Env, text_file};
 use crate::failure::fail;
 use crate::output::{Row, note};
 
+/// Above this size, the user is warned that the import takes a while.
+const SLOW_IMPORT_BYTES: usize = 256 << 10;
+
 impl Row for ImportedUser {
     const HEADER: &'static [&'static str] = &[
         "line",
@@ -77,7 +80,7 @@ fn read_import_data(path: &Path) -> Result<Vec<u8>> {
 
 pub(super) async fn import(env: &Env, path: &Path, options: &ImportOptions) -> Result<()> {
     let bytes = read_import_data(path)?;
-    if options.dry_run != Some(true) && bytes.len() > 256 << 10 {
+    if options.dry_run != Some(true) && bytes.len() > SLOW_IMPORT_BYTES {
         note("this can take minutes; if it is interrupted, repeat it to import the rest");
     }
     let report = aegis_for_credentials(env)

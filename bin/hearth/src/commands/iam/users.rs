@@ -17,7 +17,7 @@ use rand::distr::{Alphanumeric, SampleString as _};
 use tempfile::TempPath;
 
 use super::{client_for_step, format_duration, prompt, transfer};
-use crate::cli::iam::users::{Profile, ProfileFields, SshKey, User};
+use crate::cli::iam::users::{Profile, SshKey, User};
 use crate::cluster::layout::Layout;
 use crate::commands::session::aegis_for_credentials;
 use crate::commands::{Env, data_dir, guest_data, secret_from_stdin};
@@ -109,13 +109,26 @@ async fn update(env: &Env, name: &str, update: &UserUpdate) -> Result<()> {
     env.out.list(&[aegis.update_user(name, update).await?])
 }
 
+/// Generates a password that does not contain the username. The server would reject one that does, which is
+/// likely by chance if the name is short.
+fn generate_password(username: &str) -> String {
+    let username = username.to_lowercase();
+    loop {
+        let password = Alphanumeric.sample_string(&mut rand::rng(), PASSWORD_LENGTH);
+        if username.is_empty() || !password.to_lowercase().contains(&username) {
+            return password;
+        }
+    }
+}
+
 async fn create(
     env: &Env,
     mut request: UserCreate,
-    generate: bool,
+    needs_password: bool,
     invitation: Option<NewPasswordLink>,
 ) -> Result<()> {
     let aegis = aegis_for_credentials(env).await?;
+    // Fail before the user is created if there is no SMTP server to send the invitation.
     if invitation
         .as_ref()
         .is_some_and(|invitation| invitation.send_email)
@@ -124,14 +137,7 @@ async fn create(
     {
         return Err(error);
     }
-    let name = request.name.to_lowercase();
-    let mut candidates =
-        std::iter::repeat_with(|| Alphanumeric.sample_string(&mut rand::rng(), PASSWORD_LENGTH));
-    // The server rejects a password that contains the username, which is likely by chance if the name is
-    // short.
-    let generated = candidates
-        .find(|password| name.is_empty() || !password.to_lowercase().contains(&name))
-        .filter(|_| generate);
+    let generated = needs_password.then(|| generate_password(&request.name));
     request.password = request.password.or_else(|| generated.clone());
     let user = aegis.add_user(&request).await?;
     if let Some(password) = generated {
@@ -199,22 +205,15 @@ pub(super) async fn run(env: &Env, command: User) -> Result<()> {
             let mut request = UserCreate::default();
             request.name = name;
             request.require_mfa = require_mfa.then_some(true);
-            ProfileFields {
-                display_name: request.display_name,
-                given_name: request.given_name,
-                family_name: request.family_name,
-                email: request.email,
-            } = profile;
+            request.display_name = profile.display_name;
+            request.given_name = profile.given_name;
+            request.family_name = profile.family_name;
+            request.email = profile.email;
             request.password = password_stdin.then(secret_from_stdin).transpose()?;
             link.send_email = send_email;
             let invitation = (invite || send_email).then_some(link);
-            create(
-                env,
-                request,
-                !password_stdin && !no_password && invitation.is_none(),
-                invitation,
-            )
-            .await
+            let needs_password = !password_stdin && !no_password && invitation.is_none();
+            create(env, request, needs_password, invitation).await
         }
         User::Update {
             name,
@@ -222,12 +221,10 @@ pub(super) async fn run(env: &Env, command: User) -> Result<()> {
             profile,
             mfa,
         } => {
-            ProfileFields {
-                display_name: change.display_name,
-                given_name: change.given_name,
-                family_name: change.family_name,
-                email: change.email,
-            } = profile;
+            change.display_name = profile.display_name;
+            change.given_name = profile.given_name;
+            change.family_name = profile.family_name;
+            change.email = profile.email;
             change.username = rename;
             change.require_mfa = mfa.require_mfa;
             update(env, &name, &change).await
@@ -334,12 +331,10 @@ pub(super) async fn profile(env: &Env, command: Profile) -> Result<()> {
         Profile::Show => show(env, &env.context.aegis().await?.profile().await?),
         Profile::Update(fields) => {
             let mut change = ProfileUpdate::default();
-            ProfileFields {
-                display_name: change.display_name,
-                given_name: change.given_name,
-                family_name: change.family_name,
-                email: change.email,
-            } = fields;
+            change.display_name = fields.display_name;
+            change.given_name = fields.given_name;
+            change.family_name = fields.family_name;
+            change.email = fields.email;
             let aegis = if change.email.is_some() {
                 aegis_for_credentials(env).await?
             } else {

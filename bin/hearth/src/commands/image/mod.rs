@@ -18,6 +18,8 @@ use crate::cli::{Image as Command, ImageImportArgs};
 use crate::failure::fail;
 use crate::output::{Progress, Row, bytes, note};
 
+const SHORT_DIGEST_CHARS: usize = 12;
+
 impl Row for CatalogImage {
     const HEADER: &'static [&'static str] = &["name", "user", "url"];
 
@@ -44,7 +46,7 @@ impl Row for ProjectImage {
             self.format.as_str().to_owned(),
             bytes(self.size_bytes),
             bytes(self.virtual_size_bytes),
-            self.sha256.chars().take(12).collect(),
+            hearth_text::format::truncate(&self.sha256, SHORT_DIGEST_CHARS),
             self.created_at.clone(),
             visibility(self).to_owned(),
             format_setting(&self.kind),
@@ -60,7 +62,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let connect = async || -> Result<ImageCommands> {
         Ok(ImageCommands {
             client: env.plasmavmc().await?,
-            project: env.context.project(env.global.project.as_ref())?,
+            project: env.project()?,
         })
     };
     match command {
@@ -200,8 +202,9 @@ impl ImageCommands {
         let (mut import, download) = source::prepare_import(args).await?;
         // Flatten only local files: a downloaded descriptor must not be able to refer to other files in its
         // directory.
+        let compact = true;
         let flattened = match download {
-            None => super::local_disk::flatten_if_needed(&import.path, true).await?,
+            None => super::local_disk::flatten_if_needed(&import.path, compact).await?,
             Some(_) => None,
         };
         if let Some((path, _)) = &flattened {
@@ -211,14 +214,11 @@ impl ImageCommands {
         }
         let name = import.name.clone();
         let progress = Mutex::new(Progress::new());
-        let report_progress = move |report_progress: u64, total: u64| {
-            let percent = report_progress
-                .saturating_mul(100)
-                .checked_div(total)
-                .unwrap_or(100);
+        let report_progress = move |sent_bytes: u64, total: u64| {
+            let percent = sent_bytes.saturating_mul(100).checked_div(total).unwrap_or(100);
             if let Ok(mut progress) = progress.lock() {
                 progress.show(format!("importing `{name}`: {} %", percent / 10 * 10));
-                if report_progress == total {
+                if sent_bytes == total {
                     progress
                         .done("the server is verifying the image, and will unpack and convert it if needed");
                 }

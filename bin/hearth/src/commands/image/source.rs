@@ -32,20 +32,26 @@ pub(super) async fn prepare_import(args: ImageImportArgs) -> Result<(ImageImport
         && Path::new(&args.source)
             .metadata()
             .is_ok_and(|file| !file.is_dir());
-    let catalog_image = catalog::find(&args.source, args.mirror.as_deref()).filter(|_| !is_file);
+    let catalog_image = if is_file {
+        None
+    } else {
+        catalog::find(&args.source, args.mirror.as_deref())
+    };
     if catalog_image.is_none() {
         check_non_catalog_source(&args, is_url || is_file)?;
     }
-    let url = catalog_image
-        .as_ref()
-        .map(|image| &image.url)
-        .or_else(|| is_url.then_some(&args.source));
+    let url = match &catalog_image {
+        Some(image) => Some(&image.url),
+        None if is_url => Some(&args.source),
+        None => None,
+    };
     let file_name = url.map_or_else(|| last_segment(&args.source).to_owned(), |url| url_file_name(url));
     let name = match (args.name, &catalog_image) {
         (Some(name), _) => name,
         (None, Some(image)) => image.name.parse()?,
         (None, None) => default_name(&file_name)?,
     };
+    // Resolve the checksums first, so that a mistake in one fails before a long download.
     let checksum_options = [
         (&args.sha256, Some(Algorithm::Sha256)),
         (&args.sha512, Some(Algorithm::Sha512)),

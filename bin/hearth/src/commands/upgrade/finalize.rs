@@ -1,4 +1,4 @@
-//! `hearth cluster upgrade --finalize`.
+//! `hearth cluster upgrade --finalize`: turns on the new formats, after which the cluster cannot roll back.
 
 use std::time::Duration;
 

@@ -1,5 +1,7 @@
 //! Rolling OS updates of bare-metal nodes. Each node decides by itself whether its trial boot succeeded, so
 //! the command can be interrupted and run again.
+//!
+//! A node has two image slots. An update is staged in the spare slot, and then booted on trial.
 
 use std::path::Path;
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -99,14 +101,7 @@ pub(crate) async fn run(env: &Env, data: &Path, command: Os) -> Result<()> {
         } => {
             let mut image = Image::open(directory.unwrap_or_else(|| data.join("metal")))?;
             image.signed.replace_key = replace_key;
-            run_rollout(
-                env,
-                data,
-                &rollout,
-                Some(image.files[2].release.clone()),
-                Some(&image),
-            )
-            .await
+            run_rollout(env, data, &rollout, Some(image.id().clone()), Some(&image)).await
         }
         Os::Rollback { to, rollout } => run_rollout(env, data, &rollout, to, None).await,
     }
@@ -162,14 +157,16 @@ async fn run_rollout(
     let machines = Machine::list_in_upgrade_order(env).await?;
     let mut selected = select_nodes(env, &machines, &rollout.node).await?;
     let newest = selected.iter().max_by_key(|(_, os)| os.built_at_s);
-    let target = target.or_else(|| newest?.1.previous.clone()).ok_or_else(|| {
+    let previous_image = newest.and_then(|(_, os)| os.previous.clone());
+    let target = target.or(previous_image).ok_or_else(|| {
         fail(
             ErrorKind::FailedPrecondition,
             "there is no previous image",
             "install one with `hearth metal os update`",
         )
     })?;
-    if image.is_none() {
+    let is_rollback = image.is_none();
+    if is_rollback {
         selected.reverse();
     }
     // An update starts with the control-plane nodes, and a rollback with the compute-only nodes. The local
@@ -178,7 +175,14 @@ async fn run_rollout(
         .ok()
         .map(|layout| layout.spec.name);
     let is_local = |machine: &Machine| local_node.as_ref() == Some(&machine.node);
-    selected.sort_by_key(|(machine, _)| (machine.compute_only == image.is_some(), is_local(machine)));
+    selected.sort_by_key(|(machine, _)| {
+        let is_in_second_group = if is_rollback {
+            !machine.compute_only
+        } else {
+            machine.compute_only
+        };
+        (is_in_second_group, is_local(machine))
+    });
     for (machine, _) in selected {
         let node = &machine.node;
         let before = wait_until_idle(env, machine, rollout).await?;
@@ -197,14 +201,8 @@ async fn run_rollout(
             reboot(env, &machines, machine, &target, rollout).await?;
         }
         note(format!("{node} runs image {target}"));
-        if env
-            .context
-            .plasmavmc()
-            .await?
-            .get_node(node)
-            .await
-            .is_ok_and(|node_status| !node_status.schedulable)
-        {
+        let node_status = env.context.plasmavmc().await?.get_node(node).await;
+        if node_status.is_ok_and(|status| !status.schedulable) {
             note(format!(
                 "{node} was already cordoned and stays so; `hearth node maintenance disable {node}` ends that"
             ));
@@ -220,8 +218,9 @@ async fn select_nodes<'a>(
     machines: &'a [Machine],
     only: &[Name],
 ) -> Result<Vec<(&'a Machine, OsStatus)>> {
-    only.iter()
-        .try_for_each(|node| find_machine(machines, node).map(drop))?;
+    for node in only {
+        find_machine(machines, node)?;
+    }
     let mut selected = Vec::new();
     for machine in machines
         .iter()
@@ -248,7 +247,7 @@ async fn select_nodes<'a>(
 /// Uploads `image` to a node and waits until the node has written it to its spare slot.
 async fn stage(env: &Env, machine: &Machine, image: &Image, rollout: &Rollout) -> Result<()> {
     let node = &machine.node;
-    let id = &image.files[2].release;
+    let id = image.id();
     note(format!("staging image {id} on {node}"));
     for file in &image.files {
         let bytes = std::fs::read(image.directory.join(file.name))?;
@@ -287,7 +286,8 @@ async fn reboot(
 ) -> Result<()> {
     let name = &machine.node;
     let control_plane_count = machines.iter().filter(|other| !other.compute_only).count();
-    if !machine.compute_only && control_plane_count < 3 && machines.len() > 1 && !rollout.restart_vms {
+    let loses_quorum = !machine.compute_only && control_plane_count < 3;
+    if loses_quorum && machines.len() > 1 && !rollout.restart_vms {
         let message =
             format!("while {name} reboots there is no quorum, so the other nodes would kill their HA guests");
         return Err(fail(
@@ -307,26 +307,8 @@ async fn reboot(
         client.set_maintenance(name, true).await?;
     }
     let boot_result = async {
-        if host.is_some()
-            && let Err(error) = node::drain(env, &client, name, &MIGRATION_WAIT).await
-        {
-            if client
-                .node_vms(name)
-                .await?
-                .items
-                .iter()
-                .any(|vm| vm.stays.is_none())
-            {
-                return Err(error);
-            }
-            if !rollout.restart_vms {
-                let message = format!("{name} was not updated, because the VMs above cannot leave it");
-                return Err(fail(
-                    ErrorKind::FailedPrecondition,
-                    message,
-                    "--restart-vms restarts them with the node",
-                ));
-            }
+        if host.is_some() {
+            drain_for_reboot(env, &client, name, rollout).await?;
         }
         // Check the cluster again, because a drain can take hours.
         wait_until_healthy(env, machines, machine).await?;
@@ -335,7 +317,7 @@ async fn reboot(
             image: image.clone(),
             health_timeout_s: rollout.health_timeout,
         });
-        Ok(machine.kindling(env).await?.update_os(&step).await?)
+        anyhow::Ok(machine.kindling(env).await?.update_os(&step).await?)
     }
     .await;
     let after = wait_until_idle(env, machine, rollout).await?;
@@ -357,6 +339,32 @@ async fn reboot(
             "see its console and logs; `hearth metal os rollback --to {running}` returns the nodes that were already updated"
         ),
     ))
+}
+
+/// Drains the node. With `--restart-vms`, VMs that cannot migrate may stay on it.
+async fn drain_for_reboot(
+    env: &Env,
+    client: &plasmavmc_client::PlasmaClient,
+    name: &Name,
+    rollout: &Rollout,
+) -> Result<()> {
+    let Err(error) = node::drain(env, client, name, &MIGRATION_WAIT).await else {
+        return Ok(());
+    };
+    let remaining = client.node_vms(name).await?.items;
+    let has_migratable_vms = remaining.iter().any(|vm| vm.stays.is_none());
+    if has_migratable_vms {
+        return Err(error);
+    }
+    if !rollout.restart_vms {
+        let message = format!("{name} was not updated, because the VMs above cannot leave it");
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            message,
+            "--restart-vms restarts them with the node",
+        ));
+    }
+    Ok(())
 }
 
 async fn end_maintenance(env: &Env, name: &Name) -> Result<()> {

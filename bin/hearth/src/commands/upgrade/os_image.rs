@@ -23,6 +23,12 @@ pub(super) struct Image {
 }
 
 impl Image {
+    /// Returns the image's id, which is that of its system file.
+    pub(super) fn id(&self) -> &kindling_client::release::Release {
+        let [_kernel, _initrd, system] = &self.files;
+        &system.release
+    }
+
     /// Opens an image directory, and verifies the manifest's signature and the digest of every file.
     pub(super) fn open(directory: PathBuf) -> Result<Self> {
         let invalid_image = |reason: String| {

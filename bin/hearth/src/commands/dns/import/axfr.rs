@@ -68,6 +68,7 @@ async fn receive(apex: DnsName, server: &str, key: Option<Key>) -> Result<String
         signer.sign(&mut query, now_s());
         ReplyVerifier::new(&signer)
     });
+    // DNS over TCP prefixes each message with its length.
     stream
         .write_all(&[&u16::try_from(query.len())?.to_be_bytes()[..], &query].concat())
         .await?;
@@ -78,9 +79,10 @@ async fn receive(apex: DnsName, server: &str, key: Option<Key>) -> Result<String
             .await
             .context("the transfer timed out")?;
         let message = message.context("the connection ended before the zone did")?;
-        let verified = reply_verifier
-            .as_mut()
-            .map_or(Ok(()), |reply_verifier| reply_verifier.check(&message, now_s()));
+        let verified = match &mut reply_verifier {
+            Some(verifier) => verifier.check(&message, now_s()),
+            None => Ok(()),
+        };
         is_complete = match (verified, incoming.push_message(&message)) {
             // A refusal is often unsigned, and its response code is more useful than a missing-signature
             // error.

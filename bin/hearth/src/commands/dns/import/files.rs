@@ -19,9 +19,9 @@ pub(super) fn read(main: &Path, directory: Option<&Path>) -> Result<(String, BTr
 
 /// Resolves a relative `name` against `base`, and an absolute one against `root` if that is set.
 pub(super) fn resolve(root: Option<&Path>, base: &Path, name: &str) -> PathBuf {
-    match root.filter(|_| name.starts_with('/')) {
-        Some(root) => root.join(name.trim_start_matches('/')),
-        None => base.join(name),
+    match root {
+        Some(root) if name.starts_with('/') => root.join(name.trim_start_matches('/')),
+        _ => base.join(name),
     }
 }
 
@@ -60,6 +60,7 @@ pub(super) fn read_with_root(
                 .iter()
                 .filter_map(|base| resolve(root, base, &name).canonicalize().ok());
             let mut candidates: BTreeSet<PathBuf> = candidates.filter(|path| path.is_file()).collect();
+            // The server looks includes up by name, so a name must mean the same file everywhere.
             candidates.extend(paths.get(&name).cloned());
             let path = candidates
                 .pop_first()

@@ -14,6 +14,8 @@ const JOURNAL_END_SERIAL_OFFSET: usize = 24;
 /// Size of the header of a zone file in raw format. Each RRset after it starts with its total length, class
 /// and type.
 const RAW_HEADER_BYTES: usize = 24;
+/// The first field of that header, which identifies the format.
+const RAW_FORMAT: u32 = 2;
 /// Class IN followed by type SOA, read as one big-endian `u32`.
 const CLASS_IN_TYPE_SOA: u32 = 0x0001_0006;
 /// Size of the serial and the four timers at the end of an SOA record.
@@ -41,7 +43,10 @@ fn read_u32(bytes: &[u8], offset: usize) -> Option<u32> {
 }
 
 fn end_serial(journal: &[u8]) -> Option<u32> {
-    read_u32(journal, JOURNAL_END_SERIAL_OFFSET).filter(|_| journal.starts_with(b";BIND LOG V9"))
+    if !journal.starts_with(b";BIND LOG V9") {
+        return None;
+    }
+    read_u32(journal, JOURNAL_END_SERIAL_OFFSET)
 }
 
 /// Parses a zone file and keeps only the records at the apex.
@@ -66,8 +71,9 @@ pub(super) fn check(journal: &Path, apex: &DnsName, zone: &ImportZone) -> Result
     if !journal.try_exists()? {
         return Ok(());
     }
-    let serials =
-        end_serial(&read_head(journal)?).zip(read_apex(apex, zone)?.soa.as_ref().and_then(serial::of_soa));
+    let journal_serial = end_serial(&read_head(journal)?);
+    let file_serial = read_apex(apex, zone)?.soa.as_ref().and_then(serial::of_soa);
+    let serials = journal_serial.zip(file_serial);
     ensure!(
         serials.is_some_and(|(journal, file)| !serial::is_newer(journal, file)),
         "the journal `{}` has changes that are not in the zone file; run `rndc sync -clean` first, or use `hearth dns zone import --axfr`",
@@ -79,20 +85,26 @@ pub(super) fn check(journal: &Path, apex: &DnsName, zone: &ImportZone) -> Result
 /// Returns the serial of an inline-signed zone: the newer of those in its `.signed` file and in that file's
 /// journal. Secondaries have this serial, which is ahead of the one in the unsigned zone file.
 pub(super) fn signed_serial(file: &Path) -> Result<Option<u32>> {
-    let raw = read_head(&with_suffix(file, ".signed"))?;
-    let mut offset = RAW_HEADER_BYTES;
-    let mut raw_serial = None;
-    // Scan the RRsets for the SOA. The apex comes first, and its SOA follows the SOA's signature. The
-    // header's first field is the file format, where 2 means raw.
-    while let Some(length) = read_u32(&raw, offset)
-        .filter(|length| *length > 0 && read_u32(&raw, 0) == Some(2) && raw_serial.is_none())
-    {
-        let is_soa = read_u32(&raw, offset + 4) == Some(CLASS_IN_TYPE_SOA);
-        offset += length as usize;
-        raw_serial = read_u32(&raw, offset - SOA_NUMBERS_BYTES).filter(|_| is_soa);
-    }
-    let serials = end_serial(&read_head(&with_suffix(file, ".signed.jnl"))?)
-        .into_iter()
-        .chain(raw_serial);
+    let file_serial = raw_zone_serial(&read_head(&with_suffix(file, ".signed"))?);
+    let journal_serial = end_serial(&read_head(&with_suffix(file, ".signed.jnl"))?);
+    let serials = journal_serial.into_iter().chain(file_serial);
     Ok(serials.reduce(|a, b| if serial::is_newer(a, b) { a } else { b }))
+}
+
+/// Scans the start of a zone file in raw format for the SOA's serial. The apex comes first in such a file.
+fn raw_zone_serial(raw: &[u8]) -> Option<u32> {
+    if read_u32(raw, 0) != Some(RAW_FORMAT) {
+        return None;
+    }
+    let mut offset = RAW_HEADER_BYTES;
+    while let Some(rrset_bytes) = read_u32(raw, offset)
+        && rrset_bytes > 0
+    {
+        let class_and_type = read_u32(raw, offset + size_of::<u32>());
+        offset += rrset_bytes as usize;
+        if class_and_type == Some(CLASS_IN_TYPE_SOA) {
+            return read_u32(raw, offset - SOA_NUMBERS_BYTES);
+        }
+    }
+    None
 }

@@ -32,9 +32,16 @@ pub(super) async fn export(env: &Env, args: ExportArgs) -> Result<()> {
     }
 }
 
-/// Imports a zone from a zone file or by AXFR. With `create`, a zone that does not exist is created in the
-/// current project.
-pub(super) async fn import(env: &Env, args: ImportArgs, create: bool) -> Result<()> {
+/// What an import does if the zone does not exist.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum MissingZone {
+    /// Create it in the current project.
+    Create,
+    Fail,
+}
+
+/// Imports a zone from a zone file or by AXFR.
+pub(super) async fn import(env: &Env, args: ImportArgs, if_missing: MissingZone) -> Result<()> {
     let mut import = ImportZone::default();
     if let Some(path) = &args.file {
         (import.file, import.includes) = files::read(path, args.include_dir.as_deref())?;
@@ -49,9 +56,9 @@ pub(super) async fn import(env: &Env, args: ImportArgs, create: bool) -> Result<
         import.file = axfr::transfer(&args.zone, server, key).await?;
     }
     import.dry_run = args.dry_run;
-    import.create = create;
-    if create {
-        import.project = Some(env.context.project(env.global.project.as_ref())?);
+    import.create = if_missing == MissingZone::Create;
+    if import.create {
+        import.project = Some(env.project()?);
     }
     let client = env.context.flashdns().await?;
     let report = client.import_zone_with(&args.zone, &import).await?;

@@ -20,6 +20,15 @@ use crate::output::note;
 const HANDLED_STATEMENTS: &str = "acl key server primaries masters remote-servers controls logging directory pid-file type file journal \
     allow-query allow-query-on match-clients match-destinations allow-transfer also-notify notify allow-update update-policy \
     dnssec-policy auto-dnssec inline-signing key-directory catalog-zones masterfile-format";
+const RESOLVER_ZONE_TYPES: [&str; 7] = [
+    "hint",
+    "forward",
+    "stub",
+    "static-stub",
+    "mirror",
+    "redirect",
+    "delegation-only",
+];
 /// Zones that distributions configure for BIND's resolver (RFC 6303).
 const LOCAL_ZONES: &str = "localhost. localhost.localdomain. 0.in-addr.arpa. 127.in-addr.arpa. 0.0.127.in-addr.arpa. \
     1.0.0.127.in-addr.arpa. 255.in-addr.arpa. 0.ip6.arpa. 1.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.ip6.arpa.";
@@ -42,7 +51,61 @@ fn unhandled_statements_note<'a>(statements: impl Iterator<Item = &'a Statement>
             .filter(|statement| !statement.has_keyword(HANDLED_STATEMENTS))
             .map(|statement| statement.word(0)),
     );
-    (!names.is_empty()).then(|| format!("not imported: {}", Vec::from_iter(names).join(", ")))
+    if names.is_empty() {
+        return None;
+    }
+    Some(format!("not imported: {}", Vec::from_iter(names).join(", ")))
+}
+
+/// Returns whether a `view` or `zone` statement has the class IN, which is the default.
+fn is_class_in(statement: &Statement) -> bool {
+    ["", "in"].contains(&statement.word(2).to_lowercase().as_str())
+}
+
+/// Returns the view that `--view` names, or else the only view. Returns `None` if there are no views.
+fn select_view<'a>(config: &'a Statement, args: &ImportServerArgs) -> Result<Option<&'a Statement>> {
+    let views = Vec::from_iter(config.find_all("view").filter(|view| is_class_in(view)));
+    let names = Vec::from_iter(views.iter().map(|view| view.word(1))).join(", ");
+    let view = match (&args.view, &views[..]) {
+        (None, [] | [_]) => views.first().copied(),
+        (None, _) => bail!("the configuration has several views; choose one with --view: {names}"),
+        (Some(name), _) => Some(
+            config
+                .find_named("view", name)
+                .with_context(|| format!("there is no view `{name}`; the views are: {names}"))?,
+        ),
+    };
+    Ok(view)
+}
+
+/// Collects the zones of `view` and of the top level, following `in-view` references.
+fn collect_zones(config: &Statement, view: Option<&Statement>) -> Result<BTreeMap<DnsName, Statement>> {
+    let mut zones = BTreeMap::new();
+    for mut zone in view
+        .into_iter()
+        .chain([config])
+        .flat_map(|parent| parent.find_all("zone"))
+    {
+        let text = zone.word(1);
+        if !is_class_in(zone) {
+            note(format!("skipped `{text}`: only the class IN is supported"));
+            continue;
+        }
+        if let Some(other) = zone.get("in-view") {
+            let shared = config
+                .find_named("view", other.word(1))
+                .and_then(|view| view.find_named("zone", text));
+            zone = shared.with_context(|| format!("the view `{}` has no zone `{text}`", other.word(1)))?;
+        }
+        let name = user_input::parse_name(text)
+            .map_err(anyhow::Error::msg)
+            .with_context(|| format!("invalid zone name `{text}`"))?;
+        ensure!(
+            zones.insert(name, zone.clone()).is_none() || text == ".",
+            "the zone `{text}` is defined twice"
+        );
+    }
+    Ok(zones)
 }
 
 impl Bind {
@@ -52,50 +115,14 @@ impl Bind {
             .as_ref()
             .context("give --named-conf or --powerdns")?;
         let (config, paths) = named_conf::read(file, args.root.clone())?;
-        let is_class_in =
-            |statement: &&Statement| ["", "in"].contains(&statement.word(2).to_lowercase().as_str());
-        let views = Vec::from_iter(config.find_all("view").filter(is_class_in));
-        let names = Vec::from_iter(views.iter().map(|view| view.word(1))).join(", ");
-        let view = match (&args.view, &views[..]) {
-            (None, [] | [_]) => views.first().copied(),
-            (None, _) => bail!("the configuration has several views; choose one with --view: {names}"),
-            (Some(name), _) => Some(
-                config
-                    .find_named("view", name)
-                    .with_context(|| format!("there is no view `{name}`; the views are: {names}"))?,
-            ),
-        };
-        let mut zones = BTreeMap::new();
-        for mut zone in view
-            .into_iter()
-            .chain([&config])
-            .flat_map(|parent| parent.find_all("zone"))
-        {
-            let text = zone.word(1);
-            if !is_class_in(&zone) {
-                note(format!("skipped `{text}`: only the class IN is supported"));
-                continue;
-            }
-            if let Some(other) = zone.get("in-view") {
-                let shared = config
-                    .find_named("view", other.word(1))
-                    .and_then(|view| view.find_named("zone", text));
-                zone =
-                    shared.with_context(|| format!("the view `{}` has no zone `{text}`", other.word(1)))?;
-            }
-            let name = user_input::parse_name(text)
-                .map_err(anyhow::Error::msg)
-                .with_context(|| format!("invalid zone name `{text}`"))?;
-            ensure!(
-                zones.insert(name, zone.clone()).is_none() || text == ".",
-                "the zone `{text}` is defined twice"
-            );
-        }
+        let view = select_view(&config, args)?;
+        let zones = collect_zones(&config, view)?;
         ensure!(
             !zones.is_empty(),
             "`{}` defines no zones; give BIND's main configuration file",
             file.display()
         );
+        // Put the view's statements before the outer ones, because lookups take the first match.
         let with_view = |outer: Option<&Statement>| {
             let statements = view.into_iter().chain(outer).flat_map(|parent| &parent.block);
             Statement {
@@ -138,6 +165,24 @@ impl Bind {
         Some(!["no", "false", "0", "off", "none"].contains(&value.as_str()))
     }
 
+    /// Returns whether an option such as `catalog-zones` lists the zone.
+    fn is_listed_in(&self, zone: &Statement, option: &'static str) -> bool {
+        self.defaults
+            .get(option)
+            .is_some_and(|list| list.find_named("zone", zone.word(1)).is_some())
+    }
+
+    /// Returns whether this is a local, empty or response policy zone, which only BIND's resolver needs.
+    fn is_resolver_data(&self, zone: &Statement, name: &DnsName) -> bool {
+        let is_empty = zone.get("file").is_some_and(|file| {
+            ["db.empty", "empty.db", "named.empty"]
+                .iter()
+                .any(|suffix| file.word(1).ends_with(suffix))
+        });
+        let is_local = LOCAL_ZONES.split(' ').any(|local| local == name.to_string());
+        is_local || is_empty || self.is_listed_in(zone, "response-policy")
+    }
+
     /// Reads one zone. Returns `None` if the zone is skipped, and adds the reason to `notes`.
     pub(super) fn read_zone(&self, name: &DnsName, notes: &mut Vec<String>) -> Result<Option<SourceZone>> {
         let zone = self.zones.get(name).context("the zone is not defined")?;
@@ -146,26 +191,7 @@ impl Bind {
             .context("it has no `type`")?
             .word(1)
             .to_lowercase();
-        let listed_in = |list| self.defaults.get(list)?.find_named("zone", zone.word(1));
-        let is_empty = zone.get("file").is_some_and(|file| {
-            ["db.empty", "empty.db", "named.empty"]
-                .iter()
-                .any(|suffix| file.word(1).ends_with(suffix))
-        });
-        if [
-            "hint",
-            "forward",
-            "stub",
-            "static-stub",
-            "mirror",
-            "redirect",
-            "delegation-only",
-        ]
-        .contains(&kind.as_str())
-            || LOCAL_ZONES.split(' ').any(|local| local == name.to_string())
-            || listed_in("response-policy").is_some()
-            || is_empty
-        {
+        if RESOLVER_ZONE_TYPES.contains(&kind.as_str()) || self.is_resolver_data(zone, name) {
             notes.push("skipped: it configures BIND's resolver".to_owned());
             return Ok(None);
         }
@@ -189,37 +215,20 @@ impl Bind {
                     Some(self.update_keys(zone, name, notes)?).filter(|keys| !keys.is_empty());
                 self.read_primary(zone, name, notes)?
             }
-            "secondary" | "slave" => {
-                ensure!(
-                    self.is_enabled(zone, "inline-signing") != Some(true),
-                    "FlashDNS does not sign secondary zones"
-                );
-                let list = zone.get("primaries masters").context("it has no `primaries`")?;
-                let (primaries, find_key) =
-                    read_server_list(&self.definitions, list).context("cannot import `primaries`")?;
-                let mut secondary = CreateZone::primary(name.to_string(), None);
-                secondary.primaries = Some(primaries);
-                secondary.key = find_key;
-                secondary.catalog = listed_in("catalog-zones").is_some();
-                notes.extend(
-                    secondary
-                        .catalog
-                        .then(|| "its members are transferred from the catalog's own primaries".to_owned()),
-                );
-                SourceContents::Secondary(Box::new(secondary))
-            }
+            "secondary" | "slave" => self.read_secondary(zone, name, notes)?,
             other => bail!("unknown zone type `{other}`"),
         };
-        let find_key = |name: &str| {
-            let find_key = self.definitions.find_named("key", name)?;
+
+        let find_key = |key_name: &str| {
+            let key = self.definitions.find_named("key", key_name)?;
             Some(tsig_key(
-                name,
-                find_key.get("algorithm")?.word(1),
-                find_key.get("secret")?.word(1),
+                key_name,
+                key.get("algorithm")?.word(1),
+                key.get("secret")?.word(1),
             ))
         };
-        let names = referenced_key_names(&contents, &options);
-        let keys = names
+        let key_names = referenced_key_names(&contents, &options);
+        let keys = key_names
             .iter()
             .map(|name| find_key(name).with_context(|| format!("the key `{name}` is not defined")));
         Ok(Some(SourceZone {
@@ -229,6 +238,29 @@ impl Bind {
         }))
     }
 
+    fn read_secondary(
+        &self,
+        zone: &Statement,
+        name: &DnsName,
+        notes: &mut Vec<String>,
+    ) -> Result<SourceContents> {
+        ensure!(
+            self.is_enabled(zone, "inline-signing") != Some(true),
+            "FlashDNS does not sign secondary zones"
+        );
+        let list = zone.get("primaries masters").context("it has no `primaries`")?;
+        let (primaries, key) =
+            read_server_list(&self.definitions, list).context("cannot import `primaries`")?;
+        let mut secondary = CreateZone::primary(name.to_string(), None);
+        secondary.primaries = Some(primaries);
+        secondary.key = key;
+        secondary.catalog = self.is_listed_in(zone, "catalog-zones");
+        if secondary.catalog {
+            notes.push("its members are transferred from the catalog's own primaries".to_owned());
+        }
+        Ok(SourceContents::Secondary(Box::new(secondary)))
+    }
+
     /// Reads the access rule `rule` of a zone. Returns `None` if the rule is absent or FlashDNS cannot
     /// express it. In that case a new zone denies all clients, and an existing zone keeps its options.
     fn acl(&self, zone: &Statement, rule: &'static str, notes: &mut Vec<String>) -> Option<Acl> {
@@ -236,43 +268,45 @@ impl Bind {
         let acl = acl
             .inspect_err(|error| notes.push(format!("not imported: {rule}, because {error}")))
             .ok()?;
-        notes.extend(
-            acl.has_local
-                .then(|| format!("not imported: localhost and localnets in {rule}")),
-        );
+        if acl.has_local {
+            notes.push(format!("not imported: localhost and localnets in {rule}"));
+        }
         Some(acl)
     }
 
     /// Converts `allow-transfer`, `also-notify` and `notify` to zone options.
     fn transfer_options(&self, zone: &Statement, notes: &mut Vec<String>) -> ZoneUpdate {
         let acl = self.acl(zone, "allow-transfer", notes);
-        notes.extend(acl.is_none().then(|| {
-            "nobody may transfer it until you list its secondaries with `hearth dns zone update`".to_owned()
-        }));
-        let list = self
-            .setting(zone, "also-notify")
-            .filter(|_| self.is_enabled(zone, "notify") != Some(false));
-        let read_servers = |list| {
-            read_server_list(&self.definitions, list)
-                .inspect_err(|error| notes.push(format!("not imported: also-notify, because {error}")))
-                .ok()
-        };
-        let mut options = ZoneUpdate::default();
-        if let Some((notify, key)) = list.and_then(read_servers) {
-            options.notify = Some(notify);
-            options.notify_key = key;
+        if acl.is_none() {
+            notes.push(
+                "nobody may transfer it until you list its secondaries with `hearth dns zone update`"
+                    .to_owned(),
+            );
         }
-        (options.allow_transfer, options.transfer_keys) = acl.map(|acl| (acl.networks, acl.keys)).unzip();
-        options.notify_nameservers = Some(
-            match self
-                .setting(zone, "notify")
-                .map(|notify| notify.word(1).to_lowercase())
-                .as_deref()
-            {
-                Some("primary-only" | "master-only") => zone.get("primaries masters").is_none(),
-                other => matches!(other, None | Some("yes" | "true" | "1")),
-            },
-        );
+        let mut options = ZoneUpdate::default();
+        if let Some(acl) = acl {
+            options.allow_transfer = Some(acl.networks);
+            options.transfer_keys = Some(acl.keys);
+        }
+
+        if self.is_enabled(zone, "notify") != Some(false)
+            && let Some(list) = self.setting(zone, "also-notify")
+        {
+            match read_server_list(&self.definitions, list) {
+                Ok((servers, key)) => {
+                    options.notify = Some(servers);
+                    options.notify_key = key;
+                }
+                Err(error) => notes.push(format!("not imported: also-notify, because {error}")),
+            }
+        }
+        let notify_mode = self
+            .setting(zone, "notify")
+            .map(|notify| notify.word(1).to_lowercase());
+        options.notify_nameservers = Some(match notify_mode.as_deref() {
+            Some("primary-only" | "master-only") => zone.get("primaries masters").is_none(),
+            other => matches!(other, None | Some("yes" | "true" | "1")),
+        });
         options
     }
 
@@ -281,18 +315,22 @@ impl Bind {
     fn update_keys(&self, zone: &Statement, name: &DnsName, notes: &mut Vec<String>) -> Result<Vec<String>> {
         let Some(policy) = zone.get("update-policy") else {
             let acl = self.acl(zone, "allow-update", notes).unwrap_or_default();
-            notes.extend((!acl.networks.is_empty()).then(|| {
-                "not imported: the addresses in allow-update, because updates need a key".to_owned()
-            }));
+            if !acl.networks.is_empty() {
+                notes.push(
+                    "not imported: the addresses in allow-update, because updates need a key".to_owned(),
+                );
+            }
             return Ok(acl.keys);
         };
         let mut keys = Vec::new();
         let has_deny_rule = policy.get("deny").is_some();
-        for rule in policy
-            .block
-            .iter()
-            .chain(policy.block.is_empty().then_some(policy))
-        {
+        // `update-policy local;` has no block, and is reported as one rule.
+        let rules = if policy.block.is_empty() {
+            std::slice::from_ref(policy)
+        } else {
+            &policy.block
+        };
+        for rule in rules {
             let text = rule.words.join(" ").to_lowercase();
             let covers_zone = match Vec::from_iter(text.split(' '))[..] {
                 ["grant", _, "zonesub", "any"] => true,
@@ -324,29 +362,27 @@ impl Bind {
             files::read_with_root(self.paths.root.as_deref(), &file, Some(&self.paths.directory))?;
         let apex = journal::read_apex(name, &records).with_context(|| format!("`{}`", file.display()))?;
         ensure!(apex.soa.is_some(), "`{}` has no SOA record", file.display());
-        journal::check(
-            &zone
-                .get("journal")
-                .map_or_else(|| journal::with_suffix(&file, ".jnl"), path),
-            name,
-            &records,
-        )?;
+        let journal_file = match zone.get("journal") {
+            Some(statement) => path(statement),
+            None => journal::with_suffix(&file, ".jnl"),
+        };
+        journal::check(&journal_file, name, &records)?;
+
+        // Determine whether the zone is signed, either by BIND or in its file.
         let apex_rrset = |rtype| apex.names.get(name)?.iter().find(|rrset| rrset.rtype() == rtype);
         let is_managed = ["dnssec-policy", "auto-dnssec"]
             .into_iter()
             .any(|rule| self.is_enabled(zone, rule) == Some(true));
-        let served_serial = journal::signed_serial(&file)?.or(apex
-            .soa
-            .as_ref()
-            .and_then(flashdns_core::serial::of_soa)
-            .filter(|_| apex_rrset(Rtype::DNSKEY).is_some()));
+        let mut served_serial = journal::signed_serial(&file)?;
+        if served_serial.is_none() && apex_rrset(Rtype::DNSKEY).is_some() {
+            served_serial = apex.soa.as_ref().and_then(flashdns_core::serial::of_soa);
+        }
         let is_being_unsigned = self
             .setting(zone, "dnssec-policy")
             .is_some_and(|policy| policy.word(1) == "insecure");
-        notes.extend(
-            is_being_unsigned
-                .then(|| "BIND is unsigning it; check that the parent zone has no DS".to_owned()),
-        );
+        if is_being_unsigned {
+            notes.push("BIND is unsigning it; check that the parent zone has no DS".to_owned());
+        }
         if (is_being_unsigned || !is_managed) && apex_rrset(Rtype::DNSKEY).is_none() {
             return Ok(SourceContents::Primary {
                 records,
@@ -354,6 +390,7 @@ impl Bind {
                 served_serial,
             });
         }
+        // The zone is signed, so find its keys and its kind of denial.
         let mut directories = vec![
             self.setting(zone, "key-directory")
                 .map_or_else(|| self.paths.directory.clone(), path),
@@ -370,7 +407,9 @@ impl Bind {
         let uses_nsec3 = apex_rrset(Rtype::NSEC3PARAM).is_some()
             || policy.is_some_and(|policy| policy.get("nsec3param").is_some())
             || self.is_enabled(zone, "auto-dnssec") == Some(true);
-        notes.extend(policy.map(|_| "not imported: the key lifetimes of its dnssec-policy".to_owned()));
+        if policy.is_some() {
+            notes.push("not imported: the key lifetimes of its dnssec-policy".to_owned());
+        }
         let denial = Denial::new(if uses_nsec3 {
             DenialMode::Nsec3
         } else {

@@ -24,13 +24,13 @@ pub(super) struct Acl {
 /// Returns the elements of a list in reverse order, to be popped from a stack. Elements from `none` onwards
 /// are dropped, because BIND reads `none` as `!any` and never reaches them.
 fn reversed_elements(list: &Statement) -> Vec<&Statement> {
-    list.block
-        .split(|element| element.has_keyword("none"))
-        .next()
-        .into_iter()
-        .flatten()
-        .rev()
-        .collect()
+    let mut reachable: Vec<_> = list
+        .block
+        .iter()
+        .take_while(|element| !element.has_keyword("none"))
+        .collect();
+    reachable.reverse();
+    reachable
 }
 
 impl Acl {
@@ -75,6 +75,7 @@ pub(super) fn read_server_list(
     list: &Statement,
 ) -> Result<(Vec<String>, Option<String>)> {
     let mut entries = Vec::<(String, Option<String>)>::new();
+    // Each element to expand comes with the port and key that it inherits from the enclosing lists.
     let mut pending = vec![(list, "53", None)];
     for _ in 0..MAX_ELEMENTS {
         let Some((element, port, key)) = pending.pop() else {
@@ -99,7 +100,9 @@ pub(super) fn read_server_list(
                 SocketAddr::new(address, port.parse().context("invalid port")?).to_string(),
                 key,
             );
-            entries.extend(Some(server).filter(|server| !entries.contains(server)));
+            if !entries.contains(&server) {
+                entries.push(server);
+            }
         } else if element.block.is_empty() && !std::ptr::eq(element, list) {
             let named_list = config.find_named("primaries masters remote-servers", word);
             pending.push((
@@ -122,7 +125,8 @@ fn server_key(config: &Statement, address: IpAddr) -> Option<&str> {
             .contains(&address)
             .then_some((std::cmp::Reverse(network.prefix_len()), server))
     });
-    let keys = matches.min_by_key(|(length, _)| *length)?.1.get("keys")?;
+    let (_, most_specific) = matches.min_by_key(|(length, _)| *length)?;
+    let keys = most_specific.get("keys")?;
     Some(keys.block.first().map_or(keys.word(1), |key| key.word(0)))
 }
 

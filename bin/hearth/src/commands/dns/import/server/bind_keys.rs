@@ -18,20 +18,19 @@ fn key_files_in(directory: &Path, zone: &DnsName) -> Result<Vec<(u16, PathBuf)>>
         .with_context(|| format!("cannot list `{}`", directory.display()))?
     {
         let path = entry?.path();
-        let tag = || {
-            path.file_name()?
-                .to_str()?
-                .strip_prefix(&prefix)?
-                .strip_suffix(".key")?
-                .split_once('+')?
-                .1
-                .parse()
-                .ok()
-        };
-        files.extend(tag().map(|tag| (tag, path)));
+        if let Some(tag) = key_tag(&path, &prefix) {
+            files.push((tag, path));
+        }
     }
     files.sort();
     Ok(files)
+}
+
+/// Extracts the tag from a file name of the form `KZONE+ALGORITHM+TAG.key`. `prefix` is `KZONE+`.
+fn key_tag(path: &Path, prefix: &str) -> Option<u16> {
+    let name = path.file_name()?.to_str()?;
+    let (_algorithm, tag) = name.strip_prefix(prefix)?.strip_suffix(".key")?.split_once('+')?;
+    tag.parse().ok()
 }
 
 /// Returns whether BIND currently publishes the key. BIND also has files for keys that it has removed from
@@ -82,7 +81,7 @@ pub(super) fn find_published_keys(
                 .iter()
                 .position(|dnskey| keys::tag(dnskey) == tag)
                 .map(|index| unmatched_dnskeys.remove(index));
-            if matched_dnskey.is_some() || is_managed && is_published(&path)? {
+            if matched_dnskey.is_some() || (is_managed && is_published(&path)?) {
                 paths.push(path);
             }
         }

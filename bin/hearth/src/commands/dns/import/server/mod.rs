@@ -45,6 +45,16 @@ enum SourceContents {
     Secondary(Box<CreateZone>),
 }
 
+impl SourceContents {
+    fn kind(&self) -> &'static str {
+        match self {
+            Self::Primary { signing: None, .. } => "primary",
+            Self::Primary { .. } => "signed primary",
+            Self::Secondary(_) => "secondary",
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum Outcome {
@@ -127,7 +137,8 @@ fn referenced_key_names(
         .collect()
 }
 
-pub(crate) async fn run(env: &Env, args: &ImportServerArgs) -> Result<()> {
+/// Opens the old server, and returns it with the zones to import, in order.
+async fn open_source(args: &ImportServerArgs) -> Result<(SourceServer, Vec<DnsName>)> {
     let (source, mut names) =
         if let Some((url, key_file)) = args.powerdns.as_ref().zip(args.api_key_file.as_ref()) {
             let server = powerdns::PowerDns::open(url, key_file).await?;
@@ -149,6 +160,11 @@ pub(crate) async fn run(env: &Env, args: &ImportServerArgs) -> Result<()> {
     names.retain(|name| args.zones.is_empty() || args.zones.contains(name));
     // Parents come before their children.
     names.sort_by_cached_key(|name| (name.labels().count(), name.to_string()));
+    Ok((source, names))
+}
+
+pub(crate) async fn run(env: &Env, args: &ImportServerArgs) -> Result<()> {
+    let (source, names) = open_source(args).await?;
     let mut target = Target::open(env, args).await?;
     let mut reports = Vec::new();
     for name in &names {
@@ -158,22 +174,18 @@ pub(crate) async fn run(env: &Env, args: &ImportServerArgs) -> Result<()> {
             SourceServer::Bind(server) => server.read_zone(name, &mut notes),
             SourceServer::PowerDns(server) => server.read_zone(name, &mut notes).await,
         };
-        let zone_kind = match source_zone
-            .as_ref()
-            .ok()
-            .and_then(|zone| Some(&zone.as_ref()?.contents))
-        {
-            Some(SourceContents::Primary { signing: None, .. }) => "primary",
-            Some(SourceContents::Primary { .. }) => "signed primary",
-            Some(SourceContents::Secondary(_)) => "secondary",
-            None => "",
+        let zone_kind = match &source_zone {
+            Ok(Some(source_zone)) => source_zone.contents.kind(),
+            Ok(None) | Err(_) => "",
         };
         let imported = match source_zone {
             Ok(Some(source_zone)) => target.import(&name.to_string(), source_zone, &mut notes).await,
-            other => other.map(|_| Outcome::Skipped),
+            Ok(None) => Ok(Outcome::Skipped),
+            Err(error) => Err(error),
         };
         let result = match imported {
             Ok(result) => result,
+            // These errors would repeat for every remaining zone.
             Err(error)
                 if matches!(
                     kind(&error),
@@ -189,7 +201,9 @@ pub(crate) async fn run(env: &Env, args: &ImportServerArgs) -> Result<()> {
             }
         };
         if env.out.format == Format::Table {
-            notes.iter().for_each(|text| note(format!("{zone}: {text}")));
+            for text in &notes {
+                note(format!("{zone}: {text}"));
+            }
         }
         reports.push(ZoneReport {
             zone,

@@ -14,6 +14,7 @@ const MAX_TOTAL_BYTES: usize = 32 << 20;
 const MIN_FILE_BYTES: usize = 512;
 /// Maximum nesting depth, counting both blocks and included files.
 const MAX_DEPTH: usize = 32;
+const DOS_END_OF_FILE: char = '\x1a';
 
 /// One statement: its words, and the statements nested in its braces.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -36,14 +37,11 @@ impl Statement {
 
     /// Returns the word that follows `keyword`.
     pub(super) fn word_after(&self, keyword: &str) -> Option<&str> {
-        Some(
-            self.word(
-                1 + self
-                    .words
-                    .iter()
-                    .position(|word| word.eq_ignore_ascii_case(keyword))?,
-            ),
-        )
+        let position = self
+            .words
+            .iter()
+            .position(|word| word.eq_ignore_ascii_case(keyword))?;
+        Some(self.word(position + 1))
     }
 
     /// Returns the nested statements that start with one of `keywords`.
@@ -76,7 +74,8 @@ enum Token<'t> {
 /// Consumes the next token of `rest`, skipping whitespace and comments.
 fn next_token<'t>(rest: &mut &'t str) -> Result<Option<Token<'t>>> {
     loop {
-        *rest = rest.trim_start_matches(|c: char| c.is_whitespace() || c == hearth_text::BOM || c == '\x1a');
+        *rest = rest
+            .trim_start_matches(|c: char| c.is_whitespace() || c == hearth_text::BOM || c == DOS_END_OF_FILE);
         if rest.starts_with('#') || rest.starts_with("//") {
             *rest = rest.trim_start_matches(|c| c != '\n');
         } else if let Some(comment) = rest.strip_prefix("/*") {
@@ -106,10 +105,11 @@ fn next_token<'t>(rest: &mut &'t str) -> Result<Option<Token<'t>>> {
                     || "{};\"#!".contains(c)
                     || matches!(text.get(index..index + 2), Some("//" | "/*"))
             };
-            let word = &text[..text
+            let end = text
                 .char_indices()
                 .find(ends_word)
-                .map_or(text.len(), |(index, _)| index)];
+                .map_or(text.len(), |(index, _)| index);
+            let word = &text[..end];
             ensure!(
                 word.is_ascii(),
                 "a word has a typographic quote or another character that is not ASCII; type it again"
@@ -158,6 +158,16 @@ pub(super) fn read(file: &Path, root: Option<PathBuf>) -> Result<(Statement, Pat
     ))
 }
 
+/// Returns whether only `;` may follow the block of `statement`. Others, such as `inet` in `controls`, have
+/// several blocks with words between them.
+fn ends_with_its_block(statement: &Statement, parent: &str) -> bool {
+    let is_top_level = parent.is_empty();
+    let is_zone_option = parent.eq_ignore_ascii_case("zone");
+    let is_definition_in_view = statement.has_keyword("zone key") && parent.eq_ignore_ascii_case("view");
+    let is_access_rule = statement.word(0).starts_with("allow-");
+    is_top_level || is_zone_option || is_definition_in_view || is_access_rule
+}
+
 impl Reader {
     fn read_file(&mut self, path: &Path, depth: usize, parent: &str) -> Result<Vec<Statement>> {
         let text = text_file::read_lossy("configuration file", path, MAX_TOTAL_BYTES as u64)?;
@@ -180,8 +190,10 @@ impl Reader {
         let path = self.paths.resolve(name);
         let files: Vec<_> = if name.contains(['*', '?', '[']) {
             glob::glob(&path.to_string_lossy())?.collect::<Result<_, _>>()?
+        } else if path.try_exists()? {
+            vec![path.clone()]
         } else {
-            Vec::from_iter(path.try_exists()?.then(|| path.clone()))
+            vec![]
         };
         ensure!(
             !files.is_empty(),
@@ -214,13 +226,7 @@ impl Reader {
         loop {
             match next_token(rest)? {
                 // Without this check, a missing semicolon would merge two zones or two access rules.
-                Some(Token::Word(_))
-                    if has_block
-                        && (parent.is_empty()
-                            || parent.eq_ignore_ascii_case("zone")
-                            || current.has_keyword("zone key") && parent.eq_ignore_ascii_case("view")
-                            || current.word(0).starts_with("allow-")) =>
-                {
+                Some(Token::Word(_)) if has_block && ends_with_its_block(&current, parent) => {
                     bail!("`;` is missing")
                 }
                 Some(Token::Word(word)) => current.words.push(word.to_owned()),
@@ -237,9 +243,9 @@ impl Reader {
                 Some(Token::Punctuation(';')) => {
                     let statement = std::mem::take(&mut current);
                     let takes_one_word = statement.has_keyword("include directory")
-                        || statement.has_keyword("type file") && parent.eq_ignore_ascii_case("zone");
+                        || (statement.has_keyword("type file") && parent.eq_ignore_ascii_case("zone"));
                     ensure!(
-                        !takes_one_word || statement.words.len() == 2 && !has_block,
+                        !takes_one_word || (statement.words.len() == 2 && !has_block),
                         "`;` or a value is missing"
                     );
                     if statement.has_keyword("directory") && parent.eq_ignore_ascii_case("options") {

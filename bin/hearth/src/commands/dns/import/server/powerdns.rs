@@ -115,6 +115,10 @@ fn server_address(text: &str) -> Result<String> {
         .to_string())
 }
 
+fn server_addresses(texts: &[String]) -> Result<Vec<String>> {
+    texts.iter().map(|text| server_address(text)).collect()
+}
+
 impl PowerDns {
     pub(super) async fn open(url: &Url, key_file: &Path) -> Result<Self> {
         let prefix = url
@@ -234,26 +238,18 @@ impl PowerDns {
             }
             ("slave" | "secondary" | "consumer", _) => {
                 let mut secondary = CreateZone::primary(name.to_string(), None);
-                secondary.primaries = Some(
-                    details
-                        .masters
-                        .iter()
-                        .map(|text| server_address(text))
-                        .collect::<Result<_>>()?,
-                );
-                secondary.key = metadata
-                    .remove("AXFR-MASTER-TSIG")
-                    .unwrap_or_default()
-                    .first()
-                    .map(|name| normalize_key_name(name))
-                    .transpose()?;
+                secondary.primaries = Some(server_addresses(&details.masters)?);
+                let key_names = metadata.remove("AXFR-MASTER-TSIG").unwrap_or_default();
+                if let Some(key_name) = key_names.first() {
+                    secondary.key = Some(normalize_key_name(key_name)?);
+                }
                 secondary.catalog = kind == "consumer";
                 SourceContents::Secondary(Box::new(secondary))
             }
             ("native" | "master" | "primary", _) => {
-                notes.extend(
-                    catalog.map(|catalog| format!("not imported: its membership in the catalog `{catalog}`")),
-                );
+                if let Some(catalog) = catalog {
+                    notes.push(format!("not imported: its membership in the catalog `{catalog}`"));
+                }
                 let mode = if metadata.contains_key("NSEC3PARAM") {
                     DenialMode::Nsec3
                 } else {
@@ -306,7 +302,9 @@ impl PowerDns {
                     .privatekey;
             }
             key.dnskey = Some(cryptokey.dnskey);
-            keys.extend((cryptokey.published != Some(false)).then_some(key));
+            if cryptokey.published != Some(false) {
+                keys.push(key);
+            }
         }
         ensure!(
             keys.iter().any(|key| key.private_key.is_some()),
@@ -322,6 +320,7 @@ impl PowerDns {
         is_primary: bool,
         notes: &mut Vec<String>,
     ) -> Result<ZoneUpdate> {
+        // Combines one kind of metadata with the server-wide setting for it, whose name is empty if there is none.
         let mut take_values =
             |kind, setting| [metadata.remove(kind).unwrap_or_default(), self.setting(setting)].concat();
         let normalize_keys = |names: Vec<String>| {
@@ -335,16 +334,17 @@ impl PowerDns {
         // Drop PowerDNS's default entries, which refer to its own host.
         sources.retain(|source| !["127.0.0.0/8", "::1"].contains(&source.as_str()));
         if self.is_enabled("disable-axfr") {
-            (sources, transfer_keys) = Default::default();
+            sources.clear();
+            transfer_keys.clear();
         }
         // Omitting only a negated entry would widen access, so a list that contains one is omitted entirely.
         let has_negation = sources.iter().any(|source| source.starts_with('!'));
         let (importable, omitted): (Vec<_>, Vec<_>) = sources
             .into_iter()
             .partition(|source| !has_negation && normalize_network(source).is_some());
-        notes.extend(
-            (!omitted.is_empty()).then(|| format!("not imported: transfers to {}", omitted.join(", "))),
-        );
+        if !omitted.is_empty() {
+            notes.push(format!("not imported: transfers to {}", omitted.join(", ")));
+        }
         let mut options = ZoneUpdate::default();
         options.allow_transfer = Some(
             importable
@@ -352,18 +352,15 @@ impl PowerDns {
                 .filter_map(|source| normalize_network(source))
                 .collect(),
         );
-        options.notify = Some(
-            take_values("ALSO-NOTIFY", "also-notify")
-                .iter()
-                .map(|text| server_address(text))
-                .collect::<Result<_>>()?,
-        );
-        options.notify_key = transfer_keys
-            .first()
-            .filter(|_| self.is_enabled("send-signed-notify"))
-            .cloned();
+        options.notify = Some(server_addresses(&take_values("ALSO-NOTIFY", "also-notify"))?);
+        if self.is_enabled("send-signed-notify") {
+            options.notify_key = transfer_keys.first().cloned();
+        }
         options.transfer_keys = Some(transfer_keys);
-        options.update_keys = is_primary.then(Vec::new);
+        // Dynamic updates are imported only if they require a key.
+        if is_primary {
+            options.update_keys = Some(Vec::new());
+        }
         if is_primary && self.is_enabled("dnsupdate") {
             let sources = take_values("ALLOW-DNSUPDATE-FROM", "allow-dnsupdate-from");
             let names = take_values("TSIG-ALLOW-DNSUPDATE", "");
@@ -381,11 +378,20 @@ impl PowerDns {
                 .into_keys()
                 .filter(|kind| !AUTOMATIC_METADATA_KINDS.contains(&kind.as_str())),
         );
-        notes.extend(
-            (!unhandled_kinds.is_empty()).then(|| format!("not imported: {}", unhandled_kinds.join(", "))),
-        );
+        if !unhandled_kinds.is_empty() {
+            notes.push(format!("not imported: {}", unhandled_kinds.join(", ")));
+        }
         Ok(options)
     }
+}
+
+/// Parses and reformats a record, so that its name or data cannot be interpreted as zone file syntax.
+fn zone_file_line(set: &RrSet, record: &Record) -> Result<String> {
+    let rtype = flashdns_core::text::parse_type(&set.r#type)?;
+    let rdata = flashdns_core::text::parse_rdata(rtype, &record.content)?;
+    let data = flashdns_core::text::format_rdata(rtype, &rdata);
+    let name: DnsName = set.name.parse()?;
+    Ok(format!("{name} {} {} {data}", set.ttl, set.r#type))
 }
 
 /// Renders the enabled records of `rrsets` as a zone file.
@@ -403,34 +409,19 @@ fn zone_file(rrsets: &[RrSet], notes: &mut Vec<String>) -> Result<ImportZone> {
         comments += set.comments.len();
         disabled += set.records.iter().filter(|record| record.disabled).count();
         for record in set.records.iter().filter(|record| !record.disabled) {
-            // Parse and reformat each record, so that its name or data cannot be interpreted as zone file
-            // syntax.
-            let line = || -> Result<_> {
-                let rtype = flashdns_core::text::parse_type(&set.r#type)?;
-                let data = flashdns_core::text::format_rdata(
-                    rtype,
-                    &flashdns_core::text::parse_rdata(rtype, &record.content)?,
-                );
-                Ok(format!(
-                    "{} {} {} {data}",
-                    set.name.parse::<DnsName>()?,
-                    set.ttl,
-                    set.r#type
-                ))
-            };
-            writeln!(
-                import.file,
-                "{}",
-                line().with_context(|| format!(
+            let line = zone_file_line(set, record).with_context(|| {
+                format!(
                     "cannot read `{}`; `hearth dns zone import --axfr` takes generated values",
                     set.name
-                ))?
-            )?;
+                )
+            })?;
+            writeln!(import.file, "{line}")?;
         }
     }
-    notes.extend(
-        (disabled + comments > 0)
-            .then(|| format!("not imported: {disabled} disabled records and {comments} comments")),
-    );
+    if disabled + comments > 0 {
+        notes.push(format!(
+            "not imported: {disabled} disabled records and {comments} comments"
+        ));
+    }
     Ok(import)
 }

@@ -57,6 +57,7 @@ fn has_same_signing_config(status: &DnssecStatus, keys: &[ImportedKey], denial: 
         .iter()
         .filter(|key| key.private_key.is_some())
         .filter_map(|key| key.dnskey.as_deref());
+    // The DNSKEY data of a KSK begins with the flags 257 and the protocol 3.
     let mut ksks = signing_dnskeys.filter(|text| text.contains("257 3 "));
     status.denial.mode == denial.mode
         && ksks.all(|text| {
@@ -76,7 +77,7 @@ impl<'a> Target<'a> {
         zones.sort_by_key(|zone| zone.id == zone.name);
         Ok(Self {
             existing: zones.into_iter().map(|zone| (zone.name.clone(), zone)).collect(),
-            project: env.context.project(env.global.project.as_ref())?,
+            project: env.project()?,
             client_renewed_at: Instant::now(),
             handled_keys: BTreeSet::new(),
             env,
@@ -114,7 +115,7 @@ impl<'a> Target<'a> {
         match &mut zone.contents {
             SourceContents::Primary { records, .. } => self.add_records(name, records, notes).await?,
             SourceContents::Secondary(secondary) if existing.is_none() && !self.args.dry_run => {
-                drop(self.client.create_zone_with(secondary).await?)
+                self.client.create_zone_with(secondary).await?;
             }
             SourceContents::Secondary(_) => {}
         }
@@ -123,7 +124,10 @@ impl<'a> Target<'a> {
                 .await
                 .context("the zone lacks DNSSEC keys or options; complete it with --replace")?;
         }
-        Ok(existing.map_or(Outcome::Created, |_| Outcome::Replaced))
+        Ok(match existing {
+            Some(_) => Outcome::Replaced,
+            None => Outcome::Created,
+        })
     }
 
     /// Returns what differs between `existing` and `zone`, or `None` if they match. Fails if `existing` is a
@@ -158,19 +162,21 @@ impl<'a> Target<'a> {
                 if report.added + report.changed + report.removed > 0 {
                     return Ok(Some("records"));
                 }
-                if let Some((keys, denial)) = signing
-                    && !(existing.signed
-                        && has_same_signing_config(
-                            &self.client.dnssec_status(&existing.id).await?,
-                            keys,
-                            denial,
-                        ))
-                {
-                    return Ok(Some("DNSSEC keys"));
+                if let Some((keys, denial)) = signing {
+                    if !existing.signed {
+                        return Ok(Some("DNSSEC keys"));
+                    }
+                    let status = self.client.dnssec_status(&existing.id).await?;
+                    if !has_same_signing_config(&status, keys, denial) {
+                        return Ok(Some("DNSSEC keys"));
+                    }
                 }
             }
         }
-        Ok((!has_options(existing, &zone.options)).then_some("options"))
+        if !has_options(existing, &zone.options) {
+            return Ok(Some("options"));
+        }
+        Ok(None)
     }
 
     async fn add_key(&mut self, key: &CreateKey) -> Result<()> {
