@@ -1,8 +1,8 @@
 //! Backup options: excluded volumes, downloads, restoring one VM from a cluster backup, schedules for
 //! snapshots and databases, and preserving a guest's identity.
 //!
-//! Covers: plasmavmc-backups, hearth-backup, plasmavmc-store::backups, hearth::backup, hearth::vm_backup,
-//! hearth::backup_chain, plasmavmc-agent::transfer, plasmavmc-hypervisor::export
+//! Covers: plasmavmc-backups, hearth-backup, plasmavmc-store::backups, hearth::backup, hearth::local_backup,
+//! plasmavmc-agent::transfer, plasmavmc-hypervisor::export
 
 use std::fs;
 

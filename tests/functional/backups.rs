@@ -1,7 +1,7 @@
 //! `hearth backup` and `hearth vm restore` with a real guest, as docs/guides/backups.md describes them.
 //!
 //! Covers: plasmavmc-backups, hearth-backup, plasmavmc-agent::transfer, plasmavmc-hypervisor::export,
-//! plasmavmc-store::backups, hearth::backup, hearth::vm_backup
+//! plasmavmc-store::backups, hearth::backup, hearth::local_backup
 
 use std::fs;
 

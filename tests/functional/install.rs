@@ -1,6 +1,7 @@
 //! A system boots from an ISO image under UEFI with Secure Boot and a TPM, installs itself on an empty disk, and boots from that.
 //!
-//! Covers: plasmavmc-hypervisor::kvm, plasmavmc-vms::cdrom, plasmavmc-vms::media, hearth::cdrom
+//! Covers: plasmavmc-hypervisor::kvm, plasmavmc-vms::cdrom, plasmavmc-vms::media, hearth::cdrom,
+//! hearth::vm::show, hearth::vm::hardware
 
 use std::fs;
 

@@ -1,7 +1,7 @@
 //! Tests a compute node with real KVM, vhost-net and cgroups. The node is an emulated machine, so the test's
 //! host needs none of them.
 //!
-//! Covers: plasmavmc-hypervisor::kvm, plasmavmc-agent::capacity
+//! Covers: plasmavmc-hypervisor::kvm, plasmavmc-agent::capacity, hearth::vm::hardware, hearth::vm::settings
 
 mod node;
 mod passthrough;

@@ -1,7 +1,7 @@
 //! A machine with blank disks boots from the network, is discovered, approved and installed, boots from its
 //! disk, and joins the cluster.
 //!
-//! Covers: kindling-installer, kindling-server::metal, kindling-client, hearth::metal, hearth::metal_layout
+//! Covers: kindling-installer, kindling-server::metal, kindling-client, hearth::metal
 
 use anyhow::{Result, ensure};
 use hearth_tests::machines::{Machine, Machines};

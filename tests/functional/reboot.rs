@@ -1,7 +1,7 @@
 //! Guests shut down cleanly with their node, and restart in their configured order.
 //!
 //! Covers: plasmavmc-agent::shutdown, plasmavmc-agent::start_order, plasmavmc-store::shutdown, hearth::down,
-//! hearth::stop_guests
+//! hearth::stop_guests, hearth::vm::settings
 
 use std::fs;
 

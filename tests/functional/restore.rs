@@ -2,7 +2,7 @@
 //! are newer than the backup.
 //!
 //! Covers: chainfire-server::offline, plasmavmc-backups, flaredb-pd, plasmavmc-store::recovery, plasmavmc-vms::jobs,
-//! plasmavmc-vms::orphan, plasmavmc-vms::adopt, hearth::chainfire, hearth::orphan, hearth::db_backup
+//! plasmavmc-vms::orphan, plasmavmc-vms::adopt, hearth::chainfire, hearth::orphan, hearth::db::backup
 
 use std::fs;
 

@@ -1,7 +1,7 @@
 //! Snapshots, rollbacks and clones of a real guest, while its agent crashes and its QEMU is killed.
 //!
 //! Covers: plasmavmc-hypervisor::layers, plasmavmc-vms::snapshot, plasmavmc-vms::clone, plasmavmc-store::snapshot,
-//! hearth::vm_snapshot
+//! hearth::vm::snapshot
 
 use std::fs;
 use std::path::PathBuf;

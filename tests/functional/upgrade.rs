@@ -1,7 +1,7 @@
 //! Tests `hearth cluster upgrade` and `hearth cluster rollback` with builds that fail, on one machine and on
 //! three.
 //!
-//! Covers: kindling-server::release, hearthd::supervise, hearth::upgrade
+//! Covers: kindling-server::release, hearthd::supervise, hearth::upgrade, hearth::metal::os, hearth::os_image
 
 use std::fs;
 use std::path::PathBuf;

@@ -1,7 +1,8 @@
 //! Resizes, renames, migrates and reboots a real guest, and moves it while it is stopped, with agents
 //! crashing at fail points.
 //!
-//! Covers: plasmavmc-vms::update, plasmavmc-vms::resize, plasmavmc-store::update, hearth::vm_update
+//! Covers: plasmavmc-vms::update, plasmavmc-vms::resize, plasmavmc-store::update, hearth::vm::update,
+//! hearth::vm::show, hearth::vm::settings
 
 use std::fs;
 use std::path::PathBuf;

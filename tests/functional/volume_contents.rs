@@ -2,7 +2,7 @@
 //! fail points.
 //!
 //! Covers: plasmavmc-agent::transfer, plasmavmc-vms::volume_contents, plasmavmc-vms::image_create,
-//! hearth::volume_contents
+//! hearth::volume::contents
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};

@@ -2,7 +2,7 @@
 //!
 //! Covers: iam-app, iam-server, iam-authn, iam-authz, iam-client, flaredb-gateway, flaredb-server, flaredb-pd,
 //! kindling-server, plasmavmc-server::http, hearth::iam, hearth::authorization,
-//! hearth::databases, hearth::db, hearth::audit
+//! hearth::databases, hearth::db, hearth::audit, hearth::cli::monitoring
 
 use std::time::Duration;
 use std::{fs, thread};

@@ -40,6 +40,10 @@ pub(crate) fn fail(kind: ErrorKind, message: impl Into<String>, hint: impl Into<
     })
 }
 
+pub(crate) fn invalid_argument(message: impl Into<String>, hint: &str) -> anyhow::Error {
+    fail(ErrorKind::InvalidArgument, message, hint)
+}
+
 /// The user pressed Ctrl-C. Requests that were already sent continue on the servers.
 #[derive(Debug)]
 struct Interrupted;

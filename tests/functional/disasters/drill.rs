@@ -1,6 +1,6 @@
 //! Tests restoring a cluster backup while the original cluster is still running on the same network.
 //!
-//! Covers: plasmavmc-backups, hearth-service, hearth-node, hearth::cluster_restore
+//! Covers: plasmavmc-backups, hearth-service, hearth-node, hearth::cluster::restore
 
 use std::fs;
 

@@ -1,7 +1,7 @@
 //! Tests restoring a cluster when only its backup and the passphrase survive.
 //!
 //! Covers: plasmavmc-backups, hearth-backup, chainfire-server::offline, flaredb-client, plasmavmc-store::recovery,
-//! hearth::cluster_restore, hearth::cluster_backup, hearth::backup::cluster
+//! hearth::cluster::restore, hearth::cluster::backup
 
 use std::fs;
 

@@ -1,7 +1,7 @@
 //! Tests escalating failures in one cluster: machines change address, one machine is lost, then a majority,
 //! then every database replica.
 //!
-//! Covers: kindling-server, chainfire-server::offline, flaredb-pd, hearth::db_recover
+//! Covers: kindling-server, chainfire-server::offline, flaredb-pd, hearth::db::recover
 
 use std::fs;
 

@@ -2,7 +2,7 @@
 //! functions in `replacement.sh`.
 //!
 //! Covers: kindling-server, kindling-client, hearth-node, plasmavmc-vms::node, plasmavmc-vms::orphan, plasmavmc-vms::adopt,
-//! hearth::orphan, hearth::node_remove
+//! hearth::orphan, hearth::node::remove
 
 use anyhow::{Context, Result};
 use hearth_tests::machines::{Machine, Machines};

@@ -1,7 +1,7 @@
 //! Tests PCI and USB passthrough on the emulated node's IOMMU.
 //!
 //! Covers: plasmavmc-hypervisor::passthrough, plasmavmc-vms::devices, plasmavmc-vms::device_mappings,
-//! plasmavmc-store::devices, hearth::device
+//! plasmavmc-store::devices, hearth::device, hearth::vm::hardware
 
 use super::*;
 

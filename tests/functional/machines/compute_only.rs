@@ -1,7 +1,8 @@
 //! Tests that a compute-only node can join, run a VM, be upgraded and be lost without ever holding a cluster
 //! secret or a Raft vote.
 //!
-//! Covers: kindling-server, kindling-client, hearth-node, plasmavmc-hub, hearth::join, hearth::node, hearth::upgrade
+//! Covers: kindling-server, kindling-client, hearth-node, plasmavmc-hub, hearth::join, hearth::node, hearth::upgrade,
+//! hearth::metal::os, hearth::os_image
 
 use std::collections::BTreeSet;
 use std::fs;

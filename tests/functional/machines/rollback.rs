@@ -1,6 +1,7 @@
 //! Tests that a cluster can roll back only to the previous release, and only until its upgrade is finalized.
 //!
-//! Covers: feature-tables, kindling-server::release, iam-app::feature_level, iam-client::feature_level, hearth::upgrade
+//! Covers: feature-tables, kindling-server::release, iam-app::feature_level, iam-client::feature_level, hearth::upgrade,
+//! hearth::metal::os, hearth::os_image
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -2,7 +2,7 @@
 //!
 //! Covers: plasmavmc-networks, plasmavmc-dns, plasmavmc-agent::net, plasmavmc-vms::nic, plasmavmc-store::edge,
 //! plasmavmc-store::network, plasmavmc-store::port, plasmavmc-store::security, hearth::network, hearth::edge,
-//! hearth::nic, hearth::security, hearth::network_trace, plasmavmc-agent::volumes,
+//! hearth::nic, hearth::security_group, plasmavmc-agent::volumes,
 //! plasmavmc-agent::volume_reconciler, plasmavmc-vms::volume, plasmavmc-vms::volume_create, plasmavmc-store::volume,
 //! hearth::volume
 

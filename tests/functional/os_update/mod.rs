@@ -1,6 +1,6 @@
 //! Tests OS updates of bare-metal nodes.
 //!
-//! Covers: kindling-server::release, hearth::upgrade, hearth::metal_os
+//! Covers: kindling-server::release, hearth::upgrade, hearth::metal::os, hearth::os_image, hearth::node::maintenance
 
 use std::fs;
 use std::os::unix::fs::FileExt;

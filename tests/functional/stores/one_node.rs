@@ -1,7 +1,7 @@
 //! Tests a single node, which holds the only copy of all data.
 //!
-//! Covers: flaredb-pd, flaredb-server, hearth-node, hearthd::store_check, hearth::missing_data, hearth::db_recover,
-//! hearth::db, hearth::db_backup
+//! Covers: flaredb-pd, flaredb-server, hearth-node, hearthd::store_check, hearth::missing_data, hearth::db::recover,
+//! hearth::db, hearth::db::backup, hearth::cli::monitoring
 
 use std::fs::{self, File};
 use std::io::{self, Read};

@@ -1,6 +1,6 @@
 //! Tests that `hearth node remove` preserves FlareDB's data and replication.
 //!
-//! Covers: flaredb-pd, flaredb-core, kindling-server, hearth::node_remove
+//! Covers: flaredb-pd, flaredb-core, kindling-server, hearth::node::remove
 
 use std::thread;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 //! exported again.
 //!
 //! Covers: plasmavmc-image, plasmavmc-agent::transfer, plasmavmc-vms::vm_import, plasmavmc-vms::vm_export,
-//! hearth::vm_import, hearth::vm_export, hearth::vm_transfer
+//! hearth::vm::import, hearth::vm::export, hearth::vm::transfer, hearth::vm::hardware
 
 use std::path::Path;
 

@@ -33,7 +33,7 @@ const UNSYNCED_WRITERS: &[&str] = &[
     // These write scratch files, or output that a command can regenerate.
     "hearth/src/cluster/tiny_image.rs",
     "hearth/src/commands/dns/import/mod.rs",
-    "hearth/src/commands/upgrade/os_image.rs",
+    "hearth/src/commands/metal/os_image.rs",
     "plasmavmc-agent/src/net/seed.rs",
     "plasmavmc-backups/src/probe.rs",
     "plasmavmc-hypervisor/src/firecracker/disk.rs",

@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use clap::{ArgGroup, Args, Subcommand};
 use hearth_types::Name;
 
-use super::Wait;
-use super::values::{key_value_pair, size};
+use super::listing::Projects;
+use super::values::{self, key_value_pair, size};
+use super::wait::Wait;
 
 #[derive(Subcommand)]
 pub(crate) enum Backup {
@@ -69,7 +70,7 @@ pub(crate) enum Backup {
         #[arg(long)]
         boot: bool,
         /// Time to wait for the guest (default: 300s)
-        #[arg(long, requires = "boot", value_name = "DURATION", value_parser = super::values::duration::<u32>)]
+        #[arg(long, requires = "boot", value_name = "DURATION", value_parser = values::duration::<u32>)]
         boot_timeout: Option<u32>,
         /// Return at once instead of waiting for the result
         #[arg(long)]
@@ -78,7 +79,7 @@ pub(crate) enum Backup {
         #[arg(long, conflicts_with = "no_wait")]
         wait: bool,
         /// Timeout, in seconds or such as 5m
-        #[arg(long, default_value_t = 86_400, value_name = "DURATION", value_parser = super::values::duration::<u64>)]
+        #[arg(long, default_value_t = 86_400, value_name = "DURATION", value_parser = values::duration::<u64>)]
         timeout: u64,
     },
     /// Cancel a backup, verification or restore that has not finished
@@ -310,7 +311,7 @@ pub(crate) enum Schedule {
         options: ScheduleOptions,
     },
     /// List the project's schedules, with their last results and next runs
-    List(super::listing::Projects),
+    List(Projects),
     /// Show a schedule
     Show { name: Name },
     /// Change a schedule; 0 removes a --keep option

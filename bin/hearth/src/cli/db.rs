@@ -1,4 +1,4 @@
-//! Arguments of `hearth db` and `hearth metrics`.
+//! Arguments of `hearth db`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -7,8 +7,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use hearth_types::Name;
 
 use super::quota::{Limit, count_limit, size_limit};
-
-use super::values::{seconds, size};
+use super::values::{self, seconds, size};
 
 #[derive(Subcommand)]
 pub(crate) enum Db {
@@ -23,7 +22,7 @@ pub(crate) enum Db {
         /// The region's number
         region: u64,
         /// Duration; 0 resumes scheduling
-        #[arg(long, default_value_t = 600, value_name = "DURATION", value_parser = super::values::duration::<u32>)]
+        #[arg(long, default_value_t = 600, value_name = "DURATION", value_parser = values::duration::<u32>)]
         seconds: u32,
     },
     /// Give up lost stores, so that the regions without a quorum serve again
@@ -280,13 +279,4 @@ pub(crate) enum DbStore {
         /// Its name or number
         store: String,
     },
-}
-
-#[derive(Args)]
-pub(crate) struct Metrics {
-    /// Metric name; counters are shown as a rate per second
-    pub(crate) name: Option<String>,
-    /// How far back, such as 15m or 2d
-    #[arg(long, default_value = "1h", value_parser = seconds)]
-    pub(crate) since: u64,
 }

@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use clap::{Command, CommandFactory};
 
-use super::Cli;
+use super::{Cli, GLOBAL_OPTIONS_HEADING, listing};
 
 /// The headings of `hearth help`, each with its commands.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
@@ -61,7 +61,7 @@ const ALIASES: [(&str, &str); 2] = [("list", "ls"), ("delete", "rm")];
 
 /// Builds the complete command tree, with aliases, table options and grouped help.
 pub(crate) fn command() -> Command {
-    let command = with_aliases(super::listing::with_table_options(Cli::command()));
+    let command = with_aliases(listing::with_table_options(Cli::command()));
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
     let header = command.get_styles().get_header();
     for (heading, names) in GROUPS {
@@ -77,7 +77,7 @@ pub(crate) fn command() -> Command {
     let _ = write!(
         template,
         "\n{header}{}:{header:#}\n{{options}}{{after-help}}",
-        super::GLOBAL_OPTIONS_HEADING
+        GLOBAL_OPTIONS_HEADING
     );
     command.help_template(template)
 }

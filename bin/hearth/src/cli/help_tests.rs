@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 
 use clap::Command;
 
+use super::GLOBAL_OPTIONS_HEADING;
 use super::help::{GROUPS, command};
+use super::listing::TABLE_OPTIONS_HEADING;
 
 /// Commands that only the `./hearth` script implements, not this binary.
 const SCRIPT_COMMANDS: [&str; 2] = ["build", "metal image"];
@@ -135,9 +137,8 @@ fn write_reference(command: &Command, path: &str, page: &mut String) {
     }
     // Global options are documented once at the root, and table options once at `hearth vm list`.
     let is_documented = |arg: &&clap::Arg| {
-        let is_inherited = arg.get_help_heading() == Some(super::GLOBAL_OPTIONS_HEADING) && path != "hearth";
-        let is_shared =
-            arg.get_help_heading() == Some(super::listing::TABLE_OPTIONS_HEADING) && path != "hearth vm list";
+        let is_inherited = arg.get_help_heading() == Some(GLOBAL_OPTIONS_HEADING) && path != "hearth";
+        let is_shared = arg.get_help_heading() == Some(TABLE_OPTIONS_HEADING) && path != "hearth vm list";
         !arg.is_hide_set() && !is_inherited && !is_shared && arg.get_id() != "help"
     };
     for (row, arg) in command.get_arguments().filter(is_documented).enumerate() {

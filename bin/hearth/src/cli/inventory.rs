@@ -2,6 +2,8 @@
 
 use clap::Args;
 
+use super::listing::Projects;
+
 #[derive(Args)]
 pub(crate) struct Inventory {
     /// Print all groups and hosts (the default)
@@ -11,5 +13,5 @@ pub(crate) struct Inventory {
     #[arg(long, value_name = "HOST")]
     pub(crate) host: Option<String>,
     #[command(flatten)]
-    pub(crate) projects: super::listing::Projects,
+    pub(crate) projects: Projects,
 }

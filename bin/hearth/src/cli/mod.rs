@@ -1,18 +1,13 @@
 //! The command tree. The arguments of each resource are defined in a separate module.
 
 pub(crate) mod backup;
-pub(crate) mod bmc;
-pub(crate) mod bridge;
 pub(crate) mod chainfire;
 pub(crate) mod cluster;
-pub(crate) mod cluster_backup;
 pub(crate) mod config;
 pub(crate) mod context;
 pub(crate) mod db;
 pub(crate) mod device;
 pub(crate) mod dns;
-pub(crate) mod edge;
-mod guest;
 mod help;
 #[cfg(test)]
 mod help_tests;
@@ -21,26 +16,20 @@ pub(crate) mod image;
 pub(crate) mod inventory;
 pub(crate) mod listing;
 pub(crate) mod metal;
-mod metal_layout;
-pub(crate) mod metal_os;
 pub(crate) mod monitoring;
 pub(crate) mod network;
-pub(crate) mod nic;
 pub(crate) mod node;
 pub(crate) mod notification;
+pub(crate) mod op;
 pub(crate) mod orphan;
 pub(crate) mod quota;
-pub(crate) mod selector;
+mod selector;
 pub(crate) mod storage;
 pub(crate) mod trash;
-pub(crate) mod values;
+mod values;
 pub(crate) mod vm;
-pub(crate) mod vm_hardware;
-pub(crate) mod vm_settings;
-pub(crate) mod vm_snapshot;
-pub(crate) mod vm_transfer;
-pub(crate) mod vm_update;
 pub(crate) mod volume;
+pub(crate) mod wait;
 
 use std::path::PathBuf;
 
@@ -48,19 +37,20 @@ use clap::{Args, Parser, Subcommand};
 use hearth_types::Name;
 
 use self::chainfire::Chainfire;
-pub(crate) use self::cluster::*;
-pub(crate) use self::db::*;
-pub(crate) use self::dns::*;
-pub(crate) use self::guest::*;
+use self::cluster::{Cluster, ClusterOptions, Down, Join, Login, Up};
+use self::db::Db;
+use self::dns::Dns;
 pub(crate) use self::help::command;
 use self::iam::{Audit, Iam, Project};
-pub(crate) use self::image::*;
+use self::image::Image;
 use self::metal::Metal;
-pub(crate) use self::network::*;
-pub(crate) use self::node::*;
-pub(crate) use self::quota::*;
-pub(crate) use self::vm::*;
-pub(crate) use self::volume::*;
+use self::monitoring::Metrics;
+use self::network::{Network, SecurityGroup};
+use self::node::{Group, Node};
+use self::op::Op;
+use self::quota::Quota;
+use self::vm::Vm;
+use self::volume::Volume;
 use crate::output::Format;
 
 /// Help heading for the options that every command accepts.
@@ -201,22 +191,22 @@ pub(crate) enum Command {
     Device(device::Device),
     /// Manage bridged networks, which put VMs on a LAN of the hosts
     #[command(subcommand)]
-    Bridge(bridge::Bridge),
+    Bridge(network::bridge::Bridge),
     /// Show or encrypt the tunnels between nodes
     #[command(subcommand)]
-    Overlay(bridge::Overlay),
+    Overlay(network::bridge::Overlay),
     /// Manage pools of external addresses
     #[command(subcommand)]
-    IpPool(edge::IpPool),
+    IpPool(network::edge::IpPool),
     /// Manage floating IPs, external addresses that follow a VM
     #[command(subcommand)]
-    FloatingIp(edge::FloatingIp),
+    FloatingIp(network::edge::FloatingIp),
     /// Forward ports of a floating IP to VMs
     #[command(subcommand)]
-    PortForward(edge::PortForward),
+    PortForward(network::edge::PortForward),
     /// Manage TCP and UDP load balancers
     #[command(subcommand, visible_alias = "lb")]
-    LoadBalancer(edge::LoadBalancer),
+    LoadBalancer(network::edge::LoadBalancer),
     /// Manage security groups (ingress and egress rules)
     #[command(subcommand)]
     SecurityGroup(SecurityGroup),

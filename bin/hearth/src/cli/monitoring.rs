@@ -1,8 +1,8 @@
-//! Arguments of the commands that read logs.
+//! Arguments of `hearth logs` and `hearth metrics`.
 
 use clap::Args;
 
-use super::values;
+use super::values::{self, seconds};
 
 #[derive(Args)]
 pub(crate) struct Logs {
@@ -23,4 +23,13 @@ pub(crate) struct Logs {
     /// Keep printing new lines
     #[arg(short, long)]
     pub(crate) follow: bool,
+}
+
+#[derive(Args)]
+pub(crate) struct Metrics {
+    /// Metric name; counters are shown as a rate per second
+    pub(crate) name: Option<String>,
+    /// How far back, such as 15m or 2d
+    #[arg(long, default_value = "1h", value_parser = seconds)]
+    pub(crate) since: u64,
 }

@@ -3,17 +3,20 @@
 use clap::{Args, Subcommand};
 use hearth_types::Name;
 
-use super::Wait;
+use super::listing::Projects;
+use super::selector::Selector;
 use super::values::{label_change, seconds};
+use super::vm::guest::UsageQuery;
+use super::wait::Wait;
 
 #[derive(Subcommand)]
 pub(crate) enum Node {
     /// List the nodes
-    List(super::selector::Selector),
+    List(Selector),
     /// Show a node
     Show { name: Name },
     /// Show a node's CPU, memory, disk and network usage
-    Metrics(super::UsageQuery),
+    Metrics(UsageQuery),
     /// List storage pools with their allocation and real use
     Pools {
         /// The node (default: all)
@@ -96,7 +99,7 @@ pub(crate) struct JoinRoles {
 #[derive(Subcommand)]
 pub(crate) enum Group {
     /// List the project's placement groups
-    List(super::listing::Projects),
+    List(Projects),
     /// Show a placement group and where its VMs run
     Show { name: Name },
     /// Create a placement group, for `hearth vm create --group NAME`

@@ -4,8 +4,8 @@ use clap::{Args, Subcommand};
 use hearth_types::Name;
 use plasmavmc_client::storage::DiskMove;
 
-use super::Wait;
 use super::values::seconds;
+use super::wait::Wait;
 
 #[derive(Args)]
 pub(crate) struct Destination {

@@ -4,13 +4,15 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use super::Wait;
+use super::listing::Projects;
+use super::storage::Destination;
 use super::values::size;
+use super::wait::Wait;
 
 #[derive(Subcommand)]
 pub(crate) enum Volume {
     /// List the project's volumes
-    List(super::listing::Projects),
+    List(Projects),
     /// Show a volume
     Show { name: String },
     /// Create a volume: empty, or from an image, a volume or a snapshot
@@ -58,7 +60,7 @@ pub(crate) enum Volume {
     Move {
         name: String,
         #[command(flatten)]
-        to: super::storage::Destination,
+        to: Destination,
         /// Node of a detached local volume (default: its present one)
         #[arg(long)]
         node: Option<String>,

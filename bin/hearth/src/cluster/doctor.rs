@@ -18,7 +18,7 @@ use super::host_programs::{self, Necessity};
 use super::init;
 use super::layout::Layout;
 use super::orphans;
-use crate::cli::ClusterOptions;
+use crate::cli::cluster::ClusterOptions;
 use crate::context::Context;
 use crate::failure::fail;
 use crate::host_features;

@@ -10,7 +10,7 @@ use nix::sys::signal::Signal;
 use super::layout::Layout;
 use super::systemd::Units;
 use super::{quorum_hold, stop_guests};
-use crate::cli::Down;
+use crate::cli::cluster::Down;
 use crate::failure::fail;
 use crate::output::{Progress, note};
 use crate::processes::{ProcessHandle, processes_using_dir};

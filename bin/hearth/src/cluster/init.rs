@@ -17,7 +17,7 @@ use hearth_types::ErrorKind;
 use rand::distr::{Alphanumeric, SampleString};
 
 use super::layout::Layout;
-use crate::cli::ClusterOptions;
+use crate::cli::cluster::ClusterOptions;
 use crate::failure::fail;
 
 const DEFAULT_NAME: &str = "node01";

@@ -14,7 +14,7 @@ use hearth_types::ErrorKind;
 
 use super::down;
 use super::layout::Layout;
-use crate::cli::Down;
+use crate::cli::cluster::Down;
 use crate::context::Context;
 use crate::failure::fail;
 use crate::output::note;

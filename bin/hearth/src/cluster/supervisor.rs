@@ -13,7 +13,7 @@ use hearth_types::ErrorKind;
 use super::layout::Layout;
 use super::status::{Prober, ProcessStatus};
 use super::systemd::Units;
-use crate::cli::TOKEN_VARIABLE;
+use crate::cli::cluster::TOKEN_VARIABLE;
 use crate::failure::fail;
 use crate::output::{Progress, note};
 use crate::processes::{ProcessHandle, port_holder};

@@ -18,7 +18,7 @@ use super::missing_data;
 use super::sign_in::{self, DEFAULT_PROJECT, credentials_file};
 use super::supervisor::{self, POLL_INTERVAL, READY_TIMEOUT};
 use super::unit_files::{self, InstallUnits};
-use crate::cli::ClusterOptions;
+use crate::cli::cluster::ClusterOptions;
 use crate::context::Context;
 use crate::failure::fail;
 use crate::output::{Progress, note, print, table};

@@ -23,7 +23,8 @@ use iam_client::wire::{AuditEntry, AuditFilter, AuditState};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::Env;
+use super::env::Env;
+use super::input::text_file;
 use crate::cli::iam::{Audit, AuditList};
 use crate::failure::fail;
 use crate::output::{Row, note, print};
@@ -116,7 +117,7 @@ impl SavedCheckpoint {
     }
 }
 
-pub(crate) async fn list(env: &Env, list: AuditList) -> Result<()> {
+pub(super) async fn list(env: &Env, list: AuditList) -> Result<()> {
     let mut filter = AuditFilter::default();
     filter.actor = list.actor;
     filter.action = list.action;
@@ -158,13 +159,11 @@ pub(crate) async fn list(env: &Env, list: AuditList) -> Result<()> {
     env.out.list(&entries?)
 }
 
-pub(crate) async fn run(env: &Env, command: Audit) -> Result<()> {
+pub(super) async fn run(env: &Env, command: Audit) -> Result<()> {
     match command {
         Audit::List(filters) => list(env, *filters).await,
         Audit::Verify { file, key, since } => {
-            let earlier_checkpoints = since
-                .iter()
-                .map(|path| crate::commands::text_file::read("checkpoint file", path));
+            let earlier_checkpoints = since.iter().map(|path| text_file::read("checkpoint file", path));
             let earlier_checkpoints = earlier_checkpoints.collect::<Result<Vec<_>>>()?;
             match file {
                 Some(file) => verify_file(env, &file, key, &earlier_checkpoints),

@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use anyhow::Result;
 use serde::Serialize;
 
-use super::{Env, session};
+use super::env::Env;
+use super::session;
 use crate::cli::context::Context as Command;
 use crate::context::{Context, Settings};
 use crate::output::{Row, note};

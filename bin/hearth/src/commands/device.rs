@@ -4,7 +4,7 @@ use anyhow::Result;
 use hearth_types::ErrorKind;
 use plasmavmc_client::devices::{DeviceMapping, DeviceMappingConfig, NodeDevice};
 
-use super::Env;
+use super::env::Env;
 use crate::cli::device::{Device as Command, DeviceSettings};
 use crate::failure::fail;
 use crate::output::{Row, note};
@@ -54,7 +54,7 @@ impl Row for DeviceMapping {
     }
 }
 
-pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
+pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
     let project = || env.project();
     match command {

@@ -10,11 +10,11 @@ use serde_json::json;
 use time::OffsetDateTime;
 use time::macros::format_description;
 
-use super::Env;
+use super::env::Env;
 use crate::output::{Format, escape, note};
 
 /// Prints events until the command is interrupted or standard output is closed.
-pub(crate) async fn run(env: &Env, after: Option<String>) -> Result<()> {
+pub(super) async fn run(env: &Env, after: Option<String>) -> Result<()> {
     let project = env.project()?;
     let mut events = env.plasmavmc().await?.events(&project, after);
     let mut names = BTreeMap::new();

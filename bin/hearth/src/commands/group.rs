@@ -3,8 +3,9 @@
 use anyhow::Result;
 use plasmavmc_client::types::{Group, GroupCreate, GroupRule};
 
-use super::Env;
-use crate::cli::Group as Command;
+use super::env::Env;
+use super::listing;
+use crate::cli::node::Group as Command;
 use crate::output::{Row, note};
 
 impl Row for Group {
@@ -20,12 +21,12 @@ impl Row for Group {
     }
 }
 
-pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
+pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
     let project = env.project()?;
     match command {
         Command::List(projects) => {
-            crate::commands::listing::print(env, projects, async |project| {
+            listing::print(env, projects, async |project| {
                 Ok(client.list_groups(project).await?.items)
             })
             .await

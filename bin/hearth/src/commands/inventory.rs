@@ -8,14 +8,16 @@ use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::VmState;
 use serde_json::{Map, Value, json};
 
-use super::Env;
+use super::env::Env;
+use super::listing;
+use super::vm::show::floating_ips;
 use crate::cli::inventory::Inventory;
 use crate::failure::fail;
 use crate::output::{Format, Output};
 
 pub(super) async fn run(env: &Env, args: Inventory) -> Result<()> {
     let client = env.plasmavmc().await?;
-    let project_vms = super::listing::collect(env, args.projects, async |project| {
+    let project_vms = listing::collect(env, args.projects, async |project| {
         client.all_vm_details(project, usize::MAX).await
     })
     .await?;
@@ -99,7 +101,7 @@ fn host_variables(vm: &VmDetails) -> Value {
         "hearth_node": vm.node,
         "hearth_image": vm.image,
         "hearth_network": vm.network,
-        "hearth_floating_ips": super::vm::floating_ips(vm),
+        "hearth_floating_ips": floating_ips(vm),
         "hearth_vcpus": vm.vcpus,
         "hearth_memory_bytes": vm.memory_bytes,
         "hearth_labels": labels,

@@ -5,7 +5,7 @@ use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::ClientError;
 use serde::Serialize;
 
-use super::Env;
+use super::env::Env;
 use crate::cli::listing::Projects;
 use crate::output::{Row, note};
 

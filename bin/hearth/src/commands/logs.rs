@@ -14,7 +14,7 @@ use monitor_probe::Probe;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::Env;
+use super::env::Env;
 use crate::cli::monitoring::Logs;
 use crate::cluster::health::local_probe;
 use crate::failure::fail;
@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// order.
 const OVERLAP_MS: u64 = 10_000;
 
-pub(crate) async fn run(env: &Env, data: &Path, args: Logs) -> Result<()> {
+pub(super) async fn run(env: &Env, data: &Path, args: Logs) -> Result<()> {
     let probe = local_probe(data, &env.context)?;
     let mut query = LogQuery::default();
     query.node = args.node;
@@ -133,7 +133,7 @@ fn show(env: &Env, entries: &[LogEntry]) -> Result<()> {
     }
 }
 
-pub(crate) async fn support_bundle(env: &Env, data: &Path, file: Option<PathBuf>) -> Result<()> {
+pub(super) async fn support_bundle(env: &Env, data: &Path, file: Option<PathBuf>) -> Result<()> {
     let file = file.unwrap_or_else(|| {
         let now = clock::rfc3339(Duration::from_secs(clock::now_s())).unwrap_or_default();
         format!("hearth-support-{}.tar.gz", now.replace([':', '-'], "")).into()

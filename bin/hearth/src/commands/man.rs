@@ -4,10 +4,12 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 
+use crate::cli;
+
 /// Writes `hearth.1`, `hearth-vm.1`, `hearth-vm-create.1` and so on.
 pub(super) fn write(directory: &Path) -> Result<()> {
     std::fs::create_dir_all(directory)
-        .and_then(|()| clap_mangen::generate_to(crate::cli::command(), directory))
+        .and_then(|()| clap_mangen::generate_to(cli::command(), directory))
         .with_context(|| format!("cannot write man pages to `{}`", directory.display()))
 }
 

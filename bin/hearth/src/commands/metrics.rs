@@ -6,8 +6,8 @@ use hearth_service::tls::Identity;
 use hearth_types::ErrorKind;
 use serde::Serialize;
 
-use super::{Env, data_dir};
-use crate::cli::Metrics;
+use super::env::{Env, data_dir};
+use crate::cli::monitoring::Metrics;
 use crate::cluster::layout::Layout;
 use crate::failure::fail;
 use crate::output::Row;
@@ -16,7 +16,7 @@ use crate::output::Row;
 const SPARKLINE_COLUMNS: usize = 24;
 const SPARKLINE_LEVELS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
-pub(crate) async fn run(env: &Env, command: Metrics) -> Result<()> {
+pub(super) async fn run(env: &Env, command: Metrics) -> Result<()> {
     let layout = Layout::load(&data_dir(&env.global))?;
     let identity = Identity::load(&layout.tls("metrics"))?;
     let raw = Raw::open(&layout.placement_drivers(), Some(identity), metrics::KEYSPACE).await?;

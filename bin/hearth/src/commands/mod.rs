@@ -1,81 +1,50 @@
 //! Dispatches the parsed command line to the commands, which have one module per resource.
 
 mod audit;
-mod authorization;
-pub(crate) mod backup;
-mod backup_chain;
-mod bmc;
-mod bridge;
-mod cdrom;
+mod backup;
 mod chainfire;
-#[cfg(target_os = "linux")]
-mod cluster_restore;
-mod console;
+mod cluster;
 mod context;
-mod databases;
 mod db;
-mod db_backup;
-#[cfg(target_os = "linux")]
-mod db_recover;
 mod device;
 mod dns;
-mod edge;
+mod env;
 mod events;
-mod fetch;
+mod file_transfer;
 mod group;
-mod guest;
-mod guest_data;
 mod iam;
 mod image;
+mod input;
 mod inventory;
 mod listing;
-mod local_disk;
 mod logs;
-mod maintenance;
 mod man;
 mod metal;
+mod metric_history;
 mod metrics;
 mod network;
-mod network_trace;
-mod nic;
 mod node;
-mod node_remove;
 mod notification;
-pub(crate) mod op;
+mod op;
 mod orphan;
-mod overlay;
-mod pools;
 mod quota;
-mod replication;
-mod rotate_keys;
-mod security;
 mod session;
-mod text_file;
 mod trash;
-mod trust;
-mod upgrade;
-mod usage;
-pub(crate) mod vm;
-mod vm_backup;
-mod vm_batch;
-mod vm_export;
-mod vm_import;
-mod vm_snapshot;
-mod vm_update;
-mod vnc;
+mod vm;
 mod volume;
-mod volume_contents;
 
 use std::ffi::OsString;
 #[cfg(target_os = "linux")]
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use hearth_types::Name;
-use plasmavmc_client::PlasmaClient;
 
-use crate::cli::{Cli, Cluster, Command, Global, Join, Node, TOKEN_VARIABLE, Up};
+use self::env::{Env, data_dir};
+use crate::cli::cluster::{Cluster, Join, TOKEN_VARIABLE, Up};
+use crate::cli::iam::Iam;
+use crate::cli::node::Node;
+use crate::cli::{self, Cli, Command};
 use crate::cluster::status;
 #[cfg(target_os = "linux")]
 use crate::cluster::unit_files::InstallUnits;
@@ -83,25 +52,6 @@ use crate::cluster::unit_files::InstallUnits;
 use crate::cluster::{config, doctor, down, init, join, up};
 use crate::context::Context;
 use crate::output::{Output, note};
-
-/// The output format, context and global options that every command receives.
-pub(crate) struct Env {
-    pub(crate) out: Output,
-    pub(crate) context: Context,
-    pub(crate) global: Global,
-}
-
-impl Env {
-    /// Returns a PlasmaVMC client that acts as the signed-in user.
-    pub(crate) async fn plasmavmc(&self) -> Result<PlasmaClient> {
-        self.context.plasmavmc().await
-    }
-
-    /// Returns the project that the user selected, or else the context's default project.
-    pub(crate) fn project(&self) -> Result<Name> {
-        self.context.project(self.global.project.as_ref())
-    }
-}
 
 /// Returns the context that the command runs in.
 fn context_for(cli: &Cli) -> Context {
@@ -183,25 +133,25 @@ pub(crate) async fn run(cli: Cli, out: Output) -> Result<()> {
             ));
             Ok(())
         }
-        Command::Cluster(Cluster::Backup(command)) => backup::cluster::run(&env, command).await,
+        Command::Cluster(Cluster::Backup(command)) => cluster::backup::run(&env, command).await,
         #[cfg(target_os = "linux")]
         Command::Cluster(Cluster::Restore(options)) => {
-            Box::pin(cluster_restore::run(&data, *options, &env)).await
+            Box::pin(cluster::restore::run(&data, *options, &env)).await
         }
         Command::Cluster(Cluster::RestoreStatus) => {
-            backup::cluster::show_restore(env.out, &env.plasmavmc().await?.cluster_restore().await?)
+            cluster::backup::show_restore(env.out, &env.plasmavmc().await?.cluster_restore().await?)
         }
         Command::Cluster(Cluster::RotateKeys { force, yes }) => {
-            Box::pin(rotate_keys::run(&env, force, yes)).await
+            Box::pin(cluster::rotate_keys::run(&env, force, yes)).await
         }
-        Command::Cluster(Cluster::Releases) => upgrade::list(&env).await,
+        Command::Cluster(Cluster::Releases) => cluster::upgrade::list(&env).await,
         Command::Cluster(Cluster::Upgrade {
             program,
             finalize,
             force,
-        }) => upgrade::upgrade(&env, program.as_deref(), finalize, force).await,
+        }) => cluster::upgrade::upgrade(&env, program.as_deref(), finalize, force).await,
         Command::Cluster(Cluster::Rollback { to, dry_run, force }) => {
-            upgrade::rollback(&env, to, dry_run, force).await
+            cluster::upgrade::rollback(&env, to, dry_run, force).await
         }
         Command::Login(login) => session::login(&env, login).await,
         Command::Logout => session::logout(&env.context).await,
@@ -219,13 +169,13 @@ pub(crate) async fn run(cli: Cli, out: Output) -> Result<()> {
         Command::Group(command) => group::run(&env, command).await,
         Command::Network(command) => network::run(&env, command).await,
         Command::Device(command) => device::run(&env, command).await,
-        Command::Bridge(command) => bridge::run(&env, command).await,
-        Command::Overlay(command) => overlay::run(&env, command).await,
-        Command::IpPool(command) => edge::ip_pool::run(&env, command).await,
-        Command::FloatingIp(command) => edge::floating_ip::run(&env, command).await,
-        Command::PortForward(command) => edge::floating_ip::run_forward(&env, command).await,
-        Command::LoadBalancer(command) => edge::load_balancer::run(&env, command).await,
-        Command::SecurityGroup(command) => security::run(&env, command).await,
+        Command::Bridge(command) => network::bridge::run(&env, command).await,
+        Command::Overlay(command) => network::overlay::run(&env, command).await,
+        Command::IpPool(command) => network::edge::ip_pool::run(&env, command).await,
+        Command::FloatingIp(command) => network::edge::floating_ip::run(&env, command).await,
+        Command::PortForward(command) => network::edge::floating_ip::run_forward(&env, command).await,
+        Command::LoadBalancer(command) => network::edge::load_balancer::run(&env, command).await,
+        Command::SecurityGroup(command) => network::security_group::run(&env, command).await,
         Command::Quota(command) => quota::run(&env, command).await,
         Command::Chainfire(command) => chainfire::run(&env, command).await,
         Command::Notification(command) => notification::run(&env, command).await,
@@ -235,13 +185,13 @@ pub(crate) async fn run(cli: Cli, out: Output) -> Result<()> {
         Command::Db(command) => db::run(&env, command).await,
         Command::Dns(command) => dns::run(&env, command).await,
         Command::Iam(command) => iam::run(&env, command).await,
-        Command::Project(command) => iam::run(&env, crate::cli::iam::Iam::Project(command)).await,
+        Command::Project(command) => iam::run(&env, Iam::Project(command)).await,
         Command::Audit(command) => audit::run(&env, command).await,
         Command::Man { directory } => man::write(&directory),
         Command::Completion { shell } => {
             // Generate into a buffer, because the generator panics on a write error.
             let mut script = Vec::new();
-            clap_complete::generate(shell, &mut crate::cli::command(), "hearth", &mut script);
+            clap_complete::generate(shell, &mut cli::command(), "hearth", &mut script);
             crate::output::print(String::from_utf8_lossy(&script).trim_end())
         }
     }
@@ -292,27 +242,4 @@ fn hide_token() -> Result<()> {
         .env(TOKEN_VARIABLE, token)
         .exec();
     Err(error).context("cannot re-execute without the token on the command line")
-}
-
-/// Returns the data directory: `--data-dir` if set, otherwise /var/lib/hearth for root and a directory under
-/// `XDG_DATA_HOME` for other users.
-fn data_dir(global: &Global) -> PathBuf {
-    if let Some(dir) = &global.data_dir {
-        return dir.clone();
-    }
-    #[cfg(target_os = "linux")]
-    if nix::unistd::geteuid().is_root() {
-        return "/var/lib/hearth".into();
-    }
-    let home = std::env::var_os("XDG_DATA_HOME")
-        .map(PathBuf::from)
-        .or_else(|| std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".local/share")));
-    home.unwrap_or_else(std::env::temp_dir).join("hearth")
-}
-
-/// Reads a secret from standard input and strips the trailing newline.
-pub(crate) fn secret_from_stdin() -> Result<String> {
-    const MAX_SECRET_BYTES: u64 = 8 << 10;
-    let text = text_file::read_up_to("secret on standard input", "-".as_ref(), MAX_SECRET_BYTES)?;
-    Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }

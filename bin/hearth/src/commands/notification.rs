@@ -11,10 +11,10 @@ use monitor_client::notifications::{
 };
 use monitor_client::{MonitorClient, Severity};
 
-use super::Env;
-use super::backup::secret_file::load_text;
-use super::iam::prompt;
-use super::iam::settings::read_ca;
+use super::env::Env;
+use super::input::prompt;
+use super::input::secret_file::load_text;
+use super::input::text_file::read_ca;
 use crate::cli::notification as cli;
 use crate::output::{Row, note};
 
@@ -59,7 +59,7 @@ impl Row for Silence {
     }
 }
 
-pub(crate) async fn run(env: &Env, command: cli::Notification) -> Result<()> {
+pub(super) async fn run(env: &Env, command: cli::Notification) -> Result<()> {
     let mut client = env.context.monitor().await?;
     if let Some(key) = &env.global.idempotency_key {
         client = client.with_idempotency_key(key);

@@ -7,8 +7,8 @@ use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::types::{Operation, OperationState};
 use plasmavmc_client::{ClientError, PlasmaClient};
 
-use super::Env;
-use crate::cli::Op as Command;
+use super::env::Env;
+use crate::cli::op::Op as Command;
 use crate::failure::fail;
 use crate::output::{Progress, Row};
 
@@ -40,7 +40,7 @@ impl Row for Operation {
     }
 }
 
-pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
+pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
     let project = env.project()?;
     match command {
@@ -126,7 +126,7 @@ fn show(env: &Env, operation: &Operation) -> Result<()> {
 
 /// Polls an operation until it is done, and keeps polling while PlasmaVMC is unavailable. Fails if the
 /// operation fails, reports an error for longer than `ERROR_GRACE_PERIOD`, or is still running after `limit`.
-pub(crate) async fn wait(
+pub(super) async fn wait(
     client: &PlasmaClient,
     project: &Name,
     id: &str,

@@ -8,7 +8,8 @@ use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::types::{Orphan, OrphanAdopt, OrphanKind};
 use serde::Serialize;
 
-use super::{Env, data_dir, databases};
+use super::db::databases;
+use super::env::{Env, data_dir};
 use crate::cli::orphan::Orphan as Command;
 use crate::cluster::database;
 use crate::cluster::layout::Layout;
@@ -106,7 +107,7 @@ fn details(orphan: &Orphan) -> String {
     parts.join(", ")
 }
 
-pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
+pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
     // Query PlasmaVMC first, because it rejects callers who are not administrators.
     let client = env.plasmavmc().await?;
     let response = client.list_orphans().await?;

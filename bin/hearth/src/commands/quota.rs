@@ -12,8 +12,8 @@ use plasmavmc_client::edge::NetworkQuota;
 use plasmavmc_client::types::Quota;
 use serde::Serialize;
 
-use super::Env;
-use crate::cli::{DefaultQuota, Limit, Quota as Command, QuotaSetting};
+use super::env::Env;
+use crate::cli::quota::{DefaultQuota, Limit, Quota as Command, QuotaSetting};
 use crate::output::{bytes, note};
 
 type Settings = [(Kind, QuotaSetting)];
@@ -27,7 +27,7 @@ struct Quotas<'a> {
     resources: &'a [ResourceQuota],
 }
 
-pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
+pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
     let defaults = match command {
         Command::Show => return apply_and_show_project(env, &[]).await,
         Command::Set(args) => return apply_and_show_project(env, &args.settings()).await,

@@ -8,8 +8,9 @@ use hearth_types::ErrorKind;
 use iam_client::wire::{SessionRequest, TokenResponse, WhoAmI};
 use iam_client::{AegisClient, DeviceWait, Session};
 
-use super::{Env, secret_from_stdin};
-use crate::cli::Login;
+use super::env::Env;
+use super::input::text_file::secret_from_stdin;
+use crate::cli::cluster::Login;
 use crate::context::{
     Context, Discovery, Service, Settings, base_url, discover, read_ca, system_trust_store,
 };
@@ -19,7 +20,7 @@ use crate::output::note;
 /// The `max_age` for a repeated sign-in: the user must have authenticated within this many seconds.
 const MAX_SIGN_IN_AGE_S: u64 = 5 * 60;
 
-pub(crate) async fn login(env: &Env, login: Login) -> Result<()> {
+pub(super) async fn login(env: &Env, login: Login) -> Result<()> {
     let (mut settings, discovery) = match &login.url {
         Some(url) => new_context(url, &login).await?,
         None => (env.context.settings()?, None),
@@ -121,14 +122,14 @@ fn read_password(login: &Login) -> Result<String> {
 }
 
 /// Returns an Aegis client whose token may create long-lived credentials.
-pub(crate) async fn aegis_for_credentials(env: &Env) -> Result<AegisClient> {
+pub(super) async fn aegis_for_credentials(env: &Env) -> Result<AegisClient> {
     let token = credentials_token(env, iam_client::CREDENTIALS_AUDIENCE).await?;
     env.context.aegis_with_token(&token).await
 }
 
 /// Returns a token for `audience` that may create credentials. Prompts the user to sign in again if the
 /// session is too old for that.
-pub(crate) async fn credentials_token(env: &Env, audience: &str) -> Result<String> {
+pub(super) async fn credentials_token(env: &Env, audience: &str) -> Result<String> {
     if let Some(token) = env.context.credentials_token(audience).await? {
         return Ok(token);
     }
@@ -183,7 +184,7 @@ async fn device_sign_in(aegis: &AegisClient, max_age: Option<u64>) -> Result<Tok
     Err(iam_client::ClientError::DeviceExpired.into())
 }
 
-pub(crate) async fn logout(context: &Context) -> Result<()> {
+pub(super) async fn logout(context: &Context) -> Result<()> {
     let mut settings = context.settings()?;
     let Some(session) = settings.session.take() else {
         note("you are not signed in");
@@ -203,7 +204,7 @@ pub(crate) async fn logout(context: &Context) -> Result<()> {
     Ok(())
 }
 
-pub(crate) async fn whoami(env: &Env) -> Result<()> {
+pub(super) async fn whoami(env: &Env) -> Result<()> {
     let identity: WhoAmI = env.context.aegis().await?.whoami().await?;
     let bindings: Vec<String> = identity
         .bindings

@@ -5,7 +5,7 @@ use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::trash::{TrashItem, TrashReason, TrashRestore};
 use plasmavmc_client::types::OrphanKind;
 
-use super::Env;
+use super::env::Env;
 use crate::cli::trash::Trash as Command;
 use crate::failure::fail;
 use crate::output::{Row, bytes, note};
@@ -32,7 +32,7 @@ impl Row for TrashItem {
     }
 }
 
-pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
+pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
     let project = env.project()?;
     let trash = client.list_trash(&project).await?;

@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 
+use super::import::{ExportArgs, ImportArgs};
+
 #[derive(Subcommand)]
 pub(crate) enum DnsZone {
     /// List zones
@@ -17,9 +19,9 @@ pub(crate) enum DnsZone {
     /// Import a zone from a zone file or by zone transfer, and create it if needed
     ///
     /// The zone's records are replaced. Everything is validated first; on an error, nothing changes.
-    Import(super::ImportArgs),
+    Import(ImportArgs),
     /// Export a zone file; records of running VMs are left out
-    Export(super::ExportArgs),
+    Export(ExportArgs),
     /// Create a primary zone in the project, or with --primaries a secondary zone
     Create {
         /// Such as example.com, or 192.0.2.0/24 for its reverse zone

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 use hearth_types::Name;
 
+use super::sso;
 use crate::cli::values::seconds;
 
 #[derive(Subcommand)]
@@ -103,7 +104,7 @@ pub(crate) enum User {
     Attributes {
         name: String,
         /// Attributes to set; repeat a key to give it several values
-        #[arg(value_name = "KEY=VALUE", value_parser = super::sso::parse_key_value)]
+        #[arg(value_name = "KEY=VALUE", value_parser = sso::parse_key_value)]
         set: Vec<(String, String)>,
         /// Remove an attribute (repeatable)
         #[arg(long, value_name = "KEY")]

@@ -9,9 +9,10 @@ use plasmavmc_client::backups::{Backup, BackupDownload};
 use serde::Serialize;
 use serde_json::json;
 
+use super::locator::locator_for;
 use crate::cli::backup::{BackupRef, Download};
-use crate::commands::Env;
-use crate::commands::volume_contents::PartialDownload;
+use crate::commands::env::Env;
+use crate::commands::file_transfer::PartialDownload;
 use crate::output::{Format, Progress, Row, bytes, print};
 
 /// A backup to read from.
@@ -50,7 +51,7 @@ impl<'a> BackupSource<'a> {
         let backup = env
             .plasmavmc()
             .await?
-            .get_backup(project, &reference.id, &super::locator_for(reference))
+            .get_backup(project, &reference.id, &locator_for(reference))
             .await?;
         Ok(Self {
             env,

@@ -1,19 +1,19 @@
 //! `hearth backup` and `hearth vm restore`: backups that the cluster takes and stores.
 
-pub(crate) mod cluster;
 mod download;
 #[cfg(target_os = "linux")]
 mod guestfish;
+mod locator;
 #[cfg(target_os = "linux")]
 mod nbd;
-mod schedule;
-pub(super) mod secret_file;
-pub(crate) mod target;
+pub(super) mod progress;
+pub(super) mod schedule;
+pub(super) mod target;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Result;
-use hearth_types::{ErrorKind, Name};
+use hearth_types::Name;
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::backups::{
     Backup, BackupCreate, BackupFilter, BackupJob, BackupLocator, BackupRestore, BackupVerification,
@@ -21,12 +21,12 @@ use plasmavmc_client::backups::{
 };
 
 use self::download::BackupSource;
-use super::{Env, op};
-use crate::cli::backup::{Backup as Command, BackupRef, Restore};
-use crate::failure::fail;
+use self::locator::locator_for;
+use self::progress::print_warnings;
+use super::env::Env;
+use super::op;
+use crate::cli::backup::{Backup as Command, Restore};
 use crate::output::{Progress, Row, bytes, note};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Row for Backup {
     const HEADER: &'static [&'static str] = &[
@@ -69,7 +69,7 @@ const fn verification_label(verification: &BackupVerification) -> &'static str {
     }
 }
 
-pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
+pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = &env.plasmavmc().await?;
     let project = &env.project()?;
     match command {
@@ -186,19 +186,6 @@ pub(super) async fn restore(env: &Env, client: &PlasmaClient, project: &Name, ar
     show_job(env, &job)
 }
 
-fn locator_for(backup: &BackupRef) -> BackupLocator {
-    let mut locator = BackupLocator::default();
-    locator.target = backup.target.clone();
-    locator.from_vm = backup.from_vm.clone();
-    locator
-}
-
-fn print_warnings(warnings: &[String]) {
-    for warning in warnings {
-        note(format!("warning: {warning}"));
-    }
-}
-
 /// With a timeout, waits for the job and shows its backup. Without one, shows the job.
 async fn follow_job(
     env: &Env,
@@ -233,21 +220,6 @@ async fn wait_for_job(client: &PlasmaClient, project: &Name, job: &BackupJob, ti
     )
     .await?;
     progress.done(operation.detail.unwrap_or_default());
-    Ok(())
-}
-
-/// Sleeps for one poll interval, for work that has no operation to wait on. Fails once `timeout_s` seconds
-/// have passed since `start`.
-async fn sleep_or_time_out(start: Instant, timeout_s: u64, show_command: &str) -> Result<()> {
-    if start.elapsed().as_secs() >= timeout_s {
-        let hint = format!("it is still running; check it with `{show_command}`");
-        return Err(fail(
-            ErrorKind::DeadlineExceeded,
-            format!("it did not finish within {timeout_s} s"),
-            hint,
-        ));
-    }
-    tokio::time::sleep(POLL_INTERVAL).await;
     Ok(())
 }
 

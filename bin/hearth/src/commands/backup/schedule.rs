@@ -11,10 +11,11 @@ use plasmavmc_client::backups::{
     BackupSelection,
 };
 
-use super::sleep_or_time_out;
-use crate::cli::Wait;
+use super::progress::sleep_or_time_out;
 use crate::cli::backup::{RetentionOptions, Schedule as Command, ScheduleOptions};
-use crate::commands::Env;
+use crate::cli::wait::Wait;
+use crate::commands::env::Env;
+use crate::commands::listing;
 use crate::failure::fail;
 use crate::output::{Row, note};
 
@@ -84,7 +85,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             client.create_backup_schedule(project, &request).await?
         }
         Command::List(projects) => {
-            return crate::commands::listing::print(env, projects, async |project| {
+            return listing::print(env, projects, async |project| {
                 Ok(client.list_backup_schedules(project).await?.items)
             })
             .await;
@@ -130,7 +131,7 @@ fn parse_selection(options: &ScheduleOptions) -> Result<Option<BackupSelection>>
     Ok((selection != BackupSelection::default()).then_some(selection))
 }
 
-pub(super) fn retention(options: &RetentionOptions) -> BackupRetention {
+pub(crate) fn retention(options: &RetentionOptions) -> BackupRetention {
     let mut keep = BackupRetention::default();
     keep.keep_last = options.keep_last;
     keep.keep_hourly = options.keep_hourly;
@@ -164,7 +165,7 @@ async fn run_now(client: &PlasmaClient, project: &Name, name: &Name, wait: &Wait
 }
 
 /// Formats a retention policy. `all_before` is the time of a restore, before which all backups are retained.
-pub(super) fn format_retention(keep: BackupRetention, all_before: Option<&str>) -> String {
+pub(crate) fn format_retention(keep: BackupRetention, all_before: Option<&str>) -> String {
     let options = [
         ("last", keep.keep_last),
         ("hourly", keep.keep_hourly),

@@ -9,14 +9,14 @@ use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::backups::{
     BackupS3Bucket, BackupS3Credentials, BackupTarget, BackupTargetCreate, BackupTargetUpdate,
 };
-use plasmavmc_core::Explanation;
-use plasmavmc_core::decode_text;
+use plasmavmc_core::{Explanation, decode_text};
 
-use super::{secret_file, sleep_or_time_out};
-use crate::cli::Wait;
+use super::progress::{print_warnings, sleep_or_time_out};
 use crate::cli::backup::{S3Credentials, Target as Command, TargetCreate, TargetLocation};
-use crate::commands::Env;
-use crate::commands::guest_data::{invalid_file_error, read_small_file};
+use crate::cli::wait::Wait;
+use crate::commands::env::Env;
+use crate::commands::input::secret_file;
+use crate::commands::input::text_file::{invalid_file_error, read_small_file};
 use crate::failure::fail;
 use crate::output::{Row, bytes, note};
 
@@ -43,7 +43,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
     match command {
         Command::Create(args) => {
             let target = client.create_backup_target(&create_request(*args)?).await?;
-            super::print_warnings(&target.warnings);
+            print_warnings(&target.warnings);
             show(env, &target)?;
             note("keep a copy of the passphrase outside this cluster: the backups cannot be read without it");
             Ok(())

@@ -12,6 +12,7 @@ use hearth_types::ErrorKind;
 
 use crate::cli::chainfire::Connection;
 use crate::cluster::layout::Layout;
+use crate::commands::input::text_file;
 use crate::failure::fail;
 
 /// Timeout of an ordinary request.
@@ -152,6 +153,6 @@ impl ClusterAccess {
 }
 
 fn read_password(path: &Path) -> Result<String> {
-    let text = crate::commands::text_file::read("password file", path)?;
+    let text = text_file::read("password file", path)?;
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }

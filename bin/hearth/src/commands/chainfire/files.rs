@@ -10,7 +10,8 @@ use hearth_service::os::OpenOptionsExt;
 use hearth_types::ErrorKind;
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterAccess, members};
+use super::access::ClusterAccess;
+use super::members;
 use crate::cli::chainfire::{Recover, Restore};
 use crate::failure::fail;
 use crate::output::{Output, Progress, Row, note};

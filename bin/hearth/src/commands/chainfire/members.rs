@@ -6,7 +6,7 @@ use chainfire_client::{Client, Error, Member, StateHash};
 use hearth_types::ErrorKind;
 use serde::Serialize;
 
-use super::ClusterAccess;
+use super::access::ClusterAccess;
 use crate::failure::fail;
 use crate::output::{Output, Row, note};
 

@@ -11,12 +11,12 @@ use anyhow::Result;
 use hearth_types::ErrorKind;
 
 use self::access::ClusterAccess;
-use super::{Env, data_dir};
+use super::env::{Env, data_dir};
 use crate::cli::chainfire::{Alarm, Chainfire, Command, Member};
 use crate::cluster::layout::Layout;
 use crate::failure::fail;
 
-pub(crate) async fn run(env: &Env, chainfire: Chainfire) -> Result<()> {
+pub(super) async fn run(env: &Env, chainfire: Chainfire) -> Result<()> {
     let data = data_dir(&env.global);
     let access = || ClusterAccess::new(&data, &chainfire.connection);
     let out = env.out;

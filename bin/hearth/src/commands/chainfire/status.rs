@@ -6,7 +6,7 @@ use futures::future::join_all;
 use hearth_types::ErrorKind;
 use serde::Serialize;
 
-use super::ClusterAccess;
+use super::access::ClusterAccess;
 use crate::failure::fail;
 use crate::output::{Format, Output, Row, note};
 

@@ -8,11 +8,11 @@ use flaredb_client::{Error, Mode};
 use hearth_types::ErrorKind;
 use serde::Serialize;
 
-use super::connect_as_operator;
+use super::databases::flaredb_failure;
 use super::keys::{check_writable, decode_argument};
-use crate::cli::{DbImport, SourceApi};
-use crate::commands::Env;
-use crate::commands::databases::flaredb_failure;
+use super::operator::connect_as_operator;
+use crate::cli::db::{DbImport, SourceApi};
+use crate::commands::env::Env;
 use crate::failure::fail;
 use crate::output::{Progress, note};
 

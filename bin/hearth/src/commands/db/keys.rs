@@ -11,10 +11,10 @@ use flaredb_client::{Error, IAM, KeyspaceId, Kv, METRICS, Mode, Pair, Raw, prefi
 use hearth_types::ErrorKind;
 use serde::Serialize;
 
-use super::connect_as_operator;
-use crate::cli::{DbKey, DbKeys, DbScan, KeyMode};
-use crate::commands::Env;
-use crate::commands::databases::flaredb_failure;
+use super::databases::flaredb_failure;
+use super::operator::{connect_as_operator, is_operator};
+use crate::cli::db::{DbKey, DbKeys, DbScan, KeyMode};
+use crate::commands::env::Env;
 use crate::failure::fail;
 use crate::output::{Format, note, print, table};
 
@@ -81,7 +81,7 @@ enum KeyClient {
 
 impl KeyClient {
     async fn open(env: &Env, keys: &DbKeys) -> Result<KeyClient> {
-        if !super::is_operator(env) {
+        if !is_operator(env) {
             let gateway = env.context.flaredb().await?;
             return Ok(KeyClient::Gateway(gateway.keys(&keys.name, keys.mode.into())));
         }

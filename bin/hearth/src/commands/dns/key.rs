@@ -5,9 +5,10 @@ use flashdns_client::DnsClient;
 use flashdns_client::keys::{CreateKey, KeyDetails};
 use hearth_types::ErrorKind;
 
-use crate::cli::DnsKey;
+use crate::cli::dns::DnsKey;
+use crate::commands::env::Env;
+use crate::commands::input::text_file::secret_from_stdin;
 use crate::commands::session::credentials_token;
-use crate::commands::{Env, secret_from_stdin};
 use crate::output::{Row, note};
 
 impl Row for KeyDetails {

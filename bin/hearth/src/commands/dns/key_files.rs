@@ -7,7 +7,7 @@ use anyhow::Result;
 use flashdns_client::dnssec::ImportedKey;
 use flashdns_client::types::KeyRole;
 
-use crate::commands::text_file;
+use crate::commands::input::text_file;
 
 /// Twice the size of the largest RSA key's file.
 const MAX_FILE_BYTES: u64 = 14 << 10;

@@ -9,8 +9,8 @@ use flashdns_client::records::{Record, RecordAction, RecordChange, Source};
 use flashdns_core::user_input;
 use hearth_types::Name;
 
-use crate::cli::{DnsRecord, RecordSetName};
-use crate::commands::Env;
+use crate::cli::dns::record::{DnsRecord, RecordSetName};
+use crate::commands::env::Env;
 use crate::output::{Row, note};
 
 /// Maximum length of one character string in a TXT record.

@@ -1,17 +1,19 @@
-//! `hearth dns algorithm` and `hearth dns export-keys`.
+//! The DNSSEC commands: shows a zone's keys, DS records, denial mode and algorithm, and exports its keys.
 
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use flashdns_client::DnsClient;
-use flashdns_client::dnssec::{Algorithm, RolloverStage};
+use flashdns_client::dnssec::{Algorithm, Denial, DenialMode, RolloverStage};
+use flashdns_client::types::{KeyPhase, KeyRole, SignedZone, SigningKey};
 use hearth_disk::durable;
 use hearth_types::ErrorKind;
 use serde::Serialize;
 
-use crate::commands::Env;
+use super::timestamp::timestamp;
+use crate::commands::env::Env;
 use crate::commands::session::credentials_token;
-use crate::output::{Row, note};
+use crate::output::{Row, note, print};
 
 /// Shows the zone's signing algorithm and any rollover in progress, after requesting a change to `requested` if
 /// that is set.
@@ -49,7 +51,7 @@ pub(super) async fn algorithm(
             ("stage", stage.to_owned()),
             (
                 "next step",
-                rollover.ready_s.map_or_else(ds_instruction, super::timestamp),
+                rollover.ready_s.map_or_else(ds_instruction, timestamp),
             ),
         ]);
     }
@@ -126,6 +128,68 @@ pub(super) async fn export_keys(env: &Env, client: &DnsClient, zone: &str, direc
     }
     note("the `.private` files are not encrypted; anyone who has them can sign for the zone");
     env.out.list(&written_files)
+}
+
+pub(super) fn show_denial(env: &Env, denial: &Denial) -> Result<()> {
+    let mut fields = vec![("mode", format!("{:?}", denial.mode).to_ascii_lowercase())];
+    if denial.mode == DenialMode::Nsec3 {
+        fields.extend([
+            ("iterations", denial.iterations.to_string()),
+            ("salt", denial.salt.clone()),
+        ]);
+    }
+    if denial.chain {
+        fields.push(("chain", "yes".to_owned()));
+    }
+    env.out.show(denial, &fields)
+}
+
+/// Prints the zone's DS records in zone file format, or a note that explains why there are none.
+pub(super) fn show_ds(signed_zone: &SignedZone) -> Result<()> {
+    if signed_zone.leaving {
+        note("DNSSEC is being disabled: the parent zone should have no DS record for this zone");
+    } else if signed_zone.ds.is_empty() {
+        let earliest_ready_s = signed_zone.keys.iter().filter_map(|key| key.ready_s).min();
+        let when =
+            earliest_ready_s.map_or_else(String::new, |ready_s| format!(" before {}", timestamp(ready_s)));
+        note(format!(
+            "no KSK is ready: the parent zone should have no DS record{when}"
+        ));
+    } else {
+        let ready_key = signed_zone.keys.iter().find(|key| key.phase == KeyPhase::Ready);
+        print(&signed_zone.ds.join("\n"))?;
+        if let Some(key) = ready_key {
+            note(format!(
+                "once this is the only DS record in the parent zone, run `hearth dns ds {} --seen {}`",
+                signed_zone.zone, key.tag
+            ));
+        }
+    }
+    Ok(())
+}
+
+impl Row for SigningKey {
+    const HEADER: &'static [&'static str] = &["tag", "role", "phase", "since", "dnskey"];
+
+    fn cells(&self) -> Vec<String> {
+        let role = match self.role {
+            KeyRole::Ksk => "ksk",
+            KeyRole::Zsk => "zsk",
+        };
+        let phase = match self.phase {
+            KeyPhase::Published => "published",
+            KeyPhase::Ready => "ready",
+            KeyPhase::Active => "active",
+            KeyPhase::Retired => "retired",
+        };
+        vec![
+            self.tag.to_string(),
+            role.to_owned(),
+            phase.to_owned(),
+            timestamp(self.since_s),
+            self.dnskey.clone(),
+        ]
+    }
 }
 
 #[cfg(test)]

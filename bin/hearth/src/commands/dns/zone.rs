@@ -6,9 +6,9 @@ use flashdns_client::types::ZoneKind;
 use flashdns_client::zones::{CatalogScope, CreateZone, PromoteZone, Visibility, ZoneDetails, ZoneUpdate};
 use hearth_types::ErrorKind;
 
-use super::key_files;
-use crate::cli::{DnsZone, ZoneOptions, ZoneVisibility};
-use crate::commands::Env;
+use super::{import, key_files};
+use crate::cli::dns::zone::{DnsZone, ZoneOptions, ZoneVisibility};
+use crate::commands::env::Env;
 use crate::failure::fail;
 use crate::output::{Row, note};
 
@@ -207,8 +207,8 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsZone) -> Resu
     match command {
         DnsZone::List => env.out.list(&client.list_zone_details().await?),
         DnsZone::Show { name } => show(env, &client.get_zone(&name).await?),
-        DnsZone::Import(args) => super::import::import(env, args, super::import::MissingZone::Create).await,
-        DnsZone::Export(args) => super::import::export(env, args).await,
+        DnsZone::Import(args) => import::import(env, args, import::MissingZone::Create).await,
+        DnsZone::Export(args) => import::export(env, args).await,
         DnsZone::Create {
             name,
             nameservers,

@@ -5,7 +5,7 @@ use iam_client::wire::{self, ApplicationSpec};
 
 use super::clients::list_change;
 use crate::cli::iam::sso::Application;
-use crate::commands::Env;
+use crate::commands::env::Env;
 use crate::output::{Row, note};
 
 impl Row for wire::Application {

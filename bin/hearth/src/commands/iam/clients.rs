@@ -7,8 +7,9 @@ use iam_client::wire::{
     RoleMapping,
 };
 
+use super::service_accounts::public_keys;
 use crate::cli::iam::sso::{Client, ClientArgs, ClientList, parse_client_name};
-use crate::commands::Env;
+use crate::commands::env::Env;
 use crate::commands::session::aegis_for_credentials;
 use crate::failure::fail;
 use crate::output::{Row, note};
@@ -250,7 +251,7 @@ pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
             )
         }
         Client::Keys { name, files } => {
-            let keys = super::public_keys(&files)?;
+            let keys = public_keys(&files)?;
             aegis.set_program_keys(name.as_ref(), &keys).await?;
             note(format!("`{name}` has {} public keys", keys.keys.len()));
             Ok(())

@@ -5,9 +5,9 @@ use hearth_types::ErrorKind;
 use iam_client::wire::GroupMembers;
 use iam_client::wire::people::{self as wire, GroupUpdate};
 
-use super::prompt;
 use crate::cli::iam::users::Group;
-use crate::commands::Env;
+use crate::commands::env::Env;
+use crate::commands::input::prompt;
 use crate::commands::session::aegis_for_credentials;
 use crate::failure::fail;
 use crate::output::{Row, note};

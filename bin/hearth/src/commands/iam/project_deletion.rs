@@ -5,8 +5,8 @@ use hearth_types::{ErrorKind, Name, ProjectId};
 use iam_client::projects::wire::{DeletedProject, ResourceQuota, UndeleteOptions};
 use iam_client::{AegisClient, ClientError};
 
-use super::prompt::confirm;
-use crate::commands::Env;
+use crate::commands::env::Env;
+use crate::commands::input::prompt::confirm;
 use crate::failure::fail;
 use crate::output::{Row, note};
 

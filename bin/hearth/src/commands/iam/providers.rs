@@ -8,8 +8,9 @@ use iam_client::wire::{
 
 use super::clients::{display_or_empty, list_change, text_change};
 use crate::cli::iam::sso::{Provider, ProviderArgs, ProviderList};
+use crate::commands::env::Env;
+use crate::commands::input::text_file::{self, secret_from_stdin};
 use crate::commands::session::aegis_for_credentials;
-use crate::commands::{Env, secret_from_stdin};
 use crate::failure::fail;
 use crate::output::Row;
 
@@ -84,7 +85,7 @@ pub(super) async fn run(env: &Env, command: Provider) -> Result<()> {
             create_users,
             settings: args,
         } => {
-            let ca = ca.map(|path| crate::commands::text_file::read("CA file", &path));
+            let ca = ca.map(|path| text_file::read("CA file", &path));
             let client = client_id.map(|id| {
                 secret_from_stdin().map(|secret| ProviderClient {
                     id,

@@ -1,19 +1,19 @@
 //! `hearth iam settings`, `smtp` and `directory`: the sign-in settings, the mail server and LDAP directories.
 
-use std::path::PathBuf;
-
 use anyhow::Result;
 use hearth_service::clock::now_ms;
 use iam_client::wire::settings::{
     self as wire, DirectorySettings, DirectorySync, SignInSettingsUpdate, SmtpSettings, TestEmail,
 };
-use plasmavmc_core::decode_text;
 use serde::Serialize;
 
-use super::{client_for_step, format_duration, prompt};
+use super::duration::format_duration;
+use super::idempotency::client_for_step;
 use crate::cli::iam::users::{Directory, DirectoryKind, DirectorySet, Settings, Smtp, SmtpSecurity};
+use crate::commands::env::Env;
+use crate::commands::input::prompt;
+use crate::commands::input::text_file::{read_ca, read_small_file};
 use crate::commands::session::aegis_for_credentials;
-use crate::commands::{Env, guest_data};
 use crate::output::{Row, note};
 
 impl From<SmtpSecurity> for wire::SmtpSecurity {
@@ -24,15 +24,6 @@ impl From<SmtpSecurity> for wire::SmtpSecurity {
             SmtpSecurity::Plaintext => Self::Plaintext,
         }
     }
-}
-
-pub(crate) fn read_ca(file: Option<PathBuf>) -> Result<Option<String>> {
-    const FILE_KIND: &str = "CA file";
-    let read = |file: PathBuf| {
-        decode_text(&guest_data::read_small_file(FILE_KIND, &file)?)
-            .map_err(|error| guest_data::invalid_file_error(FILE_KIND, &file, error))
-    };
-    file.map(read).transpose()
 }
 
 /// Formats a value as JSON does, but without quotes around a string, and as an empty string if it is absent.
@@ -52,9 +43,7 @@ pub(super) async fn run(env: &Env, command: Settings) -> Result<()> {
         mfa,
     } = command
     {
-        let logo = logo
-            .map(|file| guest_data::read_small_file("logo", &file))
-            .transpose()?;
+        let logo = logo.map(|file| read_small_file("logo", &file)).transpose()?;
         let aegis = aegis_for_credentials(env).await?;
         match logo {
             Some(image) => client_for_step(env, &aegis, "logo").set_logo(image).await?,

@@ -8,8 +8,9 @@ use iam_client::wire::people::{
     ImportOptions, ImportOutcome, ImportedUser, MAX_IMPORT_BYTES, UserExportOptions,
 };
 
+use crate::commands::env::Env;
+use crate::commands::input::text_file;
 use crate::commands::session::aegis_for_credentials;
-use crate::commands::{Env, text_file};
 use crate::failure::fail;
 use crate::output::{Row, note};
 

@@ -16,11 +16,15 @@ use iam_client::wire::people::{
 use rand::distr::{Alphanumeric, SampleString as _};
 use tempfile::TempPath;
 
-use super::{client_for_step, format_duration, prompt, transfer};
+use super::duration::format_duration;
+use super::idempotency::client_for_step;
+use super::transfer;
 use crate::cli::iam::users::{Profile, SshKey, User};
 use crate::cluster::layout::Layout;
+use crate::commands::env::{Env, data_dir};
+use crate::commands::input::text_file::secret_from_stdin;
+use crate::commands::input::{guest_data, prompt};
 use crate::commands::session::aegis_for_credentials;
-use crate::commands::{Env, data_dir, guest_data, secret_from_stdin};
 use crate::failure::{fail, kind};
 use crate::output::{Row, note};
 

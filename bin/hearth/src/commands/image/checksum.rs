@@ -9,7 +9,7 @@ use plasmavmc_client::checksum::{Algorithm, Checksum, MAX_FILE_BYTES, decode, ha
 use plasmavmc_client::digest_of;
 use sha2::{Sha256, Sha512};
 
-use crate::commands::fetch::fetch_small;
+use crate::commands::input::fetch::fetch_small;
 use crate::failure::fail;
 use crate::output::note;
 

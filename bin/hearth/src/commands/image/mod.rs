@@ -12,9 +12,10 @@ use plasmavmc_client::image_catalog::{self, CatalogImage};
 use plasmavmc_client::images::{ImageName, ProjectImage};
 use plasmavmc_client::{ClientError, PlasmaClient};
 
-use super::Env;
-use crate::cli::vm_hardware::{self, format_setting};
-use crate::cli::{Image as Command, ImageImportArgs};
+use super::env::Env;
+use super::input::local_disk;
+use crate::cli::image::{Image as Command, ImageImportArgs};
+use crate::cli::vm::hardware::{self, format_setting};
 use crate::failure::fail;
 use crate::output::{Progress, Row, bytes, note};
 
@@ -58,7 +59,7 @@ const fn visibility(image: &ProjectImage) -> &'static str {
     if image.public { "public" } else { "project" }
 }
 
-pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
+pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
     let connect = async || -> Result<ImageCommands> {
         Ok(ImageCommands {
             client: env.plasmavmc().await?,
@@ -138,7 +139,7 @@ fn show(env: &Env, image: &ProjectImage) -> Result<()> {
         ("memory", defaults.memory_bytes.map(bytes).unwrap_or_default()),
         ("data disks", data_disks.join(", ")),
     ];
-    fields.extend(vm_hardware::rows(&defaults.settings));
+    fields.extend(hardware::rows(&defaults.settings));
     env.out.show(image, &fields)?;
     for warning in &image.warnings {
         note(format!("warning: {warning}"));
@@ -204,7 +205,7 @@ impl ImageCommands {
         // directory.
         let compact = true;
         let flattened = match download {
-            None => super::local_disk::flatten_if_needed(&import.path, compact).await?,
+            None => local_disk::flatten_if_needed(&import.path, compact).await?,
             Some(_) => None,
         };
         if let Some((path, _)) = &flattened {

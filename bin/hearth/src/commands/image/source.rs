@@ -10,8 +10,8 @@ use plasmavmc_client::images::{ImageImport, ImageName};
 use plasmavmc_client::types::ImageFormat;
 
 use super::checksum;
-use crate::cli::ImageImportArgs;
-use crate::commands::fetch::{DownloadedFile, fetch};
+use crate::cli::image::ImageImportArgs;
+use crate::commands::input::fetch::{DownloadedFile, fetch};
 use crate::failure::fail;
 use crate::output::note;
 

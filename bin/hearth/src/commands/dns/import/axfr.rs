@@ -6,21 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use flashdns_core::{
-    Catalog, DnsName,
-    incoming::{self, InboundTransfer, Query},
-    tsig::{Key, ReplyError, ReplyVerifier, Signer},
-    zonefile::ZoneFile,
-};
+use flashdns_core::incoming::{self, InboundTransfer, Query};
+use flashdns_core::tsig::{Key, ReplyError, ReplyVerifier, Signer};
+use flashdns_core::zonefile::ZoneFile;
+use flashdns_core::{Catalog, DnsName};
 use hearth_service::clock::now_s;
 use hearth_types::ErrorKind;
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-    time::timeout,
-};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
-use crate::failure::fail;
+use crate::failure::{fail, invalid_argument};
 
 const DNS_PORT: u16 = 53;
 /// Timeout for connecting, and for receiving each message.
@@ -31,7 +27,7 @@ pub(super) async fn transfer(zone: &str, server: &str, key: Option<Key>) -> Resu
     // A private zone is addressed as `NAME@PROJECT`.
     let name = zone.split_once('@').map_or(zone, |(name, _)| name);
     let apex = flashdns_core::user_input::parse_zone(name)
-        .map_err(|error| super::invalid_argument(format!("invalid zone name `{zone}`: {error}"), ""))?;
+        .map_err(|error| invalid_argument(format!("invalid zone name `{zone}`: {error}"), ""))?;
     receive(apex, server, key).await.map_err(|error| {
         fail(
             ErrorKind::FailedPrecondition,

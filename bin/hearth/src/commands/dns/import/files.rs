@@ -8,8 +8,8 @@ use anyhow::Result;
 use flashdns_client::import::MAX_IMPORT_BYTES;
 use flashdns_core::zonefile::{decode, included_files};
 
-use super::invalid_argument;
-use crate::commands::text_file;
+use crate::commands::input::text_file;
+use crate::failure::invalid_argument;
 use crate::output::note;
 
 /// Returns the text of the main file, and the text of each included file keyed by its name in `$INCLUDE`.

@@ -3,19 +3,21 @@
 use std::path::Path;
 
 use anyhow::Result;
-use base64::{Engine, engine::general_purpose::STANDARD};
-use flashdns_core::{
-    tsig::{Algorithm, Key},
-    zonefile::decode,
-};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use flashdns_core::tsig::{Algorithm, Key};
+use flashdns_core::zonefile::decode;
+
+use crate::commands::input::text_file;
+use crate::failure::invalid_argument;
 
 const MAX_KEY_FILE_BYTES: u64 = 64 << 10;
 
 pub(super) fn read(path: &Path) -> Result<Key> {
-    let bytes = crate::commands::text_file::read_bytes("key file", path, MAX_KEY_FILE_BYTES)?;
+    let bytes = text_file::read_bytes("key file", path, MAX_KEY_FILE_BYTES)?;
     // The error must not quote the file, which holds a secret.
     decode(&bytes).ok().and_then(|text| parse(&text)).ok_or_else(|| {
-        super::invalid_argument(
+        invalid_argument(
             format!("`{}` does not hold exactly one TSIG key", path.display()),
             "write `key NAME { algorithm hmac-sha256; secret \"BASE64\"; };` or `hmac-sha256:NAME:BASE64`",
         )

@@ -8,19 +8,13 @@ pub(super) mod server;
 
 use anyhow::{Context as _, Result};
 use flashdns_client::import::{ImportNote, ImportReport, ImportZone};
-use hearth_types::ErrorKind;
 
-use crate::cli::{ExportArgs, ImportArgs};
-use crate::commands::Env;
-use crate::failure::fail;
+use crate::cli::dns::import::{ExportArgs, ImportArgs};
+use crate::commands::env::Env;
 use crate::output::{Format, escape, note, print};
 
 /// Maximum number of line numbers printed for one note. `--output json` includes more.
 const MAX_PRINTED_LINE_NUMBERS: usize = 20;
-
-fn invalid_argument(message: impl Into<String>, hint: &str) -> anyhow::Error {
-    fail(ErrorKind::InvalidArgument, message, hint)
-}
 
 pub(super) async fn export(env: &Env, args: ExportArgs) -> Result<()> {
     let text = env.context.flashdns().await?.export_zone(&args.zone).await?;

@@ -9,9 +9,10 @@ use flashdns_client::zones::{CreateZone, ZoneUpdate};
 use flashdns_core::{DnsName, Rtype, user_input};
 
 use super::bind_access::{Acl, read_server_list};
+use super::bind_keys;
 use super::named_conf::{self, Paths, Statement};
-use super::{SourceContents, SourceZone, bind_keys, normalize_key_name, referenced_key_names, tsig_key};
-use crate::cli::ImportServerArgs;
+use super::source::{SourceContents, SourceZone, normalize_key_name, referenced_key_names, tsig_key};
+use crate::cli::dns::import::ImportServerArgs;
 use crate::commands::dns::import::{files, journal};
 use crate::output::note;
 

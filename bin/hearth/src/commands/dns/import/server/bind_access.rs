@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use anyhow::{Context as _, Result, bail, ensure};
 
 use super::named_conf::Statement;
-use super::{normalize_key_name, normalize_network};
+use super::source::{normalize_key_name, normalize_network};
 
 /// Bounds the expansion of lists that refer to each other.
 const MAX_ELEMENTS: usize = 4096;

@@ -4,10 +4,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use flashdns_client::dnssec::ImportedKey;
-use flashdns_core::{DnsName, RrSet, Rtype, dnssec::keys, text};
+use flashdns_core::dnssec::keys;
+use flashdns_core::{DnsName, RrSet, Rtype, text};
 
 use crate::commands::dns::key_files;
-use crate::commands::text_file;
+use crate::commands::input::text_file;
 
 /// Lists the zone's `K*.key` files in `directory`, with their key tags.
 fn key_files_in(directory: &Path, zone: &DnsName) -> Result<Vec<(u16, PathBuf)>> {

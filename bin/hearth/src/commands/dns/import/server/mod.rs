@@ -9,61 +9,19 @@ mod bind_access;
 mod bind_keys;
 mod named_conf;
 mod powerdns;
+mod source;
 mod target;
 
 use anyhow::{Context as _, Result};
-use flashdns_client::dnssec::{Denial, ImportedKey};
-use flashdns_client::import::ImportZone;
-use flashdns_client::keys::CreateKey;
-use flashdns_client::zones::{CreateZone, ZoneUpdate};
 use flashdns_core::{DnsName, user_input};
 use hearth_types::ErrorKind;
-use ipnet::IpNet;
 use serde::Serialize;
 
-use crate::cli::ImportServerArgs;
-use crate::commands::Env;
-use crate::failure::{fail, kind};
+use self::target::{Outcome, Target};
+use crate::cli::dns::import::ImportServerArgs;
+use crate::commands::env::Env;
+use crate::failure::{fail, invalid_argument, kind};
 use crate::output::{Format, Row, note};
-use target::Target;
-
-/// A zone read from the old server.
-struct SourceZone {
-    contents: SourceContents,
-    options: ZoneUpdate,
-    /// The TSIG keys that `contents` and `options` refer to.
-    tsig_keys: Vec<CreateKey>,
-}
-
-enum SourceContents {
-    Primary {
-        records: ImportZone,
-        signing: Option<(Vec<ImportedKey>, Denial)>,
-        /// The serial that secondaries have received, if it differs from the one in `records`.
-        served_serial: Option<u32>,
-    },
-    Secondary(Box<CreateZone>),
-}
-
-impl SourceContents {
-    fn kind(&self) -> &'static str {
-        match self {
-            Self::Primary { signing: None, .. } => "primary",
-            Self::Primary { .. } => "signed primary",
-            Self::Secondary(_) => "secondary",
-        }
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-enum Outcome {
-    Created,
-    Replaced,
-    Unchanged,
-    Skipped,
-    Failed,
-}
 
 #[derive(Serialize)]
 struct ZoneReport {
@@ -89,67 +47,19 @@ enum SourceServer {
     PowerDns(powerdns::PowerDns),
 }
 
-/// Converts an address or network to the CIDR form that FlashDNS displays. `10/8` is short for `10.0.0.0/8`.
-fn normalize_network(text: &str) -> Option<String> {
-    let Some((address, prefix)) = text.split_once('/') else {
-        return Some(IpNet::from(text.parse::<std::net::IpAddr>().ok()?).to_string());
-    };
-    let mut candidates =
-        (0..4).map(|missing_octets| format!("{address}{}/{prefix}", ".0".repeat(missing_octets)));
-    Some(
-        candidates
-            .find_map(|text| text.parse::<IpNet>().ok())?
-            .trunc()
-            .to_string(),
-    )
-}
-
-fn normalize_key_name(text: &str) -> Result<String> {
-    Ok(text
-        .parse::<DnsName>()
-        .with_context(|| format!("invalid key name `{text}`"))?
-        .to_string())
-}
-
-fn tsig_key(name: &str, algorithm: &str, secret: &str) -> CreateKey {
-    let mut key = CreateKey::default();
-    key.name = name.to_owned();
-    key.algorithm = algorithm.to_lowercase();
-    key.listed_only = true;
-    key.secret = Some(secret.split_whitespace().collect());
-    key
-}
-
-/// Returns the names of all TSIG keys that a zone refers to.
-fn referenced_key_names(
-    contents: &SourceContents,
-    options: &ZoneUpdate,
-) -> std::collections::BTreeSet<String> {
-    let primary_key = match contents {
-        SourceContents::Secondary(zone) => zone.key.as_ref(),
-        SourceContents::Primary { .. } => None,
-    };
-    let listed_keys = options.transfer_keys.iter().chain(&options.update_keys).flatten();
-    listed_keys
-        .chain(&options.notify_key)
-        .chain(primary_key)
-        .cloned()
-        .collect()
-}
-
 /// Opens the old server, and returns it with the zones to import, in order.
 async fn open_source(args: &ImportServerArgs) -> Result<(SourceServer, Vec<DnsName>)> {
-    let (source, mut names) =
-        if let Some((url, key_file)) = args.powerdns.as_ref().zip(args.api_key_file.as_ref()) {
-            let server = powerdns::PowerDns::open(url, key_file).await?;
-            let names = Vec::from_iter(server.zones.keys().cloned());
-            (SourceServer::PowerDns(server), names)
-        } else {
-            let server =
-                bind::Bind::open(args).map_err(|error| super::invalid_argument(format!("{error:#}"), ""))?;
-            let names = Vec::from_iter(server.zones.keys().cloned());
-            (SourceServer::Bind(server), names)
-        };
+    let (source, mut names) = if let Some((url, key_file)) =
+        args.powerdns.as_ref().zip(args.api_key_file.as_ref())
+    {
+        let server = powerdns::PowerDns::open(url, key_file).await?;
+        let names = Vec::from_iter(server.zones.keys().cloned());
+        (SourceServer::PowerDns(server), names)
+    } else {
+        let server = bind::Bind::open(args).map_err(|error| invalid_argument(format!("{error:#}"), ""))?;
+        let names = Vec::from_iter(server.zones.keys().cloned());
+        (SourceServer::Bind(server), names)
+    };
     if let Some(missing) = args.zones.iter().find(|zone| !names.contains(zone)) {
         return Err(fail(
             ErrorKind::NotFound,

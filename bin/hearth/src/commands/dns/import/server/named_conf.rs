@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::commands::dns::import::files::resolve;
-use crate::commands::text_file;
+use crate::commands::input::text_file;
 
 /// Maximum total size of all files. Each file counts as at least `MIN_FILE_BYTES`, which also limits the
 /// number of files.

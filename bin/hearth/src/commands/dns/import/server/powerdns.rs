@@ -12,13 +12,15 @@ use flashdns_client::zones::{CreateZone, ZoneUpdate};
 use flashdns_core::DnsName;
 use hearth_service::rest::segment;
 use hearth_types::ErrorKind;
-use reqwest::{StatusCode, Url, redirect::Policy};
-use serde::{Deserialize, de::DeserializeOwned};
+use reqwest::redirect::Policy;
+use reqwest::{StatusCode, Url};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
-use super::{
+use super::source::{
     SourceContents, SourceZone, normalize_key_name, normalize_network, referenced_key_names, tsig_key,
 };
-use crate::commands::{backup::secret_file, fetch};
+use crate::commands::input::{fetch, secret_file};
 use crate::failure::fail;
 
 const MAX_RESPONSE_BYTES: usize = 4 * MAX_IMPORT_BYTES;

@@ -4,20 +4,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use base64::{Engine, engine::general_purpose::STANDARD};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use flashdns_client::DnsClient;
 use flashdns_client::dnssec::{Denial, DnssecStatus, ImportKeys, ImportedKey};
 use flashdns_client::import::ImportZone;
 use flashdns_client::keys::CreateKey;
 use flashdns_client::zones::{ZoneDetails, ZoneUpdate};
-use flashdns_core::{serial, tsig::Algorithm};
+use flashdns_core::serial;
+use flashdns_core::tsig::Algorithm;
 use hearth_types::Name;
+use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{Outcome, SourceContents, SourceZone};
-use crate::cli::ImportServerArgs;
-use crate::commands::Env;
-use crate::commands::dns::{import::describe_location, key};
+use super::source::{SourceContents, SourceZone};
+use crate::cli::dns::import::ImportServerArgs;
+use crate::commands::dns::import::describe_location;
+use crate::commands::dns::key;
+use crate::commands::env::Env;
 use crate::output::note;
 
 /// How often the client is recreated, because an import can take longer than an access token is valid.
@@ -262,4 +266,14 @@ impl<'a> Target<'a> {
         }
         Ok(())
     }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Outcome {
+    Created,
+    Replaced,
+    Unchanged,
+    Skipped,
+    Failed,
 }

@@ -1,0 +1,302 @@
+//! Creates the restored node: its keys, its spec and its Chainfire member.
+//!
+//! In a drill (a rehearsal beside the live cluster), the node must not use that cluster's addresses or storage.
+
+use std::fs::{self, File};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::{Component, Path};
+
+use anyhow::{Context, Result};
+use hearth_disk::durable;
+use hearth_node::plan::{RESTORING_FILE, STALE_LEASES_FILE};
+use hearth_node::{NodeSpec, RoleSet, pki};
+use hearth_service::format::parse_toml;
+use hearth_service::incarnation::Incarnation;
+use hearth_service::pki::write_private;
+use hearth_types::ErrorKind;
+use plasmavmc_client::backups::cluster::format::{
+    CHAINFIRE_FILE, NODE_FILE_PREFIX, PUBLIC_CERTIFICATE_FILES,
+};
+
+use super::choices::RestoreChoices;
+use super::overrides;
+use super::source::{RestoreSource, repository_failure};
+use crate::cli::cluster::backup::{ClusterRestore as Options, SharedVolumes};
+use crate::cluster::layout::Layout;
+use crate::cluster::{guest_network, init, supervisor};
+use crate::failure::fail;
+
+/// The directory in which the specs of all control-plane nodes are saved for the operator's reference.
+const SPECS_DIRECTORY: &str = "restored-specs";
+
+fn parse_specs(source: &RestoreSource) -> Result<Vec<NodeSpec>> {
+    let parse = |(node, text): (&String, &String)| {
+        parse_toml(text).with_context(|| {
+            format!("cannot read the spec of `{node}`; restore with the release that took the backup")
+        })
+    };
+    source.metadata.specs.iter().map(parse).collect()
+}
+
+/// Returns the spec of the node that this machine replaces: the one given with `--node`, or by default the
+/// cluster's first node.
+fn choose_spec(specs: &[NodeSpec], options: &Options) -> Result<NodeSpec> {
+    let candidates = specs
+        .iter()
+        .filter(|spec| options.node.as_ref().is_none_or(|node| spec.name == *node));
+    candidates.min_by_key(|spec| spec.joined).cloned().ok_or_else(|| {
+        let names = Vec::from_iter(specs.iter().map(|spec| spec.name.as_str())).join(", ");
+        fail(
+            ErrorKind::NotFound,
+            "the backup has no such control-plane node",
+            format!("use --node with one of: {names}"),
+        )
+    })
+}
+
+/// Turns `spec` into the spec of a cluster's first node on this machine. Returns descriptions of the settings
+/// that had to be dropped.
+fn adapt_spec(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Result<Vec<String>> {
+    let mut dropped = Vec::new();
+    let old_address = spec.address;
+    if options.drill || options.address.is_some() {
+        spec.address = options.address;
+    }
+    if options.drill && std::mem::take(&mut spec.public) != Default::default() {
+        dropped.push("the public name: it leads to the original cluster".to_owned());
+    }
+    if let Some(address) = spec.address {
+        init::check_own_address(address).context("pass this machine's address with --address")?;
+        spec.local_members = 1;
+        spec.base_port = None;
+    }
+    if single_node {
+        spec.local_nodes = 1;
+        if !spec.roles.contains(&RoleSet::Compute) {
+            spec.roles.push(RoleSet::Compute);
+        }
+    }
+    spec.joined = false;
+    spec.issuer = None;
+    spec.peers = Vec::new();
+    if !options.drill
+        && spec.address != old_address
+        && spec.public.name.is_none()
+        && spec.public.url.is_none()
+    {
+        dropped.push(
+            "the token issuer: it is this machine's address now; update OIDC clients and identity providers"
+                .to_owned(),
+        );
+    }
+    dropped.extend(adapt_overrides(spec, options));
+    spec.validate()?;
+    Ok(dropped)
+}
+
+/// Removes the configuration overrides that cannot apply on this machine, and returns their descriptions.
+fn adapt_overrides(spec: &mut NodeSpec, options: &Options) -> Vec<String> {
+    let mut dropped = Vec::new();
+    for (target, mut settings) in std::mem::take(&mut spec.overrides) {
+        // The network boot files are not in the backup, and Kindling does not start if the configured address
+        // is missing.
+        if settings.remove("netboot").is_some() {
+            dropped.push("network boot: publish it again with `hearth metal publish`".to_owned());
+        }
+        for key in overrides::remove(&mut settings, options.drill) {
+            dropped.push(format!(
+                "the setting {target}.{key}: it refers to the original cluster"
+            ));
+        }
+        if settings.is_empty() {
+            continue;
+        }
+        spec.overrides.insert(target.clone(), settings);
+        if spec.validate().is_err() {
+            spec.overrides.remove(&target);
+            dropped.push(format!(
+                "the settings of process {target}: this node has no such process"
+            ));
+        }
+    }
+    dropped
+}
+
+fn keeps_shared_volumes(layout: &Layout, options: &Options, source: &RestoreSource) -> Result<bool> {
+    // A drill restores shared volumes as local volumes.
+    if options.drill {
+        return Ok(false);
+    }
+    let mut entries = fs::read_dir(layout.shared_dir()).into_iter().flatten().flatten();
+    let has_files = entries.any(|entry| !entry.file_name().to_string_lossy().starts_with('.'));
+    match options.shared_volumes {
+        Some(choice) => Ok(choice == SharedVolumes::Keep),
+        None if has_files || source.metadata.has_rbd_volumes => Err(fail(
+            ErrorKind::FailedPrecondition,
+            "the volumes in Ceph or in the shared directory may be newer than the backup",
+            "pass `--shared-volumes keep` if that storage has survived, or `--shared-volumes restore` to overwrite them",
+        )),
+        None => Ok(false),
+    }
+}
+
+/// Creates the node's data directory from the backup. All checks run first, so that a failed check leaves the
+/// directory unchanged.
+pub(super) async fn create(
+    data: &Path,
+    options: &Options,
+    source: &RestoreSource,
+) -> Result<(Layout, RestoreChoices)> {
+    let specs = parse_specs(source)?;
+    let original = Layout::new(data, choose_spec(&specs, options)?)?;
+    let mut layout = original.clone();
+    // A machine with an address runs only one node, so several local nodes are merged into one.
+    let merges_local_nodes = options.address.is_some() && original.spec.local_nodes > 1;
+    // Other machines cannot join a drill that has no address.
+    let is_isolated_drill = options.drill && options.address.is_none();
+    let single_node = options.single_node || merges_local_nodes || is_isolated_drill;
+    let mut not_restored = adapt_spec(&mut layout.spec, options, single_node)?;
+    for other in specs
+        .iter()
+        .filter(|other| other.name != layout.spec.name && !other.overrides.is_empty())
+    {
+        let file = layout
+            .data
+            .join(SPECS_DIRECTORY)
+            .join(format!("{}.toml", other.name));
+        not_restored.push(format!(
+            "the overrides of node {}: copy them from {} once it has joined",
+            other.name,
+            file.display()
+        ));
+    }
+    not_restored.push("stored metrics and logs: backups do not include them".to_owned());
+    let id: u64 = rand::random();
+    let choices = RestoreChoices {
+        id: format!("{id:016x}"),
+        drill: options.drill,
+        backup: source.manifest.id.clone(),
+        single_node,
+        keep_shared_volumes: keeps_shared_volumes(&layout, options, source)?,
+        revoke_credentials: options.revoke_credentials,
+        not_restored,
+    };
+    supervisor::check_ports_are_free(&layout)?;
+    if !options.drill {
+        guest_network::check(&layout.spec)?;
+    }
+
+    if layout.data.join(RESTORING_FILE).exists() {
+        // An interrupted attempt may have left files from a different backup.
+        for directory in ["pki", "conf"] {
+            let _ = fs::remove_dir_all(layout.data.join(directory));
+        }
+    }
+    // Use the original layout, so that the shared directory is marked as shared if the original cluster ran
+    // on a single machine.
+    init::create_directories(&original)?;
+    write_private(&layout.data.join(RESTORING_FILE), &serde_json::to_vec(&choices)?)?;
+    write_private(&layout.data.join(STALE_LEASES_FILE), &[])?;
+    write_files(&mut layout, source).await?;
+    pki::record_incarnation(&layout, &Incarnation::new(id, options.drill))?;
+    download_chainfire(&layout, source).await?;
+    if layout.spec.address.is_some() {
+        // Use a new machine name, because the old machine's name is revoked. The node's name is cut so that
+        // the result has at most 63 characters.
+        pki::name_machine(
+            &layout,
+            &format!("{:.54}-{:08x}", layout.spec.name.as_str(), rand::random::<u32>()),
+        )?;
+    }
+    layout.save_spec()?;
+    init::complete_setup(&layout)?;
+    Ok((layout, choices))
+}
+
+async fn write_files(layout: &mut Layout, source: &RestoreSource) -> Result<()> {
+    for file in &source.manifest.files {
+        let Some(path) = file.name.strip_prefix(NODE_FILE_PREFIX).map(Path::new) else {
+            continue;
+        };
+        anyhow::ensure!(
+            path.components().all(|part| matches!(part, Component::Normal(_))),
+            "the backup has an invalid file name"
+        );
+        let mut contents = Vec::new();
+        source
+            .extract(&file.name, &mut contents)
+            .await
+            .map_err(repository_failure)?;
+        write_private(&layout.data.join(path), &contents)?;
+    }
+    fs::set_permissions(layout.pki("ca.crt"), fs::Permissions::from_mode(0o644))
+        .context("the backup has no CA certificate")?;
+    let [certificate, key] = PUBLIC_CERTIFICATE_FILES.map(|file| layout.data.join(file));
+    let has_public_certificate =
+        layout.spec.public.certificate.is_some() && certificate.exists() && key.exists();
+    layout.spec.public.certificate = has_public_certificate.then_some(certificate);
+    layout.spec.public.key = has_public_certificate.then_some(key);
+    let directory = layout.data.join(SPECS_DIRECTORY);
+    durable::create_dir_all(&directory, durable::DEFAULT_DIR_MODE)
+        .with_context(|| format!("cannot create `{}`", directory.display()))?;
+    for (spec, text) in parse_specs(source)?.iter().zip(source.metadata.specs.values()) {
+        write_private(&directory.join(format!("{}.toml", spec.name)), text.as_bytes())?;
+    }
+    Ok(())
+}
+
+fn chainfire_file(layout: &Layout) -> std::path::PathBuf {
+    layout.data.join("run/chainfire.backup")
+}
+
+async fn download_chainfire(layout: &Layout, source: &RestoreSource) -> Result<()> {
+    let path = chainfire_file(layout);
+    let write_error = || format!("cannot write `{}`", path.display());
+    let mut file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(&path)
+        .with_context(write_error)?;
+    source
+        .extract(CHAINFIRE_FILE, &mut file)
+        .await
+        .map_err(repository_failure)?;
+    durable::sync_new_file(&file, &path).with_context(write_error)
+}
+
+/// Restores the Chainfire members' data directories. Members that an earlier attempt has restored are left
+/// unchanged.
+pub(super) async fn restore_chainfire(layout: &Layout, source: &RestoreSource, token: &str) -> Result<()> {
+    let file = chainfire_file(layout);
+    if !file.exists() {
+        download_chainfire(layout, source).await?;
+    }
+    let mut command = tokio::process::Command::new(supervisor::hearthd_path()?);
+    command
+        .args(["chainfire-tool", "restore", "--token", token])
+        .arg(&file);
+    for member in layout.processes_of("chainfire") {
+        command.arg("--config").arg(layout.conf(&member.name));
+    }
+    let output = command
+        .kill_on_drop(true)
+        .output()
+        .await
+        .context("cannot run `hearthd`");
+    let _ = fs::remove_file(&file);
+    let output = output?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let reply: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+    let reason = reply["error"]
+        .as_str()
+        .map_or_else(|| String::from_utf8_lossy(&output.stderr), Into::into);
+    Err(fail(
+        ErrorKind::FailedPrecondition,
+        format!("cannot restore Chainfire: {}", reason.trim()),
+        "",
+    ))
+}

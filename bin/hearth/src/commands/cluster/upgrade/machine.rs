@@ -1,0 +1,106 @@
+//! The machines of a rolling upgrade: their order, their clients, and the health check between two restarts.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use hearth_types::{ErrorKind, Name};
+use kindling_client::KindlingClient;
+use kindling_client::release::Releases;
+
+use crate::commands::env::Env;
+use crate::failure::fail;
+
+/// How long to wait for the cluster to become healthy before the next machine is upgraded.
+pub(super) const HEALTH_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(crate) struct Machine {
+    pub(crate) node: Name,
+    /// The URL of the machine's Kindling. A compute-only node is reached through the first control-plane
+    /// node.
+    pub(crate) url: String,
+    pub(crate) compute_only: bool,
+}
+
+impl Machine {
+    /// Lists the machines that have an address, in upgrade order: control-plane nodes first, so that no agent
+    /// is newer than its servers.
+    pub(crate) async fn list_in_upgrade_order(env: &Env) -> Result<Vec<Machine>> {
+        let mut machines = env.context.kindling().await?.machine_details().await?;
+        machines.sort_by_key(|machine| machine.compute_only);
+        let first_address = machines.iter().find_map(|machine| machine.address);
+        let joined = machines.into_iter().filter_map(|machine| {
+            let own_address = machine.address?;
+            let host = if machine.compute_only {
+                first_address?
+            } else {
+                own_address
+            };
+            Some(Machine {
+                node: machine.node,
+                url: format!(
+                    "https://{}",
+                    SocketAddr::new(host, hearth_node::roles::KINDLING.standard)
+                ),
+                compute_only: machine.compute_only,
+            })
+        });
+        Ok(joined.collect())
+    }
+
+    pub(crate) async fn kindling(&self, env: &Env) -> Result<KindlingClient> {
+        let client = env.context.kindling_at(&self.url).await?;
+        Ok(if self.compute_only {
+            client.for_node(&self.node)
+        } else {
+            client
+        })
+    }
+
+    pub(crate) async fn releases(&self, env: &Env) -> Result<Releases> {
+        let response = self.kindling(env).await?.releases().await;
+        response.with_context(|| format!("cannot get the release status of {}", self.node))
+    }
+}
+
+/// Waits until every process on all other control-plane nodes is ready, including their Chainfire members, so
+/// that the cluster keeps its quorum while `next` restarts. `next` itself only has to respond.
+pub(crate) async fn wait_until_healthy(env: &Env, machines: &[Machine], next: &Machine) -> Result<()> {
+    let are_healthy = async || {
+        for machine in machines
+            .iter()
+            .filter(|machine| !machine.compute_only || machine.node == next.node)
+        {
+            let unready = machine.releases(env).await?.unready;
+            ensure!(
+                unready.is_empty() || machine.node == next.node,
+                "on {} these are not ready: {}",
+                machine.node,
+                unready.join(", ")
+            );
+        }
+        Ok(())
+    };
+    retry_for(HEALTH_TIMEOUT, are_healthy).await.map_err(|error| {
+        fail(
+            ErrorKind::FailedPrecondition,
+            format!(
+                "{} was not upgraded, because the cluster is not healthy: {error:#}",
+                next.node
+            ),
+            "check `hearth status` on that machine, then run this command again",
+        )
+    })
+}
+
+/// Retries `attempt` until it succeeds or `limit` has passed.
+pub(crate) async fn retry_for<T>(limit: Duration, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+    let started = Instant::now();
+    loop {
+        match attempt().await {
+            Err(_) if started.elapsed() < limit => tokio::time::sleep(POLL_INTERVAL).await,
+            outcome => return outcome,
+        }
+    }
+}

@@ -1,0 +1,238 @@
+//! Rolling upgrades and rollbacks of `hearthd`.
+//!
+//! Each machine tries the new release on its own, and rolls itself back if the release does not work. The
+//! command can therefore be interrupted at any point and run again.
+
+mod finalize;
+pub(crate) mod machine;
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use hearth_types::{ErrorKind, Name};
+use kindling_client::release::{Release, Releases, Trial, UnreadableRecords};
+use serde::Serialize;
+use sha2::{Digest, Sha256};
+
+use self::machine::{HEALTH_TIMEOUT, Machine, retry_for, wait_until_healthy};
+use crate::commands::env::Env;
+use crate::failure::fail;
+use crate::output::{Progress, Row, note};
+
+/// How long one machine may take to try a release, including a rollback.
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(1800);
+
+/// One row of `hearth cluster releases`.
+#[derive(Serialize)]
+struct ReleaseStatus {
+    node: Name,
+    releases: Option<Releases>,
+    /// Why the machine's releases could not be fetched.
+    error: Option<String>,
+}
+
+impl Row for ReleaseStatus {
+    const HEADER: &'static [&'static str] = &["node", "running", "previous", "not ready", "error"];
+
+    fn cells(&self) -> Vec<String> {
+        let releases = self.releases.as_ref();
+        let cells = [
+            Some(self.node.to_string()),
+            releases.map(|releases| releases.running.to_string()),
+            releases
+                .and_then(|releases| releases.previous.as_ref())
+                .map(ToString::to_string),
+            releases.map(|releases| releases.unready.join(", ")),
+            releases.map_or(&self.error, |releases| &releases.failure).clone(),
+        ];
+        cells.map(Option::unwrap_or_default).into()
+    }
+}
+
+pub(crate) async fn list(env: &Env) -> Result<()> {
+    let mut rows = Vec::new();
+    for machine in Machine::list_in_upgrade_order(env).await? {
+        let releases = machine.releases(env).await;
+        rows.push(ReleaseStatus {
+            node: machine.node,
+            error: releases
+                .as_ref()
+                .err()
+                .map(|error| error.root_cause().to_string()),
+            releases: releases.ok(),
+        });
+    }
+    env.out.list(&rows)
+}
+
+pub(crate) async fn upgrade(env: &Env, binary: Option<&Path>, finalize: bool, force: bool) -> Result<()> {
+    if let Some(path) = binary {
+        roll_out(env, path).await?;
+        if !finalize {
+            note("once you need no rollback, run `hearth cluster upgrade --finalize`");
+            return Ok(());
+        }
+        finalize::wait_for_reports(env).await;
+    }
+    finalize::finalize(env, force).await
+}
+
+async fn roll_out(env: &Env, path: &Path) -> Result<()> {
+    let binary = std::fs::read(path).with_context(|| format!("cannot read `{}`", path.display()))?;
+    let release = Release::of(Sha256::digest(&binary).into());
+    switch_machines(
+        env,
+        &Machine::list_in_upgrade_order(env).await?,
+        release,
+        Some(&binary),
+    )
+    .await
+}
+
+pub(crate) async fn rollback(env: &Env, to: Option<Release>, dry_run: bool, force: bool) -> Result<()> {
+    let mut machines = Machine::list_in_upgrade_order(env).await?;
+    let release = match (to, machines.first()) {
+        (None, Some(first)) => first.releases(env).await?.previous,
+        (to, _) => to,
+    };
+    let release = release.ok_or_else(|| {
+        fail(
+            ErrorKind::FailedPrecondition,
+            "the first machine has no previous release",
+            "`hearth cluster releases` shows all machines; select a release with --to",
+        )
+    })?;
+    match check_records(env, &machines, &release).await {
+        Err(error) if force => note(format!("warning: {error:#}")),
+        result => result?,
+    }
+    if dry_run {
+        return Ok(());
+    }
+    // Roll back the first machine last. Its previous release is the default target, so an interrupted
+    // rollback picks the same target when it is run again.
+    machines.reverse();
+    switch_machines(env, &machines, release, None).await
+}
+
+impl Row for UnreadableRecords {
+    const HEADER: &'static [&'static str] = &["format", "blocks", "count", "resources"];
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.format.clone(),
+            if self.blocks { "yes" } else { "no" }.to_owned(),
+            if self.count == 0 {
+                String::new()
+            } else {
+                self.count.to_string()
+            },
+            self.names.join(", "),
+        ]
+    }
+}
+
+/// Checks that `release` can read the cluster's stored records. Queries a control-plane node that has not
+/// been rolled back yet, because only the newer build knows its own formats.
+async fn check_records(env: &Env, machines: &[Machine], release: &Release) -> Result<()> {
+    for machine in machines.iter().filter(|machine| !machine.compute_only) {
+        let releases = retry_for(HEALTH_TIMEOUT, async || machine.releases(env).await).await?;
+        if releases.running == *release {
+            continue;
+        }
+        let unreadable = match machine.kindling(env).await?.compatibility(release).await {
+            Err(error) if error.kind() == Some(ErrorKind::NotFound) => {
+                note(format!(
+                    "warning: the build on {} cannot check the cluster's records",
+                    machine.node
+                ));
+                continue;
+            }
+            result => {
+                result
+                    .context("cannot check the cluster's records (--force rolls back anyway)")?
+                    .unreadable
+            }
+        };
+        if unreadable.is_empty() {
+            note(format!("release {release} can read the cluster's records"));
+            return Ok(());
+        }
+        env.out.list(&unreadable)?;
+        for records in &unreadable {
+            note(format!("{}: {}", records.format, records.description));
+            note(format!("  fix: {}", records.fix));
+        }
+        if !unreadable.iter().any(|records| records.blocks) {
+            return Ok(());
+        }
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            format!("release {release} cannot read these records"),
+            "a cluster can roll back only to the previous release, and only before the upgrade is finalized; --force rolls back anyway",
+        ));
+    }
+    Ok(())
+}
+
+/// Switches the machines to `release`, one at a time and in order. Machines that already run it are skipped.
+/// The binary, if given, is uploaded to each machine first.
+async fn switch_machines(
+    env: &Env,
+    machines: &[Machine],
+    release: Release,
+    binary: Option<&[u8]>,
+) -> Result<()> {
+    let mut progress = Progress::new();
+    for machine in machines {
+        let node = &machine.node;
+        if let Some(binary) = binary
+            && !machine
+                .releases(env)
+                .await
+                .is_ok_and(|releases| releases.running == release)
+        {
+            progress.show(format!("uploading {release} to {node}"));
+            let kindling = machine.kindling(env).await?;
+            kindling
+                .send_release(&release, binary.to_vec())
+                .await
+                .with_context(|| format!("cannot upload the binary to {node}"))?;
+        }
+        wait_until_healthy(env, machines, machine).await?;
+        if machine.releases(env).await?.running != release {
+            progress.show(format!("restarting {node} with {release}"));
+            try_release_on(env, machine, &release).await?;
+        }
+        progress.done(format!("{node} runs {release}"));
+    }
+    drop(progress);
+    note(format!("all machines run {release}"));
+    Ok(())
+}
+
+/// Has a machine try `release`, waits for the result, and fails if the machine rolled itself back.
+async fn try_release_on(env: &Env, machine: &Machine, release: &Release) -> Result<()> {
+    let trial = Trial {
+        release: release.clone(),
+    };
+    machine.kindling(env).await?.try_release(&trial).await?;
+    let status = retry_for(UPGRADE_TIMEOUT, async || machine.releases(env).await).await?;
+    if status.running == *release {
+        return Ok(());
+    }
+    Err(fail(
+        ErrorKind::FailedPrecondition,
+        format!(
+            "{} rolled back to {}, and the upgrade has stopped: with {release}, {}",
+            machine.node,
+            status.running,
+            status.failure.unwrap_or_default()
+        ),
+        format!(
+            "see the log of that process; `hearth cluster rollback --to {}` rolls back the machines that were already upgraded",
+            status.running
+        ),
+    ))
+}

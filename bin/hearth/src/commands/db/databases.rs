@@ -1,0 +1,273 @@
+//! The `hearth db` commands that manage tenant databases.
+//!
+//! This node's operator creates, changes and deletes databases through the placement driver. Members of a
+//! database's project view it and get credentials through the gateway.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use flaredb_client::gateway::{DatabaseDescription, DatabaseView};
+use flaredb_client::wire::own::{ChangeRequest, CreateRequest, Database, Project};
+use flaredb_client::{Error, Pd};
+use hearth_disk::durable;
+use hearth_service::pki::{signing_request, write_private};
+use hearth_types::{ErrorKind, Name};
+use iam_client::projects::ResourceKind;
+use iam_client::wire::NewDatabaseCertificate;
+use serde::Serialize;
+
+use crate::commands::env::Env;
+use crate::commands::session::aegis_for_credentials;
+use crate::failure::fail;
+use crate::output::{Row, bytes, note};
+
+/// Formats a database's project, storage quota and request rate limit.
+fn format_project_and_limits(database: &DatabaseView) -> [String; 3] {
+    let no_limit = || "no limit".to_owned();
+    [
+        database.project.clone().unwrap_or_else(|| "-".to_owned()),
+        database.quota_bytes.map_or_else(no_limit, bytes),
+        database.quota_rps.map_or_else(no_limit, |rps| format!("{rps}/s")),
+    ]
+}
+
+impl Row for DatabaseView {
+    const HEADER: &'static [&'static str] = &["name", "project", "state", "used", "limit", "requests"];
+
+    fn cells(&self) -> Vec<String> {
+        let [project, storage_limit, rate_limit] = format_project_and_limits(self);
+        vec![
+            self.name.clone(),
+            project,
+            self.state.clone(),
+            bytes(self.used_bytes),
+            storage_limit,
+            rate_limit,
+        ]
+    }
+}
+
+/// Converts a FlareDB client error into a CLI error with a hint.
+pub(crate) fn flaredb_failure(error: Error) -> anyhow::Error {
+    match error {
+        Error::Invalid(message) => fail(
+            ErrorKind::InvalidArgument,
+            message,
+            "`hearth db list` shows the databases",
+        ),
+        Error::NoKeyspace(name) => fail(
+            ErrorKind::NotFound,
+            format!("there is no database `{name}`"),
+            "`hearth db list` shows the databases",
+        ),
+        Error::Unknown(_) => fail(
+            ErrorKind::DeadlineExceeded,
+            "the placement driver did not respond in time; the outcome is unknown",
+            "check with `hearth db list` before retrying",
+        ),
+        other => anyhow::Error::new(other).context("FlareDB is not responding"),
+    }
+}
+
+/// Looks up the project `name` in Aegis, if a name was given.
+pub(crate) async fn resolve_project(env: &Env, name: Option<Name>) -> Result<Option<Project>> {
+    let Some(name) = name else { return Ok(None) };
+    let projects = env.context.aegis().await?.projects().await?;
+    let found_project = projects
+        .iter()
+        .find(|project| project.name == name)
+        .ok_or_else(|| {
+            fail(
+                ErrorKind::NotFound,
+                format!("the project `{name}` does not exist, or you do not have access to it"),
+                "`hearth project list` shows your projects",
+            )
+        })?;
+    Ok(Some(Project {
+        id: found_project.id.to_string(),
+        name: name.to_string(),
+    }))
+}
+
+/// Checks the project's database quota, which the placement driver does not enforce. If the quota request
+/// fails, the check passes, so that it does not block the operator.
+async fn check_quota(env: &Env, project: &Project) -> Result<()> {
+    let quotas = env
+        .context
+        .aegis()
+        .await?
+        .quotas(Some(&project.name.parse()?))
+        .await
+        .unwrap_or_default();
+    let quota = quotas
+        .resources
+        .iter()
+        .find(|resource| resource.kind == ResourceKind::Databases.info().name);
+    match quota.and_then(|resource| resource.used.zip(resource.limit)) {
+        Some((used, limit)) if used >= limit => Err(fail(
+            ErrorKind::ResourceExhausted,
+            format!("the project has {used} databases, and its quota is {limit}"),
+            "raise it with `hearth quota set --databases`",
+        )),
+        _ => Ok(()),
+    }
+}
+
+pub(super) async fn create(env: &Env, pd: &Pd, request: CreateRequest) -> Result<()> {
+    if let Some(project) = &request.project {
+        check_quota(env, project).await?;
+    }
+    let database = pd.create_database(&request).await.map_err(flaredb_failure)?;
+    show_changed(env, database, Some(request.gc_life_time_s))?;
+    note(format!(
+        "`hearth db credentials {}` issues a client certificate",
+        request.name
+    ));
+    Ok(())
+}
+
+pub(super) async fn change(env: &Env, pd: &Pd, request: ChangeRequest) -> Result<()> {
+    let database = pd.change_database(&request).await.map_err(flaredb_failure)?;
+    show_changed(env, database, request.gc_life_time_s)
+}
+
+/// Prints the database after a change. Fails if the requested GC life time was not applied, because older
+/// placement drivers silently ignore it.
+fn show_changed(env: &Env, database: Database, gc_life_time_s: Option<u64>) -> Result<()> {
+    if gc_life_time_s.is_some_and(|requested| requested != database.gc_life_time_s) {
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            "the placement driver's release has no GC life time per database; the other settings were applied",
+            "upgrade the cluster, then use `hearth db set --gc-life-time`",
+        ));
+    }
+    show(env, database)
+}
+
+/// Lists the databases through the placement driver if `pd` is given, and otherwise through the gateway.
+async fn fetch_databases(env: &Env, pd: Option<Pd>) -> Result<Vec<DatabaseView>> {
+    Ok(match pd {
+        Some(pd) => pd
+            .databases()
+            .await
+            .map_err(flaredb_failure)?
+            .into_iter()
+            .map(Into::into)
+            .collect(),
+        None => env.context.flaredb().await?.databases().await?.items,
+    })
+}
+
+pub(super) async fn list(env: &Env, pd: Option<Pd>) -> Result<()> {
+    env.out.list(&fetch_databases(env, pd).await?)
+}
+
+pub(super) async fn show_one(env: &Env, pd: Option<Pd>, name: &Name) -> Result<()> {
+    let Some(pd) = pd else {
+        let description = env.context.flaredb().await?.describe(name.as_str()).await?;
+        return show_view(env, &description.database, description.gc_life_time_s);
+    };
+    let databases = pd.databases().await.map_err(flaredb_failure)?;
+    // Use the last database with this name: any earlier ones are still being deleted.
+    let newest = databases
+        .into_iter()
+        .rfind(|database| database.name == name.as_str());
+    show(
+        env,
+        newest.ok_or_else(|| flaredb_failure(Error::NoKeyspace(name.to_string())))?,
+    )
+}
+
+pub(crate) fn show(env: &Env, database: Database) -> Result<()> {
+    let gc_life_time_s = Some(database.gc_life_time_s).filter(|seconds| *seconds > 0);
+    show_view(env, &database.into(), gc_life_time_s)
+}
+
+#[derive(Serialize)]
+struct DatabaseWithSettings<'a> {
+    #[serde(flatten, serialize_with = "crate::output::unknown::flattened")]
+    database: &'a DatabaseView,
+    /// `None` if the database uses the cluster's setting.
+    gc_life_time_s: Option<u64>,
+}
+
+fn show_view(env: &Env, database: &DatabaseView, gc_life_time_s: Option<u64>) -> Result<()> {
+    let [project, storage_limit, rate_limit] = format_project_and_limits(database);
+    let mut fields = vec![
+        ("name", database.name.clone()),
+        ("project", project),
+        ("state", database.state.clone()),
+        (
+            "used",
+            format!("{} of {storage_limit}", bytes(database.used_bytes)),
+        ),
+        ("requests", rate_limit),
+        ("regions", database.regions.to_string()),
+    ];
+    if !database.identities.is_empty() {
+        fields.push(("identities", database.identities.join(", ")));
+    }
+    let life_time = gc_life_time_s.map(|seconds| humantime::format_duration(Duration::from_secs(seconds)));
+    if let Some(time) = life_time {
+        fields.push(("GC life time", time.to_string()));
+    }
+    env.out.show(
+        &DatabaseWithSettings {
+            database,
+            gc_life_time_s,
+        },
+        &fields,
+    )
+}
+
+pub(super) async fn delete(pd: &Pd, name: &str) -> Result<()> {
+    pd.delete_database(name).await.map_err(flaredb_failure)?;
+    note(format!(
+        "deleted the database `{name}`; its data is being removed"
+    ));
+    Ok(())
+}
+
+/// Has Aegis issue a client certificate and writes it to `out`. The private key is generated locally and is
+/// never sent.
+pub(super) async fn issue_credentials(env: &Env, name: &Name, days: u32, out: &Path) -> Result<()> {
+    let DatabaseDescription {
+        database,
+        pd,
+        pd_v1_txn,
+        pd_v1_raw,
+        ..
+    } = env.context.flaredb().await?.describe(name.as_str()).await?;
+    let (key, csr) = signing_request(name.as_str())?;
+    let request = NewDatabaseCertificate {
+        database: name.clone(),
+        project: database.project.as_deref().map(str::parse).transpose()?,
+        generation: database.generation,
+        days,
+        csr,
+    };
+    let issued = aegis_for_credentials(env)
+        .await?
+        .create_database_certificate(&request)
+        .await?;
+    durable::create_dir_all(out, durable::DEFAULT_DIR_MODE)
+        .with_context(|| format!("cannot create the directory `{}`", out.display()))?;
+    let mut fields = vec![
+        ("address", pd.join(",")),
+        ("keyspace", database.name),
+        ("address_v1_txn", pd_v1_txn.join(",")),
+        ("address_v1_raw", pd_v1_raw.join(",")),
+    ];
+    for (field, file, text) in [
+        ("ca", "ca.crt".to_owned(), issued.ca),
+        ("cert", format!("{name}.crt"), issued.certificate),
+        ("key", format!("{name}.key"), key),
+    ] {
+        let path = out.join(file);
+        write_private(&path, text.as_bytes())?;
+        fields.push((field, path.display().to_string()));
+    }
+    env.out.show(&BTreeMap::from_iter(fields.clone()), &fields)
+}

@@ -1,0 +1,117 @@
+//! `hearth dns`: dispatches the FlashDNS commands.
+
+mod history;
+mod import;
+mod key;
+mod key_files;
+mod record;
+mod signing;
+mod timestamp;
+mod zone;
+
+use anyhow::Result;
+use flashdns_client::dnssec::{Denial, DenialMode, ImportKeys};
+use flashdns_client::types::KeyRole;
+
+use self::signing::{show_denial, show_ds};
+use super::env::Env;
+use crate::cli::dns::zone::DnsZone;
+use crate::cli::dns::{DenialChoice, Dns as Command, RollRole};
+use crate::output::note;
+
+pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
+    let client = env.context.flashdns().await?;
+    match command {
+        Command::Zones => zone::run(env, &client, DnsZone::List).await,
+        Command::Zone(command) => zone::run(env, &client, command).await,
+        Command::Record(command) => record::run(env, &client, command).await,
+        Command::Key(command) => key::run(env, &client, command).await,
+        Command::Export(args) => import::export(env, args).await,
+        Command::Import(args) => import::import(env, args, import::MissingZone::Fail).await,
+        Command::ImportServer(args) => import::server::run(env, &args).await,
+        Command::History { zone, limit, before } => {
+            let history = client.history(&zone, limit, before.as_deref()).await?;
+            env.out.list(&history.changes)
+        }
+        Command::Undo { zone, id } => {
+            let undo_result = client.undo(&zone, &id).await?;
+            env.out.show(&undo_result, &[("change", undo_result.id.clone())])
+        }
+        Command::Denial {
+            zone,
+            mode,
+            iterations,
+            salt,
+            chain,
+        } => {
+            let status = match mode {
+                None => client.dnssec_status(&zone).await?,
+                Some(mode) => {
+                    let mut denial = Denial::new(match mode {
+                        DenialChoice::Compact => DenialMode::Compact,
+                        DenialChoice::Nsec => DenialMode::Nsec,
+                        DenialChoice::Nsec3 => DenialMode::Nsec3,
+                    });
+                    denial.iterations = iterations.unwrap_or(0);
+                    denial.salt = salt.unwrap_or_default();
+                    denial.chain = chain;
+                    client.set_denial(&zone, &denial).await?
+                }
+            };
+            show_denial(env, &status.denial)
+        }
+        Command::Sign {
+            zone,
+            key_file,
+            ksk,
+            zsk,
+        } => {
+            let mut keys = key_files::read(&key_file, None)?;
+            keys.extend(key_files::read(&ksk, Some(KeyRole::Ksk))?);
+            keys.extend(key_files::read(&zsk, Some(KeyRole::Zsk))?);
+            if !keys.is_empty() {
+                let status = client.import_keys(&zone, &ImportKeys::new(keys)).await?;
+                note(format!(
+                    "`{zone}` is signed with the imported keys; compare `hearth dns ds {zone}` with the parent zone"
+                ));
+                return env.out.list(&status.keys);
+            }
+            let signed_zone = client.sign_zone(&zone).await?;
+            note(format!(
+                "signed `{zone}`; once its KSK is ready, `hearth dns ds {zone}` prints the DS record for the parent zone"
+            ));
+            env.out.list(&signed_zone.keys)
+        }
+        Command::Algorithm { zone, algorithm } => signing::algorithm(env, &client, &zone, algorithm).await,
+        Command::ExportKeys { zone, directory } => {
+            signing::export_keys(env, &client, &zone, &directory).await
+        }
+        Command::Keys { zone } => env.out.list(&client.signed_zone(&zone).await?.keys),
+        Command::Ds { zone, seen, gone } => {
+            let signed_zone = if seen.is_some() || gone {
+                client.ds_seen(&zone, seen).await?
+            } else {
+                client.signed_zone(&zone).await?
+            };
+            show_ds(&signed_zone)
+        }
+        Command::Roll { zone, key } => {
+            let role = match key {
+                RollRole::Ksk => KeyRole::Ksk,
+                RollRole::Zsk => KeyRole::Zsk,
+            };
+            env.out.list(&client.roll_key(&zone, role).await?.keys)
+        }
+        Command::Unsign { zone, force } => {
+            client.unsign_zone(&zone, force).await?;
+            note(if force {
+                format!("disabled DNSSEC for `{zone}`")
+            } else {
+                format!(
+                    "remove the DS record of `{zone}` from the parent zone, then run `hearth dns ds {zone} --gone`"
+                )
+            });
+            Ok(())
+        }
+    }
+}

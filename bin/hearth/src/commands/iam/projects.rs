@@ -1,0 +1,57 @@
+//! `hearth project`: lists, creates, moves and deletes projects.
+
+use anyhow::Result;
+use iam_client::wire::{NewProject, ProjectMove, ProjectView};
+
+use super::project_deletion;
+use crate::cli::iam::Project;
+use crate::commands::env::Env;
+use crate::output::Row;
+
+impl Row for ProjectView {
+    const HEADER: &'static [&'static str] = &["name", "organisation", "folder", "id"];
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.name.to_string(),
+            self.organisation.clone(),
+            self.folder.clone().unwrap_or_default(),
+            self.id.to_string(),
+        ]
+    }
+}
+
+pub(super) async fn run(env: &Env, command: Project) -> Result<()> {
+    let aegis = env.context.aegis().await?;
+    match command {
+        Project::List { deleted: true } => env.out.list(&aegis.deleted_projects().await?),
+        Project::List { deleted: false } => env.out.list(&aegis.projects().await?),
+        Project::Create {
+            name,
+            organisation,
+            folder,
+        } => {
+            let request = NewProject {
+                name,
+                organisation,
+                folder,
+            };
+            env.out.list(&[aegis.create_project(&request).await?])
+        }
+        Project::Delete { name, force } => project_deletion::delete(env, &name, force).await,
+        Project::Undelete {
+            name,
+            new_name,
+            without_bindings,
+        } => project_deletion::undelete(env, &name, new_name, without_bindings).await,
+        Project::Purge { id } => project_deletion::purge(env, id).await,
+        Project::Move {
+            name,
+            organisation,
+            folder,
+        } => {
+            let destination = ProjectMove { organisation, folder };
+            env.out
+                .list(&[aegis.move_project(name.as_ref(), &destination).await?])
+        }
+    }
+}

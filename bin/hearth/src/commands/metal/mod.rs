@@ -1,0 +1,271 @@
+//! `hearth metal`: discovers, approves and installs bare-metal machines that have no operating system yet.
+
+mod bmc;
+mod os;
+mod os_image;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Result;
+use hearth_types::ErrorKind;
+use kindling_client::metal::layout::Layout;
+use kindling_client::metal::{
+    ApprovalRequest, Disk, InstallRequest, LogEntry, Mac, MetalMachine, MetalSetup, MetalState, Outcome,
+};
+use serde::Serialize;
+
+use super::env::Env;
+use crate::cli::metal::Metal as Command;
+#[cfg(target_os = "linux")]
+use crate::cluster::metal;
+use crate::failure::fail;
+use crate::output::{Row, escape_lines, note, print};
+
+/// How often `watch` polls the machines.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Row for MetalMachine {
+    const HEADER: &'static [&'static str] = &["machine", "state", "node", "last", "disks", "memory", "model"];
+
+    fn cells(&self) -> Vec<String> {
+        let or_none = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
+        let disks: Vec<String> = self.facts.disks.iter().map(format_disk_size).collect();
+        vec![
+            self.machine.to_string(),
+            state_label(self.state).to_owned(),
+            or_none(self.node.as_ref().map(ToString::to_string)),
+            or_none(
+                self.last
+                    .as_ref()
+                    .map(|last| format!("{} {}", last.step, last.outcome)),
+            ),
+            if disks.is_empty() {
+                "-".to_owned()
+            } else {
+                disks.join(" + ")
+            },
+            format!("{} MiB", self.facts.memory_bytes >> 20),
+            self.facts.model.clone(),
+        ]
+    }
+}
+
+impl Row for LogEntry {
+    const HEADER: &'static [&'static str] = &["number", "step", "outcome", "log"];
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.number.to_string(),
+            self.step.to_string(),
+            self.outcome.to_string(),
+            self.log.replace('\n', " | "),
+        ]
+    }
+}
+
+fn format_disk_size(disk: &Disk) -> String {
+    format!("{} GiB", disk.size_bytes >> 30)
+}
+
+const fn state_label(state: MetalState) -> &'static str {
+    match state {
+        MetalState::Discovered => "discovered",
+        MetalState::Approved => "approved",
+        MetalState::Doubted => "approve again",
+        MetalState::Installing => "installing",
+        MetalState::Installed => "installed",
+        MetalState::Joined => "joined",
+        MetalState::Erasing => "to be erased",
+    }
+}
+
+pub(super) async fn run(env: &Env, data: &Path, command: Command) -> Result<()> {
+    let kindling = || env.context.kindling();
+    match command {
+        Command::List => env.out.list(&kindling().await?.metal().await?.machines),
+        Command::Show { machine } => show(env, &kindling().await?.metal_machine(&machine).await?).await,
+        Command::Approve {
+            machine,
+            node,
+            disk,
+            fingerprint,
+            wipe,
+            roles,
+            layout,
+        } => {
+            let mut approval = InstallRequest::from(ApprovalRequest {
+                node,
+                disk,
+                fingerprint,
+                wipe,
+                roles: roles.roles,
+            });
+            approval.layout = (*layout).into();
+            let approved = kindling().await?.install_machine(&machine, &approval).await?;
+            if approved.fingerprint.is_none() {
+                note("the machine is not waiting; boot it from the network");
+            }
+            show(env, &approved).await
+        }
+        Command::Wipe { machine } => show(env, &kindling().await?.wipe_metal(&machine).await?).await,
+        Command::Forget { machine } => Ok(kindling().await?.forget_metal(&machine).await?),
+        Command::Os(command) => os::run(env, data, command).await,
+        Command::Bmc(command) => bmc::run(env, command).await,
+        Command::Log { machine } => {
+            let kindling = kindling().await?;
+            kindling.metal_machine(&machine).await?;
+            env.out.list(&kindling.metal_log(&machine, 0).await?.entries)
+        }
+        Command::Watch { machine } => watch(env, machine.as_ref()).await,
+        #[cfg(not(target_os = "linux"))]
+        Command::Publish { .. } | Command::Dhcp(_) => crate::failure::needs_linux(),
+        #[cfg(target_os = "linux")]
+        Command::Publish { folder, kernel_args } => metal::publish(data, &folder, &kernel_args).await,
+        #[cfg(target_os = "linux")]
+        Command::Dhcp(args) if args.serve => metal::serve_dhcp(data, &args).await,
+        #[cfg(target_os = "linux")]
+        Command::Dhcp(args) => print(metal::dnsmasq_config(data, &args)?.trim_end()),
+    }
+}
+
+/// Prints installation log entries and state changes until all watched machines have joined the cluster.
+async fn watch(env: &Env, filter: Option<&Mac>) -> Result<()> {
+    // For each machine: the last state and the number of the last log entry that were printed.
+    let mut states: BTreeMap<Mac, (MetalState, u64)> = BTreeMap::new();
+    loop {
+        // A new client each time, because the access token may expire during an installation.
+        let kindling = env.context.kindling().await?;
+        let machines = match filter {
+            Some(machine) => vec![kindling.metal_machine(machine).await?],
+            None => kindling.metal().await?.machines,
+        };
+        if machines.is_empty() {
+            return Err(fail(
+                ErrorKind::NotFound,
+                "no machine has booted from the network",
+                "see docs/guides/bare-metal.md for the setup",
+            ));
+        }
+        for machine in &machines {
+            let previous = states.get(&machine.machine).copied();
+            let mut last_printed = previous.map_or(0, |(_, number)| number);
+            if machine
+                .last
+                .as_ref()
+                .is_some_and(|last| last.number > last_printed)
+            {
+                for entry in kindling.metal_log(&machine.machine, last_printed).await?.entries {
+                    last_printed = entry.number;
+                    print_log_entry(&machine.machine, &entry)?;
+                }
+            }
+            if previous.is_none_or(|(state, _)| state != machine.state) {
+                print(&escape_lines(&format!(
+                    "{}  {}",
+                    machine.machine,
+                    state_label(machine.state)
+                )))?;
+            }
+            states.insert(machine.machine.clone(), (machine.state, last_printed));
+        }
+        if machines.iter().all(|machine| machine.state == MetalState::Joined) {
+            return Ok(());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Prints an installation step, with its log if it failed.
+fn print_log_entry(machine: &Mac, entry: &LogEntry) -> Result<()> {
+    let failure_log = match entry.outcome {
+        Outcome::Failed => entry.log.as_str(),
+        _ => "",
+    };
+    let line = format!("{machine}  {} {} {failure_log}", entry.step, entry.outcome);
+    print(&escape_lines(line.trim_end()))
+}
+
+#[derive(Serialize)]
+struct MachineWithSetup<'a> {
+    #[serde(flatten, serialize_with = "crate::output::unknown::flattened")]
+    machine: &'a MetalMachine,
+    #[serde(flatten, serialize_with = "crate::output::unknown::flattened")]
+    setup: &'a MetalSetup,
+}
+
+/// Returns the output fields for the layout settings that differ from the default.
+fn layout_rows(layout: &Layout) -> Vec<(&'static str, String)> {
+    let level = layout.data_level().map(|level| format!(" ({level})"));
+    let mode = (!layout.bond.is_empty()).then(|| format!(" ({})", layout.bond_mode.unwrap_or_default()));
+    let dns: Vec<String> = layout.dns.iter().map(ToString::to_string).collect();
+    let mut rows = vec![
+        ("mirror", layout.mirror.clone().unwrap_or_default()),
+        (
+            "data disks",
+            layout.data_disks.join(", ") + &level.unwrap_or_default(),
+        ),
+        ("bonded with", layout.bond.join(", ") + &mode.unwrap_or_default()),
+        ("vlan", layout.vlan.map(|id| id.to_string()).unwrap_or_default()),
+        ("address", layout.address.clone().unwrap_or_default()),
+        (
+            "gateway",
+            layout.gateway.map(|ip| ip.to_string()).unwrap_or_default(),
+        ),
+        ("dns", dns.join(", ")),
+        ("ntp", layout.ntp.join(", ")),
+        ("console", layout.console.clone().unwrap_or_default()),
+    ];
+    rows.retain(|(_, value)| !value.is_empty());
+    rows
+}
+
+async fn show(env: &Env, machine: &MetalMachine) -> Result<()> {
+    let setup = match env.context.kindling().await?.metal_setup(&machine.machine).await {
+        // An older server has no layouts.
+        Err(error) if error.kind() == Some(ErrorKind::NotFound) => MetalSetup::default(),
+        setup => setup?,
+    };
+    let devices = setup.devices.clone().unwrap_or_default();
+    let facts = &machine.facts;
+    let mut fields = vec![
+        ("machine", machine.machine.to_string()),
+        ("state", state_label(machine.state).to_owned()),
+        (
+            "node",
+            machine.node.as_ref().map(ToString::to_string).unwrap_or_default(),
+        ),
+        ("disk", machine.disk.clone().unwrap_or_default()),
+        ("fingerprint", machine.fingerprint.clone().unwrap_or_default()),
+        ("model", facts.model.clone()),
+        ("serial", facts.serial.clone()),
+        ("firmware", facts.firmware.clone()),
+        ("cpus", facts.cpus.to_string()),
+        ("memory", format!("{} MiB", facts.memory_bytes >> 20)),
+    ];
+    fields.extend(layout_rows(&setup.layout));
+    for disk in &facts.disks {
+        let serial = match disk.serial.as_str() {
+            "" => "no serial number",
+            serial => serial,
+        };
+        let contents = if disk.in_use { "not empty" } else { "blank" };
+        let line = format!("{serial}: {}, {}, {contents}", format_disk_size(disk), disk.name);
+        let parts = [vec![line.as_str()], devices.ids_of(&disk.name)].concat();
+        fields.push(("found disk", parts.join(", ")));
+    }
+    for interface in &devices.interfaces {
+        fields.push(("interface", format!("{}: {}", interface.name, interface.mac)));
+    }
+    if let Some(last) = &machine.last {
+        fields.push(("last", format!("{} {} {}", last.step, last.outcome, last.log)));
+    }
+    env.out.show(
+        &MachineWithSetup {
+            machine,
+            setup: &setup,
+        },
+        &fields,
+    )
+}

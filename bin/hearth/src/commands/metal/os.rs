@@ -1,0 +1,392 @@
+//! Rolling OS updates of bare-metal nodes. Each node decides by itself whether its trial boot succeeded, so
+//! the command can be interrupted and run again.
+//!
+//! A node has two image slots. An update is staged in the spare slot, and then booted on trial.
+
+use std::path::Path;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use anyhow::{Context as _, Result, ensure};
+use hearth_types::{ErrorKind, Name};
+use kindling_client::os::{OsActivity, OsStatus, OsUpdate, TrialBoot};
+use kindling_client::release::Release;
+use serde::Serialize;
+
+use super::os_image::{self, Image};
+use crate::cli::metal::os::{Os, Rollout};
+use crate::cli::wait::Wait;
+use crate::commands::cluster::upgrade::machine::{Machine, retry_for, wait_until_healthy};
+use crate::commands::env::Env;
+use crate::commands::node::drain::drain;
+use crate::commands::node::maintenance;
+use crate::failure::fail;
+use crate::output::{Row, note};
+
+/// Timeout for one step: staging an image, or two shutdowns and boots. The rollout's health timeout is added
+/// to it.
+const STEP_TIMEOUT: Duration = Duration::from_secs(3600);
+/// How long the API may take to become available after a reboot.
+const API_RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
+/// How to wait for VMs to migrate off a node and back.
+const MIGRATION_WAIT: Wait = Wait {
+    wait: true,
+    timeout: 4 * 3600,
+};
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Serialize)]
+struct NodeOsRow {
+    node: Name,
+    os: Option<OsStatus>,
+    /// Why the node's OS status could not be read.
+    error: Option<String>,
+}
+
+impl Row for NodeOsRow {
+    const HEADER: &'static [&'static str] = &["node", "image", "age", "kernel", "spare", "state", "error"];
+
+    fn cells(&self) -> Vec<String> {
+        let os = self.os.as_ref();
+        let now_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let cells = [
+            Some(self.node.to_string()),
+            os.map(|os| os.running.as_deref().unwrap_or("not bare metal").to_owned()),
+            os.and_then(|os| Some(format!("{}d", now_s.saturating_sub(os.built_at_s?) / 86_400))),
+            os.map(|os| os.kernel.clone()),
+            os.and_then(|os| Some(os.spare.as_ref()?.to_string())),
+            os.map(|os| format!("{:?}", os.activity).to_lowercase()),
+            os.map_or(&self.error, |os| &os.failure).clone(),
+        ];
+        cells.map(Option::unwrap_or_default).into()
+    }
+}
+
+pub(super) async fn run(env: &Env, data: &Path, command: Os) -> Result<()> {
+    match command {
+        Os::Sign { directory, key } => os_image::sign(&directory, &key),
+        Os::List => {
+            let mut rows = Vec::new();
+            for machine in Machine::list_in_upgrade_order(env).await? {
+                let os = os_status(env, &machine).await;
+                let error = os.as_ref().err().map(|error| error.root_cause().to_string());
+                rows.push(NodeOsRow {
+                    node: machine.node,
+                    os: os.ok(),
+                    error,
+                });
+            }
+            env.out.list(&rows)
+        }
+        Os::Show { node } => {
+            let os = os_status(
+                env,
+                find_machine(&Machine::list_in_upgrade_order(env).await?, &node)?,
+            )
+            .await?;
+            let row = NodeOsRow {
+                node,
+                os: Some(os.clone()),
+                error: None,
+            };
+            let mut fields: Vec<_> = NodeOsRow::HEADER.iter().copied().zip(row.cells()).collect();
+            fields.extend(
+                os.packages
+                    .iter()
+                    .map(|(name, version)| ("package", format!("{name} {version}"))),
+            );
+            env.out.show(&os, &fields)
+        }
+        Os::Update {
+            directory,
+            replace_key,
+            rollout,
+        } => {
+            let mut image = Image::open(directory.unwrap_or_else(|| data.join("metal")))?;
+            image.signed.replace_key = replace_key;
+            run_rollout(env, data, &rollout, Some(image.id().clone()), Some(&image)).await
+        }
+        Os::Rollback { to, rollout } => run_rollout(env, data, &rollout, to, None).await,
+    }
+}
+
+fn find_machine<'a>(machines: &'a [Machine], node: &Name) -> Result<&'a Machine> {
+    let matching = machines.iter().find(|machine| machine.node == *node);
+    matching.ok_or_else(|| {
+        fail(
+            ErrorKind::NotFound,
+            format!("no node `{node}`"),
+            "`hearth metal os list` lists them",
+        )
+    })
+}
+
+async fn os_status(env: &Env, machine: &Machine) -> Result<OsStatus> {
+    let status = machine.kindling(env).await?.os().await;
+    status.with_context(|| {
+        format!(
+            "cannot get the OS status of {}; an older node needs `hearth cluster upgrade` first",
+            machine.node
+        )
+    })
+}
+
+/// Waits until the node has finished its current step. Errors are retried, because the node may be rebooting.
+async fn wait_until_idle(env: &Env, machine: &Machine, rollout: &Rollout) -> Result<OsStatus> {
+    let deadline = Instant::now() + STEP_TIMEOUT + Duration::from_secs(rollout.health_timeout.into());
+    while Instant::now() < deadline {
+        match os_status(env, machine).await {
+            Ok(status) if status.activity == OsActivity::Idle => return Ok(status),
+            _ => tokio::time::sleep(POLL_INTERVAL).await,
+        }
+    }
+    let message = format!("{} has not finished its update", machine.node);
+    Err(fail(
+        ErrorKind::DeadlineExceeded,
+        message,
+        "check its console; after a power cycle it boots its previous image",
+    ))
+}
+
+/// Moves the selected nodes to the image `target`, one at a time. Without an `image`, this is a rollback to
+/// the image in the nodes' spare slots.
+async fn run_rollout(
+    env: &Env,
+    data: &Path,
+    rollout: &Rollout,
+    target: Option<Release>,
+    image: Option<&Image>,
+) -> Result<()> {
+    let machines = Machine::list_in_upgrade_order(env).await?;
+    let mut selected = select_nodes(env, &machines, &rollout.node).await?;
+    let newest = selected.iter().max_by_key(|(_, os)| os.built_at_s);
+    let previous_image = newest.and_then(|(_, os)| os.previous.clone());
+    let target = target.or(previous_image).ok_or_else(|| {
+        fail(
+            ErrorKind::FailedPrecondition,
+            "there is no previous image",
+            "install one with `hearth metal os update`",
+        )
+    })?;
+    let is_rollback = image.is_none();
+    if is_rollback {
+        selected.reverse();
+    }
+    // An update starts with the control-plane nodes, and a rollback with the compute-only nodes. The local
+    // node goes last in its group, because rebooting it ends this command.
+    let local_node = hearth_node::Layout::load(data)
+        .ok()
+        .map(|layout| layout.spec.name);
+    let is_local = |machine: &Machine| local_node.as_ref() == Some(&machine.node);
+    selected.sort_by_key(|(machine, _)| {
+        let is_in_second_group = if is_rollback {
+            !machine.compute_only
+        } else {
+            machine.compute_only
+        };
+        (is_in_second_group, is_local(machine))
+    });
+    for (machine, _) in selected {
+        let node = &machine.node;
+        let before = wait_until_idle(env, machine, rollout).await?;
+        if before.running != Some(target.to_string()) {
+            if before.spare.as_ref() != Some(&target) {
+                let image = image.with_context(|| {
+                    format!("{node} does not have image {target}; install it with `hearth metal os update`")
+                })?;
+                stage(env, machine, image, rollout).await?;
+            }
+            if is_local(machine) {
+                note(format!(
+                    "this machine is next; afterwards run `hearth node maintenance disable {node}`, and this command again"
+                ));
+            }
+            reboot(env, &machines, machine, &target, rollout).await?;
+        }
+        note(format!("{node} runs image {target}"));
+        let node_status = env.context.plasmavmc().await?.get_node(node).await;
+        if node_status.is_ok_and(|status| !status.schedulable) {
+            note(format!(
+                "{node} was already cordoned and stays so; `hearth node maintenance disable {node}` ends that"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the bare-metal nodes among `machines` with their OS status, restricted to `only` unless that is
+/// empty.
+async fn select_nodes<'a>(
+    env: &Env,
+    machines: &'a [Machine],
+    only: &[Name],
+) -> Result<Vec<(&'a Machine, OsStatus)>> {
+    for node in only {
+        find_machine(machines, node)?;
+    }
+    let mut selected = Vec::new();
+    for machine in machines
+        .iter()
+        .filter(|machine| only.is_empty() || only.contains(&machine.node))
+    {
+        match os_status(env, machine).await? {
+            os if os.running.is_some() => selected.push((machine, os)),
+            _ => note(format!(
+                "skipping {}, which does not run the bare-metal system",
+                machine.node
+            )),
+        }
+    }
+    if selected.is_empty() {
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            "there is no bare-metal node to update",
+            "update other nodes with their package manager",
+        ));
+    }
+    Ok(selected)
+}
+
+/// Uploads `image` to a node and waits until the node has written it to its spare slot.
+async fn stage(env: &Env, machine: &Machine, image: &Image, rollout: &Rollout) -> Result<()> {
+    let node = &machine.node;
+    let id = image.id();
+    note(format!("staging image {id} on {node}"));
+    for file in &image.files {
+        let bytes = std::fs::read(image.directory.join(file.name))?;
+        let upload_result = machine
+            .kindling(env)
+            .await?
+            .send_release(&file.release, bytes)
+            .await;
+        upload_result.with_context(|| format!("cannot upload {} to {node}", file.name))?;
+    }
+    machine
+        .kindling(env)
+        .await?
+        .update_os(&OsUpdate::Stage(image.signed.clone()))
+        .await?;
+    let after = wait_until_idle(env, machine, rollout).await?;
+    if after.spare.as_ref() == Some(id) {
+        return Ok(());
+    }
+    let reason = after.failure.as_deref().unwrap_or("staging was interrupted");
+    Err(fail(
+        ErrorKind::FailedPrecondition,
+        format!("{node}: {reason}"),
+        "the node keeps running its image; remove the cause and run this command again",
+    ))
+}
+
+/// Drains the node, starts a trial boot of `image`, and moves the VMs back, even if the node falls back to
+/// its old image.
+async fn reboot(
+    env: &Env,
+    machines: &[Machine],
+    machine: &Machine,
+    image: &Release,
+    rollout: &Rollout,
+) -> Result<()> {
+    let name = &machine.node;
+    let control_plane_count = machines.iter().filter(|other| !other.compute_only).count();
+    let loses_quorum = !machine.compute_only && control_plane_count < 3;
+    if loses_quorum && machines.len() > 1 && !rollout.restart_vms {
+        let message =
+            format!("while {name} reboots there is no quorum, so the other nodes would kill their HA guests");
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            message,
+            "stop any HA VMs, then add --restart-vms",
+        ));
+    }
+    wait_until_healthy(env, machines, machine).await?;
+    let client = env.context.plasmavmc().await?;
+    let host = match client.get_node(name).await {
+        Err(error) if error.is_not_found() => None,
+        result => Some(result?),
+    };
+    let was_in_service = host.as_ref().is_some_and(|host| host.schedulable);
+    if was_in_service {
+        client.set_maintenance(name, true).await?;
+    }
+    let boot_result = async {
+        if host.is_some() {
+            drain_for_reboot(env, &client, name, rollout).await?;
+        }
+        // Check the cluster again, because a drain can take hours.
+        wait_until_healthy(env, machines, machine).await?;
+        note(format!("rebooting {name} into image {image}"));
+        let step = OsUpdate::Boot(TrialBoot {
+            image: image.clone(),
+            health_timeout_s: rollout.health_timeout,
+        });
+        anyhow::Ok(machine.kindling(env).await?.update_os(&step).await?)
+    }
+    .await;
+    let after = wait_until_idle(env, machine, rollout).await?;
+    if was_in_service {
+        end_maintenance(env, name).await?;
+    }
+    // Check the running image before `boot_result`, because the reboot may have dropped the response to a
+    // successful request.
+    if after.running == Some(image.to_string()) {
+        return Ok(());
+    }
+    boot_result?;
+    let running = after.running.unwrap_or_default();
+    let reason = after.failure.unwrap_or_default();
+    Err(fail(
+        ErrorKind::FailedPrecondition,
+        format!("{name} fell back to image {running}, and the update has stopped: {reason}"),
+        format!(
+            "see its console and logs; `hearth metal os rollback --to {running}` returns the nodes that were already updated"
+        ),
+    ))
+}
+
+/// Drains the node. With `--restart-vms`, VMs that cannot migrate may stay on it.
+async fn drain_for_reboot(
+    env: &Env,
+    client: &plasmavmc_client::PlasmaClient,
+    name: &Name,
+    rollout: &Rollout,
+) -> Result<()> {
+    let Err(error) = drain(env, client, name, &MIGRATION_WAIT).await else {
+        return Ok(());
+    };
+    let remaining = client.node_vms(name).await?.items;
+    let has_migratable_vms = remaining.iter().any(|vm| vm.stays.is_none());
+    if has_migratable_vms {
+        return Err(error);
+    }
+    if !rollout.restart_vms {
+        let message = format!("{name} was not updated, because the VMs above cannot leave it");
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            message,
+            "--restart-vms restarts them with the node",
+        ));
+    }
+    Ok(())
+}
+
+async fn end_maintenance(env: &Env, name: &Name) -> Result<()> {
+    let returning_vms = retry_for(API_RECOVERY_TIMEOUT, async || {
+        let client = env.context.plasmavmc().await?;
+        ensure!(
+            client.get_node(name).await?.state == plasmavmc_client::types::NodeState::Ready,
+            "it is not ready"
+        );
+        Ok(client.set_maintenance(name, false).await?)
+    });
+    let returning_vms = returning_vms
+        .await
+        .with_context(|| format!("{name} stays in maintenance"))?;
+    maintenance::wait_for_vms_to_return(
+        &env.context.plasmavmc().await?,
+        name,
+        returning_vms,
+        &MIGRATION_WAIT,
+    )
+    .await
+    .map(drop)
+}

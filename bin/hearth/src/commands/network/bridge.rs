@@ -1,0 +1,267 @@
+//! `hearth bridge`: bridged networks, which attach VMs directly to a LAN that the hosts are on.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use hearth_types::{ErrorKind, Name};
+use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::bridges::{BridgedGrants, BridgedNetwork, BridgedNetworkConfig, BridgedNetworkCreate};
+
+use crate::cli::network::bridge::{Bridge as Command, BridgeList, BridgeSettings};
+use crate::commands::env::Env;
+use crate::commands::vm::nic::view::vlans;
+use crate::failure::fail;
+use crate::output::{Row, note};
+
+/// How long nodes may take to set a network up, or to roll it back.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+fn interface(config: &BridgedNetworkConfig) -> String {
+    let uplink = config.uplink.as_ref().map(|uplink| format!("{uplink} (uplink)"));
+    uplink
+        .or_else(|| config.bridge.clone())
+        .unwrap_or_else(|| "-".to_owned())
+}
+
+fn vlan(config: &BridgedNetworkConfig) -> String {
+    config
+        .vlan
+        .map_or_else(|| "-".to_owned(), |vlan| vlan.to_string())
+}
+
+fn addresses(config: &BridgedNetworkConfig) -> String {
+    let range = config.addresses.as_ref().map(|addresses| addresses.range.clone());
+    range.unwrap_or_else(|| "LAN DHCP".to_owned())
+}
+
+fn projects(config: &BridgedNetworkConfig) -> String {
+    if config.all_projects {
+        "all".to_owned()
+    } else {
+        config.projects.join(", ")
+    }
+}
+
+fn count_nodes_in_state(network: &BridgedNetwork, state: &str) -> usize {
+    network.nodes.iter().filter(|node| node.state == state).count()
+}
+
+impl Row for BridgedNetwork {
+    const HEADER: &'static [&'static str] = &["name", "interface", "vlan", "addresses", "projects", "ready"];
+
+    fn cells(&self) -> Vec<String> {
+        let config = &self.config;
+        let ready = match self.nodes.len() {
+            0 => "-".to_owned(),
+            nodes => format!("{}/{nodes}", count_nodes_in_state(self, "ready")),
+        };
+        vec![
+            self.name.clone(),
+            interface(config),
+            vlan(config),
+            addresses(config),
+            projects(config),
+            ready,
+        ]
+    }
+}
+
+pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
+    let client = env.plasmavmc().await?;
+    let project = || env.project();
+    match command {
+        Command::List => {
+            let list = match client.list_bridged_networks(env.global.project.as_ref()).await {
+                Err(error)
+                    if matches!(
+                        error.kind(),
+                        Some(ErrorKind::PermissionDenied | ErrorKind::NotFound)
+                    ) =>
+                {
+                    client.list_bridged_networks(Some(&project()?)).await?
+                }
+                list => list?,
+            };
+            env.out.list(&list.items)
+        }
+        Command::Show { name } => show(env, &client.get_bridged_network(&name).await?),
+        Command::Create { name, settings } => {
+            let mut network = BridgedNetworkCreate::default();
+            network.name = name.to_string();
+            if settings.allow_project.is_empty() && !settings.all_projects {
+                network.config.projects.push(project()?.to_string());
+            }
+            apply_settings(settings, &mut network.config, BridgedGrants::default())?;
+            client.create_bridged_network(&network).await?;
+            wait_for_setup(env, &client, &name).await
+        }
+        Command::Update {
+            name,
+            settings,
+            untagged,
+            lan_dhcp,
+            clear,
+        } => {
+            let network = client.get_bridged_network(&name).await?;
+            let mut config = network.config;
+            if untagged {
+                config.vlan = None;
+            }
+            if lan_dhcp {
+                config.addresses = None;
+            }
+            for list in clear {
+                let grants = config.grants.get_or_insert_with(|| network.grants.clone());
+                match list {
+                    BridgeList::StaticRanges => grants.static_ranges.clear(),
+                    BridgeList::Ipv6Prefixes => grants.ipv6_prefixes.clear(),
+                    BridgeList::TrunkVlans => grants.trunk_vlans.clear(),
+                    BridgeList::TrustedProjects => grants.trusted_projects.clear(),
+                }
+            }
+            apply_settings(settings, &mut config, network.grants)?;
+            client.update_bridged_network(&name, &config).await?;
+            wait_for_setup(env, &client, &name).await
+        }
+        Command::Delete { name } => {
+            client.delete_bridged_network(&name).await?;
+            note(format!("deleted the bridged network `{name}`"));
+            Ok(())
+        }
+    }
+}
+
+fn replace_unless_empty<T>(list: &mut Vec<T>, replacement: Vec<T>) {
+    if !replacement.is_empty() {
+        *list = replacement;
+    }
+}
+
+/// Applies the settings from the command line to `config`. Omitted settings keep their values.
+fn apply_settings(
+    settings: BridgeSettings,
+    config: &mut BridgedNetworkConfig,
+    current_grants: BridgedGrants,
+) -> Result<()> {
+    if settings.bridge.is_some() || settings.uplink.is_some() {
+        config.bridge = settings.bridge;
+        config.uplink = settings.uplink;
+    }
+    for pair in &settings.node_interface {
+        let invalid = || {
+            fail(
+                ErrorKind::InvalidArgument,
+                format!("`{pair}` is not NODE=INTERFACE"),
+                "write it like node02=eno1",
+            )
+        };
+        match pair.split_once('=').ok_or_else(invalid)? {
+            (node, "") => config.node_interfaces.remove(node),
+            (node, interface) => config
+                .node_interfaces
+                .insert(node.to_owned(), interface.to_owned()),
+        };
+    }
+    if settings.all_projects || !settings.allow_project.is_empty() {
+        config.all_projects = settings.all_projects;
+        config.projects = settings.allow_project;
+    }
+    config.vlan = settings.vlan.or(config.vlan);
+    // Grants are the extra addresses, VLANs and privileges that the network allows its projects.
+    let mut grants = config.grants.take().unwrap_or_else(|| current_grants.clone());
+    replace_unless_empty(&mut grants.static_ranges, settings.static_range);
+    replace_unless_empty(&mut grants.ipv6_prefixes, settings.ipv6_prefix);
+    replace_unless_empty(&mut grants.trunk_vlans, settings.trunk_vlan);
+    replace_unless_empty(&mut grants.trusted_projects, settings.trust_project);
+    // Send the grants only if they changed, because older servers reject the field.
+    if grants != current_grants {
+        config.grants = Some(grants);
+    }
+    config.custom_macs = settings.custom_macs.unwrap_or(config.custom_macs);
+    if settings.range.is_some()
+        || settings.subnet.is_some()
+        || settings.gateway.is_some()
+        || !settings.dns.is_empty()
+    {
+        let mut addresses = config.addresses.take().unwrap_or_default();
+        addresses.range = settings.range.unwrap_or(addresses.range);
+        addresses.subnet = settings.subnet.unwrap_or(addresses.subnet);
+        addresses.gateway = settings.gateway.or(addresses.gateway);
+        if !settings.dns.is_empty() {
+            addresses.dns_servers = settings.dns;
+        }
+        if addresses.range.is_empty() || addresses.subnet.is_empty() {
+            return Err(fail(
+                ErrorKind::InvalidArgument,
+                "assigning addresses needs both --range and --subnet",
+                "give both, or leave addresses to the LAN's DHCP server",
+            ));
+        }
+        config.addresses = Some(addresses);
+    }
+    Ok(())
+}
+
+/// Waits until every node has reported its state, and fails if the network is not ready on any node.
+async fn wait_for_setup(env: &Env, client: &PlasmaClient, name: &Name) -> Result<()> {
+    let started = Instant::now();
+    let network = loop {
+        // Retry on errors: the node that serves the request may be moving its own address to the bridge.
+        match client.get_bridged_network(name).await {
+            Ok(network) if count_nodes_in_state(&network, "pending") == 0 => break network,
+            Err(error) if error.is_not_found() => return Err(error.into()),
+            last if started.elapsed() > SETUP_TIMEOUT => break last?,
+            _ => tokio::time::sleep(POLL_INTERVAL).await,
+        }
+    };
+    show(env, &network)?;
+    if count_nodes_in_state(&network, "ready") == 0 {
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            format!("bridged network `{name}` is not ready on any node"),
+            format!(
+                "fix the cause and run `hearth bridge update {name}`, or remove it with `hearth bridge delete {name}`"
+            ),
+        ));
+    }
+    Ok(())
+}
+
+fn show(env: &Env, network: &BridgedNetwork) -> Result<()> {
+    let config = &network.config;
+    let grants = &network.grants;
+    let mut fields = vec![
+        ("name", network.name.clone()),
+        ("interface", interface(config)),
+        ("vlan", vlan(config)),
+        ("addresses", addresses(config)),
+    ];
+    if let Some(addresses) = &config.addresses {
+        fields.extend([
+            ("subnet", addresses.subnet.clone()),
+            ("gateway", addresses.gateway.clone().unwrap_or_default()),
+            ("dns", addresses.dns_servers.join(", ")),
+        ]);
+    }
+    fields.extend([
+        ("custom macs", config.custom_macs.to_string()),
+        ("static ranges", grants.static_ranges.join(", ")),
+        ("ipv6 prefixes", grants.ipv6_prefixes.join(", ")),
+        ("trunk vlans", vlans(&grants.trunk_vlans)),
+        ("projects", projects(config)),
+        ("trusted projects", grants.trusted_projects.join(", ")),
+        ("vms", network.vms.join(", ")),
+    ]);
+    for node in &network.nodes {
+        let mut state = node.state.clone();
+        if let Some(interface) = config.node_interfaces.get(&node.node) {
+            state += &format!(" ({interface})");
+        }
+        if let Some(reason) = &node.reason {
+            state += &format!(": {reason}");
+        }
+        fields.push((&node.node, state));
+    }
+    env.out.show(network, &fields)
+}

@@ -1,0 +1,173 @@
+//! `hearth load-balancer`: manages TCP and UDP load balancers and their health checks.
+
+use anyhow::Result;
+use plasmavmc_client::edge::{
+    BackendHealth, HealthCheckProtocol, LoadBalancer, LoadBalancerBackend, LoadBalancerCreate,
+    LoadBalancerHealthCheck, LoadBalancerUpdate,
+};
+
+use crate::cli::network::edge::{BalancerSettings, LoadBalancer as Command};
+use crate::commands::env::Env;
+use crate::commands::listing;
+use crate::output::{Row, note};
+
+fn format_listeners(balancer: &LoadBalancer) -> String {
+    let listeners = balancer.listeners.iter().map(|listener| {
+        let protocol = listener.protocol;
+        let port = listener.port;
+        match listener.target_port.filter(|target| *target != port) {
+            Some(target) => format!("{protocol}:{port}:{target}"),
+            None => format!("{protocol}:{port}"),
+        }
+    });
+    listeners.collect::<Vec<_>>().join(", ")
+}
+
+impl Row for LoadBalancer {
+    const HEADER: &'static [&'static str] = &["name", "address", "listeners", "healthy", "node"];
+
+    fn cells(&self) -> Vec<String> {
+        let healthy = self
+            .backends
+            .iter()
+            .filter(|backend| backend.health == BackendHealth::Healthy);
+        vec![
+            self.name.clone(),
+            self.address.clone(),
+            format_listeners(self),
+            format!("{} of {}", healthy.count(), self.backends.len()),
+            self.node.clone().unwrap_or_default(),
+        ]
+    }
+}
+
+/// Returns the health check that results from applying the command-line options to `current`.
+fn merge_health_check(
+    settings: &BalancerSettings,
+    current: &LoadBalancerHealthCheck,
+) -> LoadBalancerHealthCheck {
+    let mut check = settings.check.as_ref().unwrap_or(current).clone();
+    // A disabled check does not inherit the current intervals and thresholds.
+    let is_enabled = check.protocol != HealthCheckProtocol::None;
+    let choose = |requested: Option<u32>, current: Option<u32>| {
+        if is_enabled {
+            requested.or(current)
+        } else {
+            requested
+        }
+    };
+    check.interval_s = choose(settings.check_interval, current.interval_s);
+    check.timeout_s = choose(settings.check_timeout, current.timeout_s);
+    check.healthy_threshold = choose(settings.healthy_threshold, current.healthy_threshold);
+    check.unhealthy_threshold = choose(settings.unhealthy_threshold, current.unhealthy_threshold);
+    check
+}
+
+fn non_empty<T>(values: Vec<T>) -> Option<Vec<T>> {
+    (!values.is_empty()).then_some(values)
+}
+
+pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
+    let client = env.plasmavmc().await?;
+    let project = env.project()?;
+    match command {
+        Command::List(projects) => {
+            listing::print(env, projects, async |project| {
+                Ok(client.list_load_balancers(project).await?.items)
+            })
+            .await
+        }
+        Command::Show { name } => show(env, &client.get_load_balancer(&project, &name).await?),
+        Command::Create {
+            name,
+            source,
+            settings,
+        } => {
+            let mut balancer = LoadBalancerCreate::default();
+            balancer.name = name;
+            balancer.pool = source.pool;
+            balancer.address = source.address;
+            balancer.health_check = merge_health_check(&settings, &LoadBalancerHealthCheck::default());
+            balancer.selector = settings.selector.into_iter().collect();
+            balancer.listeners = settings.listen;
+            balancer.allowed_sources = settings.allow_from;
+            show(env, &client.create_load_balancer(&project, &balancer).await?)
+        }
+        Command::Update { name, settings } => {
+            // A client sends back the unknown fields of the objects that it has read. `--check` replaces the
+            // whole health check, so read the old one with a separate client in that case.
+            let reader = match settings.check {
+                Some(_) => env.plasmavmc().await?,
+                None => client.clone(),
+            };
+            let current = reader.get_load_balancer(&project, &name).await?.health_check;
+            let mut update = LoadBalancerUpdate::default();
+            update.health_check = Some(merge_health_check(&settings, &current));
+            update.selector = non_empty(settings.selector).map(|labels| labels.into_iter().collect());
+            update.listeners = non_empty(settings.listen);
+            update.allowed_sources = non_empty(settings.allow_from);
+            show(env, &client.update_load_balancer(&project, &name, &update).await?)
+        }
+        Command::Delete { name } => {
+            client.delete_load_balancer(&project, &name).await?;
+            note(format!("deleted the load balancer `{name}`"));
+            Ok(())
+        }
+    }
+}
+
+fn describe_check(check: &LoadBalancerHealthCheck) -> String {
+    let Some(port) = check.port else {
+        return "none".to_owned();
+    };
+    let kind = check
+        .path
+        .as_ref()
+        .map_or_else(|| format!("tcp:{port}"), |path| format!("http:{port}{path}"));
+    let interval = check.interval_s.unwrap_or_default();
+    let timeout = check.timeout_s.unwrap_or_default();
+    let rise = check.healthy_threshold.unwrap_or_default();
+    let fall = check.unhealthy_threshold.unwrap_or_default();
+    format!("{kind} every {interval} s, timeout {timeout} s, healthy after {rise}, unhealthy after {fall}")
+}
+
+fn describe_backend(backend: &LoadBalancerBackend) -> String {
+    let health = match backend.health {
+        BackendHealth::Healthy => "healthy",
+        BackendHealth::Unhealthy => "unhealthy",
+        BackendHealth::Stopped => "stopped",
+        _ => "unknown",
+    };
+    let reason = backend.reason.as_ref().map(|reason| format!(" ({reason})"));
+    format!("{}: {health}{}", backend.vm, reason.unwrap_or_default())
+}
+
+fn show(env: &Env, balancer: &LoadBalancer) -> Result<()> {
+    let selector: Vec<String> = balancer
+        .selector
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
+    let mut fields = vec![
+        ("name", balancer.name.clone()),
+        ("address", balancer.address.clone()),
+        ("dns name", balancer.dns_name.clone()),
+        ("pool", balancer.pool.clone()),
+        ("listeners", format_listeners(balancer)),
+        ("allowed from", balancer.allowed_sources.join(", ")),
+        ("selector", selector.join(", ")),
+        ("health check", describe_check(&balancer.health_check)),
+        ("node", balancer.node.clone().unwrap_or_default()),
+        ("created", balancer.created_at.clone()),
+    ];
+    if let Some(problem) = balancer.problem.clone() {
+        fields.push(("problem", problem));
+    }
+    fields.extend(
+        balancer
+            .backends
+            .iter()
+            .map(|backend| ("backend", describe_backend(backend))),
+    );
+    env.out.show(balancer, &fields)
+}

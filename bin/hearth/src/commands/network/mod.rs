@@ -1,0 +1,100 @@
+//! `hearth network`: a project's private networks.
+
+pub(super) mod bridge;
+pub(super) mod edge;
+pub(super) mod overlay;
+pub(super) mod security_group;
+mod trace;
+
+use anyhow::Result;
+use plasmavmc_client::networks::{NetworkConfig, NetworkDetails, NetworkUpdate};
+use plasmavmc_client::types::Network;
+
+use super::env::Env;
+use super::listing;
+use crate::cli::network::Network as Command;
+use crate::output::{Row, note};
+
+impl Row for Network {
+    const HEADER: &'static [&'static str] = &["name", "subnet", "gateway"];
+
+    fn cells(&self) -> Vec<String> {
+        vec![self.name.to_string(), self.subnet.clone(), self.gateway.clone()]
+    }
+}
+
+pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
+    let client = env.plasmavmc().await?;
+    let project = env.project()?;
+    match command {
+        Command::List(projects) => {
+            listing::print(env, projects, async |project| {
+                Ok(client.list_networks(project).await?.items)
+            })
+            .await
+        }
+        Command::Show { name } => show(env, &client.get_network_details(&project, &name).await?),
+        Command::Create {
+            name,
+            subnet,
+            ipv6_subnet,
+            mtu,
+            secondary_range,
+        } => {
+            let mut network = NetworkConfig::default();
+            network.name = name;
+            network.subnet = subnet;
+            network.ipv6_subnet = ipv6_subnet;
+            network.mtu = mtu;
+            network.secondary_ranges = secondary_range;
+            show(env, &client.create_network_from(&project, &network).await?)
+        }
+        Command::Update {
+            name,
+            mtu,
+            secondary_range,
+            clear_secondary_ranges,
+        } => {
+            let mut update = NetworkUpdate::default();
+            update.mtu = mtu;
+            if clear_secondary_ranges || !secondary_range.is_empty() {
+                update.secondary_ranges = Some(secondary_range);
+            }
+            show(env, &client.update_network(&project, &name, &update).await?)
+        }
+        Command::Trace {
+            from,
+            to,
+            traffic,
+            ipv6,
+        } => {
+            let mut packet = plasmavmc_client::trace::TraceRequest::new(from, to, traffic);
+            packet.ipv6 = ipv6;
+            trace::show(
+                env,
+                &packet.traffic,
+                &client.trace_packet(&project, &packet).await?,
+            )
+        }
+        Command::Delete { name } => {
+            client.delete_network(&project, &name).await?;
+            note(format!("deleted the network `{name}`"));
+            Ok(())
+        }
+    }
+}
+
+fn show(env: &Env, network: &NetworkDetails) -> Result<()> {
+    let fields = [
+        ("name", network.name.to_string()),
+        ("subnet", network.subnet.clone()),
+        ("gateway", network.gateway.clone()),
+        ("ipv6 subnet", network.ipv6_subnet.clone().unwrap_or_default()),
+        ("ipv6 gateway", network.ipv6_gateway.clone().unwrap_or_default()),
+        ("mtu", network.mtu.map(|mtu| mtu.to_string()).unwrap_or_default()),
+        ("secondary ranges", network.secondary_ranges.join(", ")),
+        ("vms", network.vms.join(", ")),
+        ("created", network.created_at.clone()),
+    ];
+    env.out.show(network, &fields)
+}

@@ -1,0 +1,249 @@
+//! `hearth node`: lists, labels, cordons and drains the hosts that run VMs, and creates join tokens.
+
+pub(super) mod drain;
+pub(super) mod maintenance;
+mod pools;
+mod remove;
+
+use std::time::Duration;
+
+use anyhow::Result;
+use kindling_client::types::{MachineDetails, MachineState, TokenRequest};
+use plasmavmc_client::host::NodeHost;
+use plasmavmc_client::types::{Node, NodeState, NodeUpdate};
+use serde::Serialize;
+
+use self::drain::drain;
+use super::env::Env;
+use super::metric_history;
+use crate::cli::node::{Node as Command, NodeToken};
+use crate::host_features;
+use crate::output::{Format, Row, bytes, note, print};
+
+const MIB: u64 = 1 << 20;
+
+/// How long a listing waits for Kindling.
+const ROLES_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A node as PlasmaVMC reports it, with its roles from Kindling.
+#[derive(Serialize)]
+struct NodeWithRoles {
+    #[serde(flatten, serialize_with = "crate::output::unknown::flattened")]
+    node: Node,
+    /// Empty if Kindling does not respond, as in a single-node cluster.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    roles: Vec<String>,
+    /// Set only by `hearth node show`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    host: Option<NodeHost>,
+}
+
+impl NodeWithRoles {
+    fn new(node: Node, machines: &[MachineDetails]) -> Self {
+        let machine = machines.iter().find(|machine| machine.node.as_str() == node.name);
+        let roles = machine.map(|machine| machine.roles.clone()).unwrap_or_default();
+        Self {
+            node,
+            roles,
+            host: None,
+        }
+    }
+}
+
+async fn machines_if_available(env: &Env) -> Vec<MachineDetails> {
+    let list = async { env.context.kindling().await.ok()?.machine_details().await.ok() };
+    tokio::time::timeout(ROLES_TIMEOUT, list)
+        .await
+        .ok()
+        .flatten()
+        .unwrap_or_default()
+}
+
+fn roles_cell(roles: &[String]) -> String {
+    if roles.is_empty() {
+        "-".to_owned()
+    } else {
+        roles.join(",")
+    }
+}
+
+impl Row for NodeWithRoles {
+    const HEADER: &'static [&'static str] = &[
+        "name",
+        "state",
+        "vms",
+        "cpus",
+        "memory",
+        "network",
+        "accelerator",
+        "agent",
+        "roles",
+    ];
+
+    fn cells(&self) -> Vec<String> {
+        let node = &self.node;
+        vec![
+            node.name.clone(),
+            state_label(node),
+            node.vms.to_string(),
+            format!("{}/{}", node.vcpus_claimed, node.vcpus),
+            format!(
+                "{}/{}",
+                bytes(node.memory_bytes_claimed),
+                bytes(node.memory_bytes - node.memory_bytes % MIB)
+            ),
+            node.network_mode.clone(),
+            node.accelerator.clone(),
+            node.agent_version.clone(),
+            roles_cell(&self.roles),
+        ]
+    }
+}
+
+impl Row for MachineDetails {
+    const HEADER: &'static [&'static str] = &["node", "state", "address", "roles"];
+
+    fn cells(&self) -> Vec<String> {
+        let state = match self.state {
+            MachineState::Invited => "invited",
+            MachineState::Admitted => "joining",
+            MachineState::Joined => "joined",
+        };
+        vec![
+            self.node.to_string(),
+            state.to_owned(),
+            self.address.map_or_else(|| "-".to_owned(), |a| a.to_string()),
+            roles_cell(&self.roles),
+        ]
+    }
+}
+
+async fn create_token(env: &Env, request: &TokenRequest) -> Result<()> {
+    let join_token = env.context.kindling().await?.create_join_token(request).await?;
+    if env.out.format != Format::Table {
+        return env.out.show(&join_token, &[]);
+    }
+    print(&join_token.token)?;
+    note(format!(
+        "to add {}, run this on the new machine: ./hearth join ADDRESS --token TOKEN",
+        join_token.node
+    ));
+    Ok(())
+}
+
+pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
+    let client = env.plasmavmc().await?;
+    let set_schedulable = |schedulable| NodeUpdate {
+        schedulable: Some(schedulable),
+        ..NodeUpdate::default()
+    };
+    match command {
+        Command::Token(NodeToken::Create { name, ttl, roles }) => {
+            if let Some(name) = &name
+                && let Ok(node) = client.get_node(name).await
+                && node.vms > 0
+            {
+                note(format!(
+                    "warning: the new machine takes over the {} VMs of `{name}`; those with local disks stay off until they are restored",
+                    node.vms
+                ));
+            }
+            let request = TokenRequest {
+                node: name,
+                ttl_s: Some(ttl),
+                roles: roles.roles,
+            };
+            create_token(env, &request).await
+        }
+        Command::Machines => env
+            .out
+            .list(&env.context.kindling().await?.machine_details().await?),
+        Command::Remove { name, force } => remove::run(env, &name, force).await,
+        Command::List(selector) => {
+            let (nodes, machines) = tokio::join!(client.list_nodes(), machines_if_available(env));
+            let nodes = nodes?
+                .items
+                .into_iter()
+                .filter(|node| selector.matches(&node.labels))
+                .map(|node| NodeWithRoles::new(node, &machines));
+            env.out.list(&nodes.collect::<Vec<_>>())
+        }
+        Command::Show { name } => show(env, client.get_node(&name).await?).await,
+        Command::Pools { name } => pools::list(env, &client, name).await,
+        Command::Metrics(query) => metric_history::show(
+            env,
+            &client.node_metrics(&query.name, query.since).await?,
+            query.since,
+        ),
+        Command::Cordon { name } => {
+            show(env, client.update_node(&name, &set_schedulable(false)).await?).await
+        }
+        Command::Uncordon { name } => {
+            show(env, client.update_node(&name, &set_schedulable(true)).await?).await
+        }
+        Command::Drain { name, wait } => drain(env, &client, &name, &wait).await,
+        Command::Maintenance(command) => maintenance::run(env, &client, command).await,
+        Command::Label { name, labels } => {
+            let change = NodeUpdate {
+                labels: labels.into_iter().collect(),
+                ..NodeUpdate::default()
+            };
+            show(env, client.update_node(&name, &change).await?).await
+        }
+    }
+}
+
+fn state_label(node: &Node) -> String {
+    let state = match node.state {
+        NodeState::Ready => "ready",
+        NodeState::Down => "down",
+    };
+    let suffix = match (node.draining, node.schedulable) {
+        (true, _) => ", draining",
+        (false, false) => ", cordoned",
+        (false, true) => "",
+    };
+    format!("{state}{suffix}")
+}
+
+async fn show(env: &Env, node: Node) -> Result<()> {
+    let mut view = NodeWithRoles::new(node, &machines_if_available(env).await);
+    view.host = host_features::fetch(&env.context.plasmavmc().await?, &view.node.name).await;
+    let node = &view.node;
+    let claimed = |claimed: String, total: String| format!("{claimed} of {total} claimed");
+    let labels: Vec<String> = node
+        .labels
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
+    let mut fields = vec![
+        ("name", node.name.clone()),
+        ("state", state_label(node)),
+        ("roles", view.roles.join(", ")),
+        ("vms", node.vms.to_string()),
+        (
+            "cpus",
+            claimed(node.vcpus_claimed.to_string(), node.vcpus.to_string()),
+        ),
+        (
+            "memory",
+            claimed(bytes(node.memory_bytes_claimed), bytes(node.memory_bytes)),
+        ),
+        (
+            "disk",
+            claimed(bytes(node.disk_bytes_claimed), bytes(node.disk_bytes)),
+        ),
+        ("numa cells", node.numa_cells.to_string()),
+        ("labels", labels.join(", ")),
+        ("network", node.network_mode.clone()),
+        ("architecture", node.architecture.clone()),
+        ("hypervisors", node.hypervisors.join(", ")),
+        (
+            "accelerator",
+            format!("{}: {}", node.accelerator, node.accelerator_reason),
+        ),
+        ("agent", node.agent_version.clone()),
+    ];
+    fields.extend(view.host.iter().flat_map(host_features::rows));
+    env.out.show(&view, &fields)
+}

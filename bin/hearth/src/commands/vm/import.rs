@@ -1,0 +1,184 @@
+//! `hearth vm import`: uploads a VM from the files of another hypervisor.
+//!
+//! A blocking thread opens the source and sends back the VM's description. The server validates that
+//! description in a dry run, and only then does the thread unpack the disks for the upload.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use futures::{StreamExt, stream};
+use hearth_types::Name;
+use plasmavmc_client::sparse::Encoder;
+use plasmavmc_client::vm_transfer::{VmImport, VmImportQuery};
+use plasmavmc_image::vm::{Description, Lookup, Source, Stream};
+use plasmavmc_image::{ImportError, Limits, Options};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::cli::vm::{hardware, transfer};
+use crate::commands::env::Env;
+use crate::commands::file_transfer::show_progress;
+use crate::commands::input::local_disk;
+use crate::output::{Progress, bytes, note};
+
+/// While the source yields only zeros, which are not sent, a keep-alive is sent at this interval.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// Generous local limits. The server enforces the real ones.
+const LIMITS: Limits = Limits {
+    max_file_bytes: u64::MAX,
+    max_disk_bytes: 64 << 40,
+    timeout: Duration::MAX,
+};
+
+pub(super) async fn run(env: &Env, project: &Name, args: transfer::VmImport) -> Result<()> {
+    let directory = local_disk::work_dir(args.work_dir.as_deref())?;
+    let lookup = Lookup {
+        directories: args.search_dir.clone(),
+        files: args
+            .disk
+            .iter()
+            .map(|(name, file)| (name.clone(), PathBuf::from(file)))
+            .collect(),
+        skipped: args.skip_disk.iter().cloned().collect(),
+    };
+    let (description_tx, description_rx) = oneshot::channel();
+    let (approval_tx, approval_rx) = oneshot::channel();
+    let file = args.file.clone();
+    let work_dir = directory.path().to_owned();
+    let reader = tokio::task::spawn_blocking(move || {
+        read_source(&file, &work_dir, &lookup, description_tx, approval_rx)
+    });
+    if let Ok(vm) = description_rx.await {
+        let mut trial = query(&args);
+        trial.dry_run = true;
+        let plan = upload(env, project, &trial, vm, Stream::default()).await?;
+        if args.dry_run {
+            return show(env, &plan);
+        }
+        // If the reader has already ended, its error is reported below.
+        let _ = approval_tx.send(());
+    }
+    let (vm, contents) = reader
+        .await?
+        .map_err(|error| local_disk::import_failure(&args.file, &error))?;
+    let imported = upload(env, project, &query(&args), vm, contents).await?;
+    show(env, &imported)?;
+    note(format!(
+        "imported the VM `{0}`; keep its original off, and run `hearth vm start {0}`",
+        imported.name
+    ));
+    Ok(())
+}
+
+fn query(args: &transfer::VmImport) -> VmImportQuery {
+    let mut query = VmImportQuery::default();
+    query.pool.clone_from(&args.pool);
+    query.name = args.name.clone();
+    query.volume_class = args.volume_class.clone();
+    query.networks = (!args.network.is_empty()).then(|| args.network.join(","));
+    query.vcpus = args.cpus;
+    query.memory_bytes = args.memory;
+    query.disk_bus = args.disk_bus;
+    query.nic_model = args.nic_model;
+    query.new_identity = args.new_identity;
+    query.sparse = true;
+    query
+}
+
+/// Runs on the reader thread: sends the source's description, waits for approval, then unpacks the disks.
+fn read_source(
+    file: &Path,
+    work_dir: &Path,
+    lookup: &Lookup,
+    description_tx: oneshot::Sender<Description>,
+    approval_rx: oneshot::Receiver<()>,
+) -> Result<(Description, Stream), ImportError> {
+    let options = Options {
+        declared: None,
+        limits: LIMITS,
+        work_dir,
+        cancelled: &AtomicBool::new(false),
+    };
+    note(format!("reading `{}`", file.display()));
+    let source = Source::open(file, &options, Some(lookup))?;
+    for (disk, path) in source.files() {
+        note(format!("{disk}: {}", path.display()));
+    }
+    description_tx
+        .send(source.description().clone())
+        .map_err(|_| ImportError::Cancelled)?;
+    approval_rx.blocking_recv().map_err(|_| ImportError::Cancelled)?;
+    note("preparing the disks");
+    source.load()
+}
+
+async fn upload(
+    env: &Env,
+    project: &Name,
+    query: &VmImportQuery,
+    vm: Description,
+    contents: Stream,
+) -> Result<VmImport> {
+    // Create a new client, because the access token may have expired while the disks were unpacked.
+    let client = env.plasmavmc().await?;
+    let (sender, mut receiver) = mpsc::channel(4);
+    let encoder = tokio::task::spawn_blocking(move || encode(&vm, contents, &sender));
+    let body =
+        stream::poll_fn(move |context| receiver.poll_recv(context)).map(|chunk: Vec<u8>| Ok(chunk.into()));
+    let result = client.import_vm(project, query, body.boxed()).await;
+    // Prefer the encoder's error: the server sees a read failure only as a truncated stream.
+    if encoder.is_finished() {
+        encoder.await??;
+    }
+    Ok(result?)
+}
+
+/// Encodes the VM's header and disks as a sparse stream and sends it in chunks. Stops early if the request
+/// has ended.
+fn encode(vm: &Description, mut contents: Stream, sender: &mpsc::Sender<Vec<u8>>) -> io::Result<()> {
+    let total = vm.stream_bytes();
+    let mut encoder = Encoder::new(total);
+    let mut progress = Progress::new();
+    let mut sent_at = Instant::now();
+    let send = |bytes: &[u8]| sender.blocking_send(bytes.to_vec()).is_ok();
+    let mut is_open = send(&encoder.extent(0, &vm.header()));
+    while is_open && let Some((offset, data)) = contents.read()? {
+        show_progress(&mut progress, "uploading the disks", offset, total);
+        let mut encoded = encoder.extent(offset, &data);
+        if encoded.is_empty() && sent_at.elapsed() > KEEP_ALIVE_INTERVAL {
+            encoded = encoder.keep_alive(offset);
+        }
+        if !encoded.is_empty() {
+            is_open = send(&encoded);
+            sent_at = Instant::now();
+        }
+    }
+    send(&encoder.finish());
+    Ok(())
+}
+
+fn show(env: &Env, vm: &VmImport) -> Result<()> {
+    let mut fields = vec![
+        ("name", vm.name.clone()),
+        ("cpus", vm.vcpus.to_string()),
+        ("memory", bytes(vm.memory_bytes)),
+        ("uuid", vm.uuid.clone().unwrap_or_default()),
+    ];
+    fields.extend(hardware::rows(&vm.settings));
+    for disk in &vm.disks {
+        let target = disk
+            .volume
+            .as_ref()
+            .map_or_else(|| "root disk".to_owned(), |name| format!("volume {name}"));
+        fields.push((&disk.source, format!("{target}, {}", bytes(disk.size_bytes))));
+    }
+    for nic in &vm.nics {
+        let network = nic.network.as_deref().unwrap_or("shared");
+        let mac = nic.mac.as_deref().unwrap_or("new MAC address");
+        fields.push((&nic.source, format!("{} -> {network}, {mac}", nic.source_network)));
+    }
+    fields.extend(vm.warnings.iter().map(|warning| ("warning", warning.clone())));
+    env.out.show(vm, &fields)
+}

@@ -1,0 +1,84 @@
+//! `hearth vm nic`: manages a VM's network interfaces.
+
+pub(crate) mod view;
+
+use anyhow::Result;
+use hearth_types::Name;
+use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::nics::{NicCreate, NicUpdate};
+
+use self::view::show;
+use super::name::parse_vm_name;
+use super::wait::wait_and_show;
+use crate::cli::vm::nic::Nic as Command;
+use crate::commands::env::Env;
+
+pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, command: Command) -> Result<()> {
+    let (vm, wait) = match command {
+        Command::List { vm } => {
+            return env
+                .out
+                .list(&client.list_nics(project, &parse_vm_name(&vm)?).await?.items);
+        }
+        Command::Show { vm, index } => {
+            return show(env, &client.get_nic(project, &parse_vm_name(&vm)?, index).await?);
+        }
+        Command::Add {
+            vm,
+            network,
+            index,
+            ipv6_address,
+            address,
+            mac,
+            options,
+            wait,
+        } => {
+            let mut nic = NicCreate::default();
+            nic.index = index;
+            nic.network = network;
+            nic.address = address;
+            nic.mac = mac;
+            nic.security_groups = options.security_group;
+            nic.allowed_addresses = options.allow_address;
+            nic.ipv6_address = ipv6_address;
+            nic.trunk_vlans = options.trunk_vlan;
+            nic.unfiltered = options.unfiltered.unwrap_or(false);
+            nic.mtu = options.mtu.filter(|mtu| *mtu > 0);
+            nic.ingress_bits_per_second = options.ingress_limit;
+            nic.egress_bits_per_second = options.egress_limit;
+            (client.add_nic(project, &parse_vm_name(&vm)?, &nic).await?, wait)
+        }
+        Command::Update {
+            vm,
+            index,
+            options,
+            clear_trunk_vlans,
+            clear_allowed_addresses,
+            wait,
+        } => {
+            let mut update = NicUpdate::default();
+            update.security_groups = Some(options.security_group).filter(|groups| !groups.is_empty());
+            if clear_allowed_addresses || !options.allow_address.is_empty() {
+                update.allowed_addresses = Some(options.allow_address);
+            }
+            update.mtu = options.mtu;
+            if clear_trunk_vlans || !options.trunk_vlan.is_empty() {
+                update.trunk_vlans = Some(options.trunk_vlan);
+            }
+            update.unfiltered = options.unfiltered;
+            update.ingress_bits_per_second = options.ingress_limit;
+            update.egress_bits_per_second = options.egress_limit;
+            (
+                client
+                    .update_nic(project, &parse_vm_name(&vm)?, index, &update)
+                    .await?,
+                wait,
+            )
+        }
+        Command::Remove { vm, index, wait } => (
+            client.remove_nic(project, &parse_vm_name(&vm)?, index).await?,
+            wait,
+        ),
+    };
+    wait_and_show(env, client, vm, &wait).await
+}

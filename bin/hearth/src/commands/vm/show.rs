@@ -1,0 +1,186 @@
+//! Prints VMs, for `hearth vm list` and `show` and after a change.
+
+use anyhow::Result;
+use plasmavmc_client::guest::GuestInfo;
+use plasmavmc_client::settings::{PendingChange, VmDetails};
+use plasmavmc_client::types::Vm;
+use serde_json::Value;
+
+use super::{guest, nic};
+use crate::cli::vm::settings;
+use crate::commands::env::Env;
+use crate::output::{Row, bytes, note};
+
+/// Formats the inserted CDs for `hearth vm show`.
+fn format_cdroms(cdroms: &[plasmavmc_client::hardware::Cdrom]) -> String {
+    let drives = cdroms
+        .iter()
+        .map(|cdrom| format!("{} (drive {})", cdrom.image, cdrom.drive));
+    drives.collect::<Vec<_>>().join(", ")
+}
+
+impl Row for Vm {
+    const HEADER: &'static [&'static str] = &[
+        "name", "state", "address", "node", "cpus", "memory", "image", "dns",
+    ];
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.name.to_string(),
+            state_label(self),
+            self.address.map_or_else(|| "-".to_owned(), |a| a.to_string()),
+            self.node.clone().unwrap_or_else(|| "-".to_owned()),
+            self.vcpus.to_string(),
+            bytes(self.memory_bytes),
+            self.image.clone(),
+            self.dns_name.clone(),
+        ]
+    }
+}
+
+impl Row for VmDetails {
+    const HEADER: &'static [&'static str] = &[
+        "name",
+        "state",
+        "address",
+        "node",
+        "cpus",
+        "memory",
+        "image",
+        "dns",
+        "floating ip",
+    ];
+
+    fn cells(&self) -> Vec<String> {
+        let mut cells = self.vm.cells();
+        cells.push(floating_ips(self).join(","));
+        cells
+    }
+}
+
+pub(crate) fn floating_ips(vm: &VmDetails) -> Vec<String> {
+    vm.floating_ips.iter().map(|ip| ip.address.to_string()).collect()
+}
+
+/// Formats a VM's state. The API reports a paused VM as running, but users should see it as paused.
+fn state_label(vm: &Vm) -> String {
+    if vm.paused {
+        "paused".to_owned()
+    } else if vm.rescue_image.is_some() {
+        format!("{} (rescue)", vm.state)
+    } else {
+        vm.state.to_string()
+    }
+}
+
+pub(super) fn show(env: &Env, vm: &VmDetails) -> Result<()> {
+    show_with_guest(env, vm, None)
+}
+
+pub(super) fn show_with_guest(env: &Env, vm: &VmDetails, guest: Option<GuestInfo>) -> Result<()> {
+    #[derive(serde::Serialize)]
+    struct VmWithGuestInfo<'a> {
+        #[serde(flatten, serialize_with = "crate::output::unknown::flattened")]
+        vm: &'a VmDetails,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        guest: Option<GuestInfo>,
+    }
+    let mut fields = vec![
+        ("name", vm.name.to_string()),
+        ("id", vm.id.to_string()),
+        ("project", vm.project.to_string()),
+        ("description", vm.description.clone()),
+        ("state", state_label(vm)),
+        ("reason", vm.state_reason.clone().unwrap_or_default()),
+        ("address", vm.address.map(|a| a.to_string()).unwrap_or_default()),
+        ("floating ips", floating_ips(vm).join(", ")),
+        ("dns name", vm.dns_name.clone()),
+        ("node", vm.node.clone().unwrap_or_default()),
+        ("migrating to", vm.moving_to.clone().unwrap_or_default()),
+        ("groups", vm.groups.join(", ")),
+        (
+            "on node failure",
+            match (vm.ha, &vm.boot_volume) {
+                (true, Some(_)) => "restart on another node, with its disk",
+                (true, None) => "restart on another node, from its image",
+                (false, _) => "wait for the node",
+            }
+            .to_owned(),
+        ),
+        ("restart", vm.restart.as_str().to_owned()),
+        ("rescue image", vm.rescue_image.clone().unwrap_or_default()),
+        ("boot volume", vm.boot_volume.clone().unwrap_or_default()),
+        ("volumes", vm.volumes.join(", ")),
+        ("pool", vm.pool.clone().unwrap_or_default()),
+        (
+            "replica",
+            vm.replication
+                .as_ref()
+                .map(|replica| replica.node.clone())
+                .unwrap_or_default(),
+        ),
+        ("cpus", vm.vcpus.to_string()),
+        ("memory", bytes(vm.memory_bytes)),
+        ("disk", bytes(vm.disk_bytes)),
+        ("image", vm.image.clone()),
+        ("cdrom", format_cdroms(&vm.cdroms)),
+        ("hypervisor", vm.hypervisor.clone()),
+        ("accelerator", vm.accelerator.clone().unwrap_or_default()),
+        ("created", vm.created_at.clone()),
+        ("started", vm.started_at.clone().unwrap_or_default()),
+    ];
+    fields.extend(nic::view::rows(&vm.nics));
+    fields.extend(settings::rows(&vm.settings));
+    fields.extend(crate::host_features::vm_rows(&vm.platform));
+    fields.extend(label_and_pending_rows(vm));
+    fields.extend(guest.iter().flat_map(guest::info::rows));
+    env.out.show(&VmWithGuestInfo { vm, guest }, &fields)
+}
+
+pub(super) fn print_warnings(vm: &VmDetails) {
+    for warning in &vm.warnings {
+        note(format!("warning: {warning}"));
+    }
+}
+
+/// Returns the `hearth vm show` fields for labels and pending changes. Empty values are not printed.
+fn label_and_pending_rows(vm: &VmDetails) -> [(&'static str, String); 2] {
+    let labels = std::collections::BTreeMap::from(vm.labels.clone());
+    let labels: Vec<String> = labels
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
+    let pending: Vec<String> = vm.pending.iter().map(describe_change).collect();
+    // Until the node has observed a change, it is not known whether the change needs a reboot.
+    let heading = if vm.observed_generation < vm.generation {
+        "pending"
+    } else {
+        "pending reboot"
+    };
+    [("labels", labels.join(", ")), (heading, pending.join(", "))]
+}
+
+fn describe_change(change: &PendingChange) -> String {
+    let field = change.field.rsplit('.').next().unwrap_or_default();
+    if field == "guest_data" {
+        return "SSH keys and user data".to_owned();
+    }
+    let size_field = field.strip_suffix("_bytes");
+    let text = |value: &Value| {
+        if size_field.is_some()
+            && let Some(size) = value.as_u64()
+        {
+            return bytes(size);
+        }
+        match value {
+            Value::Null => "default".to_owned(),
+            Value::String(text) => text.clone(),
+            other => other.to_string(),
+        }
+    };
+    let name = size_field
+        .unwrap_or(field)
+        .replace("vcpus", "cpus")
+        .replace('_', " ");
+    format!("{name} {} -> {}", text(&change.current), text(&change.desired))
+}
