@@ -38,6 +38,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         println!("cargo::rerun-if-changed={}", path.display());
         collect_files(path, &mut files).map_err(|error| format!("cannot read {source}: {error}"))?;
     }
+
     files.sort();
     let mut table = String::from("&[\n");
     for (index, file) in files.iter().enumerate() {

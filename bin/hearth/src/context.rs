@@ -140,13 +140,13 @@ impl Context {
         {
             return Ok(endpoints.clone());
         }
-        let endpoints = Endpoints::resolve(settings, &self.sibling_file("nodes")?).await?;
+        let endpoints = Endpoints::resolve(settings, &self.selected_side_file("nodes")?).await?;
         Ok(cached.insert(Arc::new(endpoints)).clone())
     }
 
     /// Stores the discovery result of `hearth login`, replacing any earlier one.
     pub(crate) fn save_discovery(&self, settings: &Settings, discovery: Option<&Discovery>) -> Result<()> {
-        endpoints::save_discovery(settings, discovery, &self.sibling_file("nodes")?)
+        endpoints::save_discovery(settings, discovery, &self.selected_side_file("nodes")?)
     }
 
     /// Whether any context trusts this CA file.
@@ -308,6 +308,7 @@ impl Context {
         if !session.needs_refresh(SystemTime::now()) {
             return Ok(session.access_token);
         }
+
         let Some(token) = session.refresh_token else {
             return Err(sign_in_error("the session has expired"));
         };
@@ -423,11 +424,11 @@ impl Context {
 
     /// The file with the last verified checkpoint of this cluster's audit log.
     pub(crate) fn audit_checkpoint_file(&self) -> Result<PathBuf> {
-        self.sibling_file("audit")
+        self.selected_side_file("audit")
     }
 
     /// Returns the path of one of this context's files, which are stored next to the context file.
-    fn sibling_file(&self, kind: &str) -> Result<PathBuf> {
+    fn selected_side_file(&self, kind: &str) -> Result<PathBuf> {
         let name = match &self.environment.url {
             Some(url) => url.clone(),
             None => self.selected_name_in(&self.read()?),

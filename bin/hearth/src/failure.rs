@@ -218,6 +218,7 @@ pub(crate) fn print(error: &anyhow::Error, format: Format) {
         };
         return to_stderr!("{}\n", json!({ "error": error }));
     }
+
     // A server's message is one line. A local one may have several, such as an excerpt of a configuration file.
     let escape_text = if request_id.is_some() {
         escape

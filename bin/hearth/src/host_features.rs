@@ -16,6 +16,7 @@ pub(crate) fn rows(host: &NodeHost) -> Vec<(&'static str, String)> {
         [oldest, .., newest] => format!("{oldest} to {newest}"),
         types => types.join(""),
     };
+
     // Hide versioned models (`FAMILY-vN`) whose family is listed too. The JSON output includes them.
     let is_version = |model: &str| {
         let version = model

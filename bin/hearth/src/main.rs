@@ -68,6 +68,7 @@ fn main() -> ExitCode {
             _ = tokio::signal::ctrl_c() => Err(failure::interrupted()),
         }
     });
+
     // A helper thread may still be blocked reading the terminal, so shut down without waiting for it.
     runtime.shutdown_background();
     match outcome {

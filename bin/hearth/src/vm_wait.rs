@@ -58,6 +58,7 @@ pub(crate) async fn wait_settled(
         }
         tokio::time::sleep(VM_POLL_INTERVAL).await;
     }
+
     Err(fail(
         ErrorKind::DeadlineExceeded,
         format!(

@@ -87,6 +87,7 @@ pub(crate) async fn ensure(layout: &Layout, process: &Process) -> Result<()> {
         );
     }
     let has_certificate = Identity::load(&layout.tls(&process.name)).is_ok();
+
     // Routine renewal is left to the running process.
     if has_certificate && (!process.role.public || pki::is_current(layout, process)) {
         return Ok(());
@@ -152,6 +153,7 @@ async fn request_certificate(layout: &Layout, process: &Process) -> Result<()> {
         let aegis = AegisClient::with_identity(&peers.collect::<Vec<_>>().join(","), &identity)?;
         aegis.renew_certificate(&RenewRequest { csr }).await?
     };
+
     // A crash between the two writes leaves a key and certificate that fail to load, and the next start
     // replaces them.
     let files = layout.tls(&process.name);

@@ -134,11 +134,13 @@ impl Job<'_> {
         format.check_directory(&service.data_dir)?;
         hearth_service::telemetry::init(&service);
         store_check::wait_for_store(self.role, self.source, &service);
+
         // Check again, because the directory may have been restored during the wait.
         format.check_directory(&service.data_dir)?;
         crate::log_rotation::start();
         durable::create_dir_all(&service.data_dir, durable::DEFAULT_DIR_MODE)
             .with_context(|| format!("cannot create the data directory {}", service.data_dir.display()))?;
+
         // A crash may have left a renewed certificate only partly installed.
         iam_client::certs::recover(&tls).context("cannot finish the renewal of the certificate")?;
         tracing::info!(
@@ -164,6 +166,7 @@ impl Job<'_> {
                 "cannot record the configuration for `hearth config apply`"
             );
         }
+
         // The node manages the certificate only if the configuration does not point to other files.
         let managing_node = node.filter(|node| node.layout.tls(&node.process.name) == tls);
         if let Some(node) = managing_node {
@@ -195,6 +198,7 @@ impl Job<'_> {
                 .run_until_signal(Duration::from_secs(service.shutdown_grace_s))
                 .await
         });
+
         // Leftover blocking work, such as a file read, must not keep the process from exiting.
         runtime.shutdown_timeout(Duration::from_secs(1));
         match &outcome {

@@ -146,6 +146,7 @@ fn run() -> Result<ExitCode> {
         launch::run(role, &RoleArgs::from_arg_matches(args)?)?;
         return Ok(ExitCode::SUCCESS);
     }
+
     match Cli::from_arg_matches(&matches)?.command {
         Command::Supervise { data_dir, detach } => supervise::run(&data_dir, detach)?,
         Command::Process { name, data_dir } => supervise::exec_process(&data_dir, &name)?,

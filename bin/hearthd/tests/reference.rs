@@ -378,6 +378,7 @@ fn process_keys_section(sources: &Sources) -> String {
             }
         }
     }
+
     let rows: String = SHARED_TABLES
         .iter()
         .map(|table| shared[*table].as_str())

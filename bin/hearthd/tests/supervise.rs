@@ -299,6 +299,7 @@ fn upgrade_starts_added_processes_and_rollback_removes_them() {
     let releases = node.path("kindling/releases");
     fs::create_dir_all(&releases).unwrap();
     let supervisor = node.start_supervisor();
+
     // Sends a request to the supervisor. The response is the status from before the requested trial.
     let request = |trial: &str| {
         let mut stream = wait("the socket", || {
@@ -310,6 +311,7 @@ fn upgrade_starts_added_processes_and_rollback_removes_them() {
         stream.read_to_string(&mut response).unwrap();
         response
     };
+
     // Installs a shell script as a release, tries it, and returns the status afterwards.
     let upgrade = |release: &str, script: &str| {
         let program = releases.join(release);

@@ -135,6 +135,7 @@ fn write_reference(command: &Command, path: &str, page: &mut String) {
     if !aliases.is_empty() {
         writeln!(page, "\nAlias: {}", aliases.join(", ")).unwrap();
     }
+
     // Global options are documented once at the root, and table options once at `hearth vm list`.
     let is_documented = |arg: &&clap::Arg| {
         let is_inherited = arg.get_help_heading() == Some(GLOBAL_OPTIONS_HEADING) && path != "hearth";
@@ -153,6 +154,7 @@ fn write_reference(command: &Command, path: &str, page: &mut String) {
         }
         writeln!(page, "| `{arg}` | {} |", help.trim().replace('|', "\\|")).unwrap();
     }
+
     for subcommand in command
         .get_subcommands()
         .filter(|child| child.get_name() != "help")

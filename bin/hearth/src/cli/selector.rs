@@ -98,6 +98,7 @@ mod tests {
         ] {
             assert_eq!(matches(text), Ok(true), "{text}");
         }
+
         for text in ["tier", "env=prod", "env=", "env != Prod", "!env"] {
             assert_eq!(matches(text), Ok(false), "{text}");
         }

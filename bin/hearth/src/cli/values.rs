@@ -108,10 +108,12 @@ pub(crate) fn size(text: &str) -> Result<u64, String> {
     if digits.contains(',') {
         return Err("a comma is ambiguous; write 1.5GiB or 1536MiB".to_owned());
     }
+
     let (whole, fraction) = digits.trim().split_once('.').unwrap_or((digits.trim(), ""));
     if unit_bytes == 1 && !fraction.is_empty() {
         return Err("a fraction needs a unit, as in 1.5GiB".to_owned());
     }
+
     // Avoid floating point: parse the digits without the decimal point, and divide by the power of ten
     // afterwards.
     let is_valid_fraction = fraction.len() <= MAX_DECIMALS && fraction.bytes().all(|b| b.is_ascii_digit());
@@ -147,6 +149,7 @@ mod tests {
         ] {
             assert_eq!(size(text), Ok(2 << 30), "{text}");
         }
+
         assert_eq!(size("1.5GiB"), Ok(1536 << 20));
         assert_eq!(size(".5TB"), Ok(512 << 30));
         assert_eq!(size("1.2GB"), Ok(1229 << 20));

@@ -99,6 +99,7 @@ async fn update_member(layout: &Layout, address: IpAddr) -> Result<()> {
         .await?
         .into_inner();
     let own_id = response.header.map_or(0, |header| header.member_id);
+
     // Send the update through the other members if possible, and through the local one last.
     let others = response.members.iter().filter(|member| member.id != own_id);
     let mut endpoints: Vec<String> = others
@@ -115,6 +116,7 @@ async fn update_member(layout: &Layout, address: IpAddr) -> Result<()> {
         SocketAddr::new(address, layout.port(roles::CHAINFIRE_PEER))
     );
     let client = Client::connect(&ClientConfig::new(endpoints), Some(identity))?;
+
     // Send a read first, because only reads fail over from an unresponsive member.
     let members = client.member_list().await?;
     if !members

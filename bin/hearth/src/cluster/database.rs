@@ -111,6 +111,7 @@ fn evaluate_readiness(status: &StatusReply, not_ready: &str) -> Readiness {
     let leaderless = regions
         .iter()
         .filter(|region| live.iter().all(|store| store.store != region.leader));
+
     // New databases are split off the regions that belong to no keyspace.
     let blocks_creation = leaderless.clone().any(|region| region.keyspace.is_none());
     let mut problems = Vec::new();
@@ -125,6 +126,7 @@ fn evaluate_readiness(status: &StatusReply, not_ready: &str) -> Readiness {
     if problems.is_empty() {
         return Readiness::Ready;
     }
+
     problems.extend(
         silent
             .iter()

@@ -160,6 +160,7 @@ async fn machine_findings(data: &Path, options: &ClusterOptions, context: &Conte
         findings.extend(check_packages().await);
         findings.extend([check_kvm(), check_memory(layout.memory_mib)]);
     }
+
     findings.extend([check_disk(data), check_clock()]);
     findings.extend(check_ports(&layout));
     findings.extend(check_guards(&layout).await);
@@ -177,6 +178,7 @@ async fn machine_findings(data: &Path, options: &ClusterOptions, context: &Conte
         ),
     });
     let mut report = health::report(Some(&probe), context).await?;
+
     // The following checks call the API, so skip them if it is down: each call would take a long time to
     // fail.
     let api_is_down = report
@@ -220,6 +222,7 @@ async fn check_packages() -> Vec<Finding> {
             &host_programs::install_hint(program.name),
         ));
     }
+
     extras.dedup();
     if !extras.is_empty() {
         findings.push(finding(

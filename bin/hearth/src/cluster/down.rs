@@ -41,6 +41,7 @@ pub(crate) async fn run(data: &Path, options: &Down) -> Result<()> {
             "warning: cannot check whether other nodes are shutting down: {error:#}"
         ));
     }
+
     progress.show("stopping the services");
     stop_processes(&layout).await;
     if let Some(units) = Units::for_node(&layout)
@@ -69,6 +70,7 @@ async fn stop_processes(layout: &Layout) {
         supervisor.signal(Signal::SIGTERM);
         wait_for_exit(supervisor, SUPERVISOR_STOP_TIMEOUT).await;
     }
+
     // If the supervisor was killed, its processes are still running. Stop those that are not in the spec
     // first, then the rest in reverse start order.
     let pid_files = std::fs::read_dir(layout.data.join("run"))

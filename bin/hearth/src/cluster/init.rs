@@ -115,6 +115,7 @@ fn check_options(layout: &Layout, options: &ClusterOptions) -> Result<()> {
         (!names.is_empty()).then(|| Vec::from_iter(names).join(","))
     };
     let spec = &layout.spec;
+
     // Each row has a flag, the key with which `hearth config set` can change it (if any), the requested value
     // and the current value.
     let comparisons = [

@@ -103,12 +103,14 @@ pub(crate) async fn start(layout: &Layout, image: Option<&Path>, context: &Conte
     if is_member {
         add_learner(layout).await?;
     }
+
     supervisor::start(layout)?;
     super::address::announce(layout).await?;
     if is_member {
         promote(layout).await?;
     }
     supervisor::wait_ready(layout).await?;
+
     // FlareDB's readiness depends on the stores of other machines, so a failure here does not fail the join.
     if let Err(error) = super::database::wait_ready(layout).await {
         note(format!(
@@ -139,6 +141,7 @@ async fn enroll(data: &Path, options: &Options) -> Result<Layout> {
         ..NodeSpec::new(token.node.clone())
     };
     let mut layout = Layout::new(data, spec)?;
+
     // Fetch the CA certificate, which must match the hash in the token.
     let url = format!("https://{server}");
     let authority = kindling_client::authority(&url, &token.authority).await?;
@@ -157,6 +160,7 @@ async fn enroll(data: &Path, options: &Options) -> Result<Layout> {
     if let Some(existing_spec) = &existing_spec {
         check_spec(existing_spec, &layout.spec)?;
     }
+
     supervisor::check_ports_are_free(&layout)?;
     if let Some(settings) = &plan.settings {
         layout.spec.networks.routed = settings
@@ -165,6 +169,7 @@ async fn enroll(data: &Path, options: &Options) -> Result<Layout> {
             .context("the cluster's guest range")?;
     }
     super::guest_network::check(existing_spec.as_ref().unwrap_or(&layout.spec))?;
+
     // Exchange the token for certificates.
     let request = JoinRequest {
         node: token.node.clone(),
@@ -174,6 +179,7 @@ async fn enroll(data: &Path, options: &Options) -> Result<Layout> {
     };
     let response = retry_while_unavailable(async || kindling.join(&request).await).await?;
     store_credentials(&layout, &url, &response).await?;
+
     // Keep an existing spec, or derive a new one from the cluster's settings.
     match existing_spec {
         Some(existing_spec) if existing_spec.domain != response.domain => {

@@ -50,6 +50,7 @@ pub(crate) async fn publish(data: &Path, source_dir: &Path, kernel_args: &str) -
             "separate the arguments with spaces",
         ));
     }
+
     let image = BootImage::find(source_dir)?;
     // Do not append the default arguments to those of a NixOS image: the last `console=` wins, and the image
     // already has the one from its inventory.
@@ -157,6 +158,7 @@ pub(crate) async fn serve_dhcp(data: &Path, options: &Dhcp) -> Result<()> {
         &conf,
         (dnsmasq_config(data, options)? + &service_settings).as_bytes(),
     )?;
+
     // dnsmasq has no readiness endpoint. Use Kindling's, because booting machines depend on it too.
     let entry = format!(
         "\n[[process]]\nname = \"dhcp\"\nprogram = {program:?}\nargs = [\"--conf-file={}\"]\nstage = 5\n\
@@ -169,6 +171,7 @@ pub(crate) async fn serve_dhcp(data: &Path, options: &Dhcp) -> Result<()> {
     if !processes.contains("\nname = \"dhcp\"\n") {
         write_private(&process_list, (processes + &entry).as_bytes())?;
     }
+
     // Restart dnsmasq with the new configuration, and check that it stays up.
     let running = || ProcessHandle::from_file(&layout.pid_file("dhcp"));
     if let Some(old) = running() {

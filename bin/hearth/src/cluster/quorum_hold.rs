@@ -43,6 +43,7 @@ pub(super) async fn wait(
     if host_shutdown.is_some() {
         retry_until += OUTAGE_TIMEOUT;
     }
+
     while Instant::now() < deadline {
         if let Ok(sessions) = client.list(SESSIONS).await {
             retry_until = Instant::now() + OUTAGE_TIMEOUT;

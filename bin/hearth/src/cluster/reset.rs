@@ -53,6 +53,7 @@ pub(crate) async fn run(data: &Path, yes: bool, context: &Context) -> Result<()>
     down::run(data, &IMMEDIATE_SHUTDOWN).await?;
     super::unit_files::remove(&layout)?;
     context.remove_with_ca(&layout.pki("ca.crt"))?;
+
     // Delete `conf/` last, so that an interrupted reset can be run again.
     for name in entries_to_delete(&layout)
         .into_iter()
@@ -61,6 +62,7 @@ pub(crate) async fn run(data: &Path, yes: bool, context: &Context) -> Result<()>
         let path = layout.data.join(name);
         remove(&path).with_context(|| format!("cannot delete `{}`", path.display()))?;
     }
+
     // `remove_dir` fails on a directory that is not empty, so anything else in these directories is
     // preserved.
     let _ = fs::remove_dir(layout.shared_dir());

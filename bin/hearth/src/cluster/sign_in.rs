@@ -117,6 +117,7 @@ async fn sign_in_or_bootstrap(
         }) => {}
         Err(other) => return Err(other).context("cannot sign in as the administrator"),
     }
+
     let path = layout.pki("bootstrap.token");
     let token = fs::read_to_string(&path).with_context(|| format!("cannot read `{}`", path.display()))?;
     let username: Name = ADMINISTRATOR.parse().context("the administrator's name")?;

@@ -230,6 +230,7 @@ pub(crate) async fn run(data: &Path, local: bool, context: &Context, out: Output
             prober.describe_members(layout, &mut rows).await;
         }
     }
+
     out.list(&rows)?;
     if let Some(layout) = layout {
         describe_node(layout);
@@ -283,6 +284,7 @@ async fn run_local(layout: &Layout, out: Output) -> Result<()> {
     if not_ready.is_empty() {
         return Ok(());
     }
+
     Err(fail(
         ErrorKind::Unavailable,
         format!(

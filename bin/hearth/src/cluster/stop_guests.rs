@@ -62,6 +62,7 @@ async fn try_stop_guests(
     if processes_using_dir(&layout.state_dir(agent)).is_empty() {
         return Ok(StopReport::default());
     }
+
     // Kill a hung agent first, because it holds the lock on its state directory.
     if let Some(hung) = ProcessHandle::from_file(&layout.pid_file(agent)) {
         hung.signal(nix::sys::signal::Signal::SIGKILL);

@@ -47,10 +47,12 @@ pub(crate) fn start(layout: &Layout) -> Result<()> {
             std::thread::sleep(Duration::from_millis(20));
         }
     }
+
     let has_running_processes = layout
         .processes()
         .iter()
         .any(|p| ProcessHandle::from_file(&layout.pid_file(&p.name)).is_some());
+
     // Processes that outlived their supervisor legitimately hold their ports, and the new supervisor adopts
     // them.
     if !has_running_processes {

@@ -81,6 +81,7 @@ impl Units {
             return None;
         }
         let is_target = !is_active(SERVICE_UNIT) && (is_active(TARGET_UNIT) || is_enabled(TARGET_UNIT));
+
         // A target has no command, so read that of an arbitrary instance of its template unit.
         let service = if is_target {
             "hearth@any.service"
@@ -169,6 +170,7 @@ pub(super) fn reboot_problem(layout: &Layout) -> Option<(&'static str, String)> 
             "have the init system run `hearth up` and `hearth down --host-shutdown`".to_owned(),
         ));
     }
+
     let Some(units) = Units::for_node(layout) else {
         return Some((
             NO_INIT_INTEGRATION,

@@ -73,6 +73,7 @@ pub(super) async fn prepare(layout: &Layout, choice: InstallUnits, is_new: bool)
             install(layout)?;
         }
     }
+
     let Some(units) = Units::for_node(layout) else {
         return Ok(());
     };
@@ -187,6 +188,7 @@ fn install(layout: &Layout) -> Result<()> {
         changed |= copy_program(&from, &Path::new(PROGRAM_DIR).join(name))
             .with_context(|| format!("cannot copy {name} to {PROGRAM_DIR}"))?;
     }
+
     // Write `hearth.service` last, because it marks the installation as complete.
     for (name, packaged) in UNITS.into_iter().rev() {
         // Drop two of the package's settings. `rescue-backups` is needed only after the package's earlier

@@ -48,6 +48,7 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
         }
         super::address::change(data, address).await?;
     }
+
     let (layout, is_new) = init::run(data, &options.cluster)?;
     if is_new {
         note(format!("created a new cluster in {}", layout.data.display()));
@@ -58,6 +59,7 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     if layout.spec.joined {
         return join::start(&layout, options.image.as_deref(), context).await;
     }
+
     // Start the services.
     let runs_guests = layout.spec.runs("agent");
     let tiny_image_path = if runs_guests {
@@ -75,6 +77,7 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
         started.elapsed().as_secs_f64()
     ));
     supervisor::wait_registered(&layout).await;
+
     // Sign in and, on a node that runs guests, boot the example VM.
     let signed_in = layout.spec.runs("aegis") && sign_in::run(&layout, context).await?;
     if !(signed_in && runs_guests) {
@@ -88,6 +91,7 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     if !options.first_vm {
         first_vm::mark_done(&layout)?;
     }
+
     let mut vm = None;
     if has_image && !first_vm::is_done(&layout) {
         let project: Name = DEFAULT_PROJECT.parse().context("the project's name")?;
@@ -189,6 +193,7 @@ fn print_summary(layout: &Layout, vm: Option<&Vm>) -> Result<()> {
             std::net::SocketAddr::new(host, layout.port(roles::API))
         )
     });
+
     // Each row has a role, a label and a value, and is printed only if this node runs the role.
     let services = [
         ("api", "web console", api.clone()),
@@ -232,6 +237,7 @@ fn print_summary(layout: &Layout, vm: Option<&Vm>) -> Result<()> {
             format!("hearth node token create; on that machine: hearth join {host} --token TOKEN"),
         ));
     }
+
     let examples = [
         ("agent", "hearth vm create web --image tiny --wait"),
         ("flashdns", "hearth dns zones"),

@@ -132,6 +132,7 @@ pub(super) async fn list(env: &Env, list: AuditList) -> Result<()> {
             .unwrap_or(u32::MAX)
             .clamp(1, MAX_PAGE_ENTRIES),
     );
+
     // Only `--project` filters the records: HEARTH_PROJECT must not silently hide any.
     let project_flag = env.global.project_flag();
     filter.project = list
@@ -140,6 +141,7 @@ pub(super) async fn list(env: &Env, list: AuditList) -> Result<()> {
         .or_else(|| project_flag.map(ToString::to_string));
     let aegis = env.context.aegis().await?;
     let mut entries = aegis.audit_entries(filter.clone(), list.limit).await;
+
     // A user who may not read the whole log may still be allowed to read the current project's records.
     if matches!(
         entries,
@@ -256,6 +258,7 @@ async fn verify(env: &Env, key: Option<LogKey>, mut earlier_checkpoints: Vec<Str
             "first verification of this audit log; its key is {server_key}"
         ));
     }
+
     let key = expected_key.unwrap_or_else(|| server_key.clone());
     if key != server_key {
         return Err(fail(
@@ -266,6 +269,7 @@ async fn verify(env: &Env, key: Option<LogKey>, mut earlier_checkpoints: Vec<Str
     }
     earlier_checkpoints.extend(saved.map(|saved| saved.checkpoint));
     let earlier_checkpoints = open_checkpoints(&key, &earlier_checkpoints)?;
+
     // Verify the records, and start again if retention deleted some of them meanwhile.
     let mut attempts = 1;
     let verified = loop {
@@ -341,6 +345,7 @@ async fn export(env: &Env, path: &Path) -> Result<()> {
     let state = env.context.aegis().await?.audit_state().await?;
     let key: LogKey = state.key.parse()?;
     let checkpoint = key.verify_checkpoint(&state.checkpoint)?;
+
     // The export contains users' names and addresses, so only its owner may read it.
     let file = File::options()
         .write(true)

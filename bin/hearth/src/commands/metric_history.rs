@@ -8,40 +8,59 @@ use super::env::Env;
 use super::metrics::sparkline;
 use crate::output::{Format, note, print, table};
 
-/// A table row's label, the function that extracts its value from a point, and the function that formats the
-/// value.
-type Series = (&'static str, fn(&MetricPoint) -> Option<f64>, fn(f64) -> String);
+/// One row of the table.
+struct Series {
+    name: &'static str,
+    value: fn(&MetricPoint) -> Option<f64>,
+    format: fn(f64) -> String,
+}
 
 const SERIES: [Series; 9] = [
-    (
-        "cpu",
-        |point| Some(point.cpus_used? / point.cpus?),
-        format_percent,
-    ),
-    ("memory", |point| point.memory_used_bytes, fractional_size),
-    (
-        "disk read",
-        |point| point.disk_read_bytes_per_s,
-        format_throughput,
-    ),
-    (
-        "disk write",
-        |point| point.disk_written_bytes_per_s,
-        format_throughput,
-    ),
-    ("disk reads", |point| point.disk_reads_per_s, format_rate),
-    ("disk writes", |point| point.disk_writes_per_s, format_rate),
-    (
-        "network receive",
-        |point| point.network_receive_bytes_per_s,
-        format_throughput,
-    ),
-    (
-        "network transmit",
-        |point| point.network_transmit_bytes_per_s,
-        format_throughput,
-    ),
-    ("storage", |point| point.storage_used_bytes, fractional_size),
+    Series {
+        name: "cpu",
+        value: |point| Some(point.cpus_used? / point.cpus?),
+        format: format_percent,
+    },
+    Series {
+        name: "memory",
+        value: |point| point.memory_used_bytes,
+        format: fractional_size,
+    },
+    Series {
+        name: "disk read",
+        value: |point| point.disk_read_bytes_per_s,
+        format: format_throughput,
+    },
+    Series {
+        name: "disk write",
+        value: |point| point.disk_written_bytes_per_s,
+        format: format_throughput,
+    },
+    Series {
+        name: "disk reads",
+        value: |point| point.disk_reads_per_s,
+        format: format_rate,
+    },
+    Series {
+        name: "disk writes",
+        value: |point| point.disk_writes_per_s,
+        format: format_rate,
+    },
+    Series {
+        name: "network receive",
+        value: |point| point.network_receive_bytes_per_s,
+        format: format_throughput,
+    },
+    Series {
+        name: "network transmit",
+        value: |point| point.network_transmit_bytes_per_s,
+        format: format_throughput,
+    },
+    Series {
+        name: "storage",
+        value: |point| point.storage_used_bytes,
+        format: fractional_size,
+    },
 ];
 
 fn format_percent(share: f64) -> String {
@@ -66,7 +85,8 @@ pub(super) fn show(env: &Env, history: &MetricHistory, since_s: u64) -> Result<(
     }
     let now_ms = hearth_service::clock::now_ms();
     let since_ms = now_ms.saturating_sub(since_s.saturating_mul(1000));
-    let rows = SERIES.into_iter().filter_map(|(name, value, format)| {
+    // A series without samples gets no row.
+    let rows = SERIES.into_iter().filter_map(|Series { name, value, format }| {
         let points = history.points.iter();
         let samples = Vec::from_iter(
             points.filter_map(|point| Some((point.time_s.saturating_mul(1000), value(point)?))),

@@ -38,6 +38,7 @@ pub(super) async fn run(env: &Env, command: Metrics) -> Result<()> {
     };
     let now_ms = hearth_service::clock::now_ms();
     let since_ms = now_ms.saturating_sub(command.since.saturating_mul(1_000));
+
     // A cumulative value says little by itself, so the table shows its rate.
     let is_cumulative = matches!(metadata.kind.as_str(), "counter" | "histogram");
     let samples_by_labels = metrics::course(&raw, &metric, since_ms).await?;
@@ -144,6 +145,7 @@ pub(super) fn sparkline(samples: &[(u64, f64)], since_ms: u64, now_ms: u64) -> S
             *count += 1;
         }
     }
+
     // Scale the means so that the lowest gets the first symbol and the highest the last.
     let means = columns.map(|(sum, count)| (count > 0).then(|| sum / f64::from(count)));
     let min = means.iter().flatten().copied().fold(f64::INFINITY, f64::min);

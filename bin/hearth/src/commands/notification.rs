@@ -172,6 +172,7 @@ fn read_settings(args: cli::Settings) -> Result<NotificationSettings> {
         smtp.security = args.smtp_security.map(Into::into);
         settings.smtp = Some(smtp);
     }
+
     settings.to = args.to;
     settings.enabled = args.enabled;
     settings.checks = args.check;

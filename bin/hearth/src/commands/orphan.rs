@@ -116,6 +116,7 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
         Ok(databases) => items.extend(databases.into_iter().map(AnyOrphan::Database)),
         Err(error) => note(format!("databases are not included: {error:#}")),
     }
+
     match command {
         Command::List => {
             if !response.awaited_nodes.is_empty() {
@@ -185,6 +186,7 @@ async fn orphaned_databases(env: &Env) -> Result<Vec<DatabaseOrphan>> {
     if response.orphans.is_empty() {
         return Ok(Vec::new());
     }
+
     let projects = env.context.aegis().await?.projects().await?;
     let to_row = |orphan: OrphanDatabase| {
         let project = projects

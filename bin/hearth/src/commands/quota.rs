@@ -55,6 +55,7 @@ async fn apply_and_show_project(env: &Env, settings: &Settings) -> Result<()> {
     if settings.iter().any(is_compute) {
         compute = Some(apply_in_plasmavmc(env, &project, settings).await?);
     }
+
     // Aegis receives every setting except the numeric limits that PlasmaVMC has just stored.
     let mut aegis_settings = settings.to_vec();
     aegis_settings.retain(|setting| {
@@ -73,6 +74,7 @@ async fn apply_and_show_project(env: &Env, settings: &Settings) -> Result<()> {
         }
         Err(error) => return Err(error),
     };
+
     // Read PlasmaVMC's limits too, unless Aegis's list shows that the cluster has no PlasmaVMC.
     let may_have_compute = match &quotas {
         Ok(quotas) => quotas
@@ -84,6 +86,7 @@ async fn apply_and_show_project(env: &Env, settings: &Settings) -> Result<()> {
     if compute.is_none() && may_have_compute {
         compute = Some(apply_in_plasmavmc(env, &project, &[]).await?);
     }
+
     let (resources, warnings) = match quotas {
         Ok(quotas) => (quotas.resources, quotas.warnings),
         Err(error) => (
@@ -97,6 +100,7 @@ async fn apply_and_show_project(env: &Env, settings: &Settings) -> Result<()> {
     for warning in warnings {
         note(format!("warning: some quotas are not shown: {warning}"));
     }
+
     let mut lines = vec![("project".to_owned(), project.to_string())];
     lines.extend(
         resources

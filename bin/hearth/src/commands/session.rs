@@ -25,6 +25,7 @@ pub(super) async fn login(env: &Env, login: Login) -> Result<()> {
         Some(url) => new_context(url, &login).await?,
         None => (env.context.settings()?, None),
     };
+
     // Do not use or overwrite what is saved about the context's previous cluster until the sign-in has
     // succeeded.
     let aegis = match &login.url {
@@ -55,6 +56,7 @@ pub(super) async fn login(env: &Env, login: Login) -> Result<()> {
         note(format!("acting as {}", identity.subject));
         return suggest_project(env, &identity);
     }
+
     let tokens = match &login.username {
         Some(username) => {
             let password = read_password(&login)?;
@@ -138,6 +140,7 @@ pub(super) async fn credentials_token(env: &Env, audience: &str) -> Result<Strin
         let hint = "sign in again with `hearth login --username NAME --password-stdin < FILE` and repeat the command";
         return Err(fail(ErrorKind::Unauthenticated, too_old, hint));
     }
+
     note(format!("{too_old}; sign in again"));
     let aegis = env.context.anonymous(&env.context.settings()?).await?;
     let previous_identity = env.context.aegis().await?.whoami().await?;

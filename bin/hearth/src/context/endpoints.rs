@@ -233,6 +233,7 @@ impl Endpoints {
             // The configuration directory may be read-only; the command works without the cache.
             let _ = updated.write(file);
         }
+
         let ca = updated.trusted_cas(file)?;
         updated
             .nodes
@@ -334,6 +335,7 @@ mod tests {
                 expected_bundle
             );
         }
+
         let other = settings("https://b", "https://b", &ca);
         assert_eq!(KnownNodes::read(&other, &file), KnownNodes::new(&other));
         fs::write(&file, "{").unwrap();

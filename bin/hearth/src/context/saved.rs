@@ -152,7 +152,7 @@ impl Context {
     /// Saves a copy of the CA, so that the context stays usable if its CA file is deleted. While the original
     /// exists it takes precedence, because a CA rotation updates it.
     pub(crate) fn save_ca_copy(&self, pem: &str) -> Result<()> {
-        Ok(write_private(&self.sibling_file("ca")?, pem.as_bytes())?)
+        Ok(write_private(&self.selected_side_file("ca")?, pem.as_bytes())?)
     }
 
     pub(crate) fn select(&self, name: &str) -> Result<()> {
@@ -182,6 +182,7 @@ impl Context {
                 hint,
             ));
         }
+
         self.edit(|file| {
             let settings = file.existing(old)?.clone();
             file.contexts.remove(old);

@@ -53,6 +53,7 @@ fn column(name: &str, header: &[&str], rows: &[Vec<String>], values: &[Value]) -
             .map(|row| row.get(index).cloned().unwrap_or_default())
             .collect();
     }
+
     // A label key may contain dots, and it is normal for no item to have the label.
     let label = name.strip_prefix("labels.");
     let pointer = match label {

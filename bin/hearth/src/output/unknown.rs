@@ -147,6 +147,7 @@ fn restore_in_cell(unknown: &UnknownValue, item: &Value, headings: &[&str], cell
         };
         return true;
     }
+
     let mut candidates = cells.iter_mut().filter(|cell| **cell == unknown.fallback);
     let Some(cell) = candidates.next() else {
         return false;

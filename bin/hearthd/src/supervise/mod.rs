@@ -62,11 +62,13 @@ pub(crate) fn run(data_dir: &Path, detach: bool) -> Result<()> {
     for directory in ["run", "log"].map(|name| data_dir.join(name)) {
         fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     }
+
     let _lock = lock(data_dir)?;
     crate::store_check::release_disk_reserves(data_dir, chainfire_server::release_for_node_start);
     crate::log_rotation::start();
     let _ = fs::remove_file(data_dir.join(RELOAD_FILE));
     let pid_file = data_dir.join("run/supervisor.pid");
+
     // Write the marker before the pid file, because `hearth up` replaces a supervisor that has no marker.
     pidfile::write(&data_dir.join(FOLLOWS_SPEC_FILE), std::process::id())?;
     pidfile::write(&pid_file, std::process::id())?;

@@ -189,6 +189,7 @@ impl Supervisor {
                 tracing::error!(%error, "the previous release fails too");
             }
         }
+
         let recorded = self.releases.update_selection(|selection| {
             selection.failure = Some(reason);
             selection.is_trying = false;

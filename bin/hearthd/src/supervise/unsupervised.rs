@@ -35,6 +35,7 @@ pub(crate) fn exec_process(data_dir: &Path, name: &str) -> Result<()> {
             running.pid
         );
     }
+
     pidfile::write(&pid_file, std::process::id())?;
     let program = match program {
         Some(program) => program,

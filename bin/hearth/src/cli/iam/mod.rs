@@ -105,18 +105,18 @@ pub(crate) enum Iam {
         #[arg(long)]
         subject: Option<String>,
         #[command(flatten)]
-        place: ScopeArgs,
+        scope: ScopeArgs,
         #[command(flatten)]
-        given: AssumedContextArgs,
+        attributes: AssumedContextArgs,
     },
     /// List the subjects that have a permission on a scope
     WhoCan {
         /// The permission
         action: String,
         #[command(flatten)]
-        place: ScopeArgs,
+        scope: ScopeArgs,
         #[command(flatten)]
-        given: AssumedContextArgs,
+        attributes: AssumedContextArgs,
     },
     /// List a subject's permissions on a scope
     WhatCan {
@@ -124,9 +124,9 @@ pub(crate) enum Iam {
         #[arg(long)]
         subject: Option<String>,
         #[command(flatten)]
-        place: ScopeArgs,
+        scope: ScopeArgs,
         #[command(flatten)]
-        given: AssumedContextArgs,
+        attributes: AssumedContextArgs,
     },
     /// List the scopes on which a subject has a permission
     OnWhich {
@@ -136,7 +136,7 @@ pub(crate) enum Iam {
         #[arg(long)]
         subject: Option<String>,
         #[command(flatten)]
-        given: AssumedContextArgs,
+        attributes: AssumedContextArgs,
     },
     /// Dry-run policy changes and show whose access would change
     Simulate {
@@ -150,7 +150,7 @@ pub(crate) enum Iam {
         /// viewer, operator or admin
         role: String,
         #[command(flatten)]
-        place: ScopeArgs,
+        scope: ScopeArgs,
     },
 }
 
@@ -270,6 +270,7 @@ pub(crate) struct AuditList {
     pub(crate) limit: usize,
 }
 
+// The scope that a command applies to.
 /// Where.
 #[derive(clap::Args)]
 pub(crate) struct ScopeArgs {
@@ -278,6 +279,7 @@ pub(crate) struct ScopeArgs {
     pub(crate) on: Option<String>,
 }
 
+// The request attributes that a permission query assumes when it evaluates conditions.
 /// What is taken as known in a question.
 #[derive(clap::Args)]
 pub(crate) struct AssumedContextArgs {
@@ -292,6 +294,7 @@ pub(crate) struct AssumedContextArgs {
     pub(crate) at: Option<u64>,
 }
 
+// The condition under which a role binding applies, or a deny policy does not.
 /// When a grant counts, or what lifts a guard-rail. All that is given must hold.
 #[derive(clap::Args)]
 pub(crate) struct ConditionArgs {
@@ -369,7 +372,7 @@ pub(crate) enum Deny {
     /// List the deny policies on a scope
     List {
         #[command(flatten)]
-        place: ScopeArgs,
+        scope: ScopeArgs,
     },
     /// Deny permissions on a scope and everything below it
     Create {
@@ -377,7 +380,7 @@ pub(crate) enum Deny {
         #[arg(required = true)]
         actions: Vec<String>,
         #[command(flatten)]
-        place: ScopeArgs,
+        scope: ScopeArgs,
         /// Only to this subject (repeatable)
         #[arg(long)]
         subject: Vec<String>,
@@ -400,7 +403,7 @@ pub(crate) enum Boundary {
         subject: String,
         role: String,
         #[command(flatten)]
-        place: ScopeArgs,
+        scope: ScopeArgs,
     },
     /// Remove a permission boundary
     Clear { subject: String },
@@ -526,7 +529,7 @@ pub(crate) enum Binding {
     /// List the role bindings on a scope
     List {
         #[command(flatten)]
-        place: ScopeArgs,
+        scope: ScopeArgs,
     },
     /// Grant a role
     Create {
@@ -535,7 +538,7 @@ pub(crate) enum Binding {
         /// viewer, operator, admin or a custom role
         role: String,
         #[command(flatten)]
-        place: ScopeArgs,
+        scope: ScopeArgs,
         #[command(flatten)]
         when: Box<ConditionArgs>,
     },

@@ -134,6 +134,7 @@ impl<'a> BackupSource<'a> {
         } else {
             self.write_sparse(args.volume.as_deref(), &partial.file).await?;
         }
+
         let file = args.file.display().to_string();
         let size_bytes = partial.file.metadata()?.len();
         partial.commit(&args.file, args.force)?;

@@ -18,11 +18,13 @@ use crate::failure::fail;
 use crate::output::Progress;
 
 /// A private directory for the NBD sockets, which is deleted on drop.
-struct SocketDir(PathBuf);
+struct SocketDir {
+    path: PathBuf,
+}
 
 impl Drop for SocketDir {
     fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
+        let _ = fs::remove_dir_all(&self.path);
     }
 }
 
@@ -48,26 +50,29 @@ impl BackupSource<'_> {
                 "download all of it, without --path",
             ));
         }
+
         // TMPDIR is not used, because the socket path must be short and becomes part of a URL.
         let path = PathBuf::from(format!("/tmp/hearth-backup-{:016x}", rand::random::<u64>()));
         DirBuilder::new()
             .mode(0o700)
             .create(&path)
             .context("cannot create a directory in /tmp")?;
-        let sockets = SocketDir(path);
+        let sockets = SocketDir { path };
         let mut servers = Vec::new();
         let mut command = Command::new("guestfish");
+
         // Use the direct backend, because libvirt would run QEMU as a user who cannot access the sockets.
         command
             .env("LIBGUESTFS_BACKEND", "direct")
             .args(["--ro", "--no-progress-bars", "--format=raw"]);
         for disk in self.backup.disks.iter().filter(|disk| disk.kind != "state") {
-            let socket = sockets.0.join(servers.len().to_string());
+            let socket = sockets.path.join(servers.len().to_string());
             command
                 .arg("--add")
                 .arg(format!("nbd://?socket={}", socket.display()));
             servers.push(nbd::serve(UnixListener::bind(socket)?, self, disk));
         }
+
         command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
         let mut progress = Progress::new();
         progress.show("reading the backup's file systems");
@@ -86,6 +91,7 @@ impl BackupSource<'_> {
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
+
         let errors = String::from_utf8_lossy(&output.stderr);
         let error = errors
             .lines()

@@ -106,12 +106,12 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             print_warnings(&list.warnings);
             env.out.list(&list.items)
         }
-        Command::Show(backup) => show(
-            env,
-            &client
+        Command::Show(backup) => {
+            let found = client
                 .get_backup(project, &backup.id, &locator_for(&backup))
-                .await?,
-        ),
+                .await?;
+            show(env, &found)
+        }
         Command::Files {
             backup,
             path,
@@ -249,6 +249,7 @@ fn show(env: &Env, backup: &Backup) -> Result<()> {
     if backup.database.is_some() {
         rows.retain(|(name, _)| !["vm", "cpus", "memory"].contains(name));
     }
+
     rows.extend(backup.disks.iter().map(|disk| match disk.kind.as_str() {
         "root" => ("root disk", bytes(disk.size_bytes)),
         kind => (kind, format!("{}, {}", disk.name, bytes(disk.size_bytes))),

@@ -85,6 +85,7 @@ impl ClusterAccess {
                 "add --endpoint URL",
             ));
         }
+
         let key_pair = connection.cert.clone().zip(connection.key.clone());
         let settings = connection.cacert.clone().map(|ca| TlsSettings {
             ca: Some(ca),

@@ -147,6 +147,7 @@ async fn run_tool<T: serde::de::DeserializeOwned>(arguments: Vec<std::ffi::OsStr
             )
         });
     }
+
     let Ok(ToolError { error, kind }) = serde_json::from_slice(&output.stdout) else {
         anyhow::bail!("`{}` exited with {}", program.display(), output.status);
     };
@@ -314,6 +315,7 @@ pub(super) async fn restore(restore: &Restore, configs: &[PathBuf], out: Output)
     if let Some(token) = &restore.token {
         arguments.extend(["--token".into(), token.into()]);
     }
+
     let restored: RestoreReport = run_tool(arguments).await?;
     out.show(
         &restored,
@@ -375,6 +377,7 @@ pub(super) async fn recover(recover: &Recover, configs: &[PathBuf], out: Output)
         print_findings(&inspections);
         return Ok(());
     }
+
     // Check this before the confirmation prompt: a member that is still running is the usual mistake, and is
     // easy to fix.
     if let Some(running) = inspections
@@ -384,6 +387,7 @@ pub(super) async fn recover(recover: &Recover, configs: &[PathBuf], out: Output)
         let problem = running.problem.clone().unwrap_or_default();
         return Err(fail(ErrorKind::FailedPrecondition, problem, ""));
     }
+
     print_findings(&inspections);
     for inspection in &inspections {
         note(format!(
@@ -399,6 +403,7 @@ pub(super) async fn recover(recover: &Recover, configs: &[PathBuf], out: Output)
     if !recover.yes && !confirm_recovery()? {
         return Err(fail(ErrorKind::FailedPrecondition, "nothing was changed", ""));
     }
+
     let mut arguments = tool_arguments("recover", configs);
     if let Some(bump) = recover.bump_revision {
         arguments.extend(["--bump-revision".into(), bump.to_string().into()]);
@@ -433,6 +438,7 @@ fn show_recovery(recovered: &RecoveryReport, out: Output) -> Result<()> {
     if recovered.resumed {
         note("completed an interrupted recovery; no new cluster was created");
     }
+
     note("start the members now (with `hearth up`, if it created this node)");
     if !recovered.missing.is_empty() {
         note(format!(

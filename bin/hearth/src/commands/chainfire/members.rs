@@ -284,6 +284,7 @@ pub(super) async fn hash(access: &ClusterAccess, out: Output) -> Result<()> {
             break;
         }
     }
+
     let row = |(endpoint, hash): &(String, StateHash)| HashRow {
         member_id: format!("{:x}", hash.member_id),
         endpoint: endpoint.clone(),
@@ -299,6 +300,7 @@ pub(super) async fn hash(access: &ClusterAccess, out: Output) -> Result<()> {
             "run the command again",
         ));
     }
+
     let first = member_hashes.first().map(|(_, hash)| hash.hash);
     if member_hashes.iter().all(|(_, hash)| Some(hash.hash) == first) {
         note("all members have the same state");

@@ -139,6 +139,7 @@ pub(super) async fn run(access: &ClusterAccess, out: Output) -> Result<()> {
             Err(error) => unresponsive.push((endpoint, error.to_string())),
         }
     }
+
     out.list(&rows)?;
     if out.format == Format::Table {
         rows.iter().for_each(print_histogram);
@@ -150,6 +151,7 @@ pub(super) async fn run(access: &ClusterAccess, out: Output) -> Result<()> {
     if unresponsive.is_empty() && leaderless == 0 {
         return Ok(());
     }
+
     Err(fail(
         ErrorKind::Unavailable,
         format!(

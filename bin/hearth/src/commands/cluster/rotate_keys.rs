@@ -70,6 +70,7 @@ pub(crate) async fn run(env: &Env, force: bool, yes: bool) -> Result<()> {
         request.force = force;
         status = env.context.aegis().await?.rotate_keys(&request).await?;
     }
+
     let mut progress = Progress::new();
     let mut last_progress_at = Instant::now();
     while status.phase != RotationPhase::Idle {

@@ -94,6 +94,7 @@ pub(super) async fn run(env: &Env, args: DbImport) -> Result<()> {
     let name = args.name.as_str();
     let source = parse_source(&args)?;
     let (pd, identity) = connect_as_operator(env)?;
+
     // Connect to the source first, so that a wrong address leaves no empty database behind.
     let import = Import::open(&source).await.map_err(import_failure)?;
     let keyspace = match pd.keyspace(name).await {
@@ -114,6 +115,7 @@ pub(super) async fn run(env: &Env, args: DbImport) -> Result<()> {
     if source.mode == Mode::Raw && source.api == ApiVersion::V1 {
         note("TTLs are not copied; if the source has `enable-ttl`, run the import with --api v1ttl");
     }
+
     let target = Subject {
         pd,
         identity: Some(identity),
@@ -138,6 +140,7 @@ pub(super) async fn run(env: &Env, args: DbImport) -> Result<()> {
     if summary.written + summary.unchanged == 0 {
         note("the source has no such keys; check --mode, --api and --prefix");
     }
+
     let report = ImportReport {
         database: name,
         written: summary.written,

@@ -1,4 +1,5 @@
-//! `hearth db`: dispatches the FlareDB commands.
+//! `hearth db`: dispatches the FlareDB commands. Most go to the placement driver (`pd`), which keeps track of
+//! FlareDB's stores and databases.
 
 mod backup;
 pub(super) mod databases;
@@ -27,7 +28,13 @@ const CLUSTER_GC_LIFE_TIME: u64 = 0;
 pub(super) async fn run(env: &Env, command: Db) -> Result<()> {
     let pd = || connect_as_operator(env).map(|(pd, _)| pd);
     // A user without the cluster's keys goes through the gateway instead, and sees only what Aegis permits.
-    let pd_if_operator = || is_operator(env).then(pd).transpose();
+    let pd_if_operator = || {
+        if is_operator(env) {
+            pd().map(Some)
+        } else {
+            Ok(None)
+        }
+    };
     match command {
         Db::Status { regions } => status::run(env, &pd()?, regions).await,
         Db::LeaveAlone { region, seconds } => Ok(pd()?.cancel(region, seconds).await?),

@@ -73,6 +73,7 @@ async fn replace_missing_stores(layout: &Layout, pd: &Pd, selected: &[String]) -
     for process in &missing {
         layout.accept_loss(process)?;
     }
+
     crate::cluster::supervisor::wait_for(layout, &missing).await?;
     // Wait for each new store's first heartbeat. Until then, the recovery would count it as lost too.
     let is_awaiting_heartbeat = |store: &StoreStatus| {
@@ -117,6 +118,7 @@ pub(super) async fn run(layout: &Layout, out: Output, stores: Vec<String>, yes: 
             "start them if their disks still exist; otherwise repeat the command with --yes",
         ));
     }
+
     database::wait_ready(layout).await?;
     note(format!(
         "gave up the stores {lost}, and replaced {} regions; never start those stores again",

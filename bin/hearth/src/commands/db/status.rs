@@ -113,6 +113,7 @@ impl Status {
                 size.bytes += region.bytes;
             }
         }
+
         Status {
             cluster: format!("{:x}", reply.cluster),
             bootstrapped: reply.bootstrapped,

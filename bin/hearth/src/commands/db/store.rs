@@ -53,6 +53,7 @@ async fn drain(pd: &Pd, store: &str, wait: bool) -> Result<()> {
         }
         tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }
+
     Err(fail(
         ErrorKind::Unavailable,
         format!(

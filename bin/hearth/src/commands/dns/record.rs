@@ -183,6 +183,7 @@ async fn apply_change(
     if action == RecordAction::Delete {
         return Ok(());
     }
+
     // Show the result. A name that follows a resource may have both A and AAAA records.
     let type_filter = if follows_resource {
         None
@@ -193,6 +194,7 @@ async fn apply_change(
     if follows_resource {
         records.retain(|record| record.vm.is_some() || record.floating_ip.is_some());
     }
+
     let is_empty = records.iter().all(|record| record.data.is_empty());
     if let Some(ip) = floating_ip
         && is_empty

@@ -27,6 +27,7 @@ pub(super) async fn algorithm(
         Some(requested) => client.set_algorithm(zone, requested).await?,
         None => client.dnssec_status(zone).await?,
     };
+
     // DNSKEY data has the form `FLAGS PROTOCOL ALGORITHM KEY`.
     let algorithm_number = status
         .keys

@@ -195,6 +195,7 @@ async fn delete(client: &DnsClient, name: &str, force: bool) -> Result<()> {
             ));
         }
     }
+
     client.delete_zone(name).await?;
     note(format!(
         "deleted the {} zone `{name}`",

@@ -140,8 +140,8 @@ pub(super) fn parse_condition(args: ConditionArgs) -> Result<Option<Condition>> 
 }
 
 /// Returns the scope from the command line, defaulting to the current project.
-pub(super) fn scope_or_current_project(env: &Env, place: ScopeArgs) -> Result<String> {
-    match place.on {
+pub(super) fn scope_or_current_project(env: &Env, scope: ScopeArgs) -> Result<String> {
+    match scope.on {
         Some(on) => Ok(on),
         None => Ok(format!("project/{}", env.project()?)),
     }
@@ -173,14 +173,14 @@ pub(super) async fn run(env: &Env, command: Iam) -> Result<()> {
         Iam::Explain {
             action,
             subject,
-            place: on,
-            given: attributes,
+            scope,
+            attributes,
         } => {
             let request = CheckRequest {
                 given: subject.is_some().then(|| request_attributes(&attributes)),
                 subject,
                 action,
-                on: scope_or_current_project(env, on)?,
+                on: scope_or_current_project(env, scope)?,
             };
             let response = aegis.check(&request).await?;
             let decision = if response.allowed { "allowed" } else { "denied" };
@@ -198,26 +198,26 @@ pub(super) async fn run(env: &Env, command: Iam) -> Result<()> {
         }
         Iam::WhoCan {
             action,
-            place: on,
-            given: attributes,
+            scope,
+            attributes,
         } => {
-            let on = scope_or_current_project(env, on)?;
+            let on = scope_or_current_project(env, scope)?;
             let given = request_attributes(&attributes);
             print_query_results(env, aegis.who_can(&WhoCan { action, on, given }).await?)
         }
         Iam::WhatCan {
             subject,
-            place: on,
-            given: attributes,
+            scope,
+            attributes,
         } => {
-            let on = scope_or_current_project(env, on)?;
+            let on = scope_or_current_project(env, scope)?;
             let given = request_attributes(&attributes);
             print_query_results(env, aegis.what_can(&WhatCan { subject, on, given }).await?)
         }
         Iam::OnWhich {
             action,
             subject,
-            given: attributes,
+            attributes,
         } => {
             let given = request_attributes(&attributes);
             let request = OnWhich {
@@ -228,10 +228,10 @@ pub(super) async fn run(env: &Env, command: Iam) -> Result<()> {
             print_query_results(env, aegis.on_which(&request).await?)
         }
         Iam::Simulate { file } => simulate(env, &file).await,
-        Iam::Narrow { role, place: on } => {
+        Iam::Narrow { role, scope } => {
             let limit = Limit {
                 role,
-                on: scope_or_current_project(env, on)?,
+                on: scope_or_current_project(env, scope)?,
             };
             let token = aegis.narrow(&limit).await?;
             let fields = [
@@ -333,18 +333,18 @@ async fn folder(env: &Env, command: Folder) -> Result<()> {
 async fn deny(env: &Env, command: Deny) -> Result<()> {
     let aegis = env.context.aegis().await?;
     match command {
-        Deny::List { place: on } => env
+        Deny::List { scope } => env
             .out
-            .list(&aegis.denies(&scope_or_current_project(env, on)?).await?),
+            .list(&aegis.denies(&scope_or_current_project(env, scope)?).await?),
         Deny::Create {
             actions,
-            place: on,
+            scope,
             subject,
             except,
             unless,
         } => {
             let request = NewDeny {
-                on: scope_or_current_project(env, on)?,
+                on: scope_or_current_project(env, scope)?,
                 actions,
                 subjects: subject,
                 except,
@@ -362,12 +362,8 @@ async fn deny(env: &Env, command: Deny) -> Result<()> {
 
 async fn boundary(env: &Env, command: Boundary) -> Result<()> {
     let (subject, limit) = match command {
-        Boundary::Set {
-            subject,
-            role,
-            place: on,
-        } => {
-            let on = scope_or_current_project(env, on)?;
+        Boundary::Set { subject, role, scope } => {
+            let on = scope_or_current_project(env, scope)?;
             (subject, Some(Limit { role, on }))
         }
         Boundary::Clear { subject } => (subject, None),

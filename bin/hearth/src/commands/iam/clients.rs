@@ -184,6 +184,7 @@ pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
     if needs_credentials_token {
         aegis = aegis_for_credentials(env).await?;
     }
+
     match command {
         Client::List => env.out.list(&aegis.oauth_clients().await?),
         Client::Show { name } => {

@@ -56,20 +56,20 @@ pub(super) async fn role(env: &Env, command: Role) -> Result<()> {
 pub(super) async fn binding(env: &Env, command: Binding) -> Result<()> {
     let aegis = env.context.aegis().await?;
     match command {
-        Binding::List { place: on } => env
+        Binding::List { scope } => env
             .out
-            .list(&aegis.bindings(&scope_or_current_project(env, on)?).await?),
+            .list(&aegis.bindings(&scope_or_current_project(env, scope)?).await?),
         Binding::Create {
             subject,
             role,
-            place: on,
+            scope,
             when,
         } => {
             let binding = aegis
                 .create_binding(&NewBinding {
                     subject,
                     role,
-                    on: scope_or_current_project(env, on)?,
+                    on: scope_or_current_project(env, scope)?,
                     condition: parse_condition(*when)?,
                 })
                 .await?;

@@ -62,6 +62,7 @@ pub(super) async fn run(env: &Env, command: Settings) -> Result<()> {
             );
         }
     }
+
     let settings = env.context.aegis().await?.sign_in_settings().await?;
     let fields = [
         ("organisation name", json_text(&settings.organisation_name)),
@@ -203,6 +204,7 @@ async fn set_directory(env: &Env, args: DirectorySet) -> Result<()> {
         DirectoryKind::ActiveDirectory => wire::DirectoryKind::ActiveDirectory,
     });
     let aegis = aegis_for_credentials(env).await?;
+
     // Enable `primary_groups` by default for a new directory. The API's own default is false, because clients
     // built from commit 2da93797 cannot read a directory that has this setting.
     if settings.primary_groups.is_none() {
@@ -212,6 +214,7 @@ async fn set_directory(env: &Env, args: DirectorySet) -> Result<()> {
             settings.primary_groups = Some(true);
         }
     }
+
     let mut directory = aegis.set_directory(args.name.as_str(), &settings).await?;
     directory.last_sync = Some(
         client_for_step(env, &aegis, "sync")

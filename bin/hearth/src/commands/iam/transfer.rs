@@ -68,6 +68,7 @@ fn read_import_data(path: &Path) -> Result<Vec<u8>> {
             "give a file, or the directory of `kc.sh export --dir`",
         ));
     }
+
     let mut contents = Vec::new();
     for file in files {
         contents.extend(text_file::read_bytes(
@@ -105,6 +106,7 @@ pub(super) async fn import(env: &Env, path: &Path, options: &ImportOptions) -> R
             }
         }
     }
+
     for warning in report.warnings.iter().chain(&report.skipped) {
         note(format!("warning: {warning}"));
     }
@@ -135,6 +137,7 @@ pub(super) async fn export(env: &Env, file: &Path, credentials: bool) -> Result<
             crate::output::print_exact(&export.document)
         };
     }
+
     hearth_service::pki::write_private(file, export.document.as_bytes())?;
     note(format!(
         "wrote `{}` {} credentials",

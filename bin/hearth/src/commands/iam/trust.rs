@@ -87,6 +87,7 @@ pub(super) async fn authority(env: &Env, command: Authority) -> Result<()> {
     if step != AuthorityStep::Prepare && !force {
         wait_for_processes(env).await?;
     }
+
     env.context
         .aegis()
         .await?

@@ -141,6 +141,7 @@ async fn create(
     {
         return Err(error);
     }
+
     let generated = needs_password.then(|| generate_password(&request.name));
     request.password = request.password.or_else(|| generated.clone());
     let user = aegis.add_user(&request).await?;
@@ -150,6 +151,7 @@ async fn create(
             username(&user)
         ));
     }
+
     let Some(invitation) = invitation else {
         return env.out.list(&[user]);
     };
@@ -157,12 +159,10 @@ async fn create(
         "created the user `{}`; `hearth iam user invite NAME` replaces the link",
         username(&user)
     ));
-    show_link(
-        env,
-        &client_for_step(env, &aegis, "link")
-            .create_password_link(user.name.as_str(), &invitation)
-            .await?,
-    )
+    let created = client_for_step(env, &aegis, "link")
+        .create_password_link(user.name.as_str(), &invitation)
+        .await?;
+    show_link(env, &created)
 }
 
 async fn attributes(env: &Env, name: &str, set: Vec<(String, String)>, unset: &[String]) -> Result<()> {
@@ -258,13 +258,11 @@ pub(super) async fn run(env: &Env, command: User) -> Result<()> {
         } => {
             link.send_email = send_email;
             link.expires_in_s = expires_in;
-            show_link(
-                env,
-                &aegis_for_credentials(env)
-                    .await?
-                    .create_password_link(&name, &link)
-                    .await?,
-            )
+            let created = aegis_for_credentials(env)
+                .await?
+                .create_password_link(&name, &link)
+                .await?;
+            show_link(env, &created)
         }
         User::ResetFactor { name } => {
             aegis_for_credentials(env).await?.reset_factor(&name).await?;
@@ -320,6 +318,7 @@ fn read_password_change(from_stdin: bool) -> Result<PasswordChange> {
             "add --password-stdin",
         );
     }
+
     let change = PasswordChange {
         old_password: prompt::password("Current password")?,
         new_password: prompt::password("New password")?,
@@ -430,6 +429,7 @@ pub(super) async fn recover_administrator(env: &Env, name: &str, password_stdin:
     let mut change = UserUpdate::default();
     change.password = password_stdin.then(secret_from_stdin).transpose()?;
     let files = layout.tls("root");
+
     // Only the first node stores an operator certificate, and that node may be lost. On a joined node that
     // has the CA key, issue a temporary certificate.
     let _temporary_credentials = if layout.spec.joined && pki::has_ca_key(&layout) {
@@ -452,6 +452,7 @@ pub(super) async fn recover_administrator(env: &Env, name: &str, password_stdin:
             "run this as the cluster's owner on a control-plane node",
         ));
     }
+
     let aegis = AegisClient::with_identity(&layout.url(roles::AEGIS), &Identity::load(&files)?)?;
     let link = aegis.recover_administrator(name).await?;
     note(format!(

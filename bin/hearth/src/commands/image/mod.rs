@@ -201,6 +201,7 @@ impl ImageCommands {
             self.check_project().await?;
         }
         let (mut import, download) = source::prepare_import(args).await?;
+
         // Flatten only local files: a downloaded descriptor must not be able to refer to other files in its
         // directory.
         let compact = true;
@@ -213,6 +214,7 @@ impl ImageCommands {
             import.format = None;
             import.sha256 = None;
         }
+
         let name = import.name.clone();
         let progress = Mutex::new(Progress::new());
         let report_progress = move |sent_bytes: u64, total: u64| {
@@ -229,6 +231,7 @@ impl ImageCommands {
             let image = self.client.import_public_image(&import, report_progress).await?;
             return Ok(self.with_details(image.into()).await);
         }
+
         let image = self
             .client
             .import_project_image(&self.project, &import, report_progress)

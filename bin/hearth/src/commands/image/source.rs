@@ -40,6 +40,7 @@ pub(super) async fn prepare_import(args: ImageImportArgs) -> Result<(ImageImport
     if catalog_image.is_none() {
         check_non_catalog_source(&args, is_url || is_file)?;
     }
+
     let url = match &catalog_image {
         Some(image) => Some(&image.url),
         None if is_url => Some(&args.source),
@@ -51,6 +52,7 @@ pub(super) async fn prepare_import(args: ImageImportArgs) -> Result<(ImageImport
         (None, Some(image)) => image.name.parse()?,
         (None, None) => default_name(&file_name)?,
     };
+
     // Resolve the checksums first, so that a mistake in one fails before a long download.
     let checksum_options = [
         (&args.sha256, Some(Algorithm::Sha256)),
@@ -69,6 +71,7 @@ pub(super) async fn prepare_import(args: ImageImportArgs) -> Result<(ImageImport
             checksums.push(checksum::resolve(&image.checksum_url, None, &file_name).await?);
         }
     }
+
     let fetched = match url {
         Some(url) => Some(fetch(url, !checksums.is_empty()).await?),
         None => None,
@@ -80,6 +83,7 @@ pub(super) async fn prepare_import(args: ImageImportArgs) -> Result<(ImageImport
     for expected in &checksums {
         checksum::verify(expected, &path).await?;
     }
+
     let sha256 = checksums
         .into_iter()
         .find(|checksum| checksum.algorithm == Algorithm::Sha256);

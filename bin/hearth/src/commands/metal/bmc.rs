@@ -154,10 +154,8 @@ async fn set_power(env: &Env, args: &PowerArgs, action: MachinePowerAction) -> R
         MachinePowerAction::On | MachinePowerAction::Cycle => MachinePowerState::On,
         MachinePowerAction::Off | MachinePowerAction::Shutdown => MachinePowerState::Off,
     };
-    show_power(
-        env,
-        &wait_for_power_state(env, &args.machine, desired_state).await?,
-    )
+    let power = wait_for_power_state(env, &args.machine, desired_state).await?;
+    show_power(env, &power)
 }
 
 async fn wait_for_power_state(

@@ -255,6 +255,7 @@ async fn show(env: &Env, machine: &MetalMachine) -> Result<()> {
         let parts = [vec![line.as_str()], devices.ids_of(&disk.name)].concat();
         fields.push(("found disk", parts.join(", ")));
     }
+
     for interface in &devices.interfaces {
         fields.push(("interface", format!("{}: {}", interface.name, interface.mac)));
     }

@@ -171,6 +171,7 @@ async fn run_rollout(
     if is_rollback {
         selected.reverse();
     }
+
     // An update starts with the control-plane nodes, and a rollback with the compute-only nodes. The local
     // node goes last in its group, because rebooting it ends this command.
     let local_node = hearth_node::Layout::load(data)
@@ -260,6 +261,7 @@ async fn stage(env: &Env, machine: &Machine, image: &Image, rollout: &Rollout) -
             .await;
         upload_result.with_context(|| format!("cannot upload {} to {node}", file.name))?;
     }
+
     machine
         .kindling(env)
         .await?
@@ -269,6 +271,7 @@ async fn stage(env: &Env, machine: &Machine, image: &Image, rollout: &Rollout) -
     if after.spare.as_ref() == Some(id) {
         return Ok(());
     }
+
     let reason = after.failure.as_deref().unwrap_or("staging was interrupted");
     Err(fail(
         ErrorKind::FailedPrecondition,
@@ -298,6 +301,7 @@ async fn reboot(
             "stop any HA VMs, then add --restart-vms",
         ));
     }
+
     wait_until_healthy(env, machines, machine).await?;
     let client = env.context.plasmavmc().await?;
     let host = match client.get_node(name).await {
@@ -308,6 +312,7 @@ async fn reboot(
     if was_in_service {
         client.set_maintenance(name, true).await?;
     }
+
     let boot_result = async {
         if host.is_some() {
             drain_for_reboot(env, &client, name, rollout).await?;
@@ -326,6 +331,7 @@ async fn reboot(
     if was_in_service {
         end_maintenance(env, name).await?;
     }
+
     // Check the running image before `boot_result`, because the reboot may have dropped the response to a
     // successful request.
     if after.running == Some(image.to_string()) {

@@ -94,6 +94,7 @@ pub(super) fn sign(directory: &Path, key_file: &Path) -> Result<()> {
             key_file.display()
         ));
     }
+
     let seed = fs::read(key_file).with_context(|| format!("cannot read `{}`", key_file.display()))?;
     let seed: [u8; 32] = seed.try_into().map_err(|_| {
         let message = format!("`{}` is not an image signing key", key_file.display());

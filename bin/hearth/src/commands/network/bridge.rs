@@ -167,6 +167,7 @@ fn apply_settings(
         config.all_projects = settings.all_projects;
         config.projects = settings.allow_project;
     }
+
     config.vlan = settings.vlan.or(config.vlan);
     // Grants are the extra addresses, VLANs and privileges that the network allows its projects.
     let mut grants = config.grants.take().unwrap_or_else(|| current_grants.clone());
@@ -174,6 +175,7 @@ fn apply_settings(
     replace_unless_empty(&mut grants.ipv6_prefixes, settings.ipv6_prefix);
     replace_unless_empty(&mut grants.trunk_vlans, settings.trunk_vlan);
     replace_unless_empty(&mut grants.trusted_projects, settings.trust_project);
+
     // Send the grants only if they changed, because older servers reject the field.
     if grants != current_grants {
         config.grants = Some(grants);
@@ -244,6 +246,7 @@ fn show(env: &Env, network: &BridgedNetwork) -> Result<()> {
             ("dns", addresses.dns_servers.join(", ")),
         ]);
     }
+
     fields.extend([
         ("custom macs", config.custom_macs.to_string()),
         ("static ranges", grants.static_ranges.join(", ")),

@@ -70,11 +70,8 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
         } => {
             let mut packet = plasmavmc_client::trace::TraceRequest::new(from, to, traffic);
             packet.ipv6 = ipv6;
-            trace::show(
-                env,
-                &packet.traffic,
-                &client.trace_packet(&project, &packet).await?,
-            )
+            let trace = client.trace_packet(&project, &packet).await?;
+            trace::show(env, &packet.traffic, &trace)
         }
         Command::Delete { name } => {
             client.delete_network(&project, &name).await?;

@@ -35,6 +35,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         tokio::time::sleep(POLL_INTERVAL).await;
         overlay = client.get_overlay().await?;
     }
+
     show(env, &overlay)?;
     if is_encryption_pending(&overlay) {
         return Err(fail(

@@ -81,20 +81,16 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
                 add: build_rules(&args),
                 remove: Vec::new(),
             };
-            show(
-                env,
-                &client.change_security_rules(&project, &name, &change).await?,
-            )
+            let group = client.change_security_rules(&project, &name, &change).await?;
+            show(env, &group)
         }
         Command::Revoke { name, rules: args } => {
             let change = SecurityRulesChange {
                 add: Vec::new(),
                 remove: build_rules(&args),
             };
-            show(
-                env,
-                &client.change_security_rules(&project, &name, &change).await?,
-            )
+            let group = client.change_security_rules(&project, &name, &change).await?;
+            show(env, &group)
         }
         Command::Delete { name } => {
             client.delete_security_group(&project, &name).await?;

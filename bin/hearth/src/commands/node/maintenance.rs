@@ -28,10 +28,8 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, command: NodeMaintenan
         }
         NodeMaintenance::Disable { name, wait } => {
             let maintenance = client.set_maintenance(&name, false).await?;
-            show(
-                env,
-                &wait_for_vms_to_return(client, &name, maintenance, &wait).await?,
-            )
+            let latest = wait_for_vms_to_return(client, &name, maintenance, &wait).await?;
+            show(env, &latest)
         }
         NodeMaintenance::Show { name } => show(env, &client.get_maintenance(&name).await?),
     }

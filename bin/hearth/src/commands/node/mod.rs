@@ -170,11 +170,10 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
         }
         Command::Show { name } => show(env, client.get_node(&name).await?).await,
         Command::Pools { name } => pools::list(env, &client, name).await,
-        Command::Metrics(query) => metric_history::show(
-            env,
-            &client.node_metrics(&query.name, query.since).await?,
-            query.since,
-        ),
+        Command::Metrics(query) => {
+            let history = client.node_metrics(&query.name, query.since).await?;
+            metric_history::show(env, &history, query.since)
+        }
         Command::Cordon { name } => {
             show(env, client.update_node(&name, &set_schedulable(false)).await?).await
         }

@@ -47,6 +47,7 @@ pub(super) async fn run(env: &Env, name: &Name, force: bool) -> Result<()> {
     if node.is_registered {
         delete_node_record(env, name).await?;
     }
+
     note(if node.has_disks {
         format!(
             "removed `{name}`; its local disks are the only copies, and `hearth reset` on that machine deletes them"

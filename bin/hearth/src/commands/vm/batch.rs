@@ -79,6 +79,7 @@ pub(super) async fn run(
         }
         return Ok(());
     }
+
     let names = select(client, project, &vms).await?;
     let mut requested = Vec::new();
     let mut done = Vec::new();
@@ -100,6 +101,7 @@ pub(super) async fn run(
             Err(error) => report(name, error),
         }
     }
+
     let started = Instant::now();
     for (name, vm) in requested {
         // Allow at least one second, so that a VM that has finished still counts as done after the timeout.
@@ -115,6 +117,7 @@ pub(super) async fn run(
     if failed.is_empty() {
         return Ok(());
     }
+
     let message = format!(
         "{} of {} VMs failed: {}",
         failed.len(),

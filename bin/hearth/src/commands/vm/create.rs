@@ -36,6 +36,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
             .get_or_insert_default()
             .push(DataDisk::new(None, size_bytes));
     }
+
     request.description = args.description.unwrap_or_default();
     request.start = !args.no_start;
     request.ssh_keys = guest_data::ssh_keys(&args.ssh_key)?;
@@ -45,6 +46,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     if let Some(file) = &args.user_data {
         request.user_data = guest_data::user_data(file)?;
     }
+
     request.labels = parse_labels(args.label)?;
     request.node_selector = parse_labels(args.node_label)?;
     request.groups = args.group;
@@ -60,6 +62,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     if args.explain {
         return show_explanation(env, &client.explain_config(project, &request).await?);
     }
+
     let vm = client.create_vm_from(project, &request).await?;
     print_warnings(&vm);
     if args.no_start {

@@ -33,6 +33,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     for warning in &vm.warnings {
         note(format!("warning: {warning}"));
     }
+
     let size_bytes = file.metadata()?.len();
     let file = path.display().to_string();
     let summary =

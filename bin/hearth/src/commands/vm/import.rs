@@ -60,6 +60,7 @@ pub(super) async fn run(env: &Env, project: &Name, args: transfer::VmImport) -> 
         // If the reader has already ended, its error is reported below.
         let _ = approval_tx.send(());
     }
+
     let (vm, contents) = reader
         .await?
         .map_err(|error| local_disk::import_failure(&args.file, &error))?;

@@ -78,15 +78,10 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Reset { vms, wait } => batch(vms, Action::Reset, wait).await,
         Command::Migrate { vms, to, wait } => batch(vms, Action::Migrate(VmMigrate { to }), wait).await,
         Command::MoveDisk { name, to, wait } => {
-            wait_and_show(
-                env,
-                &client,
-                client
-                    .move_root_disk(&project, &parse_vm_name(&name)?, &to.into_request(None))
-                    .await?,
-                &wait,
-            )
-            .await
+            let updated = client
+                .move_root_disk(&project, &parse_vm_name(&name)?, &to.into_request(None))
+                .await?;
+            wait_and_show(env, &client, updated, &wait).await
         }
         Command::Replication(command) => replication::run(env, &client, &project, command).await,
         Command::Pause { vms, wait } => batch(vms, Action::Pause, wait).await,
@@ -135,13 +130,10 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
                 );
             }
             let groups = VmSecurityGroups { groups };
-            show(
-                env,
-                &client
-                    .set_vm_security_groups(&project, &parse_vm_name(&name)?, &groups)
-                    .await?
-                    .into(),
-            )
+            let updated = client
+                .set_vm_security_groups(&project, &parse_vm_name(&name)?, &groups)
+                .await?;
+            show(env, &updated.into())
         }
     }
 }

@@ -74,13 +74,17 @@ impl Row for VmReplication {
 pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, command: Command) -> Result<()> {
     let (mut vm, wait) = match command {
         Command::List => {
-            let vms = client.all_vm_details(project, LIST_LIMIT).await?.into_iter();
-            return env.out.list(&Vec::from_iter(vms.filter_map(|vm| {
-                Some(VmReplication {
-                    replication: vm.replication?,
-                    vm: vm.vm.name,
-                })
-            })));
+            let vms = client.all_vm_details(project, LIST_LIMIT).await?;
+            let mut rows = vec![];
+            for details in vms {
+                if let Some(replication) = details.replication {
+                    rows.push(VmReplication {
+                        vm: details.vm.name,
+                        replication,
+                    });
+                }
+            }
+            return env.out.list(&rows);
         }
         Command::Failover { name, wait } => {
             return wait_and_show(env, client, client.fail_over(project, &name).await?, &wait).await;

@@ -78,13 +78,8 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
         }
         Command::Rollback { name, wait } => {
             let (vm, name) = parse_names(&name)?;
-            wait_and_show(
-                env,
-                client,
-                client.roll_back_vm(project, &vm, &name).await?,
-                &wait,
-            )
-            .await
+            let updated = client.roll_back_vm(project, &vm, &name).await?;
+            wait_and_show(env, client, updated, &wait).await
         }
         Command::Delete { name, wait } => {
             let (vm, name) = parse_names(&name)?;

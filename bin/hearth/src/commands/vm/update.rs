@@ -23,6 +23,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     update.disk_bytes = args.disk;
     update.restart = args.restart;
     update.ha = args.ha;
+
     // A label without a value is removed.
     for key in args.remove_label {
         update.labels.insert(key, None);
@@ -40,6 +41,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     if args.clear_ssh_keys || !args.ssh_key.is_empty() {
         update.ssh_keys = Some(guest_data::ssh_keys(&args.ssh_key)?);
     }
+
     update.user_data = match &args.user_data {
         Some(file) => Some(guest_data::user_data(file)?),
         None if args.clear_user_data => Some(String::new()),

@@ -99,6 +99,7 @@ pub(super) async fn wait_for_deletion(client: &PlasmaClient, vm: &VmDetails, wai
         }
         return Ok(());
     }
+
     let mut progress = Progress::new();
     let limit = Duration::from_secs(wait.timeout);
     if let Some(operation) = &vm.operation {

@@ -55,12 +55,12 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             })
             .await
         }
-        Command::Show { name } => show(
-            env,
-            &client
+        Command::Show { name } => {
+            let volume = client
                 .get_volume_details(&project, &parse_volume_name(&name)?)
-                .await?,
-        ),
+                .await?;
+            show(env, &volume)
+        }
         Command::Create(args) => create(env, &client, &project, args).await,
         Command::Update {
             name,
@@ -68,12 +68,10 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
         } => {
             let mut update = plasmavmc_client::storage::VolumeUpdate::default();
             update.deletion_protection = deletion_protection;
-            show(
-                env,
-                &client
-                    .update_volume(&project, &parse_volume_name(&name)?, &update)
-                    .await?,
-            )
+            let volume = client
+                .update_volume(&project, &parse_volume_name(&name)?, &update)
+                .await?;
+            show(env, &volume)
         }
         Command::Snapshot { name, snapshot, wait } => {
             let request = Request {
@@ -102,22 +100,15 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             wait_and_show(env, &client, volume, &wait).await
         }
         Command::Move { name, to, node, wait } => {
-            wait_and_show(
-                env,
-                &client,
-                client
-                    .move_volume(&project, &parse_volume_name(&name)?, &to.into_request(node))
-                    .await?,
-                &wait,
-            )
-            .await
+            let volume = client
+                .move_volume(&project, &parse_volume_name(&name)?, &to.into_request(node))
+                .await?;
+            wait_and_show(env, &client, volume, &wait).await
         }
-        Command::Upload(args) => show(
-            env,
-            &contents::upload(&client, &project, &parse_volume_name(&args.name)?, &args)
-                .await?
-                .into(),
-        ),
+        Command::Upload(args) => {
+            let volume = contents::upload(&client, &project, &parse_volume_name(&args.name)?, &args).await?;
+            show(env, &volume.into())
+        }
         Command::Download(args) => {
             contents::download(env, &client, &project, &parse_volume_name(&args.name)?, &args).await
         }
@@ -188,10 +179,8 @@ async fn wait_and_show(
         return show(env, &volume);
     }
     wait_for_operation(client, &volume, wait).await?;
-    show(
-        env,
-        &client.get_volume_details(&volume.project, &volume.name).await?,
-    )
+    let volume = client.get_volume_details(&volume.project, &volume.name).await?;
+    show(env, &volume)
 }
 
 fn show(env: &Env, volume: &VolumeDetails) -> Result<()> {

@@ -46,6 +46,7 @@ pub(super) async fn restore(layout: &Layout, source: &RestoreSource) -> Result<V
         progress.show("waiting for FlareDB's new stores");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+
     let identity = Identity::load(&layout.tls(layout.database_operator()))?;
     let mut lost = Vec::new();
     for keyspace in pd

@@ -39,6 +39,7 @@ pub(super) async fn revoke(layout: &Layout) -> Result<()> {
                 .await?;
         }
     }
+
     for lease in leases.into_iter().filter(|lease| *lease != 0) {
         if client.lease_time_to_live(lease).await?.granted_ttl <= MAX_PROCESS_LEASE_S {
             match client.lease_revoke(lease).await {

@@ -129,6 +129,7 @@ pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> 
         services::stop(&layout).await?;
         hand_over(&layout, &source, &choices, target, lost)?;
     }
+
     start(&layout, &options, env).await?;
     let (restore, is_stuck) = wait_for_data(&layout).await?;
     show_restore(env.out, &restore)?;
@@ -172,6 +173,7 @@ fn hand_over(
     handover.drill_node = choices.drill.then(|| layout.spec.name.to_string());
     handover.keep_shared_volumes = choices.keep_shared_volumes;
     handover.not_restored = [choices.not_restored.clone(), lost].concat();
+
     // This marker tells Kindling that the recorded machines are lost. It is named after the incarnation
     // (this restore's identity), so that no other cluster acts on it.
     let lost_machines_marker = pki::incarnation(layout)
@@ -180,6 +182,7 @@ fn hand_over(
         ("plasmavmc", HANDOVER_FILE, serde_json::to_vec(&handover)?),
         ("kindling", lost_machines_marker.as_str(), Vec::new()),
     ];
+
     // Without this file, and without a revocation snapshot, Aegis revokes every key and secret.
     if !choices.revoke_credentials {
         files.push(("aegis", "keep-credentials", Vec::new()));
@@ -190,6 +193,7 @@ fn hand_over(
             .with_context(|| format!("cannot create `{}`", directory.display()))?;
         write_private(&directory.join(name), &contents)?;
     }
+
     first_vm::mark_done(layout)?;
     durable::rename(
         &layout.data.join(RESTORING_FILE),

@@ -76,6 +76,7 @@ fn adapt_spec(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Resu
             spec.roles.push(RoleSet::Compute);
         }
     }
+
     spec.joined = false;
     spec.issuer = None;
     spec.peers = Vec::new();
@@ -150,6 +151,7 @@ pub(super) async fn create(
     let specs = parse_specs(source)?;
     let original = Layout::new(data, choose_spec(&specs, options)?)?;
     let mut layout = original.clone();
+
     // A machine with an address runs only one node, so several local nodes are merged into one.
     let merges_local_nodes = options.address.is_some() && original.spec.local_nodes > 1;
     // Other machines cannot join a drill that has no address.
@@ -170,6 +172,7 @@ pub(super) async fn create(
             file.display()
         ));
     }
+
     not_restored.push("stored metrics and logs: backups do not include them".to_owned());
     let id: u64 = rand::random();
     let choices = RestoreChoices {
@@ -192,6 +195,7 @@ pub(super) async fn create(
             let _ = fs::remove_dir_all(layout.data.join(directory));
         }
     }
+
     // Use the original layout, so that the shared directory is marked as shared if the original cluster ran
     // on a single machine.
     init::create_directories(&original)?;
@@ -229,6 +233,7 @@ async fn write_files(layout: &mut Layout, source: &RestoreSource) -> Result<()> 
             .map_err(repository_failure)?;
         write_private(&layout.data.join(path), &contents)?;
     }
+
     fs::set_permissions(layout.pki("ca.crt"), fs::Permissions::from_mode(0o644))
         .context("the backup has no CA certificate")?;
     let [certificate, key] = PUBLIC_CERTIFICATE_FILES.map(|file| layout.data.join(file));
@@ -280,6 +285,7 @@ pub(super) async fn restore_chainfire(layout: &Layout, source: &RestoreSource, t
     for member in layout.processes_of("chainfire") {
         command.arg("--config").arg(layout.conf(&member.name));
     }
+
     let output = command
         .kill_on_drop(true)
         .output()
@@ -290,6 +296,7 @@ pub(super) async fn restore_chainfire(layout: &Layout, source: &RestoreSource, t
     if output.status.success() {
         return Ok(());
     }
+
     let reply: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
     let reason = reply["error"]
         .as_str()

@@ -64,6 +64,7 @@ async fn receive(apex: DnsName, server: &str, key: Option<Key>) -> Result<String
         signer.sign(&mut query, now_s());
         ReplyVerifier::new(&signer)
     });
+
     // DNS over TCP prefixes each message with its length.
     stream
         .write_all(&[&u16::try_from(query.len())?.to_be_bytes()[..], &query].concat())

@@ -49,6 +49,7 @@ pub(super) async fn import(env: &Env, args: ImportArgs, if_missing: MissingZone)
         let key = args.key_file.as_deref().map(key_file::read).transpose()?;
         import.file = axfr::transfer(&args.zone, server, key).await?;
     }
+
     import.dry_run = args.dry_run;
     import.create = if_missing == MissingZone::Create;
     if import.create {

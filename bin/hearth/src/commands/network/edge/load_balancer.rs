@@ -163,6 +163,7 @@ fn show(env: &Env, balancer: &LoadBalancer) -> Result<()> {
     if let Some(problem) = balancer.problem.clone() {
         fields.push(("problem", problem));
     }
+
     fields.extend(
         balancer
             .backends

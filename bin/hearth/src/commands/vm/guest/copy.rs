@@ -71,6 +71,7 @@ async fn upload(client: &PlasmaClient, project: &Name, vm: &Name, source: &str, 
         ""
     };
     let path = format!("{path}{name}");
+
     // Write an empty file first, to get a useful error. The server rejects a request before it reads the
     // body, which a client that is still sending sees only as a broken connection.
     client
@@ -81,12 +82,14 @@ async fn upload(client: &PlasmaClient, project: &Name, vm: &Name, source: &str, 
 }
 
 /// Removes a temporary file on drop, including when the command is interrupted.
-struct TempFileGuard(PathBuf);
+struct TempFileGuard {
+    path: PathBuf,
+}
 
 impl Drop for TempFileGuard {
     fn drop(&mut self) {
         // Removal fails harmlessly if the file has already been renamed into place.
-        let _ = std::fs::remove_file(&self.0);
+        let _ = std::fs::remove_file(&self.path);
     }
 }
 
@@ -108,6 +111,7 @@ async fn download(
     if destination == "-" {
         return copy_to(&mut tokio::io::stdout()).await;
     }
+
     let mut target = PathBuf::from(destination);
     if destination.ends_with('/') || target.is_dir() {
         target.push(file_name(path)?);
@@ -119,20 +123,23 @@ async fn download(
         // A device or a pipe must not be replaced.
         return copy_to(&mut File::create(&target).await.with_context(cannot_write)?).await;
     }
+
     // Download to a temporary file and rename it, so that an existing file is replaced only by a complete
     // copy.
     let directory = target.parent().unwrap_or(Path::new("."));
-    let temporary = TempFileGuard(directory.join(format!(".hearth-cp-{:016x}", rand::random::<u64>())));
+    let temporary = TempFileGuard {
+        path: directory.join(format!(".hearth-cp-{:016x}", rand::random::<u64>())),
+    };
     let mut options = File::options();
     #[cfg(unix)]
     options.mode(PRIVATE_FILE_MODE);
-    let open_result = options.write(true).create_new(true).open(&temporary.0).await;
+    let open_result = options.write(true).create_new(true).open(&temporary.path).await;
     let mut file = open_result.with_context(cannot_write)?;
     copy_to(&mut file).await?;
     if let Some(existing) = existing {
         file.set_permissions(existing.permissions()).await?;
     }
-    durable::commit(&file.into_std().await, &temporary.0, &target).with_context(cannot_write)
+    durable::commit(&file.into_std().await, &temporary.path, &target).with_context(cannot_write)
 }
 
 #[cfg(test)]

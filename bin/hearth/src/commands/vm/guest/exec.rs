@@ -37,6 +37,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
             .context("cannot read standard input")?;
         request.stdin_base64 = BASE64.encode(input);
     }
+
     let started = client.start_exec(project, &args.name, &request).await?;
     let timeout = Duration::from_secs(args.timeout.into());
     let exec = wait_for_exit(client, project, &args.name, started.pid, timeout).await?;

@@ -78,6 +78,7 @@ pub(super) async fn run(
             default_user(&os_id.unwrap_or_default()).to_owned()
         }
     };
+
     // Addresses are reused, so store the host key under the VM's id.
     let alias = format!("HostKeyAlias=hearth-{}", vm.id);
     let mut ssh = Command::new("ssh");

@@ -123,6 +123,7 @@ impl Bind {
             "`{}` defines no zones; give BIND's main configuration file",
             file.display()
         );
+
         // Put the view's statements before the outer ones, because lookups take the first match.
         let with_view = |outer: Option<&Statement>| {
             let statements = view.into_iter().chain(outer).flat_map(|parent| &parent.block);
@@ -147,6 +148,7 @@ impl Bind {
         if let Some(text) = unhandled_statements_note(defaults.block.iter().chain(&definitions.block)) {
             note(format!("server settings {text}"));
         }
+
         Ok(Self {
             zones,
             defaults,
@@ -196,6 +198,7 @@ impl Bind {
             notes.push("skipped: it configures BIND's resolver".to_owned());
             return Ok(None);
         }
+
         for rule in [
             "allow-query",
             "allow-query-on",
@@ -208,6 +211,7 @@ impl Bind {
                 "`{rule}` limits its clients, but FlashDNS answers all that reach it; accept that with --publish-restricted"
             );
         }
+
         notes.extend(unhandled_statements_note(zone.block.iter()));
         let mut options = self.transfer_options(zone, notes);
         let contents = match kind.as_str() {
@@ -301,6 +305,7 @@ impl Bind {
                 Err(error) => notes.push(format!("not imported: also-notify, because {error}")),
             }
         }
+
         let notify_mode = self
             .setting(zone, "notify")
             .map(|notify| notify.word(1).to_lowercase());
@@ -325,6 +330,7 @@ impl Bind {
         };
         let mut keys = Vec::new();
         let has_deny_rule = policy.get("deny").is_some();
+
         // `update-policy local;` has no block, and is reported as one rule.
         let rules = if policy.block.is_empty() {
             std::slice::from_ref(policy)
@@ -378,6 +384,7 @@ impl Bind {
         if served_serial.is_none() && apex_rrset(Rtype::DNSKEY).is_some() {
             served_serial = apex.soa.as_ref().and_then(flashdns_core::serial::of_soa);
         }
+
         let is_being_unsigned = self
             .setting(zone, "dnssec-policy")
             .is_some_and(|policy| policy.word(1) == "insecure");
@@ -391,6 +398,7 @@ impl Bind {
                 served_serial,
             });
         }
+
         // The zone is signed, so find its keys and its kind of denial.
         let mut directories = vec![
             self.setting(zone, "key-directory")
@@ -404,6 +412,7 @@ impl Bind {
                 .find_all("dnssec-policy")
                 .find(|policy| policy.words == reference.words && !policy.block.is_empty())
         });
+
         // With `auto-dnssec`, NSEC3 may have been chosen with rndc, which leaves no trace in the zone file.
         let uses_nsec3 = apex_rrset(Rtype::NSEC3PARAM).is_some()
             || policy.is_some_and(|policy| policy.get("nsec3param").is_some())

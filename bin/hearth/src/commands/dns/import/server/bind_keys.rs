@@ -90,6 +90,7 @@ pub(super) fn find_published_keys(
             break;
         }
     }
+
     let mut imported_keys = key_files::read(&paths, None)?;
     let searched_directories = Vec::from_iter(
         directories

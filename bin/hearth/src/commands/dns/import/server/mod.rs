@@ -12,7 +12,7 @@ mod powerdns;
 mod source;
 mod target;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use flashdns_core::{DnsName, user_input};
 use hearth_types::ErrorKind;
 use serde::Serialize;
@@ -123,6 +123,7 @@ pub(crate) async fn run(env: &Env, args: &ImportServerArgs) -> Result<()> {
             notes,
         });
     }
+
     env.out.list(&reports)?;
     match reports
         .iter()

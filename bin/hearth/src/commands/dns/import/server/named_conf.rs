@@ -84,6 +84,7 @@ fn next_token<'t>(rest: &mut &'t str) -> Result<Option<Token<'t>>> {
             break;
         }
     }
+
     let text = *rest;
     let (token, length) = match text.chars().next() {
         None => return Ok(None),

@@ -176,6 +176,7 @@ impl PowerDns {
             }
             status => bail!("PowerDNS answered the request for `{path}` with {status}"),
         }
+
         while let Some(chunk) = response.chunk().await.map_err(unreachable_error)? {
             body.extend_from_slice(&chunk);
             ensure!(
@@ -333,12 +334,14 @@ impl PowerDns {
         };
         let mut sources = take_values("ALLOW-AXFR-FROM", "allow-axfr-ips");
         let mut transfer_keys = normalize_keys(take_values("TSIG-ALLOW-AXFR", ""))?;
+
         // Drop PowerDNS's default entries, which refer to its own host.
         sources.retain(|source| !["127.0.0.0/8", "::1"].contains(&source.as_str()));
         if self.is_enabled("disable-axfr") {
             sources.clear();
             transfer_keys.clear();
         }
+
         // Omitting only a negated entry would widen access, so a list that contains one is omitted entirely.
         let has_negation = sources.iter().any(|source| source.starts_with('!'));
         let (importable, omitted): (Vec<_>, Vec<_>) = sources
@@ -358,6 +361,7 @@ impl PowerDns {
         if self.is_enabled("send-signed-notify") {
             options.notify_key = transfer_keys.first().cloned();
         }
+
         options.transfer_keys = Some(transfer_keys);
         // Dynamic updates are imported only if they require a key.
         if is_primary {
@@ -375,6 +379,7 @@ impl PowerDns {
                 (true, _) => {}
             }
         }
+
         let unhandled_kinds = Vec::from_iter(
             metadata
                 .into_keys()

@@ -111,6 +111,7 @@ impl<'a> Target<'a> {
                 "the zone exists with other {difference}; --replace overwrites it"
             );
         }
+
         for key in &zone.tsig_keys {
             self.add_key(key)
                 .await
