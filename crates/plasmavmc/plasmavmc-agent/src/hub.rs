@@ -1,26 +1,26 @@
 //! The session with the control plane: a bidirectional gRPC stream that carries assignments to the agent and
 //! observations back. The agent connects to any replica's hub, and reconnects with back-off.
 
+mod requests;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::StreamExt;
 use hearth_service::tasks::{Kind, chain};
 use hearth_service::tls::Identity;
 use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
 use plasmavmc_client::agent::{
-    Action, ActionResult, AgentMessage, Assignment, ConsoleChunk, Hello, HubMessage, Inventory, OpenConsole,
-    VolumeWorkResult, action, agent_message, hub_message,
+    AgentMessage, Assignment, Hello, HubMessage, Inventory, VolumeWorkResult, agent_message, hub_message,
 };
 use plasmavmc_hypervisor::{MachineId, host_boot_id};
-use tokio::sync::{Semaphore, broadcast, mpsc};
+use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 use tonic::Status;
-use tonic::transport::Channel;
 
+use self::requests::{RequestContext, run_action, serve_console, serve_transfer};
 use crate::hub_client::{CurrentHub, HUB_TIMEOUT, HubAddressError, dial};
 use crate::net::Edge;
 use crate::node::Node;
@@ -64,9 +64,6 @@ const FEATURES: &[&str] = &[
 const STATUS_INTERVAL: Duration = Duration::from_secs(10);
 /// Capacity of the outgoing queue. If it stays full because the hub does not read, the session ends.
 const MAX_QUEUED_MESSAGES: usize = 64;
-/// Maximum number of connections to try for a console or transfer. The relay of a compute-only node sends
-/// each connection to the next server in turn, and only the server that holds the session expects the call.
-const MAX_ATTACH_ATTEMPTS: usize = 32;
 /// How long the inventory waits for every VM's first observation.
 const FIRST_OBSERVATION_TIMEOUT: Duration = Duration::from_secs(10);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
@@ -75,7 +72,6 @@ const MAX_BACKOFF: Duration = Duration::from_secs(5);
 const STABLE_SESSION_DURATION: Duration = Duration::from_secs(30);
 /// Maximum number of concurrent actions, consoles and disk transfers.
 const MAX_REQUEST_TASKS: usize = 64;
-const CONSOLE_QUEUE_CAPACITY: usize = 16;
 
 /// Why a stream ended.
 #[derive(Debug, thiserror::Error)]
@@ -149,16 +145,6 @@ struct Session<'a> {
     current_hub: &'a CurrentHub,
     incarnation: &'a str,
     hub: &'a str,
-}
-
-/// The state shared by the tasks that serve the hub's requests for actions, consoles and disk transfers.
-#[derive(Clone)]
-struct RequestContext {
-    node: Arc<Node>,
-    hub: String,
-    identity: Option<Identity>,
-    outbound: mpsc::Sender<AgentMessage>,
-    slots: Arc<Semaphore>,
 }
 
 fn message(kind: agent_message::Kind) -> AgentMessage {
@@ -434,129 +420,5 @@ async fn send(outbound: &mpsc::Sender<AgentMessage>, kind: agent_message::Kind) 
         Ok(Ok(())) => Ok(()),
         Ok(Err(_)) => Err(SessionError::Ended),
         Err(_) => Err(SessionError::Timeout),
-    }
-}
-
-async fn run_action(context: RequestContext, action: Action) {
-    let outcome = match action.kind {
-        Some(action::Kind::Reset(_)) => {
-            context
-                .node
-                .vms
-                .reset_once(&action.action_id, &action.vm_id, action.epoch)
-                .await
-        }
-        None => Err("this agent does not support that action".to_owned()),
-    };
-    let ok = outcome.is_ok();
-    let result = ActionResult {
-        action_id: action.action_id,
-        ok,
-        error: outcome.err().unwrap_or_default(),
-    };
-    if let Err(error) = send(&context.outbound, agent_message::Kind::ActionResult(result)).await {
-        tracing::debug!(%error, "the result of an action was not delivered; the hub will ask again");
-    }
-}
-
-/// Makes a call on a separate connection, so that its traffic cannot congest the session. Retries until the
-/// call reaches the server that expects it.
-async fn call_on_new_connection<T, F>(
-    context: &RequestContext,
-    call: impl Fn(Channel) -> F,
-) -> Result<T, Status>
-where
-    F: Future<Output = Result<T, Status>>,
-{
-    let mut attempts = 1;
-    loop {
-        let channel = dial(&context.hub, context.identity.as_ref())
-            .map_err(|error| Status::unavailable(error.to_string()))?;
-        match call(channel).await {
-            Err(status) if status.code() == tonic::Code::NotFound && attempts < MAX_ATTACH_ATTEMPTS => {
-                attempts += 1
-            }
-            result => return result,
-        }
-    }
-}
-
-async fn serve_transfer(context: RequestContext, id: String) {
-    if let Err(status) = call_on_new_connection(&context, |channel| {
-        Box::pin(crate::transfer::serve(&context.node, channel, id.clone()))
-    })
-    .await
-    {
-        tracing::warn!(%status, "the control plane refused a disk transfer");
-    }
-}
-
-/// Relays a serial console or a tunnel between the hub and the guest, until either side closes it.
-async fn serve_console(context: RequestContext, open: OpenConsole) {
-    let chunk = |data: Bytes, error: String| ConsoleChunk {
-        console_id: open.console_id.clone(),
-        data: data.into(),
-        error,
-    };
-    let viewer = open
-        .tunnel
-        .is_none()
-        .then(|| context.node.vms.console(&open.vm_id));
-    let first_chunk = match &viewer {
-        Some(Ok(viewer)) => chunk(viewer.history.clone(), String::new()),
-        Some(Err(error)) => chunk(Bytes::new(), error.to_string()),
-        None => chunk(Bytes::new(), String::new()),
-    };
-    let attached = call_on_new_connection(&context, |channel| async {
-        let mut client = AgentHubClient::new(channel);
-        let (outbound, queue) = mpsc::channel(CONSOLE_QUEUE_CAPACITY);
-        // The queue is still empty, so this does not block.
-        let _ = outbound.send(first_chunk.clone()).await;
-        let response = timeout(HUB_TIMEOUT, client.console_attach(ReceiverStream::new(queue))).await;
-        let inbound = response
-            .map_err(|_| Status::deadline_exceeded("no response"))??
-            .into_inner();
-        Ok((client, outbound, inbound))
-    });
-    let (_client, outbound, mut inbound) = match attached.await {
-        Ok(stream) => stream,
-        Err(status) => return tracing::warn!(%status, "the control plane refused a console"),
-    };
-    if let Some(tunnel) = &open.tunnel {
-        if let Err(reason) = crate::tunnel::serve(&context.node, outbound, inbound, &open, tunnel).await {
-            tracing::info!(vm = open.vm_id, why = reason, "VNC or backup stream interrupted");
-        }
-        return;
-    }
-    let Some(Ok(mut viewer)) = viewer else { return };
-    let to_hub = async {
-        loop {
-            let data = match viewer.output.recv().await {
-                Ok(data) => data,
-                Err(broadcast::error::RecvError::Lagged(_)) => {
-                    Bytes::from_static(b"\r\n[output skipped: this client is too slow]\r\n")
-                }
-                Err(broadcast::error::RecvError::Closed) => {
-                    let _ = outbound
-                        .send(chunk(Bytes::new(), "the VM has stopped".to_owned()))
-                        .await;
-                    break;
-                }
-            };
-            if outbound.send(chunk(data, String::new())).await.is_err() {
-                break;
-            }
-        }
-    };
-    let to_guest = async {
-        while let Ok(Some(chunk)) = inbound.message().await {
-            if !chunk.error.is_empty() || viewer.input.send(Bytes::from(chunk.data)).await.is_err() {
-                break;
-            }
-        }
-    };
-    tokio::select! {
-        () = to_hub => {}
-        () = to_guest => {}
     }
 }

@@ -35,6 +35,7 @@ mod copy;
 mod disks;
 mod error;
 mod fencing;
+mod firmware_state;
 mod guest;
 mod hardware;
 mod health;

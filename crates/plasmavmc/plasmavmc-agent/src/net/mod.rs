@@ -30,6 +30,7 @@ mod metadata;
 mod netlink;
 mod overlay;
 mod port;
+mod port_state;
 #[cfg(test)]
 mod port_tests;
 mod ports;

@@ -6,9 +6,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use plasmavmc_core::nic::MAX_NICS;
 use plasmavmc_hypervisor::{MachineId, NetBackend, NicId, NicSpec, SecondaryNic};
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::CancellationToken;
 
 use super::port::port_id;
+use super::port_state::AppliedPort;
 use super::routed::{self, Routed, tap_name};
 use super::{Attachment, Guest, NetError, Network, allowed, shaping};
 
@@ -39,22 +40,6 @@ impl Port {
             tap: ifname.clone(),
         })
     }
-}
-
-/// A port whose options are in effect.
-#[derive(Debug)]
-struct AppliedPort {
-    guest: Guest,
-    /// Dropping this guard stops the task that routes the port's allowed addresses.
-    _routes: DropGuard,
-}
-
-/// The port options that this process has applied, and the traffic counters of removed NICs.
-#[derive(Debug, Default)]
-pub(super) struct PortState {
-    applied: Mutex<BTreeMap<MachineId, AppliedPort>>,
-    /// The bytes received and sent by a VM's removed NICs, keyed by the port of the VM's NIC 0.
-    removed_traffic: Mutex<BTreeMap<MachineId, (u64, u64)>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -4,29 +4,27 @@
 //! Taps share no resources, so several agents can run in one network namespace: devices are named after VM
 //! ids, sockets are bound to their device, and each node has its own nftables table.
 
+mod counters;
 mod findings;
 mod host_networks;
 mod reconcile;
+mod services;
 mod tap_setup;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::path::Path;
-use std::sync::{Arc, Mutex as StdMutex, PoisonError};
+use std::sync::{Arc, Mutex as StdMutex};
 use std::time::Duration;
 
 use futures::TryStreamExt;
-use hearth_service::clock::next_tick;
-use hearth_service::tasks::{Kind, Tasks, chain};
+use hearth_service::tasks::{Kind, Tasks};
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
 use plasmavmc_client::agent::{Firewall, HostNetworkStatus};
 use plasmavmc_hypervisor::{MachineId, NetBackend, NicSpec, tap};
 use rtnetlink::Handle;
 use sha2::{Digest, Sha256};
-use socket2::Type;
-use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -38,17 +36,15 @@ use super::gate::Gate;
 use super::groups::{self, Groups};
 use super::guest::{Attachment, Guest};
 use super::host::{Host, forwarding_setting};
-use super::ipv6::{self, Ipv6};
+use super::ipv6::Ipv6;
 use super::resolvers::Resolvers;
 use super::rules::GuestRules;
 use super::sysctl::write_sysctl;
 use super::table::{self, Drops, Part, Table};
 use super::tunnel::{self, Tunnels};
-use super::{announce, dhcp, dns, identity, lan, layout, metadata, private_network, seed};
+use super::{announce, dhcp, lan, layout, metadata, private_network, seed};
 use host_networks::HostState;
 
-/// Listen backlog of a guest's DNS and metadata services.
-const BACKLOG: i32 = 16;
 /// How long to wait for a deleted device to disappear.
 const DEVICE_DELETE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which the drop counters are read, and at which the host is checked even without an event.
@@ -181,24 +177,13 @@ impl State {
         }
         self.sync().await
     }
-
-    /// Reads the drop counters. A missing counter means that another program changed the tables, and triggers
-    /// a repair.
-    async fn read_drop_counters(&mut self, recent: Option<Drops>) -> Result<Drops, NetError> {
-        let counters = [self.table.drops(recent).await?, self.bridged.drops().await?];
-        if counters.contains(&None) {
-            self.repairs.is_firewall_lost = true;
-            self.events.wake();
-        }
-        Ok(counters.into_iter().flatten().flatten().collect())
-    }
 }
 
 /// The routed-mode network of this node.
 #[derive(Debug)]
 pub(crate) struct Routed {
     pub(super) hub: Option<crate::hub_client::CurrentHub>,
-    pub(super) ports: super::ports::PortState,
+    pub(super) ports: super::port_state::PortState,
     pub(super) netlink: Handle,
     pub(super) edge: Edge,
     pub(super) host_status: watch::Receiver<HostNetworkStatus>,
@@ -362,51 +347,6 @@ impl Routed {
         let mut guests = state.attached.values().map(|attached| &attached.guest);
         let shared = guests.find(|guest| guest.network == 0).map(Guest::subnet);
         shared.or(state.host.guests())
-    }
-
-    /// Starts the task that reads the drop counters every `POLL_INTERVAL`.
-    fn start_counter_poller(&self) {
-        let state = self.state.clone();
-        let drops = self.drops.clone();
-        let node_tasks = self.tasks.clone();
-        self.tasks
-            .spawn("counters of dropped packets", Kind::Background, async move {
-                loop {
-                    tokio::select! {
-                        () = next_tick(POLL_INTERVAL) => {}
-                        () = node_tasks.stopping() => return Ok(()),
-                    }
-                    #[cfg(test)] if state.lock().await.is_polling_disabled { continue; }
-// With many ports, listing the counters takes seconds. The lock is not held meanwhile, so that rule changes
-// do not wait.
-                    let name = Some(&state.lock().await.table)
-                        .filter(|table| table.is_used())
-                        .map(|table| table.name().to_owned());
-                    let recent = match name {
-                        Some(name) => match table::counters(&name).await {
-                            Ok(recent) => Some(recent),
-                            // nft restarts its listing whenever the rules change, so it may time out.
-                            Err(error) => {
-                                tracing::warn!(error = %chain(&error), "cannot read the guests' counters; retrying");
-                                continue;
-                            }
-                        },
-                        None => None,
-                    };
-                    match state.lock().await.read_drop_counters(recent).await {
-                        Ok(counters) => *drops.lock().unwrap_or_else(PoisonError::into_inner) = counters,
-                        Err(error) => {
-                            tracing::warn!(error = %chain(&error), "cannot read the guests' firewall rules; retrying");
-                        }
-                    }
-                }
-            });
-    }
-
-    /// Returns the number of dropped packets to or from a guest, by reason, as of the last poll.
-    pub(super) fn drops(&self, id: &MachineId) -> BTreeMap<&'static str, u64> {
-        let drops = self.drops.lock().unwrap_or_else(PoisonError::into_inner);
-        drops.get(&tap_name(id)).cloned().unwrap_or_default()
     }
 
     /// Applies a security group update from the control plane. The tables are updated even if storing the
@@ -651,79 +591,6 @@ impl Routed {
                 tap: tap.to_owned(),
                 reason: "it still exists".to_owned(),
             })
-    }
-
-    /// Starts the guest's DHCP, DNS and metadata services. They stop when the returned value is dropped.
-    fn start_services(&self, tap: &str, guest: &Guest, mtu: u16) -> Result<AttachedPort, NetError> {
-        let io = |action| move |source| NetError::Io { action, source };
-        let dhcp_socket = dhcp::socket(tap).map_err(io("serve DHCP"))?;
-        let open_dns = || -> io::Result<(UdpSocket, TcpListener, TcpListener)> {
-            let udp = UdpSocket::from_std(dns::bind(Type::DGRAM, tap, guest.gateway)?.into())?;
-            let listen = |socket: socket2::Socket| -> io::Result<TcpListener> {
-                socket.listen(BACKLOG)?;
-                TcpListener::from_std(socket.into())
-            };
-            let tcp = listen(dns::bind(Type::STREAM, tap, guest.gateway)?)?;
-            let metadata_listener = listen(dns::bind(Type::STREAM, tap, guest.gateway)?)?;
-            Ok((udp, tcp, metadata_listener))
-        };
-        let (udp, tcp, metadata_listener) = open_dns().map_err(io("serve DNS and metadata"))?;
-        let port =
-            |address: io::Result<SocketAddr>| address.map(|a| a.port()).map_err(io("serve DNS and metadata"));
-        let relay = dns::Relay::new(self.resolvers.clone(), guest);
-        let services6 = guest
-            .ipv6
-            .map(|address| ipv6::services(tap, guest, address, mtu, relay.clone()));
-        let (rules6, serving6) = services6.transpose().map_err(io("serve IPv6"))?.unzip();
-        let rules = GuestRules {
-            tap: tap.to_owned(),
-            macs: [&[guest.mac][..], &guest.options.allowed_macs].concat(),
-            allowed: guest.options.allowed.clone(),
-            secondary_ranges: guest.options.secondary_ranges.clone(),
-            ipv6: rules6,
-            address: guest.address,
-            prefix: guest.prefix,
-            gateway: guest.gateway,
-            network: guest.network,
-            metadata_port: port(metadata_listener.local_addr())?,
-            dns_udp_port: port(udp.local_addr())?,
-            dns_tcp_port: port(tcp.local_addr())?,
-            resolver_ports: self.resolvers.ports(),
-        };
-        let stop = CancellationToken::new();
-        let router = metadata::router(guest.clone()).merge(identity::router(guest, self.hub.clone()));
-        if let Some(serving) = serving6 {
-            self.spawn("IPv6 services", &stop, serving);
-        }
-        self.spawn("DHCP", &stop, dhcp::serve(dhcp_socket, guest.clone(), mtu));
-        self.spawn("DNS relay (UDP)", &stop, dns::serve_udp(udp, relay.clone()));
-        self.spawn("DNS relay (TCP)", &stop, dns::serve_tcp(tcp, relay));
-        self.spawn("metadata", &stop, async move {
-            axum::serve(metadata_listener, router).await
-        });
-        Ok(AttachedPort {
-            guest: guest.clone(),
-            rules,
-            groups: Vec::new(),
-            stop,
-            mtu,
-            is_routed: !guest.standby,
-        })
-    }
-
-    pub(super) fn spawn<F>(&self, name: &'static str, stop: &CancellationToken, service: F)
-    where
-        F: Future<Output = io::Result<()>> + Send + 'static,
-    {
-        let stop = stop.clone();
-        let node_tasks = self.tasks.clone();
-        self.tasks.spawn(name, Kind::Background, async move {
-            tokio::select! {
-                ended = service => Ok(ended?),
-                () = stop.cancelled() => Ok(()),
-                () = node_tasks.stopping() => Ok(()),
-            }
-        });
     }
 }
 

@@ -344,12 +344,12 @@ async fn a_repeated_move_keeps_the_copy_that_it_has_completed() {
         to: Some(copy(5)),
         ..MoveVolume::default()
     };
-    let same_task = Reporter::new(&node, "completed", "");
+    let same_task = Reporter::new(&node.storage, "completed", "");
     Box::pin(move_volume::run(&node, &task, &same_task))
         .await
         .unwrap();
     assert!(file.exists());
-    let other_task = Reporter::new(&node, "other", "");
+    let other_task = Reporter::new(&node.storage, "other", "");
     Box::pin(move_volume::run(&node, &task, &other_task))
         .await
         .unwrap_err();

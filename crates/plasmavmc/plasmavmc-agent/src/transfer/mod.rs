@@ -11,6 +11,7 @@ mod export;
 mod guard_tests;
 mod import;
 mod lease;
+mod lease_command;
 mod replicate;
 mod staging;
 mod to_file;
@@ -30,7 +31,8 @@ use tonic::transport::Channel;
 
 pub(crate) use disks::{item_volume, volumes_of};
 pub(crate) use error::TransferError;
-pub(crate) use lease::{Lease, LeaseCommand, LeaseGrant};
+pub(crate) use lease::Lease;
+pub(crate) use lease_command::{LeaseCommand, LeaseGrant};
 pub(crate) use replicate::replicate;
 pub(crate) use staging::{Staging, discard_volume_imports};
 pub(crate) use to_file::export_to_file;

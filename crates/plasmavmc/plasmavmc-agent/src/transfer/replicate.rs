@@ -18,6 +18,7 @@ use super::{Lease, TransferError, item_volume, volumes_of, wait_for_low_space};
 use crate::copy::peer::PeerStream;
 use crate::copy::{self, HANDSHAKE_TIMEOUT};
 use crate::error::{MigrationError, VmError};
+use crate::firmware_state;
 use crate::node::Node;
 use crate::storage::Reporter;
 use crate::storage::replica_stream::{Greeting, Message, Run, RunDisk, SyncMode, digest, unexpected_message};
@@ -83,7 +84,7 @@ pub(crate) async fn replicate(node: &Node, mut desired: watch::Receiver<Assignme
         let mut delay = Duration::MAX;
         if let Some(job) = &job {
             let reporter =
-                reporter.get_or_insert_with(|| Reporter::new(node, &job.plan.id, &assignment.vm_id));
+                reporter.get_or_insert_with(|| Reporter::new(&node.storage, &job.plan.id, &assignment.vm_id));
             let report = |error| {
                 reporter.put(StorageReport {
                     error,
@@ -309,7 +310,7 @@ impl RunSender<'_> {
             .flat_map(|plan| plan.files.clone())
             .collect();
         missing_files.retain(|file| state.iter().all(|(name, _)| name != file));
-        crate::vm::check_state(grant.root.dir(), &grant.spec, &missing_files).map_err(VmError::from)?;
+        firmware_state::check_state(grant.root.dir(), &grant.spec, &missing_files).map_err(VmError::from)?;
         let mut disks = Vec::new();
         for (index, (name, pool, _)) in self.job.disks.iter().enumerate() {
             let (size_bytes, mode) = match (

@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use super::disks::Disk;
 use super::{TransferError, volumes_of};
+use crate::firmware_state;
 use crate::node::Node;
 
 const RECORD_FILE: &str = "import.json";
@@ -210,7 +211,7 @@ impl Staging {
         if let Some(directory) = &self.record.vm_directory {
             let files = state_files::read(&self.directory)?;
             if self.record.clear_state {
-                crate::vm::expect_state_reset(directory)?;
+                firmware_state::expect_state_reset(directory)?;
                 state_files::clear(directory)?;
             }
             for (name, bytes) in files {

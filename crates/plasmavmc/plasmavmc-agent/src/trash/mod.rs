@@ -13,6 +13,7 @@ mod files;
 #[cfg(test)]
 mod guard_tests;
 mod space;
+mod state;
 mod sync;
 #[cfg(test)]
 mod tests;
@@ -27,7 +28,8 @@ use plasmavmc_hypervisor::MachineId;
 use uuid::Uuid;
 
 pub(crate) use space::ensure_free_space;
-pub(crate) use sync::{Trash, start, sync};
+pub(crate) use state::Trash;
+pub(crate) use sync::{start, sync};
 
 use crate::ceph::Ceph;
 use crate::node::Node;

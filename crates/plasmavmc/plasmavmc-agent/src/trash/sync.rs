@@ -3,7 +3,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use hearth_service::clock::next_tick;
@@ -13,7 +13,6 @@ use plasmavmc_client::agent::{Purge, TrashEntry, TrashReport, Volume};
 use plasmavmc_client::trash::EntryName;
 use plasmavmc_hypervisor::DiskId;
 use plasmavmc_hypervisor::kvm::layers::LayeredDisk;
-use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
@@ -33,25 +32,6 @@ const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// trash.
 const EMPTY_POLL_INTERVAL: Duration = Duration::from_secs(10);
 const POOL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-
-/// State shared by the trash's background tasks.
-#[derive(Debug, Default)]
-pub(crate) struct Trash {
-    requests: watch::Sender<()>,
-    shared_is_local: AtomicBool,
-}
-
-impl Trash {
-    pub(crate) fn request_sync(&self) {
-        self.requests.send_replace(());
-    }
-
-    /// Returns whether the shared directory is on the same file system as the agent's data, as in a
-    /// single-node installation.
-    pub(super) fn shared_is_local(&self) -> bool {
-        self.shared_is_local.load(Ordering::Relaxed)
-    }
-}
 
 pub(crate) fn start(node: &Arc<Node>, hub: &CurrentHub) {
     let classes = [

@@ -17,7 +17,8 @@ use plasmavmc_client::agent::{UsageHistory, UsagePoint};
 use plasmavmc_client::metrics::METRICS;
 use plasmavmc_hypervisor::MachineId;
 
-use super::MetricValues;
+/// One value for each entry of `METRICS`.
+pub(super) type MetricValues = [Option<f64>; METRICS.len()];
 
 const MAGIC: &[u8; 12] = b"hearth-usage";
 const VERSION: u32 = 1;

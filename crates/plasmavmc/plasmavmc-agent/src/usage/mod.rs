@@ -12,13 +12,11 @@ use plasmavmc_client::metrics::{METRICS, values};
 use plasmavmc_hypervisor::{MachineId, cpu_time_ms};
 use tokio::time::MissedTickBehavior;
 
+use self::history::MetricValues;
 use crate::node::Node;
 pub(crate) use history::History;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
-
-/// One value for each entry of `METRICS`.
-type MetricValues = [Option<f64>; METRICS.len()];
 
 /// Returns the counters of those VMs in `vm_ids` that run on this node. If `vm_ids` is empty, returns the
 /// counters of the node and of all its running VMs.

@@ -8,58 +8,10 @@ use plasmavmc_hypervisor::DiskId;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
+use super::lease_state::LeaseHolder;
 use super::{VmTask, power_generation};
 use crate::error::VmError;
 use crate::transfer::{LeaseCommand, LeaseGrant, Staging, TransferError, item_volume, volumes_of};
-
-/// The VM task's side of the disk lease.
-#[derive(Debug, Default)]
-pub(super) struct DiskLeaseState {
-    holder: Option<LeaseHolder>,
-    /// Whether the guest's process is known to have no state left from an export. It is `false` after
-    /// adoption, when that is unknown.
-    is_export_cleaned_up: bool,
-}
-
-/// The transfer that holds the lease.
-#[derive(Debug)]
-struct LeaseHolder {
-    /// The assignment at the time the lease was granted.
-    assignment: Assignment,
-    /// The disks to export from a running guest. `None` stands for the root disk in the VM's directory.
-    disks: Vec<Option<DiskId>>,
-    running: bool,
-    importing: bool,
-    /// Whether the lease is revoked in favour of any other work on the VM.
-    is_background: bool,
-    cancel: CancellationToken,
-    /// Closes when the transfer drops its [`LeaseGrant`].
-    release_signal: mpsc::Sender<()>,
-}
-
-impl LeaseHolder {
-    /// Cancels the transfer, and waits until it has closed the disks.
-    async fn revoke(&self) {
-        self.cancel.cancel();
-        self.release_signal.closed().await;
-    }
-}
-
-impl DiskLeaseState {
-    /// Whether a transfer is using the disks, so that nothing else may change them.
-    pub(super) fn is_active(&self) -> bool {
-        self.holder.is_some()
-    }
-
-    /// Waits until the transfer releases the lease. Never completes if there is no lease.
-    pub(super) async fn wait_for_release(&mut self) {
-        match &self.holder {
-            Some(holder) => holder.release_signal.closed().await,
-            None => std::future::pending().await,
-        }
-        self.holder = None;
-    }
-}
 
 fn is_moving(assignment: &Assignment) -> bool {
     assignment

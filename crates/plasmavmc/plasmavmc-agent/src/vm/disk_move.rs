@@ -35,7 +35,7 @@ fn has_move(assignment: &Assignment, id: &str) -> bool {
 impl VmTask {
     fn move_reporter(&mut self, id: &str) -> &Reporter {
         self.disk_move
-            .get_or_insert_with(|| Reporter::new(&self.node, id, self.id.as_str()))
+            .get_or_insert_with(|| Reporter::new(&self.node.storage, id, self.id.as_str()))
     }
 
     /// Waits for the control plane's decision on a held move and applies it, or rolls back an interrupted
@@ -154,7 +154,7 @@ impl VmTask {
             && self.shutdown_hold.is_none()
             && self.node.vms.assigned_ms(&self.id).is_some();
         let plan = planned_move(assignment).filter(|_| is_due && !self.presence.is_unconfirmed())?;
-        let reporter = Reporter::new(&self.node, &plan.id, self.id.as_str());
+        let reporter = Reporter::new(&self.node.storage, &plan.id, self.id.as_str());
         reporter.progress(0, 0);
         if let Err(error) = self.copy_disk(assignment, plan, hypervisor, &reporter).await {
             reporter.fail(chain(&error));

@@ -6,7 +6,7 @@ use plasmavmc_client::trash::TrashReason;
 use serde_json::json;
 
 use super::retire::disposal;
-use super::{check_state, expect_state_reset};
+use crate::firmware_state::{check_state, expect_state_reset};
 use crate::trash::Disposal;
 
 const ITEM: &str = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";

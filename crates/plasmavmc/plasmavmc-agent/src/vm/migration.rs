@@ -17,20 +17,18 @@
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, MigrateIn, MigrateOut, Observed, Passage, Power, VmState};
 use plasmavmc_hypervisor::space::Reserve;
-use plasmavmc_hypervisor::{
-    DiskSpec, Hypervisor, ImageFormat, Machine, MachineId, MachineSpec, RunState, VolumeDisk,
-};
+use plasmavmc_hypervisor::{Hypervisor, MachineId, RunState};
 use tokio::sync::watch;
 
-use super::transfer::{self, Handshake, LocalDisks, SourceConnection};
-use super::{MachineDisks, Next, VmTask, machine_spec, power_generation};
+use super::migration_receiver::{MigrationReceiver, ReceivedGuest};
+use super::transfer::{self, Handshake, LocalDisks};
+use super::{Next, VmTask, power_generation};
 use crate::command::StopOutcome;
 use crate::command::next_interruption;
 use crate::copy::files::Manifest;
 use crate::copy::listener::Listener;
 use crate::error::{MigrationError, VmError};
 use crate::journal::{Incoming, LiveConfig, Progress};
-use crate::net::{Attachment, Port};
 use crate::node::Node;
 use crate::storage::copies;
 use crate::transfer::volumes_of;
@@ -551,169 +549,6 @@ impl VmTask {
             ..observation.passage.unwrap_or_default()
         });
         observation
-    }
-}
-
-/// The receiving side of a migration.
-struct MigrationReceiver<'a> {
-    node: &'a Node,
-    id: &'a MachineId,
-    assignment: &'a Assignment,
-    hypervisor: &'a dyn Hypervisor,
-    /// The root disk to fill, if the guest does not boot from a shared volume.
-    overlay: Option<DiskSpec>,
-    media: Vec<Option<plasmavmc_hypervisor::Medium>>,
-}
-
-/// A received guest, still paused, and the source that awaits the acknowledgement.
-struct ReceivedGuest {
-    /// `None` for a stopped VM.
-    machine: Option<Box<dyn Machine>>,
-    source: SourceConnection,
-    handshake: Handshake,
-}
-
-impl MigrationReceiver<'_> {
-    async fn receive(
-        &self,
-        mut listener: Listener,
-        from: &MigrateIn,
-        ports: Vec<Port>,
-    ) -> Result<ReceivedGuest, VmError> {
-        let (stream, handshake) = listener.accept().await?;
-        let mut source = SourceConnection(stream);
-        let loading = Box::pin(self.load(listener, from, &mut source, &handshake, ports));
-        match copies::within_reserve(self.node, &from.volumes, loading).await {
-            Ok(machine) => Ok(ReceivedGuest {
-                machine,
-                source,
-                handshake,
-            }),
-            Err(error) => {
-                // The source reports the error to the user. If this fails, it sees the connection close.
-                let _ = source.respond(Some(chain(&error))).await;
-                Err(error)
-            }
-        }
-    }
-
-    fn check_handshake(&self, handshake: &Handshake) -> Result<(), VmError> {
-        if handshake.vm_id != self.id.as_str() || handshake.epoch != self.assignment.epoch {
-            return Err(VmError::Spec(format!(
-                "unexpected migration of VM {} in epoch {}",
-                handshake.vm_id, handshake.epoch
-            )));
-        }
-        Ok(())
-    }
-
-    /// Receives the disk files and, in a live migration, the guest's state. Returns `None` for a stopped VM.
-    async fn load(
-        &self,
-        mut listener: Listener,
-        from: &MigrateIn,
-        source: &mut SourceConnection,
-        handshake: &Handshake,
-        mut ports: Vec<Port>,
-    ) -> Result<Option<Box<dyn Machine>>, VmError> {
-        self.check_handshake(handshake)?;
-        self.node.history.import(self.id, &handshake.usage_history);
-        if let Some(files) = &handshake.files {
-            let root = self.hypervisor.root_disk(self.id);
-            let root = root.ok_or_else(|| VmError::Spec("this hypervisor's disks cannot be moved".into()))?;
-            source.receive_files(files, &root, self.overlay.as_ref()).await?;
-        }
-        if !handshake
-            .volumes
-            .iter()
-            .map(|(id, _)| id.as_str())
-            .eq(from.volumes.iter().map(|copy| copy.volume_id.as_str()))
-        {
-            return Err(VmError::Spec(
-                "the nodes disagree about the volumes to copy; upgrade all nodes first".into(),
-            ));
-        }
-        let mut claims = Vec::new();
-        for ((_, files), copy) in handshake.volumes.iter().zip(&from.volumes) {
-            let target = copies::begin(self.node, copy).await?;
-            source
-                .receive_files(files, &copies::layered(&target.disk), None)
-                .await?;
-            claims.push(target);
-        }
-        let Some(migration_spec) = &handshake.migration_spec else {
-            return Ok(None);
-        };
-        if let Some(primary) = ports.first_mut() {
-            primary.guest.gateway_mac = handshake.gateway_mac;
-        }
-        let (attachment, nics) = self.node.network.attach_all(&ports, false).await?;
-        let mut spec = self.spec(attachment, handshake.running.as_ref())?;
-        spec.hardware.nics = nics;
-        let (mut machine, mut stream) = self.hypervisor.receive_migration(&spec, migration_spec).await?;
-        self.node.fail_points.reach("agent.migrate.waiting").await;
-        let mirrored = handshake.mirrored_disks(self.overlay.is_some());
-        let inlets = match machine.mirrors().filter(|_| !mirrored.is_empty()) {
-            Some(mirrors) => mirrors.open_incoming(&mirrored).await?,
-            None => Vec::new(),
-        };
-        source.respond(None).await?;
-        let mut relays = Vec::new();
-        for inlet in inlets {
-            let (connection, mirror_handshake) = listener.accept().await?;
-            self.check_handshake(&mirror_handshake)?;
-            relays.push((connection, inlet));
-        }
-        drop(listener);
-        source.receive_guest(&mut stream, relays).await?;
-        transfer::wait_until_loaded(&mut *machine).await?;
-        if let Some(mirrors) = machine.mirrors().filter(|_| !mirrored.is_empty()) {
-            mirrors.close_incoming().await?;
-        }
-        Ok(Some(machine))
-    }
-
-    /// Builds the specification of the receiving machine. Its volumes are not claimed, because the source
-    /// still holds them.
-    fn spec(&self, attachment: Attachment, running: Option<&LiveConfig>) -> Result<MachineSpec, VmError> {
-        let spec = self.assignment.spec.clone();
-        let mut spec = spec.ok_or_else(|| VmError::Spec("the assignment has no specification".into()))?;
-        if let Some(running) = running {
-            // Use the settings that the guest is running with, so that pending changes stay pending. Its size
-            // comes from the hypervisor's description of the machine.
-            spec.settings_json.clone_from(&running.settings_json);
-        }
-        let spec = &spec;
-        let volumes = &self.node.volumes;
-        let boot = spec
-            .boot_volume
-            .as_ref()
-            .map(|boot| volumes.disk(boot))
-            .transpose()?;
-        let boot_disk_spec = |boot: &VolumeDisk| DiskSpec {
-            image: boot.path.clone(),
-            format: ImageFormat::Qcow2,
-            size_bytes: 0,
-        };
-        let disk = self.overlay.clone().or_else(|| boot.as_ref().map(boot_disk_spec));
-        let disk = disk.ok_or_else(|| VmError::Spec("the guest has no disk".into()))?;
-        let data_volumes = spec.volumes.iter().map(|volume| volumes.disk(volume));
-        let data_volumes = data_volumes.collect::<Result<_, _>>()?;
-        Ok(MachineSpec {
-            hardware: crate::hardware::from_spec(spec, &self.media)?,
-            ..machine_spec(
-                self.id,
-                self.assignment,
-                spec,
-                MachineDisks {
-                    root: disk,
-                    boot_volume: boot,
-                    volumes: data_volumes,
-                },
-                attachment,
-                self.hypervisor.accelerator().kind,
-            )
-        })
     }
 }
 

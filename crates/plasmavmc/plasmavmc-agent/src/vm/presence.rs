@@ -18,12 +18,10 @@ use tokio::time::Instant;
 
 use super::{Next, VmTask};
 use crate::error::VmError;
+use crate::firmware_state::{STATE_RESET_MARKER, check_state};
 use crate::transfer::volumes_of;
 use crate::volumes::{VolumeError, check_layers};
 
-/// Marker file that shows that firmware state was replaced deliberately. It is removed once the control plane
-/// has the new list of files.
-const STATE_RESET_MARKER: &str = "firmware-reset";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of the last inspection of the VM's disks.
@@ -59,31 +57,6 @@ impl DiskPresence {
             None => Ok(()),
         }
     }
-}
-
-/// Marks the firmware state as deliberately reset. Call this before removing state files at a user's request.
-pub(crate) fn expect_state_reset(directory: &Path) -> Result<(), VmError> {
-    let path = directory.join(STATE_RESET_MARKER);
-    if directory.exists() {
-        durable::write(&path, b"", 0o600).map_err(VolumeError::io("write", &path))?;
-    }
-    Ok(())
-}
-
-/// Fails if the VM needs one of the `absent` state files, unless they were removed deliberately.
-pub(crate) fn check_state(directory: &Path, spec: &VmSpec, absent: &[String]) -> Result<(), VolumeError> {
-    let settings = spec.settings().unwrap_or_default();
-    let needed = state_files::required_files(
-        directory,
-        settings.has_uefi(),
-        settings.has_secure_boot(),
-        settings.tpm == Some(true),
-    );
-    let missing = needed
-        .into_iter()
-        .find(|file| absent.iter().any(|name| name == file.name))
-        .filter(|_| !directory.join(STATE_RESET_MARKER).exists());
-    missing.map_or(Ok(()), |file| Err(VolumeError::Missing(file.path)))
 }
 
 impl VmTask {

@@ -9,8 +9,9 @@ use plasmavmc_client::agent::{Assignment, DiskPlan, MigrateIn, MoveDisk, Power, 
 use plasmavmc_hypervisor::kvm::{state_files, volume_file};
 use tokio::sync::{mpsc, watch};
 
-use super::{VmTask, expect_state_reset};
+use super::VmTask;
 use crate::console::Console;
+use crate::firmware_state::expect_state_reset;
 use crate::journal::{Entry, HeldMove, Incoming};
 use crate::node::Node;
 use crate::vm_table::Mailbox;

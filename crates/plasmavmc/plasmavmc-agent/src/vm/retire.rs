@@ -8,6 +8,7 @@ use plasmavmc_hypervisor::{AdoptOutcome, Hypervisor};
 
 use super::VmTask;
 use crate::error::VmError;
+use crate::firmware_state;
 use crate::journal::Progress;
 use crate::transfer::volumes_of;
 use crate::trash::{self, Disposal, GuestDisk};
@@ -102,7 +103,7 @@ impl VmTask {
                 .is_some()
             {
                 trash::restore(GuestDisk::Directory(directory), source, Some(&self.id)).await?;
-                super::expect_state_reset(directory)?;
+                firmware_state::expect_state_reset(directory)?;
                 self.snapshots.recheck();
             }
         }

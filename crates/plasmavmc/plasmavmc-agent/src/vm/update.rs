@@ -6,7 +6,7 @@
 
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, RunningConfig, VmSpec};
-use plasmavmc_hypervisor::{AcceleratorKind, HotplugLimits, MachineSize, RunState};
+use plasmavmc_hypervisor::{MachineSize, RunState};
 
 use super::VmTask;
 use crate::error::VmError;
@@ -18,23 +18,6 @@ pub(super) struct LiveChanges {
     /// The last generation that was fully applied, and the pid of the guest that it was applied to.
     applied: Option<(u64, u32)>,
     error: String,
-}
-
-pub(super) fn hotplug_limits(spec: &VmSpec, accelerator: AcceleratorKind) -> HotplugLimits {
-    // Only QEMU's q35 machine supports hotplug.
-    if !matches!(spec.hypervisor.as_str(), "" | "kvm") {
-        return HotplugLimits::default();
-    }
-    let settings = spec.settings().unwrap_or_default();
-    let max_memory_mib = settings.max_memory_bytes.map(|bytes| bytes >> 20);
-    // Reserving slots for more vCPUs slows an emulated guest down, so under TCG that is done only on request.
-    let default_max_vcpus = (accelerator == AcceleratorKind::Tcg).then_some(spec.vcpus);
-    HotplugLimits::new(
-        spec.vcpus,
-        spec.memory_bytes >> 20,
-        settings.max_vcpus.or(default_max_vcpus),
-        max_memory_mib,
-    )
 }
 
 impl VmTask {

@@ -8,19 +8,21 @@ mod forwarding;
 mod ndp;
 mod peers;
 pub(super) mod rules;
+mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr};
 
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::if_nametoindex;
 use plasmavmc_core::Subnet6;
 use rtnetlink::packet_route::address::AddressHeaderFlags;
 use rtnetlink::{Handle, IpVersion, RouteMessageBuilder};
-use socket2::{Domain, Socket, Type};
+use socket2::Type;
 use tokio::net::{TcpListener, UdpSocket};
 
+use self::settings::{ROUTER, Settings};
 use super::error::NetError;
 use super::guest::Guest;
 use super::host::{Changes, Host};
@@ -32,9 +34,6 @@ pub(super) use forwarding::is_available;
 use forwarding::{Forwarding, setting};
 use peers::Peers;
 use rules::Rules6;
-
-/// The link-local address of every tap, so that a guest keeps its router when it migrates.
-const ROUTER: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 
 /// Listen backlog of a guest's DNS relay.
 const BACKLOG: i32 = 16;
@@ -331,37 +330,6 @@ pub(super) async fn restore(netlink: &Handle, changes: &Changes) -> Result<(), N
         tracing::debug!(%error, "the kernel has no IPv6 policy routing");
     }
     Ok(())
-}
-
-/// The parameters of a tap's NDP, DHCPv6 and DNS services.
-#[derive(Debug, Clone)]
-struct Settings {
-    tap: String,
-    index: u32,
-    /// The socket mark that selects the routing table of the guest's network for replies.
-    mark: u32,
-    address: Ipv6Addr,
-    mtu: u16,
-    is_default_router: bool,
-    /// The search domain in DNS wire format, or empty if there is none.
-    search_domain: Vec<u8>,
-}
-
-impl Settings {
-    const fn subnet(&self) -> Subnet6 {
-        Subnet6::of(self.address)
-    }
-
-    /// Opens a socket on the gateway's address that receives only from the tap.
-    fn bind(&self, kind: Type) -> io::Result<Socket> {
-        let socket = Socket::new(Domain::IPV6, kind, None)?;
-        socket.set_nonblocking(true)?;
-        socket.set_mark(self.mark)?;
-        socket.set_freebind_v6(true)?;
-        socket.bind_device(Some(self.tap.as_bytes()))?;
-        socket.bind(&SocketAddr::from((self.subnet().gateway(), 0)).into())?;
-        Ok(socket)
-    }
 }
 
 /// Encodes a domain name in DNS wire format. The result is empty if a label is empty or too long.

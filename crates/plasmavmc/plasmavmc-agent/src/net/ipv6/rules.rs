@@ -5,7 +5,7 @@ use std::net::Ipv6Addr;
 use plasmavmc_core::Subnet6;
 use plasmavmc_core::trace::FOREIGN_METADATA;
 
-use super::ROUTER;
+use super::settings::ROUTER;
 use crate::net::private_network;
 
 /// The inputs of a dual-stack guest's IPv6 rules.

@@ -1,32 +1,19 @@
 //! Linked clones. The clone's task claims its empty disks and asks the source VM's task to fill them, because
 //! only that task knows when the source's layers are not being modified.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, CloneSource, VmSpec, VmState};
-use plasmavmc_hypervisor::DiskId;
 use tokio::sync::oneshot;
 
-use super::disk_set::{Capture, DiskSet, Storage};
+use super::clone_request::CloneRequest;
+use super::disk_set::{Capture, DiskSet};
+use super::storage::Storage;
 use super::{MISSING_DATA_MESSAGE, snapshot_id};
 use crate::command::Command;
 use crate::error::VmError;
 use crate::vm::VmTask;
-
-/// A request from a clone's task to the source VM's task.
-#[derive(Debug)]
-pub(crate) struct CloneRequest {
-    /// The clone's id. If `snapshot` is `None`, it also names a temporary capture of the source's current
-    /// state.
-    id: DiskId,
-    snapshot: Option<DiskId>,
-    /// The source's volumes, in the same order as the entries of `disks` that follow the boot disk.
-    source_volumes: Vec<String>,
-    disks: Vec<Storage>,
-    vm_dir: PathBuf,
-}
 
 impl VmTask {
     /// Runs in the clone's task: claims the new disks and has the source VM's task fill them. Does nothing if

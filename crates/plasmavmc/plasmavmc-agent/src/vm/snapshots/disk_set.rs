@@ -8,11 +8,12 @@ use hearth_disk::durable;
 use plasmavmc_client::agent::{VmSpec, Volume};
 use plasmavmc_hypervisor::kvm::layers::{LayerName, LayeredDisk, Pin};
 use plasmavmc_hypervisor::kvm::state_files;
-use plasmavmc_hypervisor::rbd::RbdImage;
 use plasmavmc_hypervisor::{DiskId, HypervisorError, Machine, MachineId};
 
+use super::storage::Storage;
 use crate::disks;
 use crate::error::VmError;
+use crate::firmware_state;
 use crate::node::Node;
 use crate::vm::VmTask;
 use crate::volumes::{VolumeClaim, check_layers};
@@ -21,12 +22,6 @@ use crate::volumes::{VolumeClaim, check_layers};
 const APPLIED_FILE: &str = "applied";
 /// Prefix of the names of firmware state files in a snapshot's directory.
 const STATE_PREFIX: &str = "state-";
-
-#[derive(Debug, Clone)]
-pub(super) enum Storage {
-    File(LayeredDisk),
-    Rbd(RbdImage, Box<Volume>),
-}
 
 /// The disks of a VM, the boot disk first. Volumes stay claimed in their epochs until this is dropped.
 #[derive(Debug)]
@@ -260,7 +255,7 @@ impl DiskSet {
 
     /// Replaces the firmware state in `vm_dir` with that of a capture.
     pub(super) fn restore_state(&self, id: &DiskId, vm_dir: &Path) -> Result<(), VmError> {
-        crate::vm::expect_state_reset(vm_dir)?;
+        firmware_state::expect_state_reset(vm_dir)?;
         state_files::clear(vm_dir)?;
         for path in self.metadata_disk.snapshot_files(id)? {
             let name = path

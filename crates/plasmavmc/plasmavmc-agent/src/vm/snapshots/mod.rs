@@ -9,108 +9,26 @@
 //! Nothing is journaled. A snapshot exists when all its disks have it; an interrupted one is taken again from the beginning.
 
 mod clone;
+mod clone_request;
 mod disk_set;
 mod reclaim;
+mod state;
+mod storage;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use hearth_service::tasks::chain;
-use plasmavmc_client::agent::{
-    Assignment, Rollback, SnapshotGoal, SnapshotReport, SnapshotSeen, SnapshotSpec, SnapshotStatus, VmSpec,
-};
+use plasmavmc_client::agent::{Assignment, Rollback, SnapshotGoal, SnapshotSpec, SnapshotStatus, VmSpec};
 use plasmavmc_hypervisor::{DiskId, RunState};
 use tokio::time::Instant;
 
+use self::state::{FinishedRollback, MISSING_DATA_MESSAGE};
 use super::{GracefulShutdown, Next, VmTask};
 use crate::error::VmError;
 use crate::guest::Consistency;
-pub(crate) use clone::CloneRequest;
+pub(crate) use clone_request::CloneRequest;
 use disk_set::{Capture, DiskSet};
-use reclaim::ReclaimState;
-
-/// The outcome of a finished rollback.
-#[derive(Debug, Default)]
-struct FinishedRollback {
-    id: String,
-    /// The reason that the rollback was refused; empty if it succeeded.
-    error: String,
-}
-
-/// The state of the VM's snapshots in the current epoch.
-#[derive(Debug, Default)]
-pub(super) struct Snapshots {
-    epoch: u64,
-    observed: BTreeMap<String, SnapshotSeen>,
-    /// The snapshots in `observed` that failed because their data is not on the disks.
-    lost: BTreeSet<String>,
-    /// Snapshots that have been unpinned. They are reported as deleted once their space has been reclaimed.
-    unpinned: Vec<String>,
-    last_rollback: FinishedRollback,
-    cloned: bool,
-    reclaim: ReclaimState,
-}
-
-impl Snapshots {
-    pub(super) fn report(&self, assignment: &Assignment) -> Option<SnapshotReport> {
-        let plan = assignment.snapshots.as_ref()?;
-        let observations = plan
-            .snapshots
-            .iter()
-            .filter_map(|spec| self.observed.get(&spec.id));
-        let report = SnapshotReport {
-            snapshots: observations.cloned().collect(),
-            rollback_id: self.last_rollback.id.clone(),
-            rollback_error: self.last_rollback.error.clone(),
-            cloned: self.cloned,
-        };
-        Some(if self.epoch == assignment.epoch {
-            report
-        } else {
-            SnapshotReport::default()
-        })
-    }
-
-    /// Returns whether an assigned clone or rollback has yet to replace the disks.
-    pub(super) fn replaces_disks(&self, assignment: &Assignment) -> bool {
-        assignment.snapshots.as_ref().is_some_and(|plan| {
-            let rollback = plan.rollback.as_ref();
-            (plan.clone_source.is_some() && !self.cloned)
-                || rollback.is_some_and(|next| next.id != self.last_rollback.id)
-        })
-    }
-
-    /// Forgets the ready and lost snapshots, so that they are looked up again. Call this when the disks have
-    /// changed.
-    pub(super) fn recheck(&mut self) {
-        let lost = std::mem::take(&mut self.lost);
-        self.observed
-            .retain(|id, observation| observation.status() != SnapshotStatus::Ready && !lost.contains(id));
-    }
-
-    fn status(&self, id: &str) -> SnapshotStatus {
-        self.observed
-            .get(id)
-            .map(SnapshotSeen::status)
-            .unwrap_or_default()
-    }
-
-    fn record_lost(&mut self, id: &str) {
-        self.record_status(id, SnapshotStatus::Failed, MISSING_DATA_MESSAGE.to_owned(), false);
-        self.lost.insert(id.to_owned());
-    }
-
-    fn record_status(&mut self, id: &str, status: SnapshotStatus, error: String, consistent: bool) {
-        let observation = SnapshotSeen {
-            id: id.to_owned(),
-            status: status.into(),
-            error,
-            consistent,
-        };
-        self.lost.remove(id);
-        self.observed.insert(id.to_owned(), observation);
-    }
-}
+pub(super) use state::Snapshots;
 
 fn snapshot_id(text: &str) -> Result<DiskId, VmError> {
     DiskId::try_from(text.to_owned()).map_err(|_| VmError::Spec(format!("invalid snapshot id `{text}`")))
@@ -124,9 +42,6 @@ fn find_snapshot<'a>(assignment: &'a Assignment, id: &str) -> Option<&'a Snapsho
         .iter()
         .find(|snapshot| snapshot.id == id)
 }
-
-const MISSING_DATA_MESSAGE: &str =
-    "its data is not on the VM's disks, which were recreated or restored since";
 
 impl VmTask {
     /// Performs the assigned clone, rollback and snapshot operations. Runs before the guest is started or its

@@ -2,7 +2,6 @@
 //!
 //! A merge can take hours, so any other operation on the VM cancels it, and it is restarted afterwards.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use hearth_service::tasks::{Kind, chain};
@@ -13,8 +12,9 @@ use plasmavmc_hypervisor::{HypervisorError, RunState};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::Snapshots;
-use super::disk_set::{Storage, storage};
+use super::disk_set::storage;
+use super::state::Merge;
+use super::storage::Storage;
 use crate::error::VmError;
 use crate::trash;
 use crate::vm::{VmTask, power_generation};
@@ -22,47 +22,6 @@ use crate::vm::{VmTask, power_generation};
 /// How often the layers are examined. Polling is needed because a VM is not notified when its clone or its
 /// source is deleted.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(30);
-const MERGE_POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The state of a VM's background layer merging.
-#[derive(Debug, Default)]
-pub(super) struct ReclaimState {
-    merge: Option<Merge>,
-    /// Whether QEMU is known to have no unfinished snapshot, and no merge other than `merge`.
-    settled: bool,
-    /// The epoch and generation of the last assignment.
-    assignment: (u64, u64),
-    not_before: Option<Instant>,
-    /// The directory of the disk that is being reclaimed.
-    disk: Option<PathBuf>,
-    /// The directories of the disks that failed in this round. They are skipped so that they do not block the
-    /// others.
-    failed: Vec<PathBuf>,
-}
-
-#[derive(Debug)]
-enum Merge {
-    InQemu,
-    /// `qemu-img` runs in a task, which ends when `cancel` is dropped.
-    Offline {
-        cancel: oneshot::Sender<()>,
-        result: oneshot::Receiver<Result<(), HypervisorError>>,
-    },
-}
-
-impl Snapshots {
-    pub(in crate::vm) const fn is_merging(&self) -> bool {
-        self.reclaim.merge.is_some()
-    }
-
-    /// Returns when the VM's task must wake up: at `until`, or earlier if a merge needs polling.
-    pub(in crate::vm) fn wake_at(&self, until: Instant) -> Instant {
-        match self.reclaim.merge {
-            Some(_) => until.min(Instant::now() + MERGE_POLL_INTERVAL),
-            None => until,
-        }
-    }
-}
 
 impl VmTask {
     /// Cancels the merge if the assignment has changed, and cleans up jobs that an earlier agent process left

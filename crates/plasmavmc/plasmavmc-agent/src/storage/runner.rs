@@ -1,0 +1,84 @@
+//! Starts, retries and cancels the storage tasks that the control plane's plan lists for this node.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use hearth_service::tasks::{self, chain};
+use plasmavmc_client::agent::storage_task::Kind;
+use plasmavmc_client::agent::{StoragePlan, StorageReport};
+use tokio_util::sync::CancellationToken;
+
+use super::{Reporter, copies, move_volume, replica, replica_target};
+use crate::error::VmError;
+use crate::node::Node;
+
+const FIRST_BACK_OFF: Duration = Duration::from_millis(100);
+
+const MAX_BACK_OFF: Duration = Duration::from_secs(30);
+
+/// Starts the tasks that are new or changed, and cancels those that are no longer in the plan.
+pub(crate) fn apply(node: &Arc<Node>, plan: StoragePlan) {
+    let desired: BTreeMap<_, _> = plan
+        .tasks
+        .into_iter()
+        .filter_map(|task| Some((task.id, task.kind?)))
+        .collect();
+    let mut running = node.storage.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+    running.retain(|id, (kind, _)| desired.get(id) == Some(kind));
+    for (id, kind) in desired {
+        if running.contains_key(&id) {
+            continue;
+        }
+        let cancel = CancellationToken::new();
+        let task_node = node.clone();
+        running.insert(id.clone(), (kind.clone(), cancel.clone().drop_guard()));
+        node.tasks
+            .spawn("storage task", tasks::Kind::Background, async move {
+                tokio::select! {
+                    biased;
+                    () = cancel.cancelled() => {}
+                    () = task_node.tasks.stopping() => {}
+                    () = Box::pin(run(&task_node, &id, &kind)) => {}
+                }
+                Ok(())
+            });
+    }
+}
+
+/// Runs a task, retrying with backoff unless it is a volume move. Never returns, so that the report stays
+/// until the task is withdrawn.
+async fn run(node: &Node, id: &str, kind: &Kind) {
+    // Wait until a cancelled task with the same ID has been dropped, because that removes the report for this
+    // ID.
+    let _lock = node.storage.lock(id).await;
+    let reporter = Reporter::new(&node.storage, id, "");
+    let mut back_off = FIRST_BACK_OFF;
+    loop {
+        match (attempt(node, kind, &reporter).await, kind) {
+            (Ok(()), _) => {
+                break reporter.put(StorageReport {
+                    done: true,
+                    ..Default::default()
+                });
+            }
+            (Err(error), Kind::MoveVolume(_)) => break reporter.fail(chain(&error)),
+            // Retry without reporting an error at first: a guest closes its old copy shortly after the order
+            // arrives.
+            (Err(_), Kind::Discard(_)) if back_off < MAX_BACK_OFF => {}
+            (Err(error), _) => reporter.fail(chain(&error)),
+        }
+        tokio::time::sleep(back_off).await;
+        back_off = MAX_BACK_OFF.min(2 * back_off);
+    }
+    std::future::pending().await
+}
+
+async fn attempt(node: &Node, kind: &Kind, reporter: &Reporter) -> Result<(), VmError> {
+    match kind {
+        Kind::Discard(order) => Ok(copies::discard(node, order).await?),
+        Kind::MoveVolume(task) => Box::pin(move_volume::run(node, task, reporter)).await,
+        Kind::KeepReplica(task) => Box::pin(replica_target::serve(node, &task.source, reporter)).await,
+        Kind::DeleteReplica(_) => replica::Replica::new(node, reporter.id())?.delete().await,
+    }
+}

@@ -1,0 +1,24 @@
+//! The in-memory state of the trash, through which other tasks request a report to the control plane.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tokio::sync::watch;
+
+/// State shared by the trash's background tasks.
+#[derive(Debug, Default)]
+pub(crate) struct Trash {
+    pub(super) requests: watch::Sender<()>,
+    pub(super) shared_is_local: AtomicBool,
+}
+
+impl Trash {
+    pub(crate) fn request_sync(&self) {
+        self.requests.send_replace(());
+    }
+
+    /// Returns whether the shared directory is on the same file system as the agent's data, as in a
+    /// single-node installation.
+    pub(super) fn shared_is_local(&self) -> bool {
+        self.shared_is_local.load(Ordering::Relaxed)
+    }
+}

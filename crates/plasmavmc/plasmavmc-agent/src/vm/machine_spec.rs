@@ -1,0 +1,65 @@
+//! Translates a VM's assignment into the specification from which the hypervisor starts a machine.
+
+use plasmavmc_client::agent::{Assignment, VmSpec};
+use plasmavmc_hypervisor::{AcceleratorKind, DiskSpec, HotplugLimits, MachineId, MachineSpec, VolumeDisk};
+
+use crate::hardware;
+use crate::net::Attachment;
+
+/// The disks that a machine starts with.
+pub(super) struct MachineDisks {
+    pub(super) root: DiskSpec,
+    /// The volume that backs the root disk, if any.
+    pub(super) boot_volume: Option<VolumeDisk>,
+    /// The volumes other than the boot volume.
+    pub(super) volumes: Vec<VolumeDisk>,
+}
+
+/// Builds the hypervisor's specification of a VM.
+pub(super) fn machine_spec(
+    id: &MachineId,
+    assignment: &Assignment,
+    spec: &VmSpec,
+    disks: MachineDisks,
+    attachment: Attachment,
+    accelerator: AcceleratorKind,
+) -> MachineSpec {
+    MachineSpec {
+        id: id.clone(),
+        epoch: assignment.epoch,
+        generation: assignment.generation,
+        name: spec.name.clone(),
+        vcpus: spec.vcpus,
+        memory_mib: spec.memory_bytes >> 20,
+        hotplug: hotplug_limits(spec, accelerator),
+        disk: disks.root,
+        seed: attachment.seed.filter(|_| hardware::has_cloud_init(spec)),
+        seed_url: attachment.seed_url.filter(|_| hardware::has_cloud_init(spec)),
+        nic: Some(attachment.nic),
+        movable: spec.movable,
+        boot_volume: disks.boot_volume,
+        volumes: disks.volumes,
+        rescue: None,
+        platform: crate::host::platform(spec),
+        hardware: Default::default(),
+        uuid: spec.guest_uuid.clone(),
+        root_serial: spec.root_serial.clone(),
+    }
+}
+
+fn hotplug_limits(spec: &VmSpec, accelerator: AcceleratorKind) -> HotplugLimits {
+    // Only QEMU's q35 machine supports hotplug.
+    if !matches!(spec.hypervisor.as_str(), "" | "kvm") {
+        return HotplugLimits::default();
+    }
+    let settings = spec.settings().unwrap_or_default();
+    let max_memory_mib = settings.max_memory_bytes.map(|bytes| bytes >> 20);
+    // Reserving slots for more vCPUs slows an emulated guest down, so under TCG that is done only on request.
+    let default_max_vcpus = (accelerator == AcceleratorKind::Tcg).then_some(spec.vcpus);
+    HotplugLimits::new(
+        spec.vcpus,
+        spec.memory_bytes >> 20,
+        settings.max_vcpus.or(default_max_vcpus),
+        max_memory_mib,
+    )
+}

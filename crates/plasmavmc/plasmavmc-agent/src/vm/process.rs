@@ -1,0 +1,127 @@
+//! Tracks a VM's hypervisor process: adopts one that an earlier agent left running, and applies the restart
+//! policy when it exits.
+
+use hearth_service::tasks::chain;
+use plasmavmc_client::agent::{Assignment, Power, Restart, VmSpec};
+use plasmavmc_hypervisor::{AdoptOutcome, ExitReason, Hypervisor, Machine, RunState};
+
+use super::VmTask;
+use super::report::read_meter;
+use crate::command::StopOutcome;
+use crate::console::HISTORY_BYTES;
+use crate::error::VmError;
+use crate::journal::LiveConfig;
+use crate::start_order::power_generation;
+
+const PROCESS_FAILED_REASON: &str = "the hypervisor process or its node failed";
+
+impl VmTask {
+    pub(super) async fn adopt(
+        &mut self,
+        assignment: &Assignment,
+        hypervisor: &dyn Hypervisor,
+    ) -> Result<(), VmError> {
+        match hypervisor.adopt(&self.id).await? {
+            AdoptOutcome::Running(mut machine) => {
+                // Cancel any outgoing migration that the previous agent process left behind.
+                if assignment.migrate_in.is_none()
+                    && self.progress.handed_over.is_none()
+                    && self
+                        .progress
+                        .incoming
+                        .is_none_or(|incoming| incoming.paused_ms.is_some())
+                    && let Err(error) = machine.cancel_migration().await
+                {
+                    tracing::warn!(vm = %self.id, error = %chain(&error), "cannot cancel an interrupted migration");
+                }
+                tracing::info!(vm = %self.id, pid = machine.info().pid, "adopted a running guest");
+                if let Some(spec) = assignment.spec.as_ref().filter(|_| !assignment.delete) {
+                    if self.progress.running.is_none() {
+                        self.save_running(LiveConfig::inherited(spec))?;
+                    }
+                    let ports = self.ports(assignment)?;
+                    self.node.network.attach_all(&ports, true).await?;
+                }
+                self.open_console(&*machine).await;
+                self.machine = Some(machine);
+            }
+            AdoptOutcome::Ended {
+                reason: ended,
+                epoch,
+                generation,
+            } => {
+                self.crash_reason = matches!(ended, ExitReason::Crashed | ExitReason::HostRebooted)
+                    .then_some(PROCESS_FAILED_REASON);
+                let has_newer_request =
+                    epoch != assignment.epoch || generation < power_generation(assignment);
+                if self.crash_reason.is_some()
+                    && !has_newer_request
+                    && restart_policy(assignment) == Restart::Never
+                {
+                    self.leave_off(assignment)?;
+                }
+                tracing::info!(vm = %self.id, ?ended, "found an exited guest");
+                // Otherwise the next guest would inherit this one's traffic counters and be billed twice.
+                self.node.network.detach(&self.port()).await?;
+            }
+            AdoptOutcome::Absent => {}
+        }
+        self.is_adopted = true;
+        Ok(())
+    }
+
+    /// Cleans up after a guest that has exited or belongs to an older epoch.
+    pub(super) async fn reap_machine(&mut self, assignment: &Assignment) -> Result<(), VmError> {
+        let port = self.port();
+        let outdated = self.is_outdated(assignment);
+        let Some(machine) = self.machine.as_mut() else {
+            return Ok(());
+        };
+        let state = machine.status().await?;
+        let stale = machine.info().epoch != assignment.epoch;
+        let crash = state.crash_reason();
+        if !stale && crash.is_none() && matches!(state, RunState::Running | RunState::Paused(_)) {
+            if let Err(error) = machine.trim_logs() {
+                tracing::warn!(%error, vm = %self.id, "cannot truncate the console log");
+            }
+            return Ok(());
+        }
+        self.meter = read_meter(&self.node, &port, machine.info()).or(self.meter);
+        let ended = machine.end().await?;
+        self.machine = None;
+        let was_button_pressed = std::mem::take(&mut self.power_button_pressed);
+        self.stopping = None;
+        self.stop_outcome = if ended == ExitReason::Forced {
+            StopOutcome::Forced
+        } else {
+            StopOutcome::PoweredOff
+        };
+        tracing::info!(vm = %self.id, ?ended, stale, crash, "the guest exited");
+        self.node.network.detach(&self.port()).await?;
+        self.crash_reason = (ended == ExitReason::Crashed).then(|| crash.unwrap_or(PROCESS_FAILED_REASON));
+        let should_run = assignment.power() == Power::On && self.shutdown_hold.is_none();
+        match (ended, restart_policy(assignment)) {
+            _ if stale || outdated => Ok(()),
+            (ExitReason::PoweredOff, _) if was_button_pressed => Ok(()),
+            (ExitReason::PoweredOff, Restart::OnFailure | Restart::Never)
+            | (ExitReason::Crashed, Restart::Never) => self.leave_off(assignment),
+            (ExitReason::PoweredOff, Restart::Always) if should_run => Err(VmError::GuestPoweredOff),
+            (ExitReason::Crashed, _) if should_run => {
+                Err(crash.map_or(VmError::ProcessExited, VmError::Crashed))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) async fn open_console(&self, machine: &dyn Machine) {
+        let history = machine.console_history(HISTORY_BYTES).unwrap_or_default();
+        match machine.console().await {
+            Ok(stream) => self.console.connect(stream, history, &self.node.tasks),
+            Err(error) => tracing::warn!(vm = %self.id, %error, "cannot attach to the guest's console"),
+        }
+    }
+}
+
+fn restart_policy(assignment: &Assignment) -> Restart {
+    assignment.spec.as_ref().map(VmSpec::restart).unwrap_or_default()
+}

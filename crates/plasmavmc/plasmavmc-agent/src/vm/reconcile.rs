@@ -1,0 +1,192 @@
+//! The main loop of a VM's task: takes one step towards the assignment, then waits for the next event.
+
+use std::time::Duration;
+
+use hearth_service::tasks::chain;
+use plasmavmc_client::agent::{Assignment, Power, StateCause, VmState};
+use plasmavmc_hypervisor::{HypervisorError, Machine};
+use tokio::time::Instant;
+
+use super::{Next, VmTask, start_turn};
+use crate::error::VmError;
+use crate::start_order::power_generation;
+
+const MAX_BACK_OFF: Duration = Duration::from_secs(60);
+
+impl VmTask {
+    /// Runs until the VM is removed or the agent stops. If the agent stops, the guest keeps running.
+    pub(crate) async fn run(mut self) {
+        let tasks = self.node.tasks.clone();
+        loop {
+            let assignment = self.desired.borrow_and_update().clone();
+            self.node.start_queue.update(&self.id, &assignment);
+            let next = self.advance(&assignment).await;
+            self.update_start_queue(&assignment, matches!(next, Ok(Next::Queued)));
+            let wake_at = match next {
+                Ok(Next::Queued) => Instant::now() + start_turn::POLL_INTERVAL,
+                Ok(Next::Again) => continue,
+                Ok(Next::Wait(until)) => self.snapshots.wake_at(until),
+                Ok(Next::Gone) => {
+                    self.remove_guest_records();
+                    self.node.blocked_merges.retain(&self.id, &[]);
+                    self.report(&assignment, VmState::Gone, String::new());
+                    if self.node.vms.retire(&self.id, &mut self.desired) {
+                        return;
+                    }
+                    self.is_adopted = false;
+                    continue;
+                }
+                Err(error) => self.record_failure(&assignment, &error),
+            };
+            let wake_at = self.watch_guest(wake_at).await;
+            tokio::select! {
+                changed = self.desired.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                    self.retry_at = None;
+                    self.failures = 0;
+                }
+                Some(command) = self.commands.recv() => self.handle_command(command).await,
+                () = self.disk_lease.wait_for_release() => {}
+                () = machine_changed(&mut self.machine) => {}
+                () = tokio::time::sleep_until(wake_at) => {}
+                () = tasks.stopping() => return,
+            }
+        }
+    }
+
+    /// Compares the assignment with the actual state and takes one step.
+    async fn advance(&mut self, assignment: &Assignment) -> Result<Next, VmError> {
+        if let Some(at) = self.retry_at.filter(|at| *at > Instant::now()) {
+            return Ok(Next::Wait(at));
+        }
+        let hypervisor = self.hypervisor(assignment)?;
+        if !self.is_adopted {
+            match self.adopt(assignment, &*hypervisor).await {
+                Err(VmError::Hypervisor(error)) if assignment.delete && error.is_disk_full() => {}
+                result => result?,
+            }
+        }
+        if let Some(next) = Box::pin(self.resolve_disk_move(assignment, &*hypervisor)).await? {
+            return Ok(next);
+        }
+        self.cancel_stale_merges(assignment).await?;
+        self.reconcile_disk_lease(assignment).await?;
+        match Box::pin(self.reconcile_replication(assignment, &*hypervisor)).await {
+            // A damaged replica must not make the VM undeletable.
+            Err(_) if assignment.delete => {}
+            replication_result => replication_result?,
+        }
+        Box::pin(self.reconcile_trash(assignment, &*hypervisor)).await?;
+        if assignment.delete {
+            return self.remove(assignment, &*hypervisor).await;
+        }
+        if let Some(next) = self.advance_migration(assignment, &*hypervisor).await? {
+            return Ok(next);
+        }
+        if assignment.power() == Power::OffForced && self.ceph_outage(assignment).is_some() {
+            // Stop without querying the guest, because QEMU's monitor may be blocked on a disk.
+            return self.stop(assignment).await;
+        }
+        self.reap_machine(assignment).await?;
+        self.inspect_disks(assignment, &*hypervisor);
+        if let Some((migration, missing)) = assignment.migrate_out.as_ref().zip(self.presence.missing()) {
+            self.failed_migration = Some((migration.epoch, missing.clone()));
+        }
+        if let Some(next) = Box::pin(self.advance_snapshots(assignment)).await? {
+            return Ok(next);
+        }
+        if self.machine.is_none() {
+            self.cdrom_delay = None;
+            // Acknowledge pending resets before starting, so that a guest that has just booted is not reset.
+            self.save_progress(self.progress.without_guest(assignment))?;
+            if assignment.power() != Power::On || self.shutdown_hold.is_some() {
+                self.hotplug.clear(assignment);
+            }
+        }
+        if let Some(next) = Box::pin(self.advance_move(assignment, &*hypervisor)).await {
+            return Ok(next);
+        }
+        let should_run = assignment.power() == Power::On && self.shutdown_hold.is_none();
+        if let Some(migration) = self
+            .pending_migration(assignment)
+            .filter(|migration| migration.offline)
+        {
+            return self.migrate_out(assignment, migration, &*hypervisor).await;
+        }
+        match (should_run, self.machine.is_some()) {
+            (true, true) if self.is_outdated(assignment) => self.stop(assignment).await,
+            (true, true) => {
+                if let Some(migration) = self.pending_migration(assignment) {
+                    return self.migrate_out(assignment, migration, &*hypervisor).await;
+                }
+                self.keep_running(assignment, hypervisor.capabilities().reset_in_place)
+                    .await
+            }
+            (true, false) if self.guest_off == Some((assignment.epoch, power_generation(assignment))) => {
+                self.hotplug.clear(assignment);
+                let reason = match self.crash_reason {
+                    Some(crash_reason) => format!("{crash_reason}; the restart policy is `never`"),
+                    None => "the guest shut down".to_owned(),
+                };
+                let cause = self
+                    .crash_reason
+                    .map_or(StateCause::Other, |_| StateCause::Crashed);
+                Ok(self.stay_stopped(assignment, cause, reason).await)
+            }
+            (true, false) => self.start(assignment, &*hypervisor).await,
+            (false, true) => self.stop(assignment).await,
+            (false, false) => {
+                self.node.network.detach(&self.port()).await?;
+                let reason = if self.shutdown_hold.is_some() {
+                    "this node is shutting down"
+                } else {
+                    ""
+                };
+                let next = self
+                    .stay_stopped(assignment, StateCause::Other, reason.to_owned())
+                    .await;
+                self.notify_stopped();
+                Ok(next)
+            }
+        }
+    }
+
+    async fn stay_stopped(&mut self, assignment: &Assignment, cause: StateCause, reason: String) -> Next {
+        let reason = self.presence.missing().cloned().unwrap_or(reason);
+        // Slow storage must not delay the report of a stop.
+        self.report_cause(assignment, VmState::Stopped, cause, reason.clone());
+        if Box::pin(self.grow_stopped_volumes(assignment)).await {
+            self.report_cause(assignment, VmState::Stopped, cause, reason);
+        }
+        self.idle()
+    }
+
+    /// Reports a failed step, and returns the time of the next attempt, with exponential back-off.
+    fn record_failure(&mut self, assignment: &Assignment, error: &VmError) -> Instant {
+        let reason = match error {
+            VmError::Hypervisor(error) if error.is_disk_full() => {
+                format!("the disk of this node is full ({})", chain(error))
+            }
+            VmError::Hypervisor(HypervisorError::Timeout { .. }) => {
+                self.ceph_outage(assignment).unwrap_or_else(|| chain(error))
+            }
+            other => chain(other),
+        };
+        tracing::warn!(vm = %self.id, reason, "reconciliation failed; retrying");
+        self.report(assignment, VmState::Failed, reason);
+        let back_off = Duration::from_secs(1 << self.failures.min(6)).min(MAX_BACK_OFF);
+        self.failures += 1;
+        let retry_at = Instant::now() + back_off;
+        self.retry_at = Some(retry_at);
+        retry_at
+    }
+}
+
+async fn machine_changed(machine: &mut Option<Box<dyn Machine>>) {
+    match machine {
+        Some(machine) => machine.changed().await,
+        None => std::future::pending().await,
+    }
+}

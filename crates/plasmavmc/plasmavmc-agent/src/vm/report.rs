@@ -1,0 +1,87 @@
+//! Builds the observations of a VM that the control plane receives, including the usage counters (the meter).
+
+use plasmavmc_client::agent::{Assignment, Meter, Observed, StateCause, VmState};
+use plasmavmc_hypervisor::{MachineId, MachineInfo, cpu_time_ms};
+use tokio::time::Instant;
+
+use super::{VmTask, cdrom};
+use crate::node::Node;
+
+impl VmTask {
+    pub(super) fn report(&self, assignment: &Assignment, state: VmState, reason: String) {
+        self.report_guest(assignment, state, false, reason);
+    }
+
+    pub(super) fn report_cause(
+        &self,
+        assignment: &Assignment,
+        state: VmState,
+        cause: StateCause,
+        reason: String,
+    ) {
+        let mut observation = self.build_observation(assignment, state, false, reason);
+        observation.set_cause(cause);
+        self.node.observations.put(&self.id, observation);
+    }
+
+    pub(super) fn report_guest(&self, assignment: &Assignment, state: VmState, paused: bool, reason: String) {
+        let observation = self.build_observation(assignment, state, paused, reason);
+        self.node.observations.put(&self.id, observation);
+    }
+
+    pub(super) fn build_observation(
+        &self,
+        assignment: &Assignment,
+        state: VmState,
+        paused: bool,
+        reason: String,
+    ) -> Observed {
+        let info = self.machine.as_ref().map(|m| m.info());
+        let delay = self
+            .cdrom_delay
+            .as_ref()
+            .filter(|_| state == VmState::Running && reason.is_empty());
+        let reason = delay.map_or(reason, cdrom::MediaDelay::reason);
+        let (volumes, volumes_known) = self.hotplug.report(assignment);
+        Observed {
+            vm_id: self.id.to_string(),
+            epoch: assignment.epoch,
+            observed_generation: assignment.generation.saturating_sub(delay.is_some().into()),
+            seq: 0,
+            state: state.into(),
+            reason: self.guest_link.reason(state, reason),
+            cause: StateCause::Other.into(),
+            pid: info.map_or(0, |i| i.pid),
+            started_at_unix_ms: info.map_or(0, |i| i.started_at_unix_ms),
+            accelerator: info.map_or_else(String::new, |i| i.accelerator.clone()),
+            paused,
+            resets: self.progress.resets,
+            volumes,
+            volumes_known,
+            passage: self.migration_progress(assignment),
+            platform: self.machine.as_deref().and_then(crate::host::running_platform),
+            snapshots: self.snapshots.report(assignment),
+            disks: self.presence.report(assignment),
+            running: self.running_config(),
+            meter: self.meter.map(|(meter, _)| meter),
+        }
+    }
+
+    pub(super) fn update_meter(&mut self) {
+        if let Some(machine) = &self.machine {
+            self.meter = read_meter(&self.node, &self.port(), machine.info()).or(self.meter);
+        }
+    }
+}
+
+/// Reads the usage counters of a running guest.
+pub(super) fn read_meter(node: &Node, port: &MachineId, info: &MachineInfo) -> Option<(Meter, Instant)> {
+    let (received_bytes, sent_bytes) = node.network.traffic(port);
+    let meter = Meter {
+        run: info.started_at_unix_ms,
+        cpu_ms: cpu_time_ms(info.pid)?,
+        received_bytes,
+        sent_bytes,
+    };
+    Some((meter, Instant::now()))
+}

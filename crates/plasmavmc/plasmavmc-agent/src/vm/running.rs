@@ -1,0 +1,109 @@
+//! The step for a guest that runs and should keep running: applies resets, live changes and pauses.
+
+use std::time::Duration;
+
+use plasmavmc_client::agent::{Assignment, VmState};
+use plasmavmc_hypervisor::RunState;
+use tokio::time::Instant;
+
+use super::power::{CpuAction, GuestStatus};
+use super::{Next, VmTask, cdrom, power};
+use crate::error::VmError;
+
+/// How often the usage counters of a running guest are reported.
+const METER_INTERVAL: Duration = Duration::from_secs(15 * 60);
+
+impl VmTask {
+    pub(super) async fn keep_running(
+        &mut self,
+        assignment: &Assignment,
+        reset_in_place: bool,
+    ) -> Result<Next, VmError> {
+        self.stopping = None;
+        if self.meter.is_none_or(|(_, at)| at.elapsed() >= METER_INTERVAL) {
+            self.update_meter();
+        }
+        if let Some(spec) = &assignment.spec {
+            self.node
+                .network
+                .set_security_groups(&self.port(), &spec.security_groups)
+                .await?;
+        }
+        self.confirm_rbd_volumes(assignment).await?;
+        self.reset_when_due(assignment, reset_in_place).await?;
+        self.apply_live_changes(assignment).await?;
+        let Some(machine) = self.machine.as_mut() else {
+            return Ok(Next::Again);
+        };
+        let recheck_after = match machine.status().await? {
+            RunState::PoweredOff | RunState::Gone => None,
+            _ if self.cdrom_delay.is_none() && self.hotplug.is_settled_on_rbd(assignment) => None,
+            RunState::Running | RunState::Paused(_) => {
+                if let Some(spec) = &assignment.spec {
+                    self.cdrom_delay = cdrom::reconcile(&self.node, &mut **machine, spec).await;
+                }
+                self.hotplug
+                    .reconcile(&self.node, &mut **machine, assignment)
+                    .await?
+            }
+        };
+        let state = machine.status().await?;
+        match power::cpu_action(assignment.paused, state, self.progress.paused_by_agent) {
+            CpuAction::Report(GuestStatus::Ended) => return Ok(Next::Again),
+            CpuAction::Report(GuestStatus::Alive { paused, reason }) => {
+                // Keep the crash reason while the guest is paused. Otherwise nothing would show that it was
+                // restarted and lost its memory.
+                self.crash_reason = self.crash_reason.filter(|_| paused);
+                let restart_reason = self
+                    .crash_reason
+                    .map(|crash_reason| format!("{crash_reason}; the guest was restarted"));
+                let reason = self.ceph_outage(assignment).or(restart_reason).unwrap_or(reason);
+                self.report_guest(assignment, VmState::Running, paused, reason);
+            }
+            CpuAction::Retry => {
+                machine.resume().await?;
+                self.report(assignment, VmState::Running, power::disk_error());
+            }
+            CpuAction::Pause => {
+                self.save_paused(true)?;
+                if let Some(machine) = self.machine.as_mut() {
+                    machine.pause().await?;
+                }
+                return Ok(Next::Again);
+            }
+            CpuAction::Resume => {
+                machine.resume().await?;
+                self.save_paused(false)?;
+                return Ok(Next::Again);
+            }
+            CpuAction::ClearPaused => {
+                self.save_paused(false)?;
+                return Ok(Next::Again);
+            }
+        }
+        if matches!(self.cdrom_delay, Some(cdrom::MediaDelay::Downloading)) {
+            return Ok(Next::Wait(Instant::now()));
+        }
+        let idle = self.idle();
+        Ok(recheck_after.map_or(idle, |recheck_after| Next::Wait(Instant::now() + recheck_after)))
+    }
+
+    /// Resets the guest if a reset is pending.
+    async fn reset_when_due(&mut self, assignment: &Assignment, reset_in_place: bool) -> Result<(), VmError> {
+        let Some(machine) = self.machine.as_mut() else {
+            return Ok(());
+        };
+        let Some(progress) = self
+            .progress
+            .begin_reset(assignment, machine.info().pid, reset_in_place)
+        else {
+            return Ok(());
+        };
+        self.save_progress(progress)?;
+        if let Some(machine) = self.machine.as_mut() {
+            power::reset(&self.progress, &mut **machine, reset_in_place).await?;
+        }
+        tracing::info!(vm = %self.id, resets = assignment.resets, "the guest was reset");
+        self.save_progress(self.progress.reset_done(assignment))
+    }
+}

@@ -1,0 +1,109 @@
+//! Stops a guest, and removes a deleted VM from this node.
+
+use std::time::Duration;
+
+use plasmavmc_client::agent::{Assignment, Power, VmState};
+use plasmavmc_hypervisor::{ExitReason, Hypervisor, RunState};
+use tokio::time::Instant;
+
+use super::report::read_meter;
+use super::{GracefulShutdown, Next, VmTask, retire};
+use crate::command::StopOutcome;
+use crate::error::VmError;
+use crate::journal::Progress;
+use crate::shutdown::POWER_BUTTON_INTERVAL;
+
+/// Shutdown timeout if the assignment sets none.
+const DEFAULT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
+
+const MAX_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3600);
+
+impl VmTask {
+    /// Presses the power button repeatedly until the deadline, then kills the guest.
+    pub(super) async fn stop(&mut self, assignment: &Assignment) -> Result<Next, VmError> {
+        let port = self.port();
+        let Some(machine) = self.machine.as_mut() else {
+            return Ok(Next::Again);
+        };
+        let now = Instant::now();
+        let grace = match (
+            &self.shutdown_hold,
+            assignment.power(),
+            assignment.graceful_stop_timeout_s,
+        ) {
+            (Some((grace, _)), _, _) => *grace,
+            (None, Power::OffForced, _) => Duration::ZERO,
+            (None, _, 0) => DEFAULT_SHUTDOWN_TIMEOUT,
+            (None, _, seconds) => Duration::from_secs(seconds.into()),
+        };
+        let deadline = now + grace.min(MAX_SHUTDOWN_TIMEOUT);
+        let stopping = self.stopping.get_or_insert(GracefulShutdown {
+            deadline,
+            press_at: now,
+        });
+        // A later request can only shorten the timeout.
+        stopping.deadline = stopping.deadline.min(deadline);
+        if now >= stopping.deadline {
+            self.meter = read_meter(&self.node, &port, machine.info()).or(self.meter);
+            let ended = machine.end().await?;
+            tracing::info!(vm = %self.id, ?ended, "killed a guest at its shutdown deadline");
+            self.stop_outcome = if ended == ExitReason::Forced {
+                StopOutcome::Forced
+            } else {
+                StopOutcome::PoweredOff
+            };
+            self.machine = None;
+            self.stopping = None;
+            self.power_button_pressed = false;
+            self.node.network.detach(&port).await?;
+            return Ok(Next::Again);
+        }
+        if now >= stopping.press_at {
+            stopping.press_at = now + POWER_BUTTON_INTERVAL;
+            self.power_button_pressed = true;
+            // A paused guest cannot react to the button.
+            if self.progress.paused_by_agent && matches!(machine.status().await?, RunState::Paused(_)) {
+                machine.resume().await?;
+            }
+            machine.press_power_button().await?;
+        }
+        let wait = stopping.deadline.min(stopping.press_at);
+        self.report(assignment, VmState::Stopping, String::new());
+        Ok(Next::Wait(wait))
+    }
+
+    pub(super) async fn remove(
+        &mut self,
+        assignment: &Assignment,
+        hypervisor: &dyn Hypervisor,
+    ) -> Result<Next, VmError> {
+        self.update_meter();
+        self.report(assignment, VmState::Stopping, "being deleted".to_owned());
+        if let Some(mut machine) = self.machine.take() {
+            machine.end().await?;
+        }
+        self.node.fail_points.reach("agent.delete.ended").await;
+        let disposal = retire::disposal(assignment, &self.progress);
+        if disposal == crate::trash::Disposal::Destroy {
+            Box::pin(self.release_snapshots(assignment)).await;
+        }
+        self.retire_directory(hypervisor, disposal).await?;
+        self.node.fail_points.reach("agent.delete.files").await;
+        self.node.network.detach(&self.port()).await?;
+        self.node.fail_points.reach("agent.delete.network").await;
+        self.node.vms.save_gone(&self.id)?;
+        self.progress = Progress::default();
+        self.node.fail_points.reach("agent.delete.noted").await;
+        self.stop_outcome = StopOutcome::WasOff;
+        self.notify_stopped();
+        Ok(Next::Gone)
+    }
+
+    pub(super) fn notify_stopped(&mut self) {
+        if let Some((_, waiters)) = &mut self.shutdown_hold {
+            for done in waiters.drain(..) {
+                let _ = done.send(self.stop_outcome);
+            }
+        }
+    }
+}
