@@ -162,10 +162,8 @@ mod tests {
         let mut typed = [0; 2];
         guest.read_exact(&mut typed).await.unwrap();
         guest.write_all(b"login").await.unwrap();
-        assert_eq!(
-            (read(&mut first).await, read(&mut second).await),
-            ("login".into(), "login".into())
-        );
+        assert_eq!(read(&mut first).await, "login");
+        assert_eq!(read(&mut second).await, "login");
         drop(guest);
         while console.attach().is_ok() {
             tokio::time::sleep(Duration::from_millis(5)).await;

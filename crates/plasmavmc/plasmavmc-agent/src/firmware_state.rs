@@ -36,7 +36,9 @@ pub(crate) fn check_state(directory: &Path, spec: &VmSpec, absent: &[String]) ->
     );
     let missing = needed
         .into_iter()
-        .find(|file| absent.iter().any(|name| name == file.name))
-        .filter(|_| !directory.join(STATE_RESET_MARKER).exists());
-    missing.map_or(Ok(()), |file| Err(VolumeError::Missing(file.path)))
+        .find(|file| absent.iter().any(|name| name == file.name));
+    match missing {
+        Some(file) if !directory.join(STATE_RESET_MARKER).exists() => Err(VolumeError::Missing(file.path)),
+        _ => Ok(()),
+    }
 }

@@ -72,7 +72,11 @@ pub(crate) fn from_spec(spec: &VmSpec, media: &[Option<Medium>]) -> Result<Hardw
 pub(crate) async fn fetch_media(node: &Node, spec: &VmSpec) -> Result<Vec<Option<Medium>>, VmError> {
     let mut media = Vec::new();
     for drive in 0..MAX_CDROMS {
-        let image = desired_image(spec, drive).filter(|_| spec.rescue.is_none());
+        let image = if spec.rescue.is_some() {
+            None
+        } else {
+            desired_image(spec, drive)
+        };
         media.push(fetch_medium(node, image).await?);
     }
     Ok(media)

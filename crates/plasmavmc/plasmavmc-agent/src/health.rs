@@ -6,6 +6,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
+use plasmavmc_client::agent::PoolUsage;
 use serde_json::{Value, json};
 
 use crate::holdings::scan_volumes;
@@ -14,42 +15,69 @@ use crate::volumes::{DISK_FILE, check_layers};
 
 const CEPH_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
 
+/// The state of the node's file-based storage.
+struct StorageScan {
+    /// The ids of the volumes that have all their layers.
+    intact_volumes: Vec<String>,
+    shared_mounted: bool,
+    /// Why the shared directory is not permanent storage.
+    shared_volatility: Option<String>,
+    pools: Vec<PoolUsage>,
+}
+
+fn scan_storage(node: &Node) -> StorageScan {
+    let roots = node.volumes.roots();
+    let mut intact_volumes = Vec::new();
+    for root in &roots {
+        for volume in scan_volumes(&root.class, &root.dir) {
+            if check_layers(&root.dir.join(&volume.volume_id).join(DISK_FILE)).is_ok() {
+                intact_volumes.push(volume.volume_id);
+            }
+        }
+    }
+    StorageScan {
+        intact_volumes,
+        shared_mounted: roots.iter().any(|root| root.class == "shared"),
+        shared_volatility: node.volumes.shared_volatility().map(|reason| reason.to_string()),
+        pools: node.volumes.pool_usage(),
+    }
+}
+
 pub(crate) async fn report(State(node): State<Arc<Node>>) -> Result<Json<Value>, StatusCode> {
     let scan_node = node.clone();
     // Scan on a blocking thread, because a shared directory may hang.
-    let scan = tokio::task::spawn_blocking(move || {
-        let roots = scan_node.volumes.roots();
-        let intact_volumes = roots.iter().flat_map(|(class, _, root)| {
-            let volumes = scan_volumes(class, root).into_iter();
-            volumes.filter(|volume| check_layers(&root.join(&volume.volume_id).join(DISK_FILE)).is_ok())
-        });
-        let volumes: Vec<String> = intact_volumes.map(|volume| volume.volume_id).collect();
-        let volatility = scan_node
-            .volumes
-            .shared_volatility()
-            .map(|reason| reason.to_string());
-        (
-            volumes,
-            roots.iter().any(|(class, ..)| class == "shared"),
-            volatility,
-            scan_node.volumes.pool_usage(),
-        )
-    });
+    let scan = tokio::task::spawn_blocking(move || scan_storage(&scan_node));
+
     let (findings, probes) = tokio::join!(node.network.host_findings(), node.network.probe_networks());
-    let findings = findings.into_iter();
-    let network =
-        findings.map(|finding| json!({ "check": finding.check, "cause": finding.cause, "fix": finding.remedy, "project": finding.project.unwrap_or_default() }));
-    let network: Vec<Value> = network.collect();
-    let (volumes, shared_mounted, shared_volatility, pools) =
-        scan.await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
-    let pools: Vec<_> = pools.iter().skip(1).map(|pool| json!({ "name": pool.name, "total_bytes": pool.total_bytes, "free_bytes": pool.free_bytes, "error": pool.error })).collect();
+    let mut network = Vec::new();
+    for finding in findings {
+        network.push(json!({
+            "check": finding.check,
+            "cause": finding.cause,
+            "fix": finding.remedy,
+            "project": finding.project.unwrap_or_default(),
+        }));
+    }
+
+    let storage = scan.await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
+    let mut pools = Vec::new();
+    // Only named pools are listed. The first entry is the data directory's pool.
+    for pool in storage.pools.iter().skip(1) {
+        pools.push(json!({
+            "name": pool.name,
+            "total_bytes": pool.total_bytes,
+            "free_bytes": pool.free_bytes,
+            "error": pool.error,
+        }));
+    }
+
     Ok(Json(json!({
         "pools": pools,
         "node": node.config.node,
-        "volumes": volumes,
+        "volumes": storage.intact_volumes,
         "rbd_volumes": rbd_volumes(&node).await,
-        "shared_mounted": shared_mounted,
-        "shared_volatility": shared_volatility,
+        "shared_mounted": storage.shared_mounted,
+        "shared_volatility": storage.shared_volatility,
         "blocked_merges": node.blocked_merges.causes(),
         "network": network,
         "network_probes": probes,

@@ -2,7 +2,7 @@
 //! assignments.
 //!
 //! This matters after a restore of Chainfire: the control plane then lacks the newer VMs and volumes, and has
-//! outdated epochs for the others.
+//! outdated epochs for the others. A VM or volume that it has no record of is an orphan.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -25,6 +25,7 @@ use crate::volumes::{DISK_FILE, read_owner_record};
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The first report reveals the orphans and the second confirms them. The third covers changes in between.
 const MAX_REPORTS: usize = 3;
+const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
 
 /// Sends reports until the control plane has recorded everything.
 ///
@@ -109,19 +110,23 @@ async fn collect_holdings(node: &Node, confirmed: &[String]) -> Result<Holdings,
     let roots = node.volumes.roots();
     // Scan on a blocking thread, because a shared directory may hang.
     let scan = tokio::task::spawn_blocking(move || {
-        let all_volumes = roots.iter().flat_map(|(class, pool, root)| {
-            let volumes = scan_volumes(class, root).into_iter().filter(|volume| {
-                !root
+        let mut volumes = Vec::new();
+        for root in roots {
+            for volume in scan_volumes(&root.class, &root.dir) {
+                // A copy that a move has not confirmed yet does not count as the volume.
+                let marker = root
+                    .dir
                     .join(&volume.volume_id)
-                    .join(crate::volumes::INCOMING_MARKER_FILE)
-                    .exists()
-            });
-            volumes.map(|volume| HeldVolume {
-                pool: pool.clone(),
-                ..volume
-            })
-        });
-        all_volumes.collect::<Vec<_>>()
+                    .join(crate::volumes::INCOMING_MARKER_FILE);
+                if !marker.exists() {
+                    volumes.push(HeldVolume {
+                        pool: root.pool.clone(),
+                        ..volume
+                    });
+                }
+            }
+        }
+        volumes
     });
     Ok(Holdings {
         vms,
@@ -170,7 +175,11 @@ pub(crate) fn scan_volumes(class: &str, root: &Path) -> Vec<HeldVolume> {
 fn virtual_size(file: &Path) -> Option<u64> {
     let mut header = [0; 32];
     File::open(file).ok()?.read_exact(&mut header).ok()?;
-    let size = header.last_chunk().filter(|_| header.starts_with(b"QFI\xfb"))?;
+    if !header.starts_with(QCOW2_MAGIC) {
+        return None;
+    }
+    // The size is in bytes 24 to 31.
+    let size = header.last_chunk()?;
     Some(u64::from_be_bytes(*size))
 }
 
@@ -201,7 +210,7 @@ mod tests {
         let roots = volumes.roots();
         let all_volumes: Vec<_> = roots
             .iter()
-            .flat_map(|(class, _, root)| scan_volumes(class, root))
+            .flat_map(|root| scan_volumes(&root.class, &root.dir))
             .collect();
         let expected = HeldVolume {
             volume_id: CREATED_VOLUME_ID.to_owned(),

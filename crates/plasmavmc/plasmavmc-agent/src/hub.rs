@@ -1,5 +1,6 @@
 //! The session with the control plane: a bidirectional gRPC stream that carries assignments to the agent and
-//! observations back. The agent connects to any replica's hub, and reconnects with back-off.
+//! observations back. The agent connects to the hub (the endpoint for agents) of any control-plane replica,
+//! and reconnects with backoff.
 
 mod requests;
 
@@ -10,6 +11,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use hearth_service::tasks::{Kind, chain};
 use hearth_service::tls::Identity;
+use hearth_types::Backoff;
 use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
 use plasmavmc_client::agent::{
     AgentMessage, Assignment, Hello, HubMessage, Inventory, VolumeWorkResult, agent_message, hub_message,
@@ -97,7 +99,7 @@ pub(crate) async fn keep_connected(
 ) {
     let tasks = node.tasks.clone();
     let volumes = Arc::new(VolumeReconciler::new(node.clone()));
-    let mut backoff = INITIAL_BACKOFF;
+    let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     for attempt in 0_usize.. {
         let hubs = &node.config.hubs;
         let Some(hub) = hubs.get(attempt % hubs.len().max(1)) else {
@@ -115,6 +117,7 @@ pub(crate) async fn keep_connected(
             result = session.run(identity.as_ref()) => result,
             () = tasks.stopping() => return,
         };
+
         current_hub.set(None);
         node.session
             .has_synced
@@ -128,13 +131,12 @@ pub(crate) async fn keep_connected(
             "not connected to the control plane; reconnecting"
         );
         if duration > STABLE_SESSION_DURATION {
-            backoff = INITIAL_BACKOFF;
+            backoff.reset();
         }
         tokio::select! {
-            () = tokio::time::sleep(backoff) => {}
+            () = tokio::time::sleep(backoff.next_delay()) => {}
             () = tasks.stopping() => return,
         }
-        backoff = (backoff * 2).min(MAX_BACKOFF);
     }
 }
 
@@ -157,6 +159,8 @@ impl Session<'_> {
         crate::holdings::report(self.node, channel.clone()).await?;
         let mut client = AgentHubClient::new(channel.clone());
         let (outbound, queue) = mpsc::channel(MAX_QUEUED_MESSAGES);
+
+        // Subscribe before the inventory is built, so that no later change is missed.
         let mut observation_changes = self.node.observations.subscribe();
         observation_changes.mark_unchanged();
         let mut host_network = self.node.network.host_status();
@@ -168,6 +172,7 @@ impl Session<'_> {
         let mut edge = futures::stream::iter(edge).flat_map(WatchStream::new);
         let mut sent_observations = BTreeMap::new();
         let mut sent_results = BTreeMap::new();
+
         self.send_hello_and_inventory(&outbound, &mut sent_observations)
             .await?;
         let mut inbound = timeout(HUB_TIMEOUT, client.session(ReceiverStream::new(queue)))
@@ -185,6 +190,8 @@ impl Session<'_> {
         self.current_hub.set(Some(channel));
         self.node.trash.request_sync();
         tracing::info!(hub = self.hub, "connected to the control plane");
+
+        // Handle the hub's messages and forward this node's changes until the stream ends.
         let mut status = tokio::time::interval_at(Instant::now() + STATUS_INTERVAL, STATUS_INTERVAL);
         loop {
             tokio::select! {
@@ -205,6 +212,30 @@ impl Session<'_> {
         }
     }
 
+    /// Returns the names of the protocol features that this agent supports on this host.
+    fn features(&self) -> Vec<String> {
+        let network = &self.node.network;
+        let mut features = FEATURES.to_vec();
+        if network.has_firewall() {
+            features.extend(ROUTED_FEATURES);
+        }
+        if network.edge().is_some() {
+            features.push(plasmavmc_client::edge::FEATURE);
+            features.push(plasmavmc_client::edge::NODE_ADDRESS_FEATURE);
+        }
+        if network.has_firewall() {
+            features.push(plasmavmc_client::nics::BRIDGED_FEATURE);
+        }
+        if network.has_ipv6() {
+            features.push("ipv6");
+        }
+        if network.can_isolate() {
+            features.push("isolated_guests");
+        }
+        features.extend(plasmavmc_hypervisor::kvm::firmware::host_features());
+        features.into_iter().map(str::to_owned).collect()
+    }
+
     /// Queues the `Hello` message, followed by the inventory of this node's VMs.
     async fn send_hello_and_inventory(
         &self,
@@ -219,32 +250,7 @@ impl Session<'_> {
             protocol_min: PROTOCOL_VERSION,
             protocol_max: PROTOCOL_VERSION,
             status: Some(self.node.status()),
-            features: FEATURES
-                .iter()
-                .copied()
-                .chain(
-                    ROUTED_FEATURES
-                        .into_iter()
-                        .filter(|_| self.node.network.has_firewall()),
-                )
-                .chain(self.node.network.edge().map(|_| plasmavmc_client::edge::FEATURE))
-                .chain(
-                    self.node
-                        .network
-                        .edge()
-                        .map(|_| plasmavmc_client::edge::NODE_ADDRESS_FEATURE),
-                )
-                .chain(
-                    self.node
-                        .network
-                        .has_firewall()
-                        .then_some(plasmavmc_client::nics::BRIDGED_FEATURE),
-                )
-                .chain(self.node.network.has_ipv6().then_some("ipv6"))
-                .chain(self.node.network.can_isolate().then_some("isolated_guests"))
-                .chain(plasmavmc_hypervisor::kvm::firmware::host_features())
-                .map(str::to_owned)
-                .collect(),
+            features: self.features(),
         };
         send(outbound, agent_message::Kind::Hello(hello)).await?;
         self.wait_for_first_observations().await;
@@ -325,9 +331,9 @@ impl Session<'_> {
                     .into_keys()
                     .filter(|id| !assigned.contains(id.as_str()))
                     .collect();
-                unassigned_ids
-                    .iter()
-                    .for_each(|id| self.node.handle_unassigned(id));
+                for id in &unassigned_ids {
+                    self.node.handle_unassigned(id);
+                }
                 self.assign(sync.assignments);
                 self.node
                     .session

@@ -147,6 +147,8 @@ impl ImageCache {
             touch(&target);
             return Ok(target);
         }
+
+        // Join the download in progress, or start one.
         let fetch = {
             let mut downloads = self.downloads.lock().unwrap_or_else(PoisonError::into_inner);
             downloads
@@ -169,6 +171,7 @@ impl ImageCache {
                 downloads.remove(&sha256);
             }
         }
+
         if result.is_ok() {
             let mut keep = in_use.clone();
             keep.insert(sha256);
@@ -190,12 +193,14 @@ impl ImageCache {
                 files.push((meta.modified()?, meta.len(), entry.path()));
             }
         }
-        let mut total: u64 = files.iter().map(|f| f.1).sum();
+        let mut total: u64 = files.iter().map(|(_, size, _)| size).sum();
         files.sort();
         let target_bytes = total.saturating_sub(bytes_to_free);
         for (used_at, size, path) in files {
             let is_idle = used_at.elapsed().is_ok_and(|idle| idle > MIN_IDLE);
-            if total <= self.limit_bytes && (total <= target_bytes || !is_idle) {
+            let is_over_limit = total > self.limit_bytes;
+            let is_needed_for_space = total > target_bytes && is_idle;
+            if !is_over_limit && !is_needed_for_space {
                 break;
             }
             let is_in_use = path
@@ -335,7 +340,7 @@ mod tests {
     use super::*;
     use std::sync::atomic::{AtomicU32, Ordering};
 
-    /// Serves `data` in chunks of 10 bytes. The first `breaks` streams fail after two chunks.
+    /// Serves `data` in chunks of 10 bytes. The first `failing_streams` streams fail after two chunks.
     #[derive(Debug)]
     struct FakeSource {
         data: Vec<u8>,

@@ -262,6 +262,7 @@ mod tests {
         let (journal, entries) = Journal::open(dir.path()).unwrap();
         assert_eq!(entries, [(id, entry)]);
         assert_eq!(journal.action("a"), Some(record));
+
         for n in 0..MAX_ACTIONS {
             let actions = &mut *journal.actions.lock().unwrap();
             actions.push_back(ActionRecord {

@@ -12,8 +12,9 @@
 //!        └───────────── Observations <──observed─────────┘
 //! ```
 //!
-//! Layers, each importing only from those after it: `hub`, `control` (inputs); `supervisor`, `volume_reconciler`; `vm`;
-//! `storage`, `copy`, `disks`; `node` (shared resources); `vm_table`, `net`, `images`, `volumes`, `journal`.
+//! Layers, each importing only from those after it: `hub`, `control` (inputs); `supervisor`,
+//! `volume_reconciler`; `vm`; `storage`, `copy`, `disks`; `node` (shared resources); `vm_table`, `net`,
+//! `images`, `volumes`, `journal`.
 //!
 //! Invariants:
 //! * An assignment is synced to the journal before it is acted on or acknowledged. An assignment whose epoch
@@ -166,6 +167,8 @@ pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
                 node: node_name,
             });
         }
+
+        // Take exclusive use of the data directory.
         let data_dir = config.service.data_dir.clone();
         let data_dir_error = |source| AgentError::DataDir {
             path: data_dir.clone(),
@@ -178,6 +181,8 @@ pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
 
         let lock_watcher = lifecycle::watch_lock(data_dir.join(LOCK_FILE), tasks.clone());
         tasks.spawn("data directory", Kind::Critical, lock_watcher);
+
+        // Open the node's resources, and start the tasks of the journaled VMs.
         let current_hub = CurrentHub::new(&config.agent.hubs, &identity);
         let (node, health) = open_node(&config, &data_dir, &identity, &current_hub, &tasks).await?;
         let incarnation = node.incarnation.clone();
@@ -197,6 +202,8 @@ pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
                 Ok(serve(listener, router, options, group).await?)
             });
         }
+
+        // Hold the node's lease, which shows the cluster that the node is alive.
         let chainfire = chainfire_client::Client::connect(&config.chainfire_client, Some(identity.clone()))?;
         let edge = node.network.edge().cloned();
         let session = session::hold(
@@ -215,6 +222,8 @@ pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
             }
             Ok(())
         });
+
+        // Start the periodic probes and the local services.
         let ceph_node = node.clone();
         tasks.spawn("ceph probe", Kind::Background, async move {
             if let Some(ceph) = &ceph_node.volumes.ceph {
@@ -239,6 +248,8 @@ pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
             usage_recorder.await;
             Ok(())
         });
+
+        // Connect to the control plane.
         let stream = hub::keep_connected(node, Some(identity), current_hub, incarnation);
         tasks.spawn("hub stream", Kind::Critical, async move {
             stream.await;
@@ -301,6 +312,7 @@ async fn open_node(
             "hypervisor available"
         );
     }
+
     let images = ImageCache::open(
         &data_dir.join("images"),
         agent.image_cache_mib,
@@ -314,6 +326,7 @@ async fn open_node(
     tracing::info!(mode = network.mode(), "guest network ready");
     let (journal, entries) =
         Journal::open(&data_dir.join("journal")).map_err(start_error("open the journal"))?;
+
     let parts = NodeComponents {
         config: agent,
         data_dir: data_dir.to_owned(),

@@ -53,7 +53,8 @@ pub(crate) async fn announce(
 pub(crate) async fn watch_lock(path: PathBuf, tasks: Tasks) -> Result<(), TaskError> {
     let file_id = || path.metadata().map(|file| (file.dev(), file.ino()));
     let locked_id = file_id()?;
-    while !file_id().is_ok_and(|current_id| current_id != locked_id) {
+    let is_replaced = || file_id().is_ok_and(|current_id| current_id != locked_id);
+    while !is_replaced() {
         tokio::select! {
             () = next_tick(LOCK_CHECK_INTERVAL) => {}
             () = tasks.stopping() => return Ok(()),

@@ -12,7 +12,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::gauge::Gauge;
 
-use crate::node::Node;
+use crate::node::{DEFAULT_HYPERVISOR, Node};
 
 /// Collects the metrics of the node and its guests.
 #[derive(Debug)]
@@ -23,74 +23,97 @@ impl Collector for NodeCollector {
         let Some(node) = self.0.upgrade() else {
             return Ok(());
         };
-        let mut states: BTreeMap<&str, i64> = BTreeMap::new();
-        for observed in node.observations.all().values() {
-            *states
-                .entry(observed.state().as_str_name().trim_start_matches("VM_STATE_"))
-                .or_default() += 1;
-        }
-        for state in [VmState::Running, VmState::Stopped, VmState::Failed] {
-            states
-                .entry(state.as_str_name().trim_start_matches("VM_STATE_"))
-                .or_default();
-        }
-        let family = Family::<Vec<(String, String)>, Gauge>::default();
-        for (state, count) in states {
-            family
-                .get_or_create(&vec![("state".to_owned(), state.to_ascii_lowercase())])
-                .set(count);
-        }
-        let metric = encoder.encode_descriptor(
-            "hearth_agent_vms",
-            "VMs on this node by observed state",
-            None,
-            family.metric_type(),
-        )?;
-        family.encode(metric)?;
-        let memory = ConstGauge::new(node.status().memory_bytes.cast_signed());
-        let metric = encoder.encode_descriptor(
-            "hearth_agent_memory_bytes",
-            "Memory available to guests",
-            None,
-            memory.metric_type(),
-        )?;
-        memory.encode(metric)?;
-        let features = Family::<Vec<(String, String)>, Gauge>::default();
-        let host = node.registry.get("").ok().and_then(|qemu| qemu.host_info());
-        for feature in host.iter().flat_map(|host| &host.features) {
-            let labels = vec![("feature".to_owned(), feature.name.to_owned())];
-            features
-                .get_or_create(&labels)
-                .set(feature.missing.is_none().into());
-        }
-        let help = "Whether new guests get a host feature, such as KVM or confinement";
-        features.encode(encoder.encode_descriptor(
-            "hearth_agent_host_feature",
-            help,
-            None,
-            features.metric_type(),
-        )?)?;
-        let dropped = Family::<Vec<(String, String)>, Counter>::default();
-        for vm in node.vms.ids() {
-            for (reason, packets) in node.dropped_packets(&vm) {
-                let labels = vec![
-                    ("vm".to_owned(), vm.to_string()),
-                    ("reason".to_owned(), reason.to_owned()),
-                ];
-                dropped.get_or_create(&labels).inc_by(packets);
-            }
-        }
-        let metric = encoder.encode_descriptor(
-            "hearth_agent_dropped_packets",
-            "Guest packets dropped by firewall rules",
-            None,
-            dropped.metric_type(),
-        )?;
-        dropped.encode(metric)?;
+        encode_vm_states(&node, &mut encoder)?;
+        encode_memory(&node, &mut encoder)?;
+        encode_host_features(&node, &mut encoder)?;
+        encode_dropped_packets(&node, &mut encoder)?;
+
         let mut usage = plasmavmc_client::metrics::Exposition::default();
         usage.add(node.config.node.as_str(), crate::usage::counters(&node, &[]));
         usage.encode(encoder)
     }
+}
+
+fn encode_vm_states(node: &Node, encoder: &mut DescriptorEncoder<'_>) -> std::fmt::Result {
+    let mut states: BTreeMap<&str, i64> = BTreeMap::new();
+    for observed in node.observations.all().values() {
+        *states
+            .entry(observed.state().as_str_name().trim_start_matches("VM_STATE_"))
+            .or_default() += 1;
+    }
+
+    // Export these states even if no VM is in them.
+    for state in [VmState::Running, VmState::Stopped, VmState::Failed] {
+        states
+            .entry(state.as_str_name().trim_start_matches("VM_STATE_"))
+            .or_default();
+    }
+    let family = Family::<Vec<(String, String)>, Gauge>::default();
+    for (state, count) in states {
+        family
+            .get_or_create(&vec![("state".to_owned(), state.to_ascii_lowercase())])
+            .set(count);
+    }
+    let metric = encoder.encode_descriptor(
+        "hearth_agent_vms",
+        "VMs on this node by observed state",
+        None,
+        family.metric_type(),
+    )?;
+    family.encode(metric)
+}
+
+fn encode_memory(node: &Node, encoder: &mut DescriptorEncoder<'_>) -> std::fmt::Result {
+    let memory = ConstGauge::new(node.status().memory_bytes.cast_signed());
+    let metric = encoder.encode_descriptor(
+        "hearth_agent_memory_bytes",
+        "Memory available to guests",
+        None,
+        memory.metric_type(),
+    )?;
+    memory.encode(metric)
+}
+
+fn encode_host_features(node: &Node, encoder: &mut DescriptorEncoder<'_>) -> std::fmt::Result {
+    let features = Family::<Vec<(String, String)>, Gauge>::default();
+    let host = node
+        .registry
+        .get(DEFAULT_HYPERVISOR)
+        .ok()
+        .and_then(|qemu| qemu.host_info());
+    for feature in host.iter().flat_map(|host| &host.features) {
+        let labels = vec![("feature".to_owned(), feature.name.to_owned())];
+        features
+            .get_or_create(&labels)
+            .set(feature.missing.is_none().into());
+    }
+    let help = "Whether new guests get a host feature, such as KVM or confinement";
+    features.encode(encoder.encode_descriptor(
+        "hearth_agent_host_feature",
+        help,
+        None,
+        features.metric_type(),
+    )?)
+}
+
+fn encode_dropped_packets(node: &Node, encoder: &mut DescriptorEncoder<'_>) -> std::fmt::Result {
+    let dropped = Family::<Vec<(String, String)>, Counter>::default();
+    for vm in node.vms.ids() {
+        for (reason, packets) in node.dropped_packets(&vm) {
+            let labels = vec![
+                ("vm".to_owned(), vm.to_string()),
+                ("reason".to_owned(), reason.to_owned()),
+            ];
+            dropped.get_or_create(&labels).inc_by(packets);
+        }
+    }
+    let metric = encoder.encode_descriptor(
+        "hearth_agent_dropped_packets",
+        "Guest packets dropped by firewall rules",
+        None,
+        dropped.metric_type(),
+    )?;
+    dropped.encode(metric)
 }
 
 /// Registers the agent's metrics.

@@ -22,6 +22,9 @@ use crate::start_order::StartQueue;
 use crate::vm_table::VmTable;
 use crate::volumes::Volumes;
 
+/// The name that selects the default hypervisor, QEMU, in the registry.
+pub(crate) const DEFAULT_HYPERVISOR: &str = "";
+
 /// Shared by the VM tasks, the control-plane session and the local control socket.
 #[derive(Debug)]
 pub(crate) struct Node {
@@ -182,7 +185,11 @@ impl Node {
         } else {
             Vec::new()
         };
-        let accelerator = self.registry.get("").ok().map(|h| h.accelerator());
+        let accelerator = self
+            .registry
+            .get(DEFAULT_HYPERVISOR)
+            .ok()
+            .map(|h| h.accelerator());
         NodeStatus {
             vcpus,
             memory_bytes: memory_mib << 20,
@@ -197,9 +204,10 @@ impl Node {
             images: self.images.cached_digests(),
             host: self
                 .registry
-                .get("")
+                .get(DEFAULT_HYPERVISOR)
                 .ok()
                 .and_then(|qemu| crate::host::info(&**qemu)),
+            // The first entry is the data directory's pool, whose size is `disk_bytes`.
             pools: self
                 .volumes
                 .pool_usage()

@@ -1,4 +1,5 @@
-//! Shuts the guests down while the agent is not running. It starts no guest, and changes neither the network nor the journal.
+//! Shuts the guests down while the agent is not running. It starts no guest, and changes neither the network
+//! nor the journal.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -50,9 +51,13 @@ pub async fn stop_guests(config: Config, limits: ShutdownLimits) -> Result<StopR
     let incarnation = uuid::Uuid::now_v7().to_string();
     // The cluster needs to know about the shutdown only if HA guests are running. Without an identity, it is
     // not contacted.
-    let identity = Identity::load(&config.tls).ok().filter(|_| {
-        plasmavmc_hypervisor::movable_machines(&host.data_dir).is_ok_and(|guests| !guests.is_empty())
-    });
+    let has_ha_guests =
+        plasmavmc_hypervisor::movable_machines(&host.data_dir).is_ok_and(|guests| !guests.is_empty());
+    let identity = if has_ha_guests {
+        Identity::load(&config.tls).ok()
+    } else {
+        None
+    };
     let request = Shutdown {
         incarnation: incarnation.clone(),
         whole_node: true,
@@ -132,9 +137,11 @@ async fn stop_guest(
         }
         machine.press_power_button().await?;
         let press_at = deadline.min(Instant::now() + POWER_BUTTON_INTERVAL);
-        while timeout_at(press_at, machine.changed()).await.is_ok()
-            && matches!(machine.status().await?, RunState::Running)
-        {}
+        while timeout_at(press_at, machine.changed()).await.is_ok() {
+            if machine.status().await? != RunState::Running {
+                break;
+            }
+        }
     }
     Ok(match machine.end().await? {
         ExitReason::PoweredOff => StopOutcome::PoweredOff,

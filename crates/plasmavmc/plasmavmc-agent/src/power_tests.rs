@@ -25,7 +25,8 @@ async fn pause_survives_agent_restarts_until_resumed() {
     let paused = fixture.wait_for_state_with(VmState::Running, |o| o.paused).await;
     fixture.restart().await;
     let still_paused = fixture.wait_for_state_with(VmState::Running, |o| o.paused).await;
-    assert_eq!((still_paused.pid, still_paused.reason.as_str()), (paused.pid, ""));
+    assert_eq!(still_paused.pid, paused.pid);
+    assert_eq!(still_paused.reason.as_str(), "");
     // The guest is resumed by an agent process other than the one that paused it.
     fixture.stop_agent().await;
     fixture.restart().await;
@@ -33,7 +34,8 @@ async fn pause_survives_agent_restarts_until_resumed() {
     let resumed = fixture
         .wait_for_state_with(VmState::Running, |o| !o.paused && o.observed_generation == 2)
         .await;
-    assert_eq!((resumed.pid, fixture.host.starts()), (paused.pid, 1));
+    assert_eq!(resumed.pid, paused.pid);
+    assert_eq!(fixture.host.starts(), 1);
     // A graceful stop resumes a paused guest, which could not react to the power button otherwise.
     fixture.assign(pause_reset_assignment(3, true, 0)).unwrap();
     fixture.wait_for_state_with(VmState::Running, |o| o.paused).await;
@@ -58,10 +60,8 @@ async fn externally_paused_guest_is_not_resumed() {
     let frozen = fixture
         .wait_for_state_with(VmState::Running, |o| !o.reason.is_empty())
         .await;
-    assert_eq!(
-        (frozen.paused, frozen.reason.as_str()),
-        (false, "the guest is paused: paused")
-    );
+    assert!(!frozen.paused);
+    assert_eq!(frozen.reason.as_str(), "the guest is paused: paused");
     fixture.restart().await;
     fixture
         .wait_for_state_with(VmState::Running, |o| o.reason == frozen.reason)
@@ -87,6 +87,7 @@ async fn reset_happens_exactly_once_despite_agent_crash() {
     };
     fixture.assign(pause_reset_assignment(1, false, 0)).unwrap();
     let first = fixture.wait_for_state(VmState::Running).await;
+
     // Each crash point: the journaled progress, whether the guest was paused, and whether it had already been
     // reset.
     let crash_points = [
@@ -115,7 +116,8 @@ async fn reset_happens_exactly_once_despite_agent_crash() {
         let observed = fixture
             .wait_for_state_with(VmState::Running, |o| o.resets == number && o.reason.is_empty())
             .await;
-        assert_eq!((observed.pid, observed.paused), (first.pid, false));
+        assert_eq!(observed.pid, first.pid);
+        assert!(!observed.paused);
         assert_eq!(
             u64::from(fixture.host.resets(&id())),
             number,
@@ -135,6 +137,7 @@ async fn reset_happens_exactly_once_despite_agent_crash() {
             "repeated assignment {number}"
         );
     }
+
     // A paused guest is reset and stays paused.
     fixture.assign(pause_reset_assignment(9, true, 5)).unwrap();
     fixture
@@ -147,7 +150,8 @@ async fn reset_happens_exactly_once_despite_agent_crash() {
     );
     fixture.assign(pause_reset_assignment(10, false, 5)).unwrap();
     fixture.wait_for_state_with(VmState::Running, |o| !o.paused).await;
-    assert_eq!((fixture.host.resets(&id()), fixture.host.starts()), (5, 1));
+    assert_eq!(fixture.host.resets(&id()), 5);
+    assert_eq!(fixture.host.starts(), 1);
     fixture.stop_agent().await;
 }
 
@@ -200,11 +204,8 @@ async fn pause_and_reset_do_not_start_a_guest_that_powered_itself_off() {
     let stopped = fixture
         .wait_for_state_with(VmState::Stopped, |o| o.observed_generation == 2)
         .await;
-    assert_eq!(
-        (stopped.resets, stopped.paused),
-        (1, false),
-        "resetting a stopped guest has no effect"
-    );
+    assert_eq!(stopped.resets, 1, "resetting a stopped guest has no effect");
+    assert!(!stopped.paused, "resetting a stopped guest has no effect");
     assert_eq!(fixture.host.starts(), 1);
     let start = Assignment {
         power_generation: 3,
@@ -214,6 +215,7 @@ async fn pause_and_reset_do_not_start_a_guest_that_powered_itself_off() {
     fixture
         .wait_for_state_with(VmState::Running, |o| o.observed_generation == 3)
         .await;
-    assert_eq!((fixture.host.starts(), fixture.host.resets(&id())), (2, 0));
+    assert_eq!(fixture.host.starts(), 2);
+    assert_eq!(fixture.host.resets(&id()), 0);
     fixture.stop_agent().await;
 }

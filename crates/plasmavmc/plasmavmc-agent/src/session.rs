@@ -1,5 +1,5 @@
 //! The node's lease in Chainfire. It shows that the node is alive, independently of the agent's connection to
-//! the control plane.
+//! the control plane. [`Edge`], which serves the external addresses, announces them only under the lease.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -112,7 +112,9 @@ async fn hold_until_lost(
     let first = encode(*published.borrow_and_update());
     client.put_with_lease(key, first, lease.id()).await?;
     tracing::info!(key, lease = lease.id(), "node lease acquired");
-    edge.inspect(|edge| edge.set_lease(true));
+    if let Some(edge) = edge {
+        edge.set_lease(true);
+    }
     state.has_lease.store(true, Ordering::Relaxed);
     let publish = async {
         while published.changed().await.is_ok() {
@@ -129,6 +131,8 @@ async fn hold_until_lost(
         () = publish => {}
     }
     state.has_lease.store(false, Ordering::Relaxed);
-    edge.inspect(|edge| edge.set_lease(false));
+    if let Some(edge) = edge {
+        edge.set_lease(false);
+    }
     Ok(())
 }

@@ -46,18 +46,12 @@ pub(crate) async fn stop_in_order<F: Future<Output = Option<StopOutcome>>>(
         // Slow guests must not use up the time of those that stop after them, which are often the databases.
         let wait_until = deadline - timeout.min(limits.total / 2);
         let mut others = remaining.subscribe();
-        drop(
-            timeout_at(
-                wait_until,
-                others.wait_for(|others| !others.values().any(|other| position.is_before(other))),
-            )
-            .await,
-        );
-        let outcome = stop(
-            id.clone(),
-            timeout.min(deadline.saturating_duration_since(Instant::now())),
-        )
-        .await;
+        let later_vms_stopped =
+            others.wait_for(|others| !others.values().any(|other| position.is_before(other)));
+        drop(timeout_at(wait_until, later_vms_stopped).await);
+
+        let grace = timeout.min(deadline.saturating_duration_since(Instant::now()));
+        let outcome = stop(id.clone(), grace).await;
         remaining.send_modify(|remaining| drop(remaining.remove(&id)));
         (id, outcome)
     });

@@ -18,17 +18,20 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// How long to wait for the peer to accept a chunk or to close the stream.
 const PEER_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Sends chunks to the hub. The second field is the console id.
-struct ChunkSender<'a>(mpsc::Sender<ConsoleChunk>, &'a str);
+/// Sends chunks to the hub.
+struct ChunkSender<'a> {
+    queue: mpsc::Sender<ConsoleChunk>,
+    console_id: &'a str,
+}
 
 impl ChunkSender<'_> {
     async fn send(&self, data: Vec<u8>, error: String) -> Result<(), String> {
         let chunk = ConsoleChunk {
-            console_id: self.1.to_owned(),
+            console_id: self.console_id.to_owned(),
             data,
             error,
         };
-        self.0
+        self.queue
             .send_timeout(chunk, PEER_TIMEOUT)
             .await
             .map_err(|_| "the client is not reading".to_owned())
@@ -54,7 +57,10 @@ pub(crate) async fn serve(
     open: &OpenConsole,
     tunnel: &Tunnel,
 ) -> Result<(), String> {
-    let outbound = ChunkSender(outbound, &open.console_id);
+    let outbound = ChunkSender {
+        queue: outbound,
+        console_id: &open.console_id,
+    };
     let outcome = match tunnel {
         Tunnel::Screen(_) => serve_vnc(node, &open.vm_id, &outbound, &mut inbound).await,
         Tunnel::Backup(request) => serve_backup(node, open, request, &outbound, &mut inbound).await,

@@ -92,6 +92,15 @@ struct GracefulShutdown {
     press_at: Instant,
 }
 
+/// Keeps a guest stopped because its node is shutting down.
+#[derive(Debug, Default)]
+struct ShutdownHold {
+    /// How long the guest may take to shut down before it is killed.
+    grace: Duration,
+    /// The requesters who wait for the guest to stop.
+    waiters: Vec<oneshot::Sender<StopOutcome>>,
+}
+
 /// The task that owns one VM and reconciles it with its assignment.
 #[derive(Debug)]
 pub(crate) struct VmTask {
@@ -127,9 +136,8 @@ pub(crate) struct VmTask {
     /// Whether the agent has pressed the power button since the guest started, in which case a power-off is
     /// expected.
     power_button_pressed: bool,
-    /// Set while the node is shutting down: the guest's grace period, and the requesters who wait for it to
-    /// stop.
-    shutdown_hold: Option<(Duration, Vec<oneshot::Sender<StopOutcome>>)>,
+    /// Set while the node is shutting down.
+    shutdown_hold: Option<ShutdownHold>,
     /// The epoch and error of the last failed migration.
     failed_migration: Option<(u64, String)>,
     stop_outcome: StopOutcome,
@@ -147,7 +155,7 @@ impl VmTask {
             desired,
             commands,
             console,
-            shutting_down: going_down,
+            shutting_down,
         } = mailbox;
         Self {
             node,
@@ -172,7 +180,7 @@ impl VmTask {
             is_adopted: false,
             stopping: None,
             power_button_pressed: false,
-            shutdown_hold: going_down.then(|| (Duration::ZERO, Vec::new())),
+            shutdown_hold: shutting_down.then(ShutdownHold::default),
             failed_migration: None,
             stop_outcome: StopOutcome::WasOff,
             meter: None,
@@ -191,6 +199,11 @@ impl VmTask {
         self.machine
             .as_ref()
             .is_some_and(|machine| machine.info().generation < assignment.boot_generation)
+    }
+
+    /// Whether the guest stopped by itself and has not been asked to start since.
+    fn is_left_off(&self, assignment: &Assignment) -> bool {
+        self.guest_off == Some((assignment.epoch, power_generation(assignment)))
     }
 
     /// Keeps the guest off until it is started again explicitly.

@@ -156,28 +156,31 @@ impl VmTable {
             };
             observations.put(&id, gone_report);
         }
-        if let Some(highest) = existing
-            .as_ref()
-            .map(|e| e.highest_epoch)
-            .filter(|h| *h > assignment.epoch)
+        if let Some(entry) = &existing
+            && entry.highest_epoch > assignment.epoch
         {
             return Err(AssignError::Epoch {
                 offered: assignment.epoch,
-                highest,
+                highest: entry.highest_epoch,
             });
         }
         if already_removed {
             return Err(AssignError::Removed);
         }
-        if existing.is_none() && state.entries.values().filter(|e| !e.gone).count() >= MAX_VMS {
+        if existing.is_none() && state.entries.values().filter(|entry| !entry.gone).count() >= MAX_VMS {
             return Err(AssignError::Full);
         }
+
+        // Journal the assignment before the VM's task can see it.
         let entry = Entry {
             highest_epoch: assignment.epoch,
             assignment: Some(assignment.clone()),
-            guest_off: existing.as_ref().and_then(|e| e.guest_off),
+            guest_off: existing.as_ref().and_then(|entry| entry.guest_off),
             gone: false,
-            progress: existing.as_ref().map(|e| e.progress.clone()).unwrap_or_default(),
+            progress: existing
+                .as_ref()
+                .map(|entry| entry.progress.clone())
+                .unwrap_or_default(),
         };
         if existing.as_ref() != Some(&entry) {
             match self.journal.put(&id, &entry) {
@@ -189,6 +192,7 @@ impl VmTable {
         }
         state.entries.insert(id.clone(), entry.clone());
         state.assigned_ms.insert(id.clone(), fencing::boot_ms());
+
         let Some(handle) = state.handles.get(&id) else {
             return Ok(Some(state.open_mailbox(id, assignment, entry)));
         };
@@ -233,11 +237,14 @@ impl VmTable {
     pub(crate) fn commands_for_volume(&self, volume_id: &str) -> Option<mpsc::Sender<Command>> {
         let state = self.lock();
         let has_volume = |entry: &Entry| {
-            let spec = entry.assignment.as_ref().and_then(|a| a.spec.as_ref());
+            let spec = entry
+                .assignment
+                .as_ref()
+                .and_then(|assignment| assignment.spec.as_ref());
             let mut volumes = spec
                 .into_iter()
                 .flat_map(|s| s.volumes.iter().chain(&s.boot_volume));
-            volumes.any(|v| v.volume_id == volume_id)
+            volumes.any(|volume| volume.volume_id == volume_id)
         };
         let (id, _) = state
             .entries
@@ -259,8 +266,8 @@ impl VmTable {
     /// The last assignment of every VM that has not been removed.
     pub(crate) fn assignments(&self) -> Vec<Assignment> {
         let state = self.lock();
-        let entries = state.entries.values().filter(|e| !e.gone);
-        entries.filter_map(|e| e.assignment.clone()).collect()
+        let entries = state.entries.values().filter(|entry| !entry.gone);
+        entries.filter_map(|entry| entry.assignment.clone()).collect()
     }
 
     /// The display name of a VM; empty if unknown.
@@ -272,8 +279,8 @@ impl VmTable {
         let spec = state
             .entries
             .get(&id)
-            .and_then(|e| e.assignment.as_ref()?.spec.as_ref());
-        spec.map_or_else(String::new, |s| s.name.clone())
+            .and_then(|entry| entry.assignment.as_ref()?.spec.as_ref());
+        spec.map_or_else(String::new, |spec| spec.name.clone())
     }
 
     /// Unregisters the task of a removed VM. Returns `false` if the VM was assigned again meanwhile.
@@ -322,18 +329,18 @@ impl VmTable {
         let assignments = state
             .entries
             .values()
-            .filter(|e| !e.gone)
-            .filter_map(|e| e.assignment.as_ref());
+            .filter(|entry| !entry.gone)
+            .filter_map(|entry| entry.assignment.as_ref());
         let images = assignments
             .flat_map(|a| &a.spec)
             .flat_map(|spec| spec.image.iter().chain(&spec.rescue).chain(spec.cdroms.values()));
-        images.map(|i| i.sha256.to_ascii_lowercase()).collect()
+        images.map(|image| image.sha256.to_ascii_lowercase()).collect()
     }
 
     /// Attaches a viewer to a VM's serial console.
     pub(crate) fn console(&self, vm_id: &str) -> Result<Viewer, NoConsole> {
         let id = MachineId::try_from(vm_id.to_owned()).map_err(|_| NoConsole)?;
-        let console = self.lock().handles.get(&id).map(|h| h.console.clone());
+        let console = self.lock().handles.get(&id).map(|handle| handle.console.clone());
         console.ok_or(NoConsole)?.attach()
     }
 
@@ -378,7 +385,7 @@ impl VmTable {
         command: impl FnOnce(oneshot::Sender<Result<T, String>>) -> Command,
     ) -> Result<T, String> {
         let id = MachineId::try_from(vm_id.to_owned()).map_err(|e| e.to_string())?;
-        let commands = self.lock().handles.get(&id).map(|h| h.commands.clone());
+        let commands = self.lock().handles.get(&id).map(|handle| handle.commands.clone());
         let commands = commands.ok_or("this VM is not on this node")?;
         let (done, reply) = oneshot::channel();
         let request = async {

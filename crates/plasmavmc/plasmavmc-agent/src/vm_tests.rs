@@ -261,6 +261,7 @@ async fn lower_epochs_are_rejected_even_after_restart_and_deletion() {
     assert_eq!(fixture.node.vms.ids(), []);
     fixture.restart().await;
     assert_rejects_stale(&fixture.node);
+
     // A control plane that was restored from a backup assigns the VM again, in the epoch in which it was
     // removed.
     let result = fixture.assign(vm_assignment(Power::On));
@@ -302,10 +303,8 @@ async fn a_higher_epoch_stops_the_old_guest_before_starting_a_new_one() {
     let new = fixture
         .wait_for_state_with(VmState::Running, |o| o.epoch == 6 && o.pid != old.pid)
         .await;
-    assert_eq!(
-        (fixture.host.starts(), fixture.host.running(&id()).unwrap().epoch),
-        (2, 6)
-    );
+    assert_eq!(fixture.host.starts(), 2);
+    assert_eq!(fixture.host.running(&id()).unwrap().epoch, 6);
     assert!(new.pid != 0);
     fixture.stop_agent().await;
 }
@@ -380,6 +379,7 @@ async fn a_stop_can_be_cancelled_and_an_unresponsive_guest_is_killed_at_the_dead
         .wait_for_state_with(VmState::Running, |o| o.observed_generation == 3)
         .await;
     assert_eq!(still_running.pid, running.pid);
+
     // The guest reacts late to the power button. The agent caused this shutdown, so it starts the guest
     // again.
     fixture.host.power_off(&id());

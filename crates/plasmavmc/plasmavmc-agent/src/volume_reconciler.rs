@@ -1,13 +1,15 @@
-//! Creates, grows and deletes detached volumes. Each volume has one level-triggered task: a newer request replaces an
-//! older one, and failures are retried until the control plane withdraws the request.
+//! Creates, grows and deletes detached volumes. Each volume has one level-triggered task: a newer request
+//! replaces an older one, and failures are retried until the control plane withdraws the request.
 //!
-//! Nothing is journaled. The control plane repeats all requests on a new session, and every step is idempotent.
+//! Nothing is journaled. The control plane repeats all requests on a new session, and every step is
+//! idempotent.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use hearth_service::tasks::{Kind, chain};
+use hearth_types::Backoff;
 use plasmavmc_client::agent::{Volume, VolumeTask, VolumeWork, VolumeWorkResult};
 use tokio::sync::{Semaphore, watch};
 
@@ -19,7 +21,7 @@ use crate::{ceph, disks};
 const MAX_TASKS: usize = 4096;
 /// Maximum number of volume tasks that run at once, counted separately for Ceph and for other storage.
 const MAX_CONCURRENT: usize = 4;
-const MAX_BACK_OFF: Duration = Duration::from_secs(30);
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The volume tasks of this node and their results.
 #[derive(Debug)]
@@ -104,7 +106,7 @@ fn id_of(task: &VolumeTask) -> Option<&str> {
 /// Reconciles one volume until its request is withdrawn or the agent stops.
 async fn reconcile(reconciler: &VolumeReconciler, mut desired: watch::Receiver<VolumeTask>) {
     let node = &reconciler.node;
-    let mut failures = 0_u32;
+    let mut backoff = RETRY_BACKOFF;
     loop {
         let task = desired.borrow_and_update().clone();
         let run_attempt = async {
@@ -128,36 +130,27 @@ async fn reconcile(reconciler: &VolumeReconciler, mut desired: watch::Receiver<V
             }
             () = node.tasks.stopping() => return,
         };
-        let failed = result.as_ref().is_ok_and(|result| !result.trouble.is_empty());
-        if let Ok(result) = result {
+        let failed = result.as_ref().is_some_and(|result| !result.trouble.is_empty());
+        if let Some(result) = result {
             reconciler.store_result(result);
         }
-        failures = if failed { failures + 1 } else { 0 };
-        let back_off = Duration::from_secs(1 << failures.saturating_sub(1).min(5)).min(MAX_BACK_OFF);
-        let retry_delay = async {
-            if failed {
-                tokio::time::sleep(back_off).await;
-            } else {
-                std::future::pending::<()>().await;
-            }
-        };
         tokio::select! {
-            () = retry_delay => {}
+            () = tokio::time::sleep(backoff.next_delay()), if failed => {}
             changed = desired.changed() => {
                 if changed.is_err() {
                     return;
                 }
-                failures = 0;
+                backoff.reset();
             }
             () = node.tasks.stopping() => return,
         }
     }
 }
 
-/// Executes the request once. A failure is reported inside the result. Returns `Err` only if the request
+/// Executes the request once. A failure is reported inside the result. Returns `None` only if the request
 /// names no volume.
-async fn attempt(node: &Node, task: &VolumeTask) -> Result<VolumeWorkResult, ()> {
-    let volume = task.volume.as_ref().ok_or(())?;
+async fn attempt(node: &Node, task: &VolumeTask) -> Option<VolumeWorkResult> {
+    let volume = task.volume.as_ref()?;
     let mut result = VolumeWorkResult {
         volume_id: volume.volume_id.clone(),
         epoch: volume.epoch,
@@ -194,5 +187,5 @@ async fn attempt(node: &Node, task: &VolumeTask) -> Result<VolumeWorkResult, ()>
             );
         }
     }
-    Ok(result)
+    Some(result)
 }

@@ -53,20 +53,23 @@ async fn wait_for_report(
         .await
 }
 
-fn qemu_img_missing() -> bool {
-    let missing = std::process::Command::new("qemu-img")
+/// Returns `None` if a program that the tests need is not installed.
+async fn start_fixture() -> Option<AgentFixture> {
+    let fixture = AgentFixture::new().await?;
+    if std::process::Command::new("qemu-img")
         .arg("--version")
         .output()
-        .is_err();
-    if missing {
+        .is_err()
+    {
         println!("SKIPPED: qemu-img is not installed");
+        return None;
     }
-    missing
+    Some(fixture)
 }
 
 #[tokio::test]
 async fn a_volume_is_attached_grown_and_detached_while_the_guest_runs() {
-    let Some(mut fixture) = AgentFixture::new().await.filter(|_| !qemu_img_missing()) else {
+    let Some(mut fixture) = start_fixture().await else {
         return;
     };
     fixture
@@ -80,7 +83,8 @@ async fn a_volume_is_attached_grown_and_detached_while_the_guest_runs() {
         report.volumes.iter().any(|v| v.plugged && v.size_bytes == MIB)
     })
     .await;
-    assert_eq!((report.volumes.len(), report.volumes[0].epoch), (1, 2));
+    assert_eq!(report.volumes.len(), 1);
+    assert_eq!(report.volumes[0].epoch, 2);
     fixture
         .assign(assignment_with_volumes(3, Power::On, vec![volume(2, 3)]))
         .unwrap();
@@ -144,7 +148,7 @@ async fn a_volume_is_attached_grown_and_detached_while_the_guest_runs() {
 
 #[tokio::test]
 async fn a_paused_guest_is_not_asked_to_release_a_volume() {
-    let Some(fixture) = AgentFixture::new().await.filter(|_| !qemu_img_missing()) else {
+    let Some(fixture) = start_fixture().await else {
         return;
     };
     let paused = |generation, volumes| Assignment {
@@ -161,7 +165,7 @@ async fn a_paused_guest_is_not_asked_to_release_a_volume() {
 
 #[tokio::test]
 async fn the_volume_of_a_stopped_vm_grows() {
-    let Some(mut fixture) = AgentFixture::new().await.filter(|_| !qemu_img_missing()) else {
+    let Some(mut fixture) = start_fixture().await else {
         return;
     };
     let path = fixture
@@ -192,11 +196,11 @@ async fn the_volume_of_a_stopped_vm_grows() {
             ))
             .unwrap();
         let report = wait_for_volume(&fixture, generation, mib).await;
-        assert!(
-            report.plugged && report.epoch == 2 && report.trouble.is_empty(),
-            "{report:?}"
-        );
+        assert!(report.plugged, "{report:?}");
+        assert!(report.epoch == 2, "{report:?}");
+        assert!(report.trouble.is_empty(), "{report:?}");
     }
+
     // If the agent dies after growing the volume, its successor still reports the new size.
     fixture.restart().await;
     wait_for_volume(&fixture, 2, 3).await;
@@ -226,7 +230,7 @@ async fn the_volume_of_a_stopped_vm_grows() {
 
 #[tokio::test]
 async fn a_volume_claimed_in_a_later_epoch_is_not_plugged_and_the_guest_keeps_running() {
-    let Some(fixture) = AgentFixture::new().await.filter(|_| !qemu_img_missing()) else {
+    let Some(fixture) = start_fixture().await else {
         return;
     };
     drop(fixture.node.volumes.claim(&volume(9, 1)).await.unwrap());
@@ -272,7 +276,7 @@ async fn killing_the_agent_at_any_fail_point_leaves_the_volume_plugged_at_most_o
         "agent.volume.grown.live",
         "agent.volume.unplugging",
     ] {
-        let Some(mut fixture) = AgentFixture::new().await.filter(|_| !qemu_img_missing()) else {
+        let Some(mut fixture) = start_fixture().await else {
             return;
         };
         fixture.stop_agent().await;
@@ -313,11 +317,8 @@ async fn killing_the_agent_at_any_fail_point_leaves_the_volume_plugged_at_most_o
             .assign(assignment_with_volumes(5, Power::On, Vec::new()))
             .unwrap();
         wait_for_report(&fixture, 5, |report| report.volumes.is_empty()).await;
-        assert_eq!(
-            (fixture.host.disks(&id()), fixture.host.starts()),
-            (Vec::new(), 1),
-            "{point}"
-        );
+        assert_eq!(fixture.host.disks(&id()), Vec::new(), "{point}");
+        assert_eq!(fixture.host.starts(), 1, "{point}");
         fixture.stop_agent().await;
         second_runtime.shutdown_background();
     }
@@ -325,7 +326,7 @@ async fn killing_the_agent_at_any_fail_point_leaves_the_volume_plugged_at_most_o
 
 #[tokio::test]
 async fn the_reconciler_creates_grows_and_deletes_a_detached_volume() {
-    let Some(fixture) = AgentFixture::new().await.filter(|_| !qemu_img_missing()) else {
+    let Some(fixture) = start_fixture().await else {
         return;
     };
     let reconciler = Arc::new(VolumeReconciler::new(fixture.node.clone()));
@@ -346,11 +347,8 @@ async fn the_reconciler_creates_grows_and_deletes_a_detached_volume() {
         let waiting = async {
             loop {
                 let results = reconciler.results();
-                if let Some(wait_for_result) = results
-                    .values()
-                    .find(|wait_for_result| wait_for_result.generation == generation)
-                {
-                    return wait_for_result.clone();
+                if let Some(result) = results.values().find(|result| result.generation == generation) {
+                    return result.clone();
                 }
                 changed.changed().await.unwrap();
             }
@@ -367,7 +365,8 @@ async fn the_reconciler_creates_grows_and_deletes_a_detached_volume() {
     assert!(wait_for_result(3).await.trouble.contains("which is later than 1"));
     submit(3, 4, 4, true);
     let deletion = wait_for_result(4).await;
-    assert!(deletion.gone && deletion.trouble.is_empty(), "{deletion:?}");
+    assert!(deletion.gone, "{deletion:?}");
+    assert!(deletion.trouble.is_empty(), "{deletion:?}");
     reconciler.apply(VolumeWork {
         full: true,
         ..VolumeWork::default()

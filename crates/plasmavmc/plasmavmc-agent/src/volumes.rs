@@ -6,8 +6,8 @@
 //! or until the QEMU process that was given the disk has opened it. From then on, QEMU's own image lock
 //! excludes other users.
 //!
-//! The shared directory is used only while it contains the marker file [`SHARED_MARKER_FILE`], so that an empty mount point
-//! is not mistaken for it.
+//! The shared directory is used only while it contains the marker file [`SHARED_MARKER_FILE`], so that an
+//! empty mount point is not mistaken for it.
 
 pub(crate) mod pools;
 mod rbd;
@@ -105,6 +105,15 @@ pub(crate) struct Volumes {
     fail_points: FailPoints,
 }
 
+/// A directory that has one subdirectory for each volume.
+#[derive(Debug)]
+pub(crate) struct StorageRoot {
+    pub(crate) class: String,
+    /// Empty for the class's default pool.
+    pub(crate) pool: String,
+    pub(crate) dir: PathBuf,
+}
+
 /// An exclusive claim on a volume. It holds the volume's lock file until it is dropped.
 #[derive(Debug)]
 pub(crate) struct VolumeClaim {
@@ -152,24 +161,29 @@ impl Volumes {
 
     /// The storage classes that this node has now.
     pub(crate) fn classes(&self) -> Vec<String> {
-        let shared = self
-            .shared
-            .iter()
-            .filter(|dir| dir.join(SHARED_MARKER_FILE).is_file());
-        let shared = shared.map(|_| "shared".to_owned());
-        let rbd = self.ceph.iter().map(|_| ceph::CLASS.to_owned());
-        std::iter::once("local".to_owned())
-            .chain(shared)
-            .chain(rbd)
-            .collect()
+        let mut classes = vec!["local".to_owned()];
+        if let Some(dir) = &self.shared
+            && dir.join(SHARED_MARKER_FILE).is_file()
+        {
+            classes.push("shared".to_owned());
+        }
+        if self.ceph.is_some() {
+            classes.push(ceph::CLASS.to_owned());
+        }
+        classes
     }
 
-    /// Returns the class, pool and root directory of each storage location that is currently available.
-    pub(crate) fn roots(&self) -> Vec<(String, String, PathBuf)> {
-        let classes = self.classes().into_iter().map(|class| (class, String::new()));
-        let all = classes.chain(self.pools.keys().map(|pool| ("local".to_owned(), pool.clone())));
-        all.filter_map(|(class, pool)| self.pool_root(&class, &pool).ok().map(|root| (class, pool, root)))
-            .collect()
+    /// Returns the storage locations that are currently available.
+    pub(crate) fn roots(&self) -> Vec<StorageRoot> {
+        let default_pools = self.classes().into_iter().map(|class| (class, String::new()));
+        let named_pools = self.pools.keys().map(|pool| ("local".to_owned(), pool.clone()));
+        let mut roots = Vec::new();
+        for (class, pool) in default_pools.chain(named_pools) {
+            if let Ok(dir) = self.pool_root(&class, &pool) {
+                roots.push(StorageRoot { class, pool, dir });
+            }
+        }
+        roots
     }
 
     /// Returns why the shared directory is not permanent storage, or `None` if it is.
@@ -404,7 +418,12 @@ pub(crate) fn check_layers(top: &Path) -> Result<(), VolumeError> {
         _ => None,
     };
     // Check twice, because a concurrent merge may remove a layer between the reads of two headers.
-    find_problem().and_then(|_| find_problem()).map_or(Ok(()), Err)
+    if find_problem().is_some()
+        && let Some(problem) = find_problem()
+    {
+        return Err(problem);
+    }
+    Ok(())
 }
 
 pub(crate) fn read_owner_record(dir: &Path) -> Result<Option<Owner>, VolumeError> {
@@ -471,7 +490,8 @@ mod tests {
         }
         drop(b.claim(&volume(2, "shared", 0)).await.unwrap());
         let id = DiskId::try_from(volume(1, "shared", 0).volume_id).unwrap();
-        assert_eq!((a.recorded_epoch(&id), b.recorded_epoch(&id)), (2, 2));
+        assert_eq!(a.recorded_epoch(&id), 2);
+        assert_eq!(b.recorded_epoch(&id), 2);
     }
 
     #[tokio::test]

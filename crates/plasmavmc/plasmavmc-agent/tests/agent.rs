@@ -28,6 +28,7 @@ use tokio::net::{TcpStream, UdpSocket, UnixStream};
 use tokio::time::timeout;
 
 const BOOT_TIMEOUT: Duration = Duration::from_secs(100);
+const ECHO_PORT: u16 = 7;
 const VM_ID: &str = "0190a1b2-0000-7000-8000-00000000000a";
 
 struct Fixture {
@@ -108,7 +109,7 @@ impl Drop for Fixture {
             let command =
                 std::fs::read_to_string(format!("/proc/{}/cmdline", pid.trim())).unwrap_or_default();
             let is_our_qemu = command.split('\0').any(|word| pid_file == Path::new(word));
-            if let (true, Ok(pid)) = (is_our_qemu, pid.trim().parse()) {
+            if is_our_qemu && let Ok(pid) = pid.trim().parse() {
                 let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGKILL);
             }
         }
@@ -180,7 +181,8 @@ impl Viewer {
             .unwrap()
             .unwrap()
             .unwrap();
-        assert_eq!((first.console_id.as_str(), first.error.as_str()), (id, ""));
+        assert_eq!(first.console_id.as_str(), id);
+        assert_eq!(first.error.as_str(), "");
         Self {
             output,
             input,
@@ -215,9 +217,9 @@ impl Viewer {
     }
 }
 
-async fn wait_for_echo(address: Ipv4Addr, port: u16) {
+async fn wait_for_echo(address: Ipv4Addr) {
     let echo = async || -> std::io::Result<[u8; 6]> {
-        let mut stream = TcpStream::connect((address, port)).await?;
+        let mut stream = TcpStream::connect((address, ECHO_PORT)).await?;
         stream.write_all(b"hello\n").await?;
         let mut response = [0; 6];
         stream.read_exact(&mut response).await?;
@@ -277,42 +279,40 @@ fn leftover_files(fixture: &Fixture) -> Vec<String> {
 async fn run_lifecycle(
     fixture: &mut Fixture,
     mut desired: Assignment,
-    echo: (Ipv4Addr, u16),
+    address: Ipv4Addr,
     settings: &str,
     resolver: Option<UdpSocket>,
 ) {
     let agent = fixture.start_agent();
     fixture.hub.inventory(0).await;
     let status = fixture.hub.status().await;
-    assert_eq!(
-        (status.network_mode.as_str(), status.accelerator.as_str()),
-        (fixture.network, "tcg")
-    );
-    assert!(status.memory_bytes > 0 && status.disk_bytes > 0 && status.vcpus > 0);
+    assert_eq!(status.network_mode.as_str(), fixture.network);
+    assert_eq!(status.accelerator.as_str(), "tcg");
+    assert!(status.memory_bytes > 0);
+    assert!(status.disk_bytes > 0);
+    assert!(status.vcpus > 0);
 
     let started = Instant::now();
     fixture.hub.assign(&desired);
     let running = fixture.hub.observed(VM_ID, VmState::Running).await;
     println!("running after {:.2} s", started.elapsed().as_secs_f64());
-    assert_eq!(
-        (
-            running.epoch,
-            running.observed_generation,
-            running.accelerator.as_str()
-        ),
-        (2, 1, "tcg")
-    );
+    assert_eq!(running.epoch, 2);
+    assert_eq!(running.observed_generation, 1);
+    assert_eq!(running.accelerator.as_str(), "tcg");
     assert_eq!(
         fixture.hub.states(VM_ID),
         [VmState::Preparing, VmState::Starting, VmState::Running]
     );
     fixture.hub.acked().await;
+
+    // The guest boots, finds its settings and is reachable.
     let mut first = Viewer::open(fixture, "c1").await;
     let boot = first.read_until("web login: ").await;
     println!("login after {:.2} s", started.elapsed().as_secs_f64());
     assert!(boot.contains(&format!("settings from {settings}")), "{boot}");
-    wait_for_echo(echo.0, echo.1).await;
+    wait_for_echo(address).await;
     println!("echo after {:.2} s", started.elapsed().as_secs_f64());
+
     // With two viewers, both see what either types, and the later one also gets the earlier output.
     let mut second = Viewer::open(fixture, "c2").await;
     first.type_text("root\n").await;
@@ -346,7 +346,7 @@ async fn run_lifecycle(
         [(running.pid, VmState::Running)]
     );
     assert_eq!(inventory.orphans, Vec::<String>::new());
-    wait_for_echo(echo.0, echo.1).await;
+    wait_for_echo(address).await;
 
     // Stop the VM gracefully, then start it again from the cached image.
     desired.generation = 2;
@@ -355,20 +355,23 @@ async fn run_lifecycle(
     fixture.hub.assign(&desired);
     let stopped = fixture.hub.observed(VM_ID, VmState::Stopped).await;
     println!("stopped after {:.2} s", stop_requested_at.elapsed().as_secs_f64());
-    assert_eq!((stopped.observed_generation, stopped.reason.as_str()), (2, ""));
+    assert_eq!(stopped.observed_generation, 2);
+    assert_eq!(stopped.reason.as_str(), "");
     assert!(!is_alive(running.pid));
     let mut powered_on = desired.clone();
     powered_on.generation = 3;
     powered_on.power = Power::On.into();
     fixture.hub.assign(&powered_on);
     let restarted = fixture.hub.observed(VM_ID, VmState::Running).await;
-    assert_eq!((fixture.hub.fetches(), restarted.pid == running.pid), (1, false));
+    assert_eq!(fixture.hub.fetches(), 1);
+    assert_ne!(restarted.pid, running.pid);
     let mut third = Viewer::open(fixture, "c3").await;
     assert!(
         third.buffer.contains("powering off"),
         "the history must include output from before the stop: {}",
         third.buffer
     );
+
     // A reset takes a full boot and does not involve the network, so the standard test level checks it in
     // only one network mode.
     if test_env::size(fixture.network == "user", true) {
@@ -387,10 +390,8 @@ async fn stop_guests_restart_and_delete(fixture: &Fixture, pid: u32, agent: Task
     );
     assert!(!is_alive(pid));
     let guests = control_request(&fixture.data_dir(), "GET /guests").await;
-    assert!(
-        guests.contains("\"state\":\"stopped\"") && guests.contains("shutting down"),
-        "{guests}"
-    );
+    assert!(guests.contains("\"state\":\"stopped\""), "{guests}");
+    assert!(guests.contains("shutting down"), "{guests}");
     stop_agent(agent).await;
     fixture.hub.clear_observations(VM_ID);
     let agent = fixture.start_agent();
@@ -450,7 +451,7 @@ async fn user_mode() {
     }
     let pid_bytes = std::process::id().to_be_bytes();
     let address = Ipv4Addr::new(127, 77, pid_bytes[2], pid_bytes[3] | 1);
-    if std::net::TcpListener::bind((address, 7)).is_err() {
+    if std::net::TcpListener::bind((address, ECHO_PORT)).is_err() {
         return test_env::unsupported(format_args!(
             "port 7 of {address} cannot be bound (not root, or taken)"
         ));
@@ -462,7 +463,7 @@ async fn user_mode() {
         prefix_length: 16,
         ..Default::default()
     };
-    run_lifecycle(&mut fixture, assignment(&image, nic), (address, 7), "seed", None).await;
+    run_lifecycle(&mut fixture, assignment(&image, nic), address, "seed", None).await;
     fixture.hub_tasks.stop("test");
 }
 
@@ -512,7 +513,7 @@ async fn routed_mode_inside() {
     run_lifecycle(
         &mut fixture,
         assignment(&image, nic),
-        (address, 7),
+        address,
         "metadata",
         Some(resolver),
     )
@@ -532,6 +533,7 @@ async fn check_guest_isolation(viewer: &mut Viewer, resolver: UdpSocket) {
     let host_service = tokio::net::TcpListener::bind("0.0.0.0:0").await.unwrap();
     let port = host_service.local_addr().unwrap().port();
     viewer.buffer.clear();
+
     // The guest's DNS queries reach the node's resolver.
     viewer.type_text("nslookup web.default.hearth.internal\n").await;
     let mut query = [0; 512];
@@ -540,18 +542,18 @@ async fn check_guest_isolation(viewer: &mut Viewer, resolver: UdpSocket) {
         .unwrap()
         .unwrap();
     let query_text = String::from_utf8_lossy(&query[..length]).into_owned();
-    assert!(
-        query_text.contains("hearth") && query_text.contains("internal"),
-        "{query_text:?}"
-    );
+    assert!(query_text.contains("hearth"), "{query_text:?}");
+    assert!(query_text.contains("internal"), "{query_text:?}");
     viewer.type_text("\x03").await;
     viewer.read_until("# ").await;
+
     // The guest cannot reach other services on the host.
     viewer
         .type_text(&format!("nc -w 2 10.77.0.1 {port} </dev/null; echo code $?\n"))
         .await;
     let output = viewer.read_until("code 1\r\n").await;
     assert!(!output.contains("code 0"), "{output}");
+
     // The guest cannot spoof its source address.
     viewer
         .type_text("ip addr add 10.77.0.99/32 dev eth0; ping -c 2 -W 1 -I 10.77.0.99 10.77.0.1\n")

@@ -42,7 +42,10 @@ impl fmt::Display for OwnerRecord {
         // The epoch is zero-padded so that records sort by epoch. A paginated listing then reaches a later
         // epoch after the records that it replaces.
         write!(f, "{} {:020} {}", self.volume, self.owner.epoch, self.owner.node)?;
-        self.client.iter().try_for_each(|client| write!(f, " {client}"))
+        if let Some(client) = &self.client {
+            write!(f, " {client}")?;
+        }
+        Ok(())
     }
 }
 

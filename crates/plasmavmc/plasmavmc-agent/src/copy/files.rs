@@ -1,4 +1,5 @@
-//! The files that a migration or a move copies: snapshot layers, firmware state, and the active layer unless a guest has it open.
+//! The files that a migration or a move copies: snapshot layers, firmware state, and the active layer unless
+//! a guest has it open.
 //!
 //! The files are sent in the order of the [`Manifest`]. Each file is a series of extents (offset, length,
 //! bytes) that ends with an empty extent at the file's length. Extents of zeros are omitted. The target
@@ -72,7 +73,10 @@ impl Manifest {
                 manifest.empty_active = Some(empty_layer(root, chain.size_bytes).await?);
             }
         }
-        Ok(Some(manifest).filter(|manifest| !manifest.files.is_empty() || !manifest.state_files.is_empty()))
+        if manifest.files.is_empty() && manifest.state_files.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(manifest))
     }
 
     /// Returns the manifest for a disk that becomes a volume on the target. If a guest has the disk open, its
@@ -83,10 +87,12 @@ impl Manifest {
             files: disk.frozen_files()?,
             ..Self::default()
         };
-        match chain.frozen.first() {
-            _ if !is_open => manifest.files.extend(disk.active.file_name().map(PathBuf::from)),
-            Some(layer) => manifest.parent = Some((layer.to_string(), chain.size_bytes)),
-            None => manifest.blank_bytes = Some(chain.size_bytes),
+        if !is_open {
+            manifest.files.extend(disk.active.file_name().map(PathBuf::from));
+        } else if let Some(layer) = chain.frozen.first() {
+            manifest.parent = Some((layer.to_string(), chain.size_bytes));
+        } else {
+            manifest.blank_bytes = Some(chain.size_bytes);
         }
         Ok(manifest)
     }
@@ -104,23 +110,20 @@ impl Manifest {
         progress: ProgressCallback<'_>,
     ) -> Result<u64, MigrationError> {
         let (mut writer, mut reader) = tokio::io::duplex(2 * EXTENT_BYTES);
-        Ok(tokio::try_join!(
+        let (sent_bytes, ()) = tokio::try_join!(
             self.send(from, &mut writer, progress),
             self.receive(to, image, &mut reader)
-        )?
-        .0)
+        )?;
+        Ok(sent_bytes)
     }
 
     /// Returns the manifest for a stopped VM: all layers, including the active one, and the firmware state.
     pub(crate) fn for_stopped_vm(root: &LayeredDisk) -> Result<Self, HypervisorError> {
         let mut files = root.frozen_files()?;
         // A VM that has never run, or that boots from a volume, has no active layer.
-        files.extend(
-            root.active
-                .file_name()
-                .filter(|_| root.active.exists())
-                .map(PathBuf::from),
-        );
+        if root.active.exists() {
+            files.extend(root.active.file_name().map(PathBuf::from));
+        }
         Ok(Self {
             files,
             state_files: state_file_names(root),
@@ -137,12 +140,15 @@ impl Manifest {
         progress: ProgressCallback<'_>,
     ) -> Result<u64, MigrationError> {
         let mut paths: Vec<PathBuf> = self.files.iter().map(|name| root.dir().join(name)).collect();
-        paths.retain(|path| self.empty_active.is_none() || *path != root.active);
+        if self.empty_active.is_some() {
+            paths.retain(|path| *path != root.active);
+        }
         let total: u64 = paths
             .iter()
             .filter_map(|path| path.metadata().ok())
             .map(|file| file.len())
             .sum();
+
         let mut done_bytes = 0;
         let mut last_report_at = Instant::now();
         let mut buffer = vec![0; EXTENT_BYTES];
@@ -152,11 +158,12 @@ impl Manifest {
             loop {
                 let read = file.read(&mut buffer).await.map_err(file_error("read", path))?;
                 let bytes = buffer.get(..read).unwrap_or_default();
-                if read == 0 || !bytes.chunks(4096).all(|page| [0; 4096].starts_with(page)) {
-                    write_extent(writer, offset, bytes).await?;
-                }
                 if read == 0 {
+                    write_extent(writer, offset, &[]).await?;
                     break;
+                }
+                if !is_all_zeros(bytes) {
+                    write_extent(writer, offset, bytes).await?;
                 }
                 offset += read as u64;
                 done_bytes += read as u64;
@@ -169,10 +176,13 @@ impl Manifest {
                 }
             }
         }
+
         if let Some(empty) = &self.empty_active {
             write_extent(writer, 0, empty).await?;
             write_extent(writer, empty.len() as u64, &[]).await?;
         }
+
+        // Each firmware state file is a single extent.
         let contents = state_files::read(root.dir())?;
         for name in &self.state_files {
             let entry = contents.iter().find(|(file_name, _)| file_name == name);
@@ -224,6 +234,13 @@ async fn empty_layer(root: &LayeredDisk, size_bytes: u64) -> Result<Vec<u8>, Mig
     let bytes = std::fs::read(&path).map_err(file_error("read", &path));
     std::fs::remove_file(&path).map_err(file_error("remove", &path))?;
     bytes
+}
+
+fn is_all_zeros(bytes: &[u8]) -> bool {
+    const ZERO_PAGE: &[u8] = &[0; 4096];
+    bytes
+        .chunks(ZERO_PAGE.len())
+        .all(|page| ZERO_PAGE.starts_with(page))
 }
 
 fn state_file_names(root: &LayeredDisk) -> Vec<String> {
@@ -364,7 +381,8 @@ mod tests {
             let received = manifest
                 .receive(&root(dir.path(), "vm"), None, &mut &[0; 16][..])
                 .await;
-            assert!(received.is_err() && !outside.exists());
+            assert!(received.is_err());
+            assert!(!outside.exists());
         }
     }
 

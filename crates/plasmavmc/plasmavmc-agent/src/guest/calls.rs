@@ -94,7 +94,7 @@ async fn respond(node: &Arc<Node>, call: GuestCall) -> Result<GuestReply, GuestE
             }
             let (guest, _permit) = admit()?;
             let mut report = guest.report().await;
-            report.network_active = node.network.traffic(&node.vms.port(&guest.id)).1 > 0;
+            report.network_active = node.network.traffic(&node.vms.port(&guest.id)).sent_bytes > 0;
             reply.info = Some(report);
         }
         request => {

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use hearth_types::Backoff;
 use plasmavmc_client::agent::exec_report::State;
 use plasmavmc_client::agent::{ExecPoll, ExecReport, ExecStart};
 use plasmavmc_client::guest::MAX_OUTPUT_BYTES;
@@ -126,7 +127,7 @@ impl Guest {
 
     pub(super) async fn poll_command(&self, poll: &ExecPoll) -> Result<ExecReport, GuestError> {
         let deadline = Instant::now() + Duration::from_millis(poll.wait_ms.into());
-        let mut interval = INITIAL_POLL_INTERVAL;
+        let mut backoff = Backoff::new(INITIAL_POLL_INTERVAL, MAX_POLL_INTERVAL);
         loop {
             if let Some(result) = lock(&self.state).commands.result(poll.pid) {
                 return Ok(result);
@@ -142,8 +143,7 @@ impl Guest {
             if Instant::now() >= deadline {
                 return Ok(running_report(poll.pid));
             }
-            sleep(interval).await;
-            interval = (interval * 2).min(MAX_POLL_INTERVAL);
+            sleep(backoff.next_delay()).await;
         }
     }
 
@@ -212,14 +212,16 @@ mod tests {
         for pid in 0..100 {
             commands.finish(pid, State::Exited, ExecOutput::default());
         }
-        assert!(commands.result(35).is_none() && commands.result(36).is_some());
+        assert!(commands.result(35).is_none());
+        assert!(commands.result(36).is_some());
         for pid in 100..103 {
             let output = ExecOutput {
                 stdout: vec![0; MAX_OUTPUT_BYTES + 1],
                 ..ExecOutput::default()
             };
             let result = commands.finish(pid, State::Exited, output);
-            assert_eq!((result.stdout.len(), result.truncated), (MAX_OUTPUT_BYTES, true));
+            assert_eq!(result.stdout.len(), MAX_OUTPUT_BYTES);
+            assert!(result.truncated);
         }
         assert_eq!(
             Vec::from_iter(commands.results.iter().map(|(_, result_entry)| result_entry.pid)),

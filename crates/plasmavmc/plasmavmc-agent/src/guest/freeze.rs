@@ -4,8 +4,8 @@
 //!   (new) --> ThawDue --thawed--> Thawed --freeze--> Held --thaw, drop or timeout--> ThawDue
 //! ```
 //!
-//! Nothing is journaled. Each guest starts in `ThawDue`, so one that was left frozen by a crashed agent, or that migrated
-//! here frozen, is thawed as soon as its guest agent responds.
+//! Nothing is journaled. Each guest starts in `ThawDue`, so one that was left frozen by a crashed agent, or
+//! that migrated here frozen, is thawed as soon as its guest agent responds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -113,9 +113,10 @@ impl Guests {
             let guest = self.get(id)?;
             guest.while_connected(guest.clone().freeze()).await
         };
-        attempt
-            .await
-            .map_or_else(Freeze::skipped, |hold| Freeze(Ok(hold)))
+        match attempt.await {
+            Ok(hold) => Freeze(Ok(hold)),
+            Err(error) => Freeze::skipped(error),
+        }
     }
 }
 

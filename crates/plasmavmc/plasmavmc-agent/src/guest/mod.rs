@@ -1,7 +1,8 @@
 //! The running guests of this node, as seen through their guest agents.
 //!
-//! A VM's task only publishes what the hypervisor observes. Everything that waits for a guest runs in other tasks, except
-//! the freeze for a snapshot, so a hung or malicious guest agent cannot keep its VM from being stopped or deleted.
+//! A VM's task only publishes what the hypervisor observes. Everything that waits for a guest runs in other
+//! tasks, except the freeze for a snapshot, so a hung or malicious guest agent cannot keep its VM from being
+//! stopped or deleted.
 
 mod calls;
 mod exec;
@@ -158,7 +159,7 @@ impl Guest {
         // A guest that is booting reads the hardware clock by itself.
         state.clock_is_behind = matches!(probe.channel, AgentChannel::Open(_))
             && (state.clock_is_behind || probe.resumes != previous.resumes);
-        if state.clock_is_behind || (probe.running, &probe.channel) != (previous.running, &previous.channel) {
+        if state.clock_is_behind || probe.running != previous.running || probe.channel != previous.channel {
             self.wake.notify_one();
         }
     }

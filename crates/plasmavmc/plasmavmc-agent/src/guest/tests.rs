@@ -95,10 +95,11 @@ fn respond(state: &mut SimulatedGuest, request: &Value) -> Vec<u8> {
             state.frozen = false;
             line(json!(2))
         }
-        other => {
-            state.clock_sets += u32::from(other == "guest-set-time");
+        "guest-set-time" => {
+            state.clock_sets += 1;
             line(json!({}))
         }
+        _ => line(json!({})),
     }
 }
 

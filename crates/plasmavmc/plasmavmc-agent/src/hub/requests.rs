@@ -105,6 +105,9 @@ pub(super) async fn serve_console(context: RequestContext, open: OpenConsole) {
         Some(Err(error)) => chunk(Bytes::new(), error.to_string()),
         None => chunk(Bytes::new(), String::new()),
     };
+
+    // Attach to the hub. The first chunk carries the console's history, or the reason why there is no
+    // console.
     let attached = call_on_new_connection(&context, |channel| async {
         let mut client = AgentHubClient::new(channel);
         let (outbound, queue) = mpsc::channel(CONSOLE_QUEUE_CAPACITY);
@@ -120,12 +123,15 @@ pub(super) async fn serve_console(context: RequestContext, open: OpenConsole) {
         Ok(stream) => stream,
         Err(status) => return tracing::warn!(%status, "the control plane refused a console"),
     };
+
     if let Some(tunnel) = &open.tunnel {
         if let Err(reason) = crate::tunnel::serve(&context.node, outbound, inbound, &open, tunnel).await {
             tracing::info!(vm = open.vm_id, why = reason, "VNC or backup stream interrupted");
         }
         return;
     }
+
+    // Relay the serial console in both directions.
     let Some(Ok(mut viewer)) = viewer else { return };
     let to_hub = async {
         loop {

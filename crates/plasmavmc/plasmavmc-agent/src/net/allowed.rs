@@ -22,6 +22,7 @@ use tokio::time::MissedTickBehavior;
 
 use super::guest::Guest;
 use super::lan::ClusterLink;
+use super::layout::SHARED_NETWORK;
 use super::{announce, ip, layout};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -36,7 +37,8 @@ const READ_PAUSE: Duration = Duration::from_millis(2);
 const ROUTE_PROTOCOL: u8 = 72;
 /// Metric of the route to other nodes. It is high so that a local guest's route to the same range wins.
 const REMOTE_METRIC: u32 = 1024;
-const MAIN_TABLE: u32 = 254;
+/// Maximum number of frames that are discarded from a newly opened socket.
+const MAX_DISCARDED_FRAMES: usize = 4096;
 const ETHERTYPE_ARP: u16 = 0x0806;
 /// Byte range of the sender's IPv4 address in an Ethernet ARP frame.
 const SENDER_IP_BYTES: std::ops::Range<usize> = 28..32;
@@ -71,7 +73,7 @@ pub(super) struct AllowedAddressTracker {
 /// ports add the shared routes again.
 pub(super) async fn flush(tap: &str, network: u16) {
     let mut script = format!("route flush table all proto {ROUTE_PROTOCOL} dev {tap}\n");
-    if network > 0 {
+    if network != SHARED_NETWORK {
         let table = layout::mark(network);
         script += &format!("route flush table {table} proto {ROUTE_PROTOCOL} metric {REMOTE_METRIC}\n");
     }
@@ -81,6 +83,7 @@ pub(super) async fn flush(tap: &str, network: u16) {
 /// Builds an ARP request (RFC 826) for `address`.
 pub(super) fn probe(mac: [u8; 6], sender: Ipv4Addr, address: Ipv4Addr) -> Vec<u8> {
     let ethernet = [&[0xff; 6][..], &mac, &ETHERTYPE_ARP.to_be_bytes()].concat();
+    // Hardware type Ethernet, protocol type IPv4, their address lengths, and the opcode of a request.
     let arp_header = [0, 1, 8, 0, 6, 4, 0, 1];
     [
         &ethernet[..],
@@ -121,7 +124,7 @@ impl AllowedAddressTracker {
         socket.set_nonblocking(true)?;
         nix::sys::socket::bind(socket.as_raw_fd(), &link)?;
         // Discard the frames that the socket received from all devices before it was bound.
-        for _ in 0..4096 {
+        for _ in 0..MAX_DISCARDED_FRAMES {
             if (&socket).read(&mut [0; 1]).is_err() {
                 break;
             }
@@ -142,10 +145,7 @@ impl AllowedAddressTracker {
             tap_index: if_nametoindex(tap)?,
             tap_mac: link.addr().ok_or_else(missing)?,
             gateway: guest.gateway,
-            table: match guest.network {
-                0 => MAIN_TABLE,
-                private => layout::mark(private),
-            },
+            table: layout::table(guest.network),
             targets: targets.collect(),
             secondary_ranges: guest.options.secondary_ranges.clone(),
             network: guest.network,

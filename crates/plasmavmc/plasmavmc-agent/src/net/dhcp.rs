@@ -91,6 +91,7 @@ pub(super) fn reply_to(request: &Message, guest: &Guest, mtu: u16) -> Option<Mes
         MessageType::Inform => MessageType::Ack,
         _ => return None,
     };
+
     let mut reply = Message::default();
     reply
         .set_opcode(Opcode::BootReply)
@@ -106,6 +107,7 @@ pub(super) fn reply_to(request: &Message, guest: &Guest, mtu: u16) -> Option<Mes
     if kind == MessageType::Nak {
         return Some(reply);
     }
+
     options.insert(DhcpOption::AddressLeaseTime(LEASE_S));
     options.insert(DhcpOption::SubnetMask(mask(guest.prefix)));
     options.insert(DhcpOption::InterfaceMtu(mtu));
@@ -170,7 +172,8 @@ mod tests {
     fn only_the_assigned_address_is_leased() {
         let guest = guest("vm");
         let offer = reply_to(&request(MessageType::Discover, &guest.mac, &[]), &guest).unwrap();
-        assert_eq!((offer.yiaddr(), offer.xid()), (guest.address, 7));
+        assert_eq!(offer.yiaddr(), guest.address);
+        assert_eq!(offer.xid(), 7);
         let mask = DhcpOption::SubnetMask(Ipv4Addr::new(255, 255, 0, 0));
         assert_eq!(offer.opts().get(OptionCode::SubnetMask), Some(&mask));
         assert_eq!(

@@ -1,3 +1,5 @@
+//! Relays a guest's DNS queries from its gateway address to the cluster's resolvers.
+//!
 //! Messages are not parsed beyond their response code. The relay prefixes each query with a header that
 //! identifies the guest.
 
@@ -13,6 +15,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
 use super::guest::Guest;
+use super::layout::SHARED_NETWORK;
 use super::resolvers::Resolvers;
 
 /// Maximum number of concurrent UDP queries per guest. Further queries wait in the socket's buffer.
@@ -46,7 +49,7 @@ impl Relay {
             gateway: guest.gateway,
             address: guest.address,
             other_networks: (guest.nics.iter().map(|nic| nic.network))
-                .filter(|network| *network > 0 && *network != guest.network)
+                .filter(|network| *network != SHARED_NETWORK && *network != guest.network)
                 .collect(),
         }
     }
@@ -215,7 +218,8 @@ mod tests {
         // Splits a relayed message into the guest's address from the header, and the guest's own query.
         let split_message = |message: &[u8]| {
             let (origin, length) = Origin::read(message).unwrap().unwrap();
-            assert_eq!((origin.project.unwrap().as_str(), origin.network), ("default", 0));
+            assert_eq!(origin.project.unwrap().as_str(), "default");
+            assert_eq!(origin.network, 0);
             (origin.guest, message[length..].to_vec())
         };
         let exchange = async {
@@ -229,6 +233,8 @@ mod tests {
             upstream.send_to(b"answer", from).await.unwrap();
             let n = client.recv(&mut buffer).await.unwrap();
             assert_eq!(&buffer[..n], b"answer");
+
+            // The same over TCP.
             let mut client = TcpStream::connect(tcp).await.unwrap();
             client.write_all(b"long question").await.unwrap();
             let (mut server, _) = upstream_tcp.accept().await.unwrap();

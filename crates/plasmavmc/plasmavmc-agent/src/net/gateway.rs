@@ -12,13 +12,13 @@ use rtnetlink::packet_route::route::{RouteMessage, RouteProtocol, RouteScope, Ro
 use rtnetlink::{Error, Handle, RouteMessageBuilder};
 
 use super::kernel::{Fact, LOCAL_TABLE};
-use super::layout::mark;
+use super::layout::{SHARED_NETWORK, mark};
 
 /// Returns the kernel state that [`assign`] establishes. The kernel adds the address to the table `local`
 /// again whenever the tap comes up.
 pub(super) fn facts(tap: &str, network: u16, gateway: IpAddr) -> Vec<Fact> {
     let mut facts = vec![Fact::Address(tap.to_owned(), gateway)];
-    if network > 0 {
+    if network != SHARED_NETWORK {
         facts.extend([
             Fact::Route(mark(network), gateway.into(), tap.to_owned()),
             Fact::NotLocal(tap.to_owned(), gateway),
@@ -32,7 +32,7 @@ pub(super) fn facts(tap: &str, network: u16, gateway: IpAddr) -> Vec<Fact> {
 pub(super) async fn assign(netlink: &Handle, tap: u32, network: u16, gateway: Ipv4Addr) -> Result<(), Error> {
     let [mut host_address, mut address] =
         [32, 31].map(|prefix| netlink.address().add(tap, IpAddr::V4(gateway), prefix).replace());
-    if network == 0 {
+    if network == SHARED_NETWORK {
         return host_address.execute().await;
     }
     // Older agents assign the address as a /32, so this one uses a /31. After a rollback the /32 must be a
@@ -48,8 +48,8 @@ pub(super) async fn assign(netlink: &Handle, tap: u32, network: u16, gateway: Ip
         .replace()
         .execute()
         .await?;
-    // ARP, DHCP and NAT need the address on the tap, and the kernel then appends a local route. Until that is deleted, a `throw`
-    // route hides it.
+    // ARP, DHCP and NAT need the address on the tap, and the kernel then appends a local route. Until that is
+    // deleted, a `throw` route hides it.
     let throw_route = route().kind(RouteType::Throw).table_id(LOCAL_TABLE).build();
     ignore_errno(
         Errno::EEXIST,
@@ -78,7 +78,7 @@ pub(super) async fn assign6(
 ) -> Result<(), Error> {
     let mut address = netlink.address().add(tap, gateway.into(), 128).replace();
     address.message_mut().header.flags = AddressHeaderFlags::Nodad;
-    if network == 0 {
+    if network == SHARED_NETWORK {
         return address.execute().await;
     }
     let route = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(gateway, 128);

@@ -1,7 +1,7 @@
 //! The security groups received from the control plane, and their translation to nftables rules.
 //!
 //! The groups are stored in a file, so that an agent can enforce them after a restart even if the control
-//! plane is unreachable.
+//! plane is unreachable. An `outside` rule applies only to peers that are not guests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,7 +20,10 @@ use super::table::Part;
 
 const FILE_NAME: &str = "firewall";
 const ICMP: u8 = 1;
+const TCP: u8 = 6;
+const UDP: u8 = 17;
 const ICMPV6: u8 = 58;
+const SCTP: u8 = 132;
 
 /// The security groups that this node has received.
 #[derive(Debug)]
@@ -96,12 +99,8 @@ impl Groups {
             shared_ranges: self.shared_ranges.iter().map(IpNet::to_string).collect(),
             ..Firewall::default()
         };
-        durable::write(&self.dir.join(FILE_NAME), &snapshot.encode_to_vec(), 0o600).map_err(|source| {
-            NetError::Io {
-                action: "store the security groups",
-                source,
-            }
-        })
+        durable::write(&self.dir.join(FILE_NAME), &snapshot.encode_to_vec(), 0o600)
+            .map_err(NetError::io("store the security groups"))
     }
 
     /// Returns the parts of the nftables table that the groups in `used` need. An unknown group allows no
@@ -125,6 +124,8 @@ impl Groups {
             let referenced = ingress.iter().chain(egress).map(|rule| &rule.group);
             peers.extend(referenced.filter(|group| !group.is_empty()));
         }
+
+        // Add the member sets of the groups that the rules refer to.
         for id in peers {
             let members = self.known.get(id).into_iter().flat_map(|group| &group.members);
             let members: BTreeSet<IpAddr> = members.filter_map(|address| address.parse().ok()).collect();
@@ -173,21 +174,21 @@ fn rules(id: &str, rules: &[FirewallRule], side: &str, outside: bool) -> String 
 
 /// Returns the nftables match for a rule's protocol and ports, and the protocol number.
 fn protocol_match(rule: &FirewallRule) -> Option<(String, Option<u8>)> {
-    let ports = (
-        u16::try_from(rule.first_port).ok()?,
-        u16::try_from(rule.last_port).ok()?,
-    );
+    let first = u16::try_from(rule.first_port).ok()?;
+    let last = u16::try_from(rule.last_port).ok()?;
+    let is_any_port = first == 0 && last == 0;
     let protocol: u8 = match rule.protocol.as_str() {
-        "" => return (ports == (0, 0)).then(|| (String::new(), None)),
+        "" if is_any_port => return Some((String::new(), None)),
+        "" => return None,
         "icmp" => ICMP,
-        "tcp" => 6,
-        "udp" => 17,
+        "tcp" => TCP,
+        "udp" => UDP,
         number => number.parse().ok()?,
     };
-    let ports = match (protocol, ports) {
-        (_, (0, 0)) => String::new(),
-        (6 | 17 | 132, (first, last)) if first == last => format!("th dport {first} "),
-        (6 | 17 | 132, (first, last)) if first < last => format!("th dport {first}-{last} "),
+    let ports = match protocol {
+        _ if is_any_port => String::new(),
+        TCP | UDP | SCTP if first == last => format!("th dport {first} "),
+        TCP | UDP | SCTP if first < last => format!("th dport {first}-{last} "),
         _ => return None,
     };
     Some((format!("meta l4proto {protocol} {ports}"), Some(protocol)))

@@ -77,8 +77,10 @@ impl Guest {
     pub(crate) fn from_nic(id: &MachineId, spec: &VmSpec, nic: &Nic) -> Result<Self, NetError> {
         let invalid = |what: &str, value: &str| NetError::Invalid(format!("{what} `{value}`"));
         let options = PortOptions::from_nic(nic)?;
-        let ipv6 = Some(&nic.ipv6_address).filter(|text| !text.is_empty());
-        let ipv6 = ipv6.map(|text| text.parse().map_err(|_| invalid("IPv6 address", text)));
+        let ipv6 = match nic.ipv6_address.as_str() {
+            "" => None,
+            text => Some(text.parse().map_err(|_| invalid("IPv6 address", text))),
+        };
         let address = nic
             .address
             .parse()
@@ -171,11 +173,14 @@ impl Guest {
 }
 
 pub(super) fn parse_mac(text: &str) -> Option<[u8; 6]> {
-    let pairs: Vec<u8> = text
-        .split(':')
-        .map(|p| (p.len() == 2).then(|| u8::from_str_radix(p, 16).ok()).flatten())
-        .collect::<Option<_>>()?;
-    pairs.try_into().ok()
+    let mut octets = Vec::new();
+    for pair in text.split(':') {
+        if pair.len() != 2 {
+            return None;
+        }
+        octets.push(u8::from_str_radix(pair, 16).ok()?);
+    }
+    octets.try_into().ok()
 }
 
 /// The network device and seed that a guest is started with.
@@ -233,7 +238,8 @@ pub(crate) mod tests {
             ..Default::default()
         };
         let good = Guest::from_spec(&id, &spec).unwrap();
-        assert_eq!((good.mac_text().as_str(), good.prefix), ("02:00:00:00:00:09", 16));
+        assert_eq!(good.mac_text().as_str(), "02:00:00:00:00:09");
+        assert_eq!(good.prefix, 16);
         let bad = [
             VmSpec {
                 hostname: "we\nb".to_owned(),

@@ -1,6 +1,7 @@
 //! Detects whether another firewall on the host drops guest traffic, and suggests the commands that allow it.
 //!
-//! In nftables a packet must be accepted by every table, so the agent's own rules cannot override such a firewall.
+//! In nftables a packet must be accepted by every table, so the agent's own rules cannot override such a
+//! firewall.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -131,7 +132,9 @@ impl Traffic {
                 );
             }
         }
-        probes.extend((is_ipv4 && self.has_balancers).then(|| Probe::new("forward", &[], "")));
+        if is_ipv4 && self.has_balancers {
+            probes.push(Probe::new("forward", &[], ""));
+        }
         probes
     }
 }
@@ -190,7 +193,10 @@ fn finding(firewall: &str, hook: &str, mut commands: Vec<String>) -> Option<Host
         "forward" => ("forward-drop", "guests' traffic to and from other hosts"),
         _ => ("input-drop", "guests' DHCP, DNS and metadata requests"),
     };
-    (!commands.is_empty()).then(|| HostFinding {
+    if commands.is_empty() {
+        return None;
+    }
+    Some(HostFinding {
         check,
         project: None,
         cause: format!("{firewall} drops {dropped_traffic}"),
@@ -206,9 +212,16 @@ fn check_table(listing: &Value, probes: &[Probe], guest: Option<Ipv4Addr>) -> Ve
         let [family, table, name, hook] =
             ["family", "table", "name", "hook"].map(|key| string_field(chain, key));
         let dropped = probes.iter().filter(|probe| {
-            let accepts = || verdict(listing, name, probe, guest, MAX_DEPTH);
-            probe.hook == hook && !accepts().unwrap_or(string_field(chain, "policy") != "drop")
+            if probe.hook != hook {
+                return false;
+            }
+            match verdict(listing, name, probe, guest, MAX_DEPTH) {
+                Some(is_accepted) => !is_accepted,
+                None => string_field(chain, "policy") == "drop",
+            }
         });
+
+        // Identify the firewall by its table and chain names, to suggest commands in its own syntax.
         let commands = |command: &dyn Fn(&Probe) -> String| dropped.clone().map(command).collect();
         let program = program_of(family);
         let iptables = |chain: &str| commands(&|probe| format!("{program} -I {chain} {}", probe.iptables()));
@@ -309,50 +322,59 @@ fn lookup_verdict_map<'a>(statement: &'a Value, probe: &Probe, guest: Option<Ipv
 /// Whether a `match` expression is true for every packet that the probe represents. An unsupported expression
 /// counts as no match.
 fn always_matches(condition: &Value, probe: &Probe, guest: Option<Ipv4Addr>) -> bool {
+    if !matches!(string_field(condition, "op"), "==" | "in") {
+        return false;
+    }
     let left = &condition["left"];
     let right = &condition["right"];
-    let mut values = right["set"]
-        .as_array()
-        .map_or(std::slice::from_ref(right), Vec::as_slice)
-        .iter();
-    if !matches!(string_field(condition, "op"), "==" | "in") {
-        false
-    } else if let Some((_, device)) = probe
-        .interfaces
-        .iter()
-        .find(|(key, _)| left["meta"]["key"] == *key)
-    {
-        values.filter_map(Value::as_str).any(|name| {
-            name == device
-                || name
-                    .strip_suffix('*')
-                    .is_some_and(|prefix| device.starts_with(prefix))
-        })
-    } else if left["meta"]["key"] == "mark" {
-        probe.is_balanced() && *right == BALANCED_MARK
-    } else if left["ct"]["key"] == "status" {
-        probe.is_balanced() && right == "dnat"
-    } else if left["ct"]["key"] == "state" {
-        let mut states = right.as_array().into_iter().flatten().chain(values);
-        states.any(|state| state == "new")
-    } else if let [(key, device)] = probe.interfaces.as_slice()
-        && device == TAP_PATTERN
-        && left["payload"]["field"] == if *key == "iifname" { "saddr" } else { "daddr" }
-    {
-        values.any(|value| {
-            let network = format!(
-                "{}/{}",
-                string_field(&value["prefix"], "addr"),
-                value["prefix"]["len"]
-            );
-            let network = network.parse::<Ipv4Net>().ok();
-            network
-                .zip(guest)
-                .is_some_and(|(network, guest)| network.contains(&guest))
-        })
-    } else {
-        false
+    let values = match right["set"].as_array() {
+        Some(set) => set.as_slice(),
+        None => std::slice::from_ref(right),
+    };
+
+    for (key, device) in &probe.interfaces {
+        if left["meta"]["key"] == *key {
+            let mut patterns = values.iter().filter_map(Value::as_str);
+            return patterns.any(|pattern| matches_interface(pattern, device));
+        }
     }
+    if left["meta"]["key"] == "mark" {
+        return probe.is_balanced() && *right == BALANCED_MARK;
+    }
+    if left["ct"]["key"] == "status" {
+        return probe.is_balanced() && right == "dnat";
+    }
+    if left["ct"]["key"] == "state" {
+        let mut states = right.as_array().into_iter().flatten().chain(values);
+        return states.any(|state| state == "new");
+    }
+
+    // A rule may also select routed guests by their subnet.
+    if let [(key, device)] = probe.interfaces.as_slice()
+        && device == TAP_PATTERN
+        && let Some(guest) = guest
+    {
+        let guest_field = if *key == "iifname" { "saddr" } else { "daddr" };
+        return left["payload"]["field"] == guest_field
+            && values
+                .iter()
+                .any(|value| prefix_contains(&value["prefix"], guest));
+    }
+    false
+}
+
+fn matches_interface(pattern: &str, device: &str) -> bool {
+    match pattern.strip_suffix('*') {
+        Some(prefix) => device.starts_with(prefix),
+        None => pattern == device,
+    }
+}
+
+fn prefix_contains(prefix: &Value, address: Ipv4Addr) -> bool {
+    let network = format!("{}/{}", string_field(prefix, "addr"), prefix["len"]);
+    network
+        .parse::<Ipv4Net>()
+        .is_ok_and(|network| network.contains(&address))
 }
 
 /// Checks the output of `iptables-legacy -S` for a DROP policy without a rule that accepts the probe.

@@ -37,13 +37,16 @@ impl Neighbor {
         neighbor
     }
 
+    /// Pings for up to `seconds`. After any loss, tries again with half the time, down to one second.
     fn pings(&self, address: &str, seconds: u32) -> bool {
         let pid = self.0.id();
-        sh(&format!(
+        let output = sh(&format!(
             "nsenter -t {pid} -n ping -q -c 1 -i 0.2 -w {seconds} {address} || true"
-        ))
-        .contains(", 0% packet loss")
-            || seconds > 1 && self.pings(address, seconds / 2)
+        ));
+        if output.contains(", 0% packet loss") {
+            return true;
+        }
+        seconds > 1 && self.pings(address, seconds / 2)
     }
 
     fn reaches(&self, address: &str) -> bool {
@@ -82,11 +85,9 @@ async fn forwarding_and_firewalls_inside() {
     host.forward_for_guests().await.unwrap();
     let second_lan = Neighbor::plug("eth1", SECOND_LAN_ADDRESS);
     host.forward_for_guests().await.unwrap();
-    assert!(
-        guest.reaches(LAN_ADDRESS)
-            && guest.reaches(SECOND_LAN_ADDRESS)
-            && second_lan.is_cut_off_from(LAN_ADDRESS)
-    );
+    assert!(guest.reaches(LAN_ADDRESS));
+    assert!(guest.reaches(SECOND_LAN_ADDRESS));
+    assert!(second_lan.is_cut_off_from(LAN_ADDRESS));
 
     sh("nft flush ruleset");
     assert!(
@@ -103,7 +104,8 @@ async fn forwarding_and_firewalls_inside() {
     assert!(second_lan.reaches(LAN_ADDRESS));
     ip_forward(0);
     host.forward_for_guests().await.unwrap();
-    assert!(guest.reaches(LAN_ADDRESS) && second_lan.is_cut_off_from(LAN_ADDRESS));
+    assert!(guest.reaches(LAN_ADDRESS));
+    assert!(second_lan.is_cut_off_from(LAN_ADDRESS));
 
     check_firewall_detection(&guest, dir.path()).await;
 
@@ -187,6 +189,7 @@ async fn check_firewall_detection(guest: &Neighbor, dir: &Path) {
     sh("[ ! -d /proc/sys/net/bridge ] || echo 0 >/proc/sys/net/bridge/bridge-nf-call-iptables");
     let bridged = host_firewall::findings(&traffic(&["br0"])).await.unwrap();
     let remedies: Vec<&str> = bridged.iter().map(|finding| finding.remedy.as_str()).collect();
+
     // The legacy table still has its policy from above.
     let expected = ["iptables", "iptables-legacy"];
     let expected = expected.map(|program| format!("run: {program} -I FORWARD -i hbf+ -j ACCEPT"));

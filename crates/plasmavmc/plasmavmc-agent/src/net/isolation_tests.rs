@@ -12,7 +12,9 @@ use plasmavmc_client::agent::FirewallRule;
 use test_env::wait;
 
 use super::guest::Guest;
-use super::tests::packets::{self, ARP_REPLY, ARP_REQUEST, arp, frame, ndp, syn, udp};
+use super::tests::packets::{
+    self, ARP_REPLY, ARP_REQUEST, NEIGHBOR_ADVERTISEMENT, NEIGHBOR_SOLICITATION, arp, frame, ndp, syn, udp,
+};
 use super::tests::{Node, TapEndpoint, Variant, WAIT_TIMEOUT, allow, group, open_group, shell, word_after};
 use crate::config::LanConfig;
 
@@ -120,6 +122,7 @@ pub(super) async fn check_source_spoofing_is_dropped(
     bob: &TapEndpoint,
     eve: &TapEndpoint,
 ) {
+    // The ports of DHCPv6 or DHCP.
     let (server, client) = if ann.address.is_ipv6() {
         (547, 546)
     } else {
@@ -151,9 +154,9 @@ async fn check_neighbor_spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve:
     let mac = eve.guest.mac;
     let gateway = Variant::current().gateway(&eve.guest);
     let (request, reply, reason) = if ann.address.is_ipv6() {
-        let reply = [packets::octets(ann.address), vec![136]].concat();
+        let reply = [packets::octets(ann.address), vec![NEIGHBOR_ADVERTISEMENT]].concat();
         (
-            eve.frame(&ndp(135, mac, ann.address, gateway, gateway)),
+            eve.frame(&ndp(NEIGHBOR_SOLICITATION, mac, ann.address, gateway, gateway)),
             reply,
             "ndp",
         )
@@ -261,10 +264,12 @@ pub(super) async fn check_live_rule_updates(node: &Node, ann: &TapEndpoint, bob:
 async fn check_identical_flows_stay_separate([red5, red6, blue5, blue6]: [&TapEndpoint; 4]) {
     red5.assert_udp_arrives(5000, red6, 9, "to red").await;
     blue5.assert_udp_arrives(5000, blue6, 9, "to blue").await;
-    assert!(!blue6.has_received(b"to red") && !red6.has_received(b"to blue"));
+    assert!(!blue6.has_received(b"to red"));
+    assert!(!red6.has_received(b"to blue"));
     red6.assert_udp_arrives(9, red5, 5000, "red answers").await;
     blue6.assert_udp_arrives(9, blue5, 5000, "blue answers").await;
-    assert!(!blue5.has_received(b"red answers") && !red5.has_received(b"blue answers"));
+    assert!(!blue5.has_received(b"red answers"));
+    assert!(!red5.has_received(b"blue answers"));
 }
 
 /// Two networks with the same addresses on one host stay separate, including their connections to external
@@ -277,6 +282,7 @@ async fn check_overlapping_networks(node: &Node, shared: &TapEndpoint) {
     let blue5 = node.plug(&variant.private_guest("blue-5", 2, 5), "open").await;
     let blue6 = node.plug(&variant.private_guest("blue-6", 2, 6), "open").await;
     check_identical_flows_stay_separate([&red5, &red6, &blue5, &blue6]).await;
+
     // An external host sees two distinct connections, and each guest receives its own reply.
     let outside = TapEndpoint::outside();
     node.routed.count_now().await;
@@ -307,10 +313,12 @@ async fn check_overlapping_networks(node: &Node, shared: &TapEndpoint) {
         ));
         outside.assert_arrives(&reply, guest, response.as_bytes()).await;
     }
+
     // Only the node may query the DNS servers of other hosts (port 9 in this test); its guests may not.
     let direct_query = red5.udp_frame((red5.address, 5003), &outside, 9, "past its node");
     node.assert_dropped(&red5, &direct_query, &red5, "egress", &outside, b"past its node")
         .await;
+
     // A private network cannot reach the shared network either.
     let stray = red5.udp_frame((red5.address, 5002), shared, 10, "astray");
     node.assert_dropped(&red5, &stray, &red5, "egress", shared, b"astray")
@@ -326,6 +334,7 @@ async fn check_overlapping_networks(node: &Node, shared: &TapEndpoint) {
 /// adopted yet, and removes all rules when the last guest is detached.
 async fn check_rules_survive_agent_restart(drop_count: u64, [ann, bob, eve]: [&TapEndpoint; 3], dir: &Path) {
     let node = Node::start("node01", dir).await;
+
     // This agent has received no security groups, so it must have loaded them from its file.
     node.routed
         .attach(&ann.guest, &["p1/default".to_owned()])
@@ -336,6 +345,7 @@ async fn check_rules_survive_agent_restart(drop_count: u64, [ann, bob, eve]: [&T
     node.assert_dropped(eve, &sent, bob, "ingress", bob, b"still eve")
         .await;
     ann.assert_udp_arrives(9001, bob, 10, "still ann").await;
+
     // If another program flushes the host's ruleset, the agent writes its rules again.
     shell("nft flush ruleset");
     wait::until_async("the rules are restored", WAIT_TIMEOUT, async || {
@@ -345,6 +355,7 @@ async fn check_rules_survive_agent_restart(drop_count: u64, [ann, bob, eve]: [&T
     for wire in [ann, bob, eve] {
         node.routed.detach(&wire.guest.id).await.unwrap();
     }
+
     // The agent has left the taps of the guests that it never adopted, because they are in use.
     for wire in [bob, eve] {
         shell(&format!(
@@ -353,6 +364,7 @@ async fn check_rules_survive_agent_restart(drop_count: u64, [ann, bob, eve]: [&T
         ));
     }
     node.routed.count_now().await;
+
     // The table that limits the host's IPv4 forwarding stays until `hearth down`.
     assert_eq!(
         shell("nft list tables").replace("table ip hearth_node01\n", ""),
@@ -395,10 +407,9 @@ async fn stop_and_check_cleanup(node: Node, guests: &[Guest]) {
         node.routed.detach(&guest.id).await.unwrap();
     }
     let leftovers = shell("ip -o link") + &ipv6_state("ip -6 route show table all; ip -6 neigh show proxy");
-    assert!(
-        !leftovers.contains(": hx") && !leftovers.contains("fd77:") && !leftovers.contains("fd10:"),
-        "{leftovers}"
-    );
+    assert!(!leftovers.contains(": hx"), "{leftovers}");
+    assert!(!leftovers.contains("fd77:"), "{leftovers}");
+    assert!(!leftovers.contains("fd10:"), "{leftovers}");
     node.stop().await;
 }
 
@@ -419,6 +430,8 @@ async fn two_machines_inside() {
     };
     let first_guests = guests(5);
     let second_guests = guests(6);
+
+    // The second host waits for its link, starts its node, and runs until it is told to stop.
     let (thread_id_tx, thread_id_rx) = mpsc::channel();
     let (wires_tx, wires) = tokio::sync::oneshot::channel();
     let (stop_tx, stop_rx) = tokio::sync::oneshot::channel::<()>();
@@ -440,6 +453,8 @@ async fn two_machines_inside() {
             stop_and_check_cleanup(node, &second_guests).await;
         });
     });
+
+    // Connect the hosts, and start the first node.
     let second_tid = thread_id_rx.recv().unwrap();
     shell(&format!(
         "ip link add lan0 type veth peer name lan0 netns {second_tid}"
@@ -462,6 +477,7 @@ async fn two_machines_inside() {
     shared6
         .assert_udp_arrives(9, shared5, 5000, "shared answers")
         .await;
+
     // A guest on another host does not count as `outside`.
     closed.assert_udp_arrives(5000, red6, 9, "from closed").await;
     let sent = red6.udp_frame((red6.address, 6000), closed, 10, "a neighbor");
@@ -514,6 +530,7 @@ async fn check_private_network_isolation(
 ) {
     let mac = super::guest::parse_mac(word_after(tunnel, "link/ether").unwrap()).unwrap();
     let inner = udp((red.address, 6000), (blue.address, 9), "a red one");
+    // A VXLAN header for network 2, followed by the inner frame.
     let vxlan = [
         vec![8, 0, 0, 0, 0, 0, 2, 0],
         frame(mac, [2, 0, 0, 0, 9, 9], &inner),

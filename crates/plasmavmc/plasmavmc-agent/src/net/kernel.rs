@@ -10,7 +10,7 @@ use std::{fmt, io};
 use ipnet::IpNet;
 use nix::libc;
 
-use super::layout;
+use super::layout::{self, TAP_PREFIX};
 use super::netlink::{Client, attribute, number, text, u32_at};
 use super::sysctl::read_sysctl;
 
@@ -20,6 +20,16 @@ const BRIDGE: u8 = 7;
 pub(super) const LOCAL_TABLE: u32 = 255;
 /// The bridge attributes that pass frames to iptables and to ip6tables.
 const IFLA_BR_NF_CALL: [u16; 2] = [36, 37];
+// Sizes of the structures that precede the attributes in each kind of message.
+const IFINFOMSG_BYTES: usize = 16;
+const IFADDRMSG_BYTES: usize = 8;
+const RTMSG_BYTES: usize = 12;
+const NDMSG_BYTES: usize = 12;
+const FIB_RULE_HDR_BYTES: usize = 12;
+const TCMSG_BYTES: usize = 20;
+/// Offset of the device's index in link, address, neighbor and tc messages.
+const IFINDEX_OFFSET: usize = 4;
+const LINK_FLAGS_OFFSET: usize = 8;
 const IFF_UP: u32 = 1;
 const IFF_LOWER_UP: u32 = 1 << 16;
 
@@ -42,7 +52,7 @@ pub(super) struct Link {
 pub(super) struct Links(pub(super) BTreeMap<String, Link>);
 
 fn parse_link(body: &[u8]) -> Option<(String, Link)> {
-    let attributes = body.get(16..)?;
+    let attributes = body.get(IFINFOMSG_BYTES..)?;
     let kind = attribute(attributes, libc::IFLA_LINKINFO).and_then(|info| text(info, libc::IFLA_INFO_KIND));
     let data =
         attribute(attributes, libc::IFLA_LINKINFO).and_then(|info| attribute(info, libc::IFLA_INFO_DATA));
@@ -50,8 +60,8 @@ fn parse_link(body: &[u8]) -> Option<(String, Link)> {
         calls_firewall: IFLA_BR_NF_CALL
             .iter()
             .all(|kind| data.and_then(|data| attribute(data, *kind)) == Some(&[1])),
-        index: u32_at(body, 4)?,
-        flags: u32_at(body, 8)?,
+        index: u32_at(body, IFINDEX_OFFSET)?,
+        flags: u32_at(body, LINK_FLAGS_OFFSET)?,
         group: number(attributes, libc::IFLA_GROUP)?,
         mtu: number(attributes, libc::IFLA_MTU)?,
         master: number(attributes, libc::IFLA_MASTER),
@@ -62,7 +72,8 @@ fn parse_link(body: &[u8]) -> Option<(String, Link)> {
 
 impl Links {
     pub(super) fn read() -> io::Result<Self> {
-        let links = Client::open(libc::NETLINK_ROUTE)?.dump(libc::RTM_GETLINK, &[0; 16], parse_link)?;
+        let links =
+            Client::open(libc::NETLINK_ROUTE)?.dump(libc::RTM_GETLINK, &[0; IFINFOMSG_BYTES], parse_link)?;
         Ok(Self(links.into_iter().collect()))
     }
 
@@ -109,8 +120,8 @@ pub(super) const FRA_PROTOCOL: u16 = 21;
 
 /// The routing rules, in the order in which they apply.
 pub(super) fn rules(client: &mut Client) -> io::Result<Vec<Rule>> {
-    client.dump(libc::RTM_GETRULE, &[0; 12], |body| {
-        let attributes = body.get(12..)?;
+    client.dump(libc::RTM_GETRULE, &[0; FIB_RULE_HDR_BYTES], |body| {
+        let attributes = body.get(FIB_RULE_HDR_BYTES..)?;
         Some(Rule {
             family: *body.first()?,
             priority: number(attributes, FRA_PRIORITY).unwrap_or(0),
@@ -138,7 +149,7 @@ pub(super) const TCA_BPF_NAME: u16 = 7;
 pub(super) fn filters(index: u32, hook: Hook) -> io::Result<Vec<String>> {
     let header = [0, index, 0, hook as u32, 0].map(u32::to_ne_bytes).concat();
     Client::open(libc::NETLINK_ROUTE)?.dump(libc::RTM_GETTFILTER, &header, |body| {
-        let attributes = body.get(20..)?;
+        let attributes = body.get(TCMSG_BYTES..)?;
         match text(attributes, libc::TCA_KIND)? {
             "bpf" => text(attribute(attributes, libc::TCA_OPTIONS)?, TCA_BPF_NAME).map(str::to_owned),
             kind => Some(kind.to_owned()),
@@ -218,17 +229,18 @@ pub(super) struct Snapshot {
 }
 
 fn parse_address(body: &[u8]) -> Option<(u32, IpAddr)> {
-    let attributes = body.get(8..)?;
+    let attributes = body.get(IFADDRMSG_BYTES..)?;
     let local_address =
         attribute(attributes, libc::IFA_LOCAL).or_else(|| attribute(attributes, libc::IFA_ADDRESS));
-    Some((u32_at(body, 4)?, parse_ip(local_address?)?))
+    Some((u32_at(body, IFINDEX_OFFSET)?, parse_ip(local_address?)?))
 }
 
 /// Parses a route. Routes with a gateway are skipped, because no expected route has one.
 fn parse_route(body: &[u8]) -> Option<(u32, IpNet, u32)> {
-    let attributes = body
-        .get(12..)
-        .filter(|all| attribute(all, libc::RTA_GATEWAY).is_none())?;
+    let attributes = body.get(RTMSG_BYTES..)?;
+    if attribute(attributes, libc::RTA_GATEWAY).is_some() {
+        return None;
+    }
     let destination = IpNet::new(parse_ip(attribute(attributes, libc::RTA_DST)?)?, *body.get(1)?).ok()?;
     Some((
         number(attributes, libc::RTA_TABLE)?,
@@ -238,16 +250,21 @@ fn parse_route(body: &[u8]) -> Option<(u32, IpNet, u32)> {
 }
 
 fn parse_flood_entry(body: &[u8]) -> Option<(u32, IpAddr)> {
-    let attributes = body
-        .get(12..)
-        .filter(|all| attribute(all, libc::NDA_LLADDR) == Some(&[0; 6]))?;
-    Some((u32_at(body, 4)?, parse_ip(attribute(attributes, libc::NDA_DST)?)?))
+    let attributes = body.get(NDMSG_BYTES..)?;
+    // The entries of the all-zero MAC address list the destinations of broadcasts.
+    if attribute(attributes, libc::NDA_LLADDR) != Some(&[0; 6]) {
+        return None;
+    }
+    Some((
+        u32_at(body, IFINDEX_OFFSET)?,
+        parse_ip(attribute(attributes, libc::NDA_DST)?)?,
+    ))
 }
 
 fn parse_qdisc(body: &[u8]) -> Option<(u32, String)> {
     Some((
-        u32_at(body, 4)?,
-        text(body.get(20..)?, libc::TCA_KIND)?.to_owned(),
+        u32_at(body, IFINDEX_OFFSET)?,
+        text(body.get(TCMSG_BYTES..)?, libc::TCA_KIND)?.to_owned(),
     ))
 }
 
@@ -256,19 +273,23 @@ impl Snapshot {
     pub(super) fn read() -> io::Result<Self> {
         let links = Links::read()?;
         let mut client = Client::open(libc::NETLINK_ROUTE)?;
-        let taps = links.0.iter().filter(|(name, _)| name.starts_with("hv"));
-        let forwarding_entries = [&[BRIDGE][..], &[0; 11]].concat();
+        let taps = links.0.iter().filter(|(name, _)| name.starts_with(TAP_PREFIX));
+        let forwarding_entries = [&[BRIDGE][..], &[0; NDMSG_BYTES - 1]].concat();
         Ok(Self {
             taps: taps.map(|(_, link)| link.index).collect(),
-            addresses: BTreeSet::from_iter(client.dump(libc::RTM_GETADDR, &[0; 8], parse_address)?),
-            routes: BTreeSet::from_iter(client.dump(libc::RTM_GETROUTE, &[0; 12], parse_route)?),
+            addresses: BTreeSet::from_iter(client.dump(
+                libc::RTM_GETADDR,
+                &[0; IFADDRMSG_BYTES],
+                parse_address,
+            )?),
+            routes: BTreeSet::from_iter(client.dump(libc::RTM_GETROUTE, &[0; RTMSG_BYTES], parse_route)?),
             rules: rules(&mut client)?,
             floods: BTreeSet::from_iter(client.dump(
                 libc::RTM_GETNEIGH,
                 &forwarding_entries,
                 parse_flood_entry,
             )?),
-            qdiscs: BTreeSet::from_iter(client.dump(libc::RTM_GETQDISC, &[0; 20], parse_qdisc)?),
+            qdiscs: BTreeSet::from_iter(client.dump(libc::RTM_GETQDISC, &[0; TCMSG_BYTES], parse_qdisc)?),
             links,
         })
     }
@@ -298,7 +319,7 @@ impl Snapshot {
             Fact::Rule { priority, table } => self
                 .rules
                 .iter()
-                .any(|rule| (rule.family, rule.priority, rule.table) == (IPV4, *priority, *table)),
+                .any(|rule| rule.family == IPV4 && rule.priority == *priority && rule.table == *table),
             Fact::Floods(device, node) => self.floods.contains(&(index(device), *node)),
             Fact::Qdisc(device, kind) => self.qdiscs.contains(&(index(device), (*kind).to_owned())),
             Fact::Filter(device, hook, name) => {

@@ -17,6 +17,7 @@ use rtnetlink::{Handle, RouteMessageBuilder};
 use super::error::NetError;
 use super::host::{GuestRoute, Host, forwarding_setting};
 use super::kernel::Fact;
+use super::layout::SHARED_NETWORK;
 use super::{layout, overlay, wireguard};
 use crate::config::LanConfig;
 
@@ -37,7 +38,7 @@ impl ClusterLink {
     /// The device through which a network reaches the other nodes.
     pub(super) fn device(&self, network: u16) -> String {
         match network {
-            0 if !self.tunnels_shared => self.name.clone(),
+            SHARED_NETWORK if !self.tunnels_shared => self.name.clone(),
             network => layout::tunnel_device(network),
         }
     }
@@ -53,7 +54,7 @@ pub(super) fn guest_mtu(link: Option<&ClusterLink>, network: u16, requested: Opt
     let Some(link) = link else { return requested };
     let overhead = if link.encrypted {
         wireguard::overhead(link.address) + overlay::overhead(Ipv6Addr::UNSPECIFIED.into())
-    } else if network > 0 || link.tunnels_shared {
+    } else if network != SHARED_NETWORK || link.tunnels_shared {
         overlay::overhead(link.address)
     } else {
         0
@@ -124,7 +125,8 @@ pub(super) fn settings(device: &str) -> Vec<(String, &'static str)> {
         (format!("net/ipv4/conf/{device}/proxy_arp"), "1"),
         // Otherwise the kernel waits up to a second before it answers as a proxy.
         (format!("net/ipv4/neigh/{device}/proxy_delay"), "0"),
-        // A tunnel has a smaller MTU, and "fragmentation needed" must find the routing table of the sender's private network.
+        // A tunnel has a smaller MTU, and "fragmentation needed" must find the routing table of the sender's
+        // private network.
         ("net/ipv4/fwmark_reflect".to_owned(), "1"),
     ]
 }
@@ -140,10 +142,15 @@ pub(super) fn facts(link: &ClusterLink, lan: &LanConfig) -> Vec<Fact> {
             .into_iter()
             .map(|(path, value)| Fact::Sysctl(path, value)),
     );
-    let guests = ipnet::IpNet::new(lan.guests.into(), lan.guests_prefix)
-        .ok()
-        .filter(|_| !link.tunnels_shared);
-    facts.extend(guests.map(|guests| Fact::Route(layout::table(0), guests, link.name.clone())));
+    if !link.tunnels_shared
+        && let Ok(guests) = ipnet::IpNet::new(lan.guests.into(), lan.guests_prefix)
+    {
+        facts.push(Fact::Route(
+            layout::table(SHARED_NETWORK),
+            guests,
+            link.name.clone(),
+        ));
+    }
     facts
 }
 

@@ -2,6 +2,10 @@
 
 use std::net::Ipv4Addr;
 
+/// The number of the network that all projects share. Every other number is a private or bridged network.
+pub(super) const SHARED_NETWORK: u16 = 0;
+/// Prefix of the names of guests' tap devices.
+pub(super) const TAP_PREFIX: &str = "hv";
 /// UDP port of the VXLAN tunnels. Not the standard 4789, which other software on the host may use.
 pub(super) const TUNNEL_PORT: u16 = 14789;
 /// The device through which tunnels run when they are encrypted.
@@ -46,7 +50,7 @@ fn is_bridged_port(interface: &str) -> bool {
 
 /// Whether an interface belongs to a guest's port or to the tunnels.
 pub(super) fn is_managed(interface: &str) -> bool {
-    interface.starts_with("hv")
+    interface.starts_with(TAP_PREFIX)
         || is_tunnel(interface)
         || is_bridged_port(interface)
         || interface == WIREGUARD_DEVICE
@@ -57,15 +61,19 @@ pub(super) const fn mark(network: u16) -> u32 {
     PRIVATE_NETWORK_MARK | network as u32
 }
 
-/// Returns the network that a mark selects, or 0 (the shared network) if the mark does not come from
+/// Returns the network that a mark selects, or [`SHARED_NETWORK`] if the mark does not come from
 /// [`mark`].
 pub(super) fn network_of(mark: u32) -> u16 {
-    u16::try_from(mark ^ PRIVATE_NETWORK_MARK).unwrap_or(0)
+    u16::try_from(mark ^ PRIVATE_NETWORK_MARK).unwrap_or(SHARED_NETWORK)
 }
 
 /// The routing table of a network.
 pub(super) const fn table(network: u16) -> u32 {
-    if network == 0 { MAIN_TABLE } else { mark(network) }
+    if network == SHARED_NETWORK {
+        MAIN_TABLE
+    } else {
+        mark(network)
+    }
 }
 
 pub(super) fn is_hairpin(interface: &str) -> bool {

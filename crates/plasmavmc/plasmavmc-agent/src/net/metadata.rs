@@ -1,7 +1,7 @@
 //! The metadata service of one guest. The guest is identified by the tap on which the request arrives.
 //!
-//! It serves the same settings in three layouts: NoCloud, EC2 and OpenStack. Each layout is a table of files; directory
-//! listings are derived from the table, so a client that walks them never meets a 404.
+//! It serves the same settings in three layouts: NoCloud, EC2 and OpenStack. Each layout is a table of files;
+//! directory listings are derived from the table, so a client that walks them never meets a 404.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -70,6 +70,7 @@ fn lookup(guest: &Guest, path: &str) -> Option<Vec<u8>> {
     }
 }
 
+/// Whether `text` names an API version: `latest`, `1.0` or a date such as `2009-04-04`.
 fn is_version(text: &str) -> bool {
     let shape = text.bytes().map(|b| if b.is_ascii_digit() { b'0' } else { b });
     matches!(text, "latest" | "1.0") || shape.eq(*b"0000-00-00")
@@ -172,15 +173,13 @@ fn openstack(guest: &Guest) -> Files {
         .map(|nic| (nic.index, nic.mac.clone()))
         .collect();
     macs.insert(guest.options.index.into(), guest.mac_text());
-    let (links, mut networks): (Vec<_>, Vec<_>) = (macs.iter())
-        .map(|(index, mac)| {
-            let link = format!("net{index}");
-            (
-                json!({ "id": link, "type": "phy", "ethernet_mac_address": mac }),
-                json!({ "id": format!("network{index}"), "link": link, "type": "ipv4_dhcp" }),
-            )
-        })
-        .unzip();
+    let mut links = Vec::new();
+    let mut networks = Vec::new();
+    for (index, mac) in &macs {
+        let link = format!("net{index}");
+        links.push(json!({ "id": link, "type": "phy", "ethernet_mac_address": mac }));
+        networks.push(json!({ "id": format!("network{index}"), "link": link, "type": "ipv4_dhcp" }));
+    }
     for index in guest.nics.iter().filter(|nic| nic.has_ipv6).map(|nic| nic.index) {
         let id = format!("network{index}-ipv6");
         let link = format!("net{index}");
@@ -192,7 +191,9 @@ fn openstack(guest: &Guest) -> Files {
         ("network_data.json".into(), network_data.to_string().into()),
         ("vendor_data.json".into(), "{}".into()),
     ]);
-    files.extend(seed::user_data(guest).map(|data| ("user_data".to_owned(), data)));
+    if let Some(data) = seed::user_data(guest) {
+        files.insert("user_data".to_owned(), data);
+    }
     files
 }
 

@@ -1,5 +1,8 @@
 //! Guest networking. Guests are routed over tap devices if the agent has the privileges for that, and use
 //! QEMU's user-mode network otherwise.
+//!
+//! A port is the host's side of one NIC. It is on the shared network that all projects use, on a project's
+//! private network, or bridged to a LAN. A seed is the NoCloud data from which cloud-init configures a guest.
 
 mod allowed;
 mod announce;
@@ -59,12 +62,14 @@ use plasmavmc_client::agent::{Firewall, HostNetworkStatus, HostNetworks};
 use plasmavmc_hypervisor::MachineId;
 use tokio::sync::watch;
 
+use self::layout::SHARED_NETWORK;
 use crate::config::{AgentConfig, NetworkPreference};
 pub(crate) use edge::Edge;
 pub(crate) use error::NetError;
 pub(crate) use guest::{Attachment, Guest};
 pub(crate) use host_firewall::HostFinding;
 pub(crate) use port::port_id;
+pub(crate) use port_state::TrafficCounters;
 pub(crate) use ports::Port;
 use resolvers::Resolvers;
 pub(crate) use restore::restore_host;
@@ -139,11 +144,12 @@ impl Network {
         match self {
             Self::Routed(routed) => {
                 // The addresses of a running guest are not checked, so that it keeps its network.
-                if guest.network > 0 && !guest.bridged && !running {
+                if guest.network != SHARED_NETWORK && !guest.bridged && !running {
                     private_network::check_addresses(guest.subnet())?;
                 }
-                let ipv6 = guest.ipv6.filter(|_| !running);
-                ipv6.map_or(Ok(()), ipv6::check_addresses)?;
+                if !running && let Some(address) = guest.ipv6 {
+                    ipv6::check_addresses(address)?;
+                }
                 let mut attachment = routed.attach_port(guest, groups).await?;
                 if !running && guest.options.index == 0 {
                     // cloud-init can use the metadata service instead, so a missing seed drive does not
@@ -261,10 +267,10 @@ impl Network {
 
     /// Returns the bytes that a guest has received and sent since its NICs were created. User mode does not
     /// count traffic.
-    pub(crate) fn traffic(&self, id: &MachineId) -> (u64, u64) {
+    pub(crate) fn traffic(&self, id: &MachineId) -> TrafficCounters {
         match self {
             Self::Routed(routed) => routed.total_traffic(id),
-            Self::User(_) => (0, 0),
+            Self::User(_) => TrafficCounters::default(),
         }
     }
 
@@ -281,10 +287,7 @@ impl Network {
         match self {
             Self::Routed(routed) => {
                 routed.detach_all(id).await?;
-                seed::remove(&routed.seeds, id).map_err(|source| NetError::Io {
-                    action: "remove the seed drive",
-                    source,
-                })
+                seed::remove(&routed.seeds, id).map_err(NetError::io("remove the seed drive"))
             }
             Self::User(user) => user.detach(id),
         }

@@ -43,26 +43,31 @@ pub(super) fn subscribe(protocol: i32, groups: &[u32]) -> io::Result<AsyncFd<Soc
 /// The type and body of each message in a datagram.
 pub(super) fn messages(mut rest: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
-        let &[l0, l1, l2, l3, k0, k1] = rest.first_chunk::<6>()?;
-        let length = usize::try_from(u32::from_ne_bytes([l0, l1, l2, l3])).ok()?;
+        // `struct nlmsghdr` starts with the message's length and type.
+        let length = usize::try_from(u32_at(rest, 0)?).ok()?;
+        let kind = u16_at(rest, 4)?;
         let body = rest.get(HEADER_BYTES..length)?;
         rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some((u16::from_ne_bytes([k0, k1]), body))
+        Some((kind, body))
     })
 }
 
 /// The payload of the attribute `kind` among `attributes`.
 pub(super) fn attribute(mut attributes: &[u8], kind: u16) -> Option<&[u8]> {
     loop {
-        let &[l0, l1, k0, k1] = attributes.first_chunk::<4>()?;
-        let length = usize::from(u16::from_ne_bytes([l0, l1]));
+        let length = usize::from(u16_at(attributes, 0)?);
+        let kind_and_flags = u16_at(attributes, 2)?;
         let payload = attributes.get(4..length)?;
         // The two highest bits are flags.
-        if u16::from_ne_bytes([k0, k1]) & 0x3fff == kind {
+        if kind_and_flags & 0x3fff == kind {
             return Some(payload);
         }
         attributes = attributes.get(length.next_multiple_of(4)..)?;
     }
+}
+
+fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
+    Some(u16::from_ne_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
 pub(super) fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {

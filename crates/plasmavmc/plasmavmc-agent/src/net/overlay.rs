@@ -13,7 +13,7 @@ use plasmavmc_client::agent::{HostNetworkStatus, Overlay, OverlayPeer};
 use super::error::NetError;
 use super::kernel::Fact;
 use super::lan::ClusterLink;
-use super::layout::{Subnet, TUNNEL_PORT, WIREGUARD_DEVICE, mark, tunnel_device};
+use super::layout::{SHARED_NETWORK, Subnet, TUNNEL_PORT, WIREGUARD_DEVICE, mark, tunnel_device};
 use super::sysctl::write_sysctl;
 use super::{ip, table, wireguard};
 
@@ -73,7 +73,7 @@ impl Transport {
     /// section 2.7).
     fn group(&self, network: u16) -> Option<IpAddr> {
         let [high, low] = network.to_be_bytes();
-        (self.multicast && network > 0).then(|| match self.local {
+        (self.multicast && network != SHARED_NETWORK).then(|| match self.local {
             IpAddr::V4(_) => Ipv4Addr::new(239, 255, high, low).into(),
             IpAddr::V6(_) => Ipv6Addr::new(0xff12, 0, 0, 0, 0, 0, 0x4848, network).into(),
         })
@@ -82,6 +82,11 @@ impl Transport {
     /// Creates a network's VXLAN device, or replaces it if its transport has changed, and updates its flood
     /// entries for the other nodes.
     pub(super) async fn connect(&self, network: u16) -> Result<(), NetError> {
+        self.ensure_device(network).await?;
+        self.update_flood_entries(&tunnel_device(network)).await
+    }
+
+    async fn ensure_device(&self, network: u16) -> Result<(), NetError> {
         let Self {
             device, local, mtu, ..
         } = self;
@@ -104,12 +109,20 @@ impl Transport {
             // Keep the device's MAC address, because the other nodes have it in their ARP caches.
             let mac = existing.as_ref().and_then(|link| link["address"].as_str());
             let mac = mac.map_or_else(|| tunnel_mac(self.node, network), str::to_owned);
-            let vni = if network == 0 { SHARED_VNI } else { network.into() };
+            let vni = if network == SHARED_NETWORK {
+                SHARED_VNI
+            } else {
+                network.into()
+            };
             let mut add_command = format!(
                 "link add name {name} address {mac} mtu {mtu} type vxlan id {vni} dstport {TUNNEL_PORT} local {local}"
             );
-            add_command.extend(group.map(|group| format!(" group {group}")));
-            add_command.extend(is_bound.then(|| format!(" dev {device}")));
+            if let Some(group) = group {
+                add_command += &format!(" group {group}");
+            }
+            if is_bound {
+                add_command += &format!(" dev {device}");
+            }
             ip::delete(&[&name]).await?;
             ip::batch(&(add_command + "\n")).await?;
             // IPv6 is enabled again later if the network is dual-stack.
@@ -117,6 +130,11 @@ impl Transport {
                 tracing::debug!(%error, name, "IPv6 stays on");
             }
         }
+        Ok(())
+    }
+
+    /// Makes the device `name` send broadcasts to exactly the remote endpoints, besides any multicast group.
+    async fn update_flood_entries(&self, name: &str) -> Result<(), NetError> {
         let entries = ip::list(&format!("bridge -j fdb show dev {name}")).await?;
         let entries = entries.iter().filter(|entry| entry["mac"] == FLOOD_MAC);
         let flooded = entries.filter_map(|entry| entry["dst"].as_str()?.parse::<IpAddr>().ok());
@@ -135,19 +153,23 @@ impl Transport {
     /// underlay may drop packets with guest addresses, and does not encrypt them.
     pub(super) async fn route_replies(&self, subnet: Subnet) -> Result<(), NetError> {
         let (subnet_address, prefix) = subnet;
-        let device = tunnel_device(0);
-        let table = mark(0);
+        let device = tunnel_device(SHARED_NETWORK);
+        let table = mark(SHARED_NETWORK);
         let mut script = String::new();
         for route in ip::list("ip -j -4 route show table all").await? {
             let node = route["dst"].as_str().and_then(|node| node.parse::<IpAddr>().ok());
             let is_in_reply_table = route["table"].as_str() == Some(&table.to_string());
-            let removed_node = node.filter(|node| is_in_reply_table && !self.nodes.contains(node));
-            script.extend(removed_node.map(|node| format!("route delete {node} table {table}\n")));
+            if is_in_reply_table
+                && let Some(node) = node
+                && !self.nodes.contains(&node)
+            {
+                script += &format!("route delete {node} table {table}\n");
+            }
         }
         for node in self.nodes.iter().filter(|node| node.is_ipv4()) {
             // The neighbor entry is static because every node would answer an ARP request for this address as
             // a proxy.
-            let mac = tunnel_mac(*node, 0);
+            let mac = tunnel_mac(*node, SHARED_NETWORK);
             script += &format!(
                 "neighbour replace {node} lladdr {mac} dev {device}\nroute replace {node} dev {device} table {table}\n"
             );
@@ -167,13 +189,13 @@ impl Transport {
                 .iter()
                 .map(|remote| Fact::Floods(device.clone(), *remote)),
         );
-        if network == 0 {
+        if network == SHARED_NETWORK {
             facts.push(Fact::Rule {
                 priority: REPLY_PRIORITY,
-                table: mark(0),
+                table: mark(SHARED_NETWORK),
             });
             let nodes = self.nodes.iter().filter(|node| node.is_ipv4());
-            facts.extend(nodes.map(|node| Fact::Route(mark(0), (*node).into(), device.clone())));
+            facts.extend(nodes.map(|node| Fact::Route(mark(SHARED_NETWORK), (*node).into(), device.clone())));
         }
         facts
     }
@@ -186,7 +208,9 @@ impl Transport {
         let device = &self.device;
         let family = if self.local.is_ipv4() { "ip" } else { "ip6" };
         let remotes: Vec<String> = self.remotes.iter().map(ToString::to_string).collect();
-        let [mut input, mut forward, mut output] = [const { String::new() }; 3];
+        let mut input = String::new();
+        let mut forward = String::new();
+        let mut output = String::new();
         if !remotes.is_empty() {
             input = format!(
                 "udp dport {TUNNEL_PORT} iifname \"{device}\" {family} saddr {{ {} }} accept\n",
@@ -197,8 +221,11 @@ impl Transport {
             output = format!("udp dport {TUNNEL_PORT} oifname != \"{device}\" counter drop\n");
             // Keep guest traffic from leaving unencrypted if the shared network loses its route through the
             // tunnel.
-            forward.extend(self.shared.map(|(subnet_address, prefix)| {
- format!("iifname \"hv*\" oifname != \"hv*\" oifname != \"hx0\" ip daddr {subnet_address}/{prefix} counter drop\n") }));
+            if let Some((subnet_address, prefix)) = self.shared {
+                forward = format!(
+                    "iifname \"hv*\" oifname != \"hv*\" oifname != \"hx0\" ip daddr {subnet_address}/{prefix} counter drop\n"
+                );
+            }
         }
         format!(
             "{}table inet {table} {{\n\
@@ -222,14 +249,14 @@ async fn has_reply_rule() -> Result<bool, NetError> {
     let rules = ip::list(&format!("ip -j -4 rule show priority {REPLY_PRIORITY}")).await?;
     Ok(rules
         .iter()
-        .any(|rule| rule["table"].as_str() == Some(&mark(0).to_string())))
+        .any(|rule| rule["table"].as_str() == Some(&mark(SHARED_NETWORK).to_string())))
 }
 
 async fn delete_reply_rule() -> Result<(), NetError> {
     if has_reply_rule().await? {
         ip::batch(&format!(
             "rule delete priority {REPLY_PRIORITY} table {}\n",
-            mark(0)
+            mark(SHARED_NETWORK)
         ))
         .await?;
     }
@@ -309,6 +336,8 @@ impl Endpoint {
         transport.remotes = transport.nodes.clone();
         transport.multicast = overlay.multicast && !link.encrypted;
         transport.shared = link.tunnels_shared.then_some(guests);
+
+        // Set up or remove WireGuard.
         let mut outcome = if overlay.encrypted {
             let mtu = link.mtu.saturating_sub(wireguard::overhead(link.address));
             WIREGUARD_DEVICE.clone_into(&mut transport.device);
@@ -329,6 +358,7 @@ impl Endpoint {
         if overlay.encrypted && !self.encrypted {
             transport.remotes.clear();
         }
+
         let rules = transport.rules(&table_name(&self.node));
         outcome = outcome.and(table::apply(&rules).await);
         self.rules = Some(rules);

@@ -1,4 +1,4 @@
-//! The per-NIC settings of a port, and the names of a VM's ports.
+//! The per-NIC settings of a port, and the names of a VM's ports. A port is the host's side of one NIC.
 
 use ipnet::Ipv4Net;
 use plasmavmc_client::agent::Nic;
@@ -48,19 +48,22 @@ pub(crate) struct NicSummary {
 impl NicSummary {
     /// Returns `None` if the NIC is invalid. The NIC's own port reports that error.
     pub(super) fn from_nic(nic: &Nic) -> Option<Self> {
+        let mut static_addresses = Vec::new();
+        if nic.static_ipv4
+            && let Ok(address) = nic.address.parse()
+        {
+            static_addresses.push(address);
+        }
+        if let Ok(address) = nic.static_ipv6.parse() {
+            static_addresses.push(address);
+        }
         Some(Self {
             index: nic.index,
             mac: nic.mac.parse::<MacAddress>().ok()?.to_string(),
             network: nic.network.try_into().ok()?,
             address: Ipv4Net::new(nic.address.parse().ok()?, nic.prefix_length.try_into().ok()?).ok()?,
             has_ipv6: !nic.ipv6_address.is_empty(),
-            static_addresses: nic
-                .static_ipv4
-                .then_some(&nic.address)
-                .into_iter()
-                .chain([&nic.static_ipv6])
-                .filter_map(|text| text.parse().ok())
-                .collect(),
+            static_addresses,
         })
     }
 }

@@ -60,7 +60,9 @@ fn pump(mut from: File, mut to: File, large_frames: Arc<AtomicUsize>) {
     std::thread::spawn(move || {
         let mut frame = [0; 2048];
         while let Ok(length) = from.read(&mut frame) {
-            large_frames.fetch_add(usize::from(length > 1000), Ordering::Relaxed);
+            if length > 1000 {
+                large_frames.fetch_add(1, Ordering::Relaxed);
+            }
             let _ = to.write_all(&frame[..length]);
         }
     });
@@ -213,7 +215,8 @@ async fn ranges_and_rate_limits_inside() {
     let peer = NamespaceGuest::start(&routed, 6, &[]).await;
     assert!(node.run("ip addr add 10.244.1.7/32 dev lo; ip addr add 10.244.2.7/32 dev lo"));
     wait_until("the pod is reached", || peer.pings("10.244.1.7")).await;
-    assert!(!peer.pings("10.244.2.7") && !node.pings("-I 10.244.2.7 10.0.0.6"));
+    assert!(!peer.pings("10.244.2.7"));
+    assert!(!node.pings("-I 10.244.2.7 10.0.0.6"));
     assert_eq!(routed.count_now().await[&tap_name(&node.guest.id)]["source"], 1);
 
     // At the lowest rate, the bucket passes a burst of 13 such packets, and 6 more per second.
@@ -221,19 +224,20 @@ async fn ranges_and_rate_limits_inside() {
         node.guest.options.ingress_bits_per_second = to_guest;
         node.guest.options.egress_bits_per_second = from_guest;
         routed.attach_port(&node.guest, &[]).await.unwrap();
-        let mut limited = (&peer, &node);
-        let mut unlimited = (&node, &peer);
-        if from_guest > 0 {
-            std::mem::swap(&mut limited, &mut unlimited);
-        }
+        // The limit, if any, applies from `sender` to `receiver`.
+        let (sender, receiver) = if from_guest > 0 {
+            (&node, &peer)
+        } else {
+            (&peer, &node)
+        };
         if to_guest + from_guest > 0 {
-            let passed = limited.0.burst_to(limited.1);
+            let passed = sender.burst_to(receiver);
             assert!((1..40).contains(&passed), "{passed}");
         } else {
-            wait_until("the limit is gone", || limited.0.burst_to(limited.1) >= 60).await;
+            wait_until("the limit is gone", || sender.burst_to(receiver) >= 60).await;
         }
         wait_until("the other direction is not limited", || {
-            unlimited.0.burst_to(unlimited.1) >= 60
+            receiver.burst_to(sender) >= 60
         })
         .await;
     }
@@ -251,7 +255,8 @@ async fn ranges_and_rate_limits_inside() {
     node.guest.options.allowed.clear();
     node.guest.options.egress_bits_per_second = 0;
     routed.attach_port(&node.guest, &[]).await.unwrap();
-    assert!(!routes().contains("10.244.1.0/24") && !run_on_host("tc qdisc").contains("tbf"));
+    assert!(!routes().contains("10.244.1.0/24"));
+    assert!(!run_on_host("tc qdisc").contains("tbf"));
 
     node.guest.options.egress_bits_per_second = 1_000_000;
     for stack in [&node, &peer] {
@@ -261,10 +266,9 @@ async fn ranges_and_rate_limits_inside() {
         routed.detach_all(&stack.guest.instance).await.unwrap();
     }
     let leftovers = run_on_host("ip -o link; ip rule; nft list tables");
-    assert!(
-        !leftovers.contains(": hv") && !leftovers.contains("fwmark") && !leftovers.contains("inet hearth"),
-        "{leftovers}"
-    );
+    assert!(!leftovers.contains(": hv"), "{leftovers}");
+    assert!(!leftovers.contains("fwmark"), "{leftovers}");
+    assert!(!leftovers.contains("inet hearth"), "{leftovers}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -285,13 +289,15 @@ async fn keepalived_inside() {
         !backup.has_virtual_ip() && routes().contains(&route) && client.pings("10.0.0.100")
     };
     wait_until("the first is the master", || is_master(&first, &second)).await;
+
     // The master has announced the address from the virtual MAC address.
     let drops = routed
         .count_now()
         .await
         .remove(&tap_name(&first.guest.id))
         .unwrap();
-    assert_eq!((drops["mac"], drops["arp"]), (0, 0));
+    assert_eq!(drops["mac"], 0);
+    assert_eq!(drops["arp"], 0);
     assert!(first.run("ip link set eth0 down"));
     wait_until("the second takes over", || is_master(&second, &first)).await;
 

@@ -9,7 +9,7 @@ use plasmavmc_hypervisor::{MachineId, NetBackend, NicId, NicSpec, SecondaryNic};
 use tokio_util::sync::CancellationToken;
 
 use super::port::port_id;
-use super::port_state::AppliedPort;
+use super::port_state::{AppliedPort, TrafficCounters};
 use super::routed::{self, Routed, tap_name};
 use super::{Attachment, Guest, NetError, Network, allowed, shaping};
 
@@ -63,7 +63,11 @@ impl Routed {
         let tap = tap_name(&guest.id);
         let existed = has_tap(&guest.id);
         let attachment = self.attach(guest, groups).await?;
-        let previous = lock(&self.ports.applied).remove(&guest.id).filter(|_| existed);
+        let mut previous = lock(&self.ports.applied).remove(&guest.id);
+        if !existed {
+            // The previous options were lost with their tap.
+            previous = None;
+        }
         let options = &guest.options;
         let previous = match previous {
             Some(mut applied) if applied.guest.options == *options => {
@@ -75,17 +79,16 @@ impl Routed {
         };
         let reconciler_guard = self.exclude_reconciler().await;
         // A tap that this process did not set up may have limits and routes from an earlier agent.
-        if previous
+        let has_stale_limits = previous
             .as_ref()
-            .map_or(existed, |previous| previous.rates() != options.rates())
-        {
+            .map_or(existed, |previous| previous.rates() != options.rates());
+        let has_stale_routes = previous
+            .as_ref()
+            .map_or(existed, |previous| previous.has_routes());
+        if has_stale_limits {
             shaping::clear(&tap).await;
         }
-        if !guest.bridged
-            && previous
-                .as_ref()
-                .map_or(existed, |previous| previous.has_routes())
-        {
+        if has_stale_routes && !guest.bridged {
             allowed::flush(&tap, guest.network).await;
         }
         shaping::apply(&tap, options.rates()).await?;
@@ -98,10 +101,7 @@ impl Routed {
                 guest,
                 self.cluster_link.clone(),
             );
-            let tracker = tracker.map_err(|source| NetError::Io {
-                action: "watch the guest's allowed addresses",
-                source,
-            })?;
+            let tracker = tracker.map_err(NetError::io("watch the guest's allowed addresses"))?;
             self.spawn("allowed addresses", &stop, tracker.run());
         }
         let applied = AppliedPort {
@@ -123,11 +123,10 @@ impl Routed {
     }
 
     async fn detach_secondary(&self, primary: &MachineId, port: &MachineId) -> Result<(), NetError> {
-        let (received, sent) = routed::traffic(port);
+        let traffic = routed::traffic(port);
         self.detach_port(port).await?;
         let mut removed = lock(&self.ports.removed_traffic);
-        let sum = removed.entry(primary.clone()).or_default();
-        *sum = (sum.0 + received, sum.1 + sent);
+        *removed.entry(primary.clone()).or_default() += traffic;
         Ok(())
     }
 
@@ -141,13 +140,14 @@ impl Routed {
     }
 
     /// Bytes that a guest has received and sent through all its NICs.
-    pub(super) fn total_traffic(&self, primary: &MachineId) -> (u64, u64) {
+    pub(super) fn total_traffic(&self, primary: &MachineId) -> TrafficCounters {
         let removed = lock(&self.ports.removed_traffic).get(primary).copied();
         let secondary = secondary_ports(self, primary);
-        let per_port = secondary.iter().chain([primary]).map(routed::traffic);
-        per_port.fold(removed.unwrap_or_default(), |sum, traffic| {
-            (sum.0 + traffic.0, sum.1 + traffic.1)
-        })
+        let mut total = removed.unwrap_or_default();
+        for port in secondary.iter().chain([primary]) {
+            total += routed::traffic(port);
+        }
+        total
     }
 
     /// Dropped packets of all NICs of a guest, by reason.

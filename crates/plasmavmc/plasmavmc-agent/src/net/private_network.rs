@@ -30,9 +30,10 @@ fn overlaps(subnet: layout::Subnet, other: layout::Subnet) -> bool {
 /// Fails if the subnet overlaps one of the host's subnets. The host's own addresses are local for every
 /// packet, including a guest's, so they would shadow the network's addresses.
 pub(super) fn check_addresses(subnet: layout::Subnet) -> Result<(), NetError> {
-    overlap_with_host(subnet)?.map_or(Ok(()), |overlap| {
-        Err(NetError::Invalid(format!("{overlap}; use other addresses")))
-    })
+    match overlap_with_host(subnet)? {
+        Some(overlap) => Err(NetError::Invalid(format!("{overlap}; use other addresses"))),
+        None => Ok(()),
+    }
 }
 
 /// Describes the first of the host's subnets that overlaps `subnet`.
@@ -116,7 +117,8 @@ impl RoutingRules {
                 RuleAttribute::FwMark(mark) => Some(*mark),
                 _ => None,
             });
-            if !rule_mark.is_some_and(|mark| missing.remove(&mark)) && !keep_others {
+            let is_needed = rule_mark.is_some_and(|mark| missing.remove(&mark));
+            if !is_needed && !keep_others {
                 self.netlink
                     .rule()
                     .del(rule)

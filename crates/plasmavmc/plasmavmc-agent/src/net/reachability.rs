@@ -23,6 +23,9 @@ const ROUNDS_MS: [u64; 4] = [10, 40, 100, 250];
 const MAX_NETWORKS: usize = 256;
 /// Maximum number of frames that are read per round.
 const MAX_FRAMES: usize = 4096;
+const ETHERTYPE_ARP: u16 = 0x0806;
+const ARP_FRAME_BYTES: usize = 42;
+const ARP_REPLY: [u8; 2] = [0, 2];
 
 /// A network to probe.
 pub(super) struct Target {
@@ -58,18 +61,17 @@ fn replies_on(device: &str) -> bool {
 
 /// Adds the queued replies to the probes of their devices.
 fn collect_replies(socket: &Socket, probes: &mut [(LinkAddr, Ipv4Addr, NetworkProbe)]) {
-    let mut frame = [0; 42];
+    let mut frame = [0; ARP_FRAME_BYTES];
     for _ in 0..MAX_FRAMES {
         let Ok((_, Some(from))) = recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut frame) else {
             return;
         };
+        let opcode = &frame[20..22];
+        let sender_mac = &frame[22..28];
+        let sender_address = &frame[28..32];
         for (link, gateway, probe) in probes.iter_mut() {
-            // An ARP reply (opcode 2) on this probe's device, with the gateway as its sender.
-            if link.ifindex() == from.ifindex()
-                && frame[20..22] == [0, 2]
-                && frame[28..32] == gateway.octets()
-            {
-                probe.responders.insert(hex::encode(&frame[22..28]));
+            if link.ifindex() == from.ifindex() && opcode == ARP_REPLY && sender_address == gateway.octets() {
+                probe.responders.insert(hex::encode(sender_mac));
             }
         }
     }
@@ -82,7 +84,10 @@ pub(super) async fn probe(
     targets: BTreeMap<u16, Target>,
     peers: usize,
 ) -> io::Result<Vec<NetworkProbe>> {
-    let (IpAddr::V4(own_address), 1.., false) = (own_address, peers, targets.is_empty()) else {
+    if peers == 0 || targets.is_empty() {
+        return Ok(Vec::new());
+    }
+    let IpAddr::V4(own_address) = own_address else {
         return Ok(Vec::new());
     };
     let links: BTreeMap<String, LinkAddr> = getifaddrs()?
@@ -108,7 +113,7 @@ pub(super) async fn probe(
     let socket = Socket::new(
         Domain::PACKET,
         Type::RAW,
-        Some(Protocol::from(i32::from(0x0806_u16.to_be()))),
+        Some(Protocol::from(i32::from(ETHERTYPE_ARP.to_be()))),
     )?;
     socket.set_nonblocking(true)?;
     // Enlarging the buffer needs a privilege. Without it, only very large clusters lose replies.

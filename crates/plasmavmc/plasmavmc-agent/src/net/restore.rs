@@ -17,10 +17,7 @@ use super::{bridged, gate, layout, overlay, private_network};
 /// The agent's guests must have stopped.
 pub(crate) async fn restore_host(data_dir: &Path) -> Result<(), NetError> {
     if let Some(changes) = Changes::read(data_dir)? {
-        let (connection, netlink, _) = rtnetlink::new_connection().map_err(|source| NetError::Io {
-            action: "open netlink",
-            source,
-        })?;
+        let (connection, netlink, _) = rtnetlink::new_connection().map_err(NetError::io("open netlink"))?;
         tokio::select! {
             result = undo(&netlink, &changes) => result?,
             () = connection => return Err(NetError::Io { action: "use netlink", source: std::io::ErrorKind::BrokenPipe.into() }),
@@ -45,19 +42,30 @@ pub(crate) async fn restore_host(data_dir: &Path) -> Result<(), NetError> {
     }
 }
 
+/// Resets a kernel setting, unless it has disappeared with its interface.
+fn restore_sysctl(setting: &str, original: &str) -> Result<(), NetError> {
+    if read_sysctl(setting).is_some() {
+        write_sysctl(setting, original)?;
+    }
+    Ok(())
+}
+
 async fn undo(netlink: &Handle, changes: &Changes) -> Result<(), NetError> {
     super::edge::restore_host(netlink, &changes.node).await?;
     super::ipv6::restore(netlink, changes).await?;
     // Disable forwarding before removing the rule that restricts it, so that the host never forwards
     // unrestricted.
-    let forwarding = changes.forwarding.iter().filter(|_| !host::is_router());
-    let forwarding = forwarding.map(|name| (host::forwarding_setting(name), "0".to_owned()));
-    for (setting, original) in forwarding.chain(changes.settings.clone()) {
-        if read_sysctl(&setting).is_some() {
-            write_sysctl(&setting, &original)?;
+    if !host::is_router() {
+        for name in &changes.forwarding {
+            restore_sysctl(&host::forwarding_setting(name), "0")?;
         }
     }
+    for (setting, original) in &changes.settings {
+        restore_sysctl(setting, original)?;
+    }
     let name = table::name_of(&changes.node);
+
+    // Delete the taps, their rate-limiting devices, the tunnels and the route to other nodes.
     let mut devices = Table::open(name.clone()).await?.inherited_taps();
     devices.extend(gate::taps_of(&changes.node)?);
     let shapers: Vec<String> = devices.iter().map(|tap| super::shaping::ifb_name(tap)).collect();
@@ -93,8 +101,11 @@ async fn undo(netlink: &Handle, changes: &Changes) -> Result<(), NetError> {
             })?;
         }
     }
+
     private_network::RoutingRules::new(netlink.clone(), &changes.node)
         .set(&[].into(), false)
         .await?;
-    table::apply(&(table::removal_script(&name) + &host::rules(&changes.node, &[].into(), None))).await
+    // Without interfaces, `host::rules` returns the script that removes its table.
+    let host_table_removal = host::rules(&changes.node, &[].into(), None);
+    table::apply(&(table::removal_script(&name) + &host_table_removal)).await
 }

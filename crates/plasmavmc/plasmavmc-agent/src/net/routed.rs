@@ -37,6 +37,8 @@ use super::groups::{self, Groups};
 use super::guest::{Attachment, Guest};
 use super::host::{Host, forwarding_setting};
 use super::ipv6::Ipv6;
+use super::layout::SHARED_NETWORK;
+use super::port_state::{PortState, TrafficCounters};
 use super::resolvers::Resolvers;
 use super::rules::GuestRules;
 use super::sysctl::write_sysctl;
@@ -84,7 +86,9 @@ struct State {
     host_networks: HostState,
     ipv6: Ipv6,
     netlink: Handle,
+    /// Serves floating IPs, port forwards and load balancers.
     edge: Edge,
+    /// Drops guest traffic while the firewall is missing or outdated.
     gate: Gate,
     events: Arc<Events>,
     repairs: reconcile::Repairs,
@@ -121,15 +125,17 @@ impl State {
             );
             desired.insert(Part::Guest(attached.rules.tap.clone()), text);
         }
+
+        // Add the rules of the tunnels to other nodes.
         let guests = self.attached.values().map(|attached| &attached.guest);
         let private_networks: BTreeMap<u16, layout::Subnet> = guests
-            .filter(|guest| guest.network > 0)
+            .filter(|guest| guest.network != SHARED_NETWORK)
             .map(|guest| (guest.network, guest.subnet()))
             .collect();
-        let has_tunnels = |tunnels: &&Tunnels| {
-            !private_networks.is_empty() || (tunnels.link().tunnels_shared && !self.attached.is_empty())
-        };
-        if let Some(tunnels) = self.tunnels.as_ref().filter(has_tunnels) {
+        let has_guests = !self.attached.is_empty();
+        if let Some(tunnels) = &self.tunnels
+            && (!private_networks.is_empty() || (tunnels.link().tunnels_shared && has_guests))
+        {
             desired.insert(Part::Link(tunnels.underlay().to_owned()), String::new());
             for network in private_networks.keys() {
                 let device = layout::tunnel_device(*network);
@@ -183,7 +189,7 @@ impl State {
 #[derive(Debug)]
 pub(crate) struct Routed {
     pub(super) hub: Option<crate::hub_client::CurrentHub>,
-    pub(super) ports: super::port_state::PortState,
+    pub(super) ports: PortState,
     pub(super) netlink: Handle,
     pub(super) edge: Edge,
     pub(super) host_status: watch::Receiver<HostNetworkStatus>,
@@ -239,14 +245,19 @@ pub(super) fn gateway_mac(id: &MachineId) -> Option<[u8; 6]> {
 
 /// Returns the bytes that a guest has received and sent, which are those that its tap has sent and received
 /// (`proc_pid_net(5)`).
-pub(super) fn traffic(id: &MachineId) -> (u64, u64) {
+pub(super) fn traffic(id: &MachineId) -> TrafficCounters {
+    const RX_BYTES_COLUMN: usize = 0;
+    const TX_BYTES_COLUMN: usize = 8;
     let table = std::fs::read_to_string("/proc/thread-self/net/dev").unwrap_or_default();
     let label = format!("{}:", tap_name(id));
     let counters = table
         .lines()
         .find_map(|line| line.trim_start().strip_prefix(&label));
     let count = |column| counters?.split_whitespace().nth(column)?.parse().ok();
-    (count(8).unwrap_or(0), count(0).unwrap_or(0))
+    TrafficCounters {
+        received_bytes: count(TX_BYTES_COLUMN).unwrap_or(0),
+        sent_bytes: count(RX_BYTES_COLUMN).unwrap_or(0),
+    }
 }
 
 /// Whether a process has the tap open, which means that a guest is using it.
@@ -270,10 +281,7 @@ impl Routed {
         resolvers: Resolvers,
         tasks: &Tasks,
     ) -> Result<Self, NetError> {
-        let (connection, netlink, _) = rtnetlink::new_connection().map_err(|source| NetError::Io {
-            action: "open netlink",
-            source,
-        })?;
+        let (connection, netlink, _) = rtnetlink::new_connection().map_err(NetError::io("open netlink"))?;
         let node_tasks = tasks.clone();
         tasks.spawn("netlink", Kind::Background, async move {
             tokio::select! {
@@ -282,6 +290,8 @@ impl Routed {
             }
             Ok(())
         });
+
+        // Take over what an earlier agent process left in the kernel and the data directory.
         let events = Arc::new(Events::subscribe(node).map_err(NetError::io("watch the host's network"))?);
         let mut table = Table::open(table::name_of(node)).await?;
         let (gate, is_current) = Gate::resume(node).await?;
@@ -297,6 +307,7 @@ impl Routed {
         let cluster_link = host_networks.link.subscribe();
         let (mut bridged, leases) = Bridged::open(node, data_dir, resolvers.ports(), tasks)?;
         bridged.set_networks(&host_networks.desired);
+
         let state = State {
             attached: BTreeMap::new(),
             routing: private_network::RoutingRules::new(netlink.clone(), node),
@@ -332,6 +343,7 @@ impl Routed {
             state: Arc::new(Mutex::new(state)),
             drops: Arc::default(),
         };
+
         routed.self_test(node).await?;
         routed.state.lock().await.host.forward_for_guests().await?;
         routed.state.lock().await.remove_unused_tables().await?;
@@ -345,7 +357,9 @@ impl Routed {
     pub(super) async fn shared_subnet(&self) -> Option<layout::Subnet> {
         let state = self.state.lock().await;
         let mut guests = state.attached.values().map(|attached| &attached.guest);
-        let shared = guests.find(|guest| guest.network == 0).map(Guest::subnet);
+        let shared = guests
+            .find(|guest| guest.network == SHARED_NETWORK)
+            .map(Guest::subnet);
         shared.or(state.host.guests())
     }
 
@@ -363,10 +377,7 @@ impl Routed {
         let test_tap = format!("hvt{}", digest.get(..11).unwrap_or(&digest));
         self.create_tap(&test_tap, false).await?;
         let checks = async {
-            dhcp::socket(&test_tap).map_err(|source| NetError::Io {
-                action: "serve DHCP on a tap",
-                source,
-            })?;
+            dhcp::socket(&test_tap).map_err(NetError::io("serve DHCP on a tap"))?;
             write_sysctl(&forwarding_setting(&test_tap), "1")?;
             self.state.lock().await.gate.probe_filter_support(&test_tap).await;
             let test_rules = GuestRules {
@@ -423,6 +434,7 @@ impl Routed {
             state.set_security_groups(&guest.id, groups).await?;
             return Ok(attachment);
         }
+
         state.attached.remove(&guest.id);
         self.create_tap(&tap, guest.multiqueue).await?;
         let setup = async {

@@ -26,6 +26,7 @@ use ipnet::{IpNet, Ipv4Net};
 use plasmavmc_core::Direction;
 
 use super::ipv6::rules::{GUEST_INPUT_RULES, INGRESS_EXEMPTIONS, Rules6};
+use super::layout::SHARED_NETWORK;
 use super::{layout, private_network};
 
 /// The reasons for dropping a packet. Each guest has one counter per reason.
@@ -215,19 +216,22 @@ impl GuestRules {
         let families = self.families();
         let mut mark_rules = String::new();
         let mut zone_rules = String::new();
-        if *network > 0 {
+        if *network != SHARED_NETWORK {
             mark_rules = format!("ct mark set {}\n", layout::mark(*network));
             zone_rules = format!("ct zone set {network}\n");
         }
+
         let mut redirect_rules = format!(
             "ip daddr 169.254.169.254 tcp dport 80 redirect to :{metadata_port}\n\
              ip daddr {gateway} udp dport 53 redirect to :{dns_udp_port}\n\
              ip daddr {gateway} tcp dport 53 redirect to :{dns_tcp_port}\n"
         );
+
         let mut masquerade_rules = String::new();
         for Family { ip, ranges, .. } in families.iter().filter(|family| family.masquerade) {
             masquerade_rules.push_str(&format!("{ip} daddr != {ranges} oifname != \"hv*\" masquerade\n"));
         }
+
         let mut host_input_rules6 = "";
         let mut ingress_rules6 = "";
         if let Some(ipv6) = &self.ipv6 {
@@ -242,6 +246,7 @@ impl GuestRules {
              meta nfproto ipv4 icmp type echo-request accept\n\
              {host_input_rules6}counter name {tap}_host drop\n"
         );
+
         let mut egress_rules = self.confinement(&families, shared);
         let mut ingress_rules = String::new();
         if let Some(groups) = groups {
@@ -273,7 +278,7 @@ impl GuestRules {
             None => format!("counter name {tap}_ipv6 drop"),
         };
         let mark_rules = match self.network {
-            0 => String::new(),
+            SHARED_NETWORK => String::new(),
             network => {
                 let services = ["169.254.169.254", "255.255.255.255"].map(str::to_owned);
                 private_network::mark_and_zone_rules(
@@ -302,10 +307,10 @@ impl GuestRules {
 
     /// Returns the anti-spoofing rules for IPv6; empty for an IPv4-only guest.
     pub(super) fn anti_spoofing_rules6(&self) -> String {
-        let ipv6 = self.ipv6.as_ref();
-        ipv6.map_or_else(String::new, |ipv6| {
-            ipv6.anti_spoofing_rules(&self.tap, &self.macs, self.network)
-        })
+        match &self.ipv6 {
+            Some(ipv6) => ipv6.anti_spoofing_rules(&self.tap, &self.macs, self.network),
+            None => String::new(),
+        }
     }
 
     /// Returns the egress rules that apply regardless of the guest's security groups.
@@ -313,7 +318,7 @@ impl GuestRules {
         let drop = format!("counter name {}_egress drop\n", self.tap);
         let mut text = String::new();
         for Family { ip, ranges, .. } in families {
-            if self.network > 0 {
+            if self.network != SHARED_NETWORK {
                 text.push_str(&private_network::isolation_rules(
                     &self.tap,
                     self.network,
@@ -335,10 +340,12 @@ impl GuestRules {
             }
         }
         // After NAT, a shared-network guest on another node would treat the packet as external traffic.
-        for range in shared.iter().filter(|_| self.network > 0) {
-            let ip = if range.addr().is_ipv4() { "ip" } else { "ip6" };
-            text.push_str(&format!("{ip} daddr {range} ct state invalid,untracked {drop}"));
-            text.push_str(&format!("{ip} daddr {range} ct status & dnat == 0 {drop}"));
+        if self.network != SHARED_NETWORK {
+            for range in shared {
+                let ip = if range.addr().is_ipv4() { "ip" } else { "ip6" };
+                text.push_str(&format!("{ip} daddr {range} ct state invalid,untracked {drop}"));
+                text.push_str(&format!("{ip} daddr {range} ct status & dnat == 0 {drop}"));
+            }
         }
         text
     }
@@ -377,7 +384,7 @@ impl GuestRules {
         // The mark makes proxy ARP use the routing table of the guest's network, so the host answers only for
         // neighbors in that network.
         let mark_rule = match self.network {
-            0 => String::new(),
+            SHARED_NETWORK => String::new(),
             network => format!("meta mark set {}\n", layout::mark(network)),
         };
         format!(

@@ -39,7 +39,10 @@ pub(super) fn qdiscs(tap: &str) -> String {
 
 /// Returns the kernel state that [`apply`] establishes.
 pub(super) fn facts(tap: &str, rates: Rates) -> Vec<Fact> {
-    let mut facts = Vec::from_iter((rates.to_guest > 0).then(|| Fact::Qdisc(tap.to_owned(), "tbf")));
+    let mut facts = Vec::new();
+    if rates.to_guest > 0 {
+        facts.push(Fact::Qdisc(tap.to_owned(), "tbf"));
+    }
     if rates.from_guest > 0 {
         facts.extend([
             Fact::Up(ifb_name(tap)),

@@ -4,6 +4,8 @@
 //! the parts whose text has changed. Other parts and counters are not touched, and open connections are not
 //! interrupted. Parts inherited from a previous agent process stay in place until this process has taken over
 //! or removed their guests.
+//!
+//! The header of `rules` explains the names of a guest's chains, such as `speaks` and `calls`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -97,10 +99,10 @@ pub(super) fn guest_text(
         "chain {tap}_speaks6 {{\n{}}}\n",
         guest.anti_spoofing_rules6()
     ));
-    for (place, rules) in guest.chains(groups, shared) {
-        inet.push_str(&format!("chain {tap}_{place} {{\n{rules}}}\n"));
+    for (map, rules) in guest.chains(groups, shared) {
+        inet.push_str(&format!("chain {tap}_{map} {{\n{rules}}}\n"));
         map_elements.push_str(&format!(
-            "add element inet {table} {place} {{ \"{tap}\" : jump {tap}_{place} }}\n"
+            "add element inet {table} {map} {{ \"{tap}\" : jump {tap}_{map} }}\n"
         ));
     }
     arp.push_str(&format!("chain {tap}_speaks {{\n{}}}\n", guest.arp()));
@@ -112,7 +114,7 @@ pub(super) fn guest_text(
 
 /// Returns the names of the verdict maps that dispatch packets to the guests' chains.
 fn guest_maps() -> BTreeSet<&'static str> {
-    HOOK_POINTS.iter().map(|place| place.map).collect()
+    HOOK_POINTS.iter().map(|point| point.map).collect()
 }
 
 impl Part {
@@ -231,8 +233,8 @@ fn base_chains_script(table: &str) -> String {
              add rule {family} {table} at_{name} {device} vmap @{map}\n"
         ));
     };
-    for place in HOOK_POINTS {
-        add_base_chain("inet", place.name, place.hook, place.device, place.map);
+    for point in HOOK_POINTS {
+        add_base_chain("inet", point.name, point.hook, point.device, point.map);
     }
     add_base_chain(
         "arp",
@@ -310,6 +312,7 @@ impl Table {
     /// the tap.
     pub(super) fn mark_removed(&mut self, tap: &str) {
         if let Some(text) = self.applied.get_mut(&Part::Guest(tap.to_owned())) {
+            // A part that has a text no longer counts as inherited.
             text.get_or_insert_default();
         }
     }

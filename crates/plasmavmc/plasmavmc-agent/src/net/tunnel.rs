@@ -19,7 +19,7 @@ use super::error::NetError;
 use super::ipv6::rules::TUNNEL_INPUT_RULES;
 use super::kernel::Fact;
 use super::lan::{self, ClusterLink};
-use super::layout::{self, Subnet, TUNNEL_PREFIX, mark, tunnel_device};
+use super::layout::{self, SHARED_NETWORK, Subnet, TUNNEL_PREFIX, mark, tunnel_device};
 use super::overlay::Transport;
 use super::sysctl::write_sysctl;
 
@@ -47,7 +47,7 @@ fn tunnel_sysctls(network: u16) -> Vec<(String, &'static str)> {
     // Validate the source address in this network's routing table, because another network may use the same
     // address.
     settings.push((format!("net/ipv4/conf/{name}/src_valid_mark"), "1"));
-    if network == 0 {
+    if network == SHARED_NETWORK {
         // Hosts and floating IPs reach guests through it, and replies take another route.
         settings.push((format!("net/ipv4/conf/{name}/rp_filter"), "2"));
     }
@@ -90,16 +90,12 @@ impl Tunnels {
                     .into_iter()
                     .map(|(path, value)| Fact::Sysctl(path, value)),
             );
-            facts.extend(
-                self.link
-                    .address
-                    .is_ipv4()
-                    .then(|| Fact::Address(name.clone(), self.link.address)),
-            );
-            facts.extend(
-                ipnet::IpNet::new(first.into(), prefix)
-                    .map(|to| Fact::Route(layout::table(network), to, name)),
-            );
+            if self.link.address.is_ipv4() {
+                facts.push(Fact::Address(name.clone(), self.link.address));
+            }
+            if let Ok(to) = ipnet::IpNet::new(first.into(), prefix) {
+                facts.push(Fact::Route(layout::table(network), to, name));
+            }
             facts.extend(self.transport.facts(network));
         }
         facts
@@ -117,7 +113,9 @@ impl Tunnels {
             None => self.list_existing().await?,
         };
         let mut desired = desired.clone();
-        desired.extend(self.transport.shared.map(|subnet| (0, subnet)));
+        if let Some(subnet) = self.transport.shared {
+            desired.insert(SHARED_NETWORK, subnet);
+        }
         let result = self.reconcile(&mut existing, &desired, keep_unlisted).await;
         self.existing = Some(existing);
         result
@@ -196,7 +194,7 @@ impl Tunnels {
             .build();
         let routed = self.netlink.route().add(route).replace().execute().await;
         routed.map_err(netlink_error("route to a network's guests on other machines"))?;
-        if network == 0 {
+        if network == SHARED_NETWORK {
             self.transport.route_replies(subnet).await?;
         }
         Ok(())

@@ -66,10 +66,7 @@ impl UserNetwork {
     }
 
     pub(crate) fn detach(&self, id: &MachineId) -> Result<(), NetError> {
-        seed::remove(&self.seeds, id).map_err(|source| NetError::Io {
-            action: "remove the seed drive",
-            source,
-        })
+        seed::remove(&self.seeds, id).map_err(NetError::io("remove the seed drive"))
     }
 
     fn forwards(&self, guest: &Guest) -> Vec<Forward> {

@@ -47,10 +47,7 @@ pub(super) async fn public_key(data_dir: &Path) -> Result<String, NetError> {
     if !path.exists() {
         let key = ip::run("wg genkey", "").await;
         let key = key.map_err(|error| NetError::Host(format!("{error}; install wireguard-tools")))?;
-        durable::write(&path, key.as_bytes(), 0o600).map_err(|source| NetError::Io {
-            action: "store the WireGuard key",
-            source,
-        })?;
+        durable::write(&path, key.as_bytes(), 0o600).map_err(NetError::io("store the WireGuard key"))?;
     }
     Ok(ip::run("wg pubkey", &private_key(data_dir)?)
         .await?
@@ -59,10 +56,7 @@ pub(super) async fn public_key(data_dir: &Path) -> Result<String, NetError> {
 }
 
 fn private_key(data_dir: &Path) -> Result<String, NetError> {
-    std::fs::read_to_string(data_dir.join(KEY_FILE)).map_err(|source| NetError::Io {
-        action: "read the WireGuard key",
-        source,
-    })
+    std::fs::read_to_string(data_dir.join(KEY_FILE)).map_err(NetError::io("read the WireGuard key"))
 }
 
 /// Returns a peer's section of the `wg` configuration, or `None` if its key or address is invalid.

@@ -1,5 +1,5 @@
 //! Prepares the location of a new copy of a volume, fills it from a disk on this node, and discards obsolete
-//! copies.
+//! copies. A discard order is the control plane's request to remove one copy, identified by its epoch.
 
 use std::path::Path;
 
@@ -74,9 +74,10 @@ pub(super) async fn clear(node: &Node, new: &Volume) -> Result<(), VolumeError> 
     let mut orders = node.storage.discard_orders();
     orders.sort_by_key(|order| order.copy.as_ref().map(|copy| copy.epoch));
     for order in orders {
-        if let Some(old) = order
-            .copy
-            .filter(|old| (&old.volume_id, &old.class, &old.pool) == (&new.volume_id, &new.class, &new.pool))
+        if let Some(old) = order.copy
+            && old.volume_id == new.volume_id
+            && old.class == new.class
+            && old.pool == new.pool
         {
             discard_locked(node, &old, &order.trash_item).await?;
         }

@@ -116,6 +116,7 @@ async fn a_missing_or_damaged_volume_is_not_recreated() {
     fs::write(file.with_file_name(crate::volumes::OWNER_FILE), "{").unwrap();
     node.volumes.claim_for_import(&existing).await.unwrap_err();
 
+    // A pool is usable only while it has its marker file.
     let pool = dir.path().join("pool");
     fs::create_dir(&pool).unwrap();
     let points = hearth_service::fail_points::FailPoints::in_process();
@@ -156,6 +157,7 @@ async fn a_volume_that_a_process_has_open_is_neither_removed_nor_replaced() {
     };
 
     let file = create(&node, 1).await;
+    // `qemu-io` holds the image lock. Its reply to a command shows that it has opened the file.
     let mut qemu_io = Command::new("qemu-io")
         .arg(&file)
         .stdin(Stdio::piped())
@@ -211,6 +213,7 @@ async fn a_replica_applies_only_committed_runs_and_detects_damage() {
         state_files: Default::default(),
         staged: None,
     };
+
     replica.write(&record).unwrap();
     assert!(replica.is_intact(&replica.recover().await.unwrap().unwrap()));
     assert!(
@@ -219,6 +222,7 @@ async fn a_replica_applies_only_committed_runs_and_detects_damage() {
             .all(|directory| !directory.join(NEXT_LAYER_FILE).exists())
     );
 
+    // An unreadable record is an error, and does not cause the disks to be removed.
     let path = replica.root_dir.join("replica.json");
     let newer = fs::read_to_string(&path)
         .unwrap()

@@ -34,11 +34,16 @@ pub(crate) struct Storage {
 }
 
 /// Gives exclusive access, within this agent, to a volume's directories or to a task.
-pub(crate) struct Lock<'a>(&'a Storage, &'a str);
+pub(crate) struct Lock<'a> {
+    storage: &'a Storage,
+    id: &'a str,
+}
 
 impl Drop for Lock<'_> {
     fn drop(&mut self) {
-        self.0.locked.send_if_modified(|locked| locked.remove(self.1));
+        self.storage
+            .locked
+            .send_if_modified(|locked| locked.remove(self.id));
     }
 }
 
@@ -53,7 +58,7 @@ impl Storage {
             // This cannot fail, because `self` holds the sender.
             let _ = changes.changed().await;
         }
-        Lock(self, id)
+        Lock { storage: self, id }
     }
 
     /// Returns a receiver that is notified immediately, and then whenever a report changes.

@@ -1,5 +1,5 @@
 //! On-disk layout of a VM's replica. Each disk is stored as a layered disk on the file system where a
-//! failover needs it.
+//! failover needs it. A run is one transfer of the VM's disks as of one point in time.
 //!
 //! ```text
 //!   vms/.replicas/ID/              the root disk and `replica.json`, which has the firmware state; becomes the VM's directory
@@ -9,8 +9,8 @@
 //! ```
 //!
 //! The first write of `replica.json` commits the run for all disks at once. A crash before that write leaves
-//! the previous replica untouched. After it, only links and renames remain, and `recover` repeats them after a
-//! crash.
+//! the previous replica untouched. After it, only links and renames remain, and `recover` repeats them after
+//! a crash.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use super::copies;
 use super::replica_stream::{Run, SyncMode};
 use crate::error::VmError;
-use crate::node::Node;
+use crate::node::{DEFAULT_HYPERVISOR, Node};
 use crate::trash::{self, Disposal, GuestDisk};
 use crate::volumes::{DISK_FILE, OWNER_FILE, VolumeError, check_layers};
 
@@ -91,12 +91,30 @@ async fn destroy(directory: &Path) -> Result<(), VolumeError> {
     Box::pin(trash::retire(GuestDisk::Directory(directory), Disposal::Destroy)).await
 }
 
+/// Makes a disk's `next.qcow2` its top layer. Unless the run was a full copy, the previous top layer is kept
+/// under the name `backing_layer`. The rename comes last, so this can be repeated after a crash.
+async fn install_next_layer(
+    files: &LayeredDisk,
+    mode: SyncMode,
+    backing_layer: &LayerName,
+) -> Result<(), VolumeError> {
+    let backing_path = files.dir().join(backing_layer.as_str());
+    if mode == SyncMode::Full {
+        // Remove the old layers, because a damaged layer would make every later merge fail.
+        trash::remove_moved_root(files.dir()).await?;
+    } else if files.active.exists() && !backing_path.exists() {
+        durable::hard_link(&files.active, &backing_path).map_err(VolumeError::io("link", &backing_path))?;
+    }
+    volume_file::rename_into_place(&files.dir().join(NEXT_LAYER_FILE), &files.active)?;
+    Ok(())
+}
+
 impl<'a> Replica<'a> {
     pub(crate) fn new(node: &'a Node, id: &str) -> Result<Self, VmError> {
         let id = MachineId::try_from(id.to_owned())?;
         let root_disk = node
             .registry
-            .get("")?
+            .get(DEFAULT_HYPERVISOR)?
             .root_disk(&id)
             .ok_or_else(|| VmError::Spec("this node cannot keep replicas".to_owned()))?;
         Ok(Self {
@@ -173,17 +191,10 @@ impl<'a> Replica<'a> {
             for disk in &record.run.disks {
                 let files = self.disk(&disk.name, &disk.pool)?;
                 let next = files.dir().join(NEXT_LAYER_FILE);
-                if let Some(layer) = record.staged.as_ref().filter(|_| next.exists()) {
-                    let backing_path = files.dir().join(layer.as_str());
-                    if disk.mode == SyncMode::Full {
-                        // A full copy does not need the old layers. Remove them, because a damaged layer
-                        // would make every later merge fail.
-                        trash::remove_moved_root(files.dir()).await?;
-                    } else if files.active.exists() && !backing_path.exists() {
-                        durable::hard_link(&files.active, &backing_path)
-                            .map_err(VolumeError::io("link", &backing_path))?;
-                    }
-                    volume_file::rename_into_place(&next, &files.active)?;
+                if let Some(layer) = &record.staged
+                    && next.exists()
+                {
+                    install_next_layer(&files, disk.mode, layer).await?;
                     self.node.fail_points.reach("agent.replica.applying").await;
                 }
                 recorded_directories.push(files.dir().to_owned());
@@ -192,6 +203,8 @@ impl<'a> Replica<'a> {
                 self.write(record)?;
             }
         }
+
+        // Remove the layers and disks that the record does not list.
         remove(&self.root_dir.join(NEXT_LAYER_FILE))?;
         if !recorded_directories.contains(&self.root_dir) && self.root_dir.exists() {
             trash::remove_moved_root(&self.root_dir).await?;
@@ -233,6 +246,8 @@ impl<'a> Replica<'a> {
         let Some(record) = self.recover().await? else {
             return Ok(());
         };
+
+        // Move each volume into place. One that an interrupted promotion has already moved is skipped.
         for volume in &Vec::from_iter(volumes.iter().map(copies::volume)) {
             let files = self.disk(&volume.volume_id, &volume.pool)?;
             if !files.active.exists() {
@@ -256,6 +271,8 @@ impl<'a> Replica<'a> {
         for directory in self.pool_directories() {
             destroy(&directory).await?;
         }
+
+        // Turn the replica's own directory into the VM's.
         for (name, text) in &record.state_files {
             let bytes = hex::decode(text).map_err(|error| {
                 VolumeError::io("read", &self.root_dir.join(RECORD_FILE))(io::Error::other(error))

@@ -1,4 +1,5 @@
-//! Target side of replication: receives the runs of one VM and commits them to its replica.
+//! Target side of replication: receives the runs of one VM and commits them to its replica. A run is one
+//! transfer of the VM's disks as of one point in time.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -48,9 +49,10 @@ pub(super) async fn serve(node: &Node, source: &str, reporter: &Reporter) -> Res
         }
         let (mut stream, _) = listener.accept::<Greeting>().await?;
         let last = last.filter(|last| replica.is_intact(last));
-        let reply = Box::pin(receive(node, &replica, last, &mut stream))
-            .await
-            .map_or_else(|error| Message::Failed(chain(&error)), |()| Message::Commit);
+        let reply = match Box::pin(receive(node, &replica, last, &mut stream)).await {
+            Ok(()) => Message::Commit,
+            Err(error) => Message::Failed(chain(&error)),
+        };
         // The source reports the outcome. After a failure, drain the stream, because closing it with unread
         // data would discard the reply.
         if reply.send(&mut stream, &[]).await.is_ok() && matches!(reply, Message::Failed(_)) {
@@ -80,6 +82,8 @@ async fn receive(
         Message::Run(run) if run.disks.len() <= MAX_FILES => run,
         _ => return Err(unexpected_message().into()),
     };
+
+    // Stage a new layer for each changed disk, then collect the state files.
     let backing_layer = LayerName::parse(&format!("layer-{}.qcow2", uuid::Uuid::now_v7().simple()))
         .ok_or_else(unexpected_message)?;
     let started = Instant::now();
@@ -87,21 +91,17 @@ async fn receive(
     let mut state_files = BTreeMap::new();
     for disk in &run.disks {
         // Anything but a full copy needs the same disk from the last run as its base.
-        if disk.mode != SyncMode::Full
-            && last
-                .as_ref()
-                .and_then(|last| last.disk(&disk.name, &disk.pool))
-                .is_none()
-        {
+        let base = last.as_ref().and_then(|last| last.disk(&disk.name, &disk.pool));
+        if disk.mode != SyncMode::Full && base.is_none() {
             return Err(unexpected_message().into());
         }
         if disk.mode != SyncMode::Unchanged {
             let files = replica.disk(&disk.name, &disk.pool)?;
-            sent_bytes += tokio::try_join!(
+            let (staged_bytes, ()) = tokio::try_join!(
                 stage(&files, disk, &backing_layer, &mut reader),
                 send_digests(&files, disk, &mut writer)
-            )?
-            .0;
+            )?;
+            sent_bytes += staged_bytes;
             node.fail_points.reach("agent.replica.staged").await;
         }
     }
@@ -114,6 +114,8 @@ async fn receive(
             _ => return Err(unexpected_message().into()),
         };
     }
+
+    // Commit the run.
     let duration_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
     replica.write(&Record {
         run,
@@ -171,6 +173,7 @@ async fn stage(
     if disk.mode != SyncMode::Full {
         writer = writer.backed_by(backing_layer.to_string());
     }
+
     let mut received_bytes = 0;
     let mut synced_bytes = 0;
     loop {
@@ -201,7 +204,8 @@ async fn stage(
         writer.finish()?;
         durable::sync_dir(&directory)
     });
-    Ok(finished.await.map(|()| received_bytes).map_err(write_error())?)
+    finished.await.map_err(write_error())?;
+    Ok(received_bytes)
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use hearth_service::tasks::{self, chain};
+use hearth_types::Backoff;
 use plasmavmc_client::agent::storage_task::Kind;
 use plasmavmc_client::agent::{StoragePlan, StorageReport};
 use tokio_util::sync::CancellationToken;
@@ -13,9 +14,9 @@ use super::{Reporter, copies, move_volume, replica, replica_target};
 use crate::error::VmError;
 use crate::node::Node;
 
-const FIRST_BACK_OFF: Duration = Duration::from_millis(100);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 
-const MAX_BACK_OFF: Duration = Duration::from_secs(30);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Starts the tasks that are new or changed, and cancels those that are no longer in the plan.
 pub(crate) fn apply(node: &Arc<Node>, plan: StoragePlan) {
@@ -53,23 +54,27 @@ async fn run(node: &Node, id: &str, kind: &Kind) {
     // ID.
     let _lock = node.storage.lock(id).await;
     let reporter = Reporter::new(&node.storage, id, "");
-    let mut back_off = FIRST_BACK_OFF;
+    let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     loop {
+        let delay = backoff.next_delay();
         match (attempt(node, kind, &reporter).await, kind) {
             (Ok(()), _) => {
-                break reporter.put(StorageReport {
+                reporter.put(StorageReport {
                     done: true,
                     ..Default::default()
                 });
+                break;
             }
-            (Err(error), Kind::MoveVolume(_)) => break reporter.fail(chain(&error)),
+            (Err(error), Kind::MoveVolume(_)) => {
+                reporter.fail(chain(&error));
+                break;
+            }
             // Retry without reporting an error at first: a guest closes its old copy shortly after the order
             // arrives.
-            (Err(_), Kind::Discard(_)) if back_off < MAX_BACK_OFF => {}
+            (Err(_), Kind::Discard(_)) if delay < MAX_BACKOFF => {}
             (Err(error), _) => reporter.fail(chain(&error)),
         }
-        tokio::time::sleep(back_off).await;
-        back_off = MAX_BACK_OFF.min(2 * back_off);
+        tokio::time::sleep(delay).await;
     }
     std::future::pending().await
 }

@@ -76,6 +76,8 @@ async fn export_vm(
         running: grant.running,
         ..ExportContents::default()
     };
+
+    // A stopped VM's disks are read directly.
     if !grant.running {
         for item in &grant.disks {
             let disk = Disk::of_vm(node, item_volume(&grant.spec, item)?, grant.root.dir()).await?;
@@ -93,6 +95,8 @@ async fn export_vm(
         contents.state = read_state()?;
         return contents.send(node, sender).await;
     }
+
+    // A running guest is frozen only while the export's point in time is fixed.
     let checkpoint = request.checkpoint.clone().map(|wire| Checkpoint {
         granularity_bytes: CHUNK_BYTES,
         series: wire.series,
@@ -114,9 +118,9 @@ async fn export_vm(
 
 impl ExportContents {
     async fn send(mut self, node: &Node, sender: &Sender) -> Result<(), TransferError> {
-        for (item_index, reader) in self.items.iter_mut().zip(&self.readers) {
-            item_index.size_bytes = reader.size_bytes();
-            item_index.incremental = reader.is_incremental();
+        for (item, reader) in self.items.iter_mut().zip(&self.readers) {
+            item.size_bytes = reader.size_bytes();
+            item.incremental = reader.is_incremental();
         }
         self.items
             .extend(self.state.iter().map(|(name, bytes)| TransferItem {
@@ -130,6 +134,7 @@ impl ExportContents {
             frozen: self.frozen,
         };
         sender.send(Frame::Ready(ready)).await?;
+
         let send_extent = |item_index, offset, content| {
             let content = Some(content);
             sender.send(Frame::Extent(TransferExtent {

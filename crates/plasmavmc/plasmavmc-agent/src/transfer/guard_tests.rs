@@ -77,7 +77,7 @@ async fn an_import_puts_the_replaced_root_disk_and_volume_into_the_trash() {
 
 #[tokio::test]
 async fn an_import_lease_requires_the_current_epoch_and_a_stopped_guest() {
-    let Some(world) = AgentFixture::new().await else {
+    let Some(fixture) = AgentFixture::new().await else {
         return;
     };
     let acquire_error = async |epoch| {
@@ -86,29 +86,30 @@ async fn an_import_lease_requires_the_current_epoch_and_a_stopped_guest() {
             epoch,
             ..TransferRequest::default()
         };
-        Lease::acquire(&world.node, &request, true)
+        Lease::acquire(&fixture.node, &request, true)
             .await
             .err()
             .unwrap()
             .to_string()
     };
-    world.assign(vm_assignment(Power::On)).unwrap();
-    world.wait_for_state(VmState::Running).await;
+    fixture.assign(vm_assignment(Power::On)).unwrap();
+    fixture.wait_for_state(VmState::Running).await;
     assert!(acquire_error(5).await.contains("not stopped"));
-    world
+    fixture
         .assign(Assignment {
             generation: 2,
             ..vm_assignment(Power::OffForced)
         })
         .unwrap();
-    world.wait_for_state(VmState::Stopped).await;
+    fixture.wait_for_state(VmState::Stopped).await;
     assert_eq!(
         acquire_error(4).await,
         super::TransferError::Cancelled.to_string()
     );
+
     // Both checks pass now. The request fails only because the mock hypervisor has no disks.
     assert!(acquire_error(5).await.contains("cannot be transferred"));
-    world.stop_agent().await;
+    fixture.stop_agent().await;
 }
 
 #[tokio::test]

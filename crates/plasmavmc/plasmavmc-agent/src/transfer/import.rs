@@ -97,6 +97,7 @@ async fn import(
             }
         });
     }
+
     sender.send(Frame::Ready(TransferReady::default())).await?;
     let directories = disks
         .iter()
@@ -105,6 +106,7 @@ async fn import(
         targets = receive_extents(node, targets, inbound) => targets?,
         error = wait_for_low_space(node, directories.collect()) => return Err(error),
     };
+
     for target in targets {
         match target {
             Target::Disk(path, writer) => blocking(|| writer.finish())

@@ -126,15 +126,15 @@ pub(crate) async fn serve(node: &Node, channel: Channel, id: String) -> Result<(
         outcome = work => outcome,
         never = sender.heartbeat() => match never {},
     };
-    let final_frame = outcome.map_or_else(
-        |error| {
+    let final_frame = match outcome {
+        Ok(()) => Frame::Done(true),
+        Err(error) => {
             let message = chain(&error);
             let temporary = error.is_temporary();
             tracing::warn!(reason = message, "disk transfer failed");
             Frame::Failed(TransferFailure { message, temporary })
-        },
-        |()| Frame::Done(true),
-    );
+        }
+    };
     if sender.send(final_frame).await.is_ok() {
         drop(sender);
         // Wait for the server to close the connection. Closing it first would discard frames that are still
@@ -161,10 +161,9 @@ async fn report_replaced_disks(node: &Node, channel: Channel, request: &Transfer
             .map(|volume| volume.class.as_str()),
     );
     for class in classes {
-        if !crate::trash::sync(node, channel.clone(), class, Vec::new())
-            .await
-            .is_ok_and(|purges| purges.is_empty())
-        {
+        let result = crate::trash::sync(node, channel.clone(), class, Vec::new()).await;
+        // The trash's own task retries a failed report, and carries out any purges.
+        if !result.is_ok_and(|purges| purges.is_empty()) {
             node.trash.request_sync();
         }
     }

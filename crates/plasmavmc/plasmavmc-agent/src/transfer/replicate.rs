@@ -5,6 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use hearth_service::tasks::chain;
+use hearth_types::Backoff;
 use plasmavmc_client::agent::transfer_item::Kind;
 use plasmavmc_client::agent::{Assignment, ReplicationPlan, StorageReport, TransferItem, TransferRequest};
 use plasmavmc_client::trash::ROOT_FILE;
@@ -41,27 +42,49 @@ static INITIAL_COPY_PERMITS: Semaphore = Semaphore::const_new(2);
 #[derive(PartialEq)]
 struct Job {
     plan: ReplicationPlan,
-    /// The name, the pool and the epoch of each local disk.
-    disks: Vec<(String, String, u64)>,
+    disks: Vec<JobDisk>,
+}
+
+/// A local disk of the VM.
+#[derive(PartialEq)]
+struct JobDisk {
+    /// A volume's id, or [`ROOT_FILE`].
+    name: String,
+    pool: String,
+    /// The volume's epoch. The root disk has none.
+    epoch: Option<u64>,
+}
+
+/// The digest of one non-zero chunk of the replica.
+struct ChunkDigest {
+    offset: u64,
+    length: u64,
+    sha256: String,
 }
 
 impl Job {
     fn from_assignment(assignment: &Assignment) -> Option<Self> {
-        let spec = assignment
-            .spec
-            .as_ref()
-            .filter(|_| !assignment.delete && assignment.migrate_in.is_none())?;
-        let root = spec
-            .boot_volume
-            .is_none()
-            .then(|| (ROOT_FILE.to_owned(), String::new(), 0));
-        let volumes = volumes_of(spec)
-            .filter(|volume| volume.class == "local")
-            .map(|volume| (volume.volume_id.clone(), volume.pool.clone(), volume.epoch));
-        Some(Self {
-            plan: assignment.disks.as_ref()?.replication.clone()?,
-            disks: root.into_iter().chain(volumes).collect(),
-        })
+        if assignment.delete || assignment.migrate_in.is_some() {
+            return None;
+        }
+        let spec = assignment.spec.as_ref()?;
+        let plan = assignment.disks.as_ref()?.replication.clone()?;
+        let mut disks = Vec::new();
+        if spec.boot_volume.is_none() {
+            disks.push(JobDisk {
+                name: ROOT_FILE.to_owned(),
+                pool: String::new(),
+                epoch: None,
+            });
+        }
+        for volume in volumes_of(spec).filter(|volume| volume.class == "local") {
+            disks.push(JobDisk {
+                name: volume.volume_id.clone(),
+                pool: volume.pool.clone(),
+                epoch: Some(volume.epoch),
+            });
+        }
+        Some(Self { plan, disks })
     }
 }
 
@@ -111,9 +134,7 @@ pub(crate) async fn replicate(node: &Node, mut desired: watch::Receiver<Assignme
                     if failures >= FAILURE_REPORT_THRESHOLD {
                         report(chain(&error));
                     }
-                    (INITIAL_BACKOFF * (1 << (failures - 1).min(16)))
-                        .min(MAX_BACKOFF)
-                        .min(interval)
+                    Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF.min(interval)).delay(failures - 1)
                 }
             };
         }
@@ -142,12 +163,15 @@ async fn run(node: &Node, assignment: &Assignment, job: &Job, background: bool) 
     let Message::LastRun(last) = Message::receive(&mut stream).await?.0 else {
         return Err(unexpected_message().into());
     };
-    let _permit = last
-        .is_none()
-        .then(|| INITIAL_COPY_PERMITS.try_acquire())
-        .transpose()
-        .map_err(|_| TransferError::Busy("other first copies are being sent"))?;
-    let disks = job.disks.iter().map(|(name, ..)| {
+    let _permit = if last.is_none() {
+        let permit = INITIAL_COPY_PERMITS.try_acquire();
+        Some(permit.map_err(|_| TransferError::Busy("other first copies are being sent"))?)
+    } else {
+        None
+    };
+
+    // Lease the disks from the VM's task.
+    let disks = job.disks.iter().map(|JobDisk { name, .. }| {
         if name == ROOT_FILE {
             Kind::Root(true)
         } else {
@@ -179,6 +203,8 @@ async fn run(node: &Node, assignment: &Assignment, job: &Job, background: bool) 
     {
         return Err(TransferError::Cancelled);
     }
+
+    // Send the run, and wait for the target to commit it.
     let sender = RunSender {
         node,
         lease: &lease,
@@ -222,13 +248,12 @@ struct Export {
 impl RunSender<'_> {
     /// Returns the checkpoint of the replica's last run, if that run includes all of the job's disks.
     fn base_checkpoint(&self) -> Option<String> {
-        let has_all = |last: &&Run| {
-            self.job
-                .disks
-                .iter()
-                .all(|(name, pool, _)| last.disk(name, pool).is_some())
-        };
-        Some(self.last_run.as_ref().filter(has_all)?.checkpoint.clone())
+        let last = self.last_run.as_ref()?;
+        let is_in_last_run = |disk: &JobDisk| last.disk(&disk.name, &disk.pool).is_some();
+        if !self.job.disks.iter().all(is_in_last_run) {
+            return None;
+        }
+        Some(last.checkpoint.clone())
     }
 
     async fn export_running(&self) -> Result<Export, TransferError> {
@@ -260,10 +285,9 @@ impl RunSender<'_> {
         for item in &grant.disks {
             let disk = Disk::of_vm(node, item_volume(&grant.spec, item)?, grant.root.dir()).await?;
             if disk.volume_id().is_none() {
-                grant
-                    .root
-                    .create_root(root.insert(Box::pin(crate::disks::root_disk(node, &grant.spec)).await?.0))
-                    .await?;
+                let (disk_spec, _) = Box::pin(crate::disks::root_disk(node, &grant.spec)).await?;
+                grant.root.create_root(&disk_spec).await?;
+                root = Some(disk_spec);
             }
             // Every change to a disk writes or replaces its active layer, so that file's metadata is
             // sufficient.
@@ -283,13 +307,44 @@ impl RunSender<'_> {
         export.checkpoint = digest(fingerprint.as_bytes());
         if self.base_checkpoint().as_ref() != Some(&export.checkpoint) {
             for disk in &export.claimed_disks {
-                export.readers.push(
-                    disk.read(node, root.as_ref().filter(|_| disk.volume_id().is_none()))
-                        .await?,
-                );
+                let root_spec = if disk.volume_id().is_none() {
+                    root.as_ref()
+                } else {
+                    None
+                };
+                export.readers.push(disk.read(node, root_spec).await?);
             }
         }
         Ok(export)
+    }
+
+    /// Chooses how each disk is sent. `readers` is empty if nothing has changed since the last run.
+    fn describe_disks(&self, readers: &[DiskReader]) -> Result<Vec<RunDisk>, MigrationError> {
+        let mut disks = Vec::new();
+        for (index, disk) in self.job.disks.iter().enumerate() {
+            let replicated = self
+                .last_run
+                .as_ref()
+                .and_then(|last| last.disk(&disk.name, &disk.pool));
+            let reader = readers.get(index);
+            let size_bytes = match reader {
+                Some(reader) => reader.size_bytes(),
+                None => replicated.ok_or_else(unexpected_message)?.size_bytes,
+            };
+            let mode = match reader {
+                None => SyncMode::Unchanged,
+                Some(reader) if reader.is_incremental() => SyncMode::Dirty,
+                Some(_) if replicated.is_some_and(|old| old.size_bytes <= size_bytes) => SyncMode::Compared,
+                Some(_) => SyncMode::Full,
+            };
+            disks.push(RunDisk {
+                name: disk.name.clone(),
+                pool: disk.pool.clone(),
+                size_bytes,
+                mode,
+            });
+        }
+        Ok(disks)
     }
 
     async fn send(self, assignment: &Assignment, stream: &mut PeerStream) -> Result<(), TransferError> {
@@ -311,29 +366,9 @@ impl RunSender<'_> {
             .collect();
         missing_files.retain(|file| state.iter().all(|(name, _)| name != file));
         firmware_state::check_state(grant.root.dir(), &grant.spec, &missing_files).map_err(VmError::from)?;
-        let mut disks = Vec::new();
-        for (index, (name, pool, _)) in self.job.disks.iter().enumerate() {
-            let (size_bytes, mode) = match (
-                export.readers.get(index),
-                self.last_run.as_ref().and_then(|last| last.disk(name, pool)),
-            ) {
-                (None, old) => (
-                    old.ok_or_else(unexpected_message)?.size_bytes,
-                    SyncMode::Unchanged,
-                ),
-                (Some(reader), _) if reader.is_incremental() => (reader.size_bytes(), SyncMode::Dirty),
-                (Some(reader), Some(old)) if old.size_bytes <= reader.size_bytes() => {
-                    (reader.size_bytes(), SyncMode::Compared)
-                }
-                (Some(reader), _) => (reader.size_bytes(), SyncMode::Full),
-            };
-            disks.push(RunDisk {
-                name: name.clone(),
-                pool: pool.clone(),
-                size_bytes,
-                mode,
-            });
-        }
+
+        // Send the run's description, the disks and the state files.
+        let disks = self.describe_disks(&export.readers)?;
         Message::Run(Run {
             checkpoint: export.checkpoint.clone(),
             taken_at_ms,
@@ -368,14 +403,20 @@ impl RunSender<'_> {
 }
 
 /// Receives the offset, length and digest of the replica's next non-zero chunk, or `None` after the last one.
-async fn next_digest(stream: &mut PeerStream) -> Result<Option<(u64, u64, String)>, MigrationError> {
+async fn next_digest(stream: &mut PeerStream) -> Result<Option<ChunkDigest>, MigrationError> {
     loop {
         match Message::receive(stream).await?.0 {
             Message::Digest {
                 offset,
                 length,
                 sha256,
-            } => return Ok(Some((offset, length, sha256))),
+            } => {
+                return Ok(Some(ChunkDigest {
+                    offset,
+                    length,
+                    sha256,
+                }));
+            }
             Message::End => return Ok(None),
             Message::Skip => Message::Skip.send(stream, &[]).await?,
             _ => return Err(unexpected_message()),
@@ -394,10 +435,10 @@ async fn send_disk(mut reader: DiskReader, mode: SyncMode, stream: &mut PeerStre
     while let Some((offset, extent)) = reader.next().await? {
         match extent {
             Extent::Data(data) => {
-                let digest_at_offset = replica_digest.take_if(|(chunk_offset, ..)| *chunk_offset == offset);
+                let digest_at_offset = replica_digest.take_if(|chunk| chunk.offset == offset);
                 if digest_at_offset
                     .as_ref()
-                    .is_some_and(|(.., sha256)| *sha256 == digest(&data))
+                    .is_some_and(|chunk| chunk.sha256 == digest(&data))
                 {
                     Message::Skip.send(stream, &[]).await?;
                 } else {
@@ -416,10 +457,13 @@ async fn send_disk(mut reader: DiskReader, mode: SyncMode, stream: &mut PeerStre
                 Message::Zero { offset, length }.send(stream, &[]).await?
             }
             Extent::Zero(length) | Extent::Unchanged(length) => {
-                while let Some((offset, length, _)) = replica_digest
-                    .take_if(|(chunk_offset, ..)| (offset..offset + length).contains(chunk_offset))
-                {
-                    Message::Zero { offset, length }.send(stream, &[]).await?;
+                let range = offset..offset + length;
+                while let Some(chunk) = replica_digest.take_if(|chunk| range.contains(&chunk.offset)) {
+                    let zero = Message::Zero {
+                        offset: chunk.offset,
+                        length: chunk.length,
+                    };
+                    zero.send(stream, &[]).await?;
                     replica_digest = next_digest(stream).await?;
                 }
                 Message::Skip.send(stream, &[]).await?;

@@ -153,11 +153,12 @@ impl Staging {
             durable::sync_parent(&disk.path).map_err(TransferError::write(&disk.path))?;
         }
         node.fail_points.reach("agent.import.staged").await;
-        let vm = self
-            .record
-            .vm_directory
-            .as_deref()
-            .filter(|_| self.record.clear_state);
+        // `clear_state` is set if the import replaces the disk that the VM boots from.
+        let vm = if self.record.clear_state {
+            self.record.vm_directory.as_deref()
+        } else {
+            None
+        };
         Box::pin(super::disks::retire_replaced(node, vm, disks))
             .await
             .map_err(crate::error::VmError::from)?;
@@ -173,7 +174,10 @@ impl Staging {
 
     /// Finishes a VM's interrupted import if it was committed, and removes it.
     pub(crate) async fn recover(self, node: &Node, spec: &VmSpec) -> Result<(), TransferError> {
-        let Some(directory) = self.record.vm_directory.clone().filter(|_| self.record.committed) else {
+        if !self.record.committed {
+            return Ok(());
+        }
+        let Some(directory) = self.record.vm_directory.clone() else {
             return Ok(());
         };
         let mut disks = Vec::new();

@@ -130,11 +130,11 @@ pub(super) fn link_into_trash(directory: &Path, item: Uuid) -> io::Result<()> {
     let part = directory.join(PARTIAL_ENTRY_DIR);
     remove(&part)?;
     create_parent(&part.join(DISK_FILE))?;
-    let frozen = disk.frozen_files().map_err(io::Error::other)?;
-    for file in frozen
-        .into_iter()
-        .chain(disk.active.try_exists()?.then(|| DISK_FILE.into()))
-    {
+    let mut files = disk.frozen_files().map_err(io::Error::other)?;
+    if disk.active.try_exists()? {
+        files.push(DISK_FILE.into());
+    }
+    for file in files {
         let link = part.join(&file);
         create_parent(&link)?;
         durable::hard_link(&directory.join(&file), &link)?;
@@ -179,13 +179,10 @@ pub(super) fn prepare_restore(entry: &Path, vm: Option<&MachineId>) -> io::Resul
 }
 
 fn ignore_not_found(outcome: io::Result<()>) -> io::Result<()> {
-    outcome.or_else(|error| {
-        if error.kind() == io::ErrorKind::NotFound {
-            Ok(())
-        } else {
-            Err(error)
-        }
-    })
+    match outcome {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
 }
 
 /// Removes a disk's directory. The data files are removed first, so that a volume's owner record keeps
@@ -203,12 +200,9 @@ pub(super) fn remove_layers(directory: &Path) -> io::Result<()> {
     for snapshot in disk.snapshots().map_err(io::Error::other)? {
         disk.unpin(&snapshot).map_err(io::Error::other)?;
     }
-    for file in disk
-        .frozen_files()
-        .map_err(io::Error::other)?
-        .into_iter()
-        .chain([DISK_FILE.into()])
-    {
+    let mut files = disk.frozen_files().map_err(io::Error::other)?;
+    files.push(DISK_FILE.into());
+    for file in files {
         ignore_not_found(fs::remove_file(directory.join(file)))?;
     }
     durable::sync_dir(directory)

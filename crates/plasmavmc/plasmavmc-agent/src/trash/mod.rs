@@ -198,6 +198,7 @@ fn directories(node: &Node, class: &str) -> Vec<PathBuf> {
         && let Ok(placeholder_id) = MachineId::try_from("any".to_owned())
     {
         parents.extend(node.volumes.pool_directories());
+        // A root disk is at `PARENT/ID/FILE`, so any VM id reveals the hypervisor's parent directory.
         let files = node
             .registry
             .iter()

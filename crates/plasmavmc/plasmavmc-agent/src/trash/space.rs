@@ -1,4 +1,5 @@
-//! Purges the trash, oldest first, when space is short. Superseded disks are never purged here.
+//! Purges the trash, oldest first, when space is short. Superseded disks (those of a VM that was
+//! restarted on another node without them) are never purged here.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -21,7 +22,7 @@ const MAX_POOL_FULLNESS: f64 = 0.8;
 /// Returns `false` if that is not possible, and `true` if it succeeded or the free space could not be
 /// checked.
 pub(crate) async fn ensure_free_space(node: &Node, path: &Path, bytes: u64) -> bool {
-    let shortfall_bytes = bytes.saturating_sub(available_and_total_bytes(node.images.directory()).0);
+    let shortfall_bytes = bytes.saturating_sub(available_bytes(node.images.directory()));
     if shortfall_bytes > 0
         && path.starts_with(&node.data_dir)
         && let Err(error) = node.images.evict(&super::images_in_use(node), shortfall_bytes)
@@ -31,20 +32,12 @@ pub(crate) async fn ensure_free_space(node: &Node, path: &Path, bytes: u64) -> b
     let trash_dirs = trash_dirs_for(node, path);
     let path = path.to_owned();
     let purge_task = blocking(move || {
-        let shortfall_bytes = bytes.saturating_sub(available_and_total_bytes(&path).0);
+        let shortfall_bytes = bytes.saturating_sub(available_bytes(&path));
         // Purge nothing if purging everything would still not free enough space.
-        if shortfall_bytes > 0
-            && purgeable_entries(&trash_dirs, &path)
-                .iter()
-                .map(|(_, entry)| files::used_bytes(entry))
-                .sum::<u64>()
-                < shortfall_bytes
-        {
+        if shortfall_bytes > 0 && purgeable_bytes(&trash_dirs, &path) < shortfall_bytes {
             return Ok(false);
         }
-        purge_until(&trash_dirs, &path, &|| {
-            Ok(available_and_total_bytes(&path).0 >= bytes)
-        })
+        purge_until(&trash_dirs, &path, &|| Ok(available_bytes(&path) >= bytes))
     });
     purge_task.await.unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot check the free space or purge the trash");
@@ -65,6 +58,16 @@ pub(super) fn trash_dirs_for(node: &Node, path: &Path) -> Vec<PathBuf> {
         trash_dirs.extend(directories(node, "shared"));
     }
     trash_dirs
+}
+
+fn purgeable_bytes(trash_dirs: &[PathBuf], path: &Path) -> u64 {
+    let entries = purgeable_entries(trash_dirs, path);
+    entries.iter().map(|(_, entry)| files::used_bytes(entry)).sum()
+}
+
+fn available_bytes(path: &Path) -> u64 {
+    let (available, _) = available_and_total_bytes(path);
+    available
 }
 
 /// Returns the available and total bytes of the file system of `path`.
@@ -144,17 +147,12 @@ pub(super) async fn purge_oldest_if_pool_is_full(ceph: &Ceph) -> Result<bool, Hy
         }
         tracing::warn!(entry = %oldest, "purging a trash entry early because the Ceph pool is nearly full");
         let image = ceph.pool.trash_image(&oldest.to_string());
-        image
-            .rename(
-                &ceph.pool.trash_image(
-                    &EntryName {
-                        reason: None,
-                        ..oldest
-                    }
-                    .to_string(),
-                ),
-            )
-            .await?;
+        let purged_name = EntryName {
+            reason: None,
+            ..oldest
+        }
+        .to_string();
+        image.rename(&ceph.pool.trash_image(&purged_name)).await?;
     }
     Ok(true)
 }

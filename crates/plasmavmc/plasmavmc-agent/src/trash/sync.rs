@@ -34,12 +34,14 @@ const EMPTY_POLL_INTERVAL: Duration = Duration::from_secs(10);
 const POOL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(crate) fn start(node: &Arc<Node>, hub: &CurrentHub) {
-    let classes = [
-        ("local", true),
-        ("shared", node.config.shared_dir.is_some()),
-        (ceph::CLASS, node.volumes.ceph.is_some()),
-    ];
-    for (class, _) in classes.into_iter().filter(|(_, configured)| *configured) {
+    let mut classes = vec!["local"];
+    if node.config.shared_dir.is_some() {
+        classes.push("shared");
+    }
+    if node.volumes.ceph.is_some() {
+        classes.push(ceph::CLASS);
+    }
+    for class in classes {
         let node = node.clone();
         let hub = hub.clone();
         node.tasks.clone().spawn("trash", Kind::Background, async move {
@@ -127,7 +129,11 @@ async fn list_entries(node: &Node, class: &str) -> Result<Option<Vec<(String, u6
         ));
     }
     let trash_dirs = directories(node, class);
-    let shared = node.config.shared_dir.clone().filter(|_| class == "shared");
+    let shared = if class == "shared" {
+        node.config.shared_dir.clone()
+    } else {
+        None
+    };
     let list_task = blocking(move || {
         let mut entries = Vec::new();
         for trash in trash_dirs {
@@ -137,9 +143,9 @@ async fn list_entries(node: &Node, class: &str) -> Result<Option<Vec<(String, u6
                     .map(|(name, path)| (name.to_string(), files::used_bytes(path))),
             );
         }
-        Ok(shared
-            .is_none_or(|shared| shared.join(crate::volumes::SHARED_MARKER_FILE).is_file())
-            .then_some(entries))
+        let is_mounted =
+            shared.is_none_or(|shared| shared.join(crate::volumes::SHARED_MARKER_FILE).is_file());
+        Ok(is_mounted.then_some(entries))
     });
     Ok(list_task.await?)
 }
@@ -188,24 +194,23 @@ async fn purge(node: &Node, class: &str, order: &Purge) -> Result<(), VolumeErro
         return Ok(());
     };
     if let Some(ceph) = node.volumes.ceph_for(class)? {
+        // The image may have been renamed to its purged name, which has no reason, since it was reported.
         for reason in [name.reason, None] {
-            ceph.pool
-                .trash_image(
-                    &EntryName {
-                        reason,
-                        ..name.clone()
-                    }
-                    .to_string(),
-                )
-                .remove(u64::MAX)
-                .await?;
+            let image_name = EntryName {
+                reason,
+                ..name.clone()
+            }
+            .to_string();
+            ceph.pool.trash_image(&image_name).remove(u64::MAX).await?;
         }
     }
     let trash_dirs = directories(node, class);
     let remove_task = blocking(move || {
-        trash_dirs
-            .iter()
-            .try_for_each(|trash| files::remove(&files::purge(&name, &trash.join(name.to_string()))?))
+        for trash in &trash_dirs {
+            let tombstone = files::purge(&name, &trash.join(name.to_string()))?;
+            files::remove(&tombstone)?;
+        }
+        Ok(())
     });
     remove_task
         .await
@@ -220,9 +225,9 @@ async fn release_snapshots(node: &Node, order: &Purge) -> Result<(), VolumeError
     for (volume_id, class) in order.volumes.clone() {
         let mut roots = node.volumes.roots().into_iter();
         let pool = roots
-            .find(|(root_class, _, root)| *root_class == class && root.join(&volume_id).exists())
-            .unwrap_or_default()
-            .1;
+            .find(|root| root.class == class && root.dir.join(&volume_id).exists())
+            .map(|root| root.pool)
+            .unwrap_or_default();
         let disk = node.volumes.disk(&Volume {
             volume_id,
             class,

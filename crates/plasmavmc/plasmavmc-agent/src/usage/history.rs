@@ -41,16 +41,24 @@ struct Tier {
 }
 
 /// The tiers cover one hour, one day and 30 days.
-const TIERS: [Tier; 3] = [tier(10, 360, 1), tier(120, 720, 361), tier(3600, 720, 1081)];
-const FILE_BYTES: usize = 1801 * SLOT_BYTES;
-
-const fn tier(step_s: u32, slots: u32, first_slot: u32) -> Tier {
+const TIERS: [Tier; 3] = [
     Tier {
-        step_s,
-        slots,
-        first_slot,
-    }
-}
+        step_s: 10,
+        slots: 360,
+        first_slot: 1,
+    },
+    Tier {
+        step_s: 120,
+        slots: 720,
+        first_slot: 361,
+    },
+    Tier {
+        step_s: 3600,
+        slots: 720,
+        first_slot: 1081,
+    },
+];
+const FILE_BYTES: usize = (TIERS[2].first_slot + TIERS[2].slots) as usize * SLOT_BYTES;
 
 impl Tier {
     const fn offset(self, time_s: u32) -> usize {

@@ -43,12 +43,12 @@ pub(super) fn counters(data_dir: &Path) -> UsageCounters {
             .zip(available)
             .map(|(total, available)| total.saturating_sub(available)),
         memory_total_bytes: total,
-        disk_reads: disks.map(|totals| totals[0]),
-        disk_read_bytes: disks.map(|totals| totals[1] * SECTOR_BYTES),
-        disk_writes: disks.map(|totals| totals[2]),
-        disk_written_bytes: disks.map(|totals| totals[3] * SECTOR_BYTES),
-        network_received_bytes: network.map(|totals| totals[0]),
-        network_sent_bytes: network.map(|totals| totals[1]),
+        disk_reads: disks.map(|[reads, ..]| reads),
+        disk_read_bytes: disks.map(|[_, read_sectors, ..]| read_sectors * SECTOR_BYTES),
+        disk_writes: disks.map(|[.., writes, _]| writes),
+        disk_written_bytes: disks.map(|[.., written_sectors]| written_sectors * SECTOR_BYTES),
+        network_received_bytes: network.map(|[received, _]| received),
+        network_sent_bytes: network.map(|[_, sent]| sent),
         storage_used_bytes: storage
             .map(|fs| fs.blocks().saturating_sub(fs.blocks_free()) * fs.fragment_size()),
         storage_total_bytes: storage.map(|fs| fs.blocks().saturating_mul(fs.fragment_size())),

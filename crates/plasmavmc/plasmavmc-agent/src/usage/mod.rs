@@ -53,8 +53,8 @@ fn vm_counters(node: &Node, id: &MachineId) -> Option<UsageCounters> {
         disk_written_bytes: disks.map(|disks| disks.written_bytes),
         disk_reads: disks.map(|disks| disks.reads),
         disk_writes: disks.map(|disks| disks.writes),
-        network_received_bytes: traffic.map(|(received, _)| received),
-        network_sent_bytes: traffic.map(|(_, sent)| sent),
+        network_received_bytes: traffic.map(|traffic| traffic.received_bytes),
+        network_sent_bytes: traffic.map(|traffic| traffic.sent_bytes),
         storage_used_bytes: None,
         storage_total_bytes: None,
     })

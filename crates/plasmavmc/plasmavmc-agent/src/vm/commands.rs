@@ -2,7 +2,7 @@
 
 use hearth_service::tasks::chain;
 
-use super::VmTask;
+use super::{ShutdownHold, VmTask};
 use crate::command::{Command, StopOutcome};
 
 impl VmTask {
@@ -15,14 +15,17 @@ impl VmTask {
             Command::Clone { .. } | Command::Copy { .. } if self.progress.held_move.is_some() => {}
             Command::Lease(command) if self.progress.held_move.is_some() => command.defer(),
             Command::Hold { grace, done } => match &mut self.shutdown_hold {
-                Some((current_grace, waiters)) => {
-                    *current_grace = grace.min(*current_grace);
-                    waiters.push(done);
+                Some(hold) => {
+                    hold.grace = grace.min(hold.grace);
+                    hold.waiters.push(done);
                 }
                 None => {
                     self.stop_outcome = StopOutcome::WasOff;
                     self.retry_at = None;
-                    self.shutdown_hold = Some((grace, vec![done]));
+                    self.shutdown_hold = Some(ShutdownHold {
+                        grace,
+                        waiters: vec![done],
+                    });
                 }
             },
             Command::Clone { request, done } => Box::pin(self.handle_clone_request(&request, done)).await,

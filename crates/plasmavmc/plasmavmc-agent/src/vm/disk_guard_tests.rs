@@ -125,10 +125,8 @@ async fn a_rollback_happens_once_and_a_lost_root_disk_is_not_created_again() {
         })
         .unwrap();
     let observed = fixture.wait_for_state(VmState::Failed).await;
-    assert!(
-        observed.reason.contains("is missing") && !root.exists(),
-        "{observed:?}"
-    );
+    assert!(observed.reason.contains("is missing"), "{observed:?}");
+    assert!(!root.exists(), "{observed:?}");
     fixture.stop_agent().await;
 }
 
@@ -207,7 +205,8 @@ async fn migration_and_promotion_move_an_existing_copy_to_the_trash() {
             .unwrap()
             .unwrap()
             .path();
-        assert!(entry.join("disk.qcow2").exists() && entry.extension().unwrap() == "superseded");
+        assert!(entry.join("disk.qcow2").exists());
+        assert!(entry.extension().unwrap() == "superseded");
         fixture.stop_agent().await;
     }
 }

@@ -24,28 +24,26 @@ fn is_moving(assignment: &Assignment) -> bool {
 /// be revoked. Stopping a guest that is not `running` does not.
 fn needs_disks(before: &Assignment, after: &Assignment, running: bool) -> bool {
     let stays_off = !running && after.power() != Power::On;
-    let relevant_fields = |assignment: &Assignment| {
-        let disk_bytes = assignment.spec.as_ref().map(|spec| spec.disk_bytes);
-        let power = (assignment.power, power_generation(assignment));
-        (
-            assignment.epoch,
-            assignment.delete,
-            assignment.migrate_out.is_some() || is_moving(assignment),
-            (!stays_off).then_some(power),
-            // A rollback increments the boot generation.
-            assignment.boot_generation,
-            disk_bytes,
-        )
-    };
+    let power_changed = before.power != after.power || power_generation(before) != power_generation(after);
+    let is_rolled_back = before.boot_generation != after.boot_generation;
+    let relocates_disks = |assignment: &Assignment| assignment.migrate_out.is_some() || is_moving(assignment);
+    let disk_bytes = |assignment: &Assignment| assignment.spec.as_ref().map(|spec| spec.disk_bytes);
     let volumes = |assignment: &Assignment| -> Vec<_> {
         let key = |volume: &Volume| (volume.volume_id.clone(), volume.epoch, volume.size_bytes);
         assignment.spec.iter().flat_map(volumes_of).map(key).collect()
     };
     let remaining_volumes = volumes(after);
-    relevant_fields(before) != relevant_fields(after)
-        || !volumes(before)
-            .iter()
-            .all(|volume| remaining_volumes.contains(volume))
+    let volume_changed = volumes(before)
+        .iter()
+        .any(|volume| !remaining_volumes.contains(volume));
+
+    before.epoch != after.epoch
+        || before.delete != after.delete
+        || relocates_disks(before) != relocates_disks(after)
+        || (power_changed && !stays_off)
+        || is_rolled_back
+        || disk_bytes(before) != disk_bytes(after)
+        || volume_changed
 }
 
 /// Returns the disks that a request selects. An export without items selects all disks that are not excluded.
@@ -92,11 +90,11 @@ impl VmTask {
         if self.disk_lease.is_active() {
             return Ok(());
         }
-        let machine = self
-            .machine
-            .as_mut()
-            .filter(|_| !self.disk_lease.is_export_cleaned_up);
-        if let Some(export) = machine.and_then(|machine| machine.export()) {
+
+        if !self.disk_lease.is_export_cleaned_up
+            && let Some(machine) = &mut self.machine
+            && let Some(export) = machine.export()
+        {
             // An error is only logged, because it must still be possible to stop the guest.
             match export.finish(false).await {
                 Ok(()) => self.disk_lease.is_export_cleaned_up = true,
@@ -105,12 +103,16 @@ impl VmTask {
                 }
             }
         }
+
+        // Finish an import that a crash interrupted. Discard it if the guest runs or the VM is being deleted.
         let recovery = match (Staging::find(&self.node, self.id.as_str()), &assignment.spec) {
             (Ok(Some(staging)), Some(spec)) if !assignment.delete && !running => {
                 Box::pin(staging.recover(&self.node, spec)).await
             }
             (Ok(staging), _) => {
-                staging.into_iter().for_each(Staging::discard);
+                if let Some(staging) = staging {
+                    staging.discard();
+                }
                 Ok(())
             }
             (Err(_), _) if assignment.delete => Ok(()),
@@ -186,11 +188,7 @@ impl VmTask {
         }
         // The control plane queues an import behind every export except cluster backups and replication.
         // Revoke the lease of such an export; it starts again later.
-        if let Some(holder) = self
-            .disk_lease
-            .holder
-            .take_if(|holder| importing && !holder.importing)
-        {
+        if importing && let Some(holder) = self.disk_lease.holder.take_if(|holder| !holder.importing) {
             holder.revoke().await;
         }
         self.reconcile_disk_lease(&assignment).await?;
@@ -199,6 +197,8 @@ impl VmTask {
                 "another backup, restore or transfer of the VM is in progress",
             ));
         }
+
+        // Prepare the requested disks.
         let hypervisor = self.hypervisor(&assignment)?;
         let unsupported = || {
             TransferError::Refused(format!(
@@ -220,6 +220,7 @@ impl VmTask {
             self.disk_lease.is_export_cleaned_up = false;
             machine.export().ok_or_else(unsupported)?.prepare(&disks).await?;
         }
+
         let (sender, release_signal) = mpsc::channel(1);
         let cancelled = CancellationToken::new();
         let running = self.machine.is_some();
@@ -249,8 +250,7 @@ impl VmTask {
         request: &TransferRequest,
         importing: bool,
     ) -> Result<(), TransferError> {
-        let should_run = assignment.power() == Power::On
-            && self.guest_off != Some((assignment.epoch, power_generation(assignment)));
+        let should_run = assignment.power() == Power::On && !self.is_left_off(assignment);
         let has_unapplied_change = self.desired.has_changed().unwrap_or(true) || !self.is_adopted;
         let reason = if assignment.delete || assignment.epoch > request.epoch {
             return Err(TransferError::Cancelled);

@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use hearth_service::tasks::chain;
-use plasmavmc_client::agent::{Assignment, MoveDisk, StorageReport, VmState, Volume};
+use plasmavmc_client::agent::{Assignment, MoveDisk, StorageReport, VmSpec, VmState, Volume};
 use plasmavmc_hypervisor::{Hypervisor, RunState};
 
 use super::migration::wait_for_cancellation;
@@ -48,7 +48,8 @@ impl VmTask {
         self.disk_move
             .take_if(|reporter| !has_move(assignment, reporter.id()));
         let Some(held) = self.progress.held_move.clone() else {
-            return self.end_move(assignment, false).await.map(|()| None);
+            self.end_move(assignment, false).await?;
+            return Ok(None);
         };
         // Only a newer assignment that no longer contains the move is a decision. Until then, keep reporting
         // the move as held.
@@ -81,6 +82,8 @@ impl VmTask {
             }
             return Ok(Some(self.idle()));
         }
+
+        // Apply the decision. The journal is cleared last, so that these steps are repeated after a crash.
         let is_committed = assignment
             .disks
             .as_ref()
@@ -88,8 +91,12 @@ impl VmTask {
         self.end_move(assignment, is_committed).await?;
         self.node.fail_points.reach("agent.move.switched").await;
         self.hotplug.invalidate();
-        if let Some(spec) = assignment.spec.as_ref().filter(|_| is_committed) {
-            if let Some(root) = hypervisor.root_disk(&self.id).filter(|_| held.is_root) {
+        if let Some(spec) = &assignment.spec
+            && is_committed
+        {
+            if let Some(root) = hypervisor.root_disk(&self.id)
+                && held.is_root
+            {
                 trash::remove_moved_root(root.dir()).await?;
             }
             for volume in volumes_of(spec) {
@@ -99,8 +106,8 @@ impl VmTask {
         self.save_progress(Progress {
             held_move: None,
             ..self.progress.clone()
-        })
-        .map(|()| None)
+        })?;
+        Ok(None)
     }
 
     /// Ends the mirror of a running guest, and switches the guest to the new copy if `switch` is set.
@@ -138,9 +145,8 @@ impl VmTask {
         {
             return Ok(true);
         }
-        Box::pin(disks::prepare_volume(&self.node, volume))
-            .await
-            .map(|_| false)
+        Box::pin(disks::prepare_volume(&self.node, volume)).await?;
+        Ok(false)
     }
 
     /// Copies the disk that the assignment moves, unless this move has already been attempted.
@@ -153,7 +159,10 @@ impl VmTask {
         let is_due = self.disk_move.is_none()
             && self.shutdown_hold.is_none()
             && self.node.vms.assigned_ms(&self.id).is_some();
-        let plan = planned_move(assignment).filter(|_| is_due && !self.presence.is_unconfirmed())?;
+        if !is_due || self.presence.is_unconfirmed() {
+            return None;
+        }
+        let plan = planned_move(assignment)?;
         let reporter = Reporter::new(&self.node.storage, &plan.id, self.id.as_str());
         reporter.progress(0, 0);
         if let Err(error) = self.copy_disk(assignment, plan, hypervisor, &reporter).await {
@@ -163,6 +172,35 @@ impl VmTask {
         Some(Next::Again)
     }
 
+    /// Returns the disk that is to become the volume `volume_id`: that volume if the VM has it, and otherwise
+    /// the root disk. A disk that has never been used is created first.
+    async fn prepare_move_source(
+        &mut self,
+        spec: &VmSpec,
+        volume_id: &str,
+        hypervisor: &dyn Hypervisor,
+    ) -> Result<SourceDisk, VmError> {
+        if let Some(volume) = volumes_of(spec).find(|volume| volume.volume_id == volume_id) {
+            return Ok(SourceDisk {
+                is_open: self.prepare_to_copy(volume).await?,
+                ..SourceDisk::of_volume(self.node.volumes.disk(volume)?)
+            });
+        }
+        if spec.boot_volume.is_some() {
+            return Err(MigrationError::Cancelled.into());
+        }
+        let files = hypervisor.root_disk(&self.id).ok_or(MigrationError::Cancelled)?;
+        let (image, _) = Box::pin(disks::root_disk(&self.node, spec)).await?;
+        files.create_root(&image).await?;
+        Ok(SourceDisk {
+            files,
+            rbd: None,
+            image: Some(image),
+            is_open: self.machine.is_some(),
+        })
+    }
+
+    /// Copies the disk until both copies are identical, and journals the move as held.
     async fn copy_disk(
         &mut self,
         assignment: &Assignment,
@@ -179,31 +217,12 @@ impl VmTask {
             .ok_or(MigrationError::Cancelled)?;
         self.presence.check()?;
         self.stop_reclaiming(Duration::ZERO).await?;
-        let original = match volumes_of(spec).find(|volume| volume.volume_id == to.volume_id) {
-            Some(volume) => SourceDisk {
-                is_open: self.prepare_to_copy(volume).await?,
-                ..SourceDisk::of_volume(node.volumes.disk(volume)?)
-            },
-            None => {
-                let files = hypervisor
-                    .root_disk(&self.id)
-                    .filter(|_| spec.boot_volume.is_none())
-                    .ok_or(MigrationError::Cancelled)?;
-                let (image, _) = Box::pin(disks::root_disk(&node, spec)).await?;
-                files.create_root(&image).await?;
-                SourceDisk {
-                    files,
-                    rbd: None,
-                    image: Some(image),
-                    is_open: self.machine.is_some(),
-                }
-            }
+        let original = self.prepare_move_source(spec, &to.volume_id, hypervisor).await?;
+        let mirrors = match &mut self.machine {
+            Some(machine) if original.is_open => machine.mirrors(),
+            _ => None,
         };
-        let mirrors = self
-            .machine
-            .as_mut()
-            .and_then(|machine| machine.mirrors())
-            .filter(|_| original.is_open);
+
         let mut desired = self.desired.clone();
         let work = Box::pin(async {
             let target = copies::begin(&node, to).await?;
@@ -220,7 +239,7 @@ impl VmTask {
                 // Block the guest's disk requests only after the control plane has echoed this id, which
                 // shows that it is available to decide. During an outage the guest keeps writing and the
                 // mirror keeps up.
-                let request = uuid::Uuid::now_v7().as_u64_pair().1;
+                let (_, request) = uuid::Uuid::now_v7().as_u64_pair();
                 reporter.put(StorageReport {
                     request,
                     ..Default::default()
@@ -236,6 +255,8 @@ impl VmTask {
             }
             Ok(())
         });
+
+        // Run the copy until it completes or is interrupted.
         let mut command = None;
         let copy_result = tokio::select! {
             copy_result = copies::within_reserve(&node, std::slice::from_ref(to), work) => copy_result,
@@ -252,6 +273,7 @@ impl VmTask {
         }
         copy_result?;
         node.fail_points.reach("agent.move.copied").await;
+
         let held_move = HeldMove {
             id: plan.id.clone(),
             generation: assignment.generation,

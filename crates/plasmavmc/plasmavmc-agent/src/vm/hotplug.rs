@@ -45,7 +45,7 @@ pub(crate) struct Hotplug {
     observed: Vec<VolumeSeen>,
     /// The volume states that were measured while the VM was stopped.
     observed_while_stopped: Vec<VolumeSeen>,
-    /// The assignment generation that `seen` corresponds to.
+    /// The assignment generation that `observed` corresponds to.
     generation: Option<u64>,
     /// Copies in progress, with their reply channels.
     copies: Vec<(DiskId, oneshot::Sender<Result<bool, String>>)>,
@@ -180,6 +180,8 @@ impl Hotplug {
             self.clear(assignment);
             return Ok(None);
         }
+
+        // Attach or grow the assigned volumes.
         let mut errors = BTreeMap::new();
         for volume in &volumes {
             let Ok(id) = DiskId::try_from(volume.volume_id.clone()) else {
@@ -188,7 +190,10 @@ impl Hotplug {
             self.unplugging.remove(&id);
             let plugged = attached.iter().find(|disk| disk.id == id && disk.in_guest);
             let result = match plugged {
-                None => plug(node, machine, volume, attached.iter().any(|disk| disk.id == id)).await,
+                None => {
+                    let half_open = attached.iter().any(|disk| disk.id == id);
+                    plug(node, machine, volume, half_open).await
+                }
                 Some(disk) if disk.size_bytes < volume.size_bytes => {
                     let grow_result = machine.grow(&id, volume.size_bytes).await.map_err(VmError::from);
                     node.fail_points.reach("agent.volume.grown.live").await;
@@ -201,6 +206,8 @@ impl Hotplug {
                 errors.insert(id, chain(&error));
             }
         }
+
+        // Detach all others.
         let is_unassigned =
             |disk: &PluggedDisk| volumes.iter().all(|volume| volume.volume_id != disk.id.as_str());
         let to_unplug: Vec<DiskId> = attached
@@ -212,6 +219,8 @@ impl Hotplug {
         for id in &to_unplug {
             self.request_unplug(node, machine, id, assignment.paused).await?;
         }
+
+        // Record the result.
         attached = machine.disks().await?;
         self.observed = self.observe(node, &volumes, &attached, &errors);
         self.generation = Some(assignment.generation);
@@ -258,7 +267,8 @@ impl Hotplug {
         // Once the guest has released a disk, always close its file. Never send an unplug request to a paused
         // guest: the request cannot be withdrawn, so the guest would drop the disk on resuming, long after
         // the detach has failed.
-        if !in_guest || (!is_paused && now < unplugging.deadline && now >= unplugging.retry_at) {
+        let is_request_due = now >= unplugging.retry_at && now < unplugging.deadline;
+        if !in_guest || (is_request_due && !is_paused) {
             unplugging.retry_at = now + UNPLUG_RETRY_INTERVAL;
             machine.unplug(id).await?;
             node.fail_points.reach("agent.volume.unplugging").await;

@@ -21,9 +21,13 @@ pub(super) fn machine_spec(
     assignment: &Assignment,
     spec: &VmSpec,
     disks: MachineDisks,
-    attachment: Attachment,
+    mut attachment: Attachment,
     accelerator: AcceleratorKind,
 ) -> MachineSpec {
+    if !hardware::has_cloud_init(spec) {
+        attachment.seed = None;
+        attachment.seed_url = None;
+    }
     MachineSpec {
         id: id.clone(),
         epoch: assignment.epoch,
@@ -33,8 +37,8 @@ pub(super) fn machine_spec(
         memory_mib: spec.memory_bytes >> 20,
         hotplug: hotplug_limits(spec, accelerator),
         disk: disks.root,
-        seed: attachment.seed.filter(|_| hardware::has_cloud_init(spec)),
-        seed_url: attachment.seed_url.filter(|_| hardware::has_cloud_init(spec)),
+        seed: attachment.seed,
+        seed_url: attachment.seed_url,
         nic: Some(attachment.nic),
         movable: spec.movable,
         boot_volume: disks.boot_volume,

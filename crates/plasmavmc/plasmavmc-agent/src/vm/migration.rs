@@ -8,9 +8,10 @@
 //!                                          └────────────┴── deleted ──> (stays on the source)
 //! ```
 //!
-//! Neither node decides where the guest runs. HANDED OVER and ARRIVED are journaled before they are reported, and a guest in
-//! either state is paused, with its disks closed for writing, until the control plane decides. An older assignment may still
-//! be in flight, so a migration counts as aborted only when `spent_epoch` says so.
+//! Neither node decides where the guest runs. HANDED OVER and ARRIVED are journaled before they are reported,
+//! and a guest in either state is paused, with its disks closed for writing, until the control plane decides.
+//! An older assignment may still be in flight, so a migration counts as aborted only once the assignment's
+//! `spent_epoch` has reached the migration's epoch.
 //!
 //! A stopped VM goes through the same states, but only its files are sent.
 
@@ -22,7 +23,7 @@ use tokio::sync::watch;
 
 use super::migration_receiver::{MigrationReceiver, ReceivedGuest};
 use super::transfer::{self, Handshake, LocalDisks};
-use super::{Next, VmTask, power_generation};
+use super::{Next, VmTask};
 use crate::command::StopOutcome;
 use crate::command::next_interruption;
 use crate::copy::files::Manifest;
@@ -189,11 +190,14 @@ impl VmTask {
     /// same epoch.
     pub(super) fn pending_migration(&self, assignment: &Assignment) -> Option<MigrateOut> {
         let out = assignment.migrate_out.as_ref()?;
-        let has_failed = self
-            .failed_migration
-            .as_ref()
-            .is_some_and(|(epoch, _)| *epoch == out.epoch);
-        (!out.address.is_empty() && !has_failed).then(|| out.clone())
+        if out.address.is_empty() || self.has_migration_failed(out.epoch) {
+            return None;
+        }
+        Some(out.clone())
+    }
+
+    fn has_migration_failed(&self, epoch: u64) -> bool {
+        matches!(self.failed_migration, Some((failed_epoch, _)) if failed_epoch == epoch)
     }
 
     /// Migrates the guest to another node. On any failure or interruption it stays here.
@@ -203,7 +207,7 @@ impl VmTask {
         out: MigrateOut,
         hypervisor: &dyn Hypervisor,
     ) -> Result<Next, VmError> {
-        let guest_off = self.guest_off == Some((assignment.epoch, power_generation(assignment)));
+        let guest_off = self.is_left_off(assignment);
         if out.offline && (self.machine.is_some() || (assignment.power() == Power::On && !guest_off)) {
             self.failed_migration = Some((out.epoch, MigrationError::NotStopped.to_string()));
             return Ok(Next::Again);
@@ -223,6 +227,7 @@ impl VmTask {
                 return Ok(Next::Again);
             }
         };
+
         let mut machine = self.machine.take();
         tracing::info!(vm = %self.id, epoch = out.epoch, to = out.node, "outgoing migration started");
         let node = self.node.clone();
@@ -251,6 +256,8 @@ impl VmTask {
             });
             node.observations.put(&id, observation);
         };
+
+        // Send the VM until the transfer completes or is interrupted.
         let tasks = node.tasks.clone();
         let mut command = None;
         let send_result = tokio::select! {
@@ -262,6 +269,7 @@ impl VmTask {
             }
             () = tasks.stopping() => Err(MigrationError::Cancelled),
         };
+
         let send_result = match send_result {
             Ok(stats) => {
                 self.node.fail_points.reach("agent.migrate.sent").await;
@@ -324,6 +332,36 @@ impl VmTask {
         Ok((disks, files))
     }
 
+    /// Reports a guest that has arrived, while the control plane's decision is pending.
+    async fn wait_after_arrival(
+        &mut self,
+        assignment: &Assignment,
+        from: &MigrateIn,
+    ) -> Result<Next, VmError> {
+        let state = match self.machine.as_mut() {
+            Some(machine) => machine.status().await?,
+            None => RunState::Gone,
+        };
+        // A guest that shut down during the transfer has arrived too.
+        if from.offline || matches!(state, RunState::Paused(_) | RunState::PoweredOff) {
+            self.report_arrival(assignment);
+            if from.offline {
+                self.notify_stopped();
+            }
+            return Ok(self.idle());
+        }
+
+        self.failed_migration = Some((assignment.epoch, MigrationError::Lost.to_string()));
+        // Keep the disk: if the VM was already assigned to this node, there is no other copy.
+        if let Some(mut machine) = self.machine.take() {
+            machine.end().await?;
+        }
+        self.node.network.detach(&self.port()).await?;
+        self.report_arrival(assignment);
+        self.notify_stopped();
+        Ok(self.idle())
+    }
+
     /// Receives the guest, then waits for the control plane to commit the migration.
     async fn receive_migration(
         &mut self,
@@ -334,36 +372,12 @@ impl VmTask {
         let epoch = assignment.epoch;
         let incoming = self.progress.incoming;
         if incoming.is_some_and(|incoming| incoming.epoch == epoch && incoming.at_ms.is_some()) {
-            let state = match self.machine.as_mut() {
-                Some(machine) => machine.status().await?,
-                None => RunState::Gone,
-            };
-            // A guest that shut down during the transfer has arrived too.
-            if from.offline || matches!(state, RunState::Paused(_) | RunState::PoweredOff) {
-                self.report_arrival(assignment);
-                if from.offline {
-                    self.notify_stopped();
-                }
-                return Ok(self.idle());
-            }
-            self.failed_migration = Some((epoch, MigrationError::Lost.to_string()));
-            // Keep the disk: if the VM was already assigned to this node, there is no other copy.
-            if let Some(mut machine) = self.machine.take() {
-                machine.end().await?;
-            }
-            self.node.network.detach(&self.port()).await?;
-            self.report_arrival(assignment);
-            self.notify_stopped();
-            return Ok(self.idle());
+            return self.wait_after_arrival(assignment, from).await;
         }
+
         // Remove leftovers of an earlier epoch or an interrupted attempt.
         self.destroy_local_copy(hypervisor).await?;
-        if self
-            .failed_migration
-            .as_ref()
-            .is_some_and(|(failed_epoch, _)| *failed_epoch == epoch)
-            || self.shutdown_hold.is_some()
-        {
+        if self.has_migration_failed(epoch) || self.shutdown_hold.is_some() {
             self.report_arrival(assignment);
             self.notify_stopped();
             return Ok(self.idle());
@@ -376,6 +390,8 @@ impl VmTask {
             }),
             ..Progress::default()
         })?;
+
+        // Prepare to receive the VM.
         let listener = Listener::open(&self.node, &from.node, self.id.as_str()).await;
         let address = listener.as_ref().ok().map(Listener::address);
         let listening_report = self.incoming_observation(assignment, address.unwrap_or_default());
@@ -403,6 +419,8 @@ impl VmTask {
             };
             receiver.receive(listener?, from, ports).await
         };
+
+        // Receive until the VM has arrived, the disk is nearly full, or the migration is interrupted.
         let reserve = Reserve::new(
             hypervisor
                 .root_disk(&self.id)
@@ -419,6 +437,7 @@ impl VmTask {
             }
             () = node.tasks.stopping() => Err(MigrationError::Cancelled.into()),
         };
+
         match arrival {
             Ok(arrival) => self.record_arrival(assignment, arrival).await?,
             Err(reason) => {
@@ -453,10 +472,13 @@ impl VmTask {
             self.leave_off(assignment)?;
         }
         self.machine = machine;
-        let running = assignment.spec.as_ref().filter(|_| live).map(|spec| LiveConfig {
-            movable: spec.movable,
-            ..handshake.running.unwrap_or_else(|| LiveConfig::inherited(spec))
-        });
+        let running = match &assignment.spec {
+            Some(spec) if live => Some(LiveConfig {
+                movable: spec.movable,
+                ..handshake.running.unwrap_or_else(|| LiveConfig::inherited(spec))
+            }),
+            _ => None,
+        };
         self.node.fail_points.reach("agent.migrate.loaded").await;
         self.save_progress(Progress {
             resets: handshake.resets,
@@ -466,7 +488,7 @@ impl VmTask {
                 epoch,
                 at_ms: Some(fencing::boot_ms()),
                 // A stopped VM has no guest to resume.
-                paused_ms: (!live).then_some(0),
+                paused_ms: if live { None } else { Some(0) },
             }),
             ..Progress::default()
         })?;

@@ -1,5 +1,5 @@
-//! Receives a migrating VM's disks and memory on the target node. The guest stays paused; `migration` journals
-//! its arrival and resumes it.
+//! Receives a migrating VM's disks and memory on the target node. The guest stays paused; `migration`
+//! journals its arrival and resumes it.
 
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, MigrateIn};
@@ -83,12 +83,11 @@ impl MigrationReceiver<'_> {
             let root = root.ok_or_else(|| VmError::Spec("this hypervisor's disks cannot be moved".into()))?;
             source.receive_files(files, &root, self.overlay.as_ref()).await?;
         }
-        if !handshake
-            .volumes
-            .iter()
-            .map(|(id, _)| id.as_str())
-            .eq(from.volumes.iter().map(|copy| copy.volume_id.as_str()))
-        {
+
+        // Receive the files of the local volumes.
+        let offered_volumes = handshake.volumes.iter().map(|(id, _)| id.as_str());
+        let expected_volumes = from.volumes.iter().map(|copy| copy.volume_id.as_str());
+        if !offered_volumes.eq(expected_volumes) {
             return Err(VmError::Spec(
                 "the nodes disagree about the volumes to copy; upgrade all nodes first".into(),
             ));
@@ -101,6 +100,8 @@ impl MigrationReceiver<'_> {
                 .await?;
             claims.push(target);
         }
+
+        // For a live migration, start a machine that waits for the guest's state.
         let Some(migration_spec) = &handshake.migration_spec else {
             return Ok(None);
         };
@@ -112,10 +113,12 @@ impl MigrationReceiver<'_> {
         spec.hardware.nics = nics;
         let (mut machine, mut stream) = self.hypervisor.receive_migration(&spec, migration_spec).await?;
         self.node.fail_points.reach("agent.migrate.waiting").await;
+
+        // The source opens one more connection for each disk that QEMU mirrors.
         let mirrored = handshake.mirrored_disks(self.overlay.is_some());
-        let inlets = match machine.mirrors().filter(|_| !mirrored.is_empty()) {
-            Some(mirrors) => mirrors.open_incoming(&mirrored).await?,
-            None => Vec::new(),
+        let inlets = match machine.mirrors() {
+            Some(mirrors) if !mirrored.is_empty() => mirrors.open_incoming(&mirrored).await?,
+            _ => Vec::new(),
         };
         source.respond(None).await?;
         let mut relays = Vec::new();
@@ -125,9 +128,12 @@ impl MigrationReceiver<'_> {
             relays.push((connection, inlet));
         }
         drop(listener);
+
         source.receive_guest(&mut stream, relays).await?;
         transfer::wait_until_loaded(&mut *machine).await?;
-        if let Some(mirrors) = machine.mirrors().filter(|_| !mirrored.is_empty()) {
+        if let Some(mirrors) = machine.mirrors()
+            && !mirrored.is_empty()
+        {
             mirrors.close_incoming().await?;
         }
         Ok(Some(machine))

@@ -68,6 +68,8 @@ impl VmTask {
             .iter()
             .flat_map(|plan| plan.files.clone())
             .collect();
+
+        // Check the files in the VM's directory. `is_incomplete` means that a disk has yet to be created.
         let mut checks = Vec::new();
         let mut is_incomplete = false;
         if let Some(root) = hypervisor.root_file(&self.id) {
@@ -76,9 +78,14 @@ impl VmTask {
                 .report(assignment)
                 .is_some_and(|last| last.files.iter().any(|file| file == ROOT_FILE));
             if spec.boot_volume.is_none() {
-                files.extend((was_reported || root.exists()).then(|| ROOT_FILE.to_owned()));
-                is_incomplete = !files.contains(ROOT_FILE);
-                checks.extend((!is_incomplete).then(|| check_layers(&root)));
+                if was_reported || root.exists() {
+                    files.insert(ROOT_FILE.to_owned());
+                }
+                if files.contains(ROOT_FILE) {
+                    checks.push(check_layers(&root));
+                } else {
+                    is_incomplete = true;
+                }
             }
             checks.push(self.inspect_state(root.parent().unwrap_or(&root), spec, &mut files));
         }
@@ -90,6 +97,8 @@ impl VmTask {
             own_files: !missing.is_empty(),
             volume_ids: Vec::new(),
         };
+
+        // Check the volumes.
         for volume in volumes_of(spec) {
             // For a running guest, skip non-local volumes, so that hung shared storage cannot block the VM's
             // task. Also skip a volume that is still in the trash; it is restored when it is hot-plugged.
@@ -111,6 +120,7 @@ impl VmTask {
             is_incomplete |=
                 volume.class != crate::ceph::CLASS && self.node.volumes.is_new(volume).unwrap_or(false);
         }
+
         if missing != self.presence.report.missing {
             self.snapshots.recheck();
         }

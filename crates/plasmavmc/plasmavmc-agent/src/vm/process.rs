@@ -16,6 +16,7 @@ use crate::start_order::power_generation;
 const PROCESS_FAILED_REASON: &str = "the hypervisor process or its node failed";
 
 impl VmTask {
+    /// Takes over the guest that an earlier agent process started, or records how it ended.
     pub(super) async fn adopt(
         &mut self,
         assignment: &Assignment,
@@ -24,18 +25,21 @@ impl VmTask {
         match hypervisor.adopt(&self.id).await? {
             AdoptOutcome::Running(mut machine) => {
                 // Cancel any outgoing migration that the previous agent process left behind.
-                if assignment.migrate_in.is_none()
-                    && self.progress.handed_over.is_none()
-                    && self
+                let is_arriving = assignment.migrate_in.is_some()
+                    || self
                         .progress
                         .incoming
-                        .is_none_or(|incoming| incoming.paused_ms.is_some())
+                        .is_some_and(|incoming| incoming.paused_ms.is_none());
+                if !is_arriving
+                    && self.progress.handed_over.is_none()
                     && let Err(error) = machine.cancel_migration().await
                 {
                     tracing::warn!(vm = %self.id, error = %chain(&error), "cannot cancel an interrupted migration");
                 }
                 tracing::info!(vm = %self.id, pid = machine.info().pid, "adopted a running guest");
-                if let Some(spec) = assignment.spec.as_ref().filter(|_| !assignment.delete) {
+                if let Some(spec) = &assignment.spec
+                    && !assignment.delete
+                {
                     if self.progress.running.is_none() {
                         self.save_running(LiveConfig::inherited(spec))?;
                     }
@@ -86,6 +90,8 @@ impl VmTask {
             }
             return Ok(());
         }
+
+        // Read the final usage counters, then end the process and remove its ports.
         self.meter = read_meter(&self.node, &port, machine.info()).or(self.meter);
         let ended = machine.end().await?;
         self.machine = None;
@@ -99,6 +105,8 @@ impl VmTask {
         tracing::info!(vm = %self.id, ?ended, stale, crash, "the guest exited");
         self.node.network.detach(&self.port()).await?;
         self.crash_reason = (ended == ExitReason::Crashed).then(|| crash.unwrap_or(PROCESS_FAILED_REASON));
+
+        // Apply the restart policy. Returning an error restarts the guest after a backoff.
         let should_run = assignment.power() == Power::On && self.shutdown_hold.is_none();
         match (ended, restart_policy(assignment)) {
             _ if stale || outdated => Ok(()),

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use hearth_service::tasks::chain;
+use hearth_types::Backoff;
 use plasmavmc_client::agent::{Assignment, Power, StateCause, VmState};
-use plasmavmc_hypervisor::{HypervisorError, Machine};
+use plasmavmc_hypervisor::{Hypervisor, HypervisorError, Machine};
 use tokio::time::Instant;
 
 use super::{Next, VmTask, start_turn};
 use crate::error::VmError;
-use crate::start_order::power_generation;
 
-const MAX_BACK_OFF: Duration = Duration::from_secs(60);
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 impl VmTask {
     /// Runs until the VM is removed or the agent stops. If the agent stops, the guest keeps running.
@@ -38,6 +38,7 @@ impl VmTask {
                 }
                 Err(error) => self.record_failure(&assignment, &error),
             };
+
             let wake_at = self.watch_guest(wake_at).await;
             tokio::select! {
                 changed = self.desired.changed() => {
@@ -68,6 +69,8 @@ impl VmTask {
                 result => result?,
             }
         }
+
+        // Finish or cancel the work that holds the VM's disks, before any other step uses them.
         if let Some(next) = Box::pin(self.resolve_disk_move(assignment, &*hypervisor)).await? {
             return Ok(next);
         }
@@ -79,6 +82,7 @@ impl VmTask {
             replication_result => replication_result?,
         }
         Box::pin(self.reconcile_trash(assignment, &*hypervisor)).await?;
+
         if assignment.delete {
             return self.remove(assignment, &*hypervisor).await;
         }
@@ -89,11 +93,17 @@ impl VmTask {
             // Stop without querying the guest, because QEMU's monitor may be blocked on a disk.
             return self.stop(assignment).await;
         }
+
+        // Find out whether the guest and its disks still exist.
         self.reap_machine(assignment).await?;
         self.inspect_disks(assignment, &*hypervisor);
-        if let Some((migration, missing)) = assignment.migrate_out.as_ref().zip(self.presence.missing()) {
+        if let Some(migration) = &assignment.migrate_out
+            && let Some(missing) = self.presence.missing()
+        {
             self.failed_migration = Some((migration.epoch, missing.clone()));
         }
+
+        // Snapshots, disk moves and an offline migration take precedence over a start or stop.
         if let Some(next) = Box::pin(self.advance_snapshots(assignment)).await? {
             return Ok(next);
         }
@@ -108,49 +118,58 @@ impl VmTask {
         if let Some(next) = Box::pin(self.advance_move(assignment, &*hypervisor)).await {
             return Ok(next);
         }
-        let should_run = assignment.power() == Power::On && self.shutdown_hold.is_none();
-        if let Some(migration) = self
-            .pending_migration(assignment)
-            .filter(|migration| migration.offline)
+        if let Some(migration) = self.pending_migration(assignment)
+            && migration.offline
         {
             return self.migrate_out(assignment, migration, &*hypervisor).await;
         }
-        match (should_run, self.machine.is_some()) {
-            (true, true) if self.is_outdated(assignment) => self.stop(assignment).await,
-            (true, true) => {
-                if let Some(migration) = self.pending_migration(assignment) {
-                    return self.migrate_out(assignment, migration, &*hypervisor).await;
-                }
-                self.keep_running(assignment, hypervisor.capabilities().reset_in_place)
-                    .await
+        self.advance_power(assignment, &*hypervisor).await
+    }
+
+    /// Starts or stops the guest if its power state differs from the assignment, and otherwise maintains it.
+    async fn advance_power(
+        &mut self,
+        assignment: &Assignment,
+        hypervisor: &dyn Hypervisor,
+    ) -> Result<Next, VmError> {
+        let should_run = assignment.power() == Power::On && self.shutdown_hold.is_none();
+        if self.machine.is_some() {
+            if !should_run || self.is_outdated(assignment) {
+                return self.stop(assignment).await;
             }
-            (true, false) if self.guest_off == Some((assignment.epoch, power_generation(assignment))) => {
-                self.hotplug.clear(assignment);
-                let reason = match self.crash_reason {
-                    Some(crash_reason) => format!("{crash_reason}; the restart policy is `never`"),
-                    None => "the guest shut down".to_owned(),
-                };
-                let cause = self
-                    .crash_reason
-                    .map_or(StateCause::Other, |_| StateCause::Crashed);
-                Ok(self.stay_stopped(assignment, cause, reason).await)
+            if let Some(migration) = self.pending_migration(assignment) {
+                return self.migrate_out(assignment, migration, hypervisor).await;
             }
-            (true, false) => self.start(assignment, &*hypervisor).await,
-            (false, true) => self.stop(assignment).await,
-            (false, false) => {
-                self.node.network.detach(&self.port()).await?;
-                let reason = if self.shutdown_hold.is_some() {
-                    "this node is shutting down"
-                } else {
-                    ""
-                };
-                let next = self
-                    .stay_stopped(assignment, StateCause::Other, reason.to_owned())
-                    .await;
-                self.notify_stopped();
-                Ok(next)
-            }
+            let reset_in_place = hypervisor.capabilities().reset_in_place;
+            return self.keep_running(assignment, reset_in_place).await;
         }
+
+        if !should_run {
+            self.node.network.detach(&self.port()).await?;
+            let reason = if self.shutdown_hold.is_some() {
+                "this node is shutting down"
+            } else {
+                ""
+            };
+            let next = self
+                .stay_stopped(assignment, StateCause::Other, reason.to_owned())
+                .await;
+            self.notify_stopped();
+            return Ok(next);
+        }
+
+        if self.is_left_off(assignment) {
+            self.hotplug.clear(assignment);
+            let (cause, reason) = match self.crash_reason {
+                Some(crash_reason) => (
+                    StateCause::Crashed,
+                    format!("{crash_reason}; the restart policy is `never`"),
+                ),
+                None => (StateCause::Other, "the guest shut down".to_owned()),
+            };
+            return Ok(self.stay_stopped(assignment, cause, reason).await);
+        }
+        self.start(assignment, hypervisor).await
     }
 
     async fn stay_stopped(&mut self, assignment: &Assignment, cause: StateCause, reason: String) -> Next {
@@ -176,9 +195,8 @@ impl VmTask {
         };
         tracing::warn!(vm = %self.id, reason, "reconciliation failed; retrying");
         self.report(assignment, VmState::Failed, reason);
-        let back_off = Duration::from_secs(1 << self.failures.min(6)).min(MAX_BACK_OFF);
+        let retry_at = Instant::now() + RETRY_BACKOFF.delay(self.failures);
         self.failures += 1;
-        let retry_at = Instant::now() + back_off;
         self.retry_at = Some(retry_at);
         retry_at
     }

@@ -20,13 +20,12 @@ impl VmTask {
         assignment: &Assignment,
         hypervisor: &dyn Hypervisor,
     ) -> Result<(), VmError> {
-        let Some(plan) = assignment
-            .disks
-            .as_ref()
-            .filter(|_| assignment.spec.is_some() && assignment.migrate_in.is_none())
-        else {
+        let Some(plan) = &assignment.disks else {
             return Ok(());
         };
+        if assignment.spec.is_none() || assignment.migrate_in.is_some() {
+            return Ok(());
+        }
         let node = self.node.clone();
         let has_started = self
             .machine
@@ -49,7 +48,8 @@ impl VmTask {
                 tracing::warn!(vm = %self.id, "the VM's disks are now those of its replica");
             }
         }
-        if plan.replication.is_some() && !std::mem::replace(&mut self.is_replicating, true) {
+        if plan.replication.is_some() && !self.is_replicating {
+            self.is_replicating = true;
             let desired = self.desired.clone();
             self.node
                 .tasks

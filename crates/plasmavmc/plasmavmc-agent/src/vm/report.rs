@@ -4,7 +4,7 @@ use plasmavmc_client::agent::{Assignment, Meter, Observed, StateCause, VmState};
 use plasmavmc_hypervisor::{MachineId, MachineInfo, cpu_time_ms};
 use tokio::time::Instant;
 
-use super::{VmTask, cdrom};
+use super::VmTask;
 use crate::node::Node;
 
 impl VmTask {
@@ -34,19 +34,23 @@ impl VmTask {
         assignment: &Assignment,
         state: VmState,
         paused: bool,
-        reason: String,
+        mut reason: String,
     ) -> Observed {
         let info = self.machine.as_ref().map(|m| m.info());
-        let delay = self
-            .cdrom_delay
-            .as_ref()
-            .filter(|_| state == VmState::Running && reason.is_empty());
-        let reason = delay.map_or(reason, cdrom::MediaDelay::reason);
+        let mut observed_generation = assignment.generation;
+        if let Some(delay) = &self.cdrom_delay
+            && state == VmState::Running
+            && reason.is_empty()
+        {
+            // Report the previous generation, so that operations wait until the CD has been changed.
+            observed_generation = observed_generation.saturating_sub(1);
+            reason = delay.reason();
+        }
         let (volumes, volumes_known) = self.hotplug.report(assignment);
         Observed {
             vm_id: self.id.to_string(),
             epoch: assignment.epoch,
-            observed_generation: assignment.generation.saturating_sub(delay.is_some().into()),
+            observed_generation,
             seq: 0,
             state: state.into(),
             reason: self.guest_link.reason(state, reason),
@@ -76,12 +80,12 @@ impl VmTask {
 
 /// Reads the usage counters of a running guest.
 pub(super) fn read_meter(node: &Node, port: &MachineId, info: &MachineInfo) -> Option<(Meter, Instant)> {
-    let (received_bytes, sent_bytes) = node.network.traffic(port);
+    let traffic = node.network.traffic(port);
     let meter = Meter {
         run: info.started_at_unix_ms,
         cpu_ms: cpu_time_ms(info.pid)?,
-        received_bytes,
-        sent_bytes,
+        received_bytes: traffic.received_bytes,
+        sent_bytes: traffic.sent_bytes,
     };
     Some((meter, Instant::now()))
 }

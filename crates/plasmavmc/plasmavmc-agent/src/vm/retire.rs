@@ -79,6 +79,7 @@ impl VmTask {
             }
             return Ok(());
         }
+
         let source = assignment.disks.as_ref().and_then(|plan| plan.restore.as_ref());
         let volumes: Vec<_> = assignment
             .spec
@@ -88,13 +89,12 @@ impl VmTask {
             .collect();
         let is_done = self.trash_restored_for == (assignment.epoch, assignment.generation)
             && self.presence.missing().is_none();
-        if is_done
-            || (source.is_none() && volumes.is_empty())
-            || self.machine.is_some()
-            || self.disk_lease.is_active()
-        {
+        let has_restores = source.is_some() || !volumes.is_empty();
+        let disks_are_in_use = self.machine.is_some() || self.disk_lease.is_active();
+        if is_done || !has_restores || disks_are_in_use {
             return Ok(());
         }
+
         self.stop_reclaiming(Duration::ZERO).await?;
         if let Some((source, root)) = source.zip(hypervisor.root_file(&self.id)) {
             let directory = root.parent().unwrap_or(&root);
@@ -107,8 +107,8 @@ impl VmTask {
                 self.snapshots.recheck();
             }
         }
-        for volume in volumes.into_iter().filter(|_| !assignment.delete) {
-            if self.node.volumes.restore(volume, Some(&self.id)).await? {
+        for volume in volumes {
+            if !assignment.delete && self.node.volumes.restore(volume, Some(&self.id)).await? {
                 self.snapshots.recheck();
                 self.node.trash.request_sync();
             }

@@ -35,6 +35,8 @@ impl VmTask {
         let Some(machine) = self.machine.as_mut() else {
             return Ok(Next::Again);
         };
+
+        // Update the CDs and volumes.
         let recheck_after = match machine.status().await? {
             RunState::PoweredOff | RunState::Gone => None,
             _ if self.cdrom_delay.is_none() && self.hotplug.is_settled_on_rbd(assignment) => None,
@@ -47,13 +49,17 @@ impl VmTask {
                     .await?
             }
         };
+
+        // Pause or resume the guest as assigned, and report its state.
         let state = machine.status().await?;
         match power::cpu_action(assignment.paused, state, self.progress.paused_by_agent) {
             CpuAction::Report(GuestStatus::Ended) => return Ok(Next::Again),
             CpuAction::Report(GuestStatus::Alive { paused, reason }) => {
                 // Keep the crash reason while the guest is paused. Otherwise nothing would show that it was
                 // restarted and lost its memory.
-                self.crash_reason = self.crash_reason.filter(|_| paused);
+                if !paused {
+                    self.crash_reason = None;
+                }
                 let restart_reason = self
                     .crash_reason
                     .map(|crash_reason| format!("{crash_reason}; the guest was restarted"));
@@ -81,6 +87,7 @@ impl VmTask {
                 return Ok(Next::Again);
             }
         }
+
         if matches!(self.cdrom_delay, Some(cdrom::MediaDelay::Downloading)) {
             return Ok(Next::Wait(Instant::now()));
         }

@@ -35,6 +35,8 @@ impl VmTask {
         if self.must_wait(assignment) {
             return Ok(Next::Queued);
         }
+
+        // Download the images and prepare the root disk.
         self.report(assignment, VmState::Preparing, String::new());
         let ports = self.ports(assignment)?;
         let node = self.node.clone();
@@ -71,9 +73,13 @@ impl VmTask {
         if let Some(next) = self.wait_for_disks(assignment) {
             return Ok(next);
         }
+
+        // Claim the volumes and set up the network.
         let volumes = self.prepare_volumes(&spec.volumes).await?;
         let (attachment, nics) = self.node.network.attach_all(&ports, false).await?;
         self.node.fail_points.reach("agent.start.network").await;
+
+        // Journal the guest's configuration, then launch the hypervisor.
         self.report(assignment, VmState::Starting, String::new());
         let all_disks = MachineDisks {
             root: disk,

@@ -6,7 +6,7 @@ use plasmavmc_client::agent::{Assignment, Power, StateCause, VmState};
 use plasmavmc_client::startup::WAITING;
 use tokio::time::Instant;
 
-use super::{VmTask, power_generation};
+use super::VmTask;
 
 /// How often a waiting VM checks whether it may start.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -32,10 +32,7 @@ impl VmTask {
     pub(super) fn update_start_queue(&self, assignment: &Assignment, is_queued: bool) {
         let queue = &self.node.start_queue;
         let now = Instant::now();
-        if assignment.delete
-            || assignment.power() != Power::On
-            || self.guest_off == Some((assignment.epoch, power_generation(assignment)))
-        {
+        if assignment.delete || assignment.power() != Power::On || self.is_left_off(assignment) {
             queue.remove(&self.id);
         } else if let Some(machine) = &self.machine {
             // Use the process's start time, because part of an adopted guest's delay has already passed.

@@ -26,15 +26,14 @@ impl VmTask {
             return Ok(Next::Again);
         };
         let now = Instant::now();
-        let grace = match (
-            &self.shutdown_hold,
-            assignment.power(),
-            assignment.graceful_stop_timeout_s,
-        ) {
-            (Some((grace, _)), _, _) => *grace,
-            (None, Power::OffForced, _) => Duration::ZERO,
-            (None, _, 0) => DEFAULT_SHUTDOWN_TIMEOUT,
-            (None, _, seconds) => Duration::from_secs(seconds.into()),
+        let grace = if let Some(hold) = &self.shutdown_hold {
+            hold.grace
+        } else if assignment.power() == Power::OffForced {
+            Duration::ZERO
+        } else if assignment.graceful_stop_timeout_s == 0 {
+            DEFAULT_SHUTDOWN_TIMEOUT
+        } else {
+            Duration::from_secs(assignment.graceful_stop_timeout_s.into())
         };
         let deadline = now + grace.min(MAX_SHUTDOWN_TIMEOUT);
         let stopping = self.stopping.get_or_insert(GracefulShutdown {
@@ -43,6 +42,7 @@ impl VmTask {
         });
         // A later request can only shorten the timeout.
         stopping.deadline = stopping.deadline.min(deadline);
+
         if now >= stopping.deadline {
             self.meter = read_meter(&self.node, &port, machine.info()).or(self.meter);
             let ended = machine.end().await?;
@@ -58,6 +58,7 @@ impl VmTask {
             self.node.network.detach(&port).await?;
             return Ok(Next::Again);
         }
+
         if now >= stopping.press_at {
             stopping.press_at = now + POWER_BUTTON_INTERVAL;
             self.power_button_pressed = true;
@@ -72,6 +73,8 @@ impl VmTask {
         Ok(Next::Wait(wait))
     }
 
+    /// Kills the guest, and removes the VM's directory and network ports. The removal is journaled last, so
+    /// after a crash all steps are repeated.
     pub(super) async fn remove(
         &mut self,
         assignment: &Assignment,
@@ -83,6 +86,7 @@ impl VmTask {
             machine.end().await?;
         }
         self.node.fail_points.reach("agent.delete.ended").await;
+
         let disposal = retire::disposal(assignment, &self.progress);
         if disposal == crate::trash::Disposal::Destroy {
             Box::pin(self.release_snapshots(assignment)).await;
@@ -91,6 +95,7 @@ impl VmTask {
         self.node.fail_points.reach("agent.delete.files").await;
         self.node.network.detach(&self.port()).await?;
         self.node.fail_points.reach("agent.delete.network").await;
+
         self.node.vms.save_gone(&self.id)?;
         self.progress = Progress::default();
         self.node.fail_points.reach("agent.delete.noted").await;
@@ -100,8 +105,8 @@ impl VmTask {
     }
 
     pub(super) fn notify_stopped(&mut self) {
-        if let Some((_, waiters)) = &mut self.shutdown_hold {
-            for done in waiters.drain(..) {
+        if let Some(hold) = &mut self.shutdown_hold {
+            for done in hold.waiters.drain(..) {
                 let _ = done.send(self.stop_outcome);
             }
         }

@@ -77,12 +77,16 @@ pub(crate) struct Handshake {
 impl Handshake {
     /// Returns the disks that QEMU mirrors. `None` stands for the root disk.
     pub(crate) fn mirrored_disks(&self, has_root_disk: bool) -> Vec<Option<DiskId>> {
-        let volumes = self
-            .volumes
-            .iter()
-            .filter(|(_, files)| files.needs_mirror())
-            .map(|(id, _)| Some(id.clone()));
-        has_root_disk.then_some(None).into_iter().chain(volumes).collect()
+        let mut disks = Vec::new();
+        if has_root_disk {
+            disks.push(None);
+        }
+        for (id, files) in &self.volumes {
+            if files.needs_mirror() {
+                disks.push(Some(id.clone()));
+            }
+        }
+        disks
     }
 }
 
@@ -114,10 +118,10 @@ struct Response {
 
 async fn read_response(reader: &mut (impl AsyncRead + Unpin)) -> Result<Response, MigrationError> {
     let mut response: Response = read_message(reader).await?;
-    response
-        .refused
-        .take()
-        .map_or(Ok(response), |reason| Err(MigrationError::Refused(reason)))
+    match response.refused.take() {
+        Some(reason) => Err(MigrationError::Refused(reason)),
+        None => Ok(response),
+    }
 }
 
 impl Response {
@@ -164,6 +168,8 @@ pub(crate) async fn send(
         let root = root.ok_or_else(|| MigrationError::Aborted("its disks cannot be moved".to_owned()))?;
         handshake.files = Some(Manifest::for_stopped_vm(root)?);
     }
+
+    // Send the handshake and the files. For a stopped VM, nothing else follows.
     let connect = || copy::dial(node, &target.node, &target.address, &handshake);
     let mut stream = connect().await?;
     let mut sent_bytes = 0;
@@ -172,13 +178,8 @@ pub(crate) async fn send(
         .iter()
         .map(|(_, files)| files)
         .zip(&disks.volumes);
-    for (files, disk) in handshake
-        .files
-        .iter()
-        .zip(root)
-        .chain(volumes)
-        .collect::<Vec<_>>()
-    {
+    let manifests: Vec<_> = handshake.files.iter().zip(root).chain(volumes).collect();
+    for (files, disk) in manifests {
         sent_bytes += send_files(files, disk, &mut stream, &|sent, left| {
             report_progress(sent_bytes + sent, left)
         })
@@ -198,9 +199,12 @@ pub(crate) async fn send(
         });
     };
     response.check_devices(migration_spec)?;
+
+    // Mirror the active layers of the local disks, then send the guest's memory.
     let mirrored = handshake.mirrored_disks(disks.has_root_disk);
-    let Some(mirrors) = machine.mirrors().filter(|_| !mirrored.is_empty()) else {
-        return send_guest_state(node, machine, stream, &report_progress).await;
+    let mirrors = match machine.mirrors() {
+        Some(mirrors) if !mirrored.is_empty() => mirrors,
+        _ => return send_guest_state(node, machine, stream, &report_progress).await,
     };
     let outlet = mirrors.listen_for_outgoing()?;
     let mut connections = Vec::new();
@@ -232,14 +236,13 @@ async fn send_files(
     stream: &mut PeerStream,
     report_progress: ProgressCallback<'_>,
 ) -> Result<u64, MigrationError> {
-    if !with_timeout(
+    let response = with_timeout(
         MACHINE_TIMEOUT,
         "waiting for the other node",
         read_response(stream),
     )
-    .await?
-    .files
-    {
+    .await?;
+    if !response.files {
         return Err(MigrationError::NoFileTransfer);
     }
     let (mut reader, mut writer) = split(stream);
@@ -280,25 +283,31 @@ async fn send_guest_state(
         let result = write_chunks(&mut guest, &mut writer).await;
         Ok::<_, MigrationError>(result?)
     };
+
     let monitor_progress = async {
         let mut watch = ProgressMonitor::new(report_progress);
-        let mut last = (0, 0);
+        let mut last_sent_bytes = 0;
+        let mut last_remaining_bytes = 0;
         loop {
             // Poll often: a guest with a local disk stays paused from its last page until the next poll.
             sleep(4 * POLL_INTERVAL).await;
             match machine.migration_progress().await {
                 Ok(MigrationProgress::InProgress {
                     sent_bytes,
-                    remaining_bytes: left_bytes,
-                }) => last = (sent_bytes, left_bytes),
+                    remaining_bytes,
+                }) => {
+                    last_sent_bytes = sent_bytes;
+                    last_remaining_bytes = remaining_bytes;
+                }
                 Ok(MigrationProgress::Failed(reason)) => return MigrationError::Aborted(reason),
                 _ => {}
             }
-            if let Err(error) = watch.sample(last.0, last.1) {
+            if let Err(error) = watch.sample(last_sent_bytes, last_remaining_bytes) {
                 return error;
             }
         }
     };
+
     let response = read_response(&mut reader);
     tokio::pin!(response);
     tokio::select! {
@@ -313,11 +322,11 @@ async fn send_guest_state(
             match machine.migration_progress().await? {
                 MigrationProgress::Complete {
                     sent_bytes,
-                    downtime_ms: stood_ms,
+                    downtime_ms,
                 } => {
                     return Ok(TransferStats {
                         sent_bytes,
-                        paused_ms: stood_ms,
+                        paused_ms: downtime_ms,
                     });
                 }
                 MigrationProgress::InProgress { .. } => sleep(POLL_INTERVAL).await,
@@ -447,7 +456,8 @@ mod tests {
             received.extend_from_slice(&rest[..length]);
             rest = &rest[length..];
         }
-        assert!(rest.is_empty() && received == guest);
+        assert!(rest.is_empty());
+        assert!(received == guest);
     }
 
     #[test]

@@ -22,12 +22,10 @@ pub(super) struct LiveChanges {
 
 impl VmTask {
     pub(super) fn running_config(&self) -> Option<RunningConfig> {
-        let running = self
-            .progress
-            .running
-            .as_ref()
-            .filter(|_| self.machine.is_some())?;
-        Some(running.report(&self.live_changes.error))
+        match &self.progress.running {
+            Some(running) if self.machine.is_some() => Some(running.report(&self.live_changes.error)),
+            _ => None,
+        }
     }
 
     pub(super) fn save_running(&mut self, running: LiveConfig) -> Result<(), VmError> {

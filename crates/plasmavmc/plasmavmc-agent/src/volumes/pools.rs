@@ -1,7 +1,8 @@
 //! Named directory pools. A pool stores its volumes in `PATH/NODE/NAME`, so two pools or nodes that are
 //! configured with the same path never mistake each other's copy of a volume for their own.
 
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 
 use hearth_service::volatile::Volatility;
 use plasmavmc_client::agent::PoolUsage;
@@ -26,12 +27,13 @@ impl Volumes {
 
     /// Fails if a pool would lose new volumes at a reboot.
     fn check_pool_is_persistent(&self, pool: &str) -> Result<(), VolumeError> {
-        let volatility = self
-            .pools
-            .get(pool)
-            .zip(self.local.parent())
-            .and_then(|(path, data)| Volatility::relative_to(path, data));
-        volatility.map_or(Ok(()), |volatility| Err(VolumeError::PoolVolatile(volatility)))
+        if let Some(path) = self.pools.get(pool)
+            && let Some(data_dir) = self.local.parent()
+            && let Some(volatility) = Volatility::relative_to(path, data_dir)
+        {
+            return Err(VolumeError::PoolVolatile(volatility));
+        }
+        Ok(())
     }
 
     /// The directories of all named pools, mounted or not.
@@ -43,31 +45,31 @@ impl Volumes {
 
     /// Returns the usage of the default pool, followed by that of the named pools.
     pub(crate) fn pool_usage(&self) -> Vec<PoolUsage> {
-        let named = self.pools.iter().map(|(name, path)| {
-            (
-                name.as_str(),
-                path.as_path(),
-                self.pool_root("local", name)
-                    .and_then(|_| self.check_pool_is_persistent(name))
-                    .err(),
-            )
-        });
-        let all = [(DEFAULT_POOL, self.local.parent().unwrap_or(&self.local), None)]
-            .into_iter()
-            .chain(named);
-        all.map(|(name, path, error)| {
-            let space = hearth_disk::Space::of(path).filter(|_| error.is_none());
-            PoolUsage {
-                device: space
-                    .and_then(|_| std::fs::metadata(path).ok())
-                    .map_or(0, |metadata| std::os::unix::fs::MetadataExt::dev(&metadata)),
-                name: name.to_owned(),
-                path: path.display().to_string(),
-                total_bytes: space.map_or(0, |space| space.total_bytes),
-                free_bytes: space.map_or(0, |space| space.free_bytes),
-                error: error.map(|error| error.to_string()).unwrap_or_default(),
-            }
-        })
-        .collect()
+        let data_dir = self.local.parent().unwrap_or(&self.local);
+        let mut pools = vec![measure_pool(DEFAULT_POOL, data_dir, None)];
+        for (name, path) in &self.pools {
+            let check = self
+                .pool_root("local", name)
+                .and_then(|_| self.check_pool_is_persistent(name));
+            pools.push(measure_pool(name, path, check.err()));
+        }
+        pools
     }
+}
+
+/// Returns a pool's size and free space or, if the pool is unusable, only its `error`.
+fn measure_pool(name: &str, path: &Path, error: Option<VolumeError>) -> PoolUsage {
+    let mut usage = PoolUsage {
+        name: name.to_owned(),
+        path: path.display().to_string(),
+        ..PoolUsage::default()
+    };
+    if let Some(error) = error {
+        usage.error = error.to_string();
+    } else if let Some(space) = hearth_disk::Space::of(path) {
+        usage.device = std::fs::metadata(path).map_or(0, |metadata| metadata.dev());
+        usage.total_bytes = space.total_bytes;
+        usage.free_bytes = space.free_bytes;
+    }
+    usage
 }

@@ -91,7 +91,7 @@ impl Volumes {
         Ok(true)
     }
 
-    /// Installs the file `copying.part` as the contents of the new volume.
+    /// Installs the file `copying.partial_path` as the contents of the new volume.
     pub(crate) async fn finish_copy(
         &self,
         volume: &Volume,
@@ -113,7 +113,9 @@ impl Volumes {
 
     /// Removes the snapshot that an unfinished copy has left on its source.
     pub(super) async fn remove_copy_snapshot(&self, volume: &Volume) -> Result<(), VolumeError> {
-        if let Some(ceph) = self.ceph.as_ref().filter(|_| volume.source_class == CLASS) {
+        if let Some(ceph) = &self.ceph
+            && volume.source_class == CLASS
+        {
             let source = ceph.image(&volume.source_id)?;
             source.remove_snapshot(&copy_snapshot(volume)).await?;
         }

@@ -37,47 +37,58 @@ impl Access {
         let is_trusted = network.is_some_and(|network| network.trusted_macs.contains(&port.mac));
         let requested = port.options.clone().unwrap_or_default();
         let is_granted = |address: &Ipv4Addr| !port.lan_dhcp || grants.is_static((*address).into());
-        let assigned = Some(port.address).filter(|address| {
-            if requested.static_ipv4 {
-                is_granted(address)
-            } else {
-                port.lease.is_none()
-            }
-        });
-        let port_addresses = assigned
-            .into_iter()
-            .chain(port.lease.map(|lease| lease.address))
-            .filter(|address| !address.is_unspecified());
         let allowed = port
             .allowed
             .iter()
             .filter(|range| is_granted(&range.net().addr()));
-        Self {
-            is_unfiltered: is_trusted && requested.unfiltered,
-            trunk_vlans: requested
+        let mut access = Self {
+            sources: allowed.map(ToString::to_string).collect(),
+            ..Self::default()
+        };
+
+        // A static address needs a grant. Any other assigned address is valid only until the port has a
+        // lease.
+        let may_use_assigned = if requested.static_ipv4 {
+            is_granted(&port.address)
+        } else {
+            port.lease.is_none()
+        };
+        if may_use_assigned && !port.address.is_unspecified() {
+            access.sources.push(port.address.to_string());
+        }
+        if let Some(lease) = port.lease
+            && !lease.address.is_unspecified()
+        {
+            access.sources.push(lease.address.to_string());
+        }
+
+        if is_trusted {
+            access.is_unfiltered = requested.unfiltered;
+            access.trunk_vlans = requested
                 .trunk_vlans
                 .intersection(&grants.trunk_vlans)
                 .copied()
-                .filter(|_| is_trusted)
-                .collect(),
-            sources: allowed
-                .map(ToString::to_string)
-                .chain(port_addresses.map(|address| address.to_string()))
-                .collect(),
-            ipv6: (port.options.is_some() && !grants.ipv6_prefixes.is_empty()).then(|| Ipv6Access {
+                .collect();
+        }
+
+        // A port without options was created by an older agent, so its bridge does not filter IPv6.
+        if port.options.is_some() && !grants.ipv6_prefixes.is_empty() {
+            access.ipv6 = Some(Ipv6Access {
                 interface_id: interface_id(port.mac),
                 prefixes: grants.ipv6_prefixes.clone(),
                 address: requested
                     .static_ipv6
                     .filter(|address| grants.is_static((*address).into())),
-            }),
+            });
         }
+        access
     }
 }
 
 impl Ipv6Access {
     /// Returns rules that apply `verdict` if the address at offset `bit` of `header` belongs to the port.
     fn match_port_address(&self, header: &str, bit: u32, verdict: &str) -> String {
+        // `@header,offset,length` is nftables' raw payload syntax, in bits.
         let field_equals =
             |offset: u32, length: u8, value: u128| format!("@{header},{},{length} {value:#x}", bit + offset);
         let id = field_equals(64, 64, self.interface_id.into());

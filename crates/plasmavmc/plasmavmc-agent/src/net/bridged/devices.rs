@@ -4,8 +4,9 @@
 //! tap ── filter bridge ── [VLAN device ──] inner veth ══ outer veth ── host bridge
 //! ```
 //!
-//! Only the filter bridge passes its frames to conntrack and the IP rules (br_netfilter), so the host's own bridge is unchanged.
-//! Frames cross the host bridge with their VLAN tag, so a VLAN needs no change of the uplink.
+//! Only the filter bridge passes its frames to conntrack and the IP rules (br_netfilter), so the host's own
+//! bridge is unchanged. Frames cross the host bridge with their VLAN tag, so a VLAN needs no change of the
+//! uplink.
 
 use std::collections::BTreeSet;
 
@@ -76,7 +77,9 @@ impl Devices {
                 "link add name {inner} mtu {mtu} type veth peer name {outer} address {mac} mtu {mtu}\n"
             );
         }
-        if let Some(vlan) = vlan.filter(|_| !ip::exists(tagged)) {
+        if let Some(vlan) = vlan
+            && !ip::exists(tagged)
+        {
             create += &format!("link add link {inner} name {tagged} type vlan id {vlan}\n");
         }
         ip::batch(&create).await?;

@@ -1,8 +1,8 @@
 //! DHCP on a bridged port: either snoops the lease from the LAN's server, or serves the address that the
 //! control plane has assigned.
 //!
-//! Both use a packet socket on the tap, which has no IP address. It sees the guest's frames before the rules, and frames to the
-//! guest after them.
+//! Both use a packet socket on the tap, which has no IP address. It sees the guest's frames before the rules,
+//! and frames to the guest after them.
 
 use std::io::{self, Read};
 use std::net::Ipv4Addr;
@@ -24,6 +24,7 @@ use crate::net::guest::Guest;
 const SERVER_PORT: u16 = 67;
 const CLIENT_PORT: u16 = 68;
 const ETHERNET_HEADER: usize = 14;
+const ETHERTYPE_IPV4: [u8; 2] = [8, 0];
 const UDP_HEADER: usize = 8;
 const BROADCAST: [u8; 6] = [0xff; 6];
 /// The source MAC address of the agent's responses to broadcasts.
@@ -55,8 +56,10 @@ pub(super) fn socket(tap: &str, to_guest: bool) -> io::Result<AsyncFd<Socket>> {
     const ETH_P_ALL: u16 = 3;
     const PACKET_TYPE: u32 = 0xffff_f004;
     let port = if to_guest { CLIENT_PORT } else { SERVER_PORT };
+    // The number of instructions to skip for each direction: 0 continues, and 8 jumps to `drop`.
     let (outgoing, incoming) = if to_guest { (0, 8) } else { (8, 0) };
-    // Classic BPF (`Documentation/networking/filter.rst`). The direction matters: a guest may send what looks like a lease.
+    // Classic BPF (`Documentation/networking/filter.rst`). The direction matters: a guest may send what looks
+    // like a lease.
     let filter = [
         SockFilter::new(0x20, 0, 0, PACKET_TYPE), // ld type
         SockFilter::new(0x15, outgoing, incoming, libc::PACKET_OUTGOING.into()), // jeq
@@ -86,7 +89,7 @@ async fn receive(socket: &AsyncFd<Socket>, mac: [u8; 6]) -> (Message, [u8; 6]) {
         let read = socket.async_io(Interest::READABLE, |mut socket| socket.read(&mut frame));
         match read.await {
             Ok(length) => match frame.get(..length).and_then(decode) {
-                Some(decoded) if decoded.0.chaddr() == mac => return decoded,
+                Some((message, destination)) if message.chaddr() == mac => return (message, destination),
                 _ => tokio::task::yield_now().await,
             },
             // The device is temporarily down.
@@ -118,8 +121,9 @@ pub(super) async fn snoop(
         let is_ack =
             message.opcode() == Opcode::BootReply && message.opts().msg_type() == Some(MessageType::Ack);
         // The response to a DHCPINFORM has no lease time.
-        if let (true, Some(DhcpOption::AddressLeaseTime(seconds))) =
-            (is_ack, message.opts().get(OptionCode::AddressLeaseTime))
+        if is_ack
+            && let Some(DhcpOption::AddressLeaseTime(seconds)) =
+                message.opts().get(OptionCode::AddressLeaseTime)
             && !message.yiaddr().is_unspecified()
         {
             let lease = Lease {
@@ -176,7 +180,10 @@ pub(super) async fn serve(socket: AsyncFd<Socket>, mut guest: Guest, settings: S
 /// Builds an Ethernet frame with a UDP datagram from the DHCP server port to the client port.
 pub(super) fn frame(from: ([u8; 6], Ipv4Addr), to: ([u8; 6], Ipv4Addr), payload: &[u8]) -> Vec<u8> {
     let udp_length = u16::try_from(UDP_HEADER + payload.len()).unwrap_or(0);
-    let addresses = [from.1.octets(), to.1.octets()].concat();
+    let (from_mac, from_address) = from;
+    let (to_mac, to_address) = to;
+    let addresses = [from_address.octets(), to_address.octets()].concat();
+    // An IPv4 header of 20 bytes, with TTL 64 and the protocol UDP (17).
     let header = |checksum: [u8; 2]| {
         let length = (20 + udp_length).to_be_bytes();
         [
@@ -192,11 +199,12 @@ pub(super) fn frame(from: ([u8; 6], Ipv4Addr), to: ([u8; 6], Ipv4Addr), payload:
     let udp = [SERVER_PORT, CLIENT_PORT, udp_length, 0]
         .map(u16::to_be_bytes)
         .concat();
-    [&to.0[..], &from.0, &[8, 0], &ip, &udp, payload].concat()
+    [&to_mac[..], &from_mac, &ETHERTYPE_IPV4, &ip, &udp, payload].concat()
 }
 
 /// Sends a RARP request (RFC 903) from `mac`, so that bridges and switches learn where it is now.
 pub(super) fn announce(device: &str, mac: [u8; 6]) -> io::Result<()> {
+    // EtherType RARP; then Ethernet, IPv4, their address lengths, and the opcode of a reverse request.
     let header = [0x80, 0x35, 0, 1, 8, 0, 6, 4, 0, 3];
     let frame = [&BROADCAST[..], &mac, &header, &mac, &[0; 4], &mac, &[0; 22]].concat();
     packet_socket(device, None)?.send(&frame).map(drop)

@@ -1,4 +1,5 @@
-//! Bridged ports: guests on a LAN of the host, behind the same anti-spoofing rules and security groups as routed ones.
+//! Bridged ports: guests on a LAN of the host, behind the same anti-spoofing rules and security groups as
+//! routed ones.
 
 mod access;
 mod addressing;
@@ -228,7 +229,7 @@ impl Bridged {
             .ok_or_else(|| NetError::Invalid("this node does not have its bridged network".to_owned()))?;
         let mac_address = mac(guest.mac)?;
         let previous = self.record.ports.get(tap);
-        let previous = previous.filter(|port| (port.network, port.mac) == (guest.network, mac_address));
+        let previous = previous.filter(|port| port.network == guest.network && port.mac == mac_address);
         let allowed = guest.options.allowed.iter();
         let port = Port {
             network: guest.network,
@@ -283,10 +284,9 @@ impl Bridged {
                 &guest.options.bridged.trunk_vlans,
             )
             .await?;
-        let socket = dhcp::socket(tap, network.dhcp.is_none()).map_err(|source| NetError::Io {
-            action: "listen for DHCP on a bridged port",
-            source,
-        })?;
+
+        let socket = dhcp::socket(tap, network.dhcp.is_none())
+            .map_err(NetError::io("listen for DHCP on a bridged port"))?;
         let mtu = guest.options.mtu.unwrap_or(bridge_mtu).min(bridge_mtu);
         let settings = network.dhcp.clone();
         let dhcp_guest = guest.clone();
@@ -369,11 +369,18 @@ impl Bridged {
         let ports = &self.record.ports;
         let mut store_result = Ok(());
         if self.stored != self.record {
-            store_result = stored::write(&self.path, Some(&self.record).filter(|_| !ports.is_empty()));
+            let record = if ports.is_empty() {
+                None
+            } else {
+                Some(&self.record)
+            };
+            store_result = stored::write(&self.path, record);
             if store_result.is_ok() {
                 self.stored = self.record.clone();
             }
         }
+
+        // Compute the inputs of the rules.
         let parts = groups.parts(ports.values().flat_map(|port| &port.groups));
         self.context.groups = parts
             .iter()
@@ -389,6 +396,8 @@ impl Bridged {
             .iter()
             .find(|range| range.addr().is_ipv6())
             .copied();
+
+        // Compare scripts without counter values, so that a dropped packet does not count as a change.
         let desired_script = rules::script(&table, ports, &self.context, &Drops::new());
         if self.applied_script.as_ref() != Some(&desired_script) {
             self.applied_script = None;
@@ -404,7 +413,9 @@ impl Bridged {
     /// Makes the next [`Self::apply`] write all rules.
     pub(super) fn invalidate_rules(&mut self) {
         self.filtered.clear();
-        self.applied_script.take_if(|_| !self.record.ports.is_empty());
+        if !self.record.ports.is_empty() {
+            self.applied_script = None;
+        }
     }
 
     /// Revokes expired leases, and returns whether there were any; [`Self::apply`] updates the rules.

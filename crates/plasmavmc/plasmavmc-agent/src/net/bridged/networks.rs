@@ -48,7 +48,8 @@ fn parse_network(node: &str, spec: &BridgedNetwork) -> Option<(u16, Network)> {
     let interface = interface.parse::<InterfaceName>().ok()?.to_string();
     let vlan = match u16::try_from(spec.vlan).ok()? {
         0 => None,
-        vlan => Some(VLAN_RANGE.contains(&vlan).then_some(vlan)?),
+        vlan if VLAN_RANGE.contains(&vlan) => Some(vlan),
+        _ => return None,
     };
     let network = Network {
         name: spec.name.clone(),
@@ -145,12 +146,13 @@ impl Setup {
                 }
             }
         }
-        let is_current = |key: &(u16, u64)| {
+
+        // Forget the failures of networks that have been updated or deleted.
+        self.failures.retain(|(number, generation), _| {
             networks
-                .get(&key.0)
-                .is_some_and(|network| network.generation == key.1)
-        };
-        self.failures.retain(|key, _| is_current(key));
+                .get(number)
+                .is_some_and(|network| network.generation == *generation)
+        });
         let mut states = Vec::new();
         for (number, network) in networks {
             let error = match self.failures.get(&(*number, network.generation)) {
@@ -202,7 +204,9 @@ impl Setup {
             tracing::warn!(error = %chain(&error), network = network.name, "cannot set up a bridged network");
             match self.retries.get_mut(&number) {
                 Some(remaining @ 1..) => *remaining -= 1,
-                _ => drop(self.failures.insert((number, network.generation), chain(&error))),
+                _ => {
+                    self.failures.insert((number, network.generation), chain(&error));
+                }
             }
             return Err(error);
         }

@@ -2,6 +2,8 @@
 //!
 //! Both tables are replaced as a whole, in one transaction. Open connections are not affected, and counters
 //! are carried over.
+//!
+//! Each port has its own filter bridge (see `devices`). EtherTypes 0x8100 and 0x88a8 are VLAN tags.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -106,18 +108,20 @@ impl Port {
     fn frame_chains(&self, tap: &str, access: &Access) -> String {
         let macs = self.macs();
         let local = format!("chain {tap}_local {{\nmeta pkttype host counter name {tap}_host\ndrop\n}}\n");
-        let trunk = match access.trunk_vlans.is_empty() {
-            true => String::new(),
-            false => format!(
+        let trunk = if access.trunk_vlans.is_empty() {
+            String::new()
+        } else {
+            format!(
                 "ether type 0x8100 vlan id {{ {} }} accept\n",
                 join(&access.trunk_vlans)
-            ),
+            )
         };
         // Drop tunnel packets: with a forged node address as their source, they would reach any project's
         // private network.
-        let no_tunnels = match access.is_unfiltered || !trunk.is_empty() {
-            true => format!("udp dport {} counter name {tap}_host drop\n", layout::TUNNEL_PORT),
-            false => String::new(),
+        let no_tunnels = if access.is_unfiltered || !trunk.is_empty() {
+            format!("udp dport {} counter name {tap}_host drop\n", layout::TUNNEL_PORT)
+        } else {
+            String::new()
         };
         if access.is_unfiltered {
             return format!(
@@ -139,7 +143,8 @@ impl Port {
             .iter()
             .map(|source| format!("arp saddr ip {source} accept\nip saddr {source} accept\n"))
             .collect();
-        // 0x8035 is RARP, with which a migrated guest is announced. A guest whose lease has expired may still ask for a new one.
+        // 0x8035 is RARP, with which a migrated guest is announced. A guest whose lease has expired may still
+        // ask for a new one.
         format!(
             "{chain6}chain {tap}_from {{\n{no_tunnels}{trunk}\
              ether saddr != {macs} counter name {tap}_mac drop\n\
@@ -203,6 +208,7 @@ impl Port {
         let internal: String = (internal.iter())
             .map(|condition| format!("{condition} counter name {tap}_egress drop\n"))
             .collect();
+
         let security_group_rules = |side: &str, peer: &str| {
             if self.groups.is_empty() {
                 return String::new();
@@ -234,6 +240,18 @@ impl Port {
     }
 }
 
+/// Declares a counter for each port and drop reason, starting at its value in `drops`.
+fn counter_declarations(ports: &BTreeMap<String, Port>, reasons: &[&'static str], drops: &Drops) -> String {
+    let mut counters = String::new();
+    for tap in ports.keys() {
+        for reason in reasons {
+            let count = drops.get(tap).and_then(|drops| drops.get(reason)).unwrap_or(&0);
+            counters += &format!("counter {tap}_{reason} {{ packets {count} bytes 0 }}\n");
+        }
+    }
+    counters
+}
+
 /// Returns the script that replaces both tables. The counters are initialized from `drops`.
 pub(super) fn script(
     table: &str,
@@ -244,17 +262,10 @@ pub(super) fn script(
     if ports.is_empty() {
         return removal_script(table);
     }
-    let [mut bridge_table, mut inet_table] = REASONS.map(|(_, reasons)| {
-        let mut counters = String::new();
-        for (tap, reason) in ports
-            .keys()
-            .flat_map(|tap| reasons.iter().map(move |reason| (tap, reason)))
-        {
-            let count = drops.get(tap).and_then(|drops| drops.get(reason)).unwrap_or(&0);
-            counters += &format!("counter {tap}_{reason} {{ packets {count} bytes 0 }}\n");
-        }
-        counters
-    });
+    let [mut bridge_table, mut inet_table] =
+        REASONS.map(|(_, reasons)| counter_declarations(ports, reasons, drops));
+
+    // List the MAC addresses of each network's VMs. Any other peer counts as `outside` in security groups.
     let mut vms: BTreeMap<u16, BTreeSet<MacAddress>> = BTreeMap::new();
     for port in ports.values() {
         let known = || context.vms.get(&port.network).cloned().unwrap_or_default();
@@ -272,6 +283,8 @@ pub(super) fn script(
         bridge_table += &port.frame_chains(tap, access);
         inet_table += &port.packet_chains(tap, access, context);
     }
+
+    // Build the verdict maps that send a frame to its port's chains.
     let map_elements = |element: fn(&str, &Devices, Option<u16>) -> String| {
         join(
             ports
@@ -302,17 +315,12 @@ pub(super) fn script(
     let filters = map_elements(|_, devices, _| format!("\"{}\"", devices.filter));
     let group = gate::group_of(table);
     let has_ipv6 = context.access.values().any(|access| access.ipv6.is_some());
-    let [no_dnat6, no_snat6] = [
-        ("iifname", "dnat ip6 to ip6 daddr"),
-        ("oifname", "snat ip6 to ip6 saddr"),
-    ]
-    .map(|(device, nat)| {
-        if has_ipv6 {
-            format!("{device} {{ {filters} }} meta nfproto ipv6 {nat}\n")
-        } else {
-            String::new()
-        }
-    });
+    let mut no_dnat6 = String::new();
+    let mut no_snat6 = String::new();
+    if has_ipv6 {
+        no_dnat6 = format!("iifname {{ {filters} }} meta nfproto ipv6 dnat ip6 to ip6 daddr\n");
+        no_snat6 = format!("oifname {{ {filters} }} meta nfproto ipv6 snat ip6 to ip6 saddr\n");
+    }
     // The NAT rules map each address to itself. They run first, which keeps the host's other NAT rules from
     // changing bridged frames.
     format!(

@@ -73,6 +73,7 @@ pub(in crate::net) struct Uplinks {
 
 /// Returns the name of an uplink's bridge.
 pub(super) fn bridge_of(interface: &str) -> String {
+    // An interface name has at most 15 bytes, of which the prefix takes 4.
     if interface.len() <= 11 {
         format!("hbr-{interface}")
     } else {
@@ -199,10 +200,10 @@ impl Uplinks {
         // Check again under the lock: another agent on this host may have repaired the uplink.
         if is_detached(ip::link(interface).await?) {
             if ip::exists(&bridge) {
-                if Addressing::of(interface).await? == (Addressing::default(), None) {
-                    return ip::batch(&format!("link set dev {interface} master {bridge}\n"))
-                        .await
-                        .map(|()| false);
+                let (addressing, unmovable) = Addressing::of(interface).await?;
+                if addressing == Addressing::default() && unmovable.is_none() {
+                    ip::batch(&format!("link set dev {interface} master {bridge}\n")).await?;
+                    return Ok(false);
                 }
                 uplink.addressing = Addressing::of(&bridge).await?.0;
             }
@@ -237,6 +238,8 @@ impl Uplinks {
                 "`{interface}` cannot be an uplink: {reason}; create a bridge in the host's network configuration, and offer it with --bridge"
             )));
         }
+
+        // Measure which neighbors respond, and record how to undo the move before it starts.
         let before = Connectivity::measure(interface, &addressing.gateways, peers).await?;
         let mut uplink = Uplink {
             addressing,
@@ -246,6 +249,8 @@ impl Uplinks {
             pending: true,
         };
         self.write(interface, Some(uplink.clone()))?;
+
+        // Keep the move only if the neighbors still respond.
         let move_interface = async {
             let mut change = start_move(interface, &link, &uplink, &lock).await?;
             let mut outcome = finish_move(&mut change).await;
@@ -259,7 +264,9 @@ impl Uplinks {
                 };
                 outcome = users.store(&bridge, &lock).await;
             }
-            if let (Ok(()), Some(input)) = (&outcome, &mut change.stdin) {
+            if outcome.is_ok()
+                && let Some(input) = &mut change.stdin
+            {
                 outcome = input.write_all(b"keep\n").await.map_err(io_error);
             }
             change.wait().await.map_err(io_error)?;

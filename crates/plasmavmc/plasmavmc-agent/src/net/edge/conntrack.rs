@@ -14,6 +14,15 @@ const CT_DELETE: u16 = 0x0102;
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_MARK: u16 = 8;
+const CTA_TUPLE_IP: u16 = 1;
+const CTA_TUPLE_PROTO: u16 = 2;
+const CTA_IP_V4_SRC: u16 = 1;
+const CTA_IP_V4_DST: u16 = 2;
+const CTA_IP_V6_SRC: u16 = 3;
+const CTA_IP_V6_DST: u16 = 4;
+const CTA_PROTO_NUM: u16 = 1;
+const CTA_PROTO_SRC_PORT: u16 = 2;
+const CTA_PROTO_DST_PORT: u16 = 3;
 pub(super) const TCP: u8 = 6;
 pub(super) const UDP: u8 = 17;
 
@@ -55,8 +64,8 @@ impl Connection {
 /// `ctattr_l4proto` in `nfnetlink_conntrack.h`.
 fn tuple(attributes: &[u8], kind: u16) -> Option<Tuple> {
     let tuple = attribute(attributes, kind)?;
-    let addresses = attribute(tuple, 1)?;
-    let transport = attribute(tuple, 2)?;
+    let addresses = attribute(tuple, CTA_TUPLE_IP)?;
+    let transport = attribute(tuple, CTA_TUPLE_PROTO)?;
     let socket = |ipv4: u16, ipv6: u16, port: u16| {
         let address = match attribute(addresses, ipv4) {
             Some(bytes) => IpAddr::from(*bytes.first_chunk::<4>()?),
@@ -69,9 +78,9 @@ fn tuple(attributes: &[u8], kind: u16) -> Option<Tuple> {
         ))
     };
     Some(Tuple {
-        protocol: *attribute(transport, 1)?.first()?,
-        source: socket(1, 3, 2)?,
-        destination: socket(2, 4, 3)?,
+        protocol: *attribute(transport, CTA_PROTO_NUM)?.first()?,
+        source: socket(CTA_IP_V4_SRC, CTA_IP_V6_SRC, CTA_PROTO_SRC_PORT)?,
+        destination: socket(CTA_IP_V4_DST, CTA_IP_V6_DST, CTA_PROTO_DST_PORT)?,
     })
 }
 

@@ -82,6 +82,7 @@ impl Edge {
                     "hearth ip-pool list --all".to_owned(),
                 ),
             };
+
             let backend_count = entry
                 .balancer
                 .as_ref()
@@ -111,10 +112,8 @@ impl Edge {
                     ),
                     remedy: "run: sysctl -w net.bridge.bridge-nf-call-iptables=0".to_owned(),
                 });
-            } else if let Some(first) = status
-                .backends
-                .first()
-                .filter(|_| unhealthy_count == backend_count)
+            } else if let Some(first) = status.backends.first()
+                && unhealthy_count == backend_count
             {
                 findings.push(HostFinding {
                     check: "balancer-unhealthy",
@@ -124,6 +123,7 @@ impl Edge {
                 });
             }
         }
+
         let has_balancers =
             !raw_plan.standby.is_empty() || raw_plan.addresses.iter().any(|entry| entry.balancer.is_some());
         Report {

@@ -33,8 +33,8 @@ impl Filter {
 
     fn contains(&self, protocol: u8, socket: SocketAddr) -> bool {
         let is_in_range = |ports: Ports| {
-            protocol == if ports.udp { UDP } else { TCP }
-                && (ports.first..=ports.last).contains(&socket.port())
+            let expected_protocol = if ports.udp { UDP } else { TCP };
+            protocol == expected_protocol && (ports.first..=ports.last).contains(&socket.port())
         };
         socket.ip() == self.address && self.ports.is_none_or(is_in_range)
     }
@@ -181,7 +181,7 @@ impl Flows {
         let changed = Vec::from_iter(
             self.entries
                 .symmetric_difference(&new.entries)
-                .map(|entry| entry.0),
+                .map(|(filter, _)| *filter),
         );
         if changed.is_empty() {
             return None;

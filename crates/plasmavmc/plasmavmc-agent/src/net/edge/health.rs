@@ -1,4 +1,5 @@
-//! Health checks of backends. They take the same path as clients' connections, so they also fail when a backend's node does.
+//! Health checks of backends. They take the same path as clients' connections, so they also fail when a
+//! backend's node does.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -121,12 +122,13 @@ impl<'a> Schedule<'a> {
 
 /// Checks a backend periodically, and records each change of its health in `results`.
 async fn monitor_backend(id: BackendId, probe: Probe, results: Arc<Results>) {
+    let (balancer_address, vm) = id;
     let check = &probe.check;
     let mut schedule = Schedule::new(check, Instant::now());
     loop {
         tokio::time::sleep_until(schedule.due).await;
         let deadline = schedule.begin(Instant::now());
-        let result = match tokio::time::timeout_at(deadline, check_once(id.0, &probe)).await {
+        let result = match tokio::time::timeout_at(deadline, check_once(balancer_address, &probe)).await {
             Ok(result) => result.map_err(|error| error.to_string()),
             Err(_) => Err(format!("no response within {} s", check.timeout.as_secs())),
         };
@@ -134,7 +136,7 @@ async fn monitor_backend(id: BackendId, probe: Probe, results: Arc<Results>) {
         let mut health = results.lock();
         // Keep the first failure reason, so that a varying reason does not trigger new status reports.
         if healthy == result.is_ok() && health.get(&id).is_none_or(|known| known.is_ok() != healthy) {
-            tracing::info!(load_balancer = %id.0, vm = %id.1, ?result, "backend health changed");
+            tracing::info!(load_balancer = %balancer_address, %vm, ?result, "backend health changed");
             health.insert(id, result);
             results.changed.notify_one();
         }

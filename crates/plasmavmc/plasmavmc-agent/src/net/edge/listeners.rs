@@ -20,6 +20,8 @@ impl Listener {
     }
 }
 
+/// Parses a row such as `0: 0100007F:0016 00000000:0000 0A ...`: slot, local address, remote address and
+/// state. An address is printed as 32-bit words in the host's byte order.
 fn parse(line: &str, udp: bool) -> Option<Listener> {
     let mut columns = line.split_whitespace();
     let (address, port) = columns.nth(1)?.split_once(':')?;
@@ -38,8 +40,11 @@ fn parse(line: &str, udp: bool) -> Option<Listener> {
         None => IpAddr::from(*bytes.first_chunk::<4>()?),
     };
     // State `07` is an unconnected UDP socket, and `0A` is a listening TCP socket.
-    let is_listening = state == if udp { "07" } else { "0A" };
-    is_listening.then(|| Listener {
+    let listening_state = if udp { "07" } else { "0A" };
+    if state != listening_state {
+        return None;
+    }
+    Some(Listener {
         udp,
         socket: SocketAddr::new(address, port),
     })

@@ -4,6 +4,9 @@
 //! plan, active ports, health ──> Setup ──> nftables, hairpin routes, conntrack, ARP and NDP, health checks, status
 //! ```
 //!
+//! The plan is the control plane's list of this node's external addresses. A port (a VM's NIC) is active
+//! while its guest is on this node.
+//!
 //! A floating IP is served on the node where its port is active, so it moves together with its guest. While
 //! the plan is empty, this module has no tables or devices on the host.
 
@@ -252,7 +255,8 @@ impl Edge {
 
 impl State {
     fn resume(&mut self, stored: store::Contents) {
-        (self.raw_plan, self.ports) = stored.clone();
+        self.raw_plan = stored.plan.clone();
+        self.ports = stored.ports.clone();
         self.ports
             .retain(|tap, _| nix::net::if_::if_nametoindex(tap.as_str()).is_ok());
         self.plan = Plan::parse(&self.raw_plan);
@@ -269,11 +273,11 @@ impl State {
             .addresses
             .iter()
             .any(|entry| matches!(entry.role, plan::Role::OfNode { .. }));
-        let listeners = has_node_addresses
-            .then(listeners::read)
-            .transpose()
-            .map_err(NetError::io("list the host's listening ports"))?
-            .unwrap_or_default();
+        let listeners = if has_node_addresses {
+            listeners::read().map_err(NetError::io("list the host's listening ports"))?
+        } else {
+            Vec::new()
+        };
         let inputs = Inputs {
             listeners: &listeners,
             ports: &self.ports,
@@ -291,20 +295,22 @@ impl State {
         }
         if self.script.as_ref() != Some(&script) {
             // Tables that this process has not written may contain other chains, so remove them first.
-            let removal = self.script.is_none().then(|| rules::removal_script(&self.table));
-            table::apply(&(removal.unwrap_or_default() + &script)).await?;
+            let removal = match self.script {
+                None => rules::removal_script(&self.table),
+                Some(_) => String::new(),
+            };
+            table::apply(&(removal + &script)).await?;
             self.script = Some(script);
         }
         self.hairpin.set(&self.netlink, &host, &setup.addresses).await?;
+
+        // Delete the connections that the old rules translated differently.
         let flows = Flows::of(&setup);
         if let Some(is_stale) = self.flows.as_ref().and_then(|old| old.stale_after(&flows)) {
             let deleted = tokio::task::spawn_blocking(move || conntrack::delete(is_stale)).await;
             deleted
                 .unwrap_or_else(|error| Err(io::Error::other(error)))
-                .map_err(|source| NetError::Io {
-                    action: "delete tracked connections",
-                    source,
-                })?;
+                .map_err(NetError::io("delete tracked connections"))?;
         }
         self.flows = Some(flows);
         self.checker.set(&setup.probes, &self.tasks);
@@ -314,10 +320,13 @@ impl State {
     }
 
     fn persist(&mut self) {
-        if (&self.stored.0, &self.stored.1) == (&self.raw_plan, &self.ports) {
+        if self.stored.plan == self.raw_plan && self.stored.ports == self.ports {
             return;
         }
-        let contents = (self.raw_plan.clone(), self.ports.clone());
+        let contents = store::Contents {
+            plan: self.raw_plan.clone(),
+            ports: self.ports.clone(),
+        };
         // Only log a failure: a full disk must not take addresses off the network.
         match store::write(&self.path, &contents) {
             Ok(()) => self.stored = contents,

@@ -79,7 +79,10 @@ fn route(message: &RouteMessage, unspecified: IpAddr, names: &BTreeMap<usize, &S
     }
     let header = &message.header;
     let is_main = header.table == RouteHeader::RT_TABLE_MAIN && header.kind == RouteType::Unicast;
-    is_main.then_some(Route {
+    if !is_main {
+        return None;
+    }
+    Some(Route {
         destination: IpNet::new(destination, header.destination_prefix_length).ok()?,
         interface: (*names.get(&index?)?).clone(),
         gateway,
@@ -129,23 +132,24 @@ impl HostNetwork {
         for entry in getifaddrs()? {
             // Skip the agent's own devices: they carry gateway addresses that projects choose, and these must
             // not block another project's floating IP.
-            let address = entry
-                .address
-                .filter(|_| !layout::is_managed(&entry.interface_name));
-            let Some(address) = address else { continue };
+            if layout::is_managed(&entry.interface_name) {
+                continue;
+            }
+            let Some(address) = entry.address else { continue };
             let mask = entry.netmask.and_then(|mask| Some(mask.as_sockaddr_in()?.ip()));
-            let subnet = address
-                .as_sockaddr_in()
-                .zip(mask)
-                .and_then(|(local, mask)| IpNet::with_netmask(local.ip().into(), mask.into()).ok());
-            host.subnets
-                .extend(subnet.map(|subnet| (subnet, entry.interface_name.clone())));
-            host.addresses
-                .extend(address.as_sockaddr_in().map(|local| IpAddr::V4(local.ip())));
-            host.addresses
-                .extend(address.as_sockaddr_in6().map(|local| IpAddr::V6(local.ip())));
-            host.links
-                .extend(address.as_link_addr().map(|link| (entry.interface_name, *link)));
+            if let Some(local) = address.as_sockaddr_in() {
+                let local = IpAddr::V4(local.ip());
+                host.addresses.insert(local);
+                if let Some(mask) = mask
+                    && let Ok(subnet) = IpNet::with_netmask(local, mask.into())
+                {
+                    host.subnets.push((subnet, entry.interface_name));
+                }
+            } else if let Some(local) = address.as_sockaddr_in6() {
+                host.addresses.insert(IpAddr::V6(local.ip()));
+            } else if let Some(link) = address.as_link_addr() {
+                host.links.insert(entry.interface_name, *link);
+            }
         }
         Ok(host)
     }
@@ -215,13 +219,12 @@ impl HostNetwork {
         if self.devices.lacks_carrier(name) {
             return Err(format!("`{name}` has no carrier"));
         }
-        let link = self.links.get(name).filter(|link| link.halen() == 6);
-        link.and_then(|link| {
-            Some(Uplink {
-                link: *link,
-                mac: link.addr()?,
-            })
-        })
-        .ok_or_else(|| format!("the node has no Ethernet interface `{name}`"))
+        if let Some(&link) = self.links.get(name)
+            && link.halen() == 6
+            && let Some(mac) = link.addr()
+        {
+            return Ok(Uplink { link, mac });
+        }
+        Err(format!("the node has no Ethernet interface `{name}`"))
     }
 }

@@ -1,4 +1,7 @@
 //! Parses and validates the node's plan of external addresses, which arrives over the network.
+//!
+//! A `peer` is the cluster address of another node; `None` means this node. A relay is a port on a backend's
+//! node through which a load balancer reaches that backend.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -93,13 +96,13 @@ pub(super) struct Relay {
     pub(super) target_port: u16,
 }
 
-fn port(number: u32) -> Option<u16> {
+fn parse_port(number: u32) -> Option<u16> {
     u16::try_from(number).ok().filter(|port| *port > 0)
 }
 
-fn ports(udp: bool, first: u32, last: u32) -> Option<Ports> {
-    let first = port(first)?;
-    let last = port(last)?;
+fn parse_ports(udp: bool, first: u32, last: u32) -> Option<Ports> {
+    let first = parse_port(first)?;
+    let last = parse_port(last)?;
     (first <= last).then_some(Ports { udp, first, last })
 }
 
@@ -112,24 +115,24 @@ fn optional<T>(text: &str, parse: impl FnOnce(&str) -> Option<T>) -> Option<Opti
     }
 }
 
-fn peer(text: &str) -> Option<Option<IpAddr>> {
+fn parse_peer(text: &str) -> Option<Option<IpAddr>> {
     optional(text, |text| text.parse().ok())
 }
 
-fn nic(nic: &EdgeNic) -> Option<NicId> {
+fn parse_nic(nic: &EdgeNic) -> Option<NicId> {
     Some((nic.vm_id.parse().ok()?, u8::try_from(nic.index).ok()?))
 }
 
-fn forward(forward: &EdgeForward) -> Option<Forward> {
+fn parse_forward(forward: &EdgeForward) -> Option<Forward> {
     Some(Forward {
-        ports: ports(forward.udp, forward.first_port, forward.last_port)?,
-        target_port: port(forward.target_port)?,
-        nic: nic(forward.nic.as_ref()?)?,
-        peer: peer(&forward.peer)?,
+        ports: parse_ports(forward.udp, forward.first_port, forward.last_port)?,
+        target_port: parse_port(forward.target_port)?,
+        nic: parse_nic(forward.nic.as_ref()?)?,
+        peer: parse_peer(&forward.peer)?,
     })
 }
 
-fn check(check: &EdgeCheck) -> Option<Check> {
+fn parse_check(check: &EdgeCheck) -> Option<Check> {
     let seconds = |seconds: u32| (seconds > 0).then(|| Duration::from_secs(seconds.into()));
     Some(Check {
         http_path: optional(&check.http_path, |path| {
@@ -142,14 +145,14 @@ fn check(check: &EdgeCheck) -> Option<Check> {
     })
 }
 
-fn balancer(balancer: &EdgeBalancer) -> Option<Balancer> {
+fn parse_balancer(balancer: &EdgeBalancer) -> Option<Balancer> {
     let listeners = balancer.listeners.iter();
-    let listeners = listeners.map(|listener| ports(listener.udp, listener.port, listener.port));
+    let listeners = listeners.map(|listener| parse_ports(listener.udp, listener.port, listener.port));
     let backends = balancer.backends.iter().map(|backend| {
         let relay_ports = backend.relay_ports.iter().map(|port| u16::try_from(*port).ok());
         Some(Backend {
             vm: backend.vm_id.parse().ok()?,
-            peer: peer(&backend.peer)?,
+            peer: parse_peer(&backend.peer)?,
             relay_ports: relay_ports.collect::<Option<_>>()?,
             check_relay_port: u16::try_from(backend.check_relay_port).ok()?,
         })
@@ -159,22 +162,22 @@ fn balancer(balancer: &EdgeBalancer) -> Option<Balancer> {
         listeners: listeners.collect::<Option<_>>()?,
         backends: backends.collect::<Option<_>>()?,
         check: match &balancer.check {
-            Some(raw_check) => Some(check(raw_check)?),
+            Some(raw_check) => Some(parse_check(raw_check)?),
             None => None,
         },
         allowed_sources: sources.collect::<Option<_>>()?,
     })
 }
 
-fn address(raw: &EdgeAddress) -> Option<Address> {
+fn parse_address(raw: &EdgeAddress) -> Option<Address> {
     let address: IpAddr = raw.address.parse().ok()?;
     let role = match (&raw.attached, &raw.balancer) {
-        (Some(attached), _) => Role::Attached(nic(attached)?),
+        (Some(attached), _) => Role::Attached(parse_nic(attached)?),
         _ if address.is_ipv6() => return None,
-        (None, Some(raw)) => Role::Balanced(balancer(raw)?),
+        (None, Some(raw)) => Role::Balanced(parse_balancer(raw)?),
 
         (None, None) => Role::Forwarded {
-            forwards: raw.forwards.iter().map(forward).collect::<Option<_>>()?,
+            forwards: raw.forwards.iter().map(parse_forward).collect::<Option<_>>()?,
             announce: raw.announce_forwards,
         },
     };
@@ -187,8 +190,8 @@ fn address(raw: &EdgeAddress) -> Option<Address> {
     })
 }
 
-fn node_address(raw: &EdgeAddress) -> Option<Address> {
-    let mut entry = address(raw)?;
+fn parse_node_address(raw: &EdgeAddress) -> Option<Address> {
+    let mut entry = parse_address(raw)?;
     let Role::Forwarded { forwards, announce } = entry.role else {
         return None;
     };
@@ -199,13 +202,13 @@ fn node_address(raw: &EdgeAddress) -> Option<Address> {
     Some(entry)
 }
 
-fn relay(relay: &EdgeRelay) -> Option<Relay> {
+fn parse_relay(relay: &EdgeRelay) -> Option<Relay> {
     Some(Relay {
         balancer: relay.balancer.parse().ok()?,
-        peer: peer(&relay.peer)?,
-        port: ports(relay.udp, relay.port, relay.port)?,
+        peer: parse_peer(&relay.peer)?,
+        port: parse_ports(relay.udp, relay.port, relay.port)?,
         vm: relay.vm_id.parse().ok()?,
-        target_port: port(relay.target_port)?,
+        target_port: parse_port(relay.target_port)?,
     })
 }
 
@@ -216,20 +219,19 @@ impl Plan {
             addresses: raw
                 .addresses
                 .iter()
-                .filter_map(address)
-                .chain(raw.node_addresses.iter().filter_map(node_address))
+                .filter_map(parse_address)
+                .chain(raw.node_addresses.iter().filter_map(parse_node_address))
                 .collect(),
-            relays: raw.relays.iter().filter_map(relay).collect(),
+            relays: raw.relays.iter().filter_map(parse_relay).collect(),
             standby: raw
                 .standby
                 .iter()
-                .filter_map(address)
+                .filter_map(parse_address)
                 .map(|entry| (entry.address, entry.interface))
                 .collect(),
         };
-        if (plan.addresses.len(), plan.relays.len())
-            != (raw.addresses.len() + raw.node_addresses.len(), raw.relays.len())
-        {
+        let address_count = raw.addresses.len() + raw.node_addresses.len();
+        if plan.addresses.len() != address_count || plan.relays.len() != raw.relays.len() {
             tracing::warn!("ignoring invalid external addresses; the server may be newer than this agent");
         }
         plan

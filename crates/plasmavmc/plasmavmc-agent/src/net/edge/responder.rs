@@ -25,6 +25,8 @@ const ARP: [u8; 2] = [0x08, 0x06];
 const IPV6: [u8; 2] = [0x86, 0xdd];
 /// The start of an ARP header: hardware type Ethernet, protocol type IPv4, and their address lengths.
 const ARP_FORMAT: [u8; 6] = [0, 1, 8, 0, 6, 4];
+const ARP_REQUEST: [u8; 2] = [0, 1];
+const ARP_REPLY: [u8; 2] = [0, 2];
 const ICMPV6: u8 = 58;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
@@ -95,23 +97,42 @@ fn bytes<const N: usize>(frame: &[u8], offset: usize) -> Option<[u8; N]> {
 }
 
 fn parse(frame: &[u8]) -> Option<Message> {
-    let mac = bytes::<6>(frame, 6)?;
-    if bytes::<2>(frame, 12)? == ARP && bytes::<6>(frame, 14)? == ARP_FORMAT {
-        let from = (bytes::<6>(frame, 22)?, IpAddr::from(bytes::<4>(frame, 28)?));
-        let target = IpAddr::from(bytes::<4>(frame, 38)?);
-        let is_request = bytes::<2>(frame, 20)? == [0, 1] && target != from.1;
-        return Some(if is_request {
-            Message::Request { from, target }
-        } else {
-            Message::Reply(from)
-        });
+    match bytes::<2>(frame, 12)? {
+        ARP => parse_arp(frame),
+        IPV6 => parse_neighbor_discovery(frame),
+        _ => None,
     }
-    if bytes::<2>(frame, 12)? != IPV6 || bytes::<2>(frame, 20)? != [ICMPV6, 255] {
+}
+
+fn parse_arp(frame: &[u8]) -> Option<Message> {
+    let format = bytes::<6>(frame, 14)?;
+    let opcode = bytes::<2>(frame, 20)?;
+    let sender_mac = bytes::<6>(frame, 22)?;
+    let sender_address = IpAddr::from(bytes::<4>(frame, 28)?);
+    let target = IpAddr::from(bytes::<4>(frame, 38)?);
+    if format != ARP_FORMAT {
         return None;
     }
+    let from = (sender_mac, sender_address);
+    // A request for the sender's own address is an announcement.
+    if opcode == ARP_REQUEST && target != sender_address {
+        Some(Message::Request { from, target })
+    } else {
+        Some(Message::Reply(from))
+    }
+}
+
+fn parse_neighbor_discovery(frame: &[u8]) -> Option<Message> {
+    let mac = bytes::<6>(frame, 6)?;
+    let [next_header, hop_limit] = bytes(frame, 20)?;
     let source = IpAddr::from(bytes::<16>(frame, 22)?);
+    let [icmp_type] = bytes(frame, 54)?;
     let target = IpAddr::from(bytes::<16>(frame, 62)?);
-    match *frame.get(54)? {
+    // A lower hop limit means that the packet has passed a router.
+    if next_header != ICMPV6 || hop_limit != 255 {
+        return None;
+    }
+    match icmp_type {
         SOLICITATION => Some(Message::Request {
             from: (mac, source),
             target,
@@ -136,13 +157,15 @@ fn reply(mac: [u8; 6], address: IpAddr, to: Option<Station>) -> Vec<u8> {
 }
 
 fn arp_reply(sender: ([u8; 6], Ipv4Addr), target: ([u8; 6], Ipv4Addr), to: [u8; 6]) -> Vec<u8> {
-    let header = [&to[..], &sender.0, &ARP, &ARP_FORMAT, &[0, 2]].concat();
+    let (sender_mac, sender_address) = sender;
+    let (target_mac, target_address) = target;
+    let header = [&to[..], &sender_mac, &ARP, &ARP_FORMAT, &ARP_REPLY].concat();
     [
         &header[..],
-        &sender.0,
-        &sender.1.octets(),
-        &target.0,
-        &target.1.octets(),
+        &sender_mac,
+        &sender_address.octets(),
+        &target_mac,
+        &target_address.octets(),
     ]
     .concat()
 }
@@ -152,6 +175,7 @@ fn advertisement(mac: [u8; 6], claimed: Ipv6Addr, to_mac: [u8; 6], to: Ipv6Addr)
     let flags = if to.is_multicast() { 0x20 } else { 0x60 };
     let addresses = [claimed.octets(), to.octets()].concat();
     let body = [&[flags, 0, 0, 0][..], &claimed.octets(), &[2, 1], &mac].concat();
+    // The checksum covers the IPv6 pseudo-header: both addresses, the length (32) and the protocol.
     let checksum_input = [&addresses[..], &[0, 32, 0, ICMPV6, ADVERTISEMENT, 0], &body].concat();
     let sum = checksum_input.as_chunks::<2>().0.iter().fold(0_u16, |sum, word| {
         let (sum, carry) = sum.overflowing_add(u16::from_be_bytes(*word));
@@ -265,11 +289,11 @@ async fn serve(claims: &mut watch::Receiver<Claims>) -> io::Result<()> {
     let mut is_confirmed = false;
     claims.mark_changed();
     loop {
-        let due = active
-            .values()
-            .map(|claim| claim.due)
-            .min()
-            .filter(|_| is_confirmed);
+        let due = if is_confirmed {
+            active.values().map(|claim| claim.due).min()
+        } else {
+            None
+        };
         let (interface, message) = tokio::select! {
             changed = claims.changed() => {
                 changed.map_err(io::Error::other)?;
@@ -293,6 +317,8 @@ async fn serve(claims: &mut watch::Receiver<Claims>) -> io::Result<()> {
             received = receive(&arp) => received?,
             received = receive(&ndp) => received?,
         };
+
+        // Ignore messages about addresses that this node does not serve on that interface.
         let (Message::Request { target: address, .. } | Message::Reply((_, address))) = message;
         let Some(claim) = active
             .get_mut(&address)

@@ -4,20 +4,27 @@
 //! groups see the client's address. A floating IP preserves port numbers, so every node translates a
 //! connection the same way. After a live migration, connection tracking therefore picks the connection up
 //! from whichever side sends first.
+//!
+//! In the rules, `hv*` matches guests' taps and `hx*` the tunnels to other nodes. The hairpin is the veth
+//! pair through which the node and its guests reach the node's own external addresses.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 
+use ipnet::Ipv4Net;
+
 use super::hairpin::{self, Hairpin};
 use super::plan::Ports;
 use super::setup::{Destination, Setup, Translation};
+use crate::net::layout::SHARED_NETWORK;
 use crate::net::{layout, table};
 
 const FAMILIES: [&str; 3] = ["inet", "ip", "arp"];
+/// Selects a private network's routing table for a translated packet, from the mark of its connection.
 const ROUTE_BY_NETWORK: &str =
     "ct status dnat ct direction original ct mark and 0xffff0000 == 0x48480000 meta mark set ct mark";
-const FROM_GUESTS: &str = "iifname \"hv*\" return";
+const SKIP_GUEST_PACKETS: &str = "iifname \"hv*\" return";
 
 pub(super) fn table_name(node: &str) -> String {
     format!("{}.edge", table::name_of(node))
@@ -66,7 +73,7 @@ impl Destination {
     /// or `meta`.
     fn mark_statement(&self, mark_kind: &str) -> String {
         match self.network {
-            0 => String::new(),
+            SHARED_NETWORK => String::new(),
             network => format!("{mark_kind} mark set {} ", layout::mark(network)),
         }
     }
@@ -86,16 +93,21 @@ impl Destination {
 /// The rules of each chain.
 #[derive(Default)]
 struct Chains {
+    /// Rules that drop packets before they are translated.
     screen: Vec<String>,
+    /// Rules that pass packets on to the node that runs their guest.
     handoff: Vec<String>,
     /// Rules that copy ICMP errors to other nodes if they belong to no connection here, such as those of path
     /// MTU discovery.
     handoff_errors: BTreeSet<String>,
+    /// DNAT rules.
     destinations: Vec<String>,
     /// DNAT rules for the node's connections to its own address, which bypass the hairpin.
     local_destinations: Vec<String>,
+    /// Stateless translations, in each direction, of TCP packets that conntrack considers invalid.
     invalid_in: Vec<String>,
     invalid_out: Vec<String>,
+    /// SNAT rules.
     sources: Vec<String>,
     /// Evaluated after `sources`, so that a guest's own floating IP takes precedence.
     node_sources: BTreeSet<String>,
@@ -117,36 +129,11 @@ impl Chains {
                 ports,
                 to,
                 target_port,
-            } => {
-                let selector = ports.matching("dport");
-                let target = ports.nat_target(to.address.addr(), *target_port);
-                self.destinations.push(format!(
-                    "ip daddr {address} {selector} {}dnat ip to {target}",
-                    to.mark_statement("ct")
-                ));
-                if setup.node_addresses.contains(address) {
-                    let marks = to.mark_statement("ct") + &to.mark_statement("meta");
-                    self.local_destinations.push(format!(
-                        "ip daddr {address} {selector} {marks}dnat ip to {target}"
-                    ));
-                }
-                // After a migration the guest may send first, so its packets of existing connections need an
-                // explicit source translation.
-                let last = target_port.saturating_add(ports.last - ports.first);
-                let from = Ports {
-                    first: *target_port,
-                    last,
-                    ..*ports
-                }
-                .matching("sport");
-                let not_syn = if ports.udp { "" } else { "tcp flags & syn == 0 " };
-                let source = ports.nat_target(*address, ports.first);
-                self.sources
-                    .push(format!("{} {from} {not_syn}snat ip to {source}", to.outbound()));
-            }
+            } => self.add_forward(*address, *ports, to, *target_port, setup),
             Translation::Handoff { address, ports, peer } => {
                 let selector = format!("ip daddr {address} {}", ports.matching("dport"));
-                // `dup` lowers the TTL without checking it, and two nodes may briefly disagree about where a guest is.
+                // `dup` lowers the TTL without checking it, and two nodes may briefly disagree about where a
+                // guest is.
                 self.handoff
                     .push(format!("{selector} ip ttl > 1 dup to {peer} drop"));
                 // Only the node that receives the errors first copies them. Otherwise the nodes would copy
@@ -157,38 +144,18 @@ impl Chains {
                         .insert(format!("ip daddr {address} {errors} dup to {peer}"));
                 }
                 let entry = &hairpin.entry;
-                self.node_sources.extend(cluster_address.map(|cluster_address| {
-                    format!("oifname \"{entry}\" {selector} snat ip to {cluster_address}")
-                }));
+                if let Some(cluster_address) = cluster_address {
+                    self.node_sources.insert(format!(
+                        "oifname \"{entry}\" {selector} snat ip to {cluster_address}"
+                    ));
+                }
             }
             Translation::Listener {
                 address,
                 ports,
                 endpoints,
                 sources,
-            } => {
-                let selector = format!("ip daddr {address} {}", ports.matching("dport"));
-                if !sources.is_empty() {
-                    self.screen
-                        .push(format!("{selector} ip saddr != {} drop", set(sources)));
-                }
-                if !endpoints.is_empty() {
-                    let choices = endpoints.iter().enumerate();
-                    let choices =
-                        set(choices.map(|(index, to)| format!("{index} : {} . {}", to.ip(), to.port())));
-                    let count = endpoints.len();
-                    self.destinations.push(format!(
-                        "{selector} dnat ip to numgen inc mod {count} map {choices}"
-                    ));
-                }
-                let balanced = format!("ct status dnat ct original ip daddr {address}");
-                self.forward
-                    .insert(format!("{balanced} meta mark set {}", layout::BALANCED_MARK));
-                let to_peers = format!("{balanced} oifname != \"hv*\" ip daddr != {address}");
-                self.node_sources.extend(
-                    cluster_address.map(|cluster_address| format!("{to_peers} snat ip to {cluster_address}")),
-                );
-            }
+            } => self.add_listener(*address, *ports, endpoints, sources, cluster_address),
             Translation::Relay {
                 address,
                 peer,
@@ -197,10 +164,10 @@ impl Chains {
                 target_port,
             } => {
                 // Match any hairpin device, not only this node's, because a host may run several agents.
-                let from = peer.map_or_else(
-                    || format!("iifname \"{}*\"", hairpin::PREFIX),
-                    |peer| format!("ip saddr {peer}"),
-                );
+                let from = match peer {
+                    Some(peer) => format!("ip saddr {peer}"),
+                    None => format!("iifname \"{}*\"", hairpin::PREFIX),
+                };
                 let selector = ports.matching("dport");
                 let target = ports.nat_target(to.address.addr(), *target_port);
                 self.destinations.push(format!(
@@ -208,6 +175,73 @@ impl Chains {
                     to.mark_statement("ct")
                 ));
             }
+        }
+    }
+
+    fn add_forward(
+        &mut self,
+        address: IpAddr,
+        ports: Ports,
+        to: &Destination,
+        target_port: u16,
+        setup: &Setup,
+    ) {
+        let selector = ports.matching("dport");
+        let target = ports.nat_target(to.address.addr(), target_port);
+        self.destinations.push(format!(
+            "ip daddr {address} {selector} {}dnat ip to {target}",
+            to.mark_statement("ct")
+        ));
+        if setup.node_addresses.contains(&address) {
+            let marks = to.mark_statement("ct") + &to.mark_statement("meta");
+            self.local_destinations.push(format!(
+                "ip daddr {address} {selector} {marks}dnat ip to {target}"
+            ));
+        }
+        // After a migration the guest may send first, so its packets of existing connections need an
+        // explicit source translation.
+        let last = target_port.saturating_add(ports.last - ports.first);
+        let from = Ports {
+            first: target_port,
+            last,
+            ..ports
+        }
+        .matching("sport");
+        let not_syn = if ports.udp { "" } else { "tcp flags & syn == 0 " };
+        let source = ports.nat_target(address, ports.first);
+        self.sources
+            .push(format!("{} {from} {not_syn}snat ip to {source}", to.outbound()));
+    }
+
+    /// Adds the rules of a load balancer's port, which choose among `endpoints` in turn.
+    fn add_listener(
+        &mut self,
+        address: IpAddr,
+        ports: Ports,
+        endpoints: &[SocketAddr],
+        sources: &[Ipv4Net],
+        cluster_address: Option<IpAddr>,
+    ) {
+        let selector = format!("ip daddr {address} {}", ports.matching("dport"));
+        if !sources.is_empty() {
+            self.screen
+                .push(format!("{selector} ip saddr != {} drop", set(sources)));
+        }
+        if !endpoints.is_empty() {
+            let choices = endpoints.iter().enumerate();
+            let choices = set(choices.map(|(index, to)| format!("{index} : {} . {}", to.ip(), to.port())));
+            let count = endpoints.len();
+            self.destinations.push(format!(
+                "{selector} dnat ip to numgen inc mod {count} map {choices}"
+            ));
+        }
+        let balanced = format!("ct status dnat ct original ip daddr {address}");
+        self.forward
+            .insert(format!("{balanced} meta mark set {}", layout::BALANCED_MARK));
+        let to_peers = format!("{balanced} oifname != \"hv*\" ip daddr != {address}");
+        if let Some(cluster_address) = cluster_address {
+            self.node_sources
+                .insert(format!("{to_peers} snat ip to {cluster_address}"));
         }
     }
 
@@ -274,7 +308,11 @@ pub(super) fn script(
     // routed into the hairpin.
     let drop_arp_requests =
         (!ipv4.is_empty()).then(|| format!("arp operation request arp daddr ip {} drop", set(ipv4)));
-    let handoff = [FROM_GUESTS.to_owned(), "ct direction reply return".to_owned()].into_iter();
+    let handoff = [
+        SKIP_GUEST_PACKETS.to_owned(),
+        "ct direction reply return".to_owned(),
+    ]
+    .into_iter();
     let handoff = handoff
         .chain(std::mem::take(&mut chains.handoff_errors))
         .chain(std::mem::take(&mut chains.handoff));
@@ -301,14 +339,16 @@ fn inet_chains(chains: Chains, setup: &Setup, hairpin: &Hairpin) -> String {
     };
     let Hairpin { entry, exit } = hairpin;
     let addresses = || setup.addresses.iter().map(|address| (family(*address), address));
-    let screen = lines(&[FROM_GUESTS, "ct direction reply return"]).chain(chains.screen);
+    let screen = lines(&[SKIP_GUEST_PACKETS, "ct direction reply return"]).chain(chains.screen);
+
+    // Drop packets for an external address that no rule has translated.
     let (ipv4, ipv6): (Vec<IpAddr>, Vec<IpAddr>) =
         setup.addresses.iter().partition(|address| address.is_ipv4());
     let untranslated = [("ip", ipv4), ("ip6", ipv6)]
         .into_iter()
         .filter(|(_, family_addresses)| !family_addresses.is_empty());
     let incoming = lines(&[
-        FROM_GUESTS,
+        SKIP_GUEST_PACKETS,
         ROUTE_BY_NETWORK,
         "ct status dnat return",
         "ct state invalid meta l4proto tcp jump invalid_in",
@@ -316,6 +356,8 @@ fn inet_chains(chains: Chains, setup: &Setup, hairpin: &Hairpin) -> String {
     let incoming = incoming.chain(
         untranslated.map(|(ip, family_addresses)| format!("{ip} daddr {} drop", set(family_addresses))),
     );
+
+    // Only load balancers may connect to relay ports.
     let relays = setup
         .relays
         .iter()
@@ -326,6 +368,9 @@ fn inet_chains(chains: Chains, setup: &Setup, hairpin: &Hairpin) -> String {
             set(relays)
         )
     });
+
+    // A packet that enters the hairpin gets the external address as its source, unless an earlier rule
+    // applies.
     let hairpin_snat = addresses()
         .map(|(ip, address)| format!("oifname \"{entry}\" {ip} daddr {address} snat {ip} to {address}"));
     let sources = chains
@@ -345,7 +390,7 @@ fn inet_chains(chains: Chains, setup: &Setup, hairpin: &Hairpin) -> String {
         chain(
             "destinations",
             "nat hook prerouting priority dstnat - 5",
-            lines(&[FROM_GUESTS]).chain(chains.destinations),
+            lines(&[SKIP_GUEST_PACKETS]).chain(chains.destinations),
         ),
         chain(
             "local_destinations",

@@ -1,4 +1,7 @@
 //! Computes the desired kernel state from the plan, the node's active ports and the backends' health.
+//!
+//! The plan lists the node's external addresses: floating IPs, port forwards and load balancers. A relay is a
+//! port on a backend's node through which a load balancer reaches that backend.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -141,13 +144,12 @@ impl Setup {
     }
 
     fn check_uplink(&mut self, address: IpAddr, interface: Option<&str>, host: &HostNetwork) {
-        self.uplinks.extend(
-            interface
-                .or_else(|| host.interface_for(address))
-                .map(|name| (address, name.to_owned())),
-        );
-        self.unreachable
-            .extend(host.uplink(address, interface).err().map(|_| address));
+        if let Some(name) = interface.or_else(|| host.interface_for(address)) {
+            self.uplinks.insert(address, name.to_owned());
+        }
+        if host.uplink(address, interface).is_err() {
+            self.unreachable.insert(address);
+        }
     }
 
     fn add_node_forwards(
@@ -165,10 +167,14 @@ impl Setup {
             );
             return;
         }
-        self.node_addresses.extend(is_local.then_some(address));
+        if is_local {
+            self.node_addresses.insert(address);
+        }
         for forward in forwards {
-            let mut listeners = inputs.listeners.iter().filter(|_| is_local);
-            if let Some(conflict) = listeners.find(|listener| listener.receives(address, forward.ports)) {
+            let mut listeners = inputs.listeners.iter();
+            if is_local
+                && let Some(conflict) = listeners.find(|listener| listener.receives(address, forward.ports))
+            {
                 let port = conflict.socket.port();
                 self.problems.insert(
                     address,
@@ -214,10 +220,13 @@ impl Setup {
         self.check_uplink(address, entry.interface.as_deref(), inputs.host);
         if announce {
             match inputs.host.uplink(address, entry.interface.as_deref()) {
-                Ok(uplink) => self.announced.extend([(address, uplink)]),
-                Err(reason) => self
-                    .problems
-                    .extend([(address, format!("it is not announced: {reason}"))]),
+                Ok(uplink) => {
+                    self.announced.insert(address, uplink);
+                }
+                Err(reason) => {
+                    self.problems
+                        .insert(address, format!("it is not announced: {reason}"));
+                }
             }
         }
     }
@@ -270,7 +279,9 @@ impl Setup {
             if health == Some(Ok(())) {
                 healthy.push((host, &backend.relay_ports));
             }
-            self.health.extend(health.map(|health| (id, health)));
+            if let Some(health) = health {
+                self.health.insert(id, health);
+            }
         }
         for (index, ports) in balancer.listeners.iter().enumerate() {
             let endpoints = healthy.iter().filter_map(|(host, relay_ports)| {
@@ -287,9 +298,10 @@ impl Setup {
     }
 
     fn add_relay(&mut self, relay: &Relay, inputs: &Inputs<'_>) {
-        let address = relay
-            .peer
-            .map_or(Some(relay.balancer.into()), |peer| inputs.source_for(peer));
+        let address = match relay.peer {
+            Some(peer) => inputs.source_for(peer),
+            None => Some(relay.balancer.into()),
+        };
         let Some(address) = address else { return };
         if let Some(to) = inputs.destination((relay.vm, 0), address) {
             self.translations.insert(Translation::Relay {

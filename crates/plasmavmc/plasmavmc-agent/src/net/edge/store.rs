@@ -25,8 +25,12 @@ struct Record {
     ports: BTreeMap<String, ActivePort>,
 }
 
-/// The plan, and the active ports by tap.
-pub(super) type Contents = (EdgePlan, BTreeMap<String, ActivePort>);
+#[derive(Debug, Default)]
+pub(super) struct Contents {
+    pub(super) plan: EdgePlan,
+    /// The active ports, by tap.
+    pub(super) ports: BTreeMap<String, ActivePort>,
+}
 
 pub(super) fn read(path: &Path) -> Result<Option<Contents>, NetError> {
     let Some(record) = stored::read::<Record>(path, FORMAT)? else {
@@ -35,12 +39,15 @@ pub(super) fn read(path: &Path) -> Result<Option<Contents>, NetError> {
     let bytes = hex::decode(record.plan).ok();
     let plan = bytes.and_then(|bytes| EdgePlan::decode(bytes.as_slice()).ok());
     let plan = plan.ok_or_else(|| NetError::Host(format!("the plan in `{}` is corrupt", path.display())))?;
-    Ok(Some((plan, record.ports)))
+    Ok(Some(Contents {
+        plan,
+        ports: record.ports,
+    }))
 }
 
 /// Stores the contents, or removes the file if the plan is empty.
 pub(super) fn write(path: &Path, contents: &Contents) -> Result<(), NetError> {
-    let (plan, ports) = contents;
+    let Contents { plan, ports } = contents;
     let record = (*plan != EdgePlan::default()).then(|| Record {
         version: VERSION,
         plan: hex::encode(plan.encode_to_vec()),

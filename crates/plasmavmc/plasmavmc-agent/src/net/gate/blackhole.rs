@@ -20,6 +20,7 @@ const TO_TABLE: u8 = 1;
 const BLACKHOLE: u8 = 6;
 
 fn message(family: u8, table: u8, action: u8) -> Vec<u8> {
+    // `struct fib_rule_hdr` of `linux/fib_rules.h`.
     let header = vec![family, 0, 0, 0, table, 0, 0, action, 0, 0, 0, 0];
     [
         header,
@@ -56,7 +57,10 @@ fn is_local(rule: &Rule) -> bool {
 
 /// Treats one kind of error as success, because another agent may have made the same change.
 fn ignore_error(kind: io::ErrorKind, result: io::Result<()>) -> io::Result<()> {
-    result.or_else(|error| if error.kind() == kind { Ok(()) } else { Err(error) })
+    match result {
+        Err(error) if error.kind() == kind => Ok(()),
+        other => other,
+    }
 }
 
 /// Adds the rule ahead of the `local` rule. Does nothing if it is already in that position.

@@ -1,5 +1,5 @@
 //! The gate's three eBPF programs, and the map from which they read the firewall's generation (`bpf(2)`, RFC
-//! 9669).
+//! 9669). The gate drops guest traffic that the current firewall has not checked; see the parent module.
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -62,6 +62,7 @@ pub(super) struct Map {
 
 impl Map {
     pub(super) fn create() -> io::Result<Self> {
+        // Two 32-bit fields in one word: `value_size` is 4, and `max_entries` is 1.
         let size_and_entries = if cfg!(target_endian = "little") {
             4 | (1 << 32)
         } else {
@@ -88,6 +89,7 @@ impl Map {
                 Attributes([descriptor(&fd), 16], [info.as_mut_ptr() as u64, 0]),
             )
         }?;
+        // `struct bpf_map_info` starts with the type, the id, the key size and the value size.
         match [0, 4, 8, 12].map(|offset| u32_at(&info, offset)) {
             [Some(MAP_TYPE_ARRAY), Some(id), Some(4), Some(4)] => Ok(Self { fd, id }),
             _ => Err(io::ErrorKind::InvalidData.into()),
@@ -183,17 +185,22 @@ pub(super) struct Programs {
 
 impl Programs {
     pub(super) fn load(map: Map) -> io::Result<Self> {
+        // r3 = map[0]. The wide load of the value's address takes two instructions.
         let generation_to_r3 = [
             op(LOAD_WIDE, 3, PSEUDO_MAP_VALUE, 0, descriptor(&map.fd)),
             op(0, 0, 0, 0, 0),
             op(LOAD, 3, 3, 0, 0),
         ];
+        // skb->mark = GATE_MARK | r3
         let mark = [op(OR, 3, 0, 0, GATE_MARK), op(STORE, 1, 3, MARK, 0)];
+        // Skips the next two instructions unless the high half of skb->mark is that of GATE_MARK.
         let is_marked = [
             op(LOAD, 2, 1, MARK, 0),
             op(XOR, 2, 0, 0, GATE_MARK),
             op(SKIP_IF_ABOVE, 2, 0, 2, 0xffff),
         ];
+        // Passes ARP and the agent's frames. For any other packet, skb->priority must be GATE_MARK with r3 or
+        // r3 + 1 in its low half.
         let is_stamped = [
             op(LOAD, 2, 1, PROTOCOL, 0),
             op(SKIP_IF_EQUAL, 2, 0, 8, 0x0806_u16.to_be().into()), // pass

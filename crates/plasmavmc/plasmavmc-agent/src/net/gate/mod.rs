@@ -27,7 +27,7 @@ use nix::net::if_::if_nametoindex;
 
 use super::error::NetError;
 use super::kernel::{self, Fact, Hook, Links};
-use super::layout::GATE_MARK;
+use super::layout::{GATE_MARK, TAP_PREFIX};
 use super::{ip, shaping, table};
 use bpf::{Map, Programs};
 
@@ -92,7 +92,7 @@ pub(super) fn taps_of(node: &str) -> Result<Vec<String>, NetError> {
     let node_taps = links()?
         .0
         .into_iter()
-        .filter(|(name, link)| name.starts_with("hv") && link.group == group_of(&table::name_of(node)));
+        .filter(|(name, link)| name.starts_with(TAP_PREFIX) && link.group == group_of(&table::name_of(node)));
     Ok(node_taps.map(|(name, _)| name).collect())
 }
 
@@ -113,7 +113,10 @@ impl Gate {
             names.iter().find_map(|name| Map::of_filter(name))
         });
         let map_generation = existing_map.as_ref().and_then(|map| map.get().ok());
-        let programs = existing_map.map_or_else(Map::create, Ok).and_then(Programs::load);
+        let programs = match existing_map {
+            Some(map) => Programs::load(map),
+            None => Map::create().and_then(Programs::load),
+        };
         let mut gate = Self {
             table: format!("{}.{TABLE_SUFFIX}", table::name_of(node)),
             group: group_of(&table::name_of(node)),
@@ -125,6 +128,8 @@ impl Gate {
         let Some(map_generation) = map_generation else {
             return Ok((gate, true));
         };
+
+        // The tables record their generation in the name of an empty chain.
         let listing = table::run(&["-t", "list", "table", "inet", &gate.table], "").await?;
         let listing = String::from_utf8_lossy(&listing.stdout);
         let table_generations: Vec<u16> = listing
@@ -181,13 +186,15 @@ impl Gate {
         }
         // Deleting the current generation's chain fails the whole transaction if another program has replaced
         // the ruleset.
-        let guard = self.is_used().then(|| {
+        let guard = if self.is_used() {
             format!(
                 "delete chain inet {} generation_{}\n",
                 self.table, self.generation
             )
-        });
-        self.write(guard.unwrap_or_default(), ports, 1).await?;
+        } else {
+            String::new()
+        };
+        self.write(guard, ports, 1).await?;
         self.open()
     }
 
@@ -199,10 +206,10 @@ impl Gate {
 
     /// Stores the tables' generation in the map, so that the tc filters use it.
     fn open(&self) -> Result<(), NetError> {
-        let result = self
-            .programs
-            .as_ref()
-            .map_or(Ok(()), |programs| programs.map.set(self.generation));
+        let Ok(programs) = &self.programs else {
+            return Ok(());
+        };
+        let result = programs.map.set(self.generation);
         result.map_err(NetError::io("update the firewall's generation"))
     }
 
@@ -251,7 +258,7 @@ impl Gate {
         let hook = if family == "arp" { "input" } else { "prerouting" };
         let names = Vec::from_iter(taps.iter().map(|tap| format!("\"{tap}\""))).join(", ");
         let elements = if taps.is_empty() {
-            names
+            String::new()
         } else {
             format!("elements = {{ {names} }}")
         };
@@ -314,7 +321,9 @@ impl Gate {
             return Ok(());
         };
         let mut script = shaping::qdiscs(tap);
-        script.extend(veth.map(|veth| format!("qdisc add dev {veth} clsact\n")));
+        if let Some(veth) = veth {
+            script += &format!("qdisc add dev {veth} clsact\n");
+        }
         ip::try_all("tc", &script).await;
         hooks(tap, veth).try_for_each(|(device, hook)| programs.attach(if_nametoindex(device)?, hook))
     }

@@ -17,6 +17,7 @@ const ALL_SERVERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 1, 2);
 const LEASE_S: u32 = 24 * 3600;
 const MAX_REQUEST_BYTES: usize = 1500;
 
+// Message types.
 const SOLICIT: u8 = 1;
 const ADVERTISE: u8 = 2;
 const REQUEST: u8 = 3;
@@ -28,6 +29,7 @@ const RELEASE: u8 = 8;
 const DECLINE: u8 = 9;
 const INFORMATION_REQUEST: u8 = 11;
 
+// Option codes.
 const CLIENT_ID: u16 = 1;
 const SERVER_ID: u16 = 2;
 const IA_NA: u16 = 3;
@@ -39,6 +41,7 @@ const DNS_SERVERS: u16 = 23;
 const DOMAIN_LIST: u16 = 24;
 const IA_PD: u16 = 25;
 
+// Status codes.
 const SUCCESS: u16 = 0;
 const NO_ADDRESSES: u16 = 2;
 const NOT_ON_LINK: u16 = 4;
@@ -77,9 +80,10 @@ pub(super) async fn serve(socket: UdpSocket, settings: Settings) -> io::Result<(
 fn parse(mut bytes: &[u8]) -> Option<Vec<(u16, &[u8])>> {
     let mut options = Vec::new();
     while !bytes.is_empty() {
-        let (&[a, b, c, d], rest) = bytes.split_first_chunk::<4>()?;
-        let (value, rest) = rest.split_at_checked(u16::from_be_bytes([c, d]).into())?;
-        options.push((u16::from_be_bytes([a, b]), value));
+        let (code, rest) = bytes.split_first_chunk::<2>()?;
+        let (length, rest) = rest.split_first_chunk::<2>()?;
+        let (value, rest) = rest.split_at_checked(u16::from_be_bytes(*length).into())?;
+        options.push((u16::from_be_bytes(*code), value));
         bytes = rest;
     }
     Some(options)
@@ -104,6 +108,7 @@ fn lease(address: Ipv6Addr, lifetime_s: u32) -> Vec<u8> {
 
 /// Parses an identity association into its ID and the addresses that the client lists in it.
 fn association(value: &[u8]) -> Option<([u8; 4], Vec<Ipv6Addr>)> {
+    // The options follow the ID and the timers T1 and T2, of four bytes each.
     let options = parse(value.get(12..)?)?;
     let addresses = options.iter().filter(|(code, _)| *code == IA_ADDRESS);
     let addresses = addresses.filter_map(|(_, value)| value.first_chunk::<16>().copied().map(Ipv6Addr::from));
@@ -112,7 +117,7 @@ fn association(value: &[u8]) -> Option<([u8; 4], Vec<Ipv6Addr>)> {
 
 /// Builds the reply to a request, or returns `None` if the request is to be ignored.
 fn reply(request: &[u8], settings: &Settings) -> Option<Vec<u8>> {
-    let (&[kind, a, b, c], options) = request.split_first_chunk::<4>()?;
+    let (&[kind, transaction_id @ ..], options) = request.split_first_chunk::<4>()?;
     let options = parse(options)?;
     let values_of = |option_code: u16| {
         options
@@ -124,6 +129,8 @@ fn reply(request: &[u8], settings: &Settings) -> Option<Vec<u8>> {
     // migration.
     let gateway = settings.subnet().gateway().octets();
     let server_id = [&[0, 4][..], &gateway].concat();
+
+    // Discard messages with missing or foreign identifiers (RFC 8415, section 16).
     let client = values_of(CLIENT_ID).next();
     let server = values_of(SERVER_ID).next();
     let for_us = server == Some(server_id.as_slice());
@@ -136,19 +143,19 @@ fn reply(request: &[u8], settings: &Settings) -> Option<Vec<u8>> {
     if !valid {
         return None;
     }
+
     let associations: Vec<_> = values_of(IA_NA).map(association).collect::<Option<_>>()?;
     let rapid = kind == SOLICIT && values_of(RAPID_COMMIT).next().is_some();
-    let mut reply = vec![
-        if kind == SOLICIT && !rapid {
-            ADVERTISE
-        } else {
-            REPLY
-        },
-        a,
-        b,
-        c,
-    ];
-    reply.extend(client.map(|id| option(CLIENT_ID, id)).unwrap_or_default());
+    let reply_kind = if kind == SOLICIT && !rapid {
+        ADVERTISE
+    } else {
+        REPLY
+    };
+    let mut reply = vec![reply_kind];
+    reply.extend(transaction_id);
+    if let Some(client) = client {
+        reply.extend(option(CLIENT_ID, client));
+    }
     reply.extend(option(SERVER_ID, &server_id));
     match kind {
         RELEASE | DECLINE => reply.extend(status(SUCCESS)),
@@ -157,6 +164,7 @@ fn reply(request: &[u8], settings: &Settings) -> Option<Vec<u8>> {
                 .iter()
                 .flat_map(|(_, addresses)| addresses)
                 .peekable();
+            // A confirmation without addresses gets no reply.
             listed.peek()?;
             let is_assigned = listed.all(|address| *address == settings.address);
             reply.extend(status(if is_assigned { SUCCESS } else { NOT_ON_LINK }));
@@ -174,6 +182,7 @@ fn reply(request: &[u8], settings: &Settings) -> Option<Vec<u8>> {
             }
         }
     }
+
     if rapid {
         reply.extend(option(RAPID_COMMIT, &[]));
     } else if kind == SOLICIT {
@@ -194,6 +203,7 @@ fn assignments(associations: &[([u8; 4], Vec<Ipv6Addr>)], is_renewal: bool, assi
     for (position, (id, listed)) in associations.iter().enumerate() {
         let mut value = id.to_vec();
         if position == 0 {
+            // T1 and T2: renew after 50 % of the lease, and rebind after 80 %.
             value.extend([LEASE_S / 2, LEASE_S / 5 * 4].map(u32::to_be_bytes).concat());
             value.extend(lease(assigned, LEASE_S));
             let stale = listed
@@ -239,15 +249,14 @@ mod tests {
         let assigned_lease = lease(settings.address, LEASE_S);
         let offer = reply(&request(SOLICIT, None, &[OTHER]), &settings).unwrap();
         assert_eq!(offer[..4], [ADVERTISE, 1, 2, 3]);
-        assert!(contains(&offer, &assigned_lease) && !contains(&offer, &OTHER.octets()));
+        assert!(contains(&offer, &assigned_lease));
+        assert!(!contains(&offer, &OTHER.octets()));
         let options = parse(&offer[4..]).unwrap();
         let server = options.iter().find(|(code, _)| *code == SERVER_ID).unwrap().1;
         let renewed = reply(&request(RENEW, Some(server), &[OTHER]), &settings).unwrap();
-        assert!(
-            renewed[0] == REPLY
-                && contains(&renewed, &assigned_lease)
-                && contains(&renewed, &lease(OTHER, 0))
-        );
+        assert!(renewed[0] == REPLY);
+        assert!(contains(&renewed, &assigned_lease));
+        assert!(contains(&renewed, &lease(OTHER, 0)));
         let rapid = [request(SOLICIT, None, &[]), option(RAPID_COMMIT, &[])].concat();
         assert_eq!(reply(&rapid, &settings).unwrap()[0], REPLY);
         for (address, expected) in [(settings.address, SUCCESS), (OTHER, NOT_ON_LINK)] {

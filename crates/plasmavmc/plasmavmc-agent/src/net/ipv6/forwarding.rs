@@ -7,7 +7,7 @@
 
 use crate::net::error::NetError;
 use crate::net::host::{Host, interfaces};
-use crate::net::layout::is_managed;
+use crate::net::layout::{TAP_PREFIX, is_managed};
 use crate::net::sysctl::{read_sysctl, write_sysctl};
 use crate::net::table;
 
@@ -117,7 +117,7 @@ impl Forwarding {
     /// Disables forwarding again once no agent on this host has a dual-stack tap.
     pub(super) async fn release(&mut self, host: &mut Host) -> Result<(), NetError> {
         let is_dual_stack = |name: &String| {
-            name.starts_with("hv")
+            name.starts_with(TAP_PREFIX)
                 && has_setting(name, "disable_ipv6", "0")
                 && has_setting(name, "accept_dad", "0")
         };
@@ -139,8 +139,12 @@ impl Forwarding {
         if !host.enabled_ipv6_forwarding() {
             return Ok(());
         }
-        let script = if is_router() { removal_script } else { rules };
-        self.write(script(host.node())).await
+        let script = if is_router() {
+            removal_script(host.node())
+        } else {
+            rules(host.node())
+        };
+        self.write(script).await
     }
 
     async fn write(&mut self, script: String) -> Result<(), NetError> {

@@ -27,6 +27,7 @@ use super::error::NetError;
 use super::guest::Guest;
 use super::host::{Changes, Host};
 use super::kernel::Fact;
+use super::layout::SHARED_NETWORK;
 use super::sysctl::write_sysctl;
 use super::tunnel::Tunnels;
 use super::{dns, layout, private_network};
@@ -37,6 +38,10 @@ use rules::Rules6;
 
 /// Listen backlog of a guest's DNS relay.
 const BACKLOG: i32 = 16;
+
+// Values of the sysctl `addr_gen_mode`, which selects how a device gets its link-local address.
+const ADDR_GEN_MODE_EUI64: &str = "0";
+const ADDR_GEN_MODE_NONE: &str = "1";
 
 fn net_error<E: std::error::Error>(action: &'static str) -> impl FnOnce(E) -> NetError {
     move |error| NetError::Io {
@@ -84,9 +89,16 @@ pub(super) struct Ipv6 {
     ports: BTreeMap<String, Port>,
     forwarding: Forwarding,
     routing: private_network::RoutingRules,
-    /// What [`Self::apply`] last applied: the private networks, the entries for other nodes, and whether
-    /// unlisted entries were retained.
-    applied: Option<(BTreeSet<u16>, Peers, bool)>,
+    /// What [`Self::apply`] last applied.
+    applied: Option<RoutingPlan>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct RoutingPlan {
+    private_networks: BTreeSet<u16>,
+    peers: Peers,
+    /// Whether entries that are not in this plan stay in the kernel.
+    keep_unlisted: bool,
 }
 
 impl Ipv6 {
@@ -122,12 +134,13 @@ impl Ipv6 {
             ));
         }
         self.forwarding.enable(host).await?;
-        if guest.network > 0 {
-            // The kernel's own replies, such as "packet too big", must find the private network's routing table.
+        if guest.network != SHARED_NETWORK {
+            // The kernel's own replies, such as "packet too big", must find the private network's routing
+            // table.
             host.set("net/ipv6/fwmark_reflect", "1")?;
         }
-        // Address generation mode 1: the tap gets no link-local address besides `ROUTER`.
-        enable_device(tap, "1")?;
+        // The tap gets no link-local address besides `ROUTER`.
+        enable_device(tap, ADDR_GEN_MODE_NONE)?;
         forwarding::enable_on(host, tap)?;
         let index = index_of(tap)?;
         let mut request = self.netlink.address().add(index, ROUTER.into(), 64).replace();
@@ -197,7 +210,7 @@ impl Ipv6 {
             Fact::Sysctl(setting(tap, "forwarding"), "1"),
             Fact::Sysctl(setting(tap, "accept_ra"), "0"),
         ];
-        if guest.network == 0 {
+        if guest.network == SHARED_NETWORK {
             facts.push(Fact::Address(tap.to_owned(), gateway));
         } else {
             facts.extend([
@@ -205,7 +218,9 @@ impl Ipv6 {
                 Fact::Sysctl("net/ipv6/fwmark_reflect".to_owned(), "1"),
             ]);
         }
-        facts.extend(is_routed.then(|| Fact::GuestRoute(table, address.into())));
+        if is_routed {
+            facts.push(Fact::GuestRoute(table, address.into()));
+        }
         facts
     }
 
@@ -237,24 +252,30 @@ impl Ipv6 {
                     peers
                         .routes
                         .insert((Subnet6::of(port.address), index, layout::table(*network)));
-                    peers.proxies.extend(port.routed.then_some((port.address, index)));
+                    if port.routed {
+                        peers.proxies.insert((port.address, index));
+                    }
                 }
             }
         }
-        networks.remove(&0);
-        let desired = (networks, peers, keep_unlisted);
+        networks.remove(&SHARED_NETWORK);
+        let desired = RoutingPlan {
+            private_networks: networks,
+            peers,
+            keep_unlisted,
+        };
         if self.applied.as_ref() == Some(&desired) {
             return Ok(());
         }
         self.applied = None;
-        let rules_result = self.routing.set(&desired.0, keep_unlisted).await;
+        let rules_result = self.routing.set(&desired.private_networks, keep_unlisted).await;
         // Ignore the error unless there are private networks: the shared network works without IPv6 policy
         // routing.
-        if !desired.0.is_empty() {
+        if !desired.private_networks.is_empty() {
             rules_result?;
         }
         if tunnels.is_some() {
-            desired.1.apply(&self.netlink, keep_unlisted).await?;
+            desired.peers.apply(&self.netlink, keep_unlisted).await?;
         }
         self.applied = Some(desired);
         Ok(())
@@ -298,7 +319,7 @@ fn enable_proxy_ndp(host: &mut Host, device: &str) -> Result<u32, NetError> {
         (format!("net/ipv6/neigh/{device}/proxy_delay"), "0"),
     ];
     if layout::is_managed(device) {
-        enable_device(device, "0")?;
+        enable_device(device, ADDR_GEN_MODE_EUI64)?;
         settings
             .iter()
             .try_for_each(|(path, value)| write_sysctl(path, value))?;
@@ -358,7 +379,7 @@ pub(super) fn services(
     let settings = Settings {
         tap: tap.to_owned(),
         index: if_nametoindex(tap)?,
-        mark: if guest.network > 0 {
+        mark: if guest.network != SHARED_NETWORK {
             layout::mark(guest.network)
         } else {
             0

@@ -25,6 +25,11 @@ const NEIGHBOR_SOLICITATION: u8 = 135;
 const NEIGHBOR_ADVERTISEMENT: u8 = 136;
 const SOLICITED: u8 = 0x40;
 const OVERRIDE: u8 = 0x20;
+const OPTION_TARGET_MAC: u8 = 2;
+const OPTION_PREFIX: u8 = 3;
+const OPTION_MTU: u8 = 5;
+const OPTION_DNS_SERVERS: u8 = 25;
+const OPTION_SEARCH_DOMAINS: u8 = 31;
 
 /// Time between unsolicited router advertisements.
 const ADVERTISEMENT_INTERVAL: Duration = Duration::from_secs(200);
@@ -71,19 +76,20 @@ pub(super) fn announce(device: &str, index: u32, address: Ipv6Addr) -> io::Resul
 /// Sends router advertisements and answers solicitations until the future is dropped.
 pub(super) async fn serve(socket: UdpSocket, settings: Settings) -> io::Result<()> {
     let all_nodes = SocketAddr::V6(SocketAddrV6::new(ALL_NODES, 0, 0, settings.index));
-    let mut due = Instant::now();
-    let mut earliest = Instant::now();
+    let mut advertise_at = Instant::now();
+    let mut rate_limited_until = Instant::now();
     let mut mac: Option<([u8; 6], Instant)> = None;
     let mut buffer = [0; 128];
     loop {
         let received = tokio::select! {
-            () = tokio::time::sleep_until(due) => None,
+            () = tokio::time::sleep_until(advertise_at) => None,
             received = socket.recv_from(&mut buffer) => Some(received),
         };
         let handle_event = async {
+            // Without a received message, the timer for the next router advertisement has expired.
             let Some((length, from)) = received.transpose()? else {
-                due = Instant::now() + ADVERTISEMENT_INTERVAL;
-                earliest = Instant::now() + MIN_ADVERTISEMENT_INTERVAL;
+                advertise_at = Instant::now() + ADVERTISEMENT_INTERVAL;
+                rate_limited_until = Instant::now() + MIN_ADVERTISEMENT_INTERVAL;
                 return socket
                     .send_to(&router_advertisement(&settings), all_nodes)
                     .await
@@ -91,9 +97,9 @@ pub(super) async fn serve(socket: UdpSocket, settings: Settings) -> io::Result<(
             };
             let message = buffer.get(..length).unwrap_or_default();
             if message.first() == Some(&ROUTER_SOLICITATION) {
-                due = earliest;
-            } else if let Some(target) =
-                solicited_neighbor(message, &settings).filter(|_| !from.ip().is_unspecified())
+                advertise_at = rate_limited_until;
+            } else if let Some(target) = solicited_neighbor(message, &settings)
+                && !from.ip().is_unspecified()
             {
                 let (tap_mac, _) = match mac.filter(|(_, read_at)| read_at.elapsed() < MAC_TTL) {
                     Some(cached) => cached,
@@ -120,16 +126,15 @@ pub(super) async fn serve(socket: UdpSocket, settings: Settings) -> io::Result<(
 fn solicited_neighbor(message: &[u8], settings: &Settings) -> Option<Ipv6Addr> {
     let target = Ipv6Addr::from(*message.get(8..)?.first_chunk::<16>()?);
     let subnet = settings.subnet();
-    let is_neighbor = subnet.contains(target)
-        && (target != subnet.gateway() || settings.mark != 0)
-        && target != settings.address;
+    let is_shared_gateway = target == subnet.gateway() && settings.mark == 0;
+    let is_neighbor = subnet.contains(target) && !is_shared_gateway && target != settings.address;
     (message.first() == Some(&NEIGHBOR_SOLICITATION) && is_neighbor).then_some(target)
 }
 
 /// Builds a neighbor advertisement. The kernel fills in the checksum.
 fn neighbor_advertisement(flags: u8, target: Ipv6Addr, mac: [u8; 6]) -> Vec<u8> {
     let header = [NEIGHBOR_ADVERTISEMENT, 0, 0, 0, flags, 0, 0, 0];
-    [&header[..], &target.octets(), &[2, 1], &mac].concat()
+    [&header[..], &target.octets(), &option(OPTION_TARGET_MAC, &[&mac])].concat()
 }
 
 /// Encodes an option, padded to a multiple of 8 bytes.
@@ -151,9 +156,11 @@ fn router_advertisement(settings: &Settings) -> Vec<u8> {
     let router_lifetime = if settings.is_default_router { LIFETIME_S } else { 0 };
     let mut message = vec![ROUTER_ADVERTISEMENT, 0, 0, 0, 64, MANAGED_AND_OTHER];
     message.extend(router_lifetime.to_be_bytes());
+    // The reachable time and the retransmission timer are unspecified.
     message.extend([0; 8]);
+    // The prefix's valid and preferred lifetimes are infinite.
     message.extend(option(
-        3,
+        OPTION_PREFIX,
         &[
             &[Subnet6::PREFIX_LENGTH, ON_LINK],
             &[0xff; 8],
@@ -161,11 +168,17 @@ fn router_advertisement(settings: &Settings) -> Vec<u8> {
             &subnet.network().octets(),
         ],
     ));
-    message.extend(option(5, &[&[0; 4], &settings.mtu.to_be_bytes()]));
+    message.extend(option(OPTION_MTU, &[&[0; 4], &settings.mtu.to_be_bytes()]));
     // The resolver and the search domain (RFC 8106).
-    message.extend(option(25, &[&[0; 2], &lifetime, &subnet.gateway().octets()]));
+    message.extend(option(
+        OPTION_DNS_SERVERS,
+        &[&[0; 2], &lifetime, &subnet.gateway().octets()],
+    ));
     if !settings.search_domain.is_empty() {
-        message.extend(option(31, &[&[0; 2], &lifetime, &settings.search_domain]));
+        message.extend(option(
+            OPTION_SEARCH_DOMAINS,
+            &[&[0; 2], &lifetime, &settings.search_domain],
+        ));
     }
     message
 }

@@ -107,7 +107,11 @@ impl Peers {
             let is_ours = proxy
                 .attributes
                 .contains(&NeighbourAttribute::Protocol(AGENT_PROTOCOL));
-            if is_ours && !proxy_key(&proxy).is_some_and(|key| missing.remove(&key)) && !keep_unlisted {
+            if !is_ours {
+                continue;
+            }
+            let is_listed = proxy_key(&proxy).is_some_and(|key| missing.remove(&key));
+            if !is_listed && !keep_unlisted {
                 netlink.neighbours().del(proxy).execute().await?;
             }
         }

@@ -1,4 +1,7 @@
 //! The IPv6 rules of a guest's firewall chains.
+//!
+//! ICMPv6 is protocol 58. Its types 133 and 134 are router solicitations and advertisements; 135 and 136 are
+//! those of neighbors. `@th,OFFSET,LENGTH` reads bits of the transport header.
 
 use std::net::Ipv6Addr;
 
@@ -6,6 +9,7 @@ use plasmavmc_core::Subnet6;
 use plasmavmc_core::trace::FOREIGN_METADATA;
 
 use super::settings::ROUTER;
+use crate::net::layout::SHARED_NETWORK;
 use crate::net::private_network;
 
 /// The inputs of a dual-stack guest's IPv6 rules.
@@ -47,7 +51,7 @@ impl Rules6 {
         let subnet = self.subnet();
         let gateway = subnet.gateway();
         let on_link_ranges = [subnet.to_string(), "fe80::/64".to_owned(), "ff02::/16".to_owned()];
-        let mark_rules = if network > 0 {
+        let mark_rules = if network != SHARED_NETWORK {
             private_network::mark_and_zone_rules(network, "ip6", &on_link_ranges)
         } else {
             String::new()
@@ -61,7 +65,11 @@ impl Rules6 {
             .map(|mac| format!("@th,208,48 != 0x{} ", hex::encode(mac)))
             .collect();
         let other_mac = other_mac.concat();
-        let unless_gateway = if network > 0 { "" } else { "@th,128,64 != 1 " };
+        let unless_gateway = if network != SHARED_NETWORK {
+            ""
+        } else {
+            "@th,128,64 != 1 "
+        };
         let [ec2, gce] = FOREIGN_METADATA;
         format!(
             "exthdr rt exists counter name {tap}_ipv6 drop\n\

@@ -38,11 +38,12 @@ impl Routed {
                         () = node_tasks.stopping() => return Ok(()),
                     }
                     #[cfg(test)] if state.lock().await.is_polling_disabled { continue; }
-// With many ports, listing the counters takes seconds. The lock is not held meanwhile, so that rule changes
-// do not wait.
-                    let name = Some(&state.lock().await.table)
-                        .filter(|table| table.is_used())
-                        .map(|table| table.name().to_owned());
+                    // With many ports, listing the counters takes seconds. The lock is not held meanwhile, so
+                    // that rule changes do not wait.
+                    let name = {
+                        let table = &state.lock().await.table;
+                        table.is_used().then(|| table.name().to_owned())
+                    };
                     let recent = match name {
                         Some(name) => match table::counters(&name).await {
                             Ok(recent) => Some(recent),

@@ -7,6 +7,7 @@ use hearth_service::tasks::chain;
 use super::{Routed, State};
 use crate::net::host_firewall::{self, HostFinding, Traffic};
 use crate::net::kernel::Links;
+use crate::net::layout::SHARED_NETWORK;
 use crate::net::private_network;
 use crate::net::reachability::{self, NetworkProbe, Target};
 
@@ -33,6 +34,39 @@ impl State {
         });
         differences.chain(gate).collect()
     }
+
+    /// Returns each host interface that guests depend on, with descriptions of what it is used for.
+    fn interface_users(&self, external_uplinks: BTreeSet<String>) -> BTreeMap<String, BTreeSet<String>> {
+        let mut users = BTreeMap::<String, BTreeSet<String>>::new();
+        let mut add = |interface: &str, user: &str| {
+            users
+                .entry(interface.to_owned())
+                .or_default()
+                .insert(user.to_owned());
+        };
+        for (bridge, name) in self.bridged.bridges() {
+            add(bridge, &format!("the bridged network `{name}`"));
+        }
+        if let Some(tunnels) = &self.tunnels {
+            add(&tunnels.link().name, "the other nodes");
+        }
+        for uplink in external_uplinks {
+            add(&uplink, "external addresses");
+        }
+        users
+    }
+}
+
+fn uplink_down(name: &str, users: BTreeSet<String>) -> HostFinding {
+    let users = Vec::from_iter(users).join(" and ");
+    HostFinding {
+        check: "uplink-down",
+        project: None,
+        cause: format!("`{name}` has no carrier; it is the link for {users}"),
+        remedy: format!(
+            "check the cable, the switch port and `ip link show {name}`; until then, migrate the VMs that need it"
+        ),
+    }
 }
 
 impl Routed {
@@ -42,6 +76,7 @@ impl Routed {
         let state = self.state.lock().await;
         let mut findings = state.findings();
         let traffic = Traffic {
+            // The first address after the gateway's represents all guests.
             guest: subnet.map(|(network, _)| (network.to_bits() + 2).into()),
             bridges: state
                 .bridged
@@ -52,31 +87,17 @@ impl Routed {
             has_ipv6: state.attached.values().any(|port| port.guest.ipv6.is_some()),
             has_bridged_ipv6: state.bridged.has_ipv6(),
         };
-        let mut users = BTreeMap::<String, BTreeSet<String>>::new();
-        let bridges = state
-            .bridged
-            .bridges()
-            .map(|(bridge, name)| (bridge.to_owned(), format!("the bridged network `{name}`")));
-        let cluster = state
-            .tunnels
-            .iter()
-            .map(|tunnels| (tunnels.link().name.clone(), "the other nodes".to_owned()));
-        let external = edge
-            .uplinks
-            .into_iter()
-            .map(|uplink| (uplink, "external addresses".to_owned()));
-        for (interface, user) in bridges.chain(cluster).chain(external) {
-            users.entry(interface).or_default().insert(user);
-        }
+        let users = state.interface_users(edge.uplinks);
         drop(state);
 
         match Links::read() {
-            Ok(links) => findings.extend(users.into_iter().filter(|(name, _)| links.lacks_carrier(name)).map(|(name, users)| HostFinding {
-                check: "uplink-down",
-                project: None,
-                cause: format!("`{name}` has no carrier; it is the link for {}", Vec::from_iter(users).join(" and ")),
-                remedy: format!("check the cable, the switch port and `ip link show {name}`; until then, migrate the VMs that need it"),
-            })),
+            Ok(links) => {
+                for (name, users) in users {
+                    if links.lacks_carrier(&name) {
+                        findings.push(uplink_down(&name, users));
+                    }
+                }
+            }
             Err(error) => tracing::warn!(%error, "cannot check the host's links"),
         }
         findings.extend(edge.findings);
@@ -85,8 +106,8 @@ impl Routed {
             Err(error) => tracing::warn!(error = %chain(&error), "cannot check the host's firewall"),
         }
         let overlap = subnet.and_then(|subnet| private_network::overlap_with_host(subnet).ok()?);
-        findings.extend(overlap.map(|overlap| {
-            HostFinding {
+        if let Some(overlap) = overlap {
+            findings.push(HostFinding {
                 check: "network-overlap",
                 project: None,
                 cause: format!("the guests' range {overlap}"),
@@ -94,8 +115,8 @@ impl Routed {
                     "give that interface other addresses, or delete the VMs of the shared network and run \
                    `hearth config set networks.routed CIDR` on every node"
                         .to_owned(),
-            }
-        }));
+            });
+        }
         findings
     }
 
@@ -108,7 +129,7 @@ impl Routed {
         let guests = state.attached.values().map(|port| &port.guest);
         let targets = guests.map(|guest| {
             let name = match (guest.network, guest.subnet()) {
-                (0, _) => "the shared network".to_owned(),
+                (SHARED_NETWORK, _) => "the shared network".to_owned(),
                 (_, (first, prefix)) => format!("{first}/{prefix} of project {}", guest.project),
             };
             (

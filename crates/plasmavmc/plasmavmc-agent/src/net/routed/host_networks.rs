@@ -98,34 +98,34 @@ impl State {
     /// Finds the cluster link and sets up the tunnels over it. Fails only if there is no link; other errors
     /// are published in the status.
     pub(super) async fn join(&mut self) -> Result<(), NetError> {
-        let host = &mut self.host_networks;
-        let Some(lan) = host.lan else {
+        let networks = &mut self.host_networks;
+        let Some(lan) = networks.lan else {
             return Ok(());
         };
-        host.needs_retry = true;
-        host.endpoint.find_key().await;
-        let overlay = host.desired.overlay.as_ref();
-        let link = lan::join(&host.netlink, &mut self.host, &lan, overlay).await?;
-        let (transport, applied) = host
+        networks.needs_retry = true;
+        networks.endpoint.find_key().await;
+        let overlay = networks.desired.overlay.as_ref();
+        let link = lan::join(&networks.netlink, &mut self.host, &lan, overlay).await?;
+        let (transport, applied) = networks
             .endpoint
             .apply(&link, (lan.guests, lan.guests_prefix), overlay)
             .await;
         let address = format!("{}/{}", link.address, link.prefix);
-        host.link.send_replace(Some(link.clone()));
-        self.tunnels = Some(Tunnels::new(host.netlink.clone(), link, transport));
+        networks.link.send_replace(Some(link.clone()));
+        self.tunnels = Some(Tunnels::new(networks.netlink.clone(), link, transport));
         let error = applied.and(self.sync().await).err().map(|error| chain(&error));
-        let host = &mut self.host_networks;
-        host.needs_retry = error.is_some();
+        let networks = &mut self.host_networks;
+        networks.needs_retry = error.is_some();
         if let Some(error) = error
             .as_ref()
-            .filter(|error| **error != host.status.borrow().overlay_error)
+            .filter(|error| **error != networks.status.borrow().overlay_error)
         {
             tracing::warn!(error, "cannot set up the tunnels to other nodes; retrying");
         }
-        host.report(|status| {
+        networks.report(|status| {
             status.address = address;
             status.overlay_error = error.unwrap_or_default();
-            host.endpoint.report(status);
+            networks.endpoint.report(status);
         });
         Ok(())
     }
@@ -133,8 +133,11 @@ impl State {
     /// Sets up the overlay again if the last attempt failed, if the WireGuard key has just become available,
     /// or if `addresses_moved` says that the cluster link may now be a different device.
     async fn check_overlay(&mut self, addresses_moved: bool) -> Result<(), NetError> {
-        let host = &mut self.host_networks;
-        if addresses_moved || host.needs_retry || (host.lan.is_some() && host.endpoint.find_key().await) {
+        let networks = &mut self.host_networks;
+        if addresses_moved
+            || networks.needs_retry
+            || (networks.lan.is_some() && networks.endpoint.find_key().await)
+        {
             self.host.forward_for_guests().await?;
             self.join().await?;
         }
@@ -231,17 +234,17 @@ impl Routed {
     /// this returns.
     pub(in crate::net) async fn set_host_networks(&self, desired: HostNetworks) -> Result<(), NetError> {
         let mut state = self.state.lock().await;
-        let host = &mut state.host_networks;
-        if host.desired == desired {
+        let networks = &mut state.host_networks;
+        if networks.desired == desired {
             return Ok(());
         }
         let record = Record {
             message: hex::encode(desired.encode_to_vec()),
         };
-        let store_result = stored::write(&host.path, Some(&record));
-        let has_overlay_changed = host.desired.overlay != desired.overlay;
-        host.desired = desired.clone();
-        host.changed.notify_one();
+        let store_result = stored::write(&networks.path, Some(&record));
+        let has_overlay_changed = networks.desired.overlay != desired.overlay;
+        networks.desired = desired.clone();
+        networks.changed.notify_one();
         state.bridged.set_networks(&desired);
         state.events.wake();
         if has_overlay_changed {

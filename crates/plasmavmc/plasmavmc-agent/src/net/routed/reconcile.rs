@@ -4,6 +4,8 @@
 //! Each part of the desired state lists the [`Fact`]s that its setup establishes. A part with a missing fact
 //! is set up again, and any remaining difference is reported. A pass that finds no difference changes
 //! nothing, so it does not trigger another pass.
+//!
+//! The gate (`net::gate`) drops guest traffic unless the firewall has the current generation number.
 
 use std::time::Duration;
 
@@ -54,7 +56,7 @@ pub(super) struct Repairs {
     /// The differences that the last pass found.
     last_found: Differences,
     /// The error that keeps the tables or tunnels from being up to date.
-    settle_error: Option<String>,
+    sync_error: Option<String>,
 }
 
 impl Repairs {
@@ -132,7 +134,7 @@ impl State {
         // A table that fails to load is retried periodically. Until then, only its own ports are cut off.
         let overlay = self.host_networks.endpoint.restore_rules().await;
         self.host_networks.needs_retry |= overlay.is_err();
-        self.repairs.settle_error = self.sync().await.err().map(|error| chain(&error));
+        self.repairs.sync_error = self.sync().await.err().map(|error| chain(&error));
         self.edge.restore_rules().await;
         self.events.take_written();
         self.gate.advance(self.filtered_ports(), true).await?;
@@ -167,6 +169,7 @@ impl State {
         if parts.iter().all(|(_, facts)| facts.is_empty()) && self.guests().next().is_none() {
             return Ok(Vec::new());
         }
+
         let kernel = tokio::task::spawn_blocking(Snapshot::read)
             .await
             .map_err(std::io::Error::other);
@@ -180,10 +183,10 @@ impl State {
             if link.is_some_and(|link| self.gate.is_other_agents_group(link.group)) {
                 continue;
             }
-            let facts = self
-                .attached
-                .get(id)
-                .map_or_else(|| self.bridged.port_facts(&tap), |port| self.tap_facts(port));
+            let facts = match self.attached.get(id) {
+                Some(port) => self.tap_facts(port),
+                None => self.bridged.port_facts(&tap),
+            };
             parts.push((Part::Port(id.clone()), facts));
             if link.is_some() {
                 let mut facts = self.gate.facts(&tap, bridged::veth(&tap, guest).as_deref());
@@ -191,6 +194,8 @@ impl State {
                 parts.push((Part::Filters(id.clone()), facts));
             }
         }
+
+        // Keep only the facts that do not hold.
         parts.retain_mut(|(_, facts)| {
             facts.retain(|fact| !kernel.satisfies(fact));
             !facts.is_empty()
@@ -240,6 +245,7 @@ impl State {
             self.repairs.last_found = current;
             return Ok(());
         }
+
         let mut errors = Vec::new();
         for (part, facts) in &current {
             if current != self.repairs.unresolved {
@@ -248,28 +254,27 @@ impl State {
                     "repairing the host's network"
                 );
             }
-            errors.extend(
-                Box::pin(self.repair(part))
-                    .await
-                    .err()
-                    .map(|error| (part, chain(&error))),
-            );
+            if let Err(error) = Box::pin(self.repair(part)).await {
+                errors.push((part, chain(&error)));
+            }
         }
-        // A part may have broken again during this pass, so it counts as failed only after an error or a second attempt.
+        // A part may have broken again during this pass, so it counts as failed only after an error or a
+        // second attempt.
         let mut remaining = self.differences(uplinks_are_stable).await?;
+        let error_of = |part: &Part| errors.iter().find(|(failed_part, _)| *failed_part == part);
         remaining.retain(|difference| {
-            errors.iter().any(|(part, _)| **part == difference.0)
-                || self.repairs.last_found.contains(difference)
+            let (part, _) = difference;
+            error_of(part).is_some() || self.repairs.last_found.contains(difference)
         });
-        let describe = |(part, facts): &(Part, Vec<Fact>)| {
-            let error = errors.iter().find(|(failed_part, _)| *failed_part == part);
-            Some(format!(
-                "{}{}",
-                facts.first()?,
-                error.map(|(_, error)| format!(" ({error})")).unwrap_or_default()
-            ))
-        };
-        self.repairs.problems = remaining.iter().filter_map(describe).collect();
+
+        self.repairs.problems.clear();
+        for (part, facts) in &remaining {
+            let Some(fact) = facts.first() else { continue };
+            self.repairs.problems.push(match error_of(part) {
+                Some((_, error)) => format!("{fact} ({error})"),
+                None => fact.to_string(),
+            });
+        }
         self.repairs.unresolved = remaining;
         self.repairs.last_found = current;
         Ok(())
@@ -284,6 +289,7 @@ impl State {
         }
         results.push(self.gate.ensure_blackhole_rule());
         results.push(self.host.forward_for_guests().await);
+
         let uplinks = UplinkLock::try_shared();
         results.push(self.repair_parts(is_periodic, uplinks.is_some()).await);
         if uplinks.is_some() {
@@ -295,21 +301,27 @@ impl State {
             );
         }
         drop(uplinks);
+
         if self.bridged.expire_leases() || (self.is_out_of_sync && is_periodic) {
-            self.repairs.settle_error = Box::pin(self.sync()).await.err().map(|error| chain(&error));
+            self.repairs.sync_error = Box::pin(self.sync()).await.err().map(|error| chain(&error));
         }
         results.push(self.bridged.reconnect_changed().await);
         self.edge.check().await;
         self.advance_gate().await;
 
+        self.report_problems(results);
+    }
+
+    /// Publishes what the pass could not repair, and the errors among the `results` of its steps.
+    fn report_problems(&mut self, results: Vec<Result<(), NetError>>) {
+        if !self.is_out_of_sync {
+            self.repairs.sync_error = None;
+        }
         let mut problems = self.repairs.problems.clone();
-        self.repairs.settle_error.take_if(|_| !self.is_out_of_sync);
-        problems.extend(self.repairs.settle_error.clone());
-        problems.extend(
-            results
-                .iter()
-                .filter_map(|result| Some(chain(result.as_ref().err()?))),
-        );
+        problems.extend(self.repairs.sync_error.clone());
+        for error in results.into_iter().filter_map(Result::err) {
+            problems.push(chain(&error));
+        }
         problems.truncate(MAX_REPORTED_PROBLEMS);
         if !problems.is_empty() && problems != self.host_networks.status.borrow().differences {
             tracing::warn!(?problems, "cannot repair the host's network; retrying");

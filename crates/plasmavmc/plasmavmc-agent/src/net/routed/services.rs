@@ -46,6 +46,8 @@ impl Routed {
             .ipv6
             .map(|address| ipv6::services(tap, guest, address, mtu, relay.clone()));
         let (rules6, serving6) = services6.transpose().map_err(io("serve IPv6"))?.unzip();
+
+        // The firewall redirects the guest's requests to the ports that the sockets were given.
         let rules = GuestRules {
             tap: tap.to_owned(),
             macs: [&[guest.mac][..], &guest.options.allowed_macs].concat(),
@@ -61,6 +63,7 @@ impl Routed {
             dns_tcp_port: port(tcp.local_addr())?,
             resolver_ports: self.resolvers.ports(),
         };
+
         let stop = CancellationToken::new();
         let router = metadata::router(guest.clone()).merge(identity::router(guest, self.hub.clone()));
         if let Some(serving) = serving6 {

@@ -13,6 +13,7 @@ use crate::net::guest::Guest;
 use crate::net::host::forwarding_setting;
 use crate::net::ipv6::Ipv6;
 use crate::net::kernel::Fact;
+use crate::net::layout::SHARED_NETWORK;
 use crate::net::sysctl::write_sysctl;
 use crate::net::{gateway, lan, layout};
 
@@ -28,7 +29,11 @@ fn enabled_settings(tap: &str) -> [String; 2] {
 /// Returns the tap's MTU. Unless the guest has an explicit MTU, the tap accepts full-size frames, because
 /// some guests ignore the MTU that DHCP announces.
 fn tap_mtu(guest: &Guest, announced: u16) -> u16 {
-    guest.options.mtu.map_or(lan::ETHERNET_MTU, |_| announced)
+    if guest.options.mtu.is_some() {
+        announced
+    } else {
+        lan::ETHERNET_MTU
+    }
 }
 
 pub(super) async fn route(netlink: &Handle, tap: &str, guest: &Guest) -> Result<(), NetError> {
@@ -51,7 +56,7 @@ pub(super) async fn route(netlink: &Handle, tap: &str, guest: &Guest) -> Result<
 impl State {
     pub(super) async fn configure_tap(&mut self, tap: &str, guest: &Guest, mtu: u16) -> Result<(), NetError> {
         let index = if_nametoindex(tap).map_err(|_| missing_tap_error(tap))?;
-        if guest.network > 0 {
+        if guest.network != SHARED_NETWORK {
             self.routing.set(&[guest.network].into(), true).await?;
             self.host.set(REFLECT_MARKS, "1")?;
         }
@@ -91,16 +96,18 @@ impl State {
         ];
         facts.extend(enabled_settings(tap).map(|setting| Fact::Sysctl(setting, "1")));
         facts.extend(gateway::facts(tap, guest.network, guest.gateway.into()));
-        if guest.network > 0 {
+        if guest.network != SHARED_NETWORK {
             facts.extend([
                 self.routing.fact(guest.network),
                 Fact::Sysctl(REFLECT_MARKS.to_owned(), "1"),
             ]);
         }
-        facts.extend(
-            port.is_routed
-                .then(|| Fact::GuestRoute(layout::table(guest.network), guest.address.into())),
-        );
+        if port.is_routed {
+            facts.push(Fact::GuestRoute(
+                layout::table(guest.network),
+                guest.address.into(),
+            ));
+        }
         facts.extend(Ipv6::facts(tap, guest, port.is_routed));
         facts
     }

@@ -5,7 +5,9 @@ use dhcproto::{Encodable, Encoder};
 use plasmavmc_client::agent::{BridgeStatus, BridgedDhcp, BridgedNetwork, HostNetworks};
 use test_env::wait;
 
-use super::packets::{ALL_NODES, ARP_REPLY, arp, icmp, with_header};
+use super::packets::{
+    ALL_NODES, ARP_REPLY, NEIGHBOR_ADVERTISEMENT, REDIRECT, ROUTER_ADVERTISEMENT, arp, icmp, with_header,
+};
 use super::*;
 use crate::net::isolation_tests::{
     check_live_rule_updates, check_project_isolation, check_source_spoofing_is_dropped, in_namespace,
@@ -46,9 +48,10 @@ pub(super) fn has_programs(programs: &[&str]) -> bool {
     let missing = programs
         .iter()
         .find(|program| Command::new(program).arg("--help").output().is_err());
-    missing
-        .inspect(|program| test_env::skip(format_args!("needs `{program}`")))
-        .is_none()
+    if let Some(program) = missing {
+        test_env::skip(format_args!("needs `{program}`"));
+    }
+    missing.is_none()
 }
 
 /// Runs `inner` in a namespace if `probe` succeeds in one, and otherwise runs `test` under Debian's kernel.
@@ -144,11 +147,9 @@ pub(super) fn datagram(
     to: (Ipv4Addr, u16),
     data: impl AsRef<[u8]>,
 ) -> Vec<u8> {
-    frame(
-        macs.1,
-        macs.0,
-        &udp((from.0.into(), from.1), (to.0.into(), to.1), data),
-    )
+    let (from_mac, to_mac) = macs;
+    let [from, to] = [from, to].map(|(address, port)| (IpAddr::V4(address), port));
+    frame(to_mac, from_mac, &udp(from, to, data))
 }
 
 async fn assert_ingress_refused(
@@ -167,18 +168,20 @@ async fn assert_ingress_refused(
 fn dhcp(from: &TapEndpoint, mac: [u8; 6], lease: Option<(Ipv4Addr, u32)>) -> Vec<u8> {
     let mut message = Message::default();
     message.set_chaddr(&mac).set_xid(u32::from_be_bytes(*b"DHCP"));
-    let mut ends = ((Ipv4Addr::UNSPECIFIED, 68), (Ipv4Addr::BROADCAST, 67));
+    let mut source = (Ipv4Addr::UNSPECIFIED, 68);
+    let mut destination = (Ipv4Addr::BROADCAST, 67);
     if let Some((address, seconds)) = lease {
         message.set_opcode(Opcode::BootReply).set_yiaddr(address);
         message
             .opts_mut()
             .insert(DhcpOption::MessageType(MessageType::Ack));
         message.opts_mut().insert(DhcpOption::AddressLeaseTime(seconds));
-        ends = ((from.guest.address, 67), (Ipv4Addr::BROADCAST, 68));
+        source = (from.guest.address, 67);
+        destination = (Ipv4Addr::BROADCAST, 68);
     }
     let mut bytes = Vec::new();
     message.encode(&mut Encoder::new(&mut bytes)).unwrap();
-    datagram((from.guest.mac, BROADCAST), ends.0, ends.1, bytes)
+    datagram((from.guest.mac, BROADCAST), source, destination, bytes)
 }
 
 /// Returns a group with the rules of a project's default group.
@@ -199,6 +202,7 @@ async fn kept_apart_inside() {
     let before = host_network();
     let node = start(dir.path()).await;
     assert_eq!(apply_network(&node, network("br0")).await, "");
+
     // As on a host without Docker, only bridges that opt in pass their frames to the IP rules.
     std::fs::write("/proc/sys/net/bridge/bridge-nf-call-iptables", "0").unwrap();
     let mut endpoints = three_guests(&node, |guest| bridged(guest.id.as_str(), guest.mac[5])).await;
@@ -232,6 +236,7 @@ async fn kept_apart_inside() {
     ann.assert_udp_arrives(9001, &bob, 10, "still ann").await;
     shell("nft flush ruleset");
     assert_ingress_refused(&node, &ann, 9002, 9, &bob).await;
+
     // Reloading the host's network configuration removes unknown ports from the bridge.
     shell(
         "for port in $(ip -br link show master br0 | grep -o '^hbo[0-9a-f]*'); do ip link set $port nomaster; done
@@ -283,11 +288,11 @@ async fn spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, 
         ]
         .concat()
     };
-    let to = |address, ports: (u16, u16)| {
+    let to = |address, (source_port, port)| {
         datagram(
             (eve_guest.mac, lan.guest.mac),
-            (eve_guest.address, ports.0),
-            (address, ports.1),
+            (eve_guest.address, source_port),
+            (address, port),
             "spoofed",
         )
     };
@@ -314,6 +319,7 @@ async fn spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, 
     for (reason, sent) in &frames {
         node.assert_dropped(eve, sent, eve, reason, lan, b"spoofed").await;
     }
+
     // Eve cannot reach the host through the devices of her own port.
     let to_tap = datagram(
         (eve_guest.mac, eve.host_mac),
@@ -323,6 +329,7 @@ async fn spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, 
     );
     node.assert_dropped(eve, &to_tap, eve, "host", lan, b"spoofed")
         .await;
+
     // Eve does not receive frames for other MAC addresses that the bridge floods.
     lan.send_frame(&datagram(
         (lan.guest.mac, [2, 0, 0, 0, 0, 2]),
@@ -349,18 +356,24 @@ async fn no_ipv6_passes(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, lan: 
     let mark = b"over IPv6";
     let to_all = |from: &TapEndpoint, packet: &[u8]| frame([0x33, 0x33, 0, 0, 0, 1], from.guest.mac, packet);
     let message = |kind, body: &[u8]| icmp(kind, eve_address, all_nodes, &[body, &mark[..]].concat());
-    let advertisement = message(134, &[0; 12]);
-    let claim = |address| message(136, &[vec![0x20, 0, 0, 0], packets::octets(address)].concat());
+    let advertisement = message(ROUTER_ADVERTISEMENT, &[0; 12]);
+    let claim = |address| {
+        message(
+            NEIGHBOR_ADVERTISEMENT,
+            &[vec![0x20, 0, 0, 0], packets::octets(address)].concat(),
+        )
+    };
     let packets = [
         advertisement.clone(),
         with_header(&advertisement, 60, [1, 4, 0, 0, 0, 0]),
-        message(137, &[0; 36]),
+        message(REDIRECT, &[0; 36]),
         udp((eve_address, 547), (all_nodes, 546), mark),
         claim(router),
         claim(ann_address),
         udp((ann_address, 1), (all_nodes, 7), mark),
     ];
     let mut frames = Vec::from(packets.map(|packet| ("ipv6", to_all(eve, &packet))));
+
     // Hosts accept a frame with VLAN 0 as untagged.
     for tag in [[0x81, 0, 0, 0], [0x88, 0xa8, 0, 0]] {
         let mut tagged = to_all(eve, &advertisement);
@@ -381,6 +394,7 @@ async fn no_ipv6_passes(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, lan: 
     for (reason, sent) in &frames {
         node.assert_dropped(eve, sent, eve, reason, lan, mark).await;
     }
+
     // Ann's own rules have blocked all of these frames.
     assert!(!ann.has_received(mark));
     while eve.received.try_recv().is_ok() {}
@@ -435,6 +449,7 @@ async fn only_the_lan_grants_leases(node: &Node, ann: &TapEndpoint, eve: &TapEnd
     }
     assert_eq!(reported(), [""; 0]);
 
+    // A lease from the LAN replaces Eve's address until it expires.
     lan.send_frame(&dhcp(lan, mac, Some((leased(50), 3600))));
     until("the lease is reported", || reported() == ["192.0.2.50"]).await;
     let from = |address: Ipv4Addr| eve.udp_frame((address.into(), 1), lan, 7, "leased");
@@ -528,12 +543,15 @@ async fn get_leases(vlan: u32) {
             "ip link set br0 type bridge vlan_filtering 1 && bridge vlan add dev lan1 vid {vlan}"
         ));
     }
+
+    // The guest gets its lease from the LAN's server.
     let first = Guest {
         address: Ipv4Addr::UNSPECIFIED,
         ..bridged("first", 1)
     };
     let leased = format!("{subnet}.50 {subnet}.254 ");
-    for attempt in 0..=u32::from(vlan > 0) {
+    let attempts = if vlan > 0 { 2 } else { 1 };
+    for attempt in 0..attempts {
         if attempt > 0 {
             shell("ip link set br0 type bridge vlan_filtering 0");
         }

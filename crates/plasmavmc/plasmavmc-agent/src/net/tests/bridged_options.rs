@@ -5,7 +5,10 @@ use plasmavmc_client::agent::BridgedNetwork;
 use plasmavmc_core::bridged_port::BridgedOptions;
 
 use super::bridged::{apply_network, bridged, network, set_networks, set_up, start};
-use super::packets::{ALL_NODES, fragments, icmp, ndp, with_header};
+use super::packets::{
+    ALL_NODES, NEIGHBOR_ADVERTISEMENT, NEIGHBOR_SOLICITATION, ROUTER_ADVERTISEMENT, fragments, icmp, ndp,
+    with_header,
+};
 use super::*;
 
 #[test]
@@ -27,19 +30,21 @@ fn delivered_cases(from: &TapEndpoint, to: &TapEndpoint, cases: &[(&'static str,
             Ipv4Addr::new(192, 0, 2, 99),
         ),
     );
-    let arrived = cases.iter().filter(|(_, frames)| {
-        frames
-            .iter()
-            .chain([&sentinel])
-            .for_each(|frame| from.send_frame(frame));
-        let frames_seen = std::iter::repeat_with(|| to.received.recv_timeout(WAIT_TIMEOUT).unwrap())
-            .take_while(|frame| *frame != sentinel);
-        frames_seen
-            .filter(|frame| frame[6..14] == frames[0][6..14])
-            .count()
-            > 0
-    });
-    Vec::from_iter(arrived.map(|(name, _)| *name)).join(" ")
+    let mut arrived = Vec::new();
+    for (name, frames) in cases {
+        for frame in frames {
+            from.send_frame(frame);
+        }
+        from.send_frame(&sentinel);
+        let received: Vec<_> = std::iter::repeat_with(|| to.received.recv_timeout(WAIT_TIMEOUT).unwrap())
+            .take_while(|frame| *frame != sentinel)
+            .collect();
+        let source_and_ethertype = &frames[0][6..14];
+        if received.iter().any(|frame| &frame[6..14] == source_and_ethertype) {
+            arrived.push(*name);
+        }
+    }
+    arrived.join(" ")
 }
 
 fn tagged(mut frame: Vec<u8>, vlan: u8) -> Vec<Vec<u8>> {
@@ -74,14 +79,14 @@ fn delivered_outbound(guest: &TapEndpoint, lan: &TapEndpoint) -> String {
     };
     let claim = |target: &str| {
         framed(ndp(
-            136,
+            NEIGHBOR_ADVERTISEMENT,
             guest.guest.mac,
             ip(LINK_LOCAL),
             ALL_NODES.into(),
             ip(target),
         ))
     };
-    let advertisement = icmp(134, ip(LINK_LOCAL), ALL_NODES.into(), &[0; 28]);
+    let advertisement = icmp(ROUTER_ADVERTISEMENT, ip(LINK_LOCAL), ALL_NODES.into(), &[0; 28]);
     let hidden = with_header(&advertisement, 60, [1, 4, 0, 0, 0, 0]);
     let tunnel = framed(udp(
         (guest.address, 1),
@@ -101,7 +106,7 @@ fn delivered_outbound(guest: &TapEndpoint, lan: &TapEndpoint) -> String {
             (
                 "dad",
                 framed(icmp(
-                    135,
+                    NEIGHBOR_SOLICITATION,
                     ip("::"),
                     ip("ff02::1:ff00:b"),
                     &[vec![0; 4], packets::octets(ip(SLAAC))].concat(),
@@ -141,7 +146,15 @@ fn delivered_inbound(guest: &TapEndpoint, lan: &TapEndpoint) -> String {
         lan,
         guest,
         &[
-            ("ra", framed(icmp(134, ip("fe80::1"), ALL_NODES.into(), &[0; 12]))),
+            (
+                "ra",
+                framed(icmp(
+                    ROUTER_ADVERTISEMENT,
+                    ip("fe80::1"),
+                    ALL_NODES.into(),
+                    &[0; 12],
+                )),
+            ),
             ("open", to_port(7)),
             ("vlan10", tagged(to_port(8).remove(0), 10)),
             ("vlan30", tagged(to_port(7).remove(0), 30)),
@@ -173,6 +186,7 @@ async fn inside() {
     };
     assert_eq!(apply_network(&node, network_with_grants.clone()).await, "");
     shell("cd /proc/sys/net/bridge; echo 0 | tee bridge-nf-call-iptables bridge-nf-call-ip6tables");
+
     // A routed dual-stack guest makes the host restrict IPv6 forwarding.
     let _routed = node
         .plug(&Variant { ipv6: true, nic: 0 }.shared_guest("routed", 5), "web")
@@ -187,10 +201,13 @@ async fn inside() {
     guest.assert_udp_arrives(1, &lan, 7, "first").await;
     lan.assert_udp_arrives(7, &guest, 1, "first").await;
     delivered_cases(&guest, &lan, &[("rest", vec![vec![0; 14]])]);
+
+    // An untrusted port gets its addresses, but no trunk, and stays filtered.
     let delivered = || [delivered_outbound(&guest, &lan), delivered_inbound(&guest, &lan)];
     let legitimate = "static4 slaac static6 own-claim dad";
     assert_eq!(delivered(), [legitimate, "ra open"]);
 
+    // A trusted port is unfiltered, and gets the VLANs that are both requested and granted.
     network_with_grants.trusted_macs.push(port.mac_text());
     set_networks(&node, vec![network_with_grants]).await;
     let forged = "forged4 forged6 other-prefix other-mac routers-claim ra ra-behind-header ra-in-fragments ra-in-second-fragment dhcp6-server";
@@ -202,9 +219,11 @@ async fn inside() {
     port.options.bridged.unfiltered = false;
     node.routed.attach(&port, &["web".to_owned()]).await.unwrap();
     assert_eq!(delivered(), [&format!("{legitimate} vlan10"), "ra open vlan10"]);
+
     // The ruleset must be loadable after an administrator has saved it.
     shell("(echo flush ruleset; nft list ruleset) | nft --check -f -");
 
+    // Without any grant, nothing passes.
     set_networks(&node, vec![network("br0")]).await;
     assert_eq!(delivered(), ["", ""]);
     node.stop().await;

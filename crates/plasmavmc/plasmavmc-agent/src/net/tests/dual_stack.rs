@@ -10,7 +10,9 @@ use std::process::{Child, Command, Stdio};
 use plasmavmc_client::relay::Origin;
 
 use super::bridged::until;
-use super::packets::{ALL_NODES, fragments, icmp, ndp, udp, with_header};
+use super::packets::{
+    ALL_NODES, NEIGHBOR_ADVERTISEMENT, REDIRECT, ROUTER_ADVERTISEMENT, fragments, icmp, ndp, udp, with_header,
+};
 use super::{Node, TapEndpoint, Variant, allow, group, open_group, shell};
 use crate::net::guest::Guest;
 use crate::net::isolation_tests::three_guests;
@@ -40,6 +42,7 @@ async fn forgeries_inside() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start("node01", dir.path()).await;
     let [ann, bob, _] = three_guests(&node, |guest| guest).await;
+
     // Bob accepts everything from Ann, so only anti-spoofing stops these.
     let from = ann.address;
     let to = bob.address;
@@ -48,25 +51,36 @@ async fn forgeries_inside() {
     let forgeries = [
         (
             "router_advert",
-            icmp(134, from, to, b"\0\0\0\0\0\0\0\0\0\0\0\0forged"),
+            icmp(ROUTER_ADVERTISEMENT, from, to, b"\0\0\0\0\0\0\0\0\0\0\0\0forged"),
         ),
         (
             "router_advert",
             with_header(
-                &icmp(134, from, to, b"\0\0\0\0forged"),
+                &icmp(ROUTER_ADVERTISEMENT, from, to, b"\0\0\0\0forged"),
                 DESTINATION_OPTIONS,
                 PADDING,
             ),
         ),
-        ("router_advert", icmp(137, from, to, b"\0\0\0\0forged")),
+        ("router_advert", icmp(REDIRECT, from, to, b"\0\0\0\0forged")),
         ("dhcp_server", with_header(&offer, DESTINATION_OPTIONS, PADDING)),
-        ("ndp", ndp(136, *b"forged", from, to, address("fd77::a4d:d"))),
-        ("ndp", ndp(136, *b"forged", from, to, from)),
+        (
+            "ndp",
+            ndp(
+                NEIGHBOR_ADVERTISEMENT,
+                *b"forged",
+                from,
+                to,
+                address("fd77::a4d:d"),
+            ),
+        ),
+        ("ndp", ndp(NEIGHBOR_ADVERTISEMENT, *b"forged", from, to, from)),
         (
             "ipv6",
             with_header(&udp((from, 1), (to, 9), "forged"), ROUTING, [0; 6]),
         ),
     ];
+
+    // As a control, each forged packet arrives while Ann's rules are removed.
     node.nft(node.flush_anti_spoofing, &ann);
     for (_, packet) in &forgeries {
         ann.assert_arrives(&ann.frame(packet), &bob, &packet[40..]).await;
@@ -75,9 +89,18 @@ async fn forgeries_inside() {
     let link_local = address("fe80::11");
     let router = address("fe80::1");
     let on_link = [
-        ("router_advert", icmp(134, link_local, ALL_NODES.into(), &[0; 12])),
-        ("ndp", ndp(136, mac, link_local, ALL_NODES.into(), to)),
-        ("ndp", ndp(136, mac, link_local, ALL_NODES.into(), router)),
+        (
+            "router_advert",
+            icmp(ROUTER_ADVERTISEMENT, link_local, ALL_NODES.into(), &[0; 12]),
+        ),
+        (
+            "ndp",
+            ndp(NEIGHBOR_ADVERTISEMENT, mac, link_local, ALL_NODES.into(), to),
+        ),
+        (
+            "ndp",
+            ndp(NEIGHBOR_ADVERTISEMENT, mac, link_local, ALL_NODES.into(), router),
+        ),
         ("source", udp((router, 1), (ALL_NODES.into(), 9), "forged")),
         ("source", udp((link_local, 1), (to, 9), "forged")),
         ("host", udp((link_local, 1), (router, 22), "forged")),
@@ -113,6 +136,7 @@ async fn ports_are_found_behind_headers(node: &Node, ann: &TapEndpoint, bob: &Ta
         b"denied",
     )
     .await;
+
     // The first fragment ends with the UDP header.
     let [first, second] = fragments(&hidden(10, "in pieces"), 16, 1);
     ann.send_frame(&ann.frame(&first));
@@ -121,6 +145,7 @@ async fn ports_are_found_behind_headers(node: &Node, ann: &TapEndpoint, bob: &Ta
     ann.send_frame(&ann.frame(&first));
     node.assert_dropped(ann, &ann.frame(&second), bob, "ingress", bob, b"no pieces")
         .await;
+
     // The first fragment has no UDP header, so no rule could see the ports.
     let [first, _] = fragments(&hidden(11, "headless"), 8, 3);
     node.assert_dropped(ann, &ann.frame(&first), ann, "ipv6", bob, &first[40..])
@@ -230,7 +255,8 @@ fn start_fake_resolver() {
         let mut buffer = [0; 1024];
         while let Ok((length, from)) = socket.recv_from(&mut buffer) {
             let (origin, header) = Origin::read(&buffer[..length]).unwrap().unwrap();
-            assert_eq!((origin.network, origin.guest.ip().octets()), (1, [10, 0, 0, 5]));
+            assert_eq!(origin.network, 1);
+            assert_eq!(origin.guest.ip().octets(), [10, 0, 0, 5]);
             buffer[header + 2] |= 0x80;
             socket.send_to(&buffer[header..length], from).unwrap();
         }
@@ -247,6 +273,7 @@ async fn dhclient_inside() {
     let mut first = variant.private_guest("first", 1, 5);
     first.options.mtu = Some(1400);
     let second = Variant { nic: 1, ..variant }.private_guest("second", 1, 6);
+
     // Neighbor discovery, DHCPv6 and DNS need no rule.
     let mut pings = group("pings", vec![allow("58", 0, "pings")], &[&first, &second]);
     pings.egress.clone_from(&pings.ingress);
@@ -255,6 +282,8 @@ async fn dhclient_inside() {
         node.routed.attach(guest, &["pings".to_owned()]).await.unwrap();
     }
     let [first, second] = [&first, &second].map(Stack::plug);
+
+    // The guests configure themselves through DHCPv6 and router advertisements.
     let leases = tokio::join!(first.lease(dir.path()), second.lease(dir.path()));
     assert_eq!(leases.0, "fd10::a00:5 fd10::1 default.hearth.internal.\n");
     assert_eq!(leases.1, "fd10::a00:6 fd10::1 default.hearth.internal.\n");
@@ -265,15 +294,16 @@ async fn dhclient_inside() {
         .await;
     }
     let routes = first.run("ip -6 route");
-    assert!(
-        routes.contains("default via fe80::1") && routes.contains("mtu 1400"),
-        "{routes}"
-    );
+    assert!(routes.contains("default via fe80::1"), "{routes}");
+    assert!(routes.contains("mtu 1400"), "{routes}");
     assert!(
         !second.run("ip -6 route").contains("default"),
         "only NIC 0 has a default route"
     );
+
+    // They reach their gateway, each other and the resolver.
     first.run("for to in fd10::1 fe80::1%eth0 fd10::a00:6; do ping -q -c 1 -w 30 $to; done");
+
     // A fragmented ping. The first try may fail, because the larger fragments exceed the other guest's MTU
     // until the node has sent "packet too big".
     second.run("ping -q -c 1 -w 2 -s 3000 fd10::a00:5 || ping -q -c 1 -w 30 -s 3000 fd10::a00:5");
@@ -304,8 +334,10 @@ async fn host_inside() {
     let mut neighbor = variant.shared_guest("lan", 98);
     neighbor.ipv6 = "2001:db8:1::2".parse().ok();
     let neighbor = TapEndpoint::plug_into("lan1", &neighbor);
+
+    // The host learns its default route from a router advertisement.
     let advertisement = icmp(
-        134,
+        ROUTER_ADVERTISEMENT,
         address("fe80::99"),
         ALL_NODES.into(),
         &[64, 0, 7, 8, 0, 0, 0, 0, 0, 0, 0, 0],
@@ -328,6 +360,8 @@ async fn host_inside() {
     let guest = node.plug(&variant.private_guest("guest", 1, 5), "open").await;
     assert!(has_default_route());
     guest.assert_udp_arrives(1, &neighbor, 10, "from a guest").await;
+
+    // Traffic between two other hosts is not forwarded.
     let transit_frame = uplink.udp_frame((uplink.address, 1), &neighbor, 10, "through the host");
     uplink.send_frame(&transit_frame);
     assert!(shell("nft list chain ip6 hearth_node01 guests_only").contains("packets 1 "));
@@ -350,5 +384,6 @@ async fn host_inside() {
     restore_host(dir.path()).await.unwrap();
     assert_eq!(settings(), before);
     assert_eq!(shell("nft list tables"), "");
-    assert!(has_default_route() && !shell("ip -6 rule").contains("fwmark"));
+    assert!(has_default_route());
+    assert!(!shell("ip -6 rule").contains("fwmark"));
 }

@@ -67,6 +67,8 @@ async fn scenario(mut node: Node, dir: &Path, guest: &TapEndpoint, outside: &Tap
         guest.send_frame(&spoofed);
         guest.send_frame(&to_host);
     };
+
+    // The faults: an empty ruleset, an outdated one loaded with and without a flush, and deleted tables.
     let saved = dir.join("saved.nft").display().to_string();
     let faults = [
         "nft flush ruleset".to_owned(),
@@ -84,17 +86,21 @@ async fn scenario(mut node: Node, dir: &Path, guest: &TapEndpoint, outside: &Tap
             .map(|family| format!("nft delete table {family} {}", node.table)),
     )
     .join("; ");
-    for (fault, is_stopped) in faults
+    let cases = faults
         .iter()
         .flat_map(|fault| [(fault, false), (fault, true)])
-        .chain([(&deletion, false)])
-    {
+        .chain([(&deletion, false)]);
+
+    for (fault, is_stopped) in cases {
+        // Save a ruleset in which port 8 is open, and then close that port.
         node.routed.disable_polling().await;
         open_ports(&node, &[7, 8]).await;
         outside.assert_udp_arrives(5001, guest, 8, "open").await;
         guest.assert_udp_arrives(5000, outside, 7, "open").await;
         shell(&format!("nft list ruleset >{saved}"));
         open_ports(&node, &[7]).await;
+
+        // Break the firewall and send the forbidden packets before the agent can repair it.
         if is_stopped {
             node.stop().await;
             shell(fault);

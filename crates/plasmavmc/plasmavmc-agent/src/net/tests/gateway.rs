@@ -26,6 +26,7 @@ async fn inside() {
     let other = variant.private_guest("other", 1, 6);
     let gateway_address = variant.gateway(&member);
     shell(&format!("ip route add {gateway_address} via {}", router.address));
+
     // Set up the tap as an older agent would have left it.
     let tap = tap_name(&other.id);
     plasmavmc_hypervisor::tap::create(&tap, false).unwrap();
@@ -36,6 +37,7 @@ async fn inside() {
     let member = node.plug(&member, "open").await;
     let shared = node.plug(&variant.shared_guest("shared", 5), "open").await;
 
+    // The node and guests of other networks reach the real host.
     let route = shell(&format!("ip route get {gateway_address}"));
     assert!(route.contains("dev out0"), "{route}");
     let packet = udp(
@@ -67,6 +69,7 @@ async fn inside() {
         .assert_arrives(&member.frame(&ping), &member, b"for the gateway")
         .await;
     assert!(!router.has_received(b"for the gateway"));
+
     // An older agent must still be able to assign the gateway's address after a downgrade.
     shell(&format!(
         "ip address replace {gateway_address} dev {} nodad",

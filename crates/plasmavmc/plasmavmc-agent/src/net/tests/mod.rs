@@ -125,17 +125,17 @@ impl Variant {
 
     /// Returns a guest's address in the variant's family.
     pub(super) fn address(self, guest: &Guest) -> IpAddr {
-        guest
-            .ipv6
-            .filter(|_| self.ipv6)
-            .map_or(guest.address.into(), IpAddr::V6)
+        match guest.ipv6 {
+            Some(address) if self.ipv6 => address.into(),
+            _ => guest.address.into(),
+        }
     }
 
     pub(super) fn gateway(self, guest: &Guest) -> IpAddr {
-        let ipv6 = guest.ipv6.filter(|_| self.ipv6);
-        ipv6.map_or(guest.gateway.into(), |ipv6_address| {
-            Subnet6::of(ipv6_address).gateway().into()
-        })
+        match guest.ipv6 {
+            Some(address) if self.ipv6 => Subnet6::of(address).gateway().into(),
+            _ => guest.gateway.into(),
+        }
     }
 }
 

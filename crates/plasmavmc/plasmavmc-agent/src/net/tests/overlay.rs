@@ -32,6 +32,10 @@ const NETWORK: &str = r#"
     nft 'table ip router { counter clear { }; chain prerouting { type filter hook prerouting priority 0;
         ip saddr 10.0.0.0/8 counter name clear drop; udp dport 14789 counter name clear; }; }'"#;
 
+// The indexes of a host's two guests in `TestHost::endpoints`.
+const PRIVATE: usize = 0;
+const SHARED: usize = 1;
+
 const VIRTUAL_IP: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 100);
 
 #[test]
@@ -141,7 +145,7 @@ impl TestHost {
         });
     }
 
-    /// Checks that this node's guest in the private (0) or shared (1) network exchanges datagrams with the
+    /// Checks that this node's guest in the `PRIVATE` or `SHARED` network exchanges datagrams with the
     /// corresponding guest of `other`.
     fn assert_guests_connect(&self, other: &Self, network: usize, text: &str) {
         let local = &self.endpoints[network];
@@ -155,7 +159,7 @@ impl TestHost {
     /// Checks that the node itself exchanges datagrams with `other`'s guest in the shared network.
     fn assert_reaches_guest_of(&self, other: &Self) {
         let socket = in_node_namespace(&self.name, || UdpSocket::bind("0.0.0.0:5001").unwrap());
-        let guest = &other.endpoints[1];
+        let guest = &other.endpoints[SHARED];
         socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
         let reply = udp((guest.address, 7), (self.address.into(), 5001), "reply");
         let started = Instant::now();
@@ -177,7 +181,7 @@ impl TestHost {
     fn allow_virtual_ip(&self) {
         let runtime = &self.runtime;
         let routed = &self.node.routed;
-        let mut guest = self.endpoints[1].guest.clone();
+        let mut guest = self.endpoints[SHARED].guest.clone();
         guest.options.allowed = vec![VIRTUAL_IP.into()];
         in_node_namespace(&self.name, || {
             runtime
@@ -188,7 +192,7 @@ impl TestHost {
 
     /// Makes that guest claim the virtual IP, and checks that `other` updates its neighbor entry on `device`.
     fn assert_virtual_ip_is_announced(&self, other: &Self, device: &str) {
-        let endpoint = &self.endpoints[1];
+        let endpoint = &self.endpoints[SHARED];
         let stale = "02:00:00:00:00:99";
         let neighbor = |verb: &str| format!("ip -n {} neighbor {verb} {VIRTUAL_IP} dev {device}", other.name);
         shell(&format!("{} lladdr {stale} nud stale", neighbor("replace")));
@@ -248,19 +252,24 @@ fn routed_inside() {
     };
     first.set_overlay(&upgrading);
     third.set_overlay(&upgrading);
-    for (source, other, network) in [(first, second, 0), (second, first, 1), (first, third, 0)] {
+    for (source, other, network) in [
+        (first, second, PRIVATE),
+        (second, first, SHARED),
+        (first, third, PRIVATE),
+    ] {
         source.assert_guests_connect(other, network, "upgrading");
     }
 
+    // After the upgrade, all traffic uses unicast tunnels.
     first.allow_virtual_ip();
     hosts.iter().for_each(|host| host.set_overlay(&overlay));
     first.assert_virtual_ip_is_announced(third, "hx0");
     assert!(!shell("ip -n node01 -d link show hx1").contains("239.255"));
     for (source, other, network) in [
-        (first, second, 0),
-        (second, third, 0),
-        (first, second, 1),
-        (third, first, 1),
+        (first, second, PRIVATE),
+        (second, third, PRIVATE),
+        (first, second, SHARED),
+        (third, first, SHARED),
     ] {
         source.assert_guests_connect(other, network, "unicast");
     }
@@ -269,18 +278,21 @@ fn routed_inside() {
     assert_only_peers_are_accepted(first, &overlay);
 
     overlay.encrypted = true;
+    // Without WireGuard, requiring encryption must stop the traffic.
     if first.status().public_key.is_empty() {
         hosts.iter().for_each(|host| host.set_overlay(&overlay));
         let status = first.status();
+        assert!(!status.encrypted, "{status:?}");
         assert!(
-            !status.encrypted && status.overlay_error.starts_with("encryption is on, but"),
+            status.overlay_error.starts_with("encryption is on, but"),
             "{status:?}"
         );
         saw_clear_text();
         for (local, remote) in first.endpoints.iter().zip(&third.endpoints) {
             local.send_frame(&local.udp_frame((local.address, 5000), remote, 7, "secret"));
             std::thread::sleep(Duration::from_millis(300));
-            assert!(!remote.has_received(b"secret") && !saw_clear_text());
+            assert!(!remote.has_received(b"secret"));
+            assert!(!saw_clear_text());
         }
     }
 
@@ -291,13 +303,13 @@ fn routed_inside() {
         })
     });
     assert!(shell("ip -n node01 route get 10.77.0.12").contains("eth0"));
-    first.assert_guests_connect(second, 1, "on the link again");
+    first.assert_guests_connect(second, SHARED, "on the link again");
     hosts.into_iter().for_each(TestHost::stop);
 }
 
 /// Checks that a tunnel packet from the router arrives only while the router is listed as a peer.
 fn assert_only_peers_are_accepted(node: &TestHost, overlay: &Overlay) {
-    let endpoint = &node.endpoints[0];
+    let endpoint = &node.endpoints[PRIVATE];
     let mac = shell("ip -n node01 -br link show hx1");
     let mac = crate::net::guest::parse_mac(mac.split_whitespace().nth(2).unwrap()).unwrap();
     let inner = datagram(
@@ -306,6 +318,8 @@ fn assert_only_peers_are_accepted(node: &TestHost, overlay: &Overlay) {
         (endpoint.guest.address, 7),
         "a stranger",
     );
+
+    // A VXLAN header for network 1, followed by the inner frame.
     let packet = [&[8, 0, 0, 0, 0, 0, 1, 0][..], &inner].concat();
     let socket = UdpSocket::bind("192.0.2.254:0").unwrap();
     let mut with_router = overlay.clone();
@@ -337,10 +351,15 @@ fn encrypted_inside() {
     for host in &hosts {
         host.set_overlay(&overlay);
         let status = host.status();
-        assert!(status.encrypted && status.overlay_error.is_empty(), "{status:?}");
+        assert!(status.encrypted, "{status:?}");
+        assert!(status.overlay_error.is_empty(), "{status:?}");
     }
     saw_clear_text();
-    for (source, other, network) in [(first, second, 0), (first, third, 0), (third, first, 1)] {
+    for (source, other, network) in [
+        (first, second, PRIVATE),
+        (first, third, PRIVATE),
+        (third, first, SHARED),
+    ] {
         source.assert_guests_connect(other, network, "encrypted");
     }
     first.assert_reaches_guest_of(third);
@@ -350,8 +369,9 @@ fn encrypted_inside() {
 
     overlay.encrypted = false;
     hosts.iter().for_each(|host| host.set_overlay(&overlay));
-    first.assert_guests_connect(third, 0, "in the clear");
-    assert!(saw_clear_text() && !shell("ip -n node01 link").contains("hwg0"));
+    first.assert_guests_connect(third, PRIVATE, "in the clear");
+    assert!(saw_clear_text());
+    assert!(!shell("ip -n node01 link").contains("hwg0"));
     overlay.encrypted = true;
     first.set_overlay(&overlay);
     hosts.into_iter().for_each(TestHost::stop);

@@ -6,6 +6,20 @@ pub(in crate::net) const ARP: [u8; 2] = [8, 6];
 pub(in crate::net) const ARP_REQUEST: u8 = 1;
 pub(in crate::net) const ARP_REPLY: u8 = 2;
 pub(in crate::net) const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+// ICMPv6 message types.
+pub(in crate::net) const ROUTER_ADVERTISEMENT: u8 = 134;
+pub(in crate::net) const NEIGHBOR_SOLICITATION: u8 = 135;
+pub(in crate::net) const NEIGHBOR_ADVERTISEMENT: u8 = 136;
+pub(in crate::net) const REDIRECT: u8 = 137;
+
+// IP protocol numbers and IPv6 extension headers.
+const ICMP: u8 = 1;
+const TCP: u8 = 6;
+const UDP: u8 = 17;
+const FRAGMENT: u8 = 44;
+const ICMPV6: u8 = 58;
+
+const IPV6_HEADER_BYTES: usize = 40;
 const IPV4: [u8; 2] = [8, 0];
 const IPV6: [u8; 2] = [0x86, 0xdd];
 
@@ -83,7 +97,7 @@ pub(in crate::net) fn ip(protocol: u8, from: IpAddr, to: IpAddr, body: &[u8]) ->
 /// Builds an IP packet, and writes the checksum of `body` at offset `offset` within it.
 fn checksummed(protocol: u8, from: IpAddr, to: IpAddr, mut body: Vec<u8>, offset: usize) -> Vec<u8> {
     let pseudo = match protocol {
-        1 => Vec::new(),
+        ICMP => Vec::new(),
         _ => [
             &octets(from)[..],
             &octets(to),
@@ -105,7 +119,7 @@ fn ports(from: Socket, to: Socket) -> Vec<u8> {
 pub(in crate::net) fn udp(from: Socket, to: Socket, data: impl AsRef<[u8]>) -> Vec<u8> {
     let data = data.as_ref();
     let datagram = [&ports(from, to)[..], &length(8 + data.len()), &[0, 0], data].concat();
-    checksummed(17, from.0, to.0, datagram, 6)
+    checksummed(UDP, from.0, to.0, datagram, 6)
 }
 
 /// Builds the first packet of a TCP connection.
@@ -116,19 +130,21 @@ pub(in crate::net) fn syn(from: Socket, to: Socket, data: &[u8]) -> Vec<u8> {
         data,
     ]
     .concat();
-    checksummed(6, from.0, to.0, segment, 16)
+    checksummed(TCP, from.0, to.0, segment, 16)
 }
 
 /// Builds an ICMP or ICMPv6 message; `body` follows the checksum.
 pub(in crate::net) fn icmp(kind: u8, from: IpAddr, to: IpAddr, body: &[u8]) -> Vec<u8> {
-    let protocol = if from.is_ipv6() { 58 } else { 1 };
+    let protocol = if from.is_ipv6() { ICMPV6 } else { ICMP };
     checksummed(protocol, from, to, [&[kind, 0, 0, 0][..], body].concat(), 2)
 }
 
 /// Builds a neighbor solicitation (135) or advertisement (136) with a link-layer address.
 pub(in crate::net) fn ndp(kind: u8, mac: [u8; 6], from: IpAddr, to: IpAddr, target: IpAddr) -> Vec<u8> {
+    // The flag 0x20 is "override", and 0x40 "solicited". Option 1 has the source's MAC address, and 2 the
+    // target's.
     let (flags, option) = match kind {
-        135 => (0, 1),
+        NEIGHBOR_SOLICITATION => (0, 1),
         _ if to.is_multicast() => (0x20, 2),
         _ => (0x60, 2),
     };
@@ -142,7 +158,13 @@ pub(in crate::net) fn ndp(kind: u8, mac: [u8; 6], from: IpAddr, to: IpAddr, targ
 
 /// Inserts an extension header of 8 bytes into an IPv6 packet. `rest` follows its next-header and length fields.
 pub(in crate::net) fn with_header(packet: &[u8], kind: u8, rest: [u8; 6]) -> Vec<u8> {
-    let mut longer = [&packet[..40], &[packet[6], 0], &rest, &packet[40..]].concat();
+    let mut longer = [
+        &packet[..IPV6_HEADER_BYTES],
+        &[packet[6], 0],
+        &rest,
+        &packet[IPV6_HEADER_BYTES..],
+    ]
+    .concat();
     longer[4..6].copy_from_slice(&length(packet.len() - 32));
     longer[6] = kind;
     longer
@@ -151,10 +173,14 @@ pub(in crate::net) fn with_header(packet: &[u8], kind: u8, rest: [u8; 6]) -> Vec
 /// Splits an IPv6 packet after `first` bytes of its payload, a multiple of 8.
 pub(in crate::net) fn fragments(packet: &[u8], first: usize, id: u8) -> [Vec<u8>; 2] {
     let [high, low] = length(first);
-    let rest = [&packet[..40], &packet[40 + first..]].concat();
+    let rest = [&packet[..IPV6_HEADER_BYTES], &packet[IPV6_HEADER_BYTES + first..]].concat();
     [
-        with_header(&packet[..40 + first], 44, [0, 1, 0, 0, 0, id]),
-        with_header(&rest, 44, [high, low, 0, 0, 0, id]),
+        with_header(
+            &packet[..IPV6_HEADER_BYTES + first],
+            FRAGMENT,
+            [0, 1, 0, 0, 0, id],
+        ),
+        with_header(&rest, FRAGMENT, [high, low, 0, 0, 0, id]),
     ]
 }
 
@@ -184,16 +210,18 @@ pub(in crate::net) fn neighbor_reply(
     ipv4: Ipv4Addr,
     ipv6: Option<Ipv6Addr>,
 ) -> Option<Vec<u8>> {
+    // Offsets in an ARP frame: opcode 21, sender 28, target 38. In an IPv6 frame: next header 20, source 22,
+    // ICMPv6 type 54, target 62.
     let requester_mac = *request[6..].first_chunk::<6>()?;
     let reply = if request[12..14] == ARP && request[21] == ARP_REQUEST && ipv4_at(request, 38) == ipv4 {
         arp(ARP_REPLY, mac, ipv4, requester_mac, ipv4_at(request, 28))
     } else if request[12..14] == IPV6
-        && request[20] == 58
-        && request[54] == 135
+        && request[20] == ICMPV6
+        && request[54] == NEIGHBOR_SOLICITATION
         && ipv6_at(request, 62) == ipv6?
     {
         let target = ipv6_at(request, 62);
-        ndp(136, mac, target, ipv6_at(request, 22), target)
+        ndp(NEIGHBOR_ADVERTISEMENT, mac, target, ipv6_at(request, 22), target)
     } else {
         return None;
     };

@@ -19,6 +19,11 @@ use crate::net::guest::Guest;
 
 const SHARED: &str = "10.77.0.0/16";
 const GROUPS: [&str; 3] = ["a", "b", "c"];
+const GRE: u8 = 47;
+const ESP: u8 = 50;
+const SCTP: u8 = 132;
+/// Length of the text, such as `probe0010042`, that ends a test packet and identifies it.
+const MARKER_BYTES: usize = 12;
 const RULES_PER_GROUP: usize = 14;
 const TRAFFIC: &str = "any tcp udp tcp:443 tcp:400-442 udp:53 udp:1-10 icmp icmpv6 gre esp sctp sctp:443";
 const PEERS: &str = "anyone outside a b c 0.0.0.0/0 ::/0 10.77.0.11 fd77::a4d:c 10.0.0.0/24 fd10::/64 198.51.100.0/30 2001:db8::/32";
@@ -120,7 +125,7 @@ fn packet(traffic: Traffic, from: IpAddr, to: IpAddr, serial: u16, marker: &[u8]
         Traffic::Tcp(port, _) => syn((from, source), (to, port), marker),
         Traffic::Udp(port, _) => udp((from, source), (to, port), marker),
         Traffic::Sctp(port, _) => ip(
-            132,
+            SCTP,
             from,
             to,
             &[&source.to_be_bytes()[..], &port.to_be_bytes(), &[0; 8], marker].concat(),
@@ -154,15 +159,19 @@ fn probes(topology: &Topology, endpoints: &[TapEndpoint], round: u16) -> BTreeMa
         .flat_map(|pair| [(pair, false), (pair, true)])
     {
         // Each guest uses a different external peer, because NAT cannot distinguish flows that have no ports.
-        let address =
-            |index: usize, other: usize| match (u8::try_from(other).unwrap() + 1, &endpoints[index].guest) {
-                (last, _) if index == outside && ipv6 => {
-                    Some(Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, last.into()).into())
-                }
-                (last, _) if index == outside => Some(Ipv4Addr::new(198, 51, 100, last).into()),
-                (_, guest) if ipv6 => guest.ipv6.map(IpAddr::V6),
-                (_, guest) => Some(guest.address.into()),
-            };
+        let address = |index: usize, other: usize| {
+            let guest = &endpoints[index].guest;
+            let host_number = u8::try_from(other).unwrap() + 1;
+            if index == outside && ipv6 {
+                Some(Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, host_number.into()).into())
+            } else if index == outside {
+                Some(Ipv4Addr::new(198, 51, 100, host_number).into())
+            } else if ipv6 {
+                guest.ipv6.map(IpAddr::V6)
+            } else {
+                Some(guest.address.into())
+            }
+        };
         let (Some(source), Some(destination)) = (address(from, to), address(to, from)) else {
             continue;
         };
@@ -172,7 +181,7 @@ fn probes(topology: &Topology, endpoints: &[TapEndpoint], round: u16) -> BTreeMa
                 "ping" => Traffic::Icmp,
                 // Use a different protocol in each direction. Without ports, the reverse packet would
                 // otherwise count as a reply.
-                "portless" => Traffic::Protocol(if from < to { 47 } else { 50 }),
+                "portless" => Traffic::Protocol(if from < to { GRE } else { ESP }),
                 other => other.parse().unwrap(),
             };
             let sender = Endpoint::Address(source);
@@ -234,7 +243,7 @@ async fn send(probes: &BTreeMap<Vec<u8>, Probe>, endpoints: &[TapEndpoint]) -> B
             let markers = endpoint
                 .received
                 .try_iter()
-                .map(|frame| frame[frame.len() - 12..].to_vec());
+                .map(|frame| frame[frame.len() - MARKER_BYTES..].to_vec());
             arrived
                 .extend(markers.filter(|marker| probes.get(marker).is_some_and(|probe| probe.to == index)));
         }
@@ -261,6 +270,8 @@ async fn inside() {
         endpoints.push(TapEndpoint::plug(guest));
     }
     endpoints.extend([node.plug(&variant.shared_guest("eve", 13), "open").await, outside]);
+
+    // Each round gives the tracer and the kernel the same random rules, and compares their verdicts.
     let mut verdicts = BTreeMap::<Verdict, usize>::new();
     for round in 0..test_env::size(10, 40) {
         let topology = Topology {
@@ -289,6 +300,7 @@ async fn inside() {
             security_group
         });
         node.set_groups(security_groups.collect()).await;
+
         let probes = probes(&topology, &endpoints, round);
         let arrived = send(&probes, &endpoints).await;
         for (marker, Probe { trace, traffic, .. }) in &probes {

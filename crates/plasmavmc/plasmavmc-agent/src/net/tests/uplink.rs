@@ -68,6 +68,8 @@ async fn inside() {
     assert_eq!(routes(), routes_before.replace("eth0", "hbr-eth0"));
     assert!(shell("ip link show hbr-eth0").contains("mtu 1400"));
     assert_host_reachable();
+
+    // The agent repairs a bridge that another program has broken.
     for fault in [
         "ip link set eth0 nomaster",
         "ip link delete hbr-eth0",
@@ -85,6 +87,7 @@ async fn inside() {
     set_networks(&node, Vec::new()).await;
     until("the deleted network is undone", || host_network() == before).await;
 
+    // Each obstacle makes the move fail, and leaves the host as it was.
     for (generation, obstacle, reason, removal) in [
         (
             2,
@@ -178,7 +181,8 @@ async fn shared_inside() {
     let index = || shell("ip -o link show hbr-eth0 | cut -d: -f1");
     let first = index();
     for (node, dir) in [node1, node2, node3].into_iter().zip(&dirs) {
-        assert_eq!((index(), routes()), (first.clone(), bridged_routes.clone()));
+        assert_eq!(index(), first.clone());
+        assert_eq!(routes(), bridged_routes.clone());
         node.stop().await;
         restore_host(dir.path()).await.unwrap();
         assert_host_reachable();

@@ -34,10 +34,10 @@ impl VmTask {
         self.report(assignment, VmState::Preparing, String::new());
         let request = Box::new(CloneRequest {
             id: snapshot_id(self.id.as_str())?,
-            snapshot: Some(&source.snapshot_id)
-                .filter(|id| !id.is_empty())
-                .map(|id| snapshot_id(id))
-                .transpose()?,
+            snapshot: match source.snapshot_id.as_str() {
+                "" => None,
+                id => Some(snapshot_id(id)?),
+            },
             source_volumes,
             disks: disks.disks.clone(),
             vm_dir: disks.vm_dir.clone(),
@@ -73,12 +73,9 @@ impl VmTask {
     ) -> Result<(), VmError> {
         let assignment = self.desired.borrow().clone();
         let refuse = |reason: &str| Err(VmError::Spec(reason.to_owned()));
-        let Some(spec) = assignment
-            .spec
-            .as_ref()
-            .filter(|_| self.is_adopted && !assignment.delete)
-        else {
-            return refuse("it is not ready");
+        let spec = match &assignment.spec {
+            Some(spec) if self.is_adopted && !assignment.delete => spec,
+            _ => return refuse("it is not ready"),
         };
         if self.disk_lease.is_active() && request.snapshot.is_none() {
             return refuse("a backup or transfer of it is in progress");
@@ -95,7 +92,8 @@ impl VmTask {
                     .ok_or_else(|| VmError::Spec(format!("the snapshot is lost: {MISSING_DATA_MESSAGE}")))?,
                 None => {
                     disks.delete(&request.id).await?;
-                    self.capture(&disks, &request.id).await?.0
+                    let (capture, _is_consistent) = self.capture(&disks, &request.id).await?;
+                    capture
                 }
             };
             // If the clone's task has stopped waiting, it has released its claims, so its disks must not be

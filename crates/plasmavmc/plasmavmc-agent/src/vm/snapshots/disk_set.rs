@@ -1,4 +1,7 @@
 //! Snapshot operations on all disks of a VM at once, whether they are layered files or RBD images.
+//!
+//! A capture freezes each disk's current contents. It becomes a snapshot when each frozen layer has a pin: a
+//! file that keeps the layer from being merged.
 
 use std::fs;
 use std::io;
@@ -88,7 +91,9 @@ impl VmTask {
         let root = self.root_disk(spec)?;
         let mut disks = Vec::new();
         let mut claims = Vec::new();
-        disks.extend(spec.boot_volume.is_none().then(|| Storage::File(root.clone())));
+        if spec.boot_volume.is_none() {
+            disks.push(Storage::File(root.clone()));
+        }
         for volume in select_volumes(spec, volume_ids)? {
             claims.push(self.node.volumes.claim(volume).await?);
             disks.push(storage(&self.node, volume)?);
@@ -114,8 +119,8 @@ impl VmTask {
         self.presence.check()?;
         let root = self.root_disk(spec)?;
         if spec.boot_volume.is_none() && !root.active.exists() {
-            root.create_root(&disks::root_disk(&self.node, spec).await?.0)
-                .await?;
+            let (disk_spec, _) = disks::root_disk(&self.node, spec).await?;
+            root.create_root(&disk_spec).await?;
         }
         for volume in select_volumes(spec, volume_ids)? {
             let missing = match storage(&self.node, volume)? {
@@ -163,6 +168,8 @@ impl DiskSet {
                 .join(format!("{STATE_PREFIX}{name}"));
             durable::write(&path, &bytes, 0o600).map_err(io_error("write", &path))?;
         }
+
+        // QEMU freezes the files that the guest has open, in one transaction.
         let mut live_layers = Vec::new();
         if let Some(machine) = machine {
             // A volume that has only just been attached may not be open in the guest yet.
@@ -182,7 +189,10 @@ impl DiskSet {
                     Some((_, layer)) => Some(layer.clone()),
                     None => Some(file.freeze().await?),
                 },
-                Storage::Rbd(image, _) => image.create_snapshot(id.as_str()).await.map(|()| None)?,
+                Storage::Rbd(image, _) => {
+                    image.create_snapshot(id.as_str()).await?;
+                    None
+                }
             });
         }
         Ok(Capture {

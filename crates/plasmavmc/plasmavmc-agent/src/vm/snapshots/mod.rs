@@ -6,7 +6,10 @@
 //!   delete:    unpin ─> reclaim
 //! ```
 //!
-//! Nothing is journaled. A snapshot exists when all its disks have it; an interrupted one is taken again from the beginning.
+//! A pin is a file that keeps a frozen layer from being merged. `reclaim` merges the layers without one.
+//!
+//! Nothing is journaled. A snapshot exists when all its disks have it; an interrupted one is taken again from
+//! the beginning.
 
 mod clone;
 mod clone_request;
@@ -69,8 +72,12 @@ impl VmTask {
         if self.presence.is_unconfirmed() {
             return Ok(None);
         }
+
+        // A clone or rollback replaces the disks, so it comes first.
         let plan = assignment.snapshots.clone().unwrap_or_default();
-        if let Some(source) = plan.clone_source.as_ref().filter(|_| !self.snapshots.cloned) {
+        if let Some(source) = &plan.clone_source
+            && !self.snapshots.cloned
+        {
             self.receive_clone(assignment, spec, source).await?;
             self.snapshots.cloned = true;
             // Run another step, so that the new disks are inspected before they are reported.
@@ -84,6 +91,8 @@ impl VmTask {
         {
             return Ok(Some(next));
         }
+
+        // Create and delete snapshots.
         let is_planned = |id: &String| plan.snapshots.iter().any(|snapshot| snapshot.id == *id);
         self.snapshots.observed.retain(|id, _| is_planned(id));
         for snapshot in &plan.snapshots {
@@ -101,7 +110,8 @@ impl VmTask {
             }
         }
         // Do not reclaim while a layer is missing, because the layers below it would appear unused.
-        if self.presence.missing().is_some() || !self.reclaim(assignment, spec).await {
+        let is_merging = self.presence.missing().is_none() && self.reclaim(assignment, spec).await;
+        if !is_merging {
             for id in std::mem::take(&mut self.snapshots.unpinned) {
                 self.snapshots
                     .record_status(&id, SnapshotStatus::Deleted, String::new(), false);
@@ -131,12 +141,10 @@ impl VmTask {
         let mut volume_ids = snapshot.volume_ids.clone();
         // Skip lost volumes when deleting. Such a volume can be detached only after its snapshots are
         // deleted.
-        for volume in spec
-            .volumes
-            .iter()
-            .filter(|volume| deleting && self.node.volumes.check_present(volume).is_err())
-        {
-            volume_ids.retain(|id| *id != volume.volume_id);
+        for volume in &spec.volumes {
+            if deleting && self.node.volumes.check_present(volume).is_err() {
+                volume_ids.retain(|id| *id != volume.volume_id);
+            }
         }
         let disks = self.claim_disks(spec, &volume_ids).await?;
         let (status, consistent) = if deleting {
@@ -210,6 +218,7 @@ impl VmTask {
             }
             disks => disks?,
         };
+
         let mut refusal = String::new();
         if !disks.has_applied(&rollback.id)? {
             match disks.find(&snapshot_id(&rollback.snapshot_id)?).await? {

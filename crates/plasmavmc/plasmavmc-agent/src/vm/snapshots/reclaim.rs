@@ -17,7 +17,7 @@ use super::state::Merge;
 use super::storage::Storage;
 use crate::error::VmError;
 use crate::trash;
-use crate::vm::{VmTask, power_generation};
+use crate::vm::VmTask;
 
 /// How often the layers are examined. Polling is needed because a VM is not notified when its clone or its
 /// source is deleted.
@@ -29,7 +29,9 @@ impl VmTask {
     pub(in crate::vm) async fn cancel_stale_merges(&mut self, desired: &Assignment) -> Result<(), VmError> {
         let reclaim = &mut self.snapshots.reclaim;
         let version = (desired.epoch, desired.generation);
-        if std::mem::replace(&mut reclaim.assignment, version) == version && reclaim.settled {
+        let is_unchanged = reclaim.assignment == version;
+        reclaim.assignment = version;
+        if is_unchanged && reclaim.settled {
             return Ok(());
         }
         let Err(error) = self.stop_reclaiming(Duration::ZERO).await else {
@@ -94,9 +96,14 @@ impl VmTask {
             let disk = reclaim.disk.take();
             let mut failed = std::mem::take(&mut reclaim.failed);
             let settled = self.stop_reclaiming(RECLAIM_INTERVAL).await.is_ok();
-            let Some(disk) = disk.filter(|_| settled) else {
+            if !settled {
+                return false;
+            }
+            let Some(disk) = disk else {
                 return false;
             };
+
+            // Report the failed disk, and continue with the others without a pause.
             let cause = format!("VM {}: {error}", spec.name);
             self.node.blocked_merges.insert(&self.id, &disk, cause);
             failed.push(disk);
@@ -106,6 +113,7 @@ impl VmTask {
         }
     }
 
+    /// Polls the running merge, and starts the next once it has ended. Returns whether one is in progress.
     async fn reclaim_step(&mut self, assignment: &Assignment, spec: &VmSpec) -> Result<bool, VmError> {
         let done = match (
             &mut self.snapshots.reclaim.merge,
@@ -121,17 +129,16 @@ impl VmTask {
         if !done {
             return Ok(true);
         }
-        let reclaim = &mut self.snapshots.reclaim;
-        reclaim.merge = None;
-        let has_shut_down = self.guest_off == Some((assignment.epoch, power_generation(assignment)));
-        let is_power_state_stable = self.shutdown_hold.is_none()
-            && (assignment.power() == Power::On && !has_shut_down) == self.machine.is_some();
-        if !is_power_state_stable
-            || !reclaim.settled
-            || reclaim
-                .not_before
-                .is_some_and(|earliest| earliest > Instant::now())
-        {
+        self.snapshots.reclaim.merge = None;
+
+        // Start the next merge, unless the guest is about to start or stop.
+        let should_run = assignment.power() == Power::On && !self.is_left_off(assignment);
+        let is_power_state_stable = self.shutdown_hold.is_none() && should_run == self.machine.is_some();
+        let reclaim = &self.snapshots.reclaim;
+        let is_postponed = reclaim
+            .not_before
+            .is_some_and(|earliest| earliest > Instant::now());
+        if !is_power_state_stable || !reclaim.settled || is_postponed {
             return Ok(false);
         }
         let Ok(root) = self.root_disk(spec) else {
@@ -166,11 +173,9 @@ impl VmTask {
         // Stale snapshots were left by a VM that used the volume earlier, or by an interrupted clone.
         let mut stale = Vec::new();
         for id in disk.snapshots()? {
-            stale.extend(
-                disk.read_pin(&id)?
-                    .is_none_or(|pin| pin.vm != self.id)
-                    .then_some(id),
-            );
+            if disk.read_pin(&id)?.is_none_or(|pin| pin.vm != self.id) {
+                stale.push(id);
+            }
         }
         if stale.is_empty() && disk.tree()?.next_step().is_none() {
             return Ok(false);
@@ -180,6 +185,8 @@ impl VmTask {
             None => None,
         };
         stale.iter().try_for_each(|id| disk.unpin(id))?;
+
+        // Remove unused layers until the next step is a merge.
         let (step, on_chain) = loop {
             let tree = disk.tree()?;
             match tree.next_step() {
@@ -193,17 +200,18 @@ impl VmTask {
             }
         };
         tracing::info!(vm = %self.id, volume = ?disk.volume, ?step, "merging layers");
-        if let Some(layers) = self
-            .machine
-            .as_mut()
-            .filter(|_| on_chain)
-            .and_then(|machine| machine.layers())
+        // A running guest has its backing chain open, so QEMU must merge those layers. `qemu-img` merges
+        // others.
+        if on_chain
+            && let Some(machine) = &mut self.machine
+            && let Some(layers) = machine.layers()
         {
             let is_started = layers.begin_merge(disk, &step).await?;
             self.snapshots.reclaim.merge = is_started.then_some(Merge::InQemu);
             self.node.fail_points.reach("agent.snapshot.merging").await;
             return Ok(is_started);
         }
+
         let (cancel, cancelled) = oneshot::channel::<()>();
         let (done, result) = oneshot::channel();
         let disk = disk.clone();

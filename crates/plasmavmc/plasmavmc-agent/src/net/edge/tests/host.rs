@@ -94,6 +94,7 @@ fn host_faults_are_repaired_on_kernel_events_or_reported() {
         node.run(vm, "all");
     }
     node1.set_plan(&[attached(ADDRESS, &private)], &[]);
+
     let check_connectivity = || {
         private.namespace.wait_for_greeting("10.0.0.6:80", "far 10.0.0.5");
         shared
@@ -101,6 +102,8 @@ fn host_faults_are_repaired_on_kernel_events_or_reported() {
             .wait_for_greeting("10.77.0.6:80", "far 10.77.0.5");
         lan.wait_for_greeting(WEB, &format!("private {CLIENT}"));
     };
+
+    // Injects each fault, and waits until the kernel's state is as before.
     let tap = tap_name(&private.guest.id);
     let check_repairs = |faults: &[&str]| {
         check_connectivity();
@@ -127,22 +130,20 @@ fn host_faults_are_repaired_on_kernel_events_or_reported() {
         node1.wait_for_findings(&[]);
         assert_eq!(reachable_networks(&node1), [0, 1]);
     };
+
     check_repairs(FAULTS);
     set_overlay([&node1, &node2], true);
     check_repairs(&["ip link set hx0 down", "ip rule delete priority 999"]);
 
+    // The probes of both nodes detect a firewall that drops tunnel packets.
     node2
         .namespace
         .sh("nft 'table ip wall { chain c { type filter hook input priority 0; udp dport 14789 drop; }; }'");
-    assert_eq!(
-        (
-            private.namespace.greeting("10.0.0.6:80"),
-            reachable_networks(&node1),
-            reachable_networks(&node2)
-        ),
-        (None, vec![], vec![])
-    );
+    assert_eq!(private.namespace.greeting("10.0.0.6:80"), None);
+    assert_eq!(reachable_networks(&node1), Vec::<u16>::new());
+    assert_eq!(reachable_networks(&node2), Vec::<u16>::new());
 
+    // An uplink without carrier is reported, even after it has lost its address.
     let unreachable = || node1.routed.edge.status().borrow().unreachable.clone();
     lan.sh("ip link set lan1 down");
     node1.wait_for_findings(&["uplink-down", "address-unreachable"]);
@@ -156,6 +157,7 @@ fn host_faults_are_repaired_on_kernel_events_or_reported() {
     node1.wait_for_findings(&[]);
     assert!(unreachable().is_empty());
 
+    // A deleted tap cannot be repaired. It is reported until its port is detached.
     node1.namespace.sh(&format!("ip link delete {tap}"));
     node1.wait_for_findings(&["host-network-drift"]);
     node1
@@ -250,6 +252,8 @@ fn ports_of_a_nodes_own_address_are_forwarded_unless_the_node_listens() {
         ],
     );
     plan(&node2, false, vec![forward(&far, 81, "")]);
+
+    // The forwards work from the LAN and from the node, subject to security groups.
     for (port, name) in [(80, "near"), (81, "far"), (82, "closed")] {
         lan.wait_for_greeting(&format!("192.0.2.1:{port}"), &format!("{name} {CLIENT}"));
     }
@@ -270,6 +274,7 @@ fn ports_of_a_nodes_own_address_are_forwarded_unless_the_node_listens() {
         .namespace
         .sh("(echo flush ruleset; nft list ruleset) | nft --check -f -");
 
+    // A port on which the node itself listens is not forwarded.
     let _client = lan
         .enter(|| std::net::TcpStream::connect("192.0.2.1:2222"))
         .unwrap();
@@ -278,6 +283,7 @@ fn ports_of_a_nodes_own_address_are_forwarded_unless_the_node_listens() {
         own_service.accept().is_ok()
     });
     node1.wait_for_findings(&["port-forward-suspended"]);
+
     // Closing the socket causes no kernel event, so only the periodic pass notices it.
     drop(own_service);
     lan.wait_for_greeting("192.0.2.1:2222", &format!("near {CLIENT}"));

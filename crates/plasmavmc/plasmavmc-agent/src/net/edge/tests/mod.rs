@@ -59,14 +59,17 @@ fn connections_of_a_floating_ip_survive_migrations_and_a_restart_of_the_agent() 
             .namespace
             .wait_for_greeting("192.0.2.254:80", &format!("client {ADDRESS}"));
 
+        // The address moves with the guest, whichever side sends first afterwards.
         node2.set_plan(&[attached(ADDRESS, &vm)], &[]);
         assert!(!node2.routed.edge.status().borrow().addresses[0].announced);
         vm.migrate(&node1, &node2);
-        assert!(echoes(&inbound) && echoes(&outbound), "network {network}");
+        assert!(echoes(&inbound), "network {network}");
+        assert!(echoes(&outbound), "network {network}");
         vm.migrate(&node2, &node1);
         assert_guest_can_send_first(&vm, &inbound);
         assert!(echoes(&outbound), "network {network}");
 
+        // An empty plan leaves nothing on the host.
         node1.set_plan(&[], &[]);
         let sorted = |text: &str| text.lines().map(str::to_owned).collect::<BTreeSet<_>>();
         assert_eq!(sorted(&node1.host_state()), sorted(&before));
@@ -84,6 +87,7 @@ fn a_floating_ip_obeys_security_groups_and_moves_with_its_flows() {
     let Some((lan, node1, node2)) = cluster() else {
         return;
     };
+
     // The same address in two private networks.
     let first = Vm::new("first", 1, 5, None);
     let second = Vm::new("second", 2, 5, None);
@@ -106,6 +110,7 @@ fn a_floating_ip_obeys_security_groups_and_moves_with_its_flows() {
         &[],
     );
     assert_eq!(query_guest_name(&flow).as_deref(), Some("second"));
+
     // The flow also moves if the old rules are unknown, as after a repair.
     node1.routed.edge.state.blocking_lock().flows = Some(super::Flows::default());
     node1.set_plan(&[attached(ADDRESS, &first)], &[]);
@@ -228,6 +233,7 @@ fn port_forwards_reach_guests_on_both_nodes_with_the_clients_address() {
     );
     assert_eq!(lan.greeting(WEB), None);
 
+    // A forwarded connection survives migrations.
     let stream = lan.wait_for_greeting("192.0.2.100:8002", &format!("far {CLIENT}"));
     far.migrate(&node2, &node1);
     assert_guest_can_send_first(&far, &stream);
@@ -283,6 +289,8 @@ fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
         };
         node1.set_plan(&[address], &relays(&near, 61_000, ""));
     };
+
+    // Every client reaches both backends.
     node2.set_plan(&[], &relays(&far, 61_010, "198.51.100.1"));
     plan("192.0.2.0/24");
     let wait_for_health = |expected: [&str; 2]| {
@@ -300,6 +308,7 @@ fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
         client.wait_for_greeting(WEB, &format!("near {ADDRESS}"));
         client.wait_for_greeting(WEB, "far 198.51.100.1");
     }
+
     // Rewriting the rules deletes connections that they did not translate. Balanced connections keep their
     // backend.
     let balanced =
@@ -309,12 +318,14 @@ fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
     host::check_docker_firewall_is_reported(&lan, &node1);
     host::check_filtering_bridge_is_reported(&lan, &node1);
     wait_for_health(["", ""]);
+
     // Only the load balancer may connect to the relays.
     assert_eq!(lan.greeting("192.0.2.100:61000"), None);
     for relay in ["192.0.2.100:61000", "198.51.100.2:61010"] {
         assert_eq!(near.namespace.greeting(relay), None);
     }
 
+    // When a backend becomes unhealthy, its UDP flows move, and its TCP connections may finish.
     let mut flows = std::iter::repeat_with(|| lan.udp("192.0.2.100:53")).take(8);
     let flow = flows
         .find(|flow| query_guest_name(flow).as_deref() == Some("far"))
@@ -327,12 +338,16 @@ fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
     for _ in 0..4 {
         assert_eq!(lan.greeting(WEB), Some(format!("near {ADDRESS}")));
     }
+
+    // One backend recovers, and the other stops responding.
     far.http_status.store(204, Ordering::Relaxed);
     near.freeze();
     wait_for_health(["no response within 1 s", ""]);
     for _ in 0..4 {
         assert_eq!(lan.greeting(WEB).as_deref(), Some("far 198.51.100.1"));
     }
+
+    // A client outside the allowed sources is refused.
     plan("203.0.113.0/24");
     assert_eq!(lan.greeting(WEB), None);
     far.freeze();
