@@ -16,6 +16,7 @@ const CLIENT_PORT: u16 = 68;
 /// The address never changes, but a one-day lease lets a guest pick up a changed resolver or host name.
 const LEASE_S: u32 = 24 * 3600;
 const MAX_REQUEST_BYTES: usize = 1500;
+const MAC_ADDRESS_BYTES: u8 = 6;
 
 /// Opens the server socket of a tap. It is bound to the device, so that it does not conflict with other
 /// agents or DHCP servers on the host.
@@ -43,7 +44,7 @@ pub(super) async fn serve(socket: UdpSocket, guest: Guest, mtu: u16) -> io::Resu
                 continue;
             }
         };
-        let Ok(request) = Message::decode(&mut Decoder::new(buffer.get(..n).unwrap_or_default())) else {
+        let Some(request) = decode_message(buffer.get(..n).unwrap_or_default()) else {
             continue;
         };
         let Some(reply) = reply_to(&request, &guest, mtu) else {
@@ -66,6 +67,16 @@ pub(super) async fn serve(socket: UdpSocket, guest: Guest, mtu: u16) -> io::Resu
             tracing::debug!(%error, vm = %guest.id, "DHCP answer");
         }
     }
+}
+
+/// Decodes a message from an Ethernet network, or returns `None` if it is malformed.
+pub(super) fn decode_message(payload: &[u8]) -> Option<Message> {
+    let message = Message::decode(&mut Decoder::new(payload)).ok()?;
+    // The sender chooses this length, and `Message::chaddr` panics if it is above 16.
+    if message.hlen() != MAC_ADDRESS_BYTES {
+        return None;
+    }
+    Some(message)
 }
 
 /// Builds the reply to a request, or returns `None` if the request must be ignored.
@@ -165,6 +176,18 @@ mod tests {
         match reply?.opts().get(OptionCode::MessageType) {
             Some(DhcpOption::MessageType(kind)) => Some(*kind),
             other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn a_request_with_a_wrong_hardware_address_length_is_ignored() {
+        const LENGTH_OFFSET: usize = 2;
+        let guest = guest("vm");
+        let mut payload = request(MessageType::Discover, &guest.mac, &[]).to_vec().unwrap();
+        for length in 0..=u8::MAX {
+            payload[LENGTH_OFFSET] = length;
+            let reply = decode_message(&payload).and_then(|request| reply_to(&request, &guest));
+            assert_eq!(reply.is_some(), length == MAC_ADDRESS_BYTES, "length {length}");
         }
     }
 

@@ -10,7 +10,7 @@ use std::os::fd::AsRawFd;
 use std::time::Duration;
 
 use dhcproto::v4::{DhcpOption, Message, MessageType, Opcode, OptionCode};
-use dhcproto::{Decodable, Decoder, Encodable, Encoder};
+use dhcproto::{Encodable, Encoder};
 use nix::ifaddrs::getifaddrs;
 use nix::libc;
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
@@ -19,6 +19,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 
 use super::rules::Lease;
+use crate::net::dhcp::decode_message;
 use crate::net::guest::Guest;
 
 const SERVER_PORT: u16 = 67;
@@ -101,11 +102,7 @@ async fn receive(socket: &AsyncFd<Socket>, mac: [u8; 6]) -> (Message, [u8; 6]) {
 fn decode(frame: &[u8]) -> Option<(Message, [u8; 6])> {
     let ip_header = usize::from(frame.get(ETHERNET_HEADER)? & 15) * 4;
     let payload = frame.get(ETHERNET_HEADER + ip_header + UDP_HEADER..)?;
-    // `Message::chaddr` panics on a length above 16.
-    if payload.get(2) != Some(&6) {
-        return None;
-    }
-    let message = Message::decode(&mut Decoder::new(payload)).ok()?;
+    let message = decode_message(payload)?;
     Some((message, *frame.first_chunk()?))
 }
 
