@@ -137,6 +137,8 @@ const fn data(text: &'static str, hint: &'static str) -> Content {
 
 pub(crate) const VMDK_DESCRIPTOR: Content =
     other("a vmdk descriptor, whose data is in other files", CONVERT_HINT);
+/// Its magic number is so short that a raw disk may start with the same bytes.
+pub(crate) const LZMA_DATA: Content = data("LZMA-compressed data", UNPACK_HINT);
 pub(crate) const VHD_COOKIE: &[u8] = b"conectix";
 
 /// Known signatures as (offset, magic number, file type). The first match wins.
@@ -172,7 +174,7 @@ const MAGICS: &[(usize, &[u8], Content)] = &[
     (0, b"\x04\x22\x4d\x18", other("LZ4-compressed data", UNPACK_HINT)),
     (0, b"LZIP", other("lzip-compressed data", UNPACK_HINT)),
     (0, b"\x89LZO\0", Content::Packed(Packing::Lzop)),
-    (0, b"\x5d\0\0", data("LZMA-compressed data", UNPACK_HINT)),
+    (0, b"\x5d\0\0", LZMA_DATA),
     (
         0,
         b"VMA\0",

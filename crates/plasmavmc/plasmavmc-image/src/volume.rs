@@ -49,8 +49,7 @@ struct MapEntry {
 fn volume_format(content: Content) -> Result<DiskFormat, ImportError> {
     match content {
         Content::Disk(format) => Ok(format),
-        Content::Other(_) | Content::Packed(_) => Err(not_a_disk(content)),
-        _ if content.description().contains("compressed") => Err(not_a_disk(content)),
+        Content::Other(_) | Content::Packed(_) | detect::LZMA_DATA => Err(not_a_disk(content)),
         _ => Ok(DiskFormat::Raw),
     }
 }
