@@ -5,7 +5,7 @@
 //! functions are not boxed, so those that only `iam-server` awaits, such as SCIM's and LDAP's, are compiled
 //! in that crate, without optimisations.
 //!
-//! Entry points: [`app::Aegis`], [`http::endpoints`], [`store::Store`].
+//! Entry points: [`Aegis`], [`http::endpoints`], [`store::Store`].
 //!
 //! Invariants:
 //!
@@ -17,20 +17,82 @@
 //! - The bootstrap happens only once.
 //! - A refresh token has only one live successor.
 //!
-//! ```text
-//!  http, and iam-server's api
-//!    └─ app: setup, sign-in, sessions, device flow, OpenID, directory, scopes, policy, roles, certificates
-//!         ├─ writes: guard the revision, authorize, audit, commit
-//!         ├─ queries: explanations, searches, dry runs, AuthZEN; they only read the policy snapshot
-//!         ├─ audit log: one signed record for each action
-//!         └─ store: Chainfire or memory        seal: AES-256-GCM         iam-authn, iam-authz: pure logic
-//! ```
+//! # Layers
+//!
+//! A module imports only from its own row and the rows below it.
+//!
+//! | layer | modules |
+//! |---|---|
+//! | entry | `http`, `lifecycle` |
+//! | protocols and self-service | `openid`, `federation`, `scim`, `import`, `account` |
+//! | authentication | `sign_in`, `ldap`, `sessions` |
+//! | resources | `users`, `credentials`, `access`, `projects`, `trust`, `settings`, `audit` |
+//! | the handle | `aegis`, and `mutate`, the write path of the policy |
+//! | parts of the handle | `state`, `audit_log`, `policy` |
+//! | base | `store`, `seal`, `errors`, `caller`, `limiter`, `metrics`, `password_hash`, `crypto`, `time` |
+//!
+//! Most modules above the handle add their operations to [`Aegis`] as methods.
+//!
+//! # Terms
+//!
+//! - The *policy* is the set of records that every service reads to authorize requests. A `Snapshot` is a
+//!   server's copy of it, and a `World` is the snapshot's graph of principals, scopes and role bindings.
+//! - A *scope* (`Node`) is the root, an organisation, a folder or a project.
+//! - A principal's *epoch* is a counter that its credentials carry. Raising it revokes them.
+//! - To *seal* a secret is to encrypt it with the seal key, which is a file on each control-plane node.
 
 #![expect(missing_debug_implementations, reason = "public only for iam-server")]
 
-pub mod app;
-mod archive;
+mod access;
+mod account;
+mod aegis;
+mod audit;
 mod audit_log;
+mod caller;
+mod credentials;
+mod crypto;
+mod errors;
+mod federation;
 pub mod http;
+mod import;
+mod ldap;
+mod lifecycle;
+mod limiter;
+mod metrics;
+mod mutate;
+pub mod openid;
+mod password_hash;
+mod policy;
+mod projects;
+pub mod scim;
 pub mod seal;
+mod sessions;
+mod settings;
+mod sign_in;
+mod state;
 pub mod store;
+mod time;
+mod trust;
+mod users;
+
+pub use access::authzen::AccessRequest;
+pub use account::Account;
+pub use aegis::{Aegis, Settings};
+pub use audit_log::AuditLimits;
+pub use audit_log::actor::AuditActor;
+pub use caller::{Caller, Origin};
+pub use errors::SetupError;
+pub use federation::login::{FederationCallback, FederationRedirect};
+pub use hearth_service::clock::now_ms;
+pub use lifecycle::restore::RevocationSnapshotFile;
+pub use lifecycle::setup::Secrets;
+pub use metrics::Metrics;
+pub use mutate::WithRevision;
+pub use sessions::browser::Browser;
+pub use sessions::exchange::TokenExchangeRequest;
+pub use sessions::tokens::SessionError;
+pub use settings::sign_in::{Branding, MAX_LOGO_BYTES};
+pub use sign_in::browser::BrowserSignIn;
+pub use sign_in::passkeys::{Passkey, PasskeyAssertion};
+pub use sign_in::totp::NewFactor;
+pub use state::key_files::KeyFiles;

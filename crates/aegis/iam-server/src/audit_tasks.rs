@@ -6,7 +6,7 @@ use std::time::Duration;
 use chainfire_client::{Client, ListWatchUpdate, WatchEvent};
 use hearth_api::audit::OUTBOXES;
 use hearth_service::tasks::{Kind, Tasks, chain};
-use iam_app::app::{Aegis, AuditLimits};
+use iam_app::{Aegis, AuditLimits};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 

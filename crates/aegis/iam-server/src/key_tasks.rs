@@ -7,7 +7,7 @@ use std::time::Duration;
 use hearth_disk::durable;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::{Kind, Tasks, chain};
-use iam_app::app::Aegis;
+use iam_app::Aegis;
 
 /// The pause between two rounds, which also bounds the work that a burst of policy changes causes.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);

@@ -21,5 +21,5 @@ mod server;
 mod user_tasks;
 
 pub use config::{AegisConfig, Config};
-pub use iam_app::{app, seal, store};
+pub use iam_app::{self as app, seal, store};
 pub use server::{RunError, run};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use hearth_service::clock::next_tick;
 use hearth_service::tasks::{Kind, Tasks, chain};
 use hearth_service::tls::Identity;
-use iam_app::app::Aegis;
+use iam_app::Aegis;
 
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);

@@ -16,15 +16,12 @@ use hearth_service::pki::{Authority, write_private};
 use hearth_service::server::{BindError, Listener, ServeOptions, serve};
 use hearth_service::tasks::{Kind, RoleFuture, Tasks, chain};
 use hearth_service::tls::{ClientAuth, Identity, TlsError};
-use iam_app::{
-    app::{Aegis, KeyFiles, RevocationSnapshotFile, Secrets, Settings, SetupError},
-    store::{ChainfireStore, Store, StoreError},
-};
+use iam_app::store::{ChainfireStore, Store, StoreError};
+use iam_app::{Aegis, KeyFiles, RevocationSnapshotFile, Secrets, Settings, SetupError};
 use iam_authn::token::MAX_LIFETIME_S;
 use iam_client::{Authorizer, AuthorizerConfig, StartError, certs};
 
-use crate::Config;
-use crate::api;
+use crate::{Config, api};
 
 /// Chainfire prefix under which `hearth-api` stores idempotency records and locks.
 const REQUEST_STORE_PREFIX: &str = "/aegis/v1/requests/";

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hearth_service::tasks::{Kind, Tasks, chain};
-use iam_app::app::Aegis;
+use iam_app::Aegis;
 
 /// How often to check whether a directory is due for synchronization.
 const DIRECTORY_PERIOD: Duration = Duration::from_secs(30);

@@ -4,13 +4,14 @@
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use hearth_service::clock::now_ms;
 use iam_client::Snapshot;
 use iam_client::access::tenant_of;
 use tokio::sync::Notify;
 
-use super::{DAY_MS, RECORDS_PER_BLOCK};
-use crate::app::now_ms;
+use super::RECORDS_PER_BLOCK;
 use crate::store::records::AuditRecord;
+use crate::time::DAY_MS;
 
 /// A tenant's daily share is the log's size limit divided by this.
 const DAILY_SHARE_DIVISOR: u64 = 100;

@@ -4,15 +4,14 @@
 //! those of all others. To prevent that, records within their tenant's share are appended again ("carried
 //! forward") before their block expires.
 
+use hearth_service::clock::now_ms;
 use serde::{Deserialize, Serialize};
 
-use super::{
-    AuditLog, Audited, DAY_MS, Expiry, MAX_BATCH_OPS, MAX_EXPIRED_BLOCKS_PER_SWEEP, RECORDS_PER_BLOCK,
-};
-use crate::app::now_ms;
-use crate::archive::Archive;
+use super::archive::Archive;
+use super::{AuditLog, Audited, Expiry, MAX_BATCH_OPS, MAX_EXPIRED_BLOCKS_PER_SWEEP, RECORDS_PER_BLOCK};
 use crate::store::records::{AUDIT_RECORDS, AuditRecord, VERSION};
 use crate::store::{Commit, StoreError, StoredEntry};
+use crate::time::DAY_MS;
 
 const PROGRESS_KEY: &str = "/aegis/v1/trail/size-limit";
 /// How long a record or a flood counts as recent.

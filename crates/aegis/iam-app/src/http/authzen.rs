@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use utoipa::ToSchema;
 
-use crate::app::{AccessRequest, Aegis};
+use crate::access::authzen::AccessRequest;
+use crate::aegis::Aegis;
 
 /// Get AuthZEN metadata
 ///

@@ -6,7 +6,7 @@ use axum::response::{IntoResponse as _, Response};
 use hearth_service::error::{ApiError, ErrorKind};
 
 use super::pages::{PageContent, redirect};
-use crate::app::Aegis;
+use crate::aegis::Aegis;
 
 /// Middleware that renders a page with the organisation's name and logo, so that page handlers need not know
 /// them.

@@ -10,7 +10,7 @@ use iam_client::grpc::{CheckRequest, CheckResponse};
 use iam_client::{OpContext, wire};
 use tonic::{Request, Response, Status};
 
-use crate::app::Aegis;
+use crate::aegis::Aegis;
 
 /// How long a gRPC check waits for the policy snapshot to reach the revision that the caller requires.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);

@@ -9,7 +9,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use hearth_service::error::ApiError;
 
-use crate::app::Aegis;
+use crate::aegis::Aegis;
 
 /// Paths that any origin may read.
 const PUBLIC_PATHS: [&str; 3] = [

@@ -12,7 +12,9 @@ use hearth_service::error::ApiError;
 use hearth_service::server::RequestId;
 use iam_client::Authorizer;
 
-use crate::app::{Aegis, Caller, Origin, WithRevision};
+use crate::aegis::Aegis;
+use crate::caller::{Caller, Origin};
+use crate::mutate::WithRevision;
 
 /// Returns the host and port that the client addressed: `:authority` in HTTP/2, `Host` in HTTP/1.
 pub(super) fn host(parts: &Parts) -> Option<&str> {

@@ -13,8 +13,10 @@ use hearth_service::error::{ApiError, ErrorKind};
 
 use super::oauth::no_store;
 use super::pages::{named_cookie, redirect};
-use crate::app::openid::{CALLBACK_PATH, GrantError, ProtectedApplication};
-use crate::app::{Aegis, Caller};
+use crate::aegis::Aegis;
+use crate::caller::Caller;
+use crate::openid::forward_auth::{CALLBACK_PATH, ProtectedApplication};
+use crate::openid::grant_error::GrantError;
 
 const SIGN_OUT_PATH: &str = "/.hearth/sign-out";
 /// Headers that identify the user to the application. All of them are always sent, so that the proxy

@@ -8,8 +8,10 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::oauth::{Credentials, FormCredentials, OAuthErrorResponse, no_store};
-use crate::app::Aegis;
-use crate::app::openid::{GrantError, Introspection, UserInfo};
+use crate::aegis::Aegis;
+use crate::openid::claims::UserInfo;
+use crate::openid::grant_error::GrantError;
+use crate::openid::introspection::Introspection;
 
 /// Builds the error response for an invalid bearer token (RFC 6750 section 3).
 fn bearer_error_response(error: GrantError) -> Response {

@@ -17,7 +17,7 @@ use hearth_api::routes;
 use iam_client::grpc::decisions_server::DecisionsServer;
 use utoipa_axum::router::OpenApiRouter;
 
-use crate::app::Aegis;
+use crate::aegis::Aegis;
 
 /// Maximum size of a request body.
 pub const MAX_BODY_BYTES: usize = 64 * 1024;

@@ -18,8 +18,14 @@ use iam_client::wire::{
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-use crate::app::openid::{Client, ClientProof, GrantError, SCOPES};
-use crate::app::{Aegis, Caller, DeviceError, SessionError, TokenExchangeRequest};
+use crate::aegis::Aegis;
+use crate::caller::Caller;
+use crate::openid::clients::{Client, ClientProof};
+use crate::openid::device::DeviceError;
+use crate::openid::grant_error::GrantError;
+use crate::openid::scopes::SCOPES;
+use crate::sessions::exchange::TokenExchangeRequest;
+use crate::sessions::tokens::SessionError;
 
 /// An OAuth error response (RFC 6749 section 5.2).
 pub(super) struct OAuthErrorResponse {

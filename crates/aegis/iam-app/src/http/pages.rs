@@ -18,7 +18,9 @@ use serde::de::DeserializeOwned;
 
 use super::extract::host;
 use super::oauth::no_store;
-use crate::app::{Aegis, Branding, is_same_origin};
+use crate::aegis::Aegis;
+use crate::settings::sign_in::Branding;
+use crate::trust::issuers::is_same_origin;
 
 const BASE_CSP: &str = "default-src 'none'; style-src 'self'; img-src 'self'; form-action 'self'; \
                       frame-ancestors 'none'; base-uri 'none'";

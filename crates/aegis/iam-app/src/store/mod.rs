@@ -5,11 +5,15 @@ mod chainfire;
 mod memory;
 pub mod openid_records;
 pub mod records;
+pub(crate) mod rotation_records;
 pub mod trust_records;
 pub mod user_records;
 
+use std::collections::HashMap;
+
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::format::{Format, VersionError};
+use hearth_types::PrincipalId;
 
 pub use chainfire::ChainfireStore;
 pub(crate) use chainfire::SECRET_PREFIX;
@@ -285,6 +289,27 @@ impl StoredEntry {
     pub fn read<T: serde::de::DeserializeOwned>(&self) -> Result<T, StoreError> {
         FORMAT.check_json(&self.key, "v", &self.value)?;
         serde_json::from_slice(&self.value).map_err(|_| StoreError::Record(self.key.clone()))
+    }
+}
+
+impl Store {
+    /// Reads all records with the key `{prefix}{user ID}{suffix}`.
+    pub(crate) async fn records_by_user<T: serde::de::DeserializeOwned>(
+        &self,
+        prefix: &str,
+        suffix: &str,
+    ) -> Result<HashMap<PrincipalId, T>, StoreError> {
+        let mut records = HashMap::new();
+        for stored in self.list(prefix).await? {
+            if let Some(id) = stored
+                .key
+                .strip_prefix(prefix)
+                .and_then(|rest| rest.strip_suffix(suffix)?.parse().ok())
+            {
+                records.insert(id, stored.read()?);
+            }
+        }
+        Ok(records)
     }
 }
 

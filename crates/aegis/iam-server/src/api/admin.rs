@@ -4,7 +4,7 @@ use axum::Extension;
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
 use hearth_service::machines::PeerNames;
-use iam_app::app::{Aegis, WithRevision};
+use iam_app::{Aegis, WithRevision};
 use iam_client::OpContext;
 use iam_client::wire::{
     BindingView, IssueRequest, KeyRotation, NewBinding, NewDatabaseCertificate, NewOrganisation, NewProject,
@@ -12,7 +12,7 @@ use iam_client::wire::{
 };
 
 use super::listing::{ScopeFilter, Unfiltered, page_of};
-use super::{Created, NoContent};
+use super::responses::{Created, NoContent};
 
 /// List roles
 ///

@@ -2,12 +2,12 @@
 
 use hearth_api::{Json, ListQuery, Pagination, Path};
 use hearth_service::error::ApiError;
-use iam_app::app::{Aegis, WithRevision};
+use iam_app::{Aegis, WithRevision};
 use iam_client::OpContext;
 use iam_client::wire::{Application, ApplicationSpec, Page};
 
-use super::NoContent;
 use super::listing::page_of;
+use super::responses::NoContent;
 
 /// List applications
 ///

@@ -2,7 +2,7 @@
 
 use hearth_api::{Json, ListQuery, Query};
 use hearth_service::error::ApiError;
-use iam_app::app::Aegis;
+use iam_app::Aegis;
 use iam_client::OpContext;
 use iam_client::wire::{AuditEntry, AuditFilter, AuditRecords, AuditState, Page};
 use serde::Deserialize;

@@ -4,7 +4,7 @@ use axum::Extension;
 use hearth_api::Json;
 use hearth_service::error::ApiError;
 use hearth_service::machines::PeerNames;
-use iam_app::app::{Aegis, WithRevision};
+use iam_app::{Aegis, WithRevision};
 use iam_client::OpContext;
 use iam_client::wire::rotation::{RotationRequest, RotationStatus, SealKeyring};
 use iam_client::wire::{Authorities, AuthorityChange, Standing, TrustBundle};

@@ -5,10 +5,8 @@ use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse as _, Response};
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path, Query, etag_of};
 use hearth_service::error::ApiError;
-use iam_app::{
-    app::{Aegis, WithRevision},
-    http::oauth::no_store,
-};
+use iam_app::http::oauth::no_store;
+use iam_app::{Aegis, WithRevision};
 use iam_client::OpContext;
 use iam_client::wire::{
     Boundary, DenyView, FolderMove, FolderView, Found, Limit, NewDeny, NewFolder, NewRole, OnWhich, Page,
@@ -17,7 +15,7 @@ use iam_client::wire::{
 use serde::Deserialize;
 
 use super::listing::{ScopeFilter, Unfiltered, page_of};
-use super::{Created, NoContent};
+use super::responses::{Created, NoContent};
 
 /// List folders
 ///

@@ -3,17 +3,15 @@
 use axum::response::{IntoResponse as _, Response};
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
-use iam_app::{
-    app::{Aegis, WithRevision},
-    http::oauth::no_store,
-};
+use iam_app::http::oauth::no_store;
+use iam_app::{Aegis, WithRevision};
 use iam_client::OpContext;
 use iam_client::wire::{
     ClientSecret, OAuthClient, OAuthClientCreate, OAuthClientCredentials, OAuthClientUpdate, Page, PublicKeys,
 };
 
 use super::listing::{Unfiltered, page_of};
-use super::{Created, NoContent};
+use super::responses::{Created, NoContent};
 
 /// List OAuth clients
 ///

@@ -2,7 +2,7 @@
 
 use hearth_api::{Json, routes};
 use hearth_service::error::ApiError;
-use iam_app::app::Aegis;
+use iam_app::Aegis;
 use iam_client::OpContext;
 use iam_client::feature_level::{FeatureLevelStatus, FinalizeRequest};
 use utoipa_axum::router::OpenApiRouter;

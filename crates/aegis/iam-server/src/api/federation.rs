@@ -1,112 +1,17 @@
-//! Federated sign-in: the redirect to an identity provider and its callback, and the endpoints that manage
-//! providers and linked identities.
+//! Endpoints for external identity providers, linked identities and VM identity tokens.
 
-use axum::http::HeaderMap;
 use axum::response::{IntoResponse as _, Response};
 use hearth_api::{Json, ListQuery, Pagination, Path, Query};
 use hearth_service::error::ApiError;
-use iam_app::{
-    app::{Aegis, Caller, FederationCallback, WithRevision},
-    http::{
-        oauth::no_store,
-        pages::{error_page, named_cookie, redirect, set_named_cookie},
-        return_to::ReturnTo,
-    },
-};
-use iam_authn::redirect::encode;
+use iam_app::http::oauth::no_store;
+use iam_app::{Aegis, WithRevision};
 use iam_client::OpContext;
 use iam_client::wire::{
     IdentityProvider, IdentityProviderSpec, Link, LinkQuery, NewVmToken, Page, ProviderSettings, VmToken,
 };
-use serde::Deserialize;
 
-use super::NoContent;
 use super::listing::page_of;
-use super::sign_in::{after_first_factor, browser_session};
-
-/// Cookie that holds the login state while the browser signs in at the identity provider.
-const LOGIN_STATE_COOKIE: &str = "__Host-hearth-away";
-
-#[derive(Deserialize)]
-pub(super) struct ReturnToQuery {
-    #[serde(default)]
-    #[serde(rename = "then")]
-    return_to: String,
-}
-
-/// Renders one button per identity provider for the sign-in page.
-pub(super) fn provider_buttons(aegis: &Aegis, return_to: &ReturnTo) -> String {
-    let return_to = encode(&return_to.to_path());
-    let button = |name| {
-        format!(
-            "<p class=\"buttons\"><a class=\"button other\" href=\"/federation/{name}?then={return_to}\">\
-             Sign in with {name}</a></p>\n"
-        )
-    };
-    aegis.offered_providers().into_iter().map(button).collect()
-}
-
-/// Start federated sign-in
-///
-/// Redirects the browser to an identity provider.
-#[utoipa::path(get, path = "/federation/{provider}", tag = "pages",
-    params(
-        ("provider" = String, Path, description = "Name of the identity provider", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
-        ("then" = Option<String>, Query, description = "The page that asked for a sign-in"),
-    ),
-    responses((status = 303, description = "Redirect to the provider")))]
-pub(super) async fn depart(
-    aegis: Aegis,
-    Path(provider): Path<String>,
-    Query(query): Query<ReturnToQuery>,
-) -> Response {
-    match aegis.start_federated_login(&provider, query.return_to).await {
-        Ok(login) => set_named_cookie(redirect(&login.url), LOGIN_STATE_COOKIE, &login.cookie),
-        Err(error) => error_page(error),
-    }
-}
-
-/// Finish federated sign-in
-///
-/// The redirect URI that an identity provider returns the browser to.
-#[utoipa::path(get, path = "/federation/{provider}/callback", tag = "pages",
-    params(
-        ("provider" = String, Path, description = "Name of the identity provider", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
-        ("state" = Option<String>, Query, description = "The state that was sent to the provider"),
-        ("code" = Option<String>, Query, description = "The provider's authorization code"),
-    ),
-    responses(
-        (status = 200, description = "The next page", content_type = "text/html"),
-        (status = 303, description = "Redirect to the next page"),
-        (status = 401, description = "The sign-in failed", content_type = "text/html"),
-    ))]
-pub(super) async fn arrive(
-    aegis: Aegis,
-    caller: Caller,
-    headers: HeaderMap,
-    Path(provider): Path<String>,
-    Query(callback): Query<FederationCallback>,
-) -> Response {
-    let previous_session = match browser_session(&aegis, &headers).await {
-        Ok(previous_session) => previous_session,
-        Err(response) => return *response,
-    };
-    let cookie = named_cookie(&headers, LOGIN_STATE_COOKIE).unwrap_or_default();
-    match aegis
-        .finish_federated_login(&provider, &callback, cookie, previous_session.as_ref(), &caller)
-        .await
-    {
-        Ok((signed_in, return_to)) => {
-            let return_to = ReturnTo::parse(&return_to).unwrap_or(ReturnTo::Account);
-            set_named_cookie(
-                after_first_factor(&aegis, &return_to, signed_in, &caller).await,
-                LOGIN_STATE_COOKIE,
-                "",
-            )
-        }
-        Err(error) => error_page(error),
-    }
-}
+use super::responses::NoContent;
 
 /// List identity providers
 ///

@@ -2,10 +2,8 @@
 
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
-use iam_app::{
-    app::{Aegis, Caller, WithRevision},
-    http::oauth::no_store,
-};
+use iam_app::http::oauth::no_store;
+use iam_app::{Aegis, Caller, WithRevision};
 use iam_client::OpContext;
 use iam_client::wire::people::User;
 use iam_client::wire::{
@@ -14,7 +12,7 @@ use iam_client::wire::{
 };
 
 use super::listing::{Unfiltered, page_of};
-use super::{Created, NoContent};
+use super::responses::{Created, NoContent};
 
 /// Create first administrator
 ///

@@ -3,12 +3,13 @@
 use axum::response::{IntoResponse as _, Response};
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
-use iam_app::{app::Aegis, http::oauth::no_store};
+use iam_app::Aegis;
+use iam_app::http::oauth::no_store;
 use iam_client::OpContext;
 use iam_client::wire::{ApiKeyView, NewApiKey, NewApiKeySecret, Page};
 
 use super::listing::page_of;
-use super::{Created, NoContent};
+use super::responses::{Created, NoContent};
 
 /// Filters API keys by owner.
 #[derive(Debug, serde::Deserialize, utoipa::IntoParams)]

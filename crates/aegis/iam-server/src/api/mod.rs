@@ -4,80 +4,40 @@
 //! The router and the OpenAPI document are generated from the same list of endpoints, so they cannot diverge.
 //! Each endpoint needs a row in `tests/permissions.txt`.
 
-mod account;
-mod account_page;
 mod admin;
 mod applications;
 mod audit;
 mod authorities;
 mod authorization;
+mod browser;
 mod clients;
-mod console;
-mod device_page;
 mod document;
-mod factor_pages;
 mod feature_level;
 mod federation;
-mod form_post;
 mod identity;
 mod issuers;
 mod keys;
-mod link_pages;
 mod listing;
-mod openid;
-mod passkeys;
 mod previous_cli;
 mod projects;
+mod responses;
 mod scim;
 mod sessions;
 mod settings;
-mod sign_in;
 mod upload;
 mod users;
 
 use axum::Router;
-use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use hearth_api::routes;
-use hearth_api::{Api, RequestStore, TimeUnit};
-use iam_app::{
-    app::{Aegis, WithRevision},
-    http::{self, MAX_BODY_BYTES, branding, pages},
-};
+use hearth_api::{Api, RequestStore, TimeUnit, routes};
+use iam_app::http::{self, MAX_BODY_BYTES, branding, pages};
+use iam_app::{Aegis, MAX_LOGO_BYTES};
+use iam_client::wire::people::MAX_IMPORT_BYTES;
 use utoipa_axum::router::OpenApiRouter;
-
-/// A `201 Created` response with the new resource and the revision of the change.
-struct Created<T>(WithRevision<T>);
-
-impl<T: serde::Serialize> IntoResponse for Created<T> {
-    fn into_response(self) -> Response {
-        (axum::http::StatusCode::CREATED, self.0).into_response()
-    }
-}
-
-/// A `204 No Content` response with the revision of the change.
-struct NoContent(WithRevision<()>);
-
-impl IntoResponse for NoContent {
-    fn into_response(self) -> Response {
-        let revision = [(iam_client::wire::REVISION_HEADER, self.0.revision.to_string())];
-        (axum::http::StatusCode::NO_CONTENT, revision).into_response()
-    }
-}
 
 fn endpoints() -> OpenApiRouter<Aegis> {
     http::endpoints()
-        .routes(routes!(openid::authorize, openid::authorize_form))
-        .routes(routes!(openid::logout, openid::logout_form))
-        .routes(routes!(sign_in::sign_in))
-        .routes(routes!(sign_in::second_factor))
-        .routes(routes!(passkeys::by_passkey))
-        .routes(routes!(account::show, account::change))
-        .routes(routes!(factor_pages::enrol_second_factor))
-        .merge(link_pages::endpoints())
-        .routes(routes!(openid::consent))
-        .routes(routes!(sign_in::sign_out))
-        .routes(routes!(device_page::show, device_page::decide))
+        .merge(browser::endpoints())
         .routes(routes!(identity::bootstrap))
         .routes(routes!(identity::sign_in))
         .routes(routes!(identity::whoami))
@@ -165,8 +125,6 @@ fn endpoints() -> OpenApiRouter<Aegis> {
             authorities::rotate_cluster_keys
         ))
         .routes(routes!(authorities::get_seal_keyring))
-        .routes(routes!(federation::depart))
-        .routes(routes!(federation::arrive))
         .routes(routes!(federation::list_providers))
         .routes(routes!(
             federation::get_provider,
@@ -205,8 +163,8 @@ fn api() -> Api<Aegis> {
         ])
         .body_limit(MAX_BODY_BYTES)
         .body_limit_of(&["/scim/v2/Groups"], scim::MAX_GROUP_BODY as u64)
-        .body_limit_of(&["set_logo"], iam_app::app::MAX_LOGO_BYTES as u64)
-        .body_limit_of(&["import_users"], iam_app::app::MAX_IMPORT_BYTES as u64)
+        .body_limit_of(&["set_logo"], MAX_LOGO_BYTES as u64)
+        .body_limit_of(&["import_users"], MAX_IMPORT_BYTES as u64)
         .unaudited(
             &["/access/", "/v1/search/", "check", "simulate"],
             "changes nothing",
@@ -256,7 +214,7 @@ pub fn openapi() -> String {
 /// Builds the router for the API and merges the `health` routes into it.
 pub fn router(aegis: Aegis, requests: RequestStore, health: Router) -> Router {
     let stateful_routes = scim::router()
-        .merge(console::router())
+        .merge(browser::console::router())
         .merge(http::forward_auth::router())
         .route("/", get(branding::start_page))
         .route("/internal/stranded", get(projects::list_stranded_projects))
@@ -266,7 +224,7 @@ pub fn router(aegis: Aegis, requests: RequestStore, health: Router) -> Router {
         .merge(stateful_routes.with_state(aegis.clone()))
         .merge(http::grpc(&aegis))
         .route("/pages.css", get(pages::style))
-        .route("/passkeys.js", get(passkeys::script));
+        .route("/passkeys.js", get(browser::passkeys::script));
     http::with_layers(
         api().into_router(aegis.clone(), requests, undocumented_routes),
         aegis,

@@ -3,7 +3,7 @@
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path, Query, routes};
 use hearth_service::error::ApiError;
-use iam_app::app::{Aegis, WithRevision};
+use iam_app::{Aegis, WithRevision};
 use iam_client::OpContext;
 use iam_client::projects::wire::{
     DeletedProject, ResourceQuota, ResourceQuotas, ResourceQuotasUpdate, UndeleteOptions,
@@ -14,7 +14,8 @@ use serde_json::{Value, json};
 use utoipa_axum::router::OpenApiRouter;
 
 use super::listing::{Unfiltered, page_of};
-use super::{NoContent, previous_cli};
+use super::previous_cli;
+use super::responses::NoContent;
 
 pub(super) fn endpoints() -> OpenApiRouter<Aegis> {
     OpenApiRouter::new()

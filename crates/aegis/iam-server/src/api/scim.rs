@@ -8,10 +8,8 @@ use axum::routing::any;
 use hearth_api::Path;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::chain;
-use iam_app::app::{
-    Aegis,
-    scim::{Kind, ScimType, Write, parse_body, parse_query},
-};
+use iam_app::Aegis;
+use iam_app::scim::{Kind, ScimType, Write, parse_body, parse_query};
 use iam_client::OpContext;
 use serde_json::{Value, json};
 

@@ -3,7 +3,7 @@
 use axum::http::StatusCode;
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
-use iam_app::app::Aegis;
+use iam_app::Aegis;
 use iam_client::OpContext;
 use iam_client::wire::{Page, SignInView};
 

@@ -2,10 +2,9 @@
 
 use axum::body::Body;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
-use hearth_api::routes;
-use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
+use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path, routes};
 use hearth_service::error::ApiError;
-use iam_app::app::{Aegis, MAX_LOGO_BYTES, WithRevision};
+use iam_app::{Aegis, MAX_LOGO_BYTES, WithRevision};
 use iam_client::OpContext;
 use iam_client::wire::Page;
 use iam_client::wire::settings::{
@@ -14,8 +13,8 @@ use iam_client::wire::settings::{
 };
 use utoipa_axum::router::OpenApiRouter;
 
-use super::NoContent;
 use super::listing::{Unfiltered, page_of};
+use super::responses::NoContent;
 use super::upload::{self, File};
 
 pub(super) fn endpoints() -> OpenApiRouter<Aegis> {

@@ -3,24 +3,22 @@
 use axum::body::Body;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
-use hearth_api::routes;
-use hearth_api::{Json, ListQuery, OptionalJson, PageAlias, Pagination, Path, Query};
+use hearth_api::{Json, ListQuery, OptionalJson, PageAlias, Pagination, Path, Query, routes};
 use hearth_service::error::ApiError;
-use iam_app::{
-    app::{Aegis, MAX_IMPORT_BYTES, WithRevision},
-    http::oauth::no_store,
-};
+use iam_app::http::oauth::no_store;
+use iam_app::{Aegis, WithRevision};
 use iam_client::OpContext;
 use iam_client::wire::people::{
-    Group, GroupUpdate, ImportOptions, ImportReport, NewPasswordLink, NewSshKey, PasswordLink, ProfileUpdate,
-    SshKey, User, UserAttributes, UserCreate, UserExport, UserExportOptions, UserUpdate,
+    Group, GroupUpdate, ImportOptions, ImportReport, MAX_IMPORT_BYTES, NewPasswordLink, NewSshKey,
+    PasswordLink, ProfileUpdate, SshKey, User, UserAttributes, UserCreate, UserExport, UserExportOptions,
+    UserUpdate,
 };
 use iam_client::wire::{GroupMembers, Page};
 use utoipa_axum::router::OpenApiRouter;
 
 use super::listing::{Unfiltered, page_of};
+use super::responses::{Created, NoContent};
 use super::upload::{self, File};
-use super::{Created, NoContent};
 
 pub(super) fn endpoints() -> OpenApiRouter<Aegis> {
     OpenApiRouter::new()

@@ -1,0 +1,380 @@
+//! The AuthZEN Authorization API 1.0, which offers Hearth's access decisions to third-party applications.
+//!
+//! A subject is `{type: user|service-account|workload, id}`, and a resource is `{type:
+//! root|organisation|folder|project, id}`. The IDs are paths such as `web/deployer` or `default/prod`. Any
+//! other type is a resource of the project named in `properties.project`, or of the application that defines
+//! the type.
+//!
+//! An unknown entity results in a denial, not an error, so a caller cannot distinguish a missing entity from
+//! a hidden one. A query about another subject requires permission to list the scope's bindings.
+//!
+//! `properties` and `context` are supplied by the caller. They are only inputs to conditions, and do not
+//! change any subject's permissions.
+
+mod target;
+
+use hearth_service::error::{ApiError, ErrorKind, http_status};
+use iam_authz::{
+    AuthzRequest, Context, Node, Subject, allowed_actions, allowed_scopes, allowed_subjects, decide,
+};
+use iam_client::wire::Given;
+use iam_client::wire::authzen::{ActionName, Decision, Entity, Found, Semantic, Tuple};
+use iam_client::{Denied, OpContext};
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+
+use self::target::{Target, find_subject, find_type};
+use super::applications::verbs;
+use super::queries::{assumed_context, default_authentication};
+use crate::aegis::Aegis;
+use crate::errors::invalid;
+use crate::policy::paths::{policy_ref_path, scope_path_of, subject_path};
+
+/// Maximum number of evaluations in one request.
+const MAX_EVALUATIONS: usize = 100;
+/// Maximum number of search results.
+const MAX_RESULTS: usize = 1000;
+
+/// An evaluation or a search. Unknown fields are ignored, as the specification demands.
+#[derive(Clone, Debug, Deserialize)]
+pub struct AccessRequest {
+    subject: Option<Entity>,
+    action: Option<Action>,
+    resource: Option<Entity>,
+    #[serde(default)]
+    context: Map<String, Value>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+struct Action {
+    name: String,
+    #[serde(default)]
+    properties: Map<String, Value>,
+}
+
+impl AccessRequest {
+    /// Parses a request from its JSON fields.
+    ///
+    /// # Errors
+    /// 400 for a field of the wrong type.
+    pub fn parse(fields: Map<String, Value>) -> Result<Self, ApiError> {
+        serde_json::from_value(Value::Object(fields))
+            .map_err(|error| invalid(format!("invalid evaluation: {error}")))
+    }
+}
+
+/// Checks that each entity has an ID. Only the entity being searched for may omit it.
+fn require_ids(inputs: &[&Entity]) -> Result<(), ApiError> {
+    match inputs.iter().find(|entity| entity.id.is_none()) {
+        Some(entity) => Err(invalid(format!(
+            "the `{:.60}` of this request requires an id",
+            entity.kind
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Extracts the assumptions from a request's `context`. Values of the wrong type are treated as unknown.
+fn parse_assumptions(context: &Map<String, Value>) -> Given {
+    let number = |key: &str| context.get(key).and_then(Value::as_u64);
+    Given {
+        time_s: number("time_s"),
+        source: context
+            .get("source")
+            .and_then(Value::as_str)
+            .and_then(|text| text.parse().ok()),
+        mfa_age_s: number("mfa_age_s"),
+        ..Given::default()
+    }
+}
+
+/// Returns the caller's real context if the subject is the caller, and otherwise one built from the
+/// assumptions.
+fn evaluation_context(context: &OpContext, subject: &Subject, assumptions: &Given) -> Context {
+    if subject == context.actor().subject() {
+        return context.actor().context();
+    }
+    assumed_context(assumptions, default_authentication(subject))
+}
+
+/// Checks that the caller may query this subject: always for itself, and for others if it may list the
+/// scope's bindings. Returns `None` if the caller cannot see the scope.
+fn authorize_query(
+    context: &OpContext,
+    subject: Option<&Subject>,
+    node: Node,
+) -> Result<Option<()>, ApiError> {
+    if subject == Some(context.actor().subject()) {
+        return Ok(Some(()));
+    }
+    match context.check("iam.binding.list", &node.as_resource()) {
+        Ok(_) => Ok(Some(())),
+        Err(Denied::Invisible) => Ok(None),
+        Err(other) => Err(other.into()),
+    }
+}
+
+impl Aegis {
+    /// Evaluates one access request.
+    ///
+    /// # Errors
+    /// 400 for an incomplete request; 403 for a request about another subject if the caller may not list the
+    /// scope's bindings.
+    pub fn evaluate(&self, context: &OpContext, request: &AccessRequest) -> Result<Decision, ApiError> {
+        let snapshot = self.authorizer().snapshot();
+        let (Some(entity), Some(action), Some(resource)) =
+            (&request.subject, &request.action, &request.resource)
+        else {
+            return Err(invalid(
+                "an evaluation requires a subject, an action and a resource",
+            ));
+        };
+        require_ids(&[entity, resource])?;
+        let denial = Decision {
+            decision: false,
+            context: None,
+        };
+        let subject = find_subject(&snapshot, entity);
+        let target = Target::find(&snapshot, resource, &action.name);
+        let Some(mut target) = target else {
+            return Ok(denial);
+        };
+        target.add_properties("subject", &entity.properties);
+        target.add_properties("action", &action.properties);
+        let permission = target.permission(&action.name);
+        let Some(()) = authorize_query(context, subject.as_ref(), target.node)? else {
+            return Ok(denial);
+        };
+        let Some(subject) = subject else { return Ok(denial) };
+        let question = AuthzRequest {
+            attributes: target.attributes(),
+            ..AuthzRequest::new(
+                &subject,
+                &permission,
+                &target.resource,
+                evaluation_context(context, &subject, &parse_assumptions(&request.context)),
+            )
+        };
+        self.authorizer().can_decide(question.action)?;
+        let decision = decide(snapshot.world(), &question);
+        let because: Vec<String> = decision.determining.iter().map(policy_ref_path).collect();
+        Ok(Decision {
+            decision: decision.allowed,
+            context: (!because.is_empty())
+                .then(|| json!({"because": because, "revision": snapshot.revision()})),
+        })
+    }
+
+    /// Evaluates several requests in order. Each item takes its missing fields from `defaults`; an invalid
+    /// item is denied.
+    ///
+    /// # Errors
+    /// 400 for more than 100 items; 403 as in [`Self::evaluate`].
+    pub fn evaluate_all(
+        &self,
+        context: &OpContext,
+        defaults: &Map<String, Value>,
+        items: Vec<Map<String, Value>>,
+        semantic: Semantic,
+    ) -> Result<Vec<Decision>, ApiError> {
+        if items.len() > MAX_EVALUATIONS {
+            return Err(invalid(format!(
+                "at most {MAX_EVALUATIONS} evaluations are allowed in one request"
+            )));
+        }
+        let mut decisions = Vec::with_capacity(items.len());
+        for item in items {
+            let mut fields = defaults.clone();
+            fields.extend(item.into_iter().filter(|(_, value)| !value.is_null()));
+            let outcome = match AccessRequest::parse(fields)
+                .and_then(|request| self.evaluate(context, &request))
+            {
+                Err(error) if error.kind == ErrorKind::InvalidArgument => Decision {
+                    decision: false,
+                    context: Some(
+                        json!({"error": {"status": http_status(error.kind).as_u16(), "message": error.message}}),
+                    ),
+                },
+                other => other?,
+            };
+            let is_last = match semantic {
+                Semantic::ExecuteAll => false,
+                Semantic::DenyOnFirstDeny => !outcome.decision,
+                Semantic::PermitOnFirstPermit => outcome.decision,
+            };
+            decisions.push(outcome);
+            if is_last {
+                break;
+            }
+        }
+        Ok(decisions)
+    }
+
+    /// Searches for the subjects of a type that may perform the action on the resource.
+    ///
+    /// # Errors
+    /// As [`Self::evaluate`].
+    pub fn search_subjects(
+        &self,
+        context: &OpContext,
+        request: &AccessRequest,
+    ) -> Result<Found<Tuple>, ApiError> {
+        let snapshot = self.authorizer().snapshot();
+        let (Some(entity), Some(action), Some(resource)) =
+            (&request.subject, &request.action, &request.resource)
+        else {
+            return Err(invalid(
+                "a subject search requires a subject type, an action and a resource",
+            ));
+        };
+        require_ids(&[resource])?;
+        let Some(mut target) = Target::find(&snapshot, resource, &action.name) else {
+            return Ok(Found::default());
+        };
+        target.add_properties("action", &action.properties);
+        let Some(()) = authorize_query(context, None, target.node)? else {
+            return Ok(Found::default());
+        };
+        let auth_context = assumed_context(
+            &parse_assumptions(&request.context),
+            iam_authz::AuthenticatedBy::Token,
+        );
+        let subjects = allowed_subjects(
+            snapshot.world(),
+            &target.permission(&action.name),
+            &target.resource,
+            auth_context,
+            target.attributes(),
+        );
+        let paths = subjects.iter().map(|subject| subject_path(&snapshot, subject));
+        Ok(tuples(paths, &entity.kind))
+    }
+
+    /// Searches for the scopes, or an application's listed resources, of a type on which the subject may
+    /// perform the action.
+    ///
+    /// # Errors
+    /// As [`Self::evaluate`].
+    pub fn search_resources(
+        &self,
+        context: &OpContext,
+        request: &AccessRequest,
+    ) -> Result<Found<Tuple>, ApiError> {
+        let snapshot = self.authorizer().snapshot();
+        let (Some(entity), Some(action), Some(resource)) =
+            (&request.subject, &request.action, &request.resource)
+        else {
+            return Err(invalid(
+                "a resource search requires a subject, an action and a resource type",
+            ));
+        };
+        require_ids(&[entity])?;
+        if let Some((application, kind)) = find_type(&snapshot, &resource.kind, &action.name) {
+            let mut resource_request = request.clone();
+            let mut allowed = Found::default();
+            for listed in application.resources.iter().filter(|listed| listed.kind == kind) {
+                let kind = resource.kind.clone();
+                let id = listed.id.clone();
+                resource_request.resource = Some(Entity {
+                    kind: kind.clone(),
+                    id: Some(id.clone()),
+                    properties: Map::new(),
+                });
+                if self.evaluate(context, &resource_request)?.decision {
+                    allowed.results.push(Tuple { kind, id });
+                }
+            }
+            return Ok(allowed);
+        }
+        let Some(subject) = find_subject(&snapshot, entity) else {
+            return Ok(Found::default());
+        };
+        let auth_context = evaluation_context(context, &subject, &parse_assumptions(&request.context));
+        let is_visible = |node: &Node| {
+            subject == *context.actor().subject()
+                || context.check("iam.binding.list", &node.as_resource()).is_ok()
+        };
+        let allowed = allowed_scopes(snapshot.world(), &subject, &action.name, auth_context);
+        let paths = allowed
+            .iter()
+            .filter(|node| is_visible(node))
+            .map(|node| match node {
+                Node::Root => "root/root".to_owned(),
+                other => scope_path_of(&snapshot, other),
+            });
+        Ok(tuples(paths, &resource.kind))
+    }
+
+    /// Searches for the actions that the subject may perform on the resource.
+    ///
+    /// # Errors
+    /// As [`Self::evaluate`].
+    pub fn search_actions(
+        &self,
+        context: &OpContext,
+        request: &AccessRequest,
+    ) -> Result<Found<ActionName>, ApiError> {
+        let snapshot = self.authorizer().snapshot();
+        let (Some(entity), Some(resource)) = (&request.subject, &request.resource) else {
+            return Err(invalid("an action search requires a subject and a resource"));
+        };
+        require_ids(&[entity, resource])?;
+        let subject = find_subject(&snapshot, entity);
+        let target = Target::find(&snapshot, resource, "");
+        let Some(mut target) = target else {
+            return Ok(Found::default());
+        };
+        target.add_properties("subject", &entity.properties);
+        let Some(()) = authorize_query(context, subject.as_ref(), target.node)? else {
+            return Ok(Found::default());
+        };
+        let Some(subject) = subject else {
+            return Ok(Found::default());
+        };
+        let auth_context = evaluation_context(context, &subject, &parse_assumptions(&request.context));
+        let is_allowed = |verb: &&str| {
+            let permission = target.permission(verb);
+            let question = AuthzRequest::new(&subject, &permission, &target.resource, auth_context);
+            decide(
+                snapshot.world(),
+                &AuthzRequest {
+                    attributes: target.attributes(),
+                    ..question
+                },
+            )
+            .allowed
+        };
+        let actions = match target.application {
+            Some((application, kind)) => verbs(application, kind).filter(is_allowed).collect(),
+            None => allowed_actions(
+                snapshot.world(),
+                &subject,
+                &target.resource,
+                auth_context,
+                target.attributes(),
+            ),
+        };
+        let results = actions.into_iter().map(|name| ActionName {
+            name: name.to_owned(),
+        });
+        Ok(Found {
+            results: results.collect(),
+        })
+    }
+}
+
+/// Converts the paths of the given type to sorted AuthZEN tuples, up to [`MAX_RESULTS`].
+fn tuples(paths: impl Iterator<Item = String>, kind: &str) -> Found<Tuple> {
+    let mut results: Vec<Tuple> = paths
+        .filter_map(|path| {
+            let (path_kind, id) = path.split_once('/')?;
+            (path_kind == kind).then(|| Tuple {
+                kind: path_kind.to_owned(),
+                id: id.to_owned(),
+            })
+        })
+        .collect();
+    results.sort_by(|a, b| a.id.cmp(&b.id));
+    results.truncate(MAX_RESULTS);
+    Found { results }
+}

@@ -1,0 +1,191 @@
+//! Dry runs of policy changes: who would gain or lose which permission.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{BindingId, DenyId, Name};
+use iam_authz::{AuthenticatedBy, Change, Group, Node, Project, ResourceRef, access_changes};
+use iam_client::wire::{Difference, NewBinding, NewDeny, Simulate, Simulation, Trial};
+use iam_client::{OpContext, Snapshot};
+use uuid::Uuid;
+
+use super::bindings::resolve_binding;
+use super::denies::resolve_deny;
+use super::queries::{assumed_context, check_can_list_bindings};
+use super::roles::build_custom_role;
+use crate::aegis::Aegis;
+use crate::errors::{graph_error, invalid, no_such};
+use crate::policy::paths::{
+    find_folder, find_organisation, parse_scope, parse_subject, scope_path_of, subject_path,
+};
+
+/// Maximum number of changes in one simulation.
+const MAX_SIMULATED_CHANGES: usize = 20;
+
+/// Converts a proposed change into a [`Change`]. If the caller may not list the bindings of its scope, the
+/// error is the same as for a scope that does not exist.
+fn resolve_proposal(context: &OpContext, snapshot: &Snapshot, proposal: &Trial) -> Result<Change, ApiError> {
+    let world = snapshot.world();
+    let check_scope = |on: &str| check_can_list_bindings(context, parse_scope(snapshot, on)?, on);
+    match proposal.clone() {
+        Trial::CreateBinding {
+            subject,
+            role,
+            on,
+            condition,
+        } => {
+            check_scope(&on)?;
+            let new = NewBinding {
+                subject,
+                role,
+                on,
+                condition,
+            };
+            let id = BindingId::from_uuid(Uuid::now_v7());
+            resolve_binding(snapshot, id, &new).map(Change::PutBinding)
+        }
+        Trial::DeleteBinding { id } => {
+            let missing = || no_such("binding", &id.to_string());
+            let binding = world.binding(id).ok_or_else(missing)?;
+            check_can_list_bindings(context, binding.node, "").map_err(|_| missing())?;
+            Ok(Change::RemoveBinding(id))
+        }
+        Trial::PutGroup { name, members } => {
+            context.check("iam.group.list", &ResourceRef::Root)?;
+            let (id, _) = world
+                .groups()
+                .find(|(_, group)| group.name == name)
+                .ok_or_else(|| no_such("group", name.as_str()))?;
+            let members = members.iter().map(|path| parse_subject(snapshot, path));
+            let group = Group {
+                name,
+                members: members.collect::<Result<_, _>>()?,
+            };
+            world.check_group(id, &group).map_err(graph_error)?;
+            Ok(Change::PutGroup(id, group))
+        }
+        Trial::PutRole { name, actions } => {
+            let missing = || no_such("role", name.as_str());
+            let (id, old) = world.role_by_name(&name).ok_or_else(missing)?;
+            check_can_list_bindings(context, old.owner, "").map_err(|_| missing())?;
+            let role = build_custom_role(world, &old.name, old.owner, &actions)?;
+            Ok(Change::PutRole(id, role))
+        }
+        Trial::MoveProject {
+            project,
+            organisation,
+            folder,
+        } => resolve_project_move(
+            context,
+            snapshot,
+            &project,
+            organisation.as_ref(),
+            folder.as_ref(),
+        ),
+        Trial::CreateDeny {
+            on,
+            actions,
+            subjects,
+            except,
+            unless,
+        } => {
+            check_scope(&on)?;
+            let new = NewDeny {
+                on,
+                actions,
+                subjects,
+                except,
+                unless,
+            };
+            let id = DenyId::from_uuid(Uuid::now_v7());
+            resolve_deny(snapshot, id, &new).map(Change::PutDeny)
+        }
+        Trial::DeleteDeny { id } => {
+            let missing = || no_such("deny policy", &id.to_string());
+            let deny = world.deny(id).ok_or_else(missing)?;
+            check_can_list_bindings(context, deny.node, "").map_err(|_| missing())?;
+            Ok(Change::RemoveDeny(id))
+        }
+    }
+}
+
+fn resolve_project_move(
+    context: &OpContext,
+    snapshot: &Snapshot,
+    name: &Name,
+    organisation: Option<&Name>,
+    folder: Option<&Name>,
+) -> Result<Change, ApiError> {
+    let world = snapshot.world();
+    let missing = || no_such("project", name.as_str());
+    let (id, old) = world.project_by_name(name).ok_or_else(missing)?;
+    check_can_list_bindings(context, Node::Project(id), "").map_err(|_| missing())?;
+    let organisation = match organisation {
+        None => old.organisation,
+        Some(requested) => find_organisation(snapshot, requested.as_str())
+            .ok_or_else(|| no_such("organisation", requested.as_str()))?,
+    };
+    let folder = match folder {
+        None => None,
+        Some(requested) => {
+            let entry = find_folder(snapshot, organisation, requested.as_str());
+            let (id, _) = entry.ok_or_else(|| no_such("folder", requested.as_str()))?;
+            Some(id)
+        }
+    };
+    let parent = folder.map_or(Node::Organisation(organisation), Node::Folder);
+    check_can_list_bindings(context, parent, "")
+        .map_err(|_| ApiError::new(ErrorKind::NotFound, "folder or organisation not found"))?;
+    let project = Project {
+        name: name.clone(),
+        organisation,
+        folder,
+    };
+    Ok(Change::PutProject(id, project))
+}
+
+impl Aegis {
+    /// Computes how policy changes would alter access, without applying them. The result is limited to the
+    /// scopes whose bindings the caller may list.
+    ///
+    /// # Errors
+    /// 400 for more than twenty changes.
+    pub async fn simulate(&self, context: &OpContext, request: &Simulate) -> Result<Simulation, ApiError> {
+        if request.changes.is_empty() || request.changes.len() > MAX_SIMULATED_CHANGES {
+            return Err(invalid(format!(
+                "a simulation takes 1 to {MAX_SIMULATED_CHANGES} changes"
+            )));
+        }
+        let snapshot = self.authorizer().snapshot();
+        let mut after = Snapshot::clone(&snapshot);
+        let mut changes = Vec::with_capacity(request.changes.len());
+        for proposal in &request.changes {
+            let change = resolve_proposal(context, &after, proposal)?;
+            after.world_mut().apply(&change);
+            changes.push(change);
+        }
+        let auth_context = assumed_context(&request.given, AuthenticatedBy::Token);
+        let before = snapshot.clone();
+        // This evaluates many thousands of decisions, so it must not block the event loop.
+        let work = move || {
+            let differences = access_changes(before.world(), after.world(), &changes, auth_context);
+            (differences, after)
+        };
+        let ((differences, complete), after) = tokio::task::spawn_blocking(work)
+            .await
+            .map_err(|error| ApiError::internal("simulating the changes", error))?;
+        let is_visible = |node: &Node| context.check("iam.binding.list", &node.as_resource()).is_ok();
+        let visible_differences = differences
+            .iter()
+            .filter(|entry| is_visible(&entry.node))
+            .map(|entry| Difference {
+                subject: subject_path(&after, &entry.subject),
+                action: entry.action.clone(),
+                on: scope_path_of(&after, &entry.node),
+                allowed: entry.allowed,
+            });
+        Ok(Simulation {
+            differences: visible_differences.collect(),
+            complete,
+            revision: snapshot.revision(),
+        })
+    }
+}

@@ -1,0 +1,146 @@
+//! Moves records from the services' outboxes to the audit log. One transaction deletes the outbox entry and
+//! appends its records, so each record is logged exactly once.
+
+use hearth_api::audit::{Entry, Event, MAX_ENTRY_EVENTS, OUTBOXES};
+use hearth_service::clock::now_ms;
+use hearth_service::tasks::chain;
+
+use crate::aegis::Aegis;
+use crate::audit_log::{Audited, MAX_BATCH_OPS};
+use crate::store::records::{AuditRecord, RequestFields, VERSION};
+use crate::store::{Commit, StoreError, StoredEntry};
+
+/// Maximum number of attempts after conflicts. A conflict means that another server has made progress.
+const MAX_ATTEMPTS: usize = 8;
+
+fn to_audit_record(event: Event, tenant: &str) -> AuditRecord {
+    AuditRecord {
+        v: VERSION,
+        time_ms: event.time_ms,
+        actor: event.actor,
+        actor_name: event.actor_name,
+        credential: event.credential,
+        address: event.address,
+        action: event.action,
+        target: event.target,
+        request_id: event.request_id,
+        detail: event.detail,
+        tenant: Some(tenant.to_owned()),
+        logged_ms: Some(now_ms()),
+        request: Some(RequestFields {
+            operation: event.operation,
+            resource: String::new(),
+            project_id: event.project_id,
+            project: event.project,
+            result: event.result,
+            status: event.status,
+        }),
+        ..AuditRecord::default()
+    }
+}
+
+/// Parses an outbox entry; returns `None` if it is invalid. Verifiers trust `audit.*` actions, so only Aegis
+/// may write them.
+fn parse_events(stored: &StoredEntry) -> Option<Vec<Event>> {
+    let events = stored
+        .read::<Entry>()
+        .ok()
+        .filter(|entry| entry.v == VERSION)?
+        .events;
+    let is_valid =
+        events.len() <= MAX_ENTRY_EVENTS && !events.iter().any(|event| event.action.starts_with("audit."));
+    is_valid.then_some(events)
+}
+
+impl Aegis {
+    /// Appends the pending outbox entries to the log. Returns false if some had to be left for later.
+    #[hearth_service::boxed]
+    pub async fn collect_audit_records(&self) -> bool {
+        let _guard = self.inner.trail.collecting.lock().await;
+        for _ in 0..MAX_ATTEMPTS {
+            match self.collect_once().await {
+                Ok(is_complete) => return is_complete,
+                Err(StoreError::Conflict) => {}
+                Err(error) => {
+                    tracing::warn!(error = %chain(&error), "cannot collect the services' audit records; retrying later");
+                    break;
+                }
+            }
+        }
+        false
+    }
+
+    async fn collect_once(&self) -> Result<bool, StoreError> {
+        let mut pending = Vec::new();
+        let mut is_complete = true;
+        for outbox in OUTBOXES {
+            match self.store().list(outbox).await {
+                Ok(entries) => pending.extend(entries),
+                // A Chainfire member that is not upgraded yet refuses the other services' outboxes.
+                Err(StoreError::Chainfire(error))
+                    if error.kind() == hearth_types::ErrorKind::PermissionDenied =>
+                {
+                    is_complete = false
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        pending.sort_by_key(|stored| stored.mod_revision);
+        let mut commit = Commit::default();
+        let mut records = Vec::new();
+        for stored in pending {
+            let Some(events) = parse_events(&stored) else {
+                tracing::warn!(key = stored.key, "an audit record cannot be read");
+                continue;
+            };
+            let tenant = stored.key.rsplit('/').nth(1).unwrap_or_default();
+            if self.inner.trail.shares.is_throttled(tenant) {
+                is_complete = false;
+                continue;
+            }
+            if commit.deletes.len() + records.len() + events.len() > MAX_BATCH_OPS {
+                self.commit(Audited::new(
+                    std::mem::take(&mut commit),
+                    std::mem::take(&mut records),
+                ))
+                .await?;
+            }
+            commit = commit.guard(&stored.key, stored.mod_revision).delete(&stored.key);
+            records.extend(events.into_iter().map(|event| to_audit_record(event, tenant)));
+        }
+        if !commit.deletes.is_empty() {
+            self.commit(Audited::new(commit, records)).await?;
+        }
+        Ok(is_complete)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_accepted(v: u32, actions: &[&str]) -> bool {
+        let event = |action: &&str| Event {
+            action: (*action).to_owned(),
+            ..Event::default()
+        };
+        let entry = Entry {
+            v,
+            events: actions.iter().map(event).collect(),
+        };
+        let stored = StoredEntry {
+            key: "/k".to_owned(),
+            value: serde_json::to_vec(&entry).unwrap(),
+            mod_revision: 1,
+        };
+        parse_events(&stored).is_some()
+    }
+
+    #[test]
+    fn an_entry_has_the_known_version_few_events_and_no_audit_action() {
+        assert!(is_accepted(VERSION, &["vmc.vm.start"; MAX_ENTRY_EVENTS]));
+        assert!(!is_accepted(VERSION, &["vmc.vm.start"; MAX_ENTRY_EVENTS + 1]));
+        assert!(!is_accepted(VERSION + 1, &["vmc.vm.start"]));
+        assert!(!is_accepted(VERSION, &["vmc.vm.start", "audit.forget"]));
+    }
+}

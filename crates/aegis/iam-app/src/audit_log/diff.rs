@@ -1,0 +1,87 @@
+//! Computes the values before and after a policy change, for its audit record.
+
+use std::collections::BTreeSet;
+
+use iam_client::records::{POLICY_KEY, PUBLIC_PREFIX};
+use serde_json::Value;
+
+use crate::store::Commit;
+use crate::store::records::ChangeRecord;
+
+/// Describes the policy records that `commit` changes. Secrets and sign-ins are stored outside the public
+/// prefix, so they never appear.
+pub(super) fn policy_changes(commit: &Commit) -> Vec<ChangeRecord> {
+    let deletes = commit.deletes.iter().map(|key| (key, None));
+    let puts = commit
+        .puts
+        .iter()
+        .map(|(key, value)| (key, Some(value.as_slice())));
+    let change_records = deletes.chain(puts).filter_map(|(key, value)| {
+        let relative_key = key.strip_prefix(PUBLIC_PREFIX).filter(|_| key != POLICY_KEY)?;
+        let before = commit.before.iter().find(|(old_key, _)| old_key == key);
+        let after = value.and_then(|value| serde_json::from_slice(value).ok());
+        let before = before.map(|(_, old)| old.clone());
+        let (before, after) = diff_objects(without_digest(before), without_digest(after));
+        Some(ChangeRecord {
+            key: relative_key.to_owned(),
+            before,
+            after,
+        })
+    });
+    change_records.collect()
+}
+
+/// Removes the `digest` member. The log contains nothing derived from a secret, not even a digest that every
+/// service can read.
+fn without_digest(mut value: Option<Value>) -> Option<Value> {
+    if let Some(Value::Object(members)) = &mut value {
+        members.remove("digest");
+    }
+    value
+}
+
+/// Reduces two JSON objects to the members that differ. Where such a member is an array in both, only the
+/// elements that the other array lacks are kept. Values other than objects are returned unchanged.
+fn diff_objects(before: Option<Value>, after: Option<Value>) -> (Option<Value>, Option<Value>) {
+    let (mut old, mut new) = match (before, after) {
+        (Some(Value::Object(old)), Some(Value::Object(new))) => (old, new),
+        other => return other,
+    };
+    let is_same = |name: &String| old.get(name) == new.get(name);
+    let same: Vec<String> = old.keys().filter(|name| is_same(name)).cloned().collect();
+    for name in &same {
+        old.remove(name);
+        new.remove(name);
+    }
+    for (name, value) in &mut old {
+        if let (Value::Array(old_items), Some(Value::Array(new_items))) = (value, new.get_mut(name)) {
+            let texts = |list: &[Value]| list.iter().map(Value::to_string).collect::<BTreeSet<_>>();
+            let in_old = texts(old_items);
+            let in_new = texts(new_items);
+            old_items.retain(|item| !in_new.contains(&item.to_string()));
+            new_items.retain(|item| !in_old.contains(&item.to_string()));
+        }
+    }
+    (Some(Value::Object(old)), Some(Value::Object(new)))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn diff_keeps_only_changed_members_and_elements() {
+        let old = json!({"name": "ops", "epoch": 1, "members": ["a", "b", "c"]});
+        let new = json!({"name": "ops", "epoch": 2, "members": ["c", "a", "d"], "boundary": "x"});
+        assert_eq!(
+            diff_objects(Some(old.clone()), Some(new)),
+            (
+                Some(json!({"epoch": 1, "members": ["b"]})),
+                Some(json!({"epoch": 2, "members": ["d"], "boundary": "x"}))
+            )
+        );
+        assert_eq!(diff_objects(Some(old.clone()), None), (Some(old), None));
+    }
+}

@@ -1,0 +1,197 @@
+//! Public keys of OAuth clients and service accounts, and verification of the JWT assertions that they sign
+//! with the private keys.
+
+use hearth_service::clock::now_ms;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::PrincipalId;
+use iam_authn::SecretHash;
+use iam_authn::assertion::{ClientKey, verify};
+use iam_authz::{ResourceRef, Subject};
+use iam_client::OpContext;
+use iam_client::wire::PublicKeys;
+
+use crate::aegis::Aegis;
+use crate::errors::{invalid, no_such};
+use crate::mutate::{Plan, WithRevision};
+use crate::policy::checks::refuse_acting_as;
+use crate::policy::paths::find_account;
+use crate::store::records::{AccountKeysRecord, AssertionRecord, VERSION, account_keys_key, assertion_key};
+use crate::store::{Commit, StoreError};
+
+/// Maximum number of keys per client or account: the current key, the next one, and a few spare.
+const MAX_KEYS: usize = 5;
+
+fn validate_public_keys(keys: &PublicKeys) -> Result<Vec<String>, ApiError> {
+    if keys.keys.len() > MAX_KEYS {
+        return Err(invalid(format!("at most {MAX_KEYS} public keys are allowed")));
+    }
+    for key in &keys.keys {
+        ClientKey::from_pem(key).map_err(|error| invalid(error.to_string()))?;
+    }
+    Ok(keys.keys.clone())
+}
+
+impl Aegis {
+    /// Gets the public keys of an OAuth client.
+    pub async fn client_public_keys(&self, context: &OpContext, name: &str) -> Result<PublicKeys, ApiError> {
+        context.check("iam.client.get", &ResourceRef::Root)?;
+        let (_, record) = self
+            .find_client(name)
+            .await?
+            .ok_or_else(|| no_such("client", name))?;
+        Ok(PublicKeys { keys: record.keys })
+    }
+
+    /// Gets the public keys of a service account.
+    pub async fn account_public_keys(
+        &self,
+        context: &OpContext,
+        project: &str,
+        account: &str,
+    ) -> Result<PublicKeys, ApiError> {
+        self.authorize_project(context, "iam.serviceaccount.get", project)?;
+        let account_id = find_account(&self.authorizer().snapshot(), project, account).map(|(id, _)| id);
+        let id = account_id.ok_or_else(|| no_such("service account", account))?;
+        Ok(PublicKeys {
+            keys: self.account_keys(id).await?,
+        })
+    }
+
+    /// Replaces all public keys of an OAuth client.
+    ///
+    /// # Errors
+    /// 400 for an invalid key, 412 for a public client.
+    pub async fn set_client_keys(
+        &self,
+        context: &OpContext,
+        name: &str,
+        requested: &PublicKeys,
+    ) -> Result<WithRevision<()>, ApiError> {
+        context.check("iam.client.update", &ResourceRef::Root)?;
+        let keys = validate_public_keys(requested)?;
+        let client = self.find_client(name).await?;
+        self.client_for_credentials(context, name).await?;
+        let (stored, mut record) = client.ok_or_else(|| no_such("client", name))?;
+        if record.public {
+            let message = format!("`{name}` is a public client, which cannot have keys");
+            return Err(ApiError::new(ErrorKind::FailedPrecondition, message));
+        }
+        record.keys = keys;
+        self.mutate(context, |_| {
+            context.check("iam.client.update", &ResourceRef::Root)?;
+            Ok(Plan {
+                value: (),
+                commit: Commit::default()
+                    .guard(&stored.key, stored.mod_revision)
+                    .put(&stored.key, &record),
+                action: "iam.client.update",
+                target: format!("client/{}", record.id),
+                detail: format!("{name} has {} public keys", record.keys.len()),
+            })
+        })
+        .await
+    }
+
+    /// Replaces all public keys of a service account. The holder of a private key can act as the account, so
+    /// the caller must hold every permission that the account holds.
+    ///
+    /// # Errors
+    /// 400 for an invalid key.
+    pub async fn set_account_keys(
+        &self,
+        context: &OpContext,
+        project: &str,
+        account: &str,
+        requested: &PublicKeys,
+    ) -> Result<WithRevision<()>, ApiError> {
+        self.authorize_project(context, "iam.serviceaccount.update", project)?;
+        let record = AccountKeysRecord {
+            v: VERSION,
+            keys: validate_public_keys(requested)?,
+        };
+        self.catch_up().await?;
+        let lookup = find_account(&self.authorizer().snapshot(), project, account).map(|(id, _)| id);
+        let old_keys = self
+            .account_keys(lookup.ok_or_else(|| no_such("service account", account))?)
+            .await?;
+        let new_keys: Vec<&str> = record.keys.iter().map(String::as_str).collect();
+        let removed: Vec<&str> = old_keys
+            .iter()
+            .map(String::as_str)
+            .filter(|key| !new_keys.contains(key))
+            .collect();
+        self.mutate(context, |snapshot| {
+            self.authorize_project(context, "iam.serviceaccount.update", project)?;
+            let lookup = find_account(snapshot, project, account);
+            let (id, _) = lookup.ok_or_else(|| no_such("service account", account))?;
+            refuse_acting_as(context, snapshot, &Subject::ServiceAccount(id))?;
+            Ok(Plan {
+                value: (),
+                commit: Commit::default()
+                    .put(account_keys_key(id), &record)
+                    .update_revocations(snapshot, id, &removed, &new_keys),
+                action: "iam.serviceaccount.update",
+                target: format!("service-account/{id}"),
+                detail: format!("{account} has {} public keys", record.keys.len()),
+            })
+        })
+        .await
+    }
+
+    pub(crate) async fn account_keys(&self, account: PrincipalId) -> Result<Vec<String>, StoreError> {
+        match self.store().get(&account_keys_key(account)).await? {
+            None => Ok(Vec::new()),
+            Some(stored) => Ok(stored.read::<AccountKeysRecord>()?.keys),
+        }
+    }
+
+    /// Returns whether the assertion names this client, is signed with one of its keys and has not been used
+    /// before. If several requests present the same assertion, even to different servers, at most one
+    /// succeeds.
+    pub(crate) async fn accepts_assertion(
+        &self,
+        client: &str,
+        keys: &[String],
+        assertion: &str,
+    ) -> Result<bool, StoreError> {
+        let keys: Vec<_> = keys
+            .iter()
+            .filter_map(|key| ClientKey::from_pem(key).ok())
+            .collect();
+        let paths = ["", "/oauth2/token", "/oauth2/revoke", "/oauth2/introspect"];
+        let urls: Vec<String> = self
+            .accepted_issuers()
+            .iter()
+            .flat_map(|issuer| paths.map(|path| format!("{issuer}{path}")))
+            .collect();
+        let audiences: Vec<&str> = urls.iter().map(String::as_str).collect();
+        let verified = match verify(assertion, &keys, client, &audiences, now_ms() / 1000) {
+            Ok(verified) => verified,
+            Err(error) => {
+                tracing::info!(client, %error, "a client assertion was rejected");
+                return Ok(false);
+            }
+        };
+        self.use_once(
+            &format!("{client}\n{}", verified.id),
+            verified.expires_at_s * 1000,
+        )
+        .await
+    }
+
+    /// Marks a single-use value as used until `end_ms` (Unix time), and returns whether this is its first
+    /// use. The write requires that the key does not exist, so only one request in the cluster can win.
+    pub(crate) async fn use_once(&self, value: &str, end_ms: u64) -> Result<bool, StoreError> {
+        let key = assertion_key(&SecretHash::of(value));
+        let record = AssertionRecord { v: VERSION, end_ms };
+        match self
+            .store()
+            .commit(Commit::default().guard(&key, 0).put(&key, &record))
+            .await
+        {
+            Ok(_) => Ok(true),
+            Err(StoreError::Conflict) => Ok(false),
+            Err(other) => Err(other),
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! Service accounts, which are a project's principals for programs, and their secrets.
+
+use hearth_service::clock::now_ms;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::PrincipalId;
+use iam_authn::{Secret, SecretKind};
+use iam_authz::{Change, Node, Principal, PrincipalKind, Subject};
+use iam_client::OpContext;
+use iam_client::projects::ResourceKind;
+use iam_client::wire::{NewSecret, NewServiceAccount, ServiceAccountView};
+use uuid::Uuid;
+
+use crate::aegis::Aegis;
+use crate::crypto::random_bytes;
+use crate::errors::{already_exists, no_such};
+use crate::mutate::{Plan, WithRevision};
+use crate::policy::checks::refuse_acting_as;
+use crate::policy::paths::find_account;
+use crate::policy::writes::delete_subject_bindings;
+use crate::projects::quotas::check_quota;
+use crate::store::Commit;
+use crate::store::records::{AccountSecretRecord, VERSION, account_keys_key, account_secrets_prefix};
+
+/// Maximum number of secrets per service account, so that old ones do not pile up.
+const MAX_SECRETS: usize = 10;
+
+impl Aegis {
+    /// Lists the service accounts of a project.
+    pub fn service_accounts(
+        &self,
+        context: &OpContext,
+        project: &str,
+    ) -> Result<Vec<ServiceAccountView>, ApiError> {
+        let (project, _) = self.authorize_project(context, "iam.serviceaccount.list", project)?;
+        let snapshot = self.authorizer().snapshot();
+        let accounts = snapshot
+            .world()
+            .principals()
+            .filter(|(_, principal)| principal.project == Some(project.id));
+        let view = |(id, account): (PrincipalId, &Principal)| ServiceAccountView {
+            id,
+            name: account.name.clone(),
+            project: project.name.to_string(),
+            disabled: account.disabled,
+        };
+        Ok(accounts.map(view).collect())
+    }
+
+    /// Creates a service account.
+    pub async fn create_service_account(
+        &self,
+        context: &OpContext,
+        project: &str,
+        new: &NewServiceAccount,
+    ) -> Result<WithRevision<ServiceAccountView>, ApiError> {
+        let id = PrincipalId::from_uuid(Uuid::now_v7());
+        let limits = self.limits_for_scope(&format!("project/{project}")).await?;
+        self.mutate(context, |snapshot| {
+            let (project, _) = self.authorize_project(context, "iam.serviceaccount.create", project)?;
+            if find_account(snapshot, project.name.as_str(), new.name.as_str()).is_some() {
+                return Err(already_exists("service account", &new.name));
+            }
+            check_quota(
+                &limits,
+                snapshot.world(),
+                Node::Project(project.id),
+                ResourceKind::ServiceAccounts,
+            )?;
+            let account = Principal {
+                kind: PrincipalKind::ServiceAccount,
+                name: new.name.clone(),
+                disabled: false,
+                epoch: 1,
+                project: Some(project.id),
+                boundary: None,
+            };
+            let change = Change::PutPrincipal(id, account);
+            Ok(Plan {
+                value: ServiceAccountView {
+                    id,
+                    name: new.name.clone(),
+                    project: project.name.to_string(),
+                    disabled: false,
+                },
+                commit: Commit::default().change(snapshot.world(), &change),
+                action: "iam.serviceaccount.create",
+                target: format!("service-account/{id}"),
+                detail: format!("{} in project {}", new.name, project.name),
+            })
+        })
+        .await
+    }
+
+    /// Deletes a service account with its secrets, API keys and bindings.
+    pub async fn delete_service_account(
+        &self,
+        context: &OpContext,
+        project: &str,
+        name: &str,
+    ) -> Result<WithRevision<()>, ApiError> {
+        // The secrets are listed outside the transaction. A secret that is created in between is left behind,
+        // but it is useless without its account.
+        let (project_ref, _) = self.authorize_project(context, "iam.serviceaccount.delete", project)?;
+        let id =
+            find_account(&self.authorizer().snapshot(), project_ref.name.as_str(), name).map(|(id, _)| id);
+        let id = id.ok_or_else(|| no_such("service account", name))?;
+        let secrets = self.store().list(&account_secrets_prefix(id)).await?;
+        self.mutate(context, |snapshot| {
+            self.authorize_project(context, "iam.serviceaccount.delete", project)?;
+            let (current_id, _) =
+                find_account(snapshot, project, name).ok_or_else(|| no_such("service account", name))?;
+            if current_id != id {
+                return Err(no_such("service account", name));
+            }
+            let removal = Change::RemovePrincipal(id);
+            let mut commit = Commit::default()
+                .change(snapshot.world(), &removal)
+                .delete_api_keys(snapshot, id, |_| true)
+                .delete(account_keys_key(id));
+            for secret in secrets.iter().take(MAX_SECRETS) {
+                commit = commit.delete(&secret.key);
+            }
+            commit = delete_subject_bindings(commit, snapshot, &Subject::ServiceAccount(id))?;
+            Ok(Plan {
+                value: (),
+                commit,
+                action: "iam.serviceaccount.delete",
+                target: format!("service-account/{id}"),
+                detail: name.to_owned(),
+            })
+        })
+        .await
+    }
+
+    /// Creates a secret for a service account. Its holder can act as the account, so the caller must hold
+    /// every permission that the account holds.
+    pub async fn create_secret(
+        &self,
+        context: &OpContext,
+        project: &str,
+        account: &str,
+    ) -> Result<WithRevision<NewSecret>, ApiError> {
+        let handle = Uuid::now_v7().to_string();
+        let secret = Secret::new(SecretKind::ServiceAccount, &handle, &random_bytes()?);
+        let (project_ref, _) = self.authorize_project(context, "iam.serviceaccount.update", project)?;
+        let id =
+            find_account(&self.authorizer().snapshot(), project_ref.name.as_str(), account).map(|(id, _)| id);
+        let id = id.ok_or_else(|| no_such("service account", account))?;
+        if self.store().list(&account_secrets_prefix(id)).await?.len() >= MAX_SECRETS {
+            return Err(ApiError::new(
+                ErrorKind::ResourceExhausted,
+                "the service account has reached the limit of 10 secrets",
+            )
+            .hint("use an existing secret, or delete and recreate the service account"));
+        }
+        self.mutate(context, |snapshot| {
+            self.authorize_project(context, "iam.serviceaccount.update", project)?;
+            let (id, _) = find_account(snapshot, project, account)
+                .ok_or_else(|| no_such("service account", account))?;
+            refuse_acting_as(context, snapshot, &Subject::ServiceAccount(id))?;
+            let record = AccountSecretRecord {
+                v: VERSION,
+                hash: secret.hash(),
+                created_ms: now_ms(),
+            };
+            Ok(Plan {
+                value: NewSecret {
+                    id: handle.clone(),
+                    client_id: id.to_string(),
+                    client_secret: secret.reveal(),
+                },
+                commit: Commit::default().put(format!("{}{handle}", account_secrets_prefix(id)), &record),
+                action: "iam.serviceaccount.update",
+                target: format!("service-account/{id}"),
+                detail: format!("secret {handle} made"),
+            })
+        })
+        .await
+    }
+}

@@ -1,0 +1,229 @@
+//! Maps a provider's identity to a local user, and keeps that user's profile and groups in sync with the
+//! provider's claims.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::PrincipalId;
+use iam_authn::names::{self, NameKind};
+use iam_authz::Subject;
+use iam_client::{IndexKey, Snapshot};
+use uuid::Uuid;
+
+use super::claims::Claims;
+use crate::aegis::Aegis;
+use crate::audit_log::actor::AuditActor;
+use crate::caller::Caller;
+use crate::mutate::Plan;
+use crate::policy::paths::{candidate_users, find_by_email};
+use crate::policy::provision::ExternalUser;
+use crate::store::Commit;
+use crate::store::records::VERSION;
+use crate::store::trust_records::{LinkRecord, ProviderRecord, link_key};
+
+fn unlinked_error(provider: &ProviderRecord, sub: &str, reason: &str) -> ApiError {
+    sign_in_error(format!(
+        "{reason}; ask an administrator to link an account to `{sub}` of `{}`",
+        provider.name
+    ))
+}
+
+/// Builds the commit that links `sub` to a user. The guard makes it fail if `sub` is already linked, for
+/// example by a concurrent sign-in.
+fn link_commit(provider: &ProviderRecord, sub: &str, principal: PrincipalId) -> Commit {
+    let record = LinkRecord {
+        v: VERSION,
+        provider: provider.name.to_string(),
+        sub: sub.to_owned(),
+        principal,
+    };
+    let key = link_key(provider.id, sub, None);
+    Commit::default().guard(&key, 0).put(&key, &record)
+}
+
+/// The user with this `externalId`, if there is exactly one.
+fn find_by_external_id(snapshot: &Snapshot, value: &str) -> Option<PrincipalId> {
+    let has_external_id = |id: &PrincipalId| {
+        snapshot
+            .profile(*id)
+            .is_some_and(|profile| profile.external_id.as_deref() == Some(value))
+    };
+    let mut users = candidate_users(snapshot, IndexKey::ExternalId(value))
+        .map(|(id, _)| id)
+        .filter(has_external_id);
+    users.next().filter(|_| users.next().is_none())
+}
+
+/// Builds the commit that applies the provider's claims to the user. Profile fields that the provider does
+/// not send are left unchanged.
+fn user_sync_commit(
+    snapshot: &Snapshot,
+    provider: &ProviderRecord,
+    id: PrincipalId,
+    claims: &Claims,
+) -> Result<Commit, ApiError> {
+    let mut commit = Commit::default();
+    if provider.creates_users() {
+        let mut user = claims.user(&provider.rules);
+        let old = snapshot.profile(id).cloned().unwrap_or_default();
+        user.display_name = user.display_name.or(old.display_name);
+        user.given_name = user.given_name.or(old.given_name);
+        user.family_name = user.family_name.or(old.family_name);
+        if user.email.is_none() || user.email == old.email && old.email_verified {
+            user.email = old.email;
+            user.email_verified = old.email_verified;
+        }
+        commit = commit.update_external_user(snapshot, id, &user);
+    }
+    commit.set_memberships(snapshot, id, &claims.memberships(&provider.rules))
+}
+
+impl ProviderRecord {
+    pub(super) fn creates_users(&self) -> bool {
+        self.client.as_ref().is_some_and(|client| client.creates_users)
+    }
+}
+
+impl Aegis {
+    pub(super) async fn linked_user(
+        &self,
+        provider: &ProviderRecord,
+        sub: &str,
+    ) -> Result<Option<PrincipalId>, ApiError> {
+        let stored = self.store().get(&link_key(provider.id, sub, None)).await?;
+        Ok(stored
+            .map(|stored| stored.read::<LinkRecord>())
+            .transpose()?
+            .map(|link| link.principal))
+    }
+
+    /// Links an identity at its first sign-in, if the provider's settings allow it: to the user with a
+    /// matching external ID or verified email address, or else to a newly created user.
+    pub(super) async fn link_identity(
+        &self,
+        provider: &ProviderRecord,
+        sub: &str,
+        claims: &Claims,
+        caller: &Caller,
+    ) -> Result<PrincipalId, ApiError> {
+        let user = claims.user(&provider.rules);
+        let snapshot = self.authorizer().snapshot();
+        let email = user
+            .email
+            .as_deref()
+            .filter(|_| provider.rules.link_by_email && user.email_verified);
+        let external_id = provider
+            .rules
+            .external_id_claim
+            .as_ref()
+            .and_then(|claim| claims.text(claim));
+        let by_id =
+            external_id.and_then(|value| Some((find_by_external_id(&snapshot, value)?, "external ID")));
+        let by_email = || Some((find_by_email(&snapshot, email?)?.0, "email address"));
+        if let Some((id, matched_by)) = by_id.or_else(by_email) {
+            // Email addresses get reassigned, so the identity that was linked first keeps the account.
+            if self
+                .links_of(id)
+                .await?
+                .iter()
+                .any(|(_, link)| link.provider == provider.name.as_str())
+            {
+                return Err(unlinked_error(
+                    provider,
+                    sub,
+                    &format!("the account with your {matched_by} is linked to another identity"),
+                ));
+            }
+            let actor = AuditActor::principal(
+                &Subject::User(id),
+                snapshot.name_of(id).unwrap_or_default(),
+                caller,
+            );
+            let detail = format!("{sub} of {}, by {matched_by}", provider.name);
+            self.commit(link_commit(provider, sub, id).audit(
+                &actor,
+                "link.create",
+                &format!("user/{id}"),
+                &detail,
+            ))
+            .await?;
+            return Ok(id);
+        }
+        if !provider.creates_users() {
+            return Err(unlinked_error(provider, sub, "you have no account here"));
+        }
+        let name = claims
+            .usernames()
+            .find(|name| names::validate(name, NameKind::User).is_ok());
+        let name = name.ok_or_else(|| {
+            unlinked_error(
+                provider,
+                sub,
+                "the provider sent nothing that is a valid username",
+            )
+        })?;
+        let principal = PrincipalId::from_uuid(Uuid::now_v7());
+        let user = ExternalUser {
+            name: name.to_owned(),
+            ..user
+        };
+        let actor = AuditActor::principal(&Subject::User(principal), name, caller);
+        let created = self.mutate_as(&actor, |snapshot| {
+            let created =
+                link_commit(provider, sub, principal).create_external_user(snapshot, principal, &user);
+            Ok(Plan {
+                value: principal,
+                commit: created?.0,
+                action: "iam.user.create",
+                target: format!("user/{principal}"),
+                detail: format!("{name}, who is {sub} of {}", provider.name),
+            })
+        });
+        created
+            .await
+            .map(|created| created.value)
+            .map_err(|error| match error.kind {
+                ErrorKind::AlreadyExists | ErrorKind::InvalidArgument => unlinked_error(
+                    provider,
+                    sub,
+                    &format!("your account cannot be created: {}", error.message),
+                ),
+                _ => error,
+            })
+    }
+
+    /// Brings the user's profile and mapped groups up to date.
+    pub(super) async fn sync_user(
+        &self,
+        provider: &ProviderRecord,
+        id: PrincipalId,
+        claims: &Claims,
+        caller: &Caller,
+    ) -> Result<(), ApiError> {
+        let snapshot = self.authorizer().snapshot();
+        if user_sync_commit(&snapshot, provider, id, claims)?.is_empty() {
+            return Ok(());
+        }
+        let actor = AuditActor::principal(
+            &Subject::User(id),
+            snapshot.name_of(id).unwrap_or_default(),
+            caller,
+        );
+        let mutation = self.mutate_as(&actor, |snapshot| {
+            snapshot
+                .world()
+                .principal(id)
+                .ok_or_else(|| sign_in_error("this account was deleted"))?;
+            Ok(Plan {
+                value: (),
+                commit: user_sync_commit(snapshot, provider, id, claims)?,
+                action: "provider.sync-user",
+                target: format!("user/{id}"),
+                detail: format!("from {}", provider.name),
+            })
+        });
+        mutation.await.map(drop)
+    }
+}
+
+pub(super) fn sign_in_error(message: impl Into<String>) -> ApiError {
+    ApiError::new(ErrorKind::Unauthenticated, message)
+}

@@ -1,0 +1,363 @@
+//! User sign-in through an external provider: the authorization code flow with PKCE, with Aegis as the client
+//! (OpenID Connect Core section 3.1).
+//!
+//! Nothing is stored on the server until the callback. The login state is kept in an encrypted cookie, which
+//! binds the provider's response to the browser that started the sign-in.
+
+use std::time::Instant;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use hearth_service::clock::now_ms;
+use hearth_service::error::ApiError;
+use iam_authn::assertion::unverified_claims;
+use iam_authn::pkce;
+use iam_authn::redirect::{encode, with_parameters};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use super::accounts::sign_in_error;
+use super::claims::Claims;
+use super::links::is_valid_sub;
+use super::providers::CLIENT_SECRET_PURPOSE;
+use crate::aegis::Aegis;
+use crate::caller::Caller;
+use crate::crypto::random_bytes;
+use crate::errors::no_such;
+use crate::limiter::refuse_when_limited;
+use crate::seal::SealError;
+use crate::sessions::browser::Browser;
+use crate::sign_in::browser::{AuthenticatedUser, BrowserSignIn};
+use crate::state::provider_cache::{Endpoints, fetch};
+use crate::store::Commit;
+use crate::store::trust_records::{ProviderRecord, RegistrationRecord};
+
+/// How long the user has to complete the sign-in at the provider.
+const LOGIN_TIMEOUT_S: u64 = 600;
+/// The `max_age` requested from the provider. Aegis treats a federated sign-in as fresh (which allows
+/// creating credentials, for example), so the authentication at the provider must be recent too.
+const MAX_AGE_S: u64 = 300;
+
+/// The redirect that starts a federated sign-in.
+#[expect(
+    missing_debug_implementations,
+    reason = "it carries a secret, which no log shall have"
+)]
+pub struct FederationRedirect {
+    /// The provider's authorization URL.
+    pub url: String,
+    /// The encrypted login state, which the browser must present as a cookie at the callback.
+    pub cookie: String,
+}
+
+/// The query parameters of the provider's authorization response.
+#[derive(Deserialize)]
+#[expect(
+    missing_debug_implementations,
+    reason = "it carries a secret, which no log shall have"
+)]
+pub struct FederationCallback {
+    state: Option<String>,
+    code: Option<String>,
+    error: Option<String>,
+    iss: Option<String>,
+}
+
+/// A verified ID token, and the access token that came with it.
+struct Identity {
+    sub: String,
+    id_token: Map<String, Value>,
+    access_token: Option<String>,
+}
+
+/// The state of a sign-in in progress. It is stored in a cookie, encrypted and bound to the provider's ID.
+#[derive(Serialize, Deserialize)]
+struct FederationLoginState {
+    state: String,
+    nonce: String,
+    /// The PKCE code verifier.
+    verifier: String,
+    /// Where to send the user after the sign-in.
+    #[serde(rename = "then")]
+    return_to: String,
+    #[serde(rename = "begun_s")]
+    started_at_s: u64,
+}
+
+fn client_of(provider: &ProviderRecord) -> Result<&RegistrationRecord, ApiError> {
+    provider
+        .client
+        .as_ref()
+        .ok_or_else(|| no_such("provider", provider.name.as_str()))
+}
+
+/// Returns the `scope` parameter. `email` and `groups` depend on what the provider advertises, because some
+/// providers reject unknown scopes.
+fn scopes(provider: &ProviderRecord, endpoints: &Endpoints) -> String {
+    let offers = |scope: &str| {
+        endpoints
+            .scopes_supported
+            .as_ref()
+            .map(|supported_scopes| supported_scopes.iter().any(|supported| supported == scope))
+    };
+    let mut scopes = vec!["openid", "profile"];
+    scopes.extend(offers("email").unwrap_or(true).then_some("email"));
+    let maps_groups = !provider.rules.group_mappings.is_empty();
+    scopes.extend((maps_groups && offers("groups").unwrap_or(false)).then_some("groups"));
+    for scope in &provider.rules.extra_scopes {
+        if !scopes.contains(&scope.as_str()) {
+            scopes.push(scope);
+        }
+    }
+    scopes.join(" ")
+}
+
+impl Aegis {
+    /// Starts a sign-in at a provider. `return_to` is handed back when the sign-in completes.
+    ///
+    /// # Errors
+    /// 404 for an unknown provider; 503 if the provider is unreachable.
+    pub async fn start_federated_login(
+        &self,
+        provider: &str,
+        return_to: String,
+    ) -> Result<FederationRedirect, ApiError> {
+        let provider = self.provider(provider).await?;
+        let client = client_of(&provider)?;
+        let random_token = || random_bytes::<32>().map(|bytes| URL_SAFE_NO_PAD.encode(bytes));
+        let login_state = FederationLoginState {
+            state: random_token()?,
+            nonce: random_token()?,
+            verifier: random_token()?,
+            return_to,
+            started_at_s: now_ms() / 1000,
+        };
+        let metadata = self.inner.upstream.metadata(&provider).await?;
+        let url = with_parameters(
+            &metadata.endpoints.authorization_endpoint,
+            &[
+                ("response_type", "code"),
+                ("client_id", &client.id),
+                ("redirect_uri", &Self::redirect_uri(self.issuer(), &provider)),
+                ("scope", &scopes(&provider, &metadata.endpoints)),
+                ("state", &login_state.state),
+                ("nonce", &login_state.nonce),
+                ("max_age", &MAX_AGE_S.to_string()),
+                ("code_challenge", &pkce::challenge_of(&login_state.verifier)),
+                ("code_challenge_method", pkce::METHOD),
+            ],
+        );
+        let text = serde_json::to_vec(&login_state).ok();
+        let sealed = text.and_then(|text| self.inner.sealer.seal(provider.id.as_bytes(), &text));
+        let sealed =
+            sealed.ok_or_else(|| ApiError::internal("beginning the sign-in", SealError::Seal("cookie")))?;
+        Ok(FederationRedirect {
+            url,
+            cookie: URL_SAFE_NO_PAD.encode(sealed),
+        })
+    }
+
+    /// Handles the provider's callback: signs the browser in as the linked user, and returns the session with
+    /// the address that was passed to `start_federated_login`.
+    ///
+    /// # Errors
+    /// - 401 if the response is rejected, or 429 after too many failures from one address
+    /// - 503 if the provider is unreachable or rejects the code
+    pub async fn finish_federated_login(
+        &self,
+        provider: &str,
+        callback: &FederationCallback,
+        cookie: &str,
+        previous_session: Option<&Browser>,
+        caller: &Caller,
+    ) -> Result<(BrowserSignIn, String), ApiError> {
+        const RATE_LIMIT_KEY: &str = "(another provider)";
+        let provider = self.provider(provider).await?;
+        let login_state = self
+            .decrypt_login_state(&provider, cookie)
+            .filter(|login_state| callback.state.as_ref() == Some(&login_state.state));
+        let login_state = login_state
+            .ok_or_else(|| sign_in_error("this sign-in has expired or was not started in this browser"))?;
+        // Check the `iss` parameter to prevent mix-up attacks (RFC 9207).
+        if callback
+            .iss
+            .as_ref()
+            .is_some_and(|issuer| *issuer != provider.issuer)
+        {
+            return Err(sign_in_error(format!(
+                "this response is not from `{}`",
+                provider.name
+            )));
+        }
+        let code = callback.code.as_deref().ok_or_else(|| {
+            let error = callback.error.as_deref().unwrap_or("no code");
+            sign_in_error(format!("`{}` did not sign you in ({error:.60})", provider.name))
+        })?;
+        let failures = &self.inner.failure_limiter;
+        let address = caller.origin.address;
+        refuse_when_limited(failures.wait_time(address, RATE_LIMIT_KEY, Instant::now()))?;
+        let identity = self
+            .redeem_authorization_code(&provider, code, &login_state)
+            .await;
+        let identity =
+            identity.inspect_err(|_| failures.record_failure(address, RATE_LIMIT_KEY, Instant::now()))?;
+        let linked_user = self.linked_user(&provider, &identity.sub).await?;
+        let claims = self
+            .fetch_claims(&provider, &identity, linked_user.is_none())
+            .await?;
+        let principal = match linked_user {
+            Some(principal) => principal,
+            None => {
+                self.link_identity(&provider, &identity.sub, &claims, caller)
+                    .await?
+            }
+        };
+        let epoch = self
+            .authorizer()
+            .snapshot()
+            .world()
+            .principal(principal)
+            .map(|principal_record| principal_record.epoch);
+        let person = self.active_principal(principal, epoch.unwrap_or_default())?;
+        let person = person.ok_or_else(|| sign_in_error("this account is disabled"))?;
+        self.sync_user(&provider, principal, &claims, caller).await?;
+        let audit_detail = format!("by the provider {}", provider.name);
+        let signed_in = if provider.trust_mfa && claims.is_mfa(&provider.rules) {
+            let user = AuthenticatedUser {
+                principal,
+                person: &person,
+            };
+            let audit_detail = format!("{audit_detail}, with its second factor");
+            let started = self.start_session(
+                user,
+                &["fed", "mfa"],
+                &audit_detail,
+                previous_session,
+                Commit::default(),
+                caller,
+            );
+            BrowserSignIn::Complete(started.await?)
+        } else {
+            self.after_first_factor(principal, &person, "fed", &audit_detail, previous_session, caller)
+                .await?
+        };
+        Ok((signed_in, login_state.return_to))
+    }
+
+    /// Combines the ID token with the provider's userinfo, where OpenID Connect Core section 5.4 puts the
+    /// profile. A userinfo failure is fatal only if group mappings or the linking of a new identity depend on
+    /// the claims.
+    async fn fetch_claims(
+        &self,
+        provider: &ProviderRecord,
+        identity: &Identity,
+        is_new: bool,
+    ) -> Result<Claims, ApiError> {
+        let mut claims = Claims {
+            id_token: identity.id_token.clone(),
+            ..Claims::default()
+        };
+        let metadata = self.inner.upstream.metadata(provider).await?;
+        let Some((url, token)) = metadata
+            .endpoints
+            .userinfo_endpoint
+            .as_ref()
+            .zip(identity.access_token.as_ref())
+        else {
+            return Ok(claims);
+        };
+        let rules = &provider.rules;
+        let needs_userinfo = !rules.group_mappings.is_empty()
+            || is_new
+                && (provider.creates_users() || rules.link_by_email || rules.external_id_claim.is_some());
+        match fetch::<Map<String, Value>>(metadata.http.get(url).bearer_auth(token)).await {
+            // Section 5.3.2: the userinfo's `sub` must match the ID token's.
+            Ok(userinfo) if userinfo.get("sub").is_none_or(|sub| *sub != identity.sub) => {
+                return Err(sign_in_error(format!(
+                    "the userinfo from `{}` is about another user",
+                    provider.name
+                )));
+            }
+            Ok(userinfo) => claims.userinfo = userinfo,
+            Err(error) if needs_userinfo => return Err(error),
+            Err(error) => {
+                tracing::warn!(provider = %provider.name, %error, "cannot read userinfo; using the ID token")
+            }
+        }
+        Ok(claims)
+    }
+
+    /// Decrypts the login state. Returns `None` if the cookie is invalid, expired or for another provider.
+    fn decrypt_login_state(&self, provider: &ProviderRecord, cookie: &str) -> Option<FederationLoginState> {
+        let text = self
+            .inner
+            .sealer
+            .open_current(provider.id.as_bytes(), &URL_SAFE_NO_PAD.decode(cookie).ok()?)?;
+        let login_state: FederationLoginState = serde_json::from_slice(&text).ok()?;
+        (now_ms() / 1000 < login_state.started_at_s + LOGIN_TIMEOUT_S).then_some(login_state)
+    }
+
+    /// Exchanges the authorization code for tokens, and verifies that the ID token belongs to this sign-in.
+    async fn redeem_authorization_code(
+        &self,
+        provider: &ProviderRecord,
+        code: &str,
+        login_state: &FederationLoginState,
+    ) -> Result<Identity, ApiError> {
+        #[derive(Deserialize)]
+        struct Tokens {
+            id_token: String,
+            access_token: Option<String>,
+        }
+        let client = client_of(provider)?;
+        let secret = client
+            .secret
+            .open(&self.inner.sealer, CLIENT_SECRET_PURPOSE)
+            .map_err(|error| ApiError::internal("reading the secret", error))?;
+        let metadata = self.inner.upstream.metadata(provider).await?;
+        let secret = String::from_utf8_lossy(&secret);
+        let redirect_uri = Self::redirect_uri(self.issuer(), provider);
+        let mut form = vec![
+            ("grant_type", "authorization_code"),
+            ("code", code),
+            ("redirect_uri", &redirect_uri),
+            ("code_verifier", &login_state.verifier),
+        ];
+        let mut request = metadata.http.post(&metadata.endpoints.token_endpoint);
+        let methods = metadata
+            .endpoints
+            .token_endpoint_auth_methods_supported
+            .as_deref()
+            .unwrap_or_default();
+        let offers = |method: &str| methods.iter().any(|supported| supported == method);
+        if offers("client_secret_post") && !offers("client_secret_basic") {
+            form.extend([("client_id", client.id.as_str()), ("client_secret", &secret)]);
+        } else {
+            request = request.basic_auth(encode(&client.id), Some(encode(&secret)));
+        }
+        let tokens: Tokens = fetch(request.form(&form)).await?;
+        let claims = self
+            .inner
+            .upstream
+            .verify(provider, &tokens.id_token, &client.id)
+            .await?;
+        // Allow twice the maximum age, to tolerate clock skew.
+        let is_recent = |at_s: u64| login_state.started_at_s.saturating_sub(at_s) <= 2 * MAX_AGE_S;
+        let claims = claims.filter(|claims| {
+            claims.nonce.as_ref() == Some(&login_state.nonce)
+                && claims.auth_time.is_none_or(is_recent)
+                && is_valid_sub(&claims.sub)
+        });
+        let (claims, id_token) = claims.zip(unverified_claims(&tokens.id_token)).ok_or_else(|| {
+            sign_in_error(format!(
+                "the response from `{}` does not match this sign-in",
+                provider.name
+            ))
+        })?;
+        Ok(Identity {
+            sub: claims.sub,
+            id_token,
+            access_token: tokens.access_token,
+        })
+    }
+}

@@ -1,0 +1,293 @@
+//! Imports users from a CSV file.
+//!
+//! The whole import is first run against a copy of the policy, so a file with an error changes nothing. An
+//! interrupted import can be completed by repeating it.
+
+use std::collections::{BTreeMap, HashMap};
+
+use hearth_service::error::ApiError;
+use hearth_types::PrincipalId;
+use iam_authn::names::FoldedName;
+use iam_authz::Subject;
+use iam_client::wire::people::{ImportOptions, ImportOutcome, ImportReport, ImportedUser};
+use iam_client::{OpContext, Snapshot};
+use uuid::Uuid;
+
+use super::table::{self, Row};
+use crate::aegis::Aegis;
+use crate::errors::invalid;
+use crate::import::limits::{limit_invitations, limit_plain_passwords, run_blocking};
+use crate::import::writer::Password;
+use crate::policy::members::direct_groups;
+use crate::policy::paths::{find_group, find_user, user_by_id};
+use crate::policy::provision::{GroupSpec, UserSpec};
+use crate::users::admin::{Edit, plan_user, set_if_present};
+use crate::users::groups::plan_group;
+use crate::users::password_policy::check_new_password;
+
+const MAX_REPORTED_PROBLEMS: usize = 10;
+
+/// Returns the user's spec with the row applied. An empty cell leaves its field unchanged.
+fn desired_spec(snapshot: &Snapshot, id: PrincipalId, row: &Row) -> UserSpec {
+    let mut spec = UserSpec::current(snapshot, id);
+    if spec.name.is_empty() {
+        spec.name.clone_from(&row.username);
+    }
+    set_if_present(&mut spec.profile.display_name, row.display_name.as_ref());
+    set_if_present(&mut spec.profile.given_name, row.given_name.as_ref());
+    set_if_present(&mut spec.profile.family_name, row.family_name.as_ref());
+    if row.email.is_some() {
+        spec.set_email(row.email.clone());
+        spec.resolve_email_conflict(snapshot, id);
+    }
+    spec.disabled = row.disabled.unwrap_or(spec.disabled);
+    spec
+}
+
+/// The planned change to one user.
+struct PlannedUser<'a> {
+    row: &'a Row,
+    id: PrincipalId,
+    needs_write: bool,
+    view: ImportedUser,
+}
+
+/// The members that the file adds to a group, and the first line that adds one.
+struct PlannedGroup<'a> {
+    name: &'a str,
+    line: u64,
+    members: Vec<Subject>,
+}
+
+/// The state of an import's dry run against a copy of the policy. It is also the plan for the real import.
+struct DryRun<'a> {
+    snapshot: Snapshot,
+    users: Vec<PlannedUser<'a>>,
+    lines: HashMap<PrincipalId, u64>,
+    groups: BTreeMap<FoldedName, PlannedGroup<'a>>,
+}
+
+impl<'a> DryRun<'a> {
+    fn plan_row(&mut self, context: &OpContext, row: &'a Row) -> Result<(), ApiError> {
+        let existing_id = find_user(&self.snapshot, &row.username).map(|(id, _)| id);
+        if let Some(earlier_line) = existing_id.and_then(|id| self.lines.get(&id)) {
+            return Err(invalid(format!(
+                "`{}` is also on line {earlier_line}",
+                row.username
+            )));
+        }
+        if let (None, Some(Password::Plain(password))) = (existing_id, &row.password) {
+            check_new_password(password, &row.username)?;
+        }
+        let id = existing_id.unwrap_or_else(|| PrincipalId::from_uuid(Uuid::now_v7()));
+        self.lines.insert(id, row.line);
+        let spec = desired_spec(&self.snapshot, id, row);
+        let disabled = spec.disabled;
+        let needs_write = spec != UserSpec::current(&self.snapshot, id);
+        if needs_write {
+            plan_user(context, &self.snapshot, id, spec, None)?
+                .commit
+                .apply_to(&mut self.snapshot);
+        }
+        let mut is_changed = needs_write;
+        let current = direct_groups(self.snapshot.world(), &Subject::User(id));
+        for name in &row.groups {
+            let group = find_group(&self.snapshot, name);
+            if !group.is_some_and(|(group, _)| current.contains(&group)) {
+                let new = PlannedGroup {
+                    name,
+                    line: row.line,
+                    members: Vec::new(),
+                };
+                self.groups
+                    .entry(FoldedName::new(name))
+                    .or_insert(new)
+                    .members
+                    .push(Subject::User(id));
+                is_changed = true;
+            }
+        }
+        let outcome = match (existing_id, is_changed) {
+            (None, _) => ImportOutcome::Created,
+            (Some(_), true) => ImportOutcome::Updated,
+            (Some(_), false) => ImportOutcome::Unchanged,
+        };
+        let mut view = ImportedUser::new(
+            row.line,
+            self.snapshot.name_of(id).unwrap_or_default().to_owned(),
+            outcome,
+        );
+        view.display_name = row.display_name.clone();
+        view.email = row.email.clone();
+        view.groups = row.groups.clone();
+        view.disabled = disabled;
+        self.users.push(PlannedUser {
+            row,
+            id,
+            needs_write,
+            view,
+        });
+        Ok(())
+    }
+
+    fn plan_groups(
+        &mut self,
+        context: &OpContext,
+        warnings: &mut Vec<String>,
+        problems: &mut Vec<(u64, String)>,
+    ) {
+        for group in self.groups.values() {
+            let existing_id = find_group(&self.snapshot, group.name).map(|(id, _)| id);
+            let id = existing_id.unwrap_or_else(|| PrincipalId::from_uuid(Uuid::now_v7()));
+            let mut spec = GroupSpec::current(&self.snapshot, id);
+            if existing_id.is_none() {
+                group.name.clone_into(&mut spec.name);
+                warnings.push(format!("the group `{}` is new", group.name));
+            }
+            let group_and_ancestors = self
+                .snapshot
+                .world()
+                .subjects_of(&Subject::Group(id))
+                .unwrap_or_default();
+            if self
+                .snapshot
+                .world()
+                .bindings_of(&group_and_ancestors)
+                .next()
+                .is_some()
+            {
+                warnings.push(format!(
+                    "the new members of `{}` get its role bindings",
+                    group.name
+                ));
+            }
+            spec.members.extend(group.members.iter().cloned());
+            match plan_group(context, &self.snapshot, id, &spec) {
+                Ok(plan) => plan.commit.apply_to(&mut self.snapshot),
+                Err(error) => problems.push((
+                    group.line,
+                    format!("group `{:.60}`: {}", group.name, error.message),
+                )),
+            }
+        }
+    }
+}
+
+/// Fails with the first few problems, in line order, if there are any.
+fn fail_on_problems(mut problems: Vec<(u64, String)>) -> Result<(), ApiError> {
+    if problems.is_empty() {
+        return Ok(());
+    }
+    problems.sort();
+    let mut messages: Vec<_> = problems
+        .iter()
+        .take(MAX_REPORTED_PROBLEMS)
+        .map(|(line, problem)| format!("line {line}: {problem}"))
+        .collect();
+    if problems.len() > messages.len() {
+        messages.push(format!("and {} more", problems.len() - messages.len()));
+    }
+    Err(invalid(messages.join("; ")).hint("nothing was imported; correct the file and repeat"))
+}
+
+impl Aegis {
+    pub(crate) async fn import_table(
+        &self,
+        context: &OpContext,
+        text: String,
+        options: &ImportOptions,
+        report: &mut ImportReport,
+    ) -> Result<(), ApiError> {
+        let ignored = options.ignore_columns.clone().unwrap_or_default();
+        let mut warnings = Vec::new();
+        let mut problems = Vec::new();
+        let read = move || {
+            Ok((
+                table::read(&text, &ignored, &mut warnings, &mut problems)?,
+                warnings,
+                problems,
+            ))
+        };
+        let (rows, warnings, mut problems) = run_blocking(read).await?;
+        report.warnings.extend(warnings);
+        limit_plain_passwords(rows.iter().filter_map(|row| row.password.as_ref()))?;
+        limit_invitations(options, rows.iter().filter(|row| row.password.is_none()).count())?;
+        let snapshot = Snapshot::clone(&self.authorizer().snapshot());
+        let mut plan = DryRun {
+            snapshot,
+            users: Vec::new(),
+            lines: HashMap::new(),
+            groups: BTreeMap::new(),
+        };
+        for row in &rows {
+            if let Err(error) = plan.plan_row(context, row) {
+                problems.push((row.line, error.message));
+            }
+            tokio::task::yield_now().await;
+        }
+        plan.plan_groups(context, &mut report.warnings, &mut problems);
+        fail_on_problems(problems)?;
+        for user in plan.users.iter().filter(|user| user.row.email.is_some()) {
+            if plan
+                .snapshot
+                .profile(user.id)
+                .is_some_and(|profile| !profile.email_verified)
+            {
+                report.warnings.push(format!(
+                    "line {}: the email address is shared or not verified",
+                    user.row.line
+                ));
+            }
+        }
+        if plan
+            .users
+            .iter()
+            .any(|user| user.row.password.is_some() && user.view.outcome != ImportOutcome::Created)
+        {
+            report
+                .warnings
+                .push("existing users keep their passwords".to_owned());
+        }
+        if options.dry_run != Some(true) {
+            self.write_import(context, &plan)
+                .await
+                .map_err(|error| error.hint("the import is incomplete; repeat it"))?;
+        }
+        report.users = plan.users.into_iter().map(|user| user.view).collect();
+        Ok(())
+    }
+
+    async fn write_import(&self, context: &OpContext, plan: &DryRun<'_>) -> Result<(), ApiError> {
+        let mut users = Vec::new();
+        for user in plan.users.iter().filter(|user| user.needs_write) {
+            let is_new = user.view.outcome == ImportOutcome::Created;
+            users.push((
+                user,
+                is_new,
+                self.stored_hash(user.row.password.as_ref().filter(|_| is_new))
+                    .await?,
+            ));
+        }
+        self.write_users(context, &users, &|snapshot, (user, is_new, hash)| {
+            if !is_new {
+                user_by_id(snapshot, user.id)?;
+            }
+            plan_user(
+                context,
+                snapshot,
+                user.id,
+                desired_spec(snapshot, user.id, user.row),
+                hash.as_deref(),
+            )
+        })
+        .await?;
+        for group in plan.groups.values() {
+            let edit: Edit<'_, GroupSpec> = &|_, _, spec| {
+                spec.members.extend(group.members.iter().cloned());
+                Ok(())
+            };
+            self.upsert_group(context, group.name, edit).await?;
+        }
+        Ok(())
+    }
+}

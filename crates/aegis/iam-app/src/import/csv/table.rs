@@ -1,0 +1,621 @@
+//! Finds the delimiter, the header and the columns of a CSV file of users, and reads its rows.
+
+use std::collections::BTreeMap;
+
+use hearth_service::error::ApiError;
+
+use super::cells;
+use super::status::{StatusColumn, has_legend, is_ambiguous, normalize};
+use crate::errors::invalid;
+use crate::import::limits::MAX_USERS;
+use crate::import::writer::Password;
+
+const MAX_CELLS: usize = 8_000_000;
+/// Number of rows searched for the header, which may be preceded by a title.
+const MAX_TITLE_ROWS: usize = 20;
+/// Values that exports write for a missing value.
+const PLACEHOLDERS: [&str; 10] = [
+    "System.Object[]",
+    "Microsoft.ActiveDirectory.Management.ADPropertyValueCollection",
+    "NULL",
+    "null",
+    "N/A",
+    "n/a",
+    "#N/A",
+    "\\N",
+    "NaN",
+    "-",
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Column {
+    Username,
+    /// A username or a full name, depending on the other columns and the values.
+    Name,
+    DisplayName,
+    GivenName,
+    FamilyName,
+    Email,
+    Groups,
+    /// Passwords or their hashes, depending on the values.
+    Password,
+    PlainPassword,
+    PasswordHash,
+    /// From Google's export. If it has a value, the password column holds a hash.
+    HashFunction,
+    /// Used to skip the computers, groups and containers that `csvde` also exports.
+    ObjectClass,
+}
+
+/// The known headers of each column, in normalized form. If a file has two headers for one column, the one
+/// listed first here wins.
+const HEADERS: [(Column, &[&str]); 12] = [
+    (
+        Column::Username,
+        &[
+            "username",
+            "login",
+            "loginname",
+            "samaccountname",
+            "userprincipalname",
+            "uid",
+            "user",
+            "benutzername",
+        ],
+    ),
+    (Column::Name, &["name"]),
+    (
+        Column::DisplayName,
+        &["displayname", "fullname", "cn", "anzeigename"],
+    ),
+    (Column::GivenName, &["givenname", "firstname", "vorname"]),
+    (
+        Column::FamilyName,
+        &["familyname", "lastname", "surname", "sn", "nachname"],
+    ),
+    (
+        Column::Email,
+        &["email", "emailaddress", "mail", "primaryemail", "emailadresse"],
+    ),
+    (Column::Groups, &["groups", "group", "gruppen", "memberof"]),
+    (Column::Password, &["password", "initialpassword", "passwort"]),
+    (Column::PlainPassword, &["plainpassword"]),
+    (
+        Column::PasswordHash,
+        &["passwordhash", "hashedpassword", "encryptedpassword"],
+    ),
+    (Column::HashFunction, &["passwordhashfunction"]),
+    (Column::ObjectClass, &["objectclass"]),
+];
+
+/// A user in the file. An empty cell is `None`.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(super) struct Row {
+    pub(super) line: u64,
+    pub(super) username: String,
+    pub(super) display_name: Option<String>,
+    pub(super) given_name: Option<String>,
+    pub(super) family_name: Option<String>,
+    pub(super) email: Option<String>,
+    pub(super) groups: Vec<String>,
+    pub(super) password: Option<Password>,
+    pub(super) disabled: Option<bool>,
+}
+
+struct Record {
+    line: u64,
+    cells: Vec<String>,
+    has_open_quote: bool,
+}
+
+/// Reads up to `limit` non-blank records.
+fn read_records(text: &str, delimiter: u8, limit: usize) -> Vec<Record> {
+    let mut reader = csv::ReaderBuilder::new()
+        .delimiter(delimiter)
+        .has_headers(false)
+        .flexible(true)
+        .from_reader(text.as_bytes());
+    let mut parsed = Vec::new();
+    let mut record = csv::StringRecord::new();
+    let mut start = 0;
+    let mut line = 1;
+    // Reading valid UTF-8 from memory with flexible lengths cannot fail.
+    while parsed.len() < limit && reader.read_record(&mut record).unwrap_or(false) {
+        let end = usize::try_from(reader.position().byte()).unwrap_or(text.len());
+        let raw = text.get(start..end).unwrap_or_default();
+        let body = raw.trim_start_matches('\n');
+        if record.iter().any(|cell| !cell.trim().is_empty()) {
+            parsed.push(Record {
+                line: line + (raw.len() - body.len()) as u64,
+                cells: record.iter().map(str::to_owned).collect(),
+                has_open_quote: body.trim_end().contains('\n') && body.matches('"').count() % 2 == 1,
+            });
+        }
+        start = end;
+        line += raw.matches('\n').count() as u64;
+    }
+    parsed
+}
+
+/// Normalizes a header, dropping the bracketed remarks that templates add and Okta's `user.` and `profile.`
+/// prefixes.
+fn normalize_header(header: &str) -> String {
+    let name = header
+        .split(['[', '('])
+        .next()
+        .unwrap_or_default()
+        .trim()
+        .to_lowercase();
+    let field = name.trim_start_matches("user.").trim_start_matches("profile.");
+    normalize(if field == "name" { &name } else { field })
+}
+
+/// Returns the column that a header names, and the position of its spelling in [`HEADERS`].
+fn recognize(header: &str) -> Option<(Column, usize)> {
+    let word = normalize_header(header);
+    HEADERS
+        .iter()
+        .find_map(|(column, names)| Some((*column, names.iter().position(|name| *name == word)?)))
+}
+
+/// Returns the delimiter and the index of the record that has the most known headers.
+fn find_header(text: &str) -> Option<(u8, usize)> {
+    let mut best: Option<(usize, u8, usize)> = None;
+    for delimiter in *b",;\t|" {
+        for (index, record) in read_records(text, delimiter, MAX_TITLE_ROWS).iter().enumerate() {
+            let columns: Vec<_> = record.cells.iter().filter_map(|cell| recognize(cell)).collect();
+            let identifies_users = columns
+                .iter()
+                .any(|(column, _)| matches!(column, Column::Username | Column::Name | Column::Email));
+            if identifies_users && best.is_none_or(|(count, ..)| columns.len() > count) {
+                best = Some((columns.len(), delimiter, index));
+            }
+        }
+    }
+    best.map(|(_, delimiter, index)| (delimiter, index))
+}
+
+/// Trims a cell, and removes the quoting that stops a spreadsheet from treating text as a number: `'0042` or
+/// `="0042"`.
+fn cell_text(cell: &str) -> &str {
+    let text = cell.trim_matches(|c: char| c.is_whitespace() || c == '\u{200b}');
+    let quoted = text
+        .strip_prefix('=')
+        .unwrap_or(text)
+        .strip_prefix('"')
+        .and_then(|rest| rest.strip_suffix('"'));
+    let number = text
+        .strip_prefix('\'')
+        .filter(|rest| rest.starts_with(|c: char| c.is_ascii_digit()));
+    quoted
+        .filter(|inner| !inner.contains('"'))
+        .or(number)
+        .unwrap_or(text)
+}
+
+impl Record {
+    /// Returns a cell's text, or `None` if it is empty or a placeholder.
+    fn text(&self, index: usize) -> Option<&str> {
+        Some(cell_text(self.cells.get(index)?))
+            .filter(|text| !text.is_empty() && !PLACEHOLDERS.contains(text))
+    }
+}
+
+fn values(rows: &[Record], index: usize) -> impl Iterator<Item = &str> {
+    rows.iter().filter_map(move |row| row.text(index))
+}
+
+/// A column that says whether a user is blocked.
+struct Status<'a> {
+    index: usize,
+    header: &'a str,
+    column: StatusColumn,
+    /// Whether the column marks enabled users with `x`, so that an empty cell means disabled.
+    has_marks: bool,
+}
+
+/// Finds the status columns, and adds a warning that lists the ignored columns. Fails on a column that might
+/// be a status.
+fn status_columns<'a>(
+    header: &'a Record,
+    rows: &[Record],
+    used: &BTreeMap<Column, usize>,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<Status<'a>>, ApiError> {
+    let mut statuses = Vec::new();
+    let mut unused = Vec::new();
+    let has_expiry = header
+        .cells
+        .iter()
+        .any(|cell| StatusColumn::of(&normalize_header(cell)) == Some(StatusColumn::Expiry));
+    for (index, cell) in header.cells.iter().enumerate() {
+        let header = cell.trim();
+        let word = normalize_header(cell);
+        if header.is_empty() || used.values().any(|used| *used == index) {
+            continue;
+        }
+        // PowerShell repeats the expiry as a local date.
+        let is_repeated = has_expiry && word == "accountexpirationdate";
+        if let Some(column) = StatusColumn::of(&word).filter(|_| !has_legend(header)) {
+            let has_marks = column == StatusColumn::Enabled
+                && values(rows, index).any(|text| text.eq_ignore_ascii_case("x"));
+            statuses.push(Status {
+                index,
+                header,
+                column,
+                has_marks,
+            });
+        } else if !is_repeated && is_ambiguous(&normalize(header), values(rows, index)) {
+            let hint = if word == "accountexpirationdate" {
+                "its dates depend on the locale; export `accountExpires` too"
+            } else {
+                "rename it to `enabled` or `disabled`, or ignore it (--ignore-column)"
+            };
+            return Err(invalid(format!(
+                "the column `{header:.60}` is ambiguous: it may say who is blocked"
+            ))
+            .hint(hint));
+        } else {
+            unused.push(format!("`{header:.60}`"));
+        }
+    }
+    if has_expiry {
+        warnings.push("expired accounts are disabled; later expiry dates are not kept".to_owned());
+    }
+    if !unused.is_empty() {
+        warnings.push(format!("ignored columns: {}", unused.join(", ")));
+    }
+    Ok(statuses)
+}
+
+/// Maps each recognised column to its cell index.
+fn map_columns(
+    header: &Record,
+    rows: &[Record],
+    warnings: &mut Vec<String>,
+) -> Result<BTreeMap<Column, usize>, ApiError> {
+    let mut ranked = BTreeMap::new();
+    for (index, cell) in header.cells.iter().enumerate() {
+        if recognize(cell).is_some_and(|ranked_column| ranked.insert(ranked_column, index).is_some()) {
+            return Err(invalid(format!(
+                "line {}: the column `{:.60}` appears twice",
+                header.line,
+                cell.trim()
+            )));
+        }
+    }
+    let mut columns: BTreeMap<_, _> = ranked
+        .into_iter()
+        .rev()
+        .map(|((column, _), index)| (column, index))
+        .collect();
+    if let Some(index) = columns.remove(&Column::Name) {
+        let has_spaces = rows
+            .iter()
+            .filter_map(|row| row.cells.get(index))
+            .any(|cell| cell_text(cell).contains(char::is_whitespace));
+        let is_full_name =
+            columns.contains_key(&Column::Username) || has_spaces && columns.contains_key(&Column::Email);
+        columns
+            .entry(if is_full_name {
+                Column::DisplayName
+            } else {
+                Column::Username
+            })
+            .or_insert(index);
+    }
+    if let (None, Some(&email)) = (columns.get(&Column::Username), columns.get(&Column::Email)) {
+        warnings.push("there is no column `username`, so the email addresses are the usernames".to_owned());
+        columns.insert(Column::Username, email);
+    }
+    if let Some(&index) = columns.get(&Column::Username)
+        && let Some(name) = header.cells.get(index)
+        && matches!(normalize_header(name).as_str(), "name" | "user")
+        && values(rows, index).any(|text| text.contains(char::is_whitespace))
+    {
+        return Err(invalid(format!(
+            "the column `{:.60}` is ambiguous: its values have spaces",
+            name.trim()
+        ))
+        .hint("rename it to `username` or `display name`"));
+    }
+    if let Some(&index) = columns.get(&Column::Username)
+        && !columns.contains_key(&Column::Email)
+        && values(rows, index).all(|name| name.contains('@'))
+    {
+        warnings.push(
+            "there is no column `email`; if the usernames are addresses, rename their column to it"
+                .to_owned(),
+        );
+    }
+    // If any value is a hash, treat all of them as hashes, because hashes of some schemes look like
+    // passwords.
+    if let Some(index) = columns.remove(&Column::Password) {
+        let column = if values(rows, index).any(cells::is_hash) {
+            Column::PasswordHash
+        } else {
+            Column::PlainPassword
+        };
+        if columns.insert(column, index).is_some() {
+            return Err(
+                invalid("the column `password` is ambiguous: another one has passwords too")
+                    .hint("ignore one of them (--ignore-column)"),
+            );
+        }
+    }
+    Ok(columns)
+}
+
+fn is_blocked(record: &Record, statuses: &[Status<'_>]) -> Result<Option<bool>, String> {
+    let mut blocked = None;
+    for Status {
+        index,
+        header,
+        column,
+        has_marks,
+    } in statuses
+    {
+        blocked = blocked.max(match record.text(*index) {
+            Some(text) => column
+                .blocks(text)
+                .map_err(|reason| format!("column `{header:.60}`: {reason}"))?,
+            None if record.cells.len() <= *index => {
+                return Err(format!("it ends before the column `{header:.60}`"));
+            }
+            None => has_marks.then_some(true),
+        });
+    }
+    Ok(blocked)
+}
+
+fn parse_row(
+    record: &Record,
+    columns: &BTreeMap<Column, usize>,
+    statuses: &[Status<'_>],
+    width: usize,
+) -> Result<Row, String> {
+    if record.has_open_quote {
+        return Err("a quotation mark is not closed".to_owned());
+    }
+    if record
+        .cells
+        .iter()
+        .skip(width)
+        .any(|cell| !cell.trim().is_empty())
+    {
+        return Err(
+            "it has more cells than the header; put values that contain the delimiter in quotation marks"
+                .to_owned(),
+        );
+    }
+    let raw = |column| record.cells.get(*columns.get(&column)?);
+    let text = |column| record.text(*columns.get(&column)?);
+    let owned = |column| text(column).map(|text| cells::unhex(text).replace('\u{a0}', " "));
+    let username = owned(Column::Username).ok_or("the username is missing")?;
+    let is_rounded = username.contains(['.', ',', '+']) && username.replace(',', ".").parse::<f64>().is_ok();
+    if is_rounded {
+        return Err(format!(
+            "the username `{username:.40}` looks like a number that a spreadsheet has reformatted; format the column as text"
+        ));
+    }
+    if ["total", "totals", "sum", "summe"].contains(&username.to_lowercase().as_str())
+        && text(Column::Email).is_none()
+    {
+        return Err(format!("`{username}` looks like a summary row; remove it"));
+    }
+    let is_only_cell = record.cells.iter().filter(|cell| !cell.trim().is_empty()).count() == 1;
+    if username.starts_with('=')
+        || username.contains([',', ':'])
+        || is_only_cell && width > 1 && username.contains([' ', '|'])
+    {
+        return Err(format!(
+            "`{username:.40}` looks like a note or a formula; remove it"
+        ));
+    }
+    let secret = |column| text(column).filter(|text| !cells::is_masked(text));
+    let password = match (secret(Column::PasswordHash), secret(Column::PlainPassword)) {
+        (Some(hash), _) => Some(cells::parse_hash(hash)?),
+        (None, Some(hash)) if text(Column::HashFunction).is_some() || cells::parse_hash(hash).is_ok() => {
+            Some(cells::parse_hash(hash)?)
+        }
+        (None, plain) => plain
+            .and(raw(Column::PlainPassword))
+            .cloned()
+            .map(Password::Plain),
+    };
+    Ok(Row {
+        line: record.line,
+        username,
+        display_name: owned(Column::DisplayName),
+        given_name: owned(Column::GivenName),
+        family_name: owned(Column::FamilyName),
+        email: owned(Column::Email),
+        groups: cells::groups(text(Column::Groups).unwrap_or_default())?,
+        password,
+        disabled: is_blocked(record, statuses)?,
+    })
+}
+
+/// Reads the rows of a CSV file. Rows that cannot be parsed are added to `problems`.
+pub(super) fn read(
+    text: &str,
+    ignored: &str,
+    warnings: &mut Vec<String>,
+    problems: &mut Vec<(u64, String)>,
+) -> Result<Vec<Row>, ApiError> {
+    if text.bytes().filter(|byte| b",;\t|".contains(byte)).count() > MAX_CELLS {
+        return Err(invalid(format!("the file has more than {MAX_CELLS} cells")).hint("export fewer columns"));
+    }
+    let (delimiter, index) = find_header(text).ok_or_else(|| {
+        invalid("the file has no header with a column `username` or `email`")
+            .hint("begin it with a line such as username,display name,email,groups")
+    })?;
+    let mut remaining = read_records(text, delimiter, index + MAX_USERS + 2)
+        .into_iter()
+        .skip(index);
+    let header = remaining.next();
+    let mut body = Vec::from_iter(remaining);
+    let Some(mut header) = header.filter(|_| !body.is_empty()) else {
+        return Err(invalid("the file has a header but no users"));
+    };
+    if body.len() > MAX_USERS {
+        return Err(invalid(format!("the file has more than {MAX_USERS} users")).hint("split it"));
+    }
+    let width = header
+        .cells
+        .iter()
+        .rposition(|cell| !cell.trim().is_empty())
+        .map_or(0, |last| last + 1);
+    body.retain(|record| {
+        record.cells != header.cells && !record.cells.first().is_some_and(|cell| cell.starts_with("# "))
+    });
+    for name in ignored.split(',').filter(|name| !name.is_empty()) {
+        let cell = header
+            .cells
+            .iter_mut()
+            .find(|cell| normalize_header(cell) == normalize_header(name));
+        cell.ok_or_else(|| invalid(format!("there is no column `{name:.60}` to ignore")))?
+            .clear();
+    }
+    let columns = map_columns(&header, &body, warnings)?;
+    if let Some(&index) = columns.get(&Column::ObjectClass) {
+        let before = body.len();
+        body.retain(|record| record.text(index).is_none_or(cells::is_user_class));
+        warnings.extend(
+            (body.len() < before)
+                .then(|| format!("ignored entries that are not users: {}", before - body.len())),
+        );
+    }
+    let statuses = status_columns(&header, &body, &columns, warnings)?;
+    if let Some(&index) = columns.get(&Column::Groups) {
+        cells::reject_duplicate_group_names(values(&body, index)).map_err(invalid)?;
+    }
+    let mut rows = Vec::new();
+    for record in body {
+        match parse_row(&record, &columns, &statuses, width) {
+            Ok(row) => rows.push(row),
+            Err(problem) => problems.push((record.line, problem)),
+        }
+    }
+    if statuses
+        .iter()
+        .any(|status| status.column == StatusColumn::Enabled)
+        && let Some(row) = rows.iter().find(|row| row.disabled.is_none())
+    {
+        warnings.push(format!(
+            "new users without a status are enabled, as on line {}",
+            row.line
+        ));
+    }
+    Ok(rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::import::decode::decode;
+
+    fn parse(bytes: &[u8]) -> Result<Vec<Row>, String> {
+        let mut warnings = Vec::new();
+        let mut problems = Vec::new();
+        let text = decode(bytes, None, &mut warnings).map_err(|error| error.message)?;
+        let rows = read(&text, "", &mut warnings, &mut problems).map_err(|error| error.message)?;
+        problems
+            .first()
+            .map_or(Ok(rows), |(line, problem)| Err(format!("line {line}: {problem}")))
+    }
+
+    #[test]
+    fn spreadsheet_format_variants_parse_to_the_same_user() {
+        let clean =
+            "username,display name,email,groups\n0042,\"Müller, Jörg\",j@example.org,\"Site Admins,ops\"\n";
+        let utf16 = "\u{feff}Username\tFull Name\tE-Mail\tGroups\r\n0042\tMüller, Jörg\tj@example.org\tSite Admins|ops";
+        let utf16: Vec<u8> = utf16.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for file in [
+            clean.as_bytes(),
+            format!("\u{feff}{}", clean.replace('\n', "\r")).as_bytes(),
+            &utf16,
+            b"sep=;\r\nStaff 2026;;;\r\n;;;\r\nLogin;Name;Mail;Group;\r\n'0042;M\xfcller, J\xf6rg; j@example.org ;\"Site Admins; ops\";\r\n;;;\r\n",
+            "Name [displayName] Required,User name [userPrincipalName] Required,Phone,mail,groups\n\"Müller, Jörg\",=\"0042\",1,j@example.org,Site Admins;ops\n".as_bytes(),
+        ] {
+            let rows = parse(file).unwrap();
+            let [row] = &rows[..] else { panic!("{} rows", rows.len()) };
+            assert_eq!((row.username.as_str(), row.display_name.as_deref()), ("0042", Some("Müller, Jörg")));
+            assert_eq!((row.email.as_deref(), row.groups.join("/").as_str()), (Some("j@example.org"), "Site Admins/ops"));
+        }
+    }
+
+    #[test]
+    fn the_second_user_of_each_export_is_blocked() {
+        for file in [
+            "username,disabled\na,active\nb,disabled\n",
+            "username,active\na,x\nb,\n",
+            "username,is_active,Status\na,t,Active\nb,t,Locked out\n",
+            "Email Address [Required],Password [Required],Status [READ ONLY],New Status [UPLOAD ONLY]\na@x.org,****,Active,\nb@x.org,****,Archived,\n",
+            "Block credential,DirSyncEnabled,Password never expires,State,User principal name\nFalse,True,True,WA,a\nTrue,,True,WA,b\n",
+            "version:v1.0\nUser name [userPrincipalName] Required,Block sign in (Yes/No) [accountEnabled] Required\na,No\nb,Yes\n",
+            "userPrincipalName,accountEnabled,onPremisesSyncEnabled\na,True,False\nb,False,True\n",
+            "status,activated,statusChanged,profile.login\nPASSWORD_EXPIRED,2020,2021,a\nDEPROVISIONED,2020,2021,b\n",
+            "objectClass,sAMAccountName,userAccountControl\nuser,a,66048\ncomputer,PC$,4096\ncontainer,,\nuser,b,514\n",
+            "#TYPE ADUser\nAccountExpirationDate,accountExpires,Enabled,SamAccountName\n,9223372036854775807,True,a\n1/2/2019,132000000000000000,True,b\n",
+        ] {
+            let rows = parse(file.as_bytes()).unwrap();
+            let disabled: Vec<_> = rows.iter().map(|row| row.disabled).collect();
+            assert_eq!(disabled, [Some(false), Some(true)], "{file}");
+            assert!(rows.iter().all(|row| row.password.is_none()), "{file}");
+        }
+    }
+
+    #[test]
+    fn csvde_encodes_names_and_lists_groups_by_dn() {
+        let file =
+            b"sAMAccountName,memberOf\nX'6ac3b67267',\"CN=Sales\\\\, EMEA,DC=x;CN=ops,CN=Users,DC=x\"\n";
+        let rows = parse(file).unwrap();
+        assert_eq!(rows[0].username, "jörg");
+        assert_eq!(rows[0].groups, ["Sales, EMEA", "ops"]);
+    }
+
+    #[test]
+    fn errors_name_the_cause() {
+        for (file, expected) in [
+            (&b"PK\x03\x04"[..], "workbook"),
+            (b"username,Login locked?\nada,1\n", "`Login locked?` is ambiguous"),
+            (b"username,State\nada,suspended\n", "`State` is ambiguous"),
+            (b"name\nAda King\n", "`name` is ambiguous"),
+            (b"username,enabled\nada\n", "ends before"),
+            (b"username,Status (1=disabled)\nada,1\n", "is ambiguous"),
+            (
+                b"username,Active Directory Status\nada,Disabled\n",
+                "is ambiguous",
+            ),
+            (
+                b"username,memberOf\na,\"CN=x,OU=A\"\nb,\"CN=x,OU=B\"\n",
+                "two groups",
+            ),
+            (
+                b"username,password\nada,5f4dcc3b5aa765d61d8327deb882cf99\n",
+                "password hash",
+            ),
+            (
+                b"username,password,Password Hash Function\nada,abJnggxhB/yWI,crypt\n",
+                "password hash",
+            ),
+            (b"ada,ada@example.org\n", "no header"),
+            (b"username,name\nivan,\xc8\xe2\xe0\xed\n", "encoding"),
+            (
+                b"username,name\n\n\nada,Lovelace, Ada\n",
+                "line 4: it has more cells",
+            ),
+            (b"username,note\nada,\"open\nbob,x\n", "line 2: a quotation mark"),
+            (b"username\n1.04E+11\n", "reformatted"),
+            (b"username,enabled\nada,perhaps\n", "neither yes nor no"),
+            (
+                b"username,email,Email\nada,a@example.org,b@example.org\n",
+                "twice",
+            ),
+        ] {
+            let error = parse(file).err().unwrap();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! The entry point of an import: detects the file's format, runs its importer, and invites the new users.
+
+use axum::body::Bytes;
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_authz::ResourceRef;
+use iam_client::OpContext;
+use iam_client::wire::people::{ImportOptions, ImportReport, ImportedUser, NewPasswordLink};
+
+use super::decode;
+use super::limits::run_blocking;
+use crate::aegis::Aegis;
+use crate::errors::invalid;
+use crate::policy::checks::refuse_ordinary_token;
+use crate::policy::paths::find_user;
+
+impl Aegis {
+    /// Creates and updates the users in a CSV file or a Keycloak realm export, and adds them to groups.
+    ///
+    /// # Errors
+    /// 400, naming the faulty lines; 401 if the caller uses an ordinary access token; 403 if the caller lacks
+    /// permission.
+    pub async fn import_users(
+        &self,
+        context: &OpContext,
+        file: Bytes,
+        options: &ImportOptions,
+    ) -> Result<ImportReport, ApiError> {
+        context.check("iam.user.create", &ResourceRef::Root)?;
+        context.check("iam.user.list", &ResourceRef::Root)?;
+        refuse_ordinary_token(context)?;
+        let encoding = options.encoding.clone();
+        let mut report = ImportReport::default();
+        let (text, mut report) = run_blocking(move || {
+            Ok((
+                decode::decode(&file, encoding.as_deref(), &mut report.warnings)?,
+                report,
+            ))
+        })
+        .await?;
+        let mut invitation = NewPasswordLink::default();
+        invitation.send_email = options.send_email == Some(true);
+        if invitation.send_email {
+            self.mailer().await?;
+        }
+        self.catch_up().await?;
+        let is_json = text
+            .trim_start_matches(|c: char| c == '[' || c.is_whitespace())
+            .starts_with('{');
+        match (is_json, &options.realm, &options.ignore_columns) {
+            (true, _, None) => self.import_realm(context, text, options, &mut report).await?,
+            (false, None, _) => self.import_table(context, text, options, &mut report).await?,
+            _ => {
+                return Err(invalid(
+                    "only a Keycloak export has realms, and only a CSV file has columns",
+                ));
+            }
+        }
+        if options.dry_run != Some(true) && (invitation.send_email || options.invite == Some(true)) {
+            self.invite_all(context, &mut report.users, &invitation, &mut report.warnings)
+                .await?;
+        }
+        Ok(report)
+    }
+
+    /// Invites the enabled users who have no password. A failure for one user only adds a warning.
+    async fn invite_all(
+        &self,
+        context: &OpContext,
+        users: &mut [ImportedUser],
+        invitation: &NewPasswordLink,
+        warnings: &mut Vec<String>,
+    ) -> Result<(), ApiError> {
+        let mut failures_in_a_row = 0;
+        for user in users {
+            let snapshot = self.authorizer().snapshot();
+            let Some((id, _)) = find_user(&snapshot, &user.username) else {
+                continue;
+            };
+            // Skip directory users, because a password would prevent the directory from adopting the account.
+            let is_from_directory = snapshot
+                .profile(id)
+                .is_some_and(|profile| profile.directory_id.is_some());
+            if user.disabled || is_from_directory || self.has_password(id).await? {
+                continue;
+            }
+            match self
+                .create_password_link(context, &user.username, invitation)
+                .await
+            {
+                Ok(link) => {
+                    user.invitation_url = link.url;
+                    user.invitation_sent_to = link.sent_to;
+                    failures_in_a_row = 0;
+                }
+                Err(error)
+                    if matches!(
+                        error.kind,
+                        ErrorKind::FailedPrecondition | ErrorKind::PermissionDenied
+                    ) =>
+                {
+                    failures_in_a_row += usize::from(user.email.is_some());
+                    warnings.push(format!("line {}: not invited: {}", user.line, error.message));
+                }
+                Err(error) => return Err(error),
+            }
+            // Give up early, because an unreachable SMTP server would cost a timeout for every user.
+            if failures_in_a_row == 3 {
+                warnings.push(format!(
+                    "nobody after line {} was invited; repeat the import",
+                    user.line
+                ));
+                break;
+            }
+        }
+        Ok(())
+    }
+}

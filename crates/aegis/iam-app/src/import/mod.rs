@@ -1,0 +1,8 @@
+//! Bulk import of users from a CSV file or a Keycloak realm, and export as a realm.
+
+mod csv;
+mod decode;
+mod importer;
+mod limits;
+mod realm;
+mod writer;

@@ -1,0 +1,307 @@
+//! Imports the OAuth clients of a realm. Existing clients are never modified.
+
+use std::collections::{BTreeSet, HashSet};
+
+use hearth_service::error::ApiError;
+use iam_authn::SecretHash;
+use iam_client::CLI_CLIENT;
+use iam_client::wire::people::{ImportOutcome, ImportedItem};
+use iam_client::wire::{ClientSettings, IdTokenAlgorithm};
+use serde::{Deserialize, Serialize};
+
+use super::dry_run::DryRun;
+use super::file::{self, is_built_in, is_placeholder, setting_value};
+use super::mappers;
+use super::users::preservable_id;
+use crate::errors::invalid;
+use crate::openid::client_settings::{MAX_URIS, check_uri};
+use crate::openid::clients::{Client, MAX_CLIENTS, imported_secret};
+
+/// The client attribute in which an export stores a [`NativeClient`].
+pub(super) const NATIVE_CLIENT_ATTRIBUTE: &str = "hearth.client";
+
+/// The parts of a Hearth client that Keycloak has no fields for.
+#[derive(Serialize, Deserialize)]
+pub(super) struct NativeClient {
+    pub(super) settings: ClientSettings,
+    pub(super) secrets: Vec<SecretHash>,
+    pub(super) keys: Vec<String>,
+}
+
+impl file::Client {
+    fn attribute(&self, key: &str) -> String {
+        setting_value(&self.attributes[key])
+    }
+
+    /// Returns the URIs that can be imported, and adds a note for each of the others. Wildcards are not
+    /// supported: `https://app/*` becomes `https://app/`.
+    fn importable_uris(&self, what: &str, candidates: &[String], notes: &mut Vec<String>) -> Vec<String> {
+        let mut usable = Vec::new();
+        for uri in candidates
+            .iter()
+            .filter(|uri| !matches!(uri.as_str(), "" | "+" | "-"))
+        {
+            let root = if uri.starts_with('/') {
+                self.root_url.trim_end_matches('/')
+            } else {
+                ""
+            };
+            let exact = format!("{root}{}", uri.trim_end_matches('*'));
+            let is_usable = check_uri(&exact, true).is_ok() && usable.len() < MAX_URIS;
+            if uri.contains('*') {
+                notes.push(format!(
+                    "the {what} `{uri:.200}` has a wildcard; register the exact ones"
+                ));
+            } else if !is_usable {
+                notes.push(format!("the {what} `{uri:.200}` is not imported"));
+            }
+            if is_usable && !usable.contains(&exact) {
+                usable.push(exact);
+            }
+        }
+        usable
+    }
+
+    fn add_settings(&self, client: &mut Client, settings: &mut ClientSettings, notes: &mut Vec<String>) {
+        let has_secret = self
+            .client_authenticator_type
+            .as_ref()
+            .is_none_or(|kind| kind == "client-secret");
+        let secret = self
+            .secret
+            .as_deref()
+            .filter(|secret| has_secret && !self.public_client && !is_placeholder(secret));
+        client.record.secrets.extend(secret.map(imported_secret));
+        // A custom browser flow usually restricts who may sign in, so the client is imported without redirect
+        // URIs.
+        let has_custom_flow = self
+            .authentication_flow_binding_overrides
+            .get("browser")
+            .is_some_and(|flow| !setting_value(flow).is_empty());
+        if has_custom_flow {
+            client.record.redirect_uris.clear();
+        }
+        let mut origins = self.importable_uris("web origin", &self.web_origins, notes);
+        origins.retain(|origin| {
+            origin.starts_with("http") && origin.trim_end_matches('/').split('/').count() == 3
+        });
+        let logout = self.importable_uris(
+            "back-channel logout URI",
+            &[self.attribute("backchannel.logout.url")],
+            notes,
+        );
+        let mut all_uris = client
+            .record
+            .redirect_uris
+            .iter()
+            .chain(&client.record.logout_uris)
+            .chain(&origins)
+            .chain(&logout);
+        settings.allow_http = Some(all_uris.any(|uri| check_uri(uri, false).is_err()));
+        settings.allowed_origins = Some(origins);
+        settings.backchannel_logout_uri = Some(logout.concat());
+        let has_pkce = !self.attribute("pkce.code.challenge.method").is_empty();
+        let algorithm = self.attribute("id.token.signed.response.alg");
+        settings.require_pkce = Some(self.public_client || has_pkce);
+        settings.first_party = Some(!self.consent_required);
+        settings.device_flow =
+            Some(!has_custom_flow && self.attribute("oauth2.device.authorization.grant.enabled") == "true");
+        settings.client_credentials =
+            Some(self.service_accounts_enabled && !self.public_client && !self.bearer_only);
+        settings.id_token_algorithm = (algorithm == "ES256").then_some(IdTokenAlgorithm::Es256);
+        let conditional_notes = [
+            (
+                secret.is_none() && !self.public_client,
+                "the file has no usable secret; run `hearth iam client secret` or `keys`",
+            ),
+            (
+                has_custom_flow,
+                "has its own sign-in flow; set its allowed groups, then its redirect URIs",
+            ),
+            (self.public_client && !has_pkce, "must use PKCE"),
+            (self.implicit_flow_enabled, "the implicit flow is not supported"),
+            (
+                self.direct_access_grants_enabled,
+                "the password grant is not supported",
+            ),
+            (
+                self.authorization_services_enabled,
+                "authorization services are not imported",
+            ),
+            (
+                !matches!(algorithm.as_str(), "" | "RS256" | "ES256"),
+                "its tokens are signed with RS256",
+            ),
+        ];
+        notes.extend(
+            conditional_notes
+                .iter()
+                .filter(|(applies, _)| *applies)
+                .map(|(_, note)| (*note).to_owned()),
+        );
+    }
+}
+
+impl DryRun<'_> {
+    fn native_settings(&self, json: &str, client: &mut Client) -> Result<ClientSettings, ApiError> {
+        let NativeClient {
+            mut settings,
+            secrets,
+            keys,
+        } = serde_json::from_str(json)
+            .ok()
+            .filter(|_| json.len() <= 256 << 10)
+            .ok_or_else(|| {
+                invalid(format!(
+                    "the attribute `{NATIVE_CLIENT_ATTRIBUTE}` cannot be read"
+                ))
+            })?;
+        client.record.secrets = secrets;
+        client.record.keys = keys;
+        let role_groups = settings
+            .roles
+            .iter_mut()
+            .flatten()
+            .map(|mapping| &mut mapping.group);
+        // These names refer to the file's groups, not to local groups of the same name.
+        for name in settings
+            .allowed_groups
+            .iter_mut()
+            .chain(&mut settings.service_groups)
+            .flatten()
+            .chain(role_groups)
+        {
+            let id = self
+                .groups
+                .id(&format!("/{name}"))
+                .or_else(|| self.groups.id(name));
+            *name = id
+                .and_then(|id| self.snapshot.name_of(id))
+                .ok_or_else(|| invalid(format!("its group `{name}` is not imported")))?
+                .to_owned();
+        }
+        Ok(settings)
+    }
+
+    fn plan_client(
+        &self,
+        source: &file::Client,
+        attribute_keys: &BTreeSet<&str>,
+        notes: &mut Vec<String>,
+    ) -> Result<Client, ApiError> {
+        if source
+            .protocol
+            .as_ref()
+            .is_some_and(|protocol| protocol != "openid-connect")
+        {
+            return Err(invalid("only OpenID Connect is supported"));
+        }
+        // Hearth's own export marks clients with Hearth-only restrictions as disabled, so the flag is ignored
+        // in such files.
+        if source.enabled == Some(false) && !self.realm.is_native() || self.realm.enabled == Some(false) {
+            return Err(invalid("it is disabled"));
+        }
+        let mut client = Client::new(&source.client_id, source.public_client)?;
+        client.tokens.realm = Some(self.realm.realm.clone());
+        if source.standard_flow_enabled != Some(false) && !source.bearer_only {
+            client.record.redirect_uris =
+                source.importable_uris("redirect URI", &source.redirect_uris, notes);
+        }
+        let mut logout: Vec<_> = source
+            .attribute("post.logout.redirect.uris")
+            .split("##")
+            .map(str::to_owned)
+            .collect();
+        if logout.iter().any(|uri| matches!(uri.as_str(), "" | "+")) {
+            logout.extend(client.record.redirect_uris.clone());
+        }
+        client.record.logout_uris = source.importable_uris("logout URI", &logout, notes);
+        let mut settings = if let Some(json) = source.attributes[NATIVE_CLIENT_ATTRIBUTE]
+            .as_str()
+            .filter(|_| self.realm.is_native())
+        {
+            self.native_settings(json, &mut client)?
+        } else {
+            let mut settings = mappers::settings(self.realm, &self.groups, attribute_keys, source, notes);
+            source.add_settings(&mut client, &mut settings, notes);
+            settings
+        };
+        if let Some(account) = self
+            .realm
+            .users
+            .iter()
+            .find(|user| user.service_account_client_id.as_ref() == Some(&source.client_id))
+        {
+            let is_free = |id: &_| self.snapshot.name_of(*id).is_none() && !self.reserved_ids.contains(id);
+            client.tokens.service_subject = preservable_id(account.id.as_deref()).filter(is_free);
+            client.tokens.service_groups = self.groups.resolve(account.group_keys()).into_iter().collect();
+            settings.client_credentials = settings
+                .client_credentials
+                .filter(|_| account.enabled == Some(true));
+        }
+        client.apply(&self.snapshot, &settings)?;
+        Ok(client)
+    }
+
+    /// Returns the clients to create. Clients from an earlier import are added to `unchanged`.
+    pub(super) fn plan_clients(
+        &mut self,
+        existing: &[Client],
+        unchanged: &mut Vec<ImportedItem>,
+    ) -> Vec<Client> {
+        let realm = self.realm;
+        let mut created = Vec::new();
+        let attribute_keys = realm
+            .users
+            .iter()
+            .flat_map(|user| user.attributes.keys())
+            .map(String::as_str)
+            .collect();
+        let mut names: HashSet<_> = existing.iter().map(|client| client.record.name.clone()).collect();
+        for source in realm
+            .clients
+            .iter()
+            .filter(|client| !is_built_in(&client.client_id))
+        {
+            let id = &source.client_id;
+            let mut notes = Vec::new();
+            let previous = existing
+                .iter()
+                .find(|client| client.id() == id && client.tokens.realm.as_ref() == Some(&realm.realm));
+            match (self.plan_client(source, &attribute_keys, &mut notes), previous) {
+                (planned, Some(previous)) => {
+                    unchanged.push(ImportedItem::new(id.clone(), ImportOutcome::Unchanged));
+                    let is_same = |new: Client| {
+                        new.record.secrets == previous.record.secrets
+                            && new.record.redirect_uris == previous.record.redirect_uris
+                            && new.view(&self.snapshot).settings == previous.view(&self.snapshot).settings
+                    };
+                    if let Err(error) = &planned {
+                        notes = vec![format!(
+                            "works until you delete it, although in the file {}",
+                            error.message
+                        )];
+                    } else if !planned.is_ok_and(is_same) {
+                        notes = vec![
+                            "differs from the file and stays as it is; to replace it, delete it first"
+                                .to_owned(),
+                        ];
+                    }
+                }
+                (Err(error), None) => notes = vec![format!("not imported: {}", error.message)],
+                _ if names.len() >= MAX_CLIENTS => {
+                    notes = vec![format!("not imported: the limit is {MAX_CLIENTS} clients")]
+                }
+                (Ok(client), None) if id != CLI_CLIENT && names.insert(client.record.name.clone()) => {
+                    self.reserved_ids.insert(client.service_subject());
+                    created.push(client);
+                }
+                _ => notes = vec!["not imported: another client has the ID".to_owned()],
+            }
+            for note in notes {
+                self.skipped.add("client", id, note);
+            }
+        }
+        created
+    }
+}

@@ -1,0 +1,28 @@
+//! The state of a realm import's dry run. The modules `users`, `groups` and `clients` add its steps.
+
+use std::collections::{HashMap, HashSet};
+
+use hearth_types::PrincipalId;
+use iam_client::{OpContext, Snapshot};
+
+use super::file::Realm;
+use super::groups::Groups;
+use super::skipped::Skipped;
+use super::users::ImportedAccount;
+use crate::store::user_records::ImportRecord;
+
+/// The state of an import's dry run against a copy of the policy. It is also the plan for the real import.
+pub(super) struct DryRun<'a> {
+    pub(super) context: &'a OpContext,
+    pub(super) realm: &'a Realm,
+    pub(super) snapshot: Snapshot,
+    pub(super) skipped: Skipped,
+    /// The records of earlier imports.
+    pub(super) previous_imports: HashMap<PrincipalId, ImportRecord>,
+    /// IDs that a new user cannot have.
+    pub(super) reserved_ids: HashSet<PrincipalId>,
+    /// The users that the import manages.
+    pub(super) accounts: Vec<ImportedAccount<'a>>,
+    pub(super) seen_ids: HashSet<PrincipalId>,
+    pub(super) groups: Groups,
+}

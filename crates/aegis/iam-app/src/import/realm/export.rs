@@ -1,0 +1,376 @@
+//! Writes the users, groups and clients as a realm file.
+//!
+//! Keycloak's groups form a tree, while a Hearth group may have several parents. Only a group named `a/b` is
+//! exported as a child of `a`. For any other nesting, the inner group's members are also listed in the outer
+//! group.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::PrincipalId;
+use iam_authz::{Node, Subject};
+use iam_client::wire::people::{UserExport, UserExportOptions};
+use iam_client::{OpContext, Snapshot};
+use serde_json::{Value, json};
+
+use super::clients::{NATIVE_CLIENT_ATTRIBUTE, NativeClient};
+use super::credentials::{write_password, write_totp};
+use super::groups::role_prefix;
+use super::skipped::Skipped;
+use super::users::{DIRECTORY_ID, DISPLAY_NAME, REQUIRE_MFA};
+use crate::aegis::Aegis;
+use crate::audit_log::actor::AuditActor;
+use crate::import::limits::run_blocking;
+use crate::openid::clients::Client;
+use crate::password_hash::PasswordHash;
+use crate::policy::checks::{refuse_acting_as, require_administrator};
+use crate::policy::members::{all_groups, direct_groups, group_ids};
+use crate::policy::paths::user_ids;
+use crate::policy::provision::UserSpec;
+use crate::store::Commit;
+use crate::store::records::{FACTORS, FactorRecord, PASSWORDS, PasswordRecord};
+use crate::store::user_records::{AttributesRecord, USER_DATA};
+
+struct Export {
+    snapshot: Arc<Snapshot>,
+    clients: Vec<Client>,
+    include_credentials: bool,
+    attributes: HashMap<PrincipalId, AttributesRecord>,
+    passwords: HashMap<PrincipalId, PasswordRecord>,
+    factors: HashMap<PrincipalId, FactorRecord>,
+    /// The groups that represent roles, each with its client ID (`None` for a realm role) and role name.
+    roles: BTreeMap<PrincipalId, (Option<String>, String)>,
+    /// The other groups, each with its parent in the tree.
+    parents: BTreeMap<PrincipalId, Option<PrincipalId>>,
+}
+
+impl Export {
+    fn name(&self, id: PrincipalId) -> &str {
+        self.snapshot.name_of(id).unwrap_or_default()
+    }
+
+    fn classify_groups(&mut self) {
+        let owners = self.clients.iter().map(|client| Some(client.id())).chain([None]);
+        let owners: HashMap<_, _> = owners
+            .map(|owner| (role_prefix(owner), owner.map(str::to_owned)))
+            .collect();
+        let snapshot = &self.snapshot;
+        for id in group_ids(snapshot.world()) {
+            let name = snapshot.name_of(id).unwrap_or_default();
+            if let Some((prefix, role)) = name.split_once(':')
+                && let Some(owner) = owners.get(&format!("{prefix}:"))
+            {
+                self.roles.insert(id, (owner.clone(), role.to_owned()));
+            } else {
+                let parent_groups = direct_groups(snapshot.world(), &Subject::Group(id));
+                let path = name.rsplit_once('/').map(|(path, _)| path);
+                self.parents.insert(
+                    id,
+                    parent_groups
+                        .into_iter()
+                        .find(|parent| snapshot.name_of(*parent) == path),
+                );
+            }
+        }
+    }
+
+    /// Renders the roles among these groups, split into realm roles and client roles.
+    fn roles_in(
+        &self,
+        ids: impl IntoIterator<Item = PrincipalId>,
+        render: impl Fn(PrincipalId, &str) -> Value,
+    ) -> Value {
+        let mut realm_roles = Vec::new();
+        let mut client_roles = BTreeMap::<&str, Vec<Value>>::new();
+        for (id, (client, name)) in ids.into_iter().filter_map(|id| self.roles.get_key_value(&id)) {
+            client
+                .as_deref()
+                .map_or(&mut realm_roles, |client| client_roles.entry(client).or_default())
+                .push(render(*id, name));
+        }
+        json!({"realm": realm_roles, "client": client_roles})
+    }
+
+    fn roles_of_group(&self, id: PrincipalId) -> Value {
+        self.roles_in(
+            direct_groups(self.snapshot.world(), &Subject::Group(id)),
+            |_, name| name.into(),
+        )
+    }
+
+    fn tree(
+        &self,
+        children: &BTreeMap<Option<PrincipalId>, Vec<PrincipalId>>,
+        parent: Option<PrincipalId>,
+    ) -> Vec<Value> {
+        let group = |&id: &PrincipalId| {
+            let path = self.name(id);
+            let roles = self.roles_of_group(id);
+            let name = parent.and(path.rsplit('/').next()).unwrap_or(path);
+            let mfa = self
+                .snapshot
+                .profile(id)
+                .filter(|profile| profile.require_mfa)
+                .map(|_| (REQUIRE_MFA, ["true"]));
+            json!({"id": id, "name": name, "path": format!("/{path}"), "attributes": BTreeMap::from_iter(mfa),
+                "realmRoles": roles["realm"], "clientRoles": roles["client"], "subGroups": self.tree(children, Some(id))})
+        };
+        children.get(&parent).into_iter().flatten().map(group).collect()
+    }
+
+    fn add_memberships(&self, user: &mut Value, direct: &BTreeSet<PrincipalId>) {
+        let ancestors = direct
+            .iter()
+            .flat_map(|id| all_groups(self.snapshot.world(), &Subject::Group(*id)));
+        let all_ids: BTreeSet<_> = ancestors
+            .chain(direct.iter().copied())
+            .filter(|id| self.parents.contains_key(id))
+            .collect();
+        let implied: BTreeSet<_> = all_ids.iter().filter_map(|id| *self.parents.get(id)?).collect();
+        let listed = all_ids
+            .iter()
+            .filter(|id| direct.contains(id) || !implied.contains(id));
+        user["groups"] = listed.map(|id| format!("/{}", self.name(*id))).collect();
+        let mut roles = self.roles_in(direct.iter().copied(), |_, name| name.into());
+        user["realmRoles"] = roles["realm"].take();
+        user["clientRoles"] = roles["client"].take();
+    }
+
+    fn user(&self, id: PrincipalId, warnings: &mut Skipped) -> Value {
+        let snapshot = &self.snapshot;
+        let UserSpec {
+            name,
+            disabled,
+            profile,
+            ..
+        } = UserSpec::current(&self.snapshot, id);
+        let hash = self
+            .passwords
+            .get(&id)
+            .and_then(|record| PasswordHash::parse(&record.hash).ok());
+        if matches!(hash, Some(PasswordHash::Bcrypt { .. })) {
+            warnings.add("user", &name, "Keycloak needs an extension for a bcrypt hash");
+        }
+        let mut credentials = Vec::from_iter(hash.map(write_password));
+        let factor = self.factors.get(&id).filter(|factor| factor.confirmed);
+        if let Some(factor) = factor.filter(|_| self.include_credentials) {
+            credentials.extend(
+                factor
+                    .other_keys
+                    .iter()
+                    .chain([&factor.key])
+                    .map(|key| write_totp(key, factor.parameters.unwrap_or_default())),
+            );
+        }
+        let groups = all_groups(snapshot.world(), &Subject::User(id));
+        let requires_mfa = profile.require_mfa
+            || snapshot.sign_in_settings().require_mfa
+            || groups
+                .iter()
+                .filter_map(|id| snapshot.profile(*id))
+                .any(|group| group.require_mfa);
+        let must_enrol = factor.map_or(requires_mfa, |_| !self.include_credentials);
+        let mut attributes = self
+            .attributes
+            .get(&id)
+            .map(|record| record.attributes.clone())
+            .unwrap_or_default();
+        for (key, value) in [
+            (DISPLAY_NAME, profile.display_name),
+            (DIRECTORY_ID, profile.directory_id),
+            (REQUIRE_MFA, requires_mfa.then(|| "true".to_owned())),
+        ] {
+            attributes.remove(key);
+            attributes.extend(value.map(|value| (key.to_owned(), vec![value])));
+        }
+        let mut user = json!({"id": id, "username": name, "enabled": !disabled, "email": profile.email,
+            "emailVerified": profile.email_verified, "firstName": profile.given_name, "lastName": profile.family_name,
+            "attributes": attributes, "credentials": credentials,
+            "requiredActions": Vec::from_iter(must_enrol.then_some("CONFIGURE_TOTP"))});
+        self.add_memberships(&mut user, &direct_groups(snapshot.world(), &Subject::User(id)));
+        user
+    }
+
+    fn service_account(&self, client: &Client) -> Value {
+        let mut user = json!({"id": client.service_subject(), "username": format!("service-account-{}", client.record.name),
+            "enabled": true, "serviceAccountClientId": client.id()});
+        self.add_memberships(&mut user, &client.tokens.service_groups.iter().copied().collect());
+        user
+    }
+
+    fn client(&self, client: &Client, warnings: &mut Skipped) -> Value {
+        let record = &client.record;
+        let options = &client.options;
+        let tokens = &client.tokens;
+        // Keycloak would ignore these restrictions and admit every user.
+        let is_restricted = record.require_mfa || !record.allowed_groups.is_empty();
+        for (applies, warning) in [
+            (
+                !record.public,
+                "needs its secret set in Keycloak; only a hash is stored",
+            ),
+            (
+                is_restricted,
+                "is disabled for Keycloak, which ignores allowed groups and required MFA",
+            ),
+            (
+                tokens.claims.len() + tokens.roles.len() + tokens.audiences.len() > 0,
+                "needs mappers in Keycloak for its claims and audiences",
+            ),
+        ] {
+            if applies {
+                warnings.add("client", client.id(), warning);
+            }
+        }
+        let native = NativeClient {
+            settings: client.view(&self.snapshot).settings,
+            secrets: record
+                .secrets
+                .iter()
+                .filter(|_| self.include_credentials)
+                .cloned()
+                .collect(),
+            keys: record.keys.clone(),
+        };
+        let logout = if record.logout_uris.is_empty() {
+            "-".to_owned()
+        } else {
+            record.logout_uris.join("##")
+        };
+        let origins = [&options.allowed_origins[..], &["+".to_owned()]].concat();
+        json!({"clientId": client.id(), "protocol": "openid-connect", "enabled": !is_restricted, "publicClient": record.public,
+            "redirectUris": record.redirect_uris, "webOrigins": origins, "consentRequired": !options.first_party,
+            "directAccessGrantsEnabled": false, "serviceAccountsEnabled": tokens.client_credentials,
+            "attributes": {
+                "post.logout.redirect.uris": logout,
+                "backchannel.logout.url": options.backchannel_logout_uri.as_deref().unwrap_or_default(),
+                "pkce.code.challenge.method": if options.require_pkce { "S256" } else { "" },
+                "oauth2.device.authorization.grant.enabled": options.device_flow.to_string(),
+                "id.token.signed.response.alg": options.algorithm,
+                NATIVE_CLIENT_ATTRIBUTE: json!(native).to_string(),
+            },
+        })
+    }
+
+    fn write(mut self) -> UserExport {
+        self.classify_groups();
+        let mut warnings = Skipped::default();
+        let mut children = BTreeMap::<_, Vec<_>>::new();
+        for (id, parent) in &self.parents {
+            children.entry(*parent).or_default().push(*id);
+        }
+        let groups = json!(self.tree(&children, None));
+        let roles = self.roles_in(
+            self.roles.keys().copied(),
+            |id, name| json!({"id": id, "name": name, "composites": self.roles_of_group(id)}),
+        );
+        let clients: Value = self
+            .clients
+            .iter()
+            .map(|client| self.client(client, &mut warnings))
+            .collect();
+        let ids = BTreeSet::from_iter(user_ids(&self.snapshot));
+        let mut addresses = BTreeSet::new();
+        let has_duplicate_emails = ids
+            .iter()
+            .filter_map(|id| self.snapshot.profile(*id)?.email.as_ref())
+            .any(|email| !addresses.insert(email.to_lowercase()));
+        let accounts = self
+            .clients
+            .iter()
+            .filter(|client| client.tokens.client_credentials)
+            .map(|client| self.service_account(client));
+        // Serialize one user at a time, because a JSON tree of all users takes ten times the memory.
+        let users = ids
+            .into_iter()
+            .map(|id| self.user(id, &mut warnings))
+            .chain(accounts)
+            .map(|user| user.to_string());
+        let users = Vec::from_iter(users).join(",\n");
+        let mut export = UserExport::default();
+        export.document = format!(
+            r#"{{"realm": "hearth", "enabled": true, "duplicateEmailsAllowed": {has_duplicate_emails}, "loginWithEmailAllowed": {},
+"attributes": {{"hearth.export": "1"}}, "groups": {groups:#}, "roles": {roles:#}, "clients": {clients:#}, "users": [
+{users}
+]}}
+"#,
+            !has_duplicate_emails
+        );
+        export.warnings = warnings.lines();
+        export
+    }
+}
+
+impl Aegis {
+    /// Exports the users, groups and OAuth clients.
+    ///
+    /// # Errors
+    /// 403 unless the caller is an unrestricted administrator. API keys and service accounts cannot export
+    /// credentials.
+    #[hearth_service::boxed]
+    pub async fn export_users(
+        &self,
+        context: &OpContext,
+        options: &UserExportOptions,
+    ) -> Result<UserExport, ApiError> {
+        self.catch_up().await?;
+        let snapshot = self.authorizer().snapshot();
+        let actor = context.actor();
+        let include_credentials = options.credentials;
+        require_administrator(context, &snapshot)?;
+        for action in [
+            "iam.user.list",
+            "iam.user.get",
+            "iam.group.list",
+            "iam.client.list",
+        ] {
+            context.check(action, &Node::Root.as_resource())?;
+        }
+        let mut passwords = HashMap::new();
+        if include_credentials {
+            // Reject API keys and service accounts: a provisioning client's key often has the role `admin`
+            // and is stored by a third party.
+            if actor.api_key().is_some() || !matches!(actor.subject(), Subject::User(_)) {
+                return Err(ApiError::new(
+                    ErrorKind::PermissionDenied,
+                    "only a signed-in user can export credentials",
+                )
+                .hint("sign in with `hearth login`"));
+            }
+            for action in ["iam.user.update", "iam.client.update"] {
+                context.check(action, &Node::Root.as_resource())?;
+            }
+            // With a user's credentials, the caller could escape its own conditions and deny policies.
+            for subject in BTreeSet::from_iter(snapshot.world().bindings().map(|binding| &binding.subject)) {
+                if matches!(subject, Subject::User(_) | Subject::Group(_)) {
+                    refuse_acting_as(context, &snapshot, subject)?;
+                }
+            }
+            passwords = self.store().records_by_user(PASSWORDS, "").await?;
+        }
+        let export = Export {
+            snapshot,
+            clients: self.all_clients().await?,
+            include_credentials,
+            attributes: self.store().records_by_user(USER_DATA, "/attributes").await?,
+            passwords,
+            factors: self.store().records_by_user(FACTORS, "").await?,
+            roles: BTreeMap::new(),
+            parents: BTreeMap::new(),
+        };
+        let detail = if include_credentials {
+            "with credentials"
+        } else {
+            "without credentials"
+        };
+        self.commit(Commit::default().audit(
+            &AuditActor::from_context(context),
+            "user.export",
+            "root",
+            detail,
+        ))
+        .await?;
+        run_blocking(move || Ok(export.write())).await
+    }
+}

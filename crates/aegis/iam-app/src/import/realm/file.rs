@@ -1,0 +1,416 @@
+//! The file format of `kc.sh export`: the parts of Keycloak's `RealmRepresentation` that an import reads.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hearth_service::error::ApiError;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
+
+use crate::errors::invalid;
+use crate::import::limits::MAX_USERS;
+
+/// A map from client ID to a list of items.
+pub(super) type ByClient<T> = BTreeMap<String, Vec<T>>;
+
+/// Deserializes `null` as the default value.
+fn or_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    Option::deserialize(deserializer).map(Option::unwrap_or_default)
+}
+
+/// Returns the values of a setting as strings. Keycloak writes strings or lists of strings, and also accepts
+/// numbers and booleans.
+pub(super) fn setting_values(value: &Value) -> Vec<String> {
+    match value {
+        Value::Null => Vec::new(),
+        Value::String(text) => vec![text.clone()],
+        Value::Array(items) => items.iter().flat_map(setting_values).collect(),
+        other => vec![other.to_string()],
+    }
+}
+
+/// Returns the first of [`setting_values`], or an empty string.
+pub(super) fn setting_value(value: &Value) -> String {
+    setting_values(value).into_iter().next().unwrap_or_default()
+}
+
+/// Returns whether `secret` is only a placeholder: the asterisks that the admin console exports, or a
+/// reference to Keycloak's environment or vault.
+pub(super) fn is_placeholder(secret: &str) -> bool {
+    secret.chars().all(|c| c == '*') || secret.contains("${") || secret.starts_with("$(")
+}
+
+/// A realm file. An export may also split the users across further files of this shape.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Realm {
+    pub(super) realm: String,
+    pub(super) enabled: Option<bool>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) verify_email: bool,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) users: Vec<User>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) federated_users: Vec<IgnoredAny>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) groups: Vec<Group>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) roles: Roles,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) clients: Vec<Client>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) client_scopes: Vec<Scope>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) default_default_client_scopes: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) default_groups: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) identity_providers: Vec<Value>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) organizations: Vec<IgnoredAny>,
+    pub(super) components: Value,
+    pub(super) attributes: Value,
+    pub(super) browser_flow: Option<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) authentication_flows: Vec<Value>,
+    pub(super) password_policy: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct User {
+    pub(super) id: Option<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) username: String,
+    pub(super) enabled: Option<bool>,
+    pub(super) email: Option<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) email_verified: bool,
+    pub(super) first_name: Option<String>,
+    pub(super) last_name: Option<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) attributes: BTreeMap<String, Value>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) totp: bool,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) credentials: Vec<Credential>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) required_actions: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) groups: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) realm_roles: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) client_roles: ByClient<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) federated_identities: Vec<IgnoredAny>,
+    pub(super) federation_link: Option<String>,
+    pub(super) service_account_client_id: Option<String>,
+}
+
+/// A user's credential. Before version 8, Keycloak wrote the fields after `temporary` instead of `secretData`
+/// and `credentialData`.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Credential {
+    #[serde(rename = "type")]
+    pub(super) kind: String,
+    pub(super) secret_data: Option<String>,
+    pub(super) credential_data: Option<String>,
+    pub(super) value: Option<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) temporary: bool,
+    pub(super) hashed_salted_value: Option<String>,
+    pub(super) salt: Option<String>,
+    pub(super) algorithm: Option<String>,
+    pub(super) hash_iterations: Option<i32>,
+    pub(super) digits: Option<i32>,
+    pub(super) period: Option<i32>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Group {
+    pub(super) id: Option<String>,
+    pub(super) name: String,
+    pub(super) path: Option<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) attributes: BTreeMap<String, Value>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) realm_roles: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) client_roles: ByClient<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) sub_groups: Vec<Group>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Roles {
+    #[serde(deserialize_with = "or_default")]
+    pub(super) realm: Vec<Role>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) client: ByClient<Role>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Role {
+    pub(super) id: Option<String>,
+    pub(super) name: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) composites: Composites,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Composites {
+    #[serde(deserialize_with = "or_default")]
+    pub(super) realm: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) client: ByClient<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Client {
+    pub(super) client_id: String,
+    pub(super) enabled: Option<bool>,
+    pub(super) protocol: Option<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) public_client: bool,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) bearer_only: bool,
+    pub(super) secret: Option<String>,
+    pub(super) client_authenticator_type: Option<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) root_url: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) redirect_uris: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) web_origins: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) consent_required: bool,
+    pub(super) standard_flow_enabled: Option<bool>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) implicit_flow_enabled: bool,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) direct_access_grants_enabled: bool,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) service_accounts_enabled: bool,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) authorization_services_enabled: bool,
+    pub(super) full_scope_allowed: Option<bool>,
+    pub(super) attributes: Value,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) authentication_flow_binding_overrides: BTreeMap<String, Value>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) protocol_mappers: Vec<Mapper>,
+    pub(super) default_client_scopes: Option<Vec<String>>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) optional_client_scopes: Vec<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Scope {
+    pub(super) name: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) protocol_mappers: Vec<Mapper>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Mapper {
+    pub(super) name: String,
+    pub(super) protocol_mapper: String,
+    pub(super) config: Value,
+}
+
+impl Realm {
+    /// Returns whether Hearth exported the file. Hearth's client settings and directory IDs are read from
+    /// attributes only then, because Keycloak may let users set any attribute.
+    pub(super) fn is_native(&self) -> bool {
+        self.attributes["hearth.export"] == "1" && self.components.is_null()
+    }
+
+    pub(super) fn user_federations(&self) -> impl Iterator<Item = &Value> {
+        self.components["org.keycloak.storage.UserStorageProvider"]
+            .as_array()
+            .into_iter()
+            .flatten()
+    }
+
+    /// Returns whether the authentication flow `alias` always requires a second factor. `seen` guards against
+    /// cycles.
+    pub(super) fn flow_requires_mfa(&self, alias: &str, seen: &mut BTreeSet<String>) -> bool {
+        let flow = self
+            .authentication_flows
+            .iter()
+            .find(|flow| flow["alias"] == alias);
+        let steps = flow
+            .filter(|_| seen.len() < 100 && seen.insert(alias.to_owned()))
+            .and_then(|flow| flow["authenticationExecutions"].as_array());
+        steps.into_iter().flatten().any(|step| {
+            let is_factor = matches!(
+                step["authenticator"].as_str(),
+                Some("auth-otp-form" | "webauthn-authenticator")
+            );
+            matches!(step["requirement"].as_str(), Some("REQUIRED" | "ALTERNATIVE"))
+                && (is_factor
+                    || step["flowAlias"]
+                        .as_str()
+                        .is_some_and(|inner| self.flow_requires_mfa(inner, seen)))
+        })
+    }
+
+    /// Returns a warning for each feature of the realm that the import does not carry over.
+    pub(super) fn unsupported_features(&self) -> Vec<String> {
+        let mappers = self
+            .user_federations()
+            .map(|provider| provider["subComponents"].to_string())
+            .collect::<String>();
+        let settings = [
+            (
+                mappers.contains("group-ldap-mapper") || mappers.contains("role-ldap-mapper"),
+                "groups and roles from LDAP arrive as copies, which the directory does not update; see the guide",
+            ),
+            (
+                self.enabled == Some(false),
+                "it is disabled, so its users and clients are too",
+            ),
+            (
+                self.users
+                    .iter()
+                    .all(|user| user.service_account_client_id.is_some()),
+                "the file has no users; only `kc.sh export` writes them",
+            ),
+            (
+                !self.federated_users.is_empty(),
+                "users that only a user federation stores are not imported",
+            ),
+            (
+                !self.default_groups.is_empty(),
+                "default groups do not apply to new users",
+            ),
+            (!self.organizations.is_empty(), "organizations are not imported"),
+            (
+                self.browser_flow.as_ref().is_some_and(|flow| flow != "browser"),
+                "of its sign-in flow, only a second factor for everybody is imported",
+            ),
+            (
+                self.password_policy
+                    .as_ref()
+                    .is_some_and(|policy| !policy.is_empty()),
+                "the password policy is not imported",
+            ),
+        ];
+        let mut warnings: Vec<_> = settings
+            .iter()
+            .filter(|(applies, _)| *applies)
+            .map(|(_, reason)| (*reason).to_owned())
+            .collect();
+        for name in self
+            .identity_providers
+            .iter()
+            .map(|provider| setting_value(&provider["alias"]))
+        {
+            warnings.push(format!(
+                "add the identity provider `{name}` with `hearth iam provider set`"
+            ));
+        }
+        for name in self
+            .user_federations()
+            .map(|provider| setting_value(&provider["name"]))
+        {
+            warnings.push(format!(
+                "add the user federation `{name}` with `hearth iam directory set`"
+            ));
+        }
+        warnings
+    }
+}
+
+/// Reads one realm from a list of realms, or from the concatenated files of an export.
+pub(super) fn read(text: &str, requested_realm: Option<&str>) -> Result<Realm, ApiError> {
+    let parsed: Result<Vec<Realm>, _> = if text.trim_start().starts_with('[') {
+        serde_json::from_str(text)
+    } else {
+        serde_json::Deserializer::from_str(text).into_iter().collect()
+    };
+    let not_an_export = |reason: &str| {
+        invalid(format!("the file is not a Keycloak realm export: {reason:.300}"))
+            .hint("create one with `kc.sh export --realm NAME --file FILE`")
+    };
+    let mut files = parsed.map_err(|error| not_an_export(&error.to_string()))?;
+    let names: BTreeSet<_> = files.iter().map(|file| file.realm.clone()).collect();
+    if names.iter().any(|name| !(1..=255).contains(&name.len())) {
+        return Err(not_an_export("it has no valid field `realm`"));
+    }
+    let is_chosen = |name: &&String| {
+        requested_realm.map_or(names.len() == 1 || *name != "master", |requested_realm| {
+            requested_realm == *name
+        })
+    };
+    let [name] = names.iter().filter(is_chosen).collect::<Vec<_>>()[..] else {
+        let names = Vec::from_iter(names).join("`, `");
+        return Err(invalid(format!("the export has the realms `{names:.500}`")).hint("choose one (--realm)"));
+    };
+    files.retain(|file| file.realm == *name);
+    let users: Vec<_> = files
+        .iter_mut()
+        .flat_map(|file| std::mem::take(&mut file.users))
+        .collect();
+    let federated_users = files
+        .iter_mut()
+        .flat_map(|file| std::mem::take(&mut file.federated_users))
+        .collect();
+    if users.len() > MAX_USERS {
+        return Err(invalid(format!("the realm has more than {MAX_USERS} users")));
+    }
+    // Drop the files that held only users.
+    let count = files.len();
+    files.retain(|file| {
+        count == 1
+            || file.enabled.is_some()
+            || file.groups.len() + file.clients.len() + file.roles.realm.len() > 0
+    });
+    if files.len() > 1 {
+        return Err(not_an_export("it has the realm twice"));
+    }
+    Ok(Realm {
+        realm: name.clone(),
+        users,
+        federated_users,
+        ..files.pop().unwrap_or_default()
+    })
+}
+
+pub(super) fn is_built_in(client_id: &str) -> bool {
+    [
+        "account",
+        "account-console",
+        "admin-cli",
+        "admin-permissions",
+        "broker",
+        "master-realm",
+        "realm-management",
+        "security-admin-console",
+    ]
+    .contains(&client_id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_placeholder_is_not_a_secret() {
+        for text in ["", "**********", "a${vault.secret}", "$(env:SECRET)"] {
+            assert!(is_placeholder(text), "{text}");
+        }
+        assert!(!is_placeholder("a*$(b"));
+    }
+}

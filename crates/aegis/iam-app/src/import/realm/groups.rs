@@ -1,0 +1,363 @@
+//! Imports the groups and roles of a realm. Each is identified by a key: a group's path, or the name of the
+//! group that represents a role.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+use hearth_service::error::ApiError;
+use hearth_types::PrincipalId;
+use iam_authn::names::client_label;
+use iam_authz::Subject;
+use iam_client::wire::people::{ImportOutcome, ImportedItem};
+
+use super::dry_run::DryRun;
+use super::file::{ByClient, Group, Realm, User, is_built_in};
+use super::users::{REQUIRE_MFA, derived_id, preservable_id};
+use crate::errors::invalid;
+use crate::policy::members::{can_join_group, direct_groups, group_ids};
+use crate::policy::paths::{find_group, subject_path};
+use crate::policy::provision::GroupSpec;
+use crate::policy::reserved_names::{ROLE_PREFIXES, is_role};
+use crate::users::groups::plan_group;
+
+/// Returns the name prefix of the groups that represent a client's roles, or the realm's roles for `None`.
+pub(super) fn role_prefix(client_id: Option<&str>) -> String {
+    let [realm_prefix, client_prefix] = ROLE_PREFIXES;
+    client_id.map_or_else(
+        || realm_prefix.to_owned(),
+        |id| {
+            format!(
+                "{client_prefix}{}:",
+                client_label(id).map(String::from).unwrap_or_default()
+            )
+        },
+    )
+}
+
+/// Returns a role's key, or `None` for Keycloak's built-in roles.
+fn role_key(client_id: Option<&str>, role: &str) -> Option<String> {
+    let is_keycloak_role = client_id.map_or(
+        matches!(role, "offline_access" | "uma_authorization"),
+        is_built_in,
+    );
+    (!is_keycloak_role).then(|| role_prefix(client_id) + role.trim())
+}
+
+fn role_keys(realm_roles: &[String], client_roles: &ByClient<String>) -> Vec<String> {
+    let client_roles = client_roles
+        .iter()
+        .flat_map(|(client, roles)| roles.iter().map(|role| role_key(Some(client), role)));
+    realm_roles
+        .iter()
+        .map(|role| role_key(None, role))
+        .chain(client_roles)
+        .flatten()
+        .collect()
+}
+
+impl User {
+    pub(super) fn group_keys(&self) -> Vec<String> {
+        let paths = self
+            .groups
+            .iter()
+            .map(|path| format!("/{}", path.strip_prefix('/').unwrap_or(path)));
+        paths
+            .chain(role_keys(&self.realm_roles, &self.client_roles))
+            .collect()
+    }
+}
+
+/// A group or role of the realm file.
+#[derive(Default)]
+struct GroupNode {
+    /// The ID in the file.
+    file_id: Option<PrincipalId>,
+    /// The keys of the groups that this one is a member of. `None` if the file refers to it without defining
+    /// it.
+    parents: Option<Vec<String>>,
+    has_attributes: bool,
+    require_mfa: bool,
+}
+
+/// A change to one group, as a delta, so that concurrent changes to other members are preserved.
+pub(super) struct GroupChange {
+    pub(super) id: PrincipalId,
+    /// For a new group: its name, and whether it requires a second factor.
+    new: Option<(String, bool)>,
+    added: Vec<Subject>,
+    removed: BTreeSet<Subject>,
+}
+
+impl GroupChange {
+    const fn of(id: PrincipalId) -> Self {
+        Self {
+            id,
+            new: None,
+            added: Vec::new(),
+            removed: BTreeSet::new(),
+        }
+    }
+
+    pub(super) fn apply(&self, mut spec: GroupSpec) -> GroupSpec {
+        if let Some(new) = &self.new {
+            (spec.name, spec.profile.require_mfa) = new.clone();
+        }
+        spec.members.retain(|member| !self.removed.contains(member));
+        spec.members.extend(self.added.iter().cloned());
+        spec
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Groups {
+    nodes: BTreeMap<String, GroupNode>,
+    /// The local IDs of the groups that exist after the import, by key.
+    ids: BTreeMap<String, PrincipalId>,
+    pub(super) changes: Vec<GroupChange>,
+    /// The names of existing role groups that do not belong to this realm.
+    pub(super) foreign_roles: Vec<String>,
+}
+
+impl Groups {
+    pub(super) fn of(realm: &Realm) -> Self {
+        let mut groups = Self::default();
+        groups.add_tree(None, &realm.groups);
+        let client_roles = realm
+            .roles
+            .client
+            .iter()
+            .map(|(client, roles)| (Some(client.as_str()), roles));
+        for (client, roles) in client_roles.chain([(None, &realm.roles.realm)]) {
+            for role in roles {
+                let node = GroupNode {
+                    file_id: preservable_id(role.id.as_deref()),
+                    parents: Some(role_keys(&role.composites.realm, &role.composites.client)),
+                    ..GroupNode::default()
+                };
+                groups
+                    .nodes
+                    .extend(role_key(client, &role.name).map(|key| (key, node)));
+            }
+        }
+        let parents: Vec<_> = groups
+            .nodes
+            .values()
+            .flat_map(|node| node.parents.clone())
+            .flatten()
+            .collect();
+        for key in realm.users.iter().flat_map(User::group_keys).chain(parents) {
+            groups.nodes.entry(key).or_default();
+        }
+        groups
+    }
+
+    fn add_tree(&mut self, parent: Option<&str>, groups: &[Group]) {
+        for group in groups {
+            // Newer Keycloak versions can escape a slash in a group name as `~/`, and then use that form in
+            // the users' group paths too.
+            let escaped = group
+                .path
+                .clone()
+                .filter(|path| path.starts_with('/') && path.contains("~/"));
+            let path = escaped.unwrap_or_else(|| format!("{}/{}", parent.unwrap_or_default(), group.name));
+            let mut parents = role_keys(&group.realm_roles, &group.client_roles);
+            parents.extend(parent.map(str::to_owned));
+            self.add_tree(Some(&path), &group.sub_groups);
+            self.nodes.insert(
+                path,
+                GroupNode {
+                    file_id: preservable_id(group.id.as_deref()),
+                    parents: Some(parents),
+                    has_attributes: group.attributes.keys().any(|key| key != REQUIRE_MFA),
+                    require_mfa: group.attributes.contains_key(REQUIRE_MFA),
+                },
+            );
+        }
+    }
+
+    pub(super) fn has_roles(&self, client_id: &str) -> bool {
+        let prefix = role_prefix(Some(client_id));
+        self.ids
+            .range(prefix.clone()..)
+            .next()
+            .is_some_and(|(key, _)| key.starts_with(&prefix))
+    }
+
+    /// Returns the local group ID for a key.
+    pub(super) fn id(&self, key: &str) -> Option<PrincipalId> {
+        self.ids.get(key).copied()
+    }
+
+    /// Resolves keys to local group IDs. A group that was not imported is replaced by its parents.
+    pub(super) fn resolve(&self, mut keys: Vec<String>) -> BTreeSet<PrincipalId> {
+        let mut resolved = BTreeSet::new();
+        let mut seen = BTreeSet::new();
+        while let Some(key) = keys.pop() {
+            if let Some(id) = self.id(&key) {
+                resolved.insert(id);
+            } else if let Some(node) = self.nodes.get(&key)
+                && seen.insert(key)
+            {
+                keys.extend(node.parents.iter().flatten().cloned());
+            }
+        }
+        resolved
+    }
+}
+
+impl DryRun<'_> {
+    fn change_group(&mut self, change: GroupChange) -> Result<(), ApiError> {
+        let spec = change.apply(GroupSpec::current(&self.snapshot, change.id));
+        plan_group(self.context, &self.snapshot, change.id, &spec)?
+            .commit
+            .apply_to(&mut self.snapshot);
+        self.groups.changes.push(change);
+        Ok(())
+    }
+
+    /// Finds or creates the local group for a key. An unrelated local group of the same name is never reused,
+    /// because the realm's members would gain its role bindings.
+    fn find_or_create_group(&mut self, key: &str, node: &GroupNode) -> Result<PrincipalId, ApiError> {
+        let id = derived_id(&self.realm.realm, "group", key);
+        let short_name = key.strip_prefix('/').unwrap_or(key);
+        let name_holder = find_group(&self.snapshot, short_name).map(|(id, _)| id);
+        if self.snapshot.world().group(id).is_some() {
+            return Ok(id);
+        }
+        // The ID matches too, so the file was exported from this cluster.
+        if let Some(existing) = name_holder.filter(|_| name_holder == node.file_id) {
+            return Ok(existing);
+        }
+        if self.reserved_ids.contains(&id) || self.snapshot.name_of(id).is_some() {
+            return Err(invalid("a user, a policy or a deleted project refers to its ID"));
+        }
+        let is_taken = name_holder.is_some() || is_role(short_name);
+        let name = if is_taken { key } else { short_name };
+        // A deleted group's ID stays in its parents until they are next written. Rewrite them now, so that
+        // the new group does not inherit those memberships.
+        for parent in direct_groups(self.snapshot.world(), &Subject::Group(id)) {
+            self.change_group(GroupChange::of(parent))?;
+        }
+        self.change_group(GroupChange {
+            new: Some((name.to_owned(), node.require_mfa)),
+            ..GroupChange::of(id)
+        })?;
+        if name != short_name {
+            self.skipped
+                .add("group", key, "keeps the leading slash, because its name is taken");
+        }
+        Ok(id)
+    }
+
+    /// Creates the groups, and updates the memberships of the file's users, groups and roles to match the
+    /// file.
+    pub(super) async fn plan_groups(&mut self) -> Vec<ImportedItem> {
+        let before = self.snapshot.clone();
+        let nodes = std::mem::take(&mut self.groups.nodes);
+        for (key, node) in &nodes {
+            match self.find_or_create_group(key, node) {
+                Ok(id) => self.groups.ids.extend([(key.clone(), id)]),
+                Err(error) => self
+                    .skipped
+                    .add("group", key, format!("not imported: {}", error.message)),
+            }
+            if node.has_attributes {
+                self.skipped.add("group", key, "attributes are not imported");
+            }
+            tokio::task::coop::consume_budget().await;
+        }
+        self.groups.nodes = nodes;
+        let is_foreign = |id, name: &str| {
+            is_role(name)
+                && self.groups.id(name) != Some(id)
+                && derived_id(&self.realm.realm, "group", name) != id
+        };
+        let foreign =
+            group_ids(before.world()).filter_map(|id| before.name_of(id).filter(|name| is_foreign(id, name)));
+        self.groups.foreign_roles = foreign.map(str::to_owned).collect();
+        let changes = self.membership_changes();
+        let mut changed = HashSet::new();
+        for mut change in changes {
+            let id = change.id;
+            for member in change
+                .added
+                .extract_if(.., |member| !can_join_group(self.snapshot.world(), member, id))
+            {
+                self.skipped.add(
+                    "member",
+                    &subject_path(&self.snapshot, &member),
+                    "has too many groups and roles; some are left out",
+                );
+            }
+            if change.added.is_empty() && change.removed.is_empty() {
+                continue;
+            }
+            match self.change_group(change) {
+                Ok(()) => changed.extend([id]),
+                Err(error) => self.skipped.add(
+                    "group",
+                    self.snapshot.name_of(id).unwrap_or_default(),
+                    format!("members are not imported: {}", error.message),
+                ),
+            }
+            tokio::task::yield_now().await;
+        }
+        let item = |id: &PrincipalId| {
+            let outcome = match before.world().group(*id) {
+                None => ImportOutcome::Created,
+                Some(_) if changed.contains(id) => ImportOutcome::Updated,
+                Some(_) => ImportOutcome::Unchanged,
+            };
+            ImportedItem::new(self.snapshot.name_of(*id).unwrap_or_default().to_owned(), outcome)
+        };
+        self.groups.ids.values().map(item).collect()
+    }
+
+    /// Computes the membership changes in order: removals, added groups, added users. Removals are separate
+    /// changes, so that they apply even if an addition exceeds a limit.
+    fn membership_changes(&self) -> Vec<GroupChange> {
+        let groups = &self.groups;
+        let realm = &self.realm.realm;
+        let nested = groups.nodes.iter().filter_map(|(key, node)| {
+            let id = groups
+                .id(key)
+                .filter(|id| *id == derived_id(realm, "group", key))?;
+            Some((Subject::Group(id), node.parents.clone()?))
+        });
+        let users = self
+            .accounts
+            .iter()
+            .map(|account| (Subject::User(account.id), account.user.group_keys()));
+        // Also matches groups that an earlier import created and that the realm no longer has.
+        let is_of_realm = |id: &&PrincipalId| {
+            let name = self.snapshot.name_of(**id).unwrap_or_default();
+            [name, &format!("/{name}")]
+                .iter()
+                .any(|key| derived_id(realm, "group", key) == **id)
+        };
+        let imported_ids = HashSet::<&PrincipalId>::from_iter(groups.ids.values());
+        let mut changes = BTreeMap::new();
+        for (member, keys) in nested.chain(users) {
+            let current = direct_groups(self.snapshot.world(), &member);
+            let desired = groups.resolve(keys);
+            for &id in current
+                .difference(&desired)
+                .filter(|id| imported_ids.contains(*id) || is_of_realm(id))
+            {
+                changes
+                    .entry((0, id))
+                    .or_insert_with(|| GroupChange::of(id))
+                    .removed
+                    .insert(member.clone());
+            }
+            let order = if matches!(member, Subject::Group(_)) { 1 } else { 2 };
+            for &id in desired.difference(&current) {
+                changes
+                    .entry((order, id))
+                    .or_insert_with(|| GroupChange::of(id))
+                    .added
+                    .push(member.clone());
+            }
+        }
+        changes.into_values().collect()
+    }
+}

@@ -1,0 +1,183 @@
+//! Imports a Keycloak realm: plans the import on a copy of the policy, and then writes the plan.
+
+use std::collections::{BTreeSet, HashSet};
+
+use hearth_service::error::ApiError;
+use hearth_types::PrincipalId;
+use iam_authz::Subject;
+use iam_client::wire::people::{ImportOptions, ImportOutcome, ImportReport, ImportedItem};
+use iam_client::{OpContext, Snapshot};
+
+use super::dry_run::DryRun;
+use super::file;
+use super::groups::Groups;
+use super::skipped::Skipped;
+use crate::aegis::Aegis;
+use crate::import::limits::{limit_invitations, limit_plain_passwords, run_blocking};
+use crate::openid::clients::Client;
+use crate::policy::checks::require_administrator;
+use crate::policy::members::direct_groups;
+use crate::policy::provision::GroupSpec;
+use crate::store::user_records::{DELETED_PROJECTS, DeletedProjectRecord, USER_DATA};
+use crate::users::admin::Target;
+use crate::users::groups::plan_group;
+
+impl Aegis {
+    /// Returns the IDs that role bindings, deny policies, clients and deleted projects refer to. A new user
+    /// with such an ID would inherit those references.
+    async fn reserved_ids(
+        &self,
+        snapshot: &Snapshot,
+        clients: &[Client],
+    ) -> Result<HashSet<PrincipalId>, ApiError> {
+        let world = snapshot.world();
+        let denied = world
+            .denies()
+            .flat_map(|deny| deny.subjects.iter().chain(&deny.except));
+        let mut ids: HashSet<_> = world
+            .bindings()
+            .map(|binding| &binding.subject)
+            .chain(denied)
+            .filter_map(Subject::id)
+            .collect();
+        ids.extend(clients.iter().map(Client::service_subject));
+        for stored in self.store().list(DELETED_PROJECTS).await? {
+            ids.extend(
+                stored
+                    .read::<DeletedProjectRecord>()?
+                    .bindings
+                    .iter()
+                    .filter_map(|(_, binding)| binding.subject.id()),
+            );
+        }
+        Ok(ids)
+    }
+
+    #[hearth_service::boxed]
+    pub(crate) async fn import_realm(
+        &self,
+        context: &OpContext,
+        text: String,
+        options: &ImportOptions,
+        report: &mut ImportReport,
+    ) -> Result<(), ApiError> {
+        // Choosing a user's ID allows impersonating its previous owner in every application.
+        require_administrator(context, &self.authorizer().snapshot())?;
+        let realm_name = options.realm.clone();
+        let realm = run_blocking(move || file::read(&text, realm_name.as_deref())).await?;
+        let snapshot = self.authorizer().snapshot();
+        let existing = self.all_clients().await?;
+        let previous_imports = self.store().records_by_user(USER_DATA, "/import").await?;
+        let reserved_ids = self.reserved_ids(&snapshot, &existing).await?;
+        let mut run = DryRun {
+            context,
+            realm: &realm,
+            snapshot: Snapshot::clone(&snapshot),
+            skipped: Skipped::default(),
+            previous_imports,
+            reserved_ids,
+            accounts: Vec::new(),
+            seen_ids: HashSet::new(),
+            groups: Groups::of(&realm),
+        };
+        for reason in realm.unsupported_features() {
+            run.skipped.add("realm", &realm.realm, reason);
+        }
+        for (position, user) in (1..).zip(&realm.users) {
+            if user.service_account_client_id.is_none()
+                && let Err(error) = run.plan_account(position, user)
+            {
+                run.skipped
+                    .add("user", &user.username, format!("not imported: {}", error.message));
+            }
+            tokio::task::coop::consume_budget().await;
+        }
+        let absent = run
+            .previous_imports
+            .iter()
+            .filter(|(_, record)| !run.seen_ids.is_empty() && record.realm == realm.realm);
+        for name in BTreeSet::from_iter(absent.filter_map(|(id, _)| snapshot.name_of(*id))) {
+            run.skipped.add(
+                "user",
+                name,
+                "was imported earlier and is not in the file; delete or disable it",
+            );
+        }
+        limit_plain_passwords(
+            run.accounts
+                .iter()
+                .filter_map(|account| account.password.as_ref()),
+        )?;
+        limit_invitations(
+            options,
+            run.accounts
+                .iter()
+                .filter(|account| account.needs_invitation())
+                .count(),
+        )?;
+        report.groups = run.plan_groups().await;
+        let clients = run.plan_clients(&existing, &mut report.clients);
+        report.users = run
+            .accounts
+            .iter()
+            .map(|account| account.view(&snapshot, &run.snapshot))
+            .collect();
+        if options.dry_run != Some(true) {
+            self.write_realm(&run, &clients)
+                .await
+                .map_err(|error| error.hint("the import is incomplete; repeat it"))?;
+        }
+        report.clients.extend(
+            clients
+                .iter()
+                .map(|client| ImportedItem::new(client.id().to_owned(), ImportOutcome::Created)),
+        );
+        if !clients.is_empty() {
+            report
+                .warnings
+                .push("every user of the cluster can sign in to a client without allowed groups".to_owned());
+        }
+        report.skipped = run.skipped.lines();
+        Ok(())
+    }
+
+    /// Writes the planned users, groups and clients in several commits. After a failure, repeating the import
+    /// completes it.
+    async fn write_realm(&self, run: &DryRun<'_>, clients: &[Client]) -> Result<(), ApiError> {
+        let context = run.context;
+        let mut users = Vec::new();
+        for account in run.accounts.iter().filter(|account| account.needs_write()) {
+            if account.previous_import.is_none() {
+                // A deleted user's ID stays in some groups until they are next written. Rewrite them now, so
+                // that a new user with that ID does not inherit the memberships.
+                let stale = direct_groups(self.authorizer().snapshot().world(), &Subject::User(account.id));
+                for group in stale {
+                    self.write_group(context, Target::Id(group), &|_, _, _| Ok(()))
+                        .await?;
+                }
+            }
+            users.push((account, self.stored_hash(account.password.as_ref()).await?));
+        }
+        self.write_users(context, &users, &|snapshot, (account, hash)| {
+            account.plan(context, snapshot, hash.as_deref())
+        })
+        .await?;
+        for change in &run.groups.changes {
+            self.mutate(context, |snapshot| {
+                plan_group(
+                    context,
+                    snapshot,
+                    change.id,
+                    &change.apply(GroupSpec::current(snapshot, change.id)),
+                )
+            })
+            .await?;
+        }
+        for client in clients {
+            let detail = format!("{} from the realm {}", client.id(), run.realm.realm);
+            self.save_client(context, "iam.client.create", client, &detail)
+                .await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,261 @@
+//! Translates a Keycloak client's protocol mappers and client scopes into custom claims and audiences.
+
+use std::collections::BTreeSet;
+
+use iam_client::wire::{ClaimMapping, ClientSettings};
+
+use super::file::{Client, Mapper, Realm, setting_value};
+use super::groups::{Groups, role_prefix};
+use crate::openid::custom_claims::{MAX_CLAIMS, check_claim};
+
+/// Claims that Aegis issues anyway, each with its source property in Keycloak.
+const STANDARD_CLAIMS: [(&str, &str); 5] = [
+    ("preferred_username", "username"),
+    ("given_name", "firstName"),
+    ("family_name", "lastName"),
+    ("email", "email"),
+    ("email_verified", "emailVerified"),
+];
+/// The other claims of Keycloak's scope `profile`, which are imported only if a user has a value.
+const PROFILE_CLAIMS: &str =
+    "middle_name nickname profile picture website gender birthdate zoneinfo locale updated_at";
+const DEFAULT_SCOPES: &str =
+    "openid profile email groups roles web-origins acr basic role_list service_account";
+/// Built-in Keycloak mappers that need no translation.
+const IMPLIED_MAPPERS: [&str; 7] = [
+    "oidc-full-name-mapper",
+    "oidc-sub-mapper",
+    "oidc-acr-mapper",
+    "oidc-amr-mapper",
+    "oidc-allowed-origins-mapper",
+    "oidc-audience-resolve-mapper",
+    "oidc-usersessionmodel-note-mapper",
+];
+/// Optional scopes that Keycloak gives every client, whether or not the client uses them.
+const OPTIONAL_SCOPES: [&str; 7] = [
+    "address",
+    "phone",
+    "offline_access",
+    "microprofile-jwt",
+    "organization",
+    "profile",
+    "email",
+];
+
+/// Collects the claims, audiences and warnings for one client.
+struct MapperTranslator<'a> {
+    realm: &'a Realm,
+    groups: &'a Groups,
+    client: &'a Client,
+    attribute_keys: &'a BTreeSet<&'a str>,
+    claims: Vec<ClaimMapping>,
+    audiences: Vec<String>,
+    notes: Vec<String>,
+}
+
+impl MapperTranslator<'_> {
+    /// Returns `fullScopeAllowed`, with Keycloak's default if it is unset.
+    fn has_full_scope(&self) -> bool {
+        self.client
+            .full_scope_allowed
+            .unwrap_or(!self.client.consent_required)
+    }
+
+    /// Adds a custom claim. Returns `None` if it is invalid or the claim limit is reached.
+    fn add_claim(&mut self, name: &str, source: &str) -> Option<()> {
+        check_claim(name, source)
+            .ok()
+            .filter(|()| self.claims.len() < MAX_CLAIMS)?;
+        if let Some(prefix) = source.strip_prefix("groups:")
+            && self
+                .groups
+                .foreign_roles
+                .iter()
+                .any(|role| role.starts_with(prefix))
+        {
+            self.notes.push(format!(
+                "no claim `{name}`: groups named `{prefix}*` exist that are not this realm's"
+            ));
+            return Some(());
+        }
+        let claim = ClaimMapping::new(name.to_owned(), source.to_owned());
+        if !self.claims.contains(&claim) {
+            self.claims.push(claim);
+        }
+        Some(())
+    }
+
+    fn add_realm_roles_claim(&mut self, name: &str) -> Option<()> {
+        if !self.has_full_scope() {
+            return Some(());
+        }
+        self.add_claim(name, &format!("groups:{}", role_prefix(None)))
+    }
+
+    fn add_client_roles_claims(&mut self, name: &str, client_filter: &str) -> Option<()> {
+        let has_full_scope = self.has_full_scope();
+        let other_clients = self.realm.clients.iter().filter(|_| has_full_scope);
+        for id in std::iter::once(self.client)
+            .chain(other_clients)
+            .map(|client| &client.client_id)
+        {
+            if (client_filter.is_empty() || client_filter == id) && self.groups.has_roles(id) {
+                self.add_claim(
+                    &name.replace("${client_id}", &id.replace('.', "\\.")),
+                    &format!("groups:{}", role_prefix(Some(id))),
+                )?;
+            }
+        }
+        Some(())
+    }
+
+    /// Translates one mapper. Returns `None` if Aegis has no equivalent.
+    fn add(&mut self, mapper: &Mapper) -> Option<()> {
+        let get = |key: &str| setting_value(&mapper.config[key]);
+        let name = get("claim.name");
+        let kind = mapper.protocol_mapper.as_str();
+        let is_enabled_for = |token_kind: &&str| get(&format!("{token_kind}.token.claim")) == "true";
+        if IMPLIED_MAPPERS.contains(&kind) || kind.starts_with("saml-") {
+            return Some(());
+        }
+        if kind.contains("pairwise") {
+            return None;
+        }
+        if !["id", "access", "userinfo"].iter().any(is_enabled_for) {
+            return (!name.is_empty() || kind == "oidc-audience-mapper").then_some(());
+        }
+        let is_text = matches!(get("jsonType.label").as_str(), "" | "String");
+        match kind {
+            "oidc-audience-mapper" => {
+                let audience = ["included.client.audience", "included.custom.audience"]
+                    .map(get)
+                    .into_iter()
+                    .find(|value| !value.is_empty())?;
+                if is_enabled_for(&"access") && !self.audiences.contains(&audience) {
+                    self.audiences.push(audience);
+                }
+                Some(())
+            }
+            "oidc-group-membership-mapper" => self.add_claim(
+                &name,
+                if get("full.path") == "true" {
+                    "group-paths"
+                } else {
+                    "group-names"
+                },
+            ),
+            "oidc-hardcoded-claim-mapper" => self.add_claim(
+                &name,
+                &format!("{}:{}", if is_text { "text" } else { "json" }, get("claim.value")),
+            ),
+            "oidc-usermodel-realm-role-mapper" if get("usermodel.realmRoleMapping.rolePrefix").is_empty() => {
+                self.add_realm_roles_claim(&name)
+            }
+            "oidc-usermodel-client-role-mapper"
+                if get("usermodel.clientRoleMapping.rolePrefix").is_empty() =>
+            {
+                self.add_client_roles_claims(&name, &get("usermodel.clientRoleMapping.clientId"))
+            }
+            "oidc-usermodel-property-mapper" | "oidc-usermodel-attribute-mapper" => {
+                match get("user.attribute").as_str() {
+                    key if STANDARD_CLAIMS.contains(&(name.as_str(), key)) => Some(()),
+                    key @ ("id" | "username" | "email") => self.add_claim(&name, key),
+                    "firstName" => self.add_claim(&name, "given-name"),
+                    "lastName" => self.add_claim(&name, "family-name"),
+                    _ if kind == "oidc-usermodel-property-mapper" => None,
+                    key if !self.attribute_keys.contains(key)
+                        && PROFILE_CLAIMS.split(' ').any(|value| value == name) =>
+                    {
+                        Some(())
+                    }
+                    _ if !is_text => None,
+                    key if get("multivalued") == "true" => {
+                        self.add_claim(&name, &format!("attributes:{key}"))
+                    }
+                    key => self.add_claim(&name, &format!("attribute:{key}")),
+                }
+            }
+            _ => None,
+        }
+    }
+}
+
+/// Derives client settings from a client's mappers and scopes. `attribute_keys` are the attributes that at
+/// least one user has.
+pub(super) fn settings(
+    realm: &Realm,
+    groups: &Groups,
+    attribute_keys: &BTreeSet<&str>,
+    client: &Client,
+    notes: &mut Vec<String>,
+) -> ClientSettings {
+    let mut translator = MapperTranslator {
+        realm,
+        groups,
+        client,
+        attribute_keys,
+        claims: Vec::new(),
+        notes: Vec::new(),
+        audiences: vec![client.client_id.clone()],
+    };
+    let mut scopes = client
+        .default_client_scopes
+        .as_ref()
+        .unwrap_or(&realm.default_default_client_scopes)
+        .clone();
+    // Keycloak adds its own scopes to a realm that has none.
+    if realm.client_scopes.is_empty() && client.default_client_scopes.is_none() {
+        scopes = ["profile", "email", "roles"].map(str::to_owned).into();
+    }
+    for scope in client
+        .optional_client_scopes
+        .iter()
+        .filter(|scope| !OPTIONAL_SCOPES.contains(&scope.as_str()))
+    {
+        if matches!(scope.as_str(), "groups" | "roles") {
+            scopes.push(scope.clone());
+        } else {
+            notes.push(format!("the optional scope `{scope:.60}` is not imported"));
+        }
+    }
+    let shared_scopes = realm
+        .client_scopes
+        .iter()
+        .filter(|scope| scopes.contains(&scope.name));
+    for mapper in client
+        .protocol_mappers
+        .iter()
+        .chain(shared_scopes.flat_map(|scope| &scope.protocol_mappers))
+    {
+        if translator.add(mapper).is_none() {
+            notes.push(format!(
+                "the mapper `{:.60}` ({:.60}) is not imported",
+                mapper.name, mapper.protocol_mapper
+            ));
+        }
+    }
+    if realm.client_scopes.is_empty() && scopes.iter().any(|scope| scope == "roles") {
+        let added = translator
+            .add_realm_roles_claim("realm_access.roles")
+            .and(translator.add_client_roles_claims("resource_access.${client_id}.roles", ""));
+        notes.extend(
+            added
+                .is_none()
+                .then(|| format!("only {MAX_CLAIMS} claims are imported")),
+        );
+    }
+    if !translator.has_full_scope() {
+        notes.push("its tokens have only its own roles; scope mappings are not imported".to_owned());
+    }
+    let is_built_in = |scope: &&String| DEFAULT_SCOPES.split(' ').any(|built_in| built_in == *scope);
+    for scope in scopes.iter().filter(|scope| !is_built_in(scope)) {
+        notes.push(format!("the scope `{scope:.60}` is not named in tokens"));
+    }
+    scopes.retain(|scope| matches!(scope.as_str(), "profile" | "email"));
+    notes.extend(translator.notes);
+    let mut settings = ClientSettings::default();
+    settings.claims = Some(translator.claims);
+    settings.audiences = Some(translator.audiences);
+    settings.default_scopes = Some(scopes);
+    settings
+}

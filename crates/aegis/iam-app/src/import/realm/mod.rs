@@ -1,0 +1,22 @@
+//! Import and export of Keycloak realm files.
+//!
+//! | Keycloak | Aegis |
+//! |---|---|
+//! | a user's `id` | the user's ID, so every build issues the same `sub` |
+//! | the group `/staff/dev` | the group `staff/dev`, a member of `staff` |
+//! | a role | the group `role:NAME` or `role@CLIENT:NAME`, whose members are the users, groups and composite roles that have it |
+//! | a protocol mapper | a custom claim or an audience |
+//!
+//! An import only changes what an earlier import of the same realm created, and never grants a cluster role.
+//! It is first run against a copy of the policy. Anything that cannot be imported is skipped and reported.
+
+mod clients;
+mod credentials;
+mod dry_run;
+mod export;
+mod file;
+mod groups;
+mod importer;
+mod mappers;
+mod skipped;
+mod users;

@@ -1,0 +1,74 @@
+//! Writes imported users and their passwords, in batches if there are many.
+
+use hearth_service::error::ApiError;
+use iam_client::{OpContext, Snapshot};
+
+use crate::aegis::Aegis;
+use crate::crypto::random_bytes;
+use crate::mutate::Plan;
+use crate::store::Commit;
+
+/// A password from an import file.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) enum Password {
+    Plain(String),
+    /// A hash, in the format that Aegis stores.
+    Hash(String),
+}
+
+/// An import of up to this many users gives each user its own transaction and audit record.
+const MAX_UNBATCHED: usize = 100;
+/// Users per transaction. A user takes up to 6 of a transaction's 128 operations.
+const USERS_PER_BATCH: usize = 20;
+
+/// Plans the change to one user. It is called again if the commit conflicts with a concurrent change.
+type UserPlanner<'a, T> = &'a (dyn Fn(&Snapshot, &T) -> Result<Plan<()>, ApiError> + Sync);
+
+impl Aegis {
+    pub(crate) async fn stored_hash(&self, password: Option<&Password>) -> Result<Option<String>, ApiError> {
+        Ok(match password {
+            Some(Password::Plain(text)) => Some(self.inner.hashing.hash(text, random_bytes()?).await?),
+            Some(Password::Hash(hash)) => Some(hash.clone()),
+            None => None,
+        })
+    }
+
+    /// Writes users, which must be distinct. Each user is written atomically with their status and
+    /// credentials.
+    pub(crate) async fn write_users<T: Sync>(
+        &self,
+        context: &OpContext,
+        users: &[T],
+        plan: UserPlanner<'_, T>,
+    ) -> Result<(), ApiError> {
+        for batch in users.chunks(if users.len() > MAX_UNBATCHED {
+            USERS_PER_BATCH
+        } else {
+            1
+        }) {
+            self.mutate(context, |snapshot| {
+                if let [user] = batch {
+                    return plan(snapshot, user);
+                }
+                let mut next = snapshot.clone();
+                let mut commit = Commit::default();
+                let mut targets = Vec::new();
+                for user in batch {
+                    let planned = plan(&next, user)?;
+                    planned.commit.apply_to(&mut next);
+                    commit = commit.and(planned.commit);
+                    targets.push(planned.target);
+                }
+                Ok(Plan {
+                    value: (),
+                    commit,
+                    action: "user.import",
+                    target: "root".to_owned(),
+                    detail: targets.join(" "),
+                })
+            })
+            .await?;
+        }
+        Ok(())
+    }
+}

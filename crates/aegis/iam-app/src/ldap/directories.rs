@@ -1,0 +1,239 @@
+//! Stores, lists and deletes LDAP directories, and reports those that fail.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use iam_authz::ResourceRef;
+use iam_client::OpContext;
+use iam_client::wire::settings::{Directory, DirectorySettings, DirectorySync};
+
+use super::client::Connection;
+use super::settings::{build_directory_record, split_servers};
+use crate::aegis::Aegis;
+use crate::audit_log::actor::AuditActor;
+use crate::errors::{invalid, no_such};
+use crate::policy::checks::require_administrator;
+use crate::store::user_records::{DIRECTORIES, DIRECTORY_SYNCS, DirectoryRecord, DirectorySyncRecord};
+use crate::store::{Commit, StoreError};
+
+/// Must be shorter than the 8 seconds that the monitor waits for the health report.
+const PROBE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
+const MAX_DIRECTORIES: usize = 8;
+
+/// A directory's record and the revision that it was read at. Changes that follow from it are guarded by that revision.
+#[derive(Clone, Debug)]
+pub(crate) struct StoredDirectory {
+    pub(super) record: DirectoryRecord,
+    pub(super) revision: i64,
+}
+
+fn sync_view(record: DirectorySyncRecord) -> DirectorySync {
+    let mut view = DirectorySync::default();
+    view.time_ms = record.time_ms;
+    view.users = record.users;
+    view.groups = record.groups;
+    view.changes = record.changes;
+    view.skipped = record.skipped;
+    view.error = record.error;
+    view
+}
+
+impl Aegis {
+    pub(crate) async fn stored_directories(&self) -> Result<Vec<StoredDirectory>, StoreError> {
+        let records = self.store().list(DIRECTORIES).await?;
+        records
+            .iter()
+            .map(|stored| {
+                Ok(StoredDirectory {
+                    record: stored.read()?,
+                    revision: stored.mod_revision,
+                })
+            })
+            .collect()
+    }
+
+    async fn stored_directory(&self, name: &str) -> Result<StoredDirectory, ApiError> {
+        let mut directories = self.stored_directories().await?.into_iter();
+        directories
+            .find(|directory| directory.record.name.as_str() == name)
+            .ok_or_else(|| no_such("directory", name))
+    }
+
+    pub(super) async fn last_sync(&self, name: &Name) -> Result<(DirectorySyncRecord, i64), StoreError> {
+        match self.store().get(&format!("{DIRECTORY_SYNCS}{name}")).await? {
+            Some(stored) => Ok((stored.read()?, stored.mod_revision)),
+            None => Ok((DirectorySyncRecord::default(), 0)),
+        }
+    }
+
+    async fn directory_view(&self, record: DirectoryRecord) -> Result<Directory, ApiError> {
+        let mut view = Directory::default();
+        let (last, _) = self.last_sync(&record.name).await?;
+        view.last_sync = (last.time_ms > 0).then(|| sync_view(last));
+        view.name = record.name.into();
+        let settings = &mut view.settings;
+        let server = record.server;
+        settings.url = server.url;
+        settings.allow_plaintext = server.allow_plaintext;
+        settings.ca = server.ca;
+        settings.fallback_urls = server.fallback_urls;
+        settings.pinned_certificates = server.pinned_certificates;
+        settings.bind_dn = server.login.map(|(dn, _)| dn);
+        settings.kind = Some(record.kind);
+        settings.sync_interval_s = Some(record.sync_interval_s);
+        settings.base_dn = Some(record.base_dn);
+        settings.user_filter = Some(record.user_filter);
+        settings.group_base_dn = Some(record.group_base_dn);
+        settings.group_filter = Some(record.group_filter);
+        // Omitted unless enabled, because clients built from commit 2da93797 reject unknown settings.
+        settings.primary_groups = record.primary_groups.then_some(true);
+        settings.username_attribute = Some(record.username_attribute);
+        Ok(view)
+    }
+
+    /// Returns each directory that this server cannot connect to or whose last synchronization failed, with
+    /// the reason. The monitor calls this.
+    #[hearth_service::boxed]
+    pub async fn failing_directories(&self, context: &OpContext) -> Result<Vec<(Name, String)>, ApiError> {
+        if !context.actor().is_service("monitor") {
+            context.check("iam.provider.set", &ResourceRef::Root)?;
+        }
+        // Fail fast if the cluster has no quorum.
+        self.authorizer().can_decide("iam.provider.set")?;
+        if self
+            .settings()
+            .incarnation
+            .as_ref()
+            .is_some_and(|incarnation| incarnation.is_drill())
+        {
+            return Ok(Vec::new());
+        }
+        let directories = self.stored_directories().await?;
+        let checks = directories
+            .into_iter()
+            .map(|stored| self.directory_problem(stored.record));
+        Ok(futures::future::try_join_all(checks)
+            .await?
+            .into_iter()
+            .flatten()
+            .collect())
+    }
+
+    async fn directory_problem(
+        &self,
+        mut record: DirectoryRecord,
+    ) -> Result<Option<(Name, String)>, StoreError> {
+        // Probe without binding, because frequent binds with an outdated password would lock the service
+        // account.
+        record.server.login = None;
+        let probes = split_servers(&record.server)
+            .into_iter()
+            .map(|server| async move {
+                match tokio::time::timeout(PROBE_TIMEOUT, Connection::open(&server)).await {
+                    Err(_) => Some(format!("{} does not respond", server.url)),
+                    Ok(connection) => connection.err().map(|error| error.message),
+                }
+            });
+        let problem = match futures::future::join_all(probes)
+            .await
+            .into_iter()
+            .flatten()
+            .next()
+        {
+            Some(problem) => Some(problem),
+            None => self
+                .last_sync(&record.name)
+                .await?
+                .0
+                .error
+                .map(|error| format!("its last synchronization failed: {error}")),
+        };
+        Ok(problem.map(|problem| (record.name, problem)))
+    }
+
+    /// Lists the LDAP directories. Requires `iam.provider.list`.
+    pub async fn directories(&self, context: &OpContext) -> Result<Vec<Directory>, ApiError> {
+        context.check("iam.provider.list", &ResourceRef::Root)?;
+        let mut views = Vec::new();
+        for stored in self.stored_directories().await? {
+            views.push(self.directory_view(stored.record).await?);
+        }
+        Ok(views)
+    }
+
+    /// Returns the LDAP directory called `name`. Requires `iam.provider.list`.
+    pub async fn directory(&self, context: &OpContext, name: &str) -> Result<Directory, ApiError> {
+        context.check("iam.provider.list", &ResourceRef::Root)?;
+        self.directory_view(self.stored_directory(name).await?.record)
+            .await
+    }
+
+    /// Adds an LDAP directory or replaces its settings, after testing them against the server.
+    ///
+    /// # Errors
+    /// 400 for invalid settings; 403 unless the caller is an administrator; 412 if the directory cannot be
+    /// read with the settings.
+    pub async fn set_directory(
+        &self,
+        context: &OpContext,
+        name: &str,
+        settings: &DirectorySettings,
+    ) -> Result<Directory, ApiError> {
+        require_administrator(context, &self.authorizer().snapshot())?;
+        let name: Name = name
+            .parse()
+            .map_err(|error: hearth_types::NameError| invalid(error.to_string()))?;
+        let others = self.stored_directories().await?;
+        if others.iter().filter(|other| other.record.name != name).count() >= MAX_DIRECTORIES {
+            let message = format!("the limit of {MAX_DIRECTORIES} directories is reached");
+            return Err(ApiError::new(ErrorKind::ResourceExhausted, message));
+        }
+        let old = others
+            .iter()
+            .map(|other| &other.record)
+            .find(|old| old.name == name);
+        let record = build_directory_record(name.clone(), settings, old).await?;
+        let commit = Commit::default().put(format!("{DIRECTORIES}{name}"), &record);
+        let actor = AuditActor::from_context(context);
+        let target = format!("directory/{name}");
+        self.commit(commit.audit(&actor, "directory.set", &target, &record.server.url))
+            .await?;
+        self.directory_view(record).await
+    }
+
+    /// Synchronizes users and groups with a directory immediately. Fails with 412 if the directory cannot be
+    /// read.
+    pub async fn sync_directory(&self, context: &OpContext, name: &str) -> Result<DirectorySync, ApiError> {
+        context.check("iam.provider.set", &ResourceRef::Root)?;
+        self.synchronize(&self.stored_directory(name).await?)
+            .await
+            .map(sync_view)
+    }
+
+    /// Deletes a directory and disables its users. Its users and groups keep their IDs and role bindings, and
+    /// are recognised if the directory is added again.
+    pub async fn delete_directory(&self, context: &OpContext, name: &str) -> Result<(), ApiError> {
+        context.check("iam.provider.delete", &ResourceRef::Root)?;
+        let actor = AuditActor::from_context(context);
+        let snapshot = self.authorizer().snapshot();
+        let caller_profile = context.actor().subject().id().and_then(|id| snapshot.profile(id));
+        if caller_profile.is_some_and(|profile| profile.directory.as_deref() == Some(name)) {
+            let message = "your own account comes from this directory and would be disabled";
+            return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+                .hint("sign in as a local administrator"));
+        }
+        let directory = self.stored_directory(name).await;
+        if directory.is_ok() {
+            let commit = Commit::default()
+                .delete(format!("{DIRECTORIES}{name}"))
+                .delete(format!("{DIRECTORY_SYNCS}{name}"));
+            self.commit(commit.audit(&actor, "directory.delete", &format!("directory/{name}"), ""))
+                .await?;
+        }
+        // Detach users and groups even if the record is gone, because an earlier deletion may have been
+        // interrupted.
+        match (directory, self.detach_all(name, &actor).await?) {
+            (Err(error), 0) => Err(error),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,203 @@
+//! Validates an LDAP directory's settings, fills in their defaults, and tests them against the server.
+
+use hearth_service::error::ApiError;
+use hearth_types::Name;
+use iam_client::wire::settings::{DirectoryKind, DirectorySettings};
+
+use super::client::Connection;
+use super::pin;
+use crate::errors::invalid;
+use crate::store::records::VERSION;
+use crate::store::user_records::{DirectoryRecord, LdapServerRecord, ServicePassword};
+
+const MAX_FALLBACK_URLS: usize = 4;
+const MAX_PINS: usize = 10;
+const SYNC_INTERVALS_S: std::ops::RangeInclusive<u64> = 60..=7 * 24 * 3600;
+const DEFAULT_SYNC_INTERVAL_S: u64 = 900;
+
+fn server_record(settings: &DirectorySettings) -> Result<LdapServerRecord, ApiError> {
+    let is_server_url = |url: &url::Url| {
+        let has_extra_parts = !matches!(url.path(), "" | "/")
+            || url.query().is_some()
+            || !url.username().is_empty()
+            || url.password().is_some();
+        matches!(url.scheme(), "ldap" | "ldaps")
+            && url.host_str().is_some_and(|host| !host.is_empty())
+            && !has_extra_parts
+    };
+    let parse = |text: &String| {
+        let url = url::Url::parse(text.trim()).ok().filter(is_server_url);
+        url.map(String::from)
+            .ok_or_else(|| invalid("the URL must be ldaps://HOST[:PORT] or ldap://HOST[:PORT]"))
+    };
+    let pins = &settings.pinned_certificates;
+    if settings.fallback_urls.len() > MAX_FALLBACK_URLS || pins.len() > MAX_PINS {
+        return Err(invalid(format!(
+            "a directory has at most {MAX_FALLBACK_URLS} fallback URLs and {MAX_PINS} pinned certificates"
+        )));
+    }
+    if !pins.is_empty() && (settings.ca.is_some() || settings.allow_plaintext) {
+        return Err(invalid(
+            "a pinned certificate cannot be combined with a CA or with plaintext",
+        ));
+    }
+    Ok(LdapServerRecord {
+        url: parse(&settings.url)?,
+        fallback_urls: settings
+            .fallback_urls
+            .iter()
+            .map(parse)
+            .collect::<Result<_, _>>()?,
+        pinned_certificates: pins
+            .iter()
+            .map(|text| pin::parse_fingerprint(text))
+            .collect::<Result<_, _>>()?,
+        allow_plaintext: settings.allow_plaintext,
+        ca: settings.ca.clone(),
+        login: service_login(
+            "bind_dn",
+            settings.bind_dn.as_deref(),
+            settings.bind_password.as_deref(),
+        )?,
+    })
+}
+
+fn service_login(
+    field: &str,
+    account: Option<&str>,
+    password: Option<&str>,
+) -> Result<Option<(String, ServicePassword)>, ApiError> {
+    match (
+        account.filter(|text| !text.is_empty()),
+        password.filter(|text| !text.is_empty()),
+    ) {
+        (None, None) => Ok(None),
+        (Some(account), Some(password)) => {
+            Ok(Some((account.to_owned(), ServicePassword(password.to_owned()))))
+        }
+        _ => Err(invalid(format!(
+            "`{field}` and its password must be given together"
+        ))),
+    }
+}
+
+/// Splits a record with fallback URLs into one record per server.
+pub(super) fn split_servers(server: &LdapServerRecord) -> Vec<LdapServerRecord> {
+    let urls = std::iter::once(&server.url).chain(&server.fallback_urls);
+    urls.map(|url| LdapServerRecord {
+        url: url.clone(),
+        fallback_urls: Vec::new(),
+        ..server.clone()
+    })
+    .collect()
+}
+
+/// Connects to one server. If its certificate is not trusted, the error says how to pin it.
+async fn try_server(server: &LdapServerRecord) -> Result<(), ApiError> {
+    let Err(error) = Connection::open(server).await else {
+        return Ok(());
+    };
+    if error.message.contains("invalid peer certificate")
+        && let Some(fingerprint) = Connection::fingerprint(server).await
+    {
+        return Err(error.hint(format!(
+            "give its CA, or check this SHA-256 fingerprint on the server and pin it: {fingerprint}"
+        )));
+    }
+    Err(error)
+}
+
+/// Validates a search filter. Like `ldapsearch`, accepts one without its outer parentheses.
+fn parse_search_filter(configured: Option<&str>, default: &str) -> Result<String, ApiError> {
+    let text = configured.unwrap_or(default).trim();
+    let text = if text.starts_with('(') {
+        text.to_owned()
+    } else {
+        format!("({text})")
+    };
+    match ldap3::parse_filter(&text) {
+        Ok(_) => Ok(text),
+        Err(()) => Err(
+            invalid(format!("`{}` is not an LDAP filter", text.escape_debug()))
+                .hint(format!("the default is `{default}`")),
+        ),
+    }
+}
+
+/// Builds a directory record from `settings`, filling in defaults from the server's root DSE, and tests it by
+/// reading the directory.
+pub(super) async fn build_directory_record(
+    name: Name,
+    settings: &DirectorySettings,
+    old: Option<&DirectoryRecord>,
+) -> Result<DirectoryRecord, ApiError> {
+    let server = server_record(settings)?;
+    let sync_interval_s = settings.sync_interval_s.unwrap_or(DEFAULT_SYNC_INTERVAL_S);
+    if !SYNC_INTERVALS_S.contains(&sync_interval_s) {
+        return Err(invalid(
+            "the synchronization interval must be between 1 minute and 7 days",
+        ));
+    }
+    // With fallback URLs, only new servers are probed: an existing server that is down must not prevent a
+    // change of the bind password.
+    let known_servers = old
+        .filter(|_| !server.fallback_urls.is_empty())
+        .map(|old| split_servers(&old.server))
+        .unwrap_or_default();
+    for candidate in split_servers(&server) {
+        if known_servers.iter().all(|old| old.url != candidate.url) {
+            try_server(&candidate).await?;
+        }
+    }
+    let mut connection = Connection::open(&server).await?;
+    let (detected, naming_context) = connection.read_root_dse().await?;
+    let kind = settings.kind.unwrap_or(detected);
+    let (default_user_filter, default_username_attribute, default_group_filter) = match kind {
+        DirectoryKind::ActiveDirectory => (
+            "(&(objectCategory=person)(objectClass=user)(!(isCriticalSystemObject=TRUE)))",
+            "sAMAccountName",
+            "(objectClass=group)",
+        ),
+        _ => (
+            "(|(objectClass=inetOrgPerson)(objectClass=posixAccount))",
+            "uid",
+            "(|(objectClass=groupOfNames)(objectClass=groupOfUniqueNames)(objectClass=posixGroup))",
+        ),
+    };
+    let base_dn = settings.base_dn.clone().or(naming_context);
+    let base_dn = base_dn.ok_or_else(|| {
+        invalid("the server has no single naming context").hint("give the base DN, such as dc=example,dc=org")
+    })?;
+    let username_attribute = settings
+        .username_attribute
+        .as_deref()
+        .unwrap_or(default_username_attribute)
+        .to_owned();
+    if username_attribute.is_empty()
+        || !username_attribute
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || c == '-')
+    {
+        return Err(invalid(
+            "the username attribute must be an attribute's name, such as `uid`",
+        ));
+    }
+    let record = DirectoryRecord {
+        v: VERSION,
+        name,
+        server,
+        kind,
+        user_filter: parse_search_filter(settings.user_filter.as_deref(), default_user_filter)?,
+        username_attribute,
+        group_base_dn: settings.group_base_dn.clone().unwrap_or_else(|| base_dn.clone()),
+        group_filter: parse_search_filter(settings.group_filter.as_deref(), default_group_filter)?,
+        base_dn,
+        sync_interval_s,
+        primary_groups: settings
+            .primary_groups
+            .unwrap_or_else(|| old.is_some_and(|old| old.primary_groups)),
+    };
+    // Do a full read now, so that settings that cannot be synchronized are never stored.
+    connection.read_all(&record).await?;
+    Ok(record)
+}

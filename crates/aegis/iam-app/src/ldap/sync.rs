@@ -1,0 +1,673 @@
+//! Synchronizes users and groups from a directory: all of them periodically, and a single user at each
+//! sign-in.
+//!
+//! An entry is matched by its stable ID, never by its name, so it cannot take over a local user or group.
+//! Nothing is deleted: a user who has left the directory is disabled, and a group that is gone is emptied.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use hearth_service::clock::now_ms;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::tasks::chain;
+use hearth_types::PrincipalId;
+use iam_authn::names::NameKind;
+use iam_authz::Subject;
+use iam_client::{IndexKey, Snapshot};
+use uuid::Uuid;
+
+use super::client::{BindResult, Connection};
+use super::directories::StoredDirectory;
+use super::entries::{LdapGroup, LdapUser, PrimaryGroup, normalize_dn};
+use super::validity::update_password_stamp;
+use crate::aegis::Aegis;
+use crate::audit_log::actor::AuditActor;
+use crate::mutate::Plan;
+use crate::policy::members::{can_join_group, direct_groups, group_ids};
+use crate::policy::paths::{find_by_email, find_group, find_user, user_ids};
+use crate::policy::provision::{GroupSpec, UserSpec};
+use crate::policy::reserved_names::refuse_reserved_name;
+use crate::store::records::VERSION;
+use crate::store::user_records::{DIRECTORIES, DIRECTORY_SYNCS, DirectorySyncRecord};
+use crate::store::{Commit, StoreError};
+
+const MAX_REPORTED_SKIPS: usize = 100;
+
+/// Plans a change to one user or group, and returns that subject with the commit.
+type SyncStep<'a> = &'a (dyn Fn(&Snapshot) -> Result<(Subject, Commit), ApiError> + Sync);
+
+fn belongs_to(snapshot: &Snapshot, id: PrincipalId, directory: &str) -> bool {
+    snapshot
+        .profile(id)
+        .is_some_and(|profile| profile.directory.as_deref() == Some(directory))
+}
+
+/// Returns the user or group that is linked to a directory entry. A profile with an entry ID but no directory
+/// was detached from a deleted directory, and matches too.
+fn find_linked_principal(
+    snapshot: &Snapshot,
+    kind: NameKind,
+    directory: &str,
+    entry_id: &str,
+) -> Option<PrincipalId> {
+    let is_kind = |id: &PrincipalId| snapshot.world().group(*id).is_some() == (kind == NameKind::Group);
+    let mut ids = snapshot
+        .candidates(IndexKey::DirectoryId(entry_id))
+        .into_iter()
+        .filter(is_kind);
+    ids.find(|id| {
+        snapshot.profile(*id).is_some_and(|profile| {
+            profile.directory_id.as_deref() == Some(entry_id)
+                && profile.directory.as_ref().is_none_or(|name| name == directory)
+        })
+    })
+}
+
+fn fresh_id() -> PrincipalId {
+    PrincipalId::from_uuid(Uuid::now_v7())
+}
+
+/// Returns the new name for a user or group whose entry is gone and whose name another entry has taken.
+fn former_name(name: &str, id: PrincipalId) -> String {
+    format!("{name:.50} (former {:08x})", id.as_uuid().as_u128() & 0xffff_ffff)
+}
+
+/// Applies the directory's disabled state. A user is re-enabled only if the directory disabled them, not if
+/// an administrator did.
+fn apply_disabled_state(spec: &mut UserSpec, disabled: bool) {
+    if disabled && !spec.disabled || !disabled && spec.profile.disabled_by_directory {
+        spec.disabled = disabled;
+        spec.profile.disabled_by_directory = disabled;
+    }
+}
+
+fn plan_user(snapshot: &Snapshot, directory: &str, entry: &LdapUser) -> Result<(Subject, Commit), ApiError> {
+    let existing_id = find_linked_principal(snapshot, NameKind::User, directory, &entry.id);
+    let id = existing_id.unwrap_or_else(fresh_id);
+    let mut spec = UserSpec::current(snapshot, id);
+    spec.profile.directory = Some(directory.to_owned());
+    spec.profile.directory_id = Some(entry.id.clone());
+    spec.apply_external_profile(snapshot, id, &entry.user);
+    apply_disabled_state(&mut spec, entry.disabled);
+    spec.revoke_tokens = update_password_stamp(
+        &mut spec.profile.directory_password_stamp,
+        entry.password_stamp,
+        now_ms() / 1000,
+    );
+    let renamed = UserSpec {
+        name: entry.user.name.clone(),
+        ..spec.clone()
+    };
+    let (commit, _) = match Commit::default().put_user(snapshot, id, &renamed) {
+        // Fall back to the old name, so that an unusable new name does not prevent disabling the user.
+        Err(_) if existing_id.is_some() => Commit::default().put_user(snapshot, id, &spec)?,
+        planned => planned?,
+    };
+    Ok((Subject::User(id), commit))
+}
+
+fn plan_group_name(
+    snapshot: &Snapshot,
+    directory: &str,
+    entry: &LdapGroup,
+) -> Result<(Subject, Commit), ApiError> {
+    let id = find_linked_principal(snapshot, NameKind::Group, directory, &entry.id).unwrap_or_else(fresh_id);
+    if belongs_to(snapshot, id, directory) && snapshot.name_of(id) == Some(&entry.name) {
+        return Ok((Subject::Group(id), Commit::default()));
+    }
+    let mut spec = GroupSpec::current(snapshot, id);
+    spec.profile.directory = Some(directory.to_owned());
+    spec.profile.directory_id = Some(entry.id.clone());
+    refuse_reserved_name(&entry.name)?;
+    spec.name.clone_from(&entry.name);
+    Ok((
+        Subject::Group(id),
+        Commit::default().put_group(snapshot, id, &spec)?.0,
+    ))
+}
+
+fn plan_members(
+    snapshot: &Snapshot,
+    id: PrincipalId,
+    members: &BTreeSet<Subject>,
+) -> Result<(Subject, Commit), ApiError> {
+    let mut spec = GroupSpec::current(snapshot, id);
+    // Members keep their order, so that an unchanged group is not written.
+    spec.members.retain(|member| members.contains(member));
+    spec.members.extend(members.iter().cloned());
+    Ok((
+        Subject::Group(id),
+        Commit::default().put_group(snapshot, id, &spec)?.0,
+    ))
+}
+
+/// The state of one synchronization: a full one, or that of a single user at sign-in.
+struct SyncRun<'a> {
+    aegis: &'a Aegis,
+    directory: &'a StoredDirectory,
+    report: DirectorySyncRecord,
+    /// Users and groups by their normalized DN.
+    by_dn: HashMap<String, Subject>,
+    by_uid: HashMap<String, Subject>,
+    by_primary_group: HashMap<PrimaryGroup, Vec<Subject>>,
+}
+
+impl<'a> SyncRun<'a> {
+    fn new(aegis: &'a Aegis, directory: &'a StoredDirectory) -> Self {
+        Self {
+            aegis,
+            directory,
+            report: DirectorySyncRecord::default(),
+            by_dn: HashMap::new(),
+            by_uid: HashMap::new(),
+            by_primary_group: HashMap::new(),
+        }
+    }
+
+    fn directory_name(&self) -> &'a str {
+        self.directory.record.name.as_str()
+    }
+
+    /// Applies a step. If the entry cannot be represented locally, it is recorded as skipped and `None` is
+    /// returned.
+    async fn apply(&mut self, dn: &str, step: SyncStep<'_>) -> Result<Option<Subject>, ApiError> {
+        let revision = self.directory.revision;
+        match self
+            .aegis
+            .apply_step(self.directory_name(), &AuditActor::system(), revision, step)
+            .await
+        {
+            Ok((subject, changed)) => {
+                self.report.changes += usize::from(changed);
+                Ok(Some(subject))
+            }
+            Err(error)
+                if matches!(
+                    error.kind,
+                    ErrorKind::InvalidArgument | ErrorKind::AlreadyExists | ErrorKind::FailedPrecondition
+                ) =>
+            {
+                if self.report.skipped.len() < MAX_REPORTED_SKIPS {
+                    self.report.skipped.push(format!("{dn:.200}: {}", error.message));
+                }
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Disables the users who have left the directory, and then creates or updates the others.
+    async fn sync_users(&mut self, entries: &[LdapUser]) -> Result<(), ApiError> {
+        let name = self.directory_name();
+        let snapshot = self.aegis.authorizer().snapshot();
+        let entry_ids: BTreeSet<&str> = entries.iter().map(|entry| entry.id.as_str()).collect();
+        let has_left = |id: &PrincipalId| {
+            let entry = snapshot
+                .profile(*id)
+                .and_then(|profile| profile.directory_id.as_deref());
+            belongs_to(&snapshot, *id, name) && entry.is_none_or(|entry| !entry_ids.contains(entry))
+        };
+        let departed: Vec<_> = user_ids(&snapshot).filter(has_left).collect();
+        // Users whose name or email address a current entry claims. Those who have left must release it.
+        let mut name_holders = BTreeSet::new();
+        let mut email_holders = BTreeSet::new();
+        for LdapUser { user, .. } in entries.iter().filter(|_| !departed.is_empty()) {
+            name_holders.extend(find_user(&snapshot, &user.name).map(|(id, _)| id));
+            email_holders.extend(
+                user.email
+                    .as_ref()
+                    .and_then(|email| Some(find_by_email(&snapshot, email)?.0)),
+            );
+        }
+        for id in departed {
+            let step: SyncStep<'_> = &|snapshot| {
+                let mut spec = UserSpec::current(snapshot, id);
+                apply_disabled_state(&mut spec, true);
+                spec.profile.email_verified &= !email_holders.contains(&id);
+                let renamed = UserSpec {
+                    name: former_name(&spec.name, id),
+                    ..spec.clone()
+                };
+                if name_holders.contains(&id)
+                    && !spec.name.is_empty()
+                    && let Ok((commit, _)) = Commit::default().put_user(snapshot, id, &renamed)
+                {
+                    return Ok((Subject::User(id), commit));
+                }
+                Ok((
+                    Subject::User(id),
+                    Commit::default().put_user(snapshot, id, &spec)?.0,
+                ))
+            };
+            self.apply(snapshot.name_of(id).unwrap_or_default(), step).await?;
+        }
+        for entry in entries {
+            if let Some(user) = self
+                .apply(&entry.dn, &|snapshot| plan_user(snapshot, name, entry))
+                .await?
+            {
+                self.by_uid
+                    .extend(entry.uid.clone().map(|uid| (uid, user.clone())));
+                if let Some(group) = &entry.primary_group {
+                    self.by_primary_group
+                        .entry(group.clone())
+                        .or_default()
+                        .push(user.clone());
+                }
+                self.by_dn.insert(normalize_dn(&entry.dn), user);
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates and renames groups, and returns the entry for each local group ID.
+    async fn sync_group_names<'e>(
+        &mut self,
+        entries: &'e [LdapGroup],
+    ) -> Result<BTreeMap<PrincipalId, &'e LdapGroup>, ApiError> {
+        let name = self.directory_name();
+        let mut groups = BTreeMap::new();
+        for entry in entries {
+            let applied = self
+                .apply(&entry.dn, &|snapshot| plan_group_name(snapshot, name, entry))
+                .await?;
+            let snapshot = self.aegis.authorizer().snapshot();
+            // A group whose new name cannot be used keeps the old one.
+            let id = applied
+                .and_then(|group| group.id())
+                .or_else(|| find_linked_principal(&snapshot, NameKind::Group, name, &entry.id));
+            if let Some(id) = id {
+                self.by_dn.insert(normalize_dn(&entry.dn), Subject::Group(id));
+                groups.insert(id, entry);
+            }
+        }
+        Ok(groups)
+    }
+
+    /// Renames each group whose entry is gone and whose name another entry now uses.
+    async fn free_group_names(&mut self, entries: &[LdapGroup]) -> Result<(), ApiError> {
+        let name = self.directory_name();
+        let snapshot = self.aegis.authorizer().snapshot();
+        let current_groups: BTreeSet<_> = entries
+            .iter()
+            .filter_map(|entry| find_linked_principal(&snapshot, NameKind::Group, name, &entry.id))
+            .collect();
+        for entry in entries {
+            let holder = find_group(&snapshot, &entry.name).map(|(id, _)| id);
+            let Some(id) =
+                holder.filter(|id| belongs_to(&snapshot, *id, name) && !current_groups.contains(id))
+            else {
+                continue;
+            };
+            let step: SyncStep<'_> = &|snapshot| {
+                let mut spec = GroupSpec::current(snapshot, id);
+                if !spec.name.is_empty() {
+                    spec.name = former_name(&spec.name, id);
+                }
+                Ok((
+                    Subject::Group(id),
+                    Commit::default().put_group(snapshot, id, &spec)?.0,
+                ))
+            };
+            self.apply(&entry.dn, step).await?;
+        }
+        Ok(())
+    }
+
+    /// Resolves the members of an entry. A nested group in `skipped_groups` is replaced by its own members.
+    fn members(&self, entry: &LdapGroup, skipped_groups: &HashMap<String, &LdapGroup>) -> BTreeSet<Subject> {
+        let mut members = BTreeSet::new();
+        let mut pending = vec![entry];
+        let mut seen = BTreeSet::new();
+        while let Some(entry) = pending.pop() {
+            for dn in &entry.member_dns {
+                match skipped_groups.get(dn) {
+                    Some(nested) => pending.extend(seen.insert(dn).then_some(*nested)),
+                    None => members.extend(self.by_dn.get(dn).cloned()),
+                }
+            }
+            members.extend(
+                entry
+                    .member_uids
+                    .iter()
+                    .filter_map(|uid| self.by_uid.get(uid))
+                    .cloned(),
+            );
+            let primary = entry
+                .as_primary
+                .as_ref()
+                .and_then(|group| self.by_primary_group.get(group));
+            members.extend(primary.into_iter().flatten().cloned());
+        }
+        members
+    }
+
+    async fn sync_groups(&mut self, entries: &[LdapGroup]) -> Result<(), ApiError> {
+        self.free_group_names(entries).await?;
+        let groups = self.sync_group_names(entries).await?;
+        let mut skipped: HashMap<_, _> = entries
+            .iter()
+            .map(|entry| (normalize_dn(&entry.dn), entry))
+            .collect();
+        skipped.retain(|dn, _| !self.by_dn.contains_key(dn));
+        let snapshot = self.aegis.authorizer().snapshot();
+        let directory_groups: Vec<_> = group_ids(snapshot.world())
+            .filter(|id| belongs_to(&snapshot, *id, self.directory_name()))
+            .collect();
+        for id in directory_groups {
+            let mut members = groups
+                .get(&id)
+                .map(|entry| self.members(entry, &skipped))
+                .unwrap_or_default();
+            let label = snapshot.name_of(id).unwrap_or_default();
+            // If the change fails on a cycle or a limit, retry without new nested groups, and then without
+            // any new members, so that removals from the group always take effect.
+            for keeps_new_users in [true, false, false] {
+                if self
+                    .apply(label, &|snapshot| plan_members(snapshot, id, &members))
+                    .await?
+                    .is_some()
+                {
+                    break;
+                }
+                let latest_snapshot = self.aegis.authorizer().snapshot();
+                let old_members: BTreeSet<_> =
+                    GroupSpec::current(&snapshot, id).members.into_iter().collect();
+                members.retain(|member| {
+                    old_members.contains(member)
+                        || keeps_new_users
+                            && matches!(member, Subject::User(_))
+                            && can_join_group(latest_snapshot.world(), member, id)
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Synchronizes one user and their direct group memberships.
+    async fn sync_single_user(
+        &mut self,
+        entry: &LdapUser,
+        groups: &[LdapGroup],
+    ) -> Result<Option<PrincipalId>, ApiError> {
+        let name = self.directory_name();
+        let applied = self
+            .apply(&entry.dn, &|snapshot| plan_user(snapshot, name, entry))
+            .await?;
+        let Some(user) = applied.and_then(|user| user.id()) else {
+            tracing::warn!(directory = name, skipped = ?self.report.skipped, "a directory's user cannot be created");
+            return Ok(None);
+        };
+        let mut pending = groups.to_vec();
+        let mut groups = BTreeSet::new();
+        let mut seen = BTreeSet::new();
+        // As in a full synchronization, the members of a skipped group are members of its parents.
+        while let Some(group) = pending.pop() {
+            if !seen.insert(group.id.clone()) {
+                continue;
+            }
+            match self
+                .sync_group_names(std::slice::from_ref(&group))
+                .await?
+                .pop_first()
+            {
+                Some((id, _)) => {
+                    groups.insert(id);
+                }
+                None => {
+                    let record = &self.directory.record;
+                    pending.extend(
+                        Connection::open(&record.server)
+                            .await?
+                            .groups_with(record, &group.dn, "")
+                            .await?,
+                    );
+                }
+            }
+        }
+        let snapshot = self.aegis.authorizer().snapshot();
+        let mut affected_groups = direct_groups(snapshot.world(), &Subject::User(user));
+        affected_groups.extend(&groups);
+        affected_groups.retain(|id| belongs_to(&snapshot, *id, name));
+        for id in affected_groups {
+            let memberships = BTreeMap::from([(id, groups.contains(&id))]);
+            let step: SyncStep<'_> = &|snapshot| {
+                Ok((
+                    Subject::Group(id),
+                    Commit::default().set_memberships(snapshot, user, &memberships)?,
+                ))
+            };
+            self.apply(&entry.dn, step).await?;
+        }
+        Ok(Some(user))
+    }
+}
+
+impl Aegis {
+    /// Commits a step, unless it changes nothing. The commit is guarded by the revision of the directory's
+    /// record, so a synchronization cannot write after the directory was changed or deleted. Returns the
+    /// subject and whether anything changed.
+    async fn apply_step(
+        &self,
+        directory: &str,
+        actor: &AuditActor,
+        directory_revision: i64,
+        step: SyncStep<'_>,
+    ) -> Result<(Subject, bool), ApiError> {
+        // Yield now and then, so that thousands of unchanged entries do not block the executor thread.
+        tokio::task::coop::consume_budget().await;
+        let (subject, commit) = step(&self.authorizer().snapshot())?;
+        if commit.is_empty() {
+            return Ok((subject, false));
+        }
+        let mutation = self.mutate_as(actor, |snapshot| {
+            let (subject, commit) = step(snapshot)?;
+            Ok(Plan {
+                target: subject.to_string(),
+                value: subject,
+                commit: commit.guard(format!("{DIRECTORIES}{directory}"), directory_revision),
+                action: "directory.sync",
+                detail: directory.to_owned(),
+            })
+        });
+        Ok((mutation.await?.value, true))
+    }
+
+    /// Runs a full synchronization and stores its report.
+    pub(super) async fn synchronize(
+        &self,
+        directory: &StoredDirectory,
+    ) -> Result<DirectorySyncRecord, ApiError> {
+        let mut run = SyncRun::new(self, directory);
+        let started_ms = now_ms();
+        let record = &directory.record;
+        let outcome = async {
+            let (users, groups) = Connection::open(&record.server).await?.read_all(record).await?;
+            run.report.users = users.len();
+            run.report.groups = groups.len();
+            self.catch_up().await?;
+            run.sync_users(&users).await?;
+            run.sync_groups(&groups).await
+        }
+        .await;
+        let report = DirectorySyncRecord {
+            v: VERSION,
+            claimed_ms: started_ms,
+            time_ms: started_ms,
+            error: outcome.as_ref().err().map(|error| error.message.clone()),
+            ..run.report
+        };
+        let commit = Commit::default().guard(format!("{DIRECTORIES}{}", record.name), directory.revision);
+        self.store()
+            .commit(commit.put(format!("{DIRECTORY_SYNCS}{}", record.name), &report))
+            .await?;
+        outcome.map(|()| report)
+    }
+
+    /// Synchronizes the directories whose interval has passed. Every replica calls this; a guarded write of
+    /// the claim time selects one replica per directory.
+    pub async fn sync_due_directories(&self) -> Result<(), StoreError> {
+        for directory in self.stored_directories().await? {
+            let name = &directory.record.name;
+            let now = now_ms();
+            let (last, revision) = self.last_sync(name).await?;
+            // Use the absolute difference, so that a claim from a clock that was ahead does not stop
+            // synchronization.
+            if now.abs_diff(last.claimed_ms) < directory.record.sync_interval_s * 1000 {
+                continue;
+            }
+            let key = format!("{DIRECTORY_SYNCS}{name}");
+            let claim = DirectorySyncRecord {
+                v: VERSION,
+                claimed_ms: now,
+                ..last
+            };
+            match self
+                .store()
+                .commit(Commit::default().guard(&key, revision).put(&key, &claim))
+                .await
+            {
+                Err(StoreError::Conflict) => continue,
+                claimed => claimed?,
+            };
+            if let Err(error) = self.synchronize(&directory).await {
+                tracing::warn!(directory = %name, error = %chain(&error), "cannot synchronize the directory");
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks a password against the directory of an existing user, or against all directories for an unknown
+    /// name. On success, creates or updates the user and returns their ID.
+    pub(crate) async fn verify_at_directory(
+        &self,
+        directories: &[StoredDirectory],
+        existing_user: Option<PrincipalId>,
+        login_name: &str,
+        password: &str,
+    ) -> Result<Option<PrincipalId>, ApiError> {
+        let snapshot = self.authorizer().snapshot();
+        let mut failure = None;
+        let name = existing_user
+            .and_then(|id| snapshot.name_of(id))
+            .unwrap_or(login_name);
+        if name.trim().is_empty() || name.len() > iam_authn::names::MAX_LENGTH {
+            return Ok(None);
+        }
+        for directory in directories {
+            let record = &directory.record;
+            if existing_user.is_some_and(|id| !belongs_to(&snapshot, id, record.name.as_str())) {
+                continue;
+            }
+            let attempt = async {
+                let mut connection = Connection::open(&record.server).await?;
+                let Some(entry) = connection.find_user(record, name).await? else {
+                    return Ok(None);
+                };
+                // Read the groups before binding as the user, who may not be allowed to read them.
+                let groups = connection.groups_of(record, &entry).await?;
+                let bind = connection.bind(&entry.dn, password).await?;
+                Ok::<_, ApiError>(Some((bind, entry, groups)))
+            };
+            match attempt.await {
+                Ok(Some((BindResult::MustChange, ..))) => {
+                    let error = ApiError::new(ErrorKind::Unauthenticated, "your password must be changed");
+                    return Err(error.hint("change it in your organisation's directory, then sign in again"));
+                }
+                Ok(Some((BindResult::Accepted, entry, groups))) => {
+                    let user = SyncRun::new(self, directory)
+                        .sync_single_user(&entry, &groups)
+                        .await?;
+                    // Reject the sign-in if the name now belongs to a different entry.
+                    return Ok(
+                        user.filter(|user| existing_user.is_none_or(|existing_user| existing_user == *user))
+                    );
+                }
+                Ok(None | Some((BindResult::Refused, ..))) => {}
+                Err(error) => {
+                    tracing::warn!(directory = %record.name, error = error.message, "cannot check a password at the directory");
+                    failure = Some(
+                        ApiError::new(ErrorKind::Unavailable, "the user directory is unavailable")
+                            .hint("try again later"),
+                    );
+                }
+            }
+        }
+        failure.map_or(Ok(None), Err)
+    }
+
+    /// Disables the users of a deleted directory, and makes them and its groups local. Returns the number of
+    /// users and groups.
+    pub(super) async fn detach_all(&self, directory: &str, actor: &AuditActor) -> Result<usize, ApiError> {
+        self.catch_up().await?;
+        let snapshot = self.authorizer().snapshot();
+        let principals = user_ids(&snapshot).chain(group_ids(snapshot.world()));
+        let directory_principals: Vec<_> = principals
+            .filter(|id| belongs_to(&snapshot, *id, directory))
+            .collect();
+        for &id in &directory_principals {
+            let step: SyncStep<'_> = &|snapshot| {
+                let mut spec = UserSpec::current(snapshot, id);
+                spec.profile.directory = None;
+                if snapshot.world().principal(id).is_none() {
+                    return Ok((
+                        Subject::Group(id),
+                        Commit::default().put_profile(snapshot, id, spec.profile)?,
+                    ));
+                }
+                apply_disabled_state(&mut spec, true);
+                Ok((
+                    Subject::User(id),
+                    Commit::default().put_user(snapshot, id, &spec)?.0,
+                ))
+            };
+            self.apply_step(directory, actor, 0, step).await?;
+        }
+        Ok(directory_principals.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_enables_only_the_users_that_it_disabled() {
+        for is_disabled_locally in [true, false] {
+            let mut spec = UserSpec::current(&Snapshot::empty(), fresh_id());
+            spec.disabled = is_disabled_locally;
+            apply_disabled_state(&mut spec, true);
+            assert!(spec.disabled);
+            apply_disabled_state(&mut spec, false);
+            assert_eq!(spec.disabled, is_disabled_locally);
+        }
+    }
+
+    #[test]
+    fn an_entry_is_linked_only_in_its_own_directory_and_kind() {
+        let id = fresh_id();
+        let user = br#"{"v":1,"kind":"user","name":"ada","disabled":false,"epoch":1}"#;
+        let profile = br#"{"v":1,"directory":"corp","directory_id":"entry"}"#;
+        let mut snapshot = Snapshot::empty();
+        snapshot.apply(&iam_client::records::principal_key(id), Some(user));
+        assert!(!belongs_to(&snapshot, id, "corp"));
+        snapshot.apply(&iam_client::records::profile_key(id), Some(profile));
+        assert!(belongs_to(&snapshot, id, "corp"));
+        assert!(!belongs_to(&snapshot, id, "lab"));
+        assert_eq!(
+            find_linked_principal(&snapshot, NameKind::User, "corp", "entry"),
+            Some(id)
+        );
+        assert_eq!(
+            find_linked_principal(&snapshot, NameKind::User, "lab", "entry"),
+            None
+        );
+        assert_eq!(
+            find_linked_principal(&snapshot, NameKind::User, "corp", "other"),
+            None
+        );
+        assert_eq!(
+            find_linked_principal(&snapshot, NameKind::Group, "corp", "entry"),
+            None
+        );
+    }
+}

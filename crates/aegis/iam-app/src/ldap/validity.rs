@@ -1,0 +1,128 @@
+//! Account expiry and password changes, as Active Directory, OpenLDAP, FreeIPA and RFC 2307 record them.
+
+use std::time::Duration;
+
+use hearth_service::clock::rfc3339;
+use ldap3::SearchEntry;
+
+use super::entries::values;
+
+pub(super) const ATTRIBUTES: [&str; 8] = [
+    "accountExpires",
+    "shadowExpire",
+    "pwdEndTime",
+    "krbPrincipalExpiration",
+    "pwdLastSet",
+    "pwdChangedTime",
+    "krbLastPwdChange",
+    "shadowLastChange",
+];
+/// Active Directory counts 100 ns intervals since 1601.
+const FILETIME_PER_S: u64 = 10_000_000;
+const FILETIME_UNIX_EPOCH_S: u64 = 11_644_473_600;
+const DAY_S: u64 = 24 * 3600;
+/// The password stamp of an account that must set a new password at the next sign-in.
+const MUST_CHANGE: u64 = 0;
+
+fn number_attribute(entry: &SearchEntry, attribute: &str) -> Option<u64> {
+    values(entry, attribute).first()?.parse().ok()
+}
+
+/// Converts a textual UTC time to a stamp: the number `YYYYMMDDhhmmss`.
+fn parse_stamp(time: &str) -> Option<u64> {
+    let digits: String = time.chars().filter(char::is_ascii_digit).collect();
+    format!("{digits:0<14.14}").parse().ok()
+}
+
+fn stamp_from_unix(unix_s: u64) -> u64 {
+    rfc3339(Duration::from_secs(unix_s))
+        .and_then(|time| parse_stamp(&time))
+        .unwrap_or(0)
+}
+
+fn stamp_attribute(entry: &SearchEntry, attribute: &str) -> Option<u64> {
+    parse_stamp(values(entry, attribute).first()?)
+}
+
+/// Returns whether a Windows FILETIME has passed. Zero means "never".
+pub(crate) fn is_past_filetime(time: u64, now_s: u64) -> bool {
+    (1..=(now_s + FILETIME_UNIX_EPOCH_S) * FILETIME_PER_S).contains(&time)
+}
+
+pub(super) fn is_expired(entry: &SearchEntry, now_s: u64) -> bool {
+    let now = stamp_from_unix(now_s);
+    let expiries = [
+        (number_attribute(entry, "shadowExpire"), now_s / DAY_S),
+        (stamp_attribute(entry, "pwdEndTime"), now),
+        (stamp_attribute(entry, "krbPrincipalExpiration"), now),
+    ];
+    // An expiry of zero means "never".
+    expiries
+        .into_iter()
+        .any(|(end, now)| end.is_some_and(|end| (1..=now).contains(&end)))
+        || number_attribute(entry, "accountExpires").is_some_and(|end| is_past_filetime(end, now_s))
+}
+
+/// Returns the time at which the password was last set, as `YYYYMMDDhhmmss`.
+pub(super) fn password_stamp(entry: &SearchEntry) -> Option<u64> {
+    let from_filetime = |time: u64| {
+        (time / FILETIME_PER_S)
+            .checked_sub(FILETIME_UNIX_EPOCH_S)
+            .map_or(MUST_CHANGE, stamp_from_unix)
+    };
+    let from_days = |days: u64| {
+        if days == 0 {
+            MUST_CHANGE
+        } else {
+            stamp_from_unix(days.saturating_mul(DAY_S))
+        }
+    };
+    number_attribute(entry, "pwdLastSet")
+        .map(from_filetime)
+        .or_else(|| stamp_attribute(entry, "pwdChangedTime"))
+        .or_else(|| stamp_attribute(entry, "krbLastPwdChange"))
+        .or_else(|| number_attribute(entry, "shadowLastChange").map(from_days))
+}
+
+/// Updates the stored password stamp, and returns whether the password has changed. An older stamp is not a
+/// change: it comes from a lagging replica, or the attribute was unreadable at first and the current time was
+/// stored instead.
+pub(super) fn update_password_stamp(stored: &mut Option<u64>, observed: Option<u64>, now_s: u64) -> bool {
+    let previous = *stored.get_or_insert_with(|| observed.unwrap_or_else(|| stamp_from_unix(now_s)));
+    let has_changed = observed
+        .is_some_and(|observed| observed > previous || observed == MUST_CHANGE && previous != MUST_CHANGE);
+    if has_changed {
+        *stored = observed;
+    }
+    has_changed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_schema_expires_at_its_time() {
+        // 2023-11-14 22:13:20 UTC.
+        let now_s = 1_700_000_000;
+        for (attribute, value, expired) in [
+            ("accountExpires", "133444736000000000", true),
+            ("accountExpires", "133444736010000000", false),
+            ("accountExpires", "0", false),
+            ("accountExpires", "9223372036854775807", false),
+            ("shadowExpire", "19675", true),
+            ("shadowExpire", "19676", false),
+            ("shadowExpire", "-1", false),
+            ("pwdEndTime", "20231114221319.5Z", true),
+            ("pwdEndTime", "202311142214Z", false),
+            ("krbPrincipalExpiration", "20231114221320Z", true),
+        ] {
+            let entry = SearchEntry {
+                dn: String::new(),
+                attrs: [(attribute.to_owned(), vec![value.to_owned()])].into(),
+                bin_attrs: [].into(),
+            };
+            assert_eq!(is_expired(&entry, now_s), expired, "{attribute}: {value}");
+        }
+    }
+}

@@ -1,0 +1,391 @@
+//! Prevents a restore from backup from reviving revoked permissions and credentials (decision 0063).
+//!
+//! Each server keeps a *revocation snapshot* outside Chainfire: a sealed file with the latest identity and
+//! policy records. A restore is detected by a changed Chainfire cluster ID.
+//!
+//! ```text
+//!  new cluster ID ──> all sessions end ─┬─ usable snapshot ──> permissions and credentials are reset to it
+//!                                       └─ none ─────────────> keys, secrets and the signing key are revoked
+//! ```
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use hearth_service::error::ApiError;
+use hearth_service::pki::{Authority, write_private};
+use iam_client::records::{
+    API_KEYS, POLICY_KEY, PUBLIC_PREFIX, PolicyRecord, SigningKeyRecord, signing_key_key,
+};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::aegis::Aegis;
+use crate::audit_log::actor::AuditActor;
+use crate::errors::SetupError;
+use crate::mutate::CATCH_UP_TIMEOUT;
+use crate::seal::SealError;
+use crate::state::signing_keys::new_key;
+use crate::store::openid_records::{
+    BROWSERS, CHAINS, CLIENT_DEVICES, CLIENT_OPTIONS, CLIENTS, CODES, ClientRecord, PENDING_MFA_BROWSERS,
+};
+use crate::store::records::{
+    ACCOUNT_KEYS, ACCOUNT_SECRETS, AUDIT_HEAD_KEY, BOOTSTRAP_KEY, BootstrapRecord, DEVICES, FACTORS,
+    PASSKEYS, PASSWORDS, ROOT_KEY, RootRecord, SESSIONS, USER_CODES, VERSION,
+};
+use crate::store::trust_records::{
+    AUTHORITIES_KEY, AuthoritiesRecord, CLUSTER_ID_KEY, ClusterIdRecord, LINKS, PROVIDERS,
+};
+use crate::store::user_records::{
+    DELETED_PROJECTS, DIRECTORIES, LOGO_KEY, SMTP_KEY, SSH_KEYS, USER_DATA, USER_LINKS,
+};
+use crate::store::{Commit, FORMAT, StoreError};
+use crate::trust::authorities::seal_authority;
+use crate::trust::certificate_grants::GRANTS;
+
+/// Key prefixes of the records that define identities and permissions, which the revocation snapshot
+/// contains. Any new prefix for such records must be added here.
+const SNAPSHOT_PREFIXES: [&str; 20] = [
+    USER_DATA,
+    PUBLIC_PREFIX,
+    GRANTS,
+    DELETED_PROJECTS,
+    DIRECTORIES,
+    LOGO_KEY,
+    SMTP_KEY,
+    SSH_KEYS,
+    ROOT_KEY,
+    AUTHORITIES_KEY,
+    BOOTSTRAP_KEY,
+    PASSWORDS,
+    FACTORS,
+    PASSKEYS,
+    ACCOUNT_SECRETS,
+    ACCOUNT_KEYS,
+    CLIENTS,
+    CLIENT_OPTIONS,
+    PROVIDERS,
+    LINKS,
+];
+/// Key prefixes of sign-in state. It is deleted after a restore, because users can simply sign in again.
+const SIGN_IN_PREFIXES: [&str; 9] = [
+    USER_LINKS,
+    SESSIONS,
+    BROWSERS,
+    PENDING_MFA_BROWSERS,
+    CODES,
+    CHAINS,
+    DEVICES,
+    CLIENT_DEVICES,
+    USER_CODES,
+];
+/// The purpose label with which the file is sealed.
+const SEAL_PURPOSE: &str = "witness";
+/// Number of records changed per transaction. A group record can take 60 KiB, and a request is limited to 1.5
+/// MiB.
+const RECORDS_PER_TXN: usize = 20;
+
+/// Marker file that `hearth cluster restore` leaves next to the snapshot if the operator trusts the backup's
+/// credentials.
+const KEEP_CREDENTIALS_FILE: &str = "keep-credentials";
+
+/// Limit on the average write rate. Every sign-in outdates the file, which is always rewritten in full, so
+/// this bounds the work for any number of users.
+const MAX_WRITE_BYTES_PER_SECOND: u64 = 512 << 10;
+
+type Records = BTreeMap<String, Value>;
+
+/// A server's revocation snapshot file, and the state that paces its rewrites.
+#[derive(Debug)]
+pub struct RevocationSnapshotFile {
+    file: PathBuf,
+    authority: Option<Authority>,
+    /// Revision of the audit log's head when the file was last written.
+    written_revision: i64,
+    /// The file is not rewritten before this instant.
+    paused_until: Option<Instant>,
+}
+
+/// The plaintext contents of the file.
+#[derive(Deserialize)]
+struct RevocationSnapshot {
+    cluster_id: u64,
+    /// The policy generation at which the snapshot was taken.
+    generation: u64,
+    records: Records,
+}
+
+impl RevocationSnapshotFile {
+    /// Refers to the file in a server's data directory. `authority` is the CA in the node's own files, if
+    /// they include its key.
+    #[must_use]
+    pub fn new(data_dir: &Path, authority: Option<Authority>) -> Self {
+        Self {
+            file: data_dir.join("witness"),
+            authority,
+            written_revision: 0,
+            paused_until: None,
+        }
+    }
+
+    /// Makes the next pass write the file if anything has changed, however large it is.
+    pub const fn end_pause(&mut self) {
+        self.paused_until = None;
+    }
+}
+
+impl Aegis {
+    /// Repairs the store if it was restored from a backup, then updates the revocation snapshot. Every
+    /// replica calls this before it serves, and then periodically.
+    ///
+    /// The new cluster ID is recorded only in the repair's last transaction, so an interrupted repair starts
+    /// over.
+    ///
+    /// # Errors
+    /// Fails if the store is unavailable or the file cannot be used; 409 while another replica is repairing.
+    pub async fn sync_revocation_snapshot(
+        &self,
+        snapshot_file: &mut RevocationSnapshotFile,
+    ) -> Result<(), ApiError> {
+        let cluster_id = self.store().cluster_id().await?;
+        let stored = self.store().get(CLUSTER_ID_KEY).await?;
+        let recorded_id = stored
+            .as_ref()
+            .map(|stored| stored.read::<ClusterIdRecord>())
+            .transpose()?;
+        let recorded_id = recorded_id.map(|recorded_id| recorded_id.cluster_id);
+        if recorded_id != Some(cluster_id) {
+            snapshot_file.end_pause();
+            let mut saved_snapshot = self.read_revocation_snapshot(&snapshot_file.file)?;
+            if saved_snapshot.is_none() && snapshot_file.file.with_file_name(KEEP_CREDENTIALS_FILE).exists() {
+                let generation = self.policy_version().await?.0;
+                let records = self.read_snapshot_records().await?;
+                saved_snapshot = Some(RevocationSnapshot {
+                    cluster_id,
+                    generation,
+                    records,
+                });
+            }
+            let previous_id = recorded_id
+                .or(saved_snapshot.as_ref().map(|saved| saved.cluster_id))
+                .unwrap_or(cluster_id);
+            // Claim the repair by rewriting the record with its old value. Every later step is guarded by
+            // this write's revision, so only one replica repairs at a time.
+            let claim = Commit::default()
+                .guard(CLUSTER_ID_KEY, stored.map_or(0, |stored| stored.mod_revision))
+                .put(
+                    CLUSTER_ID_KEY,
+                    &ClusterIdRecord {
+                        v: VERSION,
+                        cluster_id: previous_id,
+                    },
+                );
+            let claim_guard = Commit::default().guard(CLUSTER_ID_KEY, self.store().commit(claim).await?);
+            if previous_id != cluster_id {
+                self.repair_after_restore(
+                    claim_guard,
+                    cluster_id,
+                    saved_snapshot,
+                    snapshot_file.authority.as_ref(),
+                )
+                .await?;
+            }
+        }
+        self.write_revocation_snapshot(snapshot_file, cluster_id).await
+    }
+
+    fn read_revocation_snapshot(&self, file: &Path) -> Result<Option<RevocationSnapshot>, ApiError> {
+        let bytes = match std::fs::read(file) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+            bytes => bytes.map_err(|error| ApiError::internal("reading the revocation snapshot", error))?,
+        };
+        let plaintext = self.inner.sealer.open(SEAL_PURPOSE.as_bytes(), &bytes);
+        if let Some(plaintext) = &plaintext {
+            FORMAT
+                .check_json(file.display(), "v", plaintext)
+                .map_err(StoreError::from)?;
+        }
+        let saved_snapshot = plaintext.and_then(|plaintext| serde_json::from_slice(&plaintext).ok());
+        if saved_snapshot.is_none() {
+            tracing::warn!(file = %file.display(), "the revocation snapshot cannot be read and is ignored");
+        }
+        Ok(saved_snapshot)
+    }
+
+    /// Rewrites the file if the audit log has advanced and the write rate allows it.
+    async fn write_revocation_snapshot(
+        &self,
+        snapshot_file: &mut RevocationSnapshotFile,
+        cluster_id: u64,
+    ) -> Result<(), ApiError> {
+        let head_revision = self
+            .store()
+            .get(AUDIT_HEAD_KEY)
+            .await?
+            .map_or(0, |head| head.mod_revision);
+        if head_revision == snapshot_file.written_revision
+            || snapshot_file.paused_until.is_some_and(|end| Instant::now() < end)
+        {
+            return Ok(());
+        }
+        let (generation, _) = self.policy_version().await?;
+        // Build the JSON of a `RevocationSnapshot` by concatenating the stored values. Parsing the records of many
+        // users would take ten times the memory.
+        let head = format!(r#"{{"v":{VERSION},"cluster_id":{cluster_id},"generation":{generation}"#);
+        let mut text = head.into_bytes();
+        let mut separator = "";
+        text.extend(br#","records":{"#);
+        for prefix in SNAPSHOT_PREFIXES {
+            for stored in self.store().list(prefix).await? {
+                stored.read::<serde::de::IgnoredAny>()?;
+                if stored.key != POLICY_KEY {
+                    text.extend(format!("{separator}{}:", Value::from(stored.key)).bytes());
+                    text.extend(stored.value);
+                    separator = ",";
+                }
+                tokio::task::coop::consume_budget().await;
+            }
+        }
+        text.extend(b"}}");
+        let bytes = self.inner.sealer.seal(SEAL_PURPOSE.as_bytes(), &text);
+        let bytes = bytes.ok_or_else(|| {
+            ApiError::internal(
+                "encrypting the revocation snapshot",
+                SealError::Seal(SEAL_PURPOSE),
+            )
+        })?;
+        write_private(&snapshot_file.file, &bytes)
+            .map_err(|error| ApiError::internal("writing the revocation snapshot", error))?;
+        snapshot_file.written_revision = head_revision;
+        snapshot_file.paused_until =
+            Some(Instant::now() + Duration::from_secs(bytes.len() as u64 / MAX_WRITE_BYTES_PER_SECOND));
+        // The snapshot takes precedence from now on, so a leftover marker is harmless.
+        let _ = std::fs::remove_file(snapshot_file.file.with_file_name(KEEP_CREDENTIALS_FILE));
+        Ok(())
+    }
+
+    async fn read_snapshot_records(&self) -> Result<Records, StoreError> {
+        let mut records = Records::new();
+        for prefix in SNAPSHOT_PREFIXES {
+            for stored in self.store().list(prefix).await? {
+                records.insert(stored.key.clone(), stored.read()?);
+            }
+        }
+        records.remove(POLICY_KEY);
+        Ok(records)
+    }
+
+    /// Resets the restored records to the saved snapshot, or revokes all keys and secrets if there is no
+    /// snapshot at least as recent as the backup. The last transaction deletes all sign-in state and records
+    /// the new cluster ID.
+    async fn repair_after_restore(
+        &self,
+        claim_guard: Commit,
+        cluster_id: u64,
+        saved_snapshot: Option<RevocationSnapshot>,
+        authority: Option<&Authority>,
+    ) -> Result<(), ApiError> {
+        let (restored_generation, _) = self.policy_version().await?;
+        let present = self.read_snapshot_records().await?;
+        let (generation, desired, summary) =
+            match saved_snapshot.filter(|saved| saved.generation >= restored_generation) {
+                Some(saved) => (
+                    saved.generation,
+                    saved.records,
+                    "rights and credentials are as last seen",
+                ),
+                None => {
+                    let remaining = self.revoke_all_credentials(present.clone(), authority).await;
+                    let remaining =
+                        remaining.map_err(|error| ApiError::internal("revoking credentials", error))?;
+                    (
+                        restored_generation,
+                        remaining,
+                        "no witness: keys and secrets are void; users and rights are the backup's",
+                    )
+                }
+            };
+        let removed = present.keys().filter(|key| !desired.contains_key(*key));
+        let modified = desired
+            .keys()
+            .filter(|key| present.get(*key) != desired.get(*key));
+        let changed: Vec<&String> = removed.chain(modified).collect();
+        for batch in changed.chunks(RECORDS_PER_TXN) {
+            let change =
+                |commit: Commit, key: &&String| commit.replace((*key).clone(), None, desired.get(*key));
+            self.store()
+                .commit(batch.iter().fold(claim_guard.clone(), change))
+                .await?;
+        }
+        let last = Commit {
+            delete_prefixes: SIGN_IN_PREFIXES.map(str::to_owned).into(),
+            ..claim_guard
+        }
+        .put(
+            CLUSTER_ID_KEY,
+            &ClusterIdRecord {
+                v: VERSION,
+                cluster_id,
+            },
+        )
+        .put(
+            POLICY_KEY,
+            &PolicyRecord {
+                v: VERSION,
+                generation: generation + 1,
+            },
+        );
+        let detail = format!("{summary} ({} records changed)", changed.len());
+        let revision = self
+            .commit(last.audit(&AuditActor::system(), "cluster.restored", "root", &detail))
+            .await?;
+        tracing::warn!(detail, "Chainfire was restored; all users must sign in again");
+        self.authorizer().at_least(revision, CATCH_UP_TIMEOUT).await?;
+        self.sync_signing_keys().await
+    }
+
+    /// Returns `records` with all API keys, client and account credentials and the bootstrap token revoked,
+    /// and with a new signing key. This is the fallback when it is unknown which credentials were revoked
+    /// after the backup.
+    async fn revoke_all_credentials(
+        &self,
+        mut records: Records,
+        authority: Option<&Authority>,
+    ) -> Result<Records, SetupError> {
+        let revoked_prefixes = [API_KEYS, ACCOUNT_SECRETS, ACCOUNT_KEYS, &signing_key_key("")];
+        records.retain(|key, _| !revoked_prefixes.iter().any(|prefix| key.starts_with(prefix)));
+        for stored in self.store().list(CLIENTS).await? {
+            let client = ClientRecord {
+                secrets: Vec::new(),
+                keys: Vec::new(),
+                ..stored.read()?
+            };
+            records.insert(stored.key, json!(client));
+        }
+        if let Some(stored) = self.store().get(BOOTSTRAP_KEY).await? {
+            let used = BootstrapRecord {
+                used: true,
+                ..stored.read()?
+            };
+            records.insert(stored.key, json!(used));
+        }
+        let signing = new_key(&self.inner.sealer).ok_or(SetupError::SigningKey)?;
+        let public = SigningKeyRecord {
+            v: VERSION,
+            key: signing.public,
+        };
+        records.insert(signing_key_key(&signing.kid), json!(public));
+        let root = RootRecord {
+            signing_kid: signing.kid,
+            signing_key: signing.key,
+            next: None,
+            ..self.root_record().await?.1
+        };
+        records.insert(ROOT_KEY.to_owned(), json!(root));
+        if let Some(authority) = authority {
+            let authorities = AuthoritiesRecord::only(seal_authority(&self.inner.sealer, authority)?);
+            records.insert(AUTHORITIES_KEY.to_owned(), json!(authorities));
+        }
+        Ok(records)
+    }
+}

@@ -1,0 +1,189 @@
+//! Start-up: opens the application, and initialises the store on a cluster's first start.
+
+use std::sync::Arc;
+
+use feature_tables::FeatureLevel;
+use hearth_service::SyncArc;
+use hearth_service::pki::{Authority, PkiError};
+use hearth_types::{Name, OrganisationId, ProjectId};
+use iam_authn::SecretHash;
+use iam_client::Authorizer;
+use iam_client::feature_level::{self, FeatureLevelRecord};
+use iam_client::records::{
+    OrganisationRecord, POLICY_KEY, PolicyRecord, ProjectRecord, SigningKeyRecord, VERSION as PUBLIC_VERSION,
+    organisation_key, project_key, signing_key_key,
+};
+use uuid::Uuid;
+
+use super::feature_level::StoredLevel;
+use crate::aegis::{Aegis, Inner, Settings};
+use crate::audit_log::actor::AuditActor;
+use crate::audit_log::archive::Archive;
+use crate::audit_log::{AuditLog, Audited};
+use crate::errors::{MIN_TOKEN_LENGTH, SetupError};
+use crate::limiter::{Limiter, PollTracker};
+use crate::metrics::Metrics;
+use crate::mutate::read_policy_version;
+use crate::seal::{Sealed, Sealer};
+use crate::state::hashing::HashingPool;
+use crate::state::openid::OpenIdState;
+use crate::state::provider_cache::ProviderCache;
+use crate::state::reset_queue::ResetQueue;
+use crate::state::services::Services;
+use crate::state::signing_keys::{SigningKeyCache, new_key};
+use crate::store::records::{BOOTSTRAP_KEY, BootstrapRecord, ROOT_KEY, RootRecord, VERSION};
+use crate::store::{Commit, Store, StoreError};
+use crate::trust::authorities::{CA_KEY_PURPOSE, seal_authority, unseal_authority};
+
+/// The secrets read from the files that the configuration names.
+pub struct Secrets {
+    /// Seals private keys.
+    pub sealer: Arc<Sealer>,
+    /// The CA certificate, in PEM.
+    pub ca_cert: String,
+    /// The CA key, in PEM. Needed only on the cluster's first start.
+    pub ca_key: Option<String>,
+    /// The bootstrap token. Needed only on the cluster's first start.
+    pub bootstrap_token: Option<String>,
+}
+
+impl std::fmt::Debug for Secrets {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Secrets { .. }")
+    }
+}
+
+impl Aegis {
+    /// Opens the application, and initialises the store on the cluster's first start. If replicas start
+    /// concurrently, only one initialisation commits, and the others read its result.
+    pub async fn open(
+        store: Store,
+        authorizer: Authorizer,
+        settings: Settings,
+        secrets: &Secrets,
+    ) -> Result<Self, SetupError> {
+        let level = StoredLevel::read(&store).await?.level;
+        if level > FeatureLevel::NEWEST {
+            return Err(SetupError::NewerCluster(level));
+        }
+        let metrics = Metrics::default();
+        let name = format!("{}/audit", settings.domain);
+        let trail = AuditLog::open(store.clone(), &secrets.sealer, &name, metrics.clone()).await?;
+        let root = loop {
+            if let Some(stored) = store.get(ROOT_KEY).await? {
+                break stored.read::<RootRecord>()?;
+            }
+            match trail.commit(first_commit(&store, secrets).await?).await {
+                Ok(revision) => tracing::info!(
+                    revision,
+                    "first start: created the keys and the default organisation and project"
+                ),
+                // Another replica initialised the store, or the response to our commit was lost. Read again.
+                Err(StoreError::Conflict | StoreError::Unknown(_)) => {}
+                Err(other) => return Err(other.into()),
+            }
+        };
+        let first_authority = match unseal_authority(&secrets.sealer, &secrets.ca_cert, &root.ca_key) {
+            Ok(first) => Some(seal_authority(&secrets.sealer, &first)?),
+            // The initial CA has been retired.
+            Err(SetupError::Authority(PkiError::ForeignKey)) => None,
+            Err(other) => return Err(other),
+        };
+        Ok(Self {
+            issuer: None,
+            address: None,
+            node_url: None,
+            inner: SyncArc::new(Inner {
+                archive: Archive::new(store.clone(), settings.audit_database.clone()),
+                services: Services::default(),
+                store,
+                authorizer,
+                settings,
+                signing: SigningKeyCache::read(&secrets.sealer, &root)?,
+                first_authority,
+                upstream: ProviderCache::default(),
+                openid: OpenIdState::default(),
+                sealer: secrets.sealer.clone(),
+                key_files: std::sync::OnceLock::new(),
+                hashing: HashingPool::default(),
+                failure_limiter: Limiter::default(),
+                failure_audit_limiter: Limiter::default(),
+                reset_queue: ResetQueue::default(),
+                self_service_limiter: Limiter::default(),
+                metrics,
+                trail,
+                policy_lock: tokio::sync::Mutex::default(),
+                polls: PollTracker::default(),
+            }),
+        })
+    }
+}
+
+async fn first_commit(store: &Store, secrets: &Secrets) -> Result<Audited, SetupError> {
+    let ca_key = secrets.ca_key.as_deref().ok_or(SetupError::Missing("CA key"))?;
+    Authority::load(&secrets.ca_cert, ca_key)?;
+    let token = secrets
+        .bootstrap_token
+        .as_deref()
+        .map(str::trim)
+        .ok_or(SetupError::Missing("bootstrap token"))?;
+    if token.len() < MIN_TOKEN_LENGTH {
+        return Err(SetupError::ShortToken);
+    }
+    let signing = new_key(&secrets.sealer).ok_or(SetupError::SigningKey)?;
+    let root = RootRecord {
+        v: VERSION,
+        ca_key: Sealed::new(&secrets.sealer, CA_KEY_PURPOSE, ca_key.as_bytes())?,
+        signing_kid: signing.kid.clone(),
+        signing_key: signing.key,
+        next: None,
+    };
+    let name: Name = "default".parse().map_err(|_| SetupError::SigningKey)?;
+    let organisation = OrganisationId::from_uuid(Uuid::now_v7());
+    let project = ProjectId::from_uuid(Uuid::now_v7());
+    let (_, policy_revision) = read_policy_version(store).await?;
+    let v = PUBLIC_VERSION;
+    Ok(Commit::default()
+        .guard(ROOT_KEY, 0)
+        .guard(POLICY_KEY, policy_revision)
+        .put(ROOT_KEY, &root)
+        .put(feature_level::KEY, &FeatureLevelRecord::NEWEST)
+        .put(
+            BOOTSTRAP_KEY,
+            &BootstrapRecord {
+                v: VERSION,
+                token: SecretHash::of(token),
+                used: false,
+            },
+        )
+        .put(POLICY_KEY, &PolicyRecord { v, generation: 1 })
+        .put(
+            signing_key_key(&signing.kid),
+            &SigningKeyRecord {
+                v,
+                key: signing.public,
+            },
+        )
+        .put(
+            organisation_key(organisation),
+            &OrganisationRecord {
+                v,
+                name: name.clone(),
+            },
+        )
+        .put(
+            project_key(project),
+            &ProjectRecord {
+                v,
+                name,
+                organisation,
+                folder: None,
+            },
+        )
+        .audit(
+            &AuditActor::system(),
+            "cluster.first-start",
+            "root",
+            "organisation default, project default",
+        ))
+}

@@ -1,0 +1,469 @@
+//! The authorization endpoint (RFC 6749 section 4.1.1, OpenID Connect Core section 3.1.2). It validates a
+//! client's request, has the user sign in and consent, and issues an authorization code.
+
+use std::time::Duration;
+
+use chainfire_client::Retry;
+use hearth_service::clock::now_ms;
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_authn::assertion::claimed_client;
+use iam_authn::{Secret, SecretKind, pkce, redirect};
+use serde::Deserialize;
+use utoipa::IntoParams;
+use uuid::Uuid;
+
+use super::client_settings::AccessError;
+use super::clients::Client;
+use super::origins::origin_of;
+use super::scopes::Scopes;
+use crate::aegis::Aegis;
+use crate::caller::Caller;
+use crate::crypto::random_bytes;
+use crate::sessions::browser::Browser;
+use crate::store::openid_records::{ClientRecord, CodeRecord, ConsentsRecord, code_key, consents_key};
+use crate::store::records::VERSION;
+use crate::store::{Commit, StoreError};
+use crate::time::duration_ms;
+
+/// RFC 6749 section 4.1.2 recommends at most ten minutes.
+const CODE_LIFETIME: Duration = Duration::from_secs(60);
+/// Maximum length of `state` and `nonce`.
+const MAX_PARAMETER_BYTES: usize = 2048;
+/// Attempts to store a consent when it conflicts with concurrent consents of the same user.
+const MAX_CONSENT_ATTEMPTS: u32 = 4;
+/// Maximum number of consents stored per user. Above it, the consent for the oldest client is dropped, and
+/// the user is asked again.
+const MAX_CONSENTS: usize = 1000;
+
+/// An authorization request. Unknown parameters are ignored; repeated ones are rejected.
+#[derive(Clone, Debug, Default, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(default)]
+pub struct AuthorizationRequest {
+    /// The OAuth client's name.
+    pub client_id: String,
+    /// A registered redirect URI.
+    pub redirect_uri: String,
+    /// Must be `code`.
+    pub response_type: String,
+    /// Space-separated: `openid`, `profile`, `email`, `groups`, `offline_access`. Without `openid` there is no ID token.
+    pub scope: String,
+    /// Returned unchanged. At most 2048 bytes.
+    pub state: Option<String>,
+    /// Returned in the ID token. At most 2048 bytes.
+    pub nonce: Option<String>,
+    /// The PKCE challenge. Required of public clients.
+    pub code_challenge: Option<String>,
+    /// Must be `S256`.
+    pub code_challenge_method: Option<String>,
+    /// `none`, `login`, `consent` or `select_account`.
+    pub prompt: Option<String>,
+    /// Maximum seconds since the user last signed in.
+    pub max_age: Option<u64>,
+    /// `query` (the default) or `form_post`.
+    pub response_mode: Option<String>,
+    /// Fills in the username.
+    pub login_hint: Option<String>,
+    /// An earlier ID token. Only its user can complete the request.
+    pub id_token_hint: Option<String>,
+    /// Space-separated. With `2` and without `1`, a second factor is required.
+    pub acr_values: Option<String>,
+    /// Not supported.
+    pub request: Option<String>,
+    /// Not supported.
+    pub request_uri: Option<String>,
+}
+
+/// What the browser must do next in an authorization request.
+#[derive(Clone, Debug)]
+pub enum AuthorizationOutcome {
+    /// Redirect the browser to this URL.
+    Redirect(String),
+    /// Make the browser post the response to the client (OAuth 2.0 Form Post Response Mode).
+    Post {
+        /// The redirect URI.
+        action: String,
+        /// The response parameters.
+        fields: Vec<(&'static str, String)>,
+    },
+    /// The client requires a second factor, and the user, who has just signed in, has none.
+    SetUpFactor,
+    /// The user must sign in first.
+    SignIn {
+        /// The client's ID.
+        client: String,
+    },
+    /// The user must consent first.
+    Consent {
+        /// The client's ID.
+        client: String,
+        /// The redirect URI, for display on the consent page.
+        redirect_uri: String,
+        /// The scopes that the client requests.
+        scopes: Scopes,
+    },
+}
+
+/// How far the user has progressed with an authorization request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AuthorizationStage {
+    /// The request has just arrived.
+    Started,
+    /// The user has just signed in for this request.
+    SignedIn,
+    /// The user has given consent.
+    ConsentGiven,
+    /// The user has denied consent.
+    ConsentDenied,
+}
+
+/// The `error` and `error_description` of an error response to the client (RFC 6749 section 4.1.2.1).
+struct AuthorizationError(&'static str, &'static str);
+
+/// A request whose client and redirect URI are registered, so that it is safe to redirect to that URI.
+struct ResolvedRequest<'a> {
+    request: &'a AuthorizationRequest,
+    client: Client,
+}
+
+impl ResolvedRequest<'_> {
+    fn has_prompt(&self, value: &str) -> bool {
+        self.request
+            .prompt
+            .as_deref()
+            .is_some_and(|prompt| prompt.split(' ').any(|word| word == value))
+    }
+
+    fn posts_response(&self) -> bool {
+        self.request.response_mode.as_deref() == Some("form_post")
+            && origin_of(&self.request.redirect_uri).is_some()
+    }
+
+    fn requests_mfa(&self) -> bool {
+        let accepts = |acr: &str| {
+            self.request
+                .acr_values
+                .iter()
+                .any(|values| values.split(' ').any(|value| value == acr))
+        };
+        accepts("2") && !accepts("1")
+    }
+
+    /// Returns whether the signed-in user matches `id_token_hint`, if there is one. The hint only narrows who
+    /// can complete the request, so its signature is not checked, which also keeps it usable after key
+    /// rotations.
+    fn matches_id_token_hint(&self, browser: &Browser) -> bool {
+        let hint = self.request.id_token_hint.as_deref();
+        hint.is_none_or(|hint| claimed_client(hint) == Some(browser.principal.to_string()))
+    }
+
+    /// Returns the PKCE challenge, or an empty string if the client is allowed to omit it and did (RFC 9700
+    /// section 2.1.1).
+    fn challenge(&self) -> Result<&str, AuthorizationError> {
+        let challenge = &self.request.code_challenge;
+        let method = &self.request.code_challenge_method;
+        if challenge.is_none() && method.is_none() && !self.client.options.require_pkce {
+            return Ok("");
+        }
+        if method.as_deref() != Some(pkce::METHOD) {
+            return Err(AuthorizationError(
+                "invalid_request",
+                "PKCE is required, with code_challenge_method=S256",
+            ));
+        }
+        let challenge = challenge.as_deref().filter(|text| pkce::is_challenge(text));
+        challenge.ok_or(AuthorizationError(
+            "invalid_request",
+            "the code_challenge is not a valid S256 challenge",
+        ))
+    }
+
+    /// Validates the remaining parameters and returns the PKCE challenge.
+    fn check(&self) -> Result<&str, AuthorizationError> {
+        let request = self.request;
+        if request.request.is_some() {
+            return Err(AuthorizationError(
+                "request_not_supported",
+                "request objects are not supported",
+            ));
+        }
+        if request.request_uri.is_some() {
+            return Err(AuthorizationError(
+                "request_uri_not_supported",
+                "request objects are not supported",
+            ));
+        }
+        if request.response_type != "code" {
+            return Err(AuthorizationError(
+                "unsupported_response_type",
+                "the only response_type is `code`",
+            ));
+        }
+        if request
+            .response_mode
+            .as_deref()
+            .is_some_and(|mode| mode != "query")
+            && !self.posts_response()
+        {
+            return Err(AuthorizationError(
+                "invalid_request",
+                "the response_mode must be `query`, or `form_post` with an http(s) redirect URI",
+            ));
+        }
+        let is_too_long =
+            |text: &Option<String>| text.as_ref().is_some_and(|text| text.len() > MAX_PARAMETER_BYTES);
+        if is_too_long(&request.nonce) {
+            return Err(AuthorizationError("invalid_request", "the nonce is too long"));
+        }
+        if request
+            .id_token_hint
+            .as_deref()
+            .is_some_and(|hint| claimed_client(hint).is_none())
+        {
+            return Err(AuthorizationError(
+                "invalid_request",
+                "the id_token_hint is not an ID token",
+            ));
+        }
+        if self.has_prompt("none") && request.prompt.as_deref() != Some("none") {
+            return Err(AuthorizationError(
+                "invalid_request",
+                "prompt=none cannot be combined with other values",
+            ));
+        }
+        self.challenge()
+    }
+
+    /// Builds the response to the client. It includes `iss`, so that the client can check which server
+    /// responded (RFC 9207).
+    fn respond(&self, issuer: &str, response: &[(&'static str, &str)]) -> AuthorizationOutcome {
+        let mut parameters = response.to_vec();
+        if let Some(state) = &self.request.state {
+            parameters.push(("state", state));
+        }
+        parameters.push(("iss", issuer));
+        if self.posts_response() {
+            return AuthorizationOutcome::Post {
+                action: self.request.redirect_uri.clone(),
+                fields: parameters
+                    .iter()
+                    .map(|&(name, value)| (name, value.to_owned()))
+                    .collect(),
+            };
+        }
+        AuthorizationOutcome::Redirect(redirect::with_parameters(&self.request.redirect_uri, &parameters))
+    }
+
+    fn respond_with_error(&self, issuer: &str, failure: &AuthorizationError) -> AuthorizationOutcome {
+        let AuthorizationError(error, description) = failure;
+        self.respond(issuer, &[("error", error), ("error_description", description)])
+    }
+}
+
+impl Aegis {
+    /// Looks up the client and checks the redirect URI. Errors here must not redirect the browser, because
+    /// the URI is not trusted yet.
+    async fn resolve_authorization_request<'a>(
+        &self,
+        request: &'a AuthorizationRequest,
+    ) -> Result<ResolvedRequest<'a>, ApiError> {
+        let invalid_request = |message: &str| {
+            ApiError::new(ErrorKind::InvalidArgument, message)
+                .hint("the application's administrator can check its settings with `hearth iam client show`")
+        };
+        let client = self
+            .load_client(&request.client_id)
+            .await?
+            .filter(|client| client.id() == request.client_id)
+            .ok_or_else(|| invalid_request("the application that sent you here is not registered"))?;
+        let uris = &client.record.redirect_uris;
+        if client.callback().as_ref() != Some(&request.redirect_uri)
+            && !uris
+                .iter()
+                .any(|uri| redirect::matches(uri, &request.redirect_uri))
+        {
+            return Err(invalid_request(
+                "the redirect URI is not registered for this application",
+            ));
+        }
+        if request
+            .state
+            .as_ref()
+            .is_some_and(|state| state.len() > MAX_PARAMETER_BYTES)
+        {
+            return Err(invalid_request("the application's `state` parameter is too long"));
+        }
+        Ok(ResolvedRequest { request, client })
+    }
+
+    /// Advances an authorization request and returns what the browser must do next.
+    ///
+    /// # Errors
+    /// If the client or the redirect URI is not registered. The browser must not be redirected in that case.
+    pub async fn authorize(
+        &self,
+        request: &AuthorizationRequest,
+        browser: Option<&Browser>,
+        stage: AuthorizationStage,
+        caller: &Caller,
+    ) -> Result<AuthorizationOutcome, ApiError> {
+        let resolved = self.resolve_authorization_request(request).await?;
+        let issuer = self.issuer();
+        let challenge = match resolved.check() {
+            Ok(challenge) => challenge,
+            Err(failure) => return Ok(resolved.respond_with_error(issuer, &failure)),
+        };
+        if stage == AuthorizationStage::ConsentDenied {
+            return Ok(resolved.respond_with_error(
+                issuer,
+                &AuthorizationError("access_denied", "the user denied the request"),
+            ));
+        }
+        let client = &resolved.client;
+        let silent = resolved.has_prompt("none");
+        let login_required =
+            |reason| resolved.respond_with_error(issuer, &AuthorizationError("login_required", reason));
+        let sign_in = |reason| {
+            let client = client.id().to_owned();
+            if silent {
+                login_required(reason)
+            } else {
+                AuthorizationOutcome::SignIn { client }
+            }
+        };
+        let forces_sign_in = resolved.has_prompt("login")
+            || resolved.has_prompt("select_account")
+            || request.max_age == Some(0);
+        let is_recent = |browser: &&Browser| {
+            let age = (now_ms() / 1000).saturating_sub(browser.proof.at_s);
+            stage >= AuthorizationStage::SignedIn
+                || !forces_sign_in && request.max_age.is_none_or(|max_age| age <= max_age)
+        };
+        let Some(browser) = browser.filter(is_recent) else {
+            return Ok(sign_in("the user is not signed in"));
+        };
+        if !resolved.matches_id_token_hint(browser) {
+            let reason = "another user is signed in than the one in id_token_hint";
+            return Ok(if stage == AuthorizationStage::Started {
+                sign_in(reason)
+            } else {
+                login_required(reason)
+            });
+        }
+        let access = client.check_access(&self.authorizer().snapshot(), browser.principal, &browser.proof);
+        if access == Err(AccessError::NotInGroup) {
+            tracing::info!(user = %browser.name(), client = %client.record.name, "the user is not in an allowed group");
+            let reason = "the user is not in a group that may use this application";
+            return Ok(resolved.respond_with_error(issuer, &AuthorizationError("access_denied", reason)));
+        }
+        if access.is_err() || resolved.requests_mfa() && !browser.proof.is_mfa() {
+            return Ok(match stage {
+                AuthorizationStage::SignedIn => AuthorizationOutcome::SetUpFactor,
+                _ => sign_in("the application requires two-factor authentication"),
+            });
+        }
+        let scopes = client.scopes(&request.scope);
+        let has_consent =
+            client.options.first_party || self.has_consented(browser, &client.record, scopes).await?;
+        if stage == AuthorizationStage::ConsentGiven {
+            self.store_consent(browser, &client.record, scopes, caller)
+                .await?;
+        } else if !has_consent || resolved.has_prompt("consent") {
+            return Ok(if silent {
+                resolved.respond_with_error(
+                    issuer,
+                    &AuthorizationError("consent_required", "the user has not given consent"),
+                )
+            } else {
+                AuthorizationOutcome::Consent {
+                    client: client.id().to_owned(),
+                    redirect_uri: request.redirect_uri.clone(),
+                    scopes,
+                }
+            });
+        }
+        let code = self
+            .issue_authorization_code(&resolved, browser, challenge, scopes)
+            .await?;
+        Ok(resolved.respond(issuer, &[("code", &code)]))
+    }
+
+    async fn issue_authorization_code(
+        &self,
+        resolved: &ResolvedRequest<'_>,
+        browser: &Browser,
+        challenge: &str,
+        scopes: Scopes,
+    ) -> Result<String, ApiError> {
+        let handle = Uuid::now_v7().to_string();
+        let code = Secret::new(SecretKind::AuthorizationCode, &handle, &random_bytes()?);
+        let record = CodeRecord {
+            v: VERSION,
+            code: code.hash(),
+            grant: browser.grant(&resolved.client, scopes.to_string()),
+            redirect_uri: resolved.request.redirect_uri.clone(),
+            challenge: challenge.to_owned(),
+            nonce: resolved.request.nonce.clone(),
+            end_ms: now_ms() + duration_ms(CODE_LIFETIME),
+            chain: None,
+        };
+        let key = code_key(&handle);
+        self.store()
+            .commit(Commit::default().guard(&key, 0).put(&key, &record))
+            .await?;
+        Ok(code.reveal())
+    }
+
+    async fn has_consented(
+        &self,
+        browser: &Browser,
+        client: &ClientRecord,
+        scopes: Scopes,
+    ) -> Result<bool, ApiError> {
+        let Some(stored) = self.store().get(&consents_key(browser.principal)).await? else {
+            return Ok(false);
+        };
+        let record: ConsentsRecord = stored.read()?;
+        let consented_scopes = record.scopes_by_client.get(&client.id);
+        Ok(consented_scopes.is_some_and(|consented_scopes| Scopes::parse(consented_scopes).covers(scopes)))
+    }
+
+    async fn store_consent(
+        &self,
+        browser: &Browser,
+        client: &ClientRecord,
+        scopes: Scopes,
+        caller: &Caller,
+    ) -> Result<(), ApiError> {
+        let key = consents_key(browser.principal);
+        let mut retry = Retry::with_limit(MAX_CONSENT_ATTEMPTS);
+        while retry.attempt().await.is_ok() {
+            let stored = self.store().get(&key).await?;
+            let revision = stored.as_ref().map_or(0, |stored| stored.mod_revision);
+            let mut record: ConsentsRecord = stored
+                .map(|stored| stored.read())
+                .transpose()?
+                .unwrap_or_default();
+            record.v = VERSION;
+            let consented_scopes = record.scopes_by_client.entry(client.id).or_default();
+            let previous = Scopes::parse(consented_scopes);
+            if previous.covers(scopes) {
+                return Ok(());
+            }
+            *consented_scopes = previous.union(scopes).to_string();
+            let target = format!("client/{}", client.id);
+            let detail = format!("{}: {consented_scopes}", client.name);
+            if record.scopes_by_client.len() > MAX_CONSENTS {
+                record.scopes_by_client.pop_first();
+            }
+            let commit = Commit::default().guard(&key, revision).put(&key, &record);
+            let commit = commit.audit(&browser.acting(caller), "client.consent", &target, &detail);
+            match self.commit(commit).await {
+                Ok(_) => return Ok(()),
+                Err(StoreError::Conflict) => {}
+                Err(other) => return Err(other.into()),
+            }
+        }
+        Err(StoreError::Conflict.into())
+    }
+}

@@ -1,0 +1,213 @@
+//! OpenID Connect Back-Channel Logout 1.0.
+//!
+//! A logout record is written when a client with a logout URI signs a user in. A periodic scan compares these
+//! records with the sessions, so the client is notified regardless of what ended the sign-in, even after a
+//! crash. A session that merely expires causes no notification.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use hearth_service::clock::now_ms;
+use hearth_service::error::ApiError;
+use hearth_service::tasks::chain;
+use iam_authn::openid::{LogoutClaims, sign_logout};
+use tokio::task::JoinSet;
+use uuid::Uuid;
+
+use super::clients::Client;
+use crate::aegis::Aegis;
+use crate::state::provider_cache::http_client;
+use crate::store::openid_records::{BROWSERS, BrowserRecord, LOGOUTS, LogoutRecord, browser_key, logout_key};
+use crate::store::{Commit, StoreError, StoredEntry};
+use crate::time::duration_ms;
+
+const SCAN_PERIOD: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay after the first attempt. It doubles with each further attempt.
+const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(15);
+/// With the backoff, these attempts span about two hours.
+const MAX_ATTEMPTS: u32 = 10;
+/// Maximum number of deliveries per scan; the next scan sends the rest.
+const MAX_BATCH: usize = 64;
+const TOKEN_LIFETIME_S: u64 = 120;
+
+/// A logout token whose delivery this server has claimed.
+struct Delivery {
+    uri: String,
+    token: String,
+    record: LogoutRecord,
+    revision: i64,
+}
+
+impl Aegis {
+    pub(crate) fn notify_session_ended(&self) {
+        self.inner.openid.session_ended.notify_one();
+    }
+
+    /// Waits until [`Self::send_logout_tokens`] may have work to do.
+    pub async fn next_logout_scan(&self) {
+        let _ = tokio::time::timeout(SCAN_PERIOD, self.inner.openid.session_ended.notified()).await;
+    }
+
+    /// Extends `commit`, which revokes a token chain, so that the chain's client is sent a logout token.
+    pub(crate) async fn with_logout_of_chain(
+        &self,
+        commit: Commit,
+        chain: &str,
+    ) -> Result<Commit, StoreError> {
+        let Some((_, chain)) = self.chain(chain).await? else {
+            return Ok(commit);
+        };
+        Ok(match self.store().get(&logout_key(&chain.grant)).await? {
+            Some(stored) => commit.put(
+                &stored.key,
+                &LogoutRecord {
+                    ended: true,
+                    ..stored.read()?
+                },
+            ),
+            None => commit,
+        })
+    }
+
+    /// Notifies the clients whose sign-ins have ended, and returns how many acknowledged the notification.
+    /// Every replica calls this.
+    pub async fn send_logout_tokens(&self) -> Result<usize, ApiError> {
+        let deliveries = self.claim_deliveries().await?;
+        if deliveries.is_empty() {
+            return Ok(0);
+        }
+        let http = http_client().timeout(REQUEST_TIMEOUT).build();
+        let http = http.map_err(|error| ApiError::internal("preparing logout requests", error))?;
+        let mut requests = JoinSet::new();
+        for delivery in deliveries {
+            let request = http
+                .post(&delivery.uri)
+                .form(&[("logout_token", &delivery.token)]);
+            requests.spawn(async move { (delivery, request.send().await) });
+        }
+        let mut confirmed = 0;
+        for (Delivery { record, revision, .. }, response) in requests.join_all().await {
+            let failure = match response {
+                Ok(response) if response.status().is_success() => None,
+                Ok(response) => Some(response.status().to_string()),
+                Err(error) => Some(chain(&error.without_url()).to_string()),
+            };
+            if let Some(error) = &failure {
+                let client = record.grant.client_name.as_str();
+                let attempt = record.attempts;
+                tracing::warn!(
+                    client,
+                    attempt,
+                    of = MAX_ATTEMPTS,
+                    error,
+                    "back-channel logout failed"
+                );
+            }
+            confirmed += usize::from(failure.is_none());
+            if failure.is_none() || record.attempts >= MAX_ATTEMPTS {
+                self.replace_logout(&record, revision, None).await?;
+            }
+        }
+        Ok(confirmed)
+    }
+
+    /// Scans the logout records, deletes the obsolete ones, and claims those that are due for delivery.
+    async fn claim_deliveries(&self) -> Result<Vec<Delivery>, ApiError> {
+        let records = self.store().list(LOGOUTS).await?;
+        if records.is_empty() {
+            return Ok(Vec::new());
+        }
+        // Read after the records, so that a session, user or client that seems to be missing is really gone.
+        self.catch_up().await?;
+        let sessions = self.store().list(BROWSERS).await?;
+        let sessions: HashMap<&str, &StoredEntry> = sessions
+            .iter()
+            .map(|stored_session| (stored_session.key.as_str(), stored_session))
+            .collect();
+        let clients = self.all_clients().await?;
+        let clients: HashMap<Uuid, &Client> =
+            clients.iter().map(|client| (client.record.id, client)).collect();
+        let mut deliveries = Vec::new();
+        let now = now_ms();
+        for stored in &records {
+            let mut record = stored.read::<LogoutRecord>()?;
+            let revision = stored.mod_revision;
+            let session = sessions.get(browser_key(&record.grant.browser).as_str());
+            let session = session
+                .map(|stored_session| stored_session.read::<BrowserRecord>())
+                .transpose()?;
+            let end_ms = session
+                .as_ref()
+                .map_or(record.session_end_ms, |session| session.end_ms);
+            let client = clients
+                .get(&record.grant.client)
+                .filter(|_| record.ended || now < end_ms);
+            let Some((client, uri)) =
+                client.and_then(|client| Some((*client, client.options.backchannel_logout_uri.clone()?)))
+            else {
+                self.replace_logout(&record, revision, None).await?;
+                continue;
+            };
+            if !record.ended && session.is_some() && self.is_grant_valid(client, &record.grant)? {
+                if std::mem::replace(&mut record.session_end_ms, end_ms) != end_ms {
+                    self.replace_logout(&record, revision, Some(&record)).await?;
+                }
+            } else if deliveries.len() == MAX_BATCH {
+                self.notify_session_ended();
+                break;
+            } else if now >= record.retry_ms {
+                let token = self.logout_token(client, &record).await?;
+                // Claim the delivery before sending it, so that no other replica sends it at the same time.
+                record.retry_ms =
+                    now + (duration_ms(INITIAL_RETRY_DELAY) << record.attempts.min(MAX_ATTEMPTS));
+                record.ended = true;
+                record.attempts += 1;
+                if let Some(revision) = self.replace_logout(&record, revision, Some(&record)).await? {
+                    deliveries.push(Delivery {
+                        uri,
+                        token,
+                        record,
+                        revision,
+                    });
+                }
+            }
+        }
+        Ok(deliveries)
+    }
+
+    async fn logout_token(&self, client: &Client, record: &LogoutRecord) -> Result<String, ApiError> {
+        let iat = now_ms() / 1000;
+        let claims = LogoutClaims {
+            iss: &record.issuer,
+            sub: record.grant.principal,
+            aud: client.id(),
+            exp: iat + TOKEN_LIFETIME_S,
+            iat,
+            jti: Uuid::now_v7().to_string(),
+            sid: &record.grant.browser,
+        };
+        self.sign_for_client(client, |signer| sign_logout(&claims, signer))
+            .await
+    }
+
+    /// Replaces or deletes a record. Returns the new revision, or `None` if the record has changed since
+    /// `revision`.
+    async fn replace_logout(
+        &self,
+        record: &LogoutRecord,
+        revision: i64,
+        new: Option<&LogoutRecord>,
+    ) -> Result<Option<i64>, StoreError> {
+        let key = logout_key(&record.grant);
+        match self
+            .store()
+            .commit(Commit::default().guard(&key, revision).replace(key, None, new))
+            .await
+        {
+            Ok(revision) => Ok(Some(revision)),
+            Err(StoreError::Conflict) => Ok(None),
+            Err(other) => Err(other),
+        }
+    }
+}

@@ -1,0 +1,291 @@
+//! The settings of an OAuth client: validation, display, and who may sign in to it.
+
+use hearth_service::error::ApiError;
+use hearth_types::PrincipalId;
+use iam_authn::redirect::{self, RedirectError};
+use iam_authz::Subject;
+use iam_client::wire::{ClaimMapping, ClientSettings, ClientView, OAuthClient, RoleMapping};
+use iam_client::{CREDENTIALS_AUDIENCE, DEFAULT_AUDIENCE, DNS_KEYS_AUDIENCE, Snapshot};
+
+use super::clients::Client;
+use super::custom_claims::{MAX_CLAIMS, check_claim};
+use super::origins::origin_of;
+use super::scopes::Scopes;
+use crate::errors::{invalid, no_such};
+use crate::policy::paths::find_group;
+use crate::policy::provision::clean_text;
+use crate::store::RESTRICTED_VERSION;
+use crate::store::openid_records::AuthenticationEvent;
+
+/// Maximum length of each list of URIs, origins or audiences.
+pub(crate) const MAX_URIS: usize = 20;
+const MAX_GROUPS: usize = 100;
+/// `openid` and `offline_access` change what is issued, so a client must request them itself.
+const CLAIM_SCOPES: [&str; 3] = ["profile", "email", "groups"];
+
+/// Why a user may not sign in to a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum AccessError {
+    #[error("you are not in a group that may use this application")]
+    NotInGroup,
+    #[error("this application requires two-factor authentication")]
+    MfaRequired,
+}
+
+fn check_count(count: usize, limit: usize, what: &str) -> Result<(), ApiError> {
+    if count > limit {
+        return Err(invalid(format!("an OAuth client has at most {limit} {what}")));
+    }
+    Ok(())
+}
+
+fn checked_origin(text: &str) -> Result<String, ApiError> {
+    let is_bare = |text: &str| text.trim_end_matches('/').split('/').count() == 3 && !text.contains('?');
+    origin_of(text).filter(|_| is_bare(text)).ok_or_else(|| {
+        invalid(format!("`{text:.100}` is not an origin"))
+            .hint("use https://HOST or https://HOST:PORT, without a path")
+    })
+}
+
+/// Resolves a group name. A deleted group is displayed as its ID, so an ID is accepted too if it is among the
+/// `current` ones.
+fn group_id(snapshot: &Snapshot, name: &str, current: &[PrincipalId]) -> Result<PrincipalId, ApiError> {
+    let current_id = || name.parse().ok().filter(|id| current.contains(id));
+    find_group(snapshot, name)
+        .map(|(id, _)| id)
+        .or_else(current_id)
+        .ok_or_else(|| no_such("group", name))
+}
+
+fn checked_audience(text: &str) -> Result<String, ApiError> {
+    if [DEFAULT_AUDIENCE, CREDENTIALS_AUDIENCE, DNS_KEYS_AUDIENCE].contains(&text.trim()) {
+        return Err(invalid(format!("the audience `{text}` is the cluster's own"))
+            .hint("use a service account to call the cluster's API"));
+    }
+    clean_text("audience", Some(text))?.ok_or_else(|| invalid("an audience cannot be empty"))
+}
+
+fn non_empty<T>(items: Vec<T>) -> Option<Vec<T>> {
+    (!items.is_empty()).then_some(items)
+}
+
+impl Client {
+    fn apply_token_settings(
+        &mut self,
+        snapshot: &Snapshot,
+        settings: &ClientSettings,
+    ) -> Result<(), ApiError> {
+        let tokens = &mut self.tokens;
+        tokens.client_credentials = settings.client_credentials.unwrap_or(tokens.client_credentials);
+        if let Some(audiences) = &settings.audiences {
+            check_count(audiences.len(), MAX_URIS, "audiences")?;
+            tokens.audiences = audiences
+                .iter()
+                .map(|text| checked_audience(text))
+                .collect::<Result<_, _>>()?;
+        }
+        if let Some(names) = &settings.service_groups {
+            check_count(names.len(), MAX_GROUPS, "service groups")?;
+            let find = |name: &String| group_id(snapshot, name, &tokens.service_groups);
+            tokens.service_groups = names.iter().map(find).collect::<Result<_, _>>()?;
+        }
+        if let Some(roles) = &settings.roles {
+            check_count(roles.len(), MAX_GROUPS, "roles")?;
+            let current: Vec<_> = tokens.roles.drain(..).map(|(_, group)| group).collect();
+            for mapping in roles {
+                let role = clean_text("role", Some(&mapping.role))?
+                    .ok_or_else(|| invalid("a role cannot be empty"))?;
+                tokens
+                    .roles
+                    .push((role, group_id(snapshot, &mapping.group, &current)?));
+            }
+        }
+        if let Some(claims) = &settings.claims {
+            check_count(claims.len(), MAX_CLAIMS, "custom claims")?;
+            claims
+                .iter()
+                .try_for_each(|claim| check_claim(&claim.name, &claim.source))?;
+            tokens.claims = claims
+                .iter()
+                .map(|claim| (claim.name.clone(), claim.source.clone()))
+                .collect();
+        }
+        if let Some(url) = settings
+            .forward_auth_url
+            .clone()
+            .or_else(|| tokens.forward_auth_url.clone())
+        {
+            let check = || check_uri(&url, self.options.allow_http).and_then(|()| checked_origin(&url));
+            tokens.forward_auth_url = (!url.is_empty()).then(check).transpose()?;
+        }
+        if self.record.public && (tokens.client_credentials || tokens.forward_auth_url.is_some()) {
+            return Err(invalid(
+                "a public client can use neither client credentials nor forward auth",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Applies the fields that are set in `settings`, then validates the whole client.
+    pub(crate) fn apply(&mut self, snapshot: &Snapshot, settings: &ClientSettings) -> Result<(), ApiError> {
+        let record = &mut self.record;
+        let options = &mut self.options;
+        options.algorithm = settings.id_token_algorithm.unwrap_or(options.algorithm);
+        for (setting, requested) in [
+            (&mut options.require_pkce, settings.require_pkce),
+            (&mut options.first_party, settings.first_party),
+            (&mut options.device_flow, settings.device_flow),
+            (&mut options.allow_http, settings.allow_http),
+            (&mut record.require_mfa, settings.require_mfa),
+        ] {
+            *setting = requested.unwrap_or(*setting);
+        }
+        if record.public && !options.require_pkce {
+            return Err(invalid(
+                "a public client always requires PKCE, because it has no secret",
+            ));
+        }
+        if let Some(names) = &settings.allowed_groups {
+            check_count(names.len(), MAX_GROUPS, "allowed groups")?;
+            let find = |name: &String| group_id(snapshot, name, &record.allowed_groups);
+            let mut groups = names.iter().map(find).collect::<Result<Vec<PrincipalId>, _>>()?;
+            groups.sort();
+            groups.dedup();
+            record.allowed_groups = groups;
+        }
+        if let Some(origins) = &settings.allowed_origins {
+            check_count(origins.len(), MAX_URIS, "allowed origins")?;
+            let check =
+                |text: &String| check_uri(text, options.allow_http).and_then(|()| checked_origin(text));
+            options.allowed_origins = origins.iter().map(check).collect::<Result<_, _>>()?;
+        }
+        if let Some(scopes) = &settings.default_scopes {
+            if let Some(unsupported) = scopes
+                .iter()
+                .find(|scope| !CLAIM_SCOPES.contains(&scope.as_str()))
+            {
+                return Err(invalid(format!("`{unsupported:.60}` cannot be a default scope"))
+                    .hint("use profile, email or groups"));
+            }
+            options.default_scopes = Scopes::parse(&scopes.join(" ")).to_string();
+        }
+        if let Some(uri) = &settings.backchannel_logout_uri {
+            if !uri.is_empty() && origin_of(uri).is_none() {
+                return Err(invalid(
+                    "the back-channel logout URI must be an https:// or http:// URL",
+                ));
+            }
+            options.backchannel_logout_uri = Some(uri.clone()).filter(|uri| !uri.is_empty());
+        }
+        record.v = RESTRICTED_VERSION;
+
+        check_count(record.redirect_uris.len(), MAX_URIS, "redirect URIs")?;
+        check_count(record.logout_uris.len(), MAX_URIS, "logout URIs")?;
+        let uris = record.redirect_uris.iter().chain(&record.logout_uris);
+        uris.chain(&options.backchannel_logout_uri)
+            .try_for_each(|uri| check_uri(uri, options.allow_http))?;
+        self.apply_token_settings(snapshot, settings)
+    }
+
+    pub(crate) fn view(&self, snapshot: &Snapshot) -> OAuthClient {
+        let record = self.record.clone();
+        let options = self.options.clone();
+        let name = |id: &PrincipalId| {
+            snapshot
+                .name_of(*id)
+                .map_or_else(|| id.to_string(), str::to_owned)
+        };
+        let mut settings = ClientSettings::default();
+        settings.id_token_algorithm = Some(options.algorithm);
+        settings.require_pkce = Some(options.require_pkce);
+        settings.require_mfa = Some(record.require_mfa);
+        settings.first_party = Some(options.first_party);
+        settings.device_flow = Some(options.device_flow);
+        settings.allow_http = Some(options.allow_http);
+        settings.allowed_groups = Some(record.allowed_groups.iter().map(name).collect());
+        settings.allowed_origins = Some(options.allowed_origins);
+        settings.default_scopes = Some(
+            Scopes::parse(&options.default_scopes)
+                .iter()
+                .map(str::to_owned)
+                .collect(),
+        );
+        settings.backchannel_logout_uri = Some(options.backchannel_logout_uri.unwrap_or_default());
+        let tokens = self.tokens.clone();
+        // Clients built from commit 2da93797 reject unknown settings, so these are omitted unless they are
+        // used.
+        settings.audiences = non_empty(tokens.audiences);
+        settings.client_credentials = tokens.client_credentials.then_some(true);
+        settings.service_groups = non_empty(tokens.service_groups.iter().map(name).collect());
+        let roles = tokens
+            .roles
+            .into_iter()
+            .map(|(role, group)| RoleMapping::new(role, name(&group)));
+        settings.roles = non_empty(roles.collect());
+        let claims = tokens
+            .claims
+            .into_iter()
+            .map(|(name, source)| ClaimMapping::new(name, source));
+        settings.claims = non_empty(claims.collect());
+        settings.forward_auth_url = tokens.forward_auth_url;
+        let client = ClientView {
+            name: record.name,
+            public: record.public,
+            redirect_uris: record.redirect_uris,
+            logout_uris: record.logout_uris,
+            created_ms: record.created_ms,
+        };
+        let mut view = OAuthClient::new(client, settings);
+        self.id().clone_into(&mut view.client_id);
+        view.has_old_secret = record.secrets.len() > 1;
+        view
+    }
+
+    /// Returns the scopes to grant for a request. A request without any known scope gets a default set (RFC
+    /// 6749 section 3.3).
+    pub(super) fn scopes(&self, requested: &str) -> Scopes {
+        let requested = if Scopes::parse(requested) == Scopes::default() {
+            "profile email"
+        } else {
+            requested
+        };
+        Scopes::parse(requested).union(Scopes::parse(&self.options.default_scopes))
+    }
+
+    /// Checks that the user, authenticated as `proof` describes, may currently use the client.
+    pub(super) fn check_access(
+        &self,
+        snapshot: &Snapshot,
+        user: PrincipalId,
+        proof: &AuthenticationEvent,
+    ) -> Result<(), AccessError> {
+        let allowed = &self.record.allowed_groups;
+        if !allowed.is_empty() {
+            let subjects = snapshot
+                .world()
+                .subjects_of(&Subject::User(user))
+                .unwrap_or_default();
+            if !allowed
+                .iter()
+                .any(|group| subjects.contains(&Subject::Group(*group)))
+            {
+                return Err(AccessError::NotInGroup);
+            }
+        }
+        if self.record.require_mfa && !proof.is_mfa() {
+            return Err(AccessError::MfaRequired);
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn check_uri(uri: &str, allow_http: bool) -> Result<(), ApiError> {
+    match redirect::check(uri) {
+        Ok(()) => Ok(()),
+        Err(RedirectError::Insecure(_)) if allow_http => Ok(()),
+        Err(error @ RedirectError::Insecure(_)) => {
+            Err(invalid(error.to_string()).hint("if the network is trusted, set `allow_http` (--allow-http)"))
+        }
+        Err(error) => Err(invalid(error.to_string())),
+    }
+}

@@ -1,0 +1,468 @@
+//! OAuth clients: storage, management and client authentication.
+
+use std::collections::HashMap;
+
+use hearth_service::clock::now_ms;
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_authn::names::client_label;
+use iam_authn::{Secret, SecretHash, SecretKind};
+use iam_authz::ResourceRef;
+use iam_client::wire::{
+    ClientSecret, IdTokenAlgorithm, OAuthClient, OAuthClientCreate, OAuthClientCredentials, OAuthClientUpdate,
+};
+use iam_client::{CLI_CLIENT, OpContext};
+use uuid::Uuid;
+
+use super::grant_error::GrantError;
+use crate::aegis::Aegis;
+use crate::crypto::random_bytes;
+use crate::errors::{invalid, no_such};
+use crate::mutate::{Plan, WithRevision};
+use crate::policy::checks::require_administrator;
+use crate::store::openid_records::{
+    CLIENT_OPTIONS, CLIENTS, ClientOptionsRecord, ClientRecord, ClientTokensRecord, client_key,
+    client_options_key, client_tokens_key,
+};
+use crate::store::records::VERSION;
+use crate::store::{Commit, StoreError, StoredEntry};
+
+pub(crate) const MAX_CLIENTS: usize = 1000;
+/// The current secret, and the previous one during a rotation.
+const MAX_SECRETS: usize = 2;
+
+/// An OAuth client, assembled from its three stored records.
+#[derive(Clone, Debug)]
+pub struct Client {
+    pub(crate) record: ClientRecord,
+    pub(crate) options: ClientOptionsRecord,
+    pub(crate) tokens: ClientTokensRecord,
+    /// The store revision at which `record` was last written; 0 for a new client.
+    revision: i64,
+}
+
+/// Hashes a client secret that was imported from another provider.
+pub(crate) fn imported_secret(text: &str) -> SecretHash {
+    SecretHash::of(&format!("imported:{text}"))
+}
+
+impl Client {
+    /// Creates a client with the default settings and no secret.
+    pub(crate) fn new(client_id: &str, public: bool) -> Result<Self, ApiError> {
+        let name = client_label(client_id)
+            .ok_or_else(|| invalid("a client ID has 1 to 255 printable ASCII characters"))?;
+        Ok(Self {
+            tokens: ClientTokensRecord {
+                client_id: (name.as_str() != client_id).then(|| client_id.to_owned()),
+                ..ClientTokensRecord::default()
+            },
+            record: ClientRecord {
+                v: VERSION,
+                id: Uuid::now_v7(),
+                name,
+                public,
+                redirect_uris: Vec::new(),
+                logout_uris: Vec::new(),
+                secrets: Vec::new(),
+                keys: Vec::new(),
+                created_ms: now_ms(),
+                allowed_groups: Vec::new(),
+                require_mfa: false,
+            },
+            options: ClientOptionsRecord {
+                algorithm: IdTokenAlgorithm::Rs256,
+                require_pkce: public,
+                ..ClientOptionsRecord::default()
+            },
+            revision: 0,
+        })
+    }
+
+    /// Assembles a client from its main record. `find` looks up the other records, which are below
+    /// [`CLIENT_OPTIONS`].
+    fn read<'a>(
+        record: ClientRecord,
+        revision: i64,
+        find: impl Fn(String) -> Option<&'a StoredEntry>,
+    ) -> Result<Self, StoreError> {
+        let options = find(client_options_key(record.id)).map(StoredEntry::read);
+        let tokens = find(client_tokens_key(record.id)).map(StoredEntry::read);
+        Ok(Self {
+            record,
+            options: options.transpose()?.unwrap_or_default(),
+            tokens: tokens.transpose()?.unwrap_or_default(),
+            revision,
+        })
+    }
+
+    /// Returns the settings that determine what tokens contain. They allow impersonating any user in any
+    /// application, so only an administrator may change them.
+    fn token_contents(&self) -> ClientTokensRecord {
+        ClientTokensRecord {
+            v: 0,
+            client_id: None,
+            realm: None,
+            forward_auth_url: None,
+            ..self.tokens.clone()
+        }
+    }
+
+    /// Returns the OAuth `client_id`.
+    pub(crate) fn id(&self) -> &str {
+        self.tokens
+            .client_id
+            .as_deref()
+            .unwrap_or(self.record.name.as_str())
+    }
+
+    /// Returns whether the client has no usable flow apart from the device flow. Imported clients are exempt,
+    /// because they may exist only to verify tokens.
+    fn lacks_redirect_uri(&self) -> bool {
+        let tokens = &self.tokens;
+        self.record.redirect_uris.is_empty()
+            && !tokens.client_credentials
+            && tokens.forward_auth_url.is_none()
+            && tokens.realm.is_none()
+    }
+
+    /// Builds the commit that writes the client's records. It fails if the client has changed since it was
+    /// read.
+    fn save(&self) -> Commit {
+        let key = client_key(self.record.name.as_str());
+        let commit = Commit::default()
+            .guard(&key, self.revision)
+            .put(&key, &self.record);
+        let mut tokens = ClientTokensRecord {
+            v: 0,
+            ..self.tokens.clone()
+        };
+        let is_used = tokens != ClientTokensRecord::default();
+        tokens.v = VERSION;
+        commit
+            .put(client_options_key(self.record.id), &self.options)
+            .replace(
+                client_tokens_key(self.record.id),
+                None,
+                is_used.then_some(&tokens),
+            )
+    }
+}
+
+/// The credential that a client presents to authenticate.
+#[derive(Clone, Copy)]
+pub enum ClientProof<'a> {
+    /// No credential, as sent by a public client.
+    Nothing,
+    /// A client secret.
+    Secret(&'a str),
+    /// A signed JWT assertion.
+    Assertion(&'a str),
+}
+
+impl std::fmt::Debug for ClientProof<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ClientProof(..)")
+    }
+}
+
+fn no_redirect_uri() -> ApiError {
+    invalid("an OAuth client requires at least one redirect URI")
+        .hint("or set `device_flow` (--device-flow), `client_credentials` or `forward_auth_url`")
+}
+
+impl Aegis {
+    pub(crate) async fn find_client(
+        &self,
+        name: &str,
+    ) -> Result<Option<(StoredEntry, ClientRecord)>, StoreError> {
+        // Map the client ID to a valid name first, because only names may appear in store keys.
+        let Some(name) = client_label(name) else {
+            return Ok(None);
+        };
+        let Some(stored) = self.store().get(&client_key(name.as_str())).await? else {
+            return Ok(None);
+        };
+        let record = stored.read()?;
+        Ok(Some((stored, record)))
+    }
+
+    /// Loads a client with all its records, by client ID or by name.
+    pub(super) async fn load_client(&self, name: &str) -> Result<Option<Client>, StoreError> {
+        let Some((stored, record)) = self.find_client(name).await? else {
+            return Ok(None);
+        };
+        let option_records = self.store().list(&client_options_key(record.id)).await?;
+        let client = Client::read(record, stored.mod_revision, |key| {
+            option_records.iter().find(|entry| entry.key == key)
+        })?;
+        Ok((client.id() == name || client.record.name.as_str() == name).then_some(client))
+    }
+
+    async fn existing_client(&self, name: &str) -> Result<Client, ApiError> {
+        self.load_client(name)
+            .await?
+            .ok_or_else(|| no_such("client", name))
+    }
+
+    /// Loads a client that is about to get a new secret or keys. If it uses the client credentials grant,
+    /// these give access to its roles, so the caller must be an administrator.
+    pub(crate) async fn client_for_credentials(
+        &self,
+        context: &OpContext,
+        name: &str,
+    ) -> Result<Client, ApiError> {
+        let client = self.existing_client(name).await?;
+        if client.tokens.client_credentials {
+            require_administrator(context, &self.authorizer().snapshot())?;
+        }
+        Ok(client)
+    }
+
+    pub(crate) async fn all_clients(&self) -> Result<Vec<Client>, StoreError> {
+        let records = self.store().list(CLIENTS).await?;
+        let options = self.store().list(CLIENT_OPTIONS).await?;
+        let options: HashMap<&str, &StoredEntry> =
+            options.iter().map(|entry| (entry.key.as_str(), entry)).collect();
+        let read = |stored: &StoredEntry| {
+            Client::read(stored.read()?, stored.mod_revision, |key| {
+                options.get(key.as_str()).copied()
+            })
+        };
+        records.iter().map(read).collect()
+    }
+
+    /// Lists the OAuth clients. Requires `iam.client.list`.
+    pub async fn clients(&self, context: &OpContext) -> Result<Vec<OAuthClient>, ApiError> {
+        context.check("iam.client.list", &ResourceRef::Root)?;
+        let clients = self.all_clients().await?;
+        let snapshot = self.authorizer().snapshot();
+        Ok(clients.iter().map(|client| client.view(&snapshot)).collect())
+    }
+
+    /// Returns one OAuth client. Requires `iam.client.get`.
+    pub async fn client(&self, context: &OpContext, name: &str) -> Result<OAuthClient, ApiError> {
+        context.check("iam.client.get", &ResourceRef::Root)?;
+        let client = self.existing_client(name).await?;
+        Ok(client.view(&self.authorizer().snapshot()))
+    }
+
+    pub(crate) async fn save_client(
+        &self,
+        context: &OpContext,
+        action: &'static str,
+        client: &Client,
+        detail: &str,
+    ) -> Result<WithRevision<OAuthClient>, ApiError> {
+        self.refuse_own_host(client)?;
+        if client.options.algorithm == IdTokenAlgorithm::Rs256 {
+            self.publish_rsa_keys().await?;
+        }
+        self.mutate(context, |snapshot| {
+            context.check(action, &ResourceRef::Root)?;
+            Ok(Plan {
+                value: client.view(snapshot),
+                commit: client.save(),
+                action,
+                target: format!("client/{}", client.record.id),
+                detail: detail.to_owned(),
+            })
+        })
+        .await
+    }
+
+    fn with_secret(
+        &self,
+        saved: WithRevision<OAuthClient>,
+        secret: &Secret,
+    ) -> WithRevision<OAuthClientCredentials> {
+        let secret = (!saved.value.public).then(|| secret.reveal());
+        WithRevision {
+            value: OAuthClientCredentials::new(saved.value, self.settings().public_url.clone(), secret),
+            revision: saved.revision,
+        }
+    }
+
+    /// Creates an OAuth client. The result includes its secret, unless it is public.
+    ///
+    /// # Errors
+    /// Besides the usual errors of a policy change: 400 for an unsafe URI or an invalid setting.
+    pub async fn create_client(
+        &self,
+        context: &OpContext,
+        request: &OAuthClientCreate,
+    ) -> Result<WithRevision<OAuthClientCredentials>, ApiError> {
+        context.check("iam.client.create", &ResourceRef::Root)?;
+        let mut client = Client::new(
+            request.client_id.as_deref().unwrap_or(request.name.as_str()),
+            request.public,
+        )?;
+        let name = client.record.name.clone();
+        let secret = Secret::new(SecretKind::Client, name.as_str(), &random_bytes()?);
+        client
+            .record
+            .secrets
+            .extend((!request.public).then(|| secret.hash()));
+        client.record.redirect_uris.clone_from(&request.redirect_uris);
+        client.record.logout_uris.clone_from(&request.logout_uris);
+        client.options.first_party = request
+            .settings
+            .forward_auth_url
+            .as_ref()
+            .is_some_and(|url| !url.is_empty());
+        self.catch_up().await?;
+        client.apply(&self.authorizer().snapshot(), &request.settings)?;
+        if client.lacks_redirect_uri() && request.settings.device_flow != Some(true) {
+            return Err(no_redirect_uri());
+        }
+        if client.token_contents() != ClientTokensRecord::default() {
+            require_administrator(context, &self.authorizer().snapshot())?;
+        }
+        let already_exists = || {
+            let message = format!("client `{}` already exists", client.id());
+            ApiError::new(ErrorKind::AlreadyExists, message)
+        };
+        if name.as_str() == CLI_CLIENT || self.find_client(name.as_str()).await?.is_some() {
+            return Err(already_exists());
+        }
+        if self.store().list(CLIENTS).await?.len() >= MAX_CLIENTS {
+            let message = format!("the limit of {MAX_CLIENTS} OAuth clients is reached");
+            return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete some first"));
+        }
+        let settings = serde_json::json!(request.settings);
+        let detail = format!(
+            "{} to {} with {settings}",
+            client.id(),
+            request.redirect_uris.join(" ")
+        );
+        match self
+            .save_client(context, "iam.client.create", &client, &detail)
+            .await
+        {
+            Ok(saved) => Ok(self.with_secret(saved, &secret)),
+            // A concurrent request may have created the same client.
+            Err(error) if error.kind == ErrorKind::Conflict => {
+                let exists = self.find_client(name.as_str()).await?.is_some();
+                Err(if exists { already_exists() } else { error })
+            }
+            Err(other) => Err(other),
+        }
+    }
+
+    /// Updates an OAuth client. Stricter access rules also apply to its existing tokens.
+    ///
+    /// # Errors
+    /// Besides the usual errors of a policy change: 400 for an unsafe URI or an invalid setting.
+    pub async fn update_client(
+        &self,
+        context: &OpContext,
+        name: &str,
+        update: &OAuthClientUpdate,
+    ) -> Result<WithRevision<OAuthClient>, ApiError> {
+        context.check("iam.client.update", &ResourceRef::Root)?;
+        let mut client = self.existing_client(name).await?;
+        let record = &mut client.record;
+        if let Some(uris) = &update.redirect_uris {
+            record.redirect_uris.clone_from(uris);
+        }
+        if let Some(uris) = &update.logout_uris {
+            record.logout_uris.clone_from(uris);
+        }
+        if update.revoke_old_secret {
+            record.secrets.drain(..record.secrets.len().saturating_sub(1));
+        }
+        self.catch_up().await?;
+        let old_token_contents = client.token_contents();
+        client.apply(&self.authorizer().snapshot(), &update.settings)?;
+        if client.token_contents() != old_token_contents {
+            require_administrator(context, &self.authorizer().snapshot())?;
+        }
+        if client.lacks_redirect_uri() && !client.options.device_flow {
+            return Err(no_redirect_uri());
+        }
+        let detail = format!("{name}: {}", serde_json::json!(update));
+        self.save_client(context, "iam.client.update", &client, &detail)
+            .await
+    }
+
+    /// Rotates a client's secret. With `keep_old`, the previous secret stays valid until the next rotation.
+    ///
+    /// # Errors
+    /// Besides the usual errors of a policy change: 412 for a public client.
+    pub async fn create_client_secret(
+        &self,
+        context: &OpContext,
+        name: &str,
+        request: &ClientSecret,
+    ) -> Result<WithRevision<OAuthClientCredentials>, ApiError> {
+        context.check("iam.client.update", &ResourceRef::Root)?;
+        let mut client = self.client_for_credentials(context, name).await?;
+        let record = &mut client.record;
+        if record.public {
+            let message = format!("`{name}` is a public client, which has no secret");
+            return Err(ApiError::new(ErrorKind::FailedPrecondition, message));
+        }
+        let secret = Secret::new(SecretKind::Client, record.name.as_str(), &random_bytes()?);
+        let retained_count = if request.keep_old { MAX_SECRETS - 1 } else { 0 };
+        record
+            .secrets
+            .drain(..record.secrets.len().saturating_sub(retained_count));
+        record.secrets.push(secret.hash());
+        let detail = format!("a new secret; the old one is kept: {}", request.keep_old);
+        let saved = self
+            .save_client(context, "iam.client.update", &client, &detail)
+            .await?;
+        Ok(self.with_secret(saved, &secret))
+    }
+
+    /// Deletes an OAuth client. Its tokens become invalid immediately.
+    pub async fn delete_client(&self, context: &OpContext, name: &str) -> Result<WithRevision<()>, ApiError> {
+        context.check("iam.client.delete", &ResourceRef::Root)?;
+        let existing = self.find_client(name).await?;
+        let (stored, record) = existing.ok_or_else(|| no_such("client", name))?;
+        self.mutate(context, |_| {
+            context.check("iam.client.delete", &ResourceRef::Root)?;
+            Ok(Plan {
+                value: (),
+                commit: Commit::default()
+                    .guard(&stored.key, stored.mod_revision)
+                    .delete(&stored.key)
+                    .delete(client_options_key(record.id))
+                    .delete(client_tokens_key(record.id)),
+                action: "iam.client.delete",
+                target: format!("client/{}", record.id),
+                detail: name.to_owned(),
+            })
+        })
+        .await
+    }
+
+    /// Authenticates a client. Only a public client may omit its credential.
+    ///
+    /// # Errors
+    /// [`GrantError::Client`] if the client is unknown or the credential is wrong.
+    pub async fn authenticate_client(
+        &self,
+        name: &str,
+        proof: ClientProof<'_>,
+    ) -> Result<Client, GrantError> {
+        let client = self
+            .load_client(name)
+            .await?
+            .filter(|client| client.id() == name)
+            .ok_or(GrantError::Client)?;
+        let record = &client.record;
+        let is_authenticated = match proof {
+            ClientProof::Nothing => record.public,
+            ClientProof::Assertion(text) => self.accepts_assertion(name, &record.keys, text).await?,
+            ClientProof::Secret(text) => {
+                let hash = Secret::parse(SecretKind::Client, text)
+                    .map_or_else(|_| imported_secret(text), |secret| secret.hash());
+                !record.public
+                    && record
+                        .secrets
+                        .iter()
+                        .any(|stored_hash| stored_hash.matches(&hash))
+            }
+        };
+        is_authenticated.then_some(client).ok_or(GrantError::Client)
+    }
+}

@@ -1,0 +1,202 @@
+//! Forward auth: Aegis acts as the OAuth client for an application that has no sign-in of its own.
+//!
+//! Aegis runs the code flow with PKCE and stores the refresh token in a cookie on the application's host. The
+//! token is never rotated, and the token endpoint does not accept it without the client's secret, so an
+//! application that reads its users' cookies gains no access to applications on other hosts. Browsers are
+//! only redirected to the client's registered origin, regardless of the request.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use hearth_service::error::ApiError;
+use iam_authn::{Secret, SecretKind, pkce, redirect};
+
+use super::claims::UserInfo;
+use super::clients::Client;
+use super::grant_error::GrantError;
+use super::scopes::Scopes;
+use crate::aegis::Aegis;
+use crate::caller::Caller;
+use crate::crypto::random_bytes;
+use crate::errors::{invalid, no_such};
+use crate::policy::members::groups_of;
+use crate::store::openid_records::Grant;
+
+/// The path of the redirect URI.
+pub const CALLBACK_PATH: &str = "/.hearth/callback";
+const SCOPE: &str = "profile email groups";
+/// A longer path would make the redirect exceed nginx's default buffer size.
+const MAX_ENCODED_PATH: usize = 2048;
+
+impl Client {
+    /// Returns the redirect URI for forward auth, if that is enabled.
+    pub(super) fn callback(&self) -> Option<String> {
+        Some(format!(
+            "{}{CALLBACK_PATH}",
+            self.tokens.forward_auth_url.as_ref()?
+        ))
+    }
+}
+
+/// An OAuth client that has forward auth enabled.
+pub struct ProtectedApplication<'a> {
+    aegis: &'a Aegis,
+    client: Client,
+    origin: String,
+}
+
+/// Returns `path` if it can safely be appended to an origin, and `/` otherwise.
+fn local_path(path: &str) -> &str {
+    let is_plain =
+        path.bytes().all(|byte| byte.is_ascii_graphic()) && redirect::encode(path).len() <= MAX_ENCODED_PATH;
+    if is_plain && path.starts_with('/') && !path.starts_with("/.hearth/") {
+        path
+    } else {
+        "/"
+    }
+}
+
+impl Aegis {
+    /// Rejects forward auth for an application on Aegis's own host. Cookies are not isolated by port, so the
+    /// application would receive its users' cluster session cookies.
+    pub(super) fn refuse_own_host(&self, client: &Client) -> Result<(), ApiError> {
+        let host = |url: &str| {
+            Some(
+                url::Url::parse(url)
+                    .ok()
+                    .filter(|url| url.scheme() == "https")?
+                    .host_str()?
+                    .to_owned(),
+            )
+        };
+        match client.tokens.forward_auth_url.as_deref().and_then(host) {
+            Some(name) if name != "127.0.0.1" && host(self.issuer()).as_ref() == Some(&name) => Err(invalid(
+                format!("an application on `{name}` would receive Hearth's own cookies"),
+            )
+            .hint("give it a host name of its own")),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the protected application of the client `name`. Fails with 404 unless the client has forward
+    /// auth enabled.
+    pub async fn protected_application(&self, name: &str) -> Result<ProtectedApplication<'_>, ApiError> {
+        let origin_and_client = self
+            .load_client(name)
+            .await?
+            .and_then(|client| Some((client.tokens.forward_auth_url.clone()?, client)));
+        let (origin, client) = origin_and_client.ok_or_else(|| no_such("client with forward auth", name))?;
+        Ok(ProtectedApplication {
+            aegis: self,
+            client,
+            origin,
+        })
+    }
+}
+
+impl ProtectedApplication<'_> {
+    pub(crate) fn name(&self) -> &str {
+        self.client.record.name.as_str()
+    }
+
+    pub(crate) fn is_https(&self) -> bool {
+        self.origin.starts_with("https:")
+    }
+
+    pub(crate) fn url(&self, path: &str) -> String {
+        format!("{}{}", self.origin, local_path(path))
+    }
+
+    /// Starts a sign-in that returns to `path`. Returns the authorization URL and the PKCE verifier that the
+    /// browser must store. An existing verifier is reused, because all tabs of a browser share it.
+    pub(crate) fn begin(&self, path: &str, verifier: Option<&str>) -> Result<(String, String), ApiError> {
+        let verifier = match verifier.filter(|text| pkce::is_challenge(text)) {
+            Some(existing) => existing.to_owned(),
+            None => URL_SAFE_NO_PAD.encode(random_bytes::<32>()?),
+        };
+        let callback = self.client.callback().unwrap_or_default();
+        let challenge = pkce::challenge_of(&verifier);
+        let parameters = [
+            ("client_id", self.client.id()),
+            ("redirect_uri", &callback),
+            ("response_type", "code"),
+            ("scope", SCOPE),
+            ("state", local_path(path)),
+            ("code_challenge", &challenge),
+            ("code_challenge_method", pkce::METHOD),
+        ];
+        let endpoint = format!("{}/oauth2/authorize", self.aegis.base_url());
+        Ok((redirect::with_parameters(&endpoint, &parameters), verifier))
+    }
+
+    /// Exchanges a code for the value of the session cookie.
+    pub(crate) async fn finish(
+        &self,
+        code: &str,
+        verifier: Option<&str>,
+        caller: &Caller,
+    ) -> Result<String, GrantError> {
+        // Require a verifier. Otherwise a code that an attacker requested without PKCE could sign this
+        // browser in as the attacker.
+        let verifier = verifier
+            .filter(|text| !text.is_empty())
+            .ok_or(GrantError::Invalid)?;
+        let callback = self.client.callback().unwrap_or_default();
+        let tokens = self
+            .aegis
+            .redeem_code(&self.client, code, &callback, Some(verifier), caller)
+            .await?;
+        tokens.refresh_token.ok_or(GrantError::Invalid)
+    }
+
+    async fn session(&self, cookie: &str) -> Result<Option<(Secret, Grant)>, ApiError> {
+        let Ok(secret) = Secret::parse(SecretKind::AppRefresh, cookie) else {
+            return Ok(None);
+        };
+        let Some((_, mut chain)) = self.aegis.chain(secret.handle()).await? else {
+            return Ok(None);
+        };
+        // A user can add `offline_access` to the request, but this session must still end with the browser
+        // session.
+        chain.offline = false;
+        let is_live =
+            chain.current.matches(&secret.hash()) && self.aegis.is_live(&self.client, &chain).await?;
+        Ok(is_live.then_some((secret, chain.grant)))
+    }
+
+    /// Returns the user and their roles if the cookie grants access to the application.
+    pub(crate) async fn user(&self, cookie: &str) -> Result<Option<(UserInfo, Vec<String>)>, ApiError> {
+        Ok(self.session(cookie).await?.map(|(_, grant)| {
+            let snapshot = self.aegis.authorizer().snapshot();
+            let roles = self
+                .client
+                .roles_of(&groups_of(&snapshot, grant.principal).into_iter().collect());
+            (
+                UserInfo::of(&snapshot, grant.principal, Scopes::parse(SCOPE)),
+                roles.into_iter().map(str::to_owned).collect(),
+            )
+        }))
+    }
+
+    /// Ends the application's session and returns the URL of the logout page. If the user initiated the
+    /// request, the Aegis browser session is ended too; otherwise the logout page asks for confirmation.
+    pub(crate) async fn sign_out(
+        &self,
+        cookie: &str,
+        is_user_initiated: bool,
+        caller: &Caller,
+    ) -> Result<String, ApiError> {
+        if let Some((secret, grant)) = self.session(cookie).await? {
+            if is_user_initiated {
+                let actor = self.aegis.user_actor(grant.principal, caller);
+                let detail = format!("requested by {}", self.name());
+                self.aegis
+                    .end_browser_session(grant.principal, &grant.browser, &actor, &detail)
+                    .await?;
+            }
+            self.aegis
+                .end_chain(secret.handle(), &grant, "client.revoke", caller)
+                .await?;
+        }
+        Ok(format!("{}/oauth2/logout", self.aegis.base_url()))
+    }
+}

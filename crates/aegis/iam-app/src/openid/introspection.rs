@@ -1,0 +1,253 @@
+//! Endpoints that operate on an issued token: userinfo, introspection (RFC 7662) and revocation (RFC 7009).
+
+use std::time::SystemTime;
+
+use hearth_service::clock::now_ms;
+use hearth_service::error::ApiError;
+use hearth_types::PrincipalId;
+use iam_authn::openid::{ResourceClaims, verify_access};
+use iam_authn::token::{self, Expectation};
+use iam_authn::{Secret, SecretKind};
+use iam_client::DEFAULT_AUDIENCE;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::clients::Client;
+use super::custom_claims::Claims;
+use super::grant_error::GrantError;
+use super::scopes::Scopes;
+use crate::aegis::Aegis;
+use crate::caller::Caller;
+
+/// A token introspection response (RFC 7662 section 2.2). For an invalid token it has only `active`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, ToSchema)]
+pub struct Introspection {
+    /// Whether the token is valid.
+    pub active: bool,
+    /// ID of the token's subject.
+    #[schema(value_type = Option<String>)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sub: Option<PrincipalId>,
+    /// Name of the token's subject.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub username: Option<String>,
+    /// The client that it was issued to.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client_id: Option<String>,
+    /// The token's scopes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scope: Option<String>,
+    /// The audience. For an application's token with several, it is a list.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub aud: Option<String>,
+    /// The issuer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub iss: Option<String>,
+    /// Always `Bearer`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub token_type: Option<&'static str>,
+    /// Expiry time, in Unix seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub exp: Option<u64>,
+    /// Issue time, in Unix seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub iat: Option<u64>,
+    /// The token's claims about its subject.
+    #[serde(skip)]
+    pub claims: Claims,
+}
+
+impl Introspection {
+    /// Returns the JSON response, with the subject's claims merged into the standard fields.
+    #[must_use]
+    pub fn into_json(mut self) -> Claims {
+        if let serde_json::Value::Object(fields) = serde_json::json!(self) {
+            self.claims.extend(fields);
+        }
+        self.claims
+    }
+}
+
+impl Aegis {
+    /// Verifies an OAuth client's access token. Returns its claims and client only if the client still exists
+    /// and the token's chain is live (or, for a client credentials token, that grant is still enabled).
+    async fn verify_live_access_token(
+        &self,
+        token: &str,
+    ) -> Result<Option<(ResourceClaims, Client)>, ApiError> {
+        let snapshot = self.authorizer().snapshot();
+        let issuer = self.expected_issuer(token);
+        let now_s = now_ms() / 1000;
+        let claims = match verify_access(token, snapshot.keys(), &issuer, now_s) {
+            Ok(claims) => Some(claims.into()),
+            Err(_) if ResourceClaims::looks_like_resource_token(token) => {
+                let rsa_keys = self.rsa_keys().await;
+                let rsa_keys: Vec<_> = rsa_keys.iter().map(AsRef::as_ref).collect();
+                ResourceClaims::verify(token, snapshot.keys(), &rsa_keys, &issuer, now_s)
+            }
+            Err(_) => None,
+        };
+        let Some(claims) = claims else {
+            return Ok(None);
+        };
+        let Some(client) = self.load_client(&claims.client_id).await? else {
+            return Ok(None);
+        };
+        let is_live = match self.chain(&claims.chain).await? {
+            Some((_, chain)) => self.is_live(&client, &chain).await?,
+            None => client.tokens.client_credentials && claims.chain == client.service_chain(),
+        };
+        Ok(is_live.then_some((claims, client)))
+    }
+
+    /// Returns the claims about the user that an access token may read.
+    ///
+    /// # Errors
+    /// [`GrantError::Invalid`] if the token is invalid or does not represent a user.
+    pub async fn user_info(&self, token: &str) -> Result<Claims, GrantError> {
+        let verified = self.verify_live_access_token(token).await?;
+        let (claims, client) = verified
+            .filter(|(claims, client)| claims.chain != client.service_chain())
+            .ok_or(GrantError::Invalid)?;
+        Ok(self
+            .user_claims(&client, claims.sub, Scopes::parse(&claims.scope))
+            .await?)
+    }
+
+    /// Introspects a token on behalf of `client`. The subject's claims are included only if the token was
+    /// issued to that client or has it as an audience.
+    pub async fn introspect(&self, client: &Client, text: &str) -> Result<Introspection, GrantError> {
+        let issuer = self.expected_issuer(text);
+        let name = |id| self.authorizer().snapshot().name_of(id).map(str::to_owned);
+        if let Some((mut claims, _)) = self.verify_live_access_token(text).await? {
+            if claims.aud.iter().all(|audience| audience != client.id()) && claims.client_id != client.id() {
+                claims.subject.clear();
+            }
+            if claims.aud.len() > 1 {
+                claims
+                    .subject
+                    .insert("aud".to_owned(), claims.aud.drain(..).collect());
+            }
+            return Ok(Introspection {
+                active: true,
+                sub: Some(claims.sub),
+                username: name(claims.sub),
+                client_id: Some(claims.client_id),
+                scope: Some(claims.scope),
+                aud: claims.aud.pop(),
+                claims: claims.subject,
+                iss: Some(issuer),
+                token_type: Some("Bearer"),
+                exp: Some(claims.exp),
+                iat: Some(claims.iat),
+            });
+        }
+        if let Ok(secret) = Secret::parse(SecretKind::AppRefresh, text) {
+            return self.introspect_refresh(client, &secret).await;
+        }
+        // Otherwise it may be a cluster access token. The authorizer decides whether it is still valid.
+        if self.authorizer().authenticate(text, SystemTime::now()).is_err() {
+            return Ok(Introspection::default());
+        }
+        let expect = Expectation {
+            issuer: &issuer,
+            audience: DEFAULT_AUDIENCE,
+        };
+        let snapshot = self.authorizer().snapshot();
+        let Ok(claims) = token::verify(text, snapshot.keys(), expect, now_ms() / 1000) else {
+            return Ok(Introspection::default());
+        };
+        Ok(Introspection {
+            active: true,
+            sub: Some(claims.sub),
+            username: name(claims.sub),
+            client_id: Some(claims.client_id),
+            scope: claims.scope,
+            aud: Some(claims.aud),
+            claims: Claims::new(),
+            iss: Some(issuer.clone()),
+            token_type: Some("Bearer"),
+            exp: Some(claims.exp),
+            iat: Some(claims.iat),
+        })
+    }
+
+    /// Introspects a refresh token. It is reported as active only to the client that owns it.
+    async fn introspect_refresh(
+        &self,
+        client: &Client,
+        secret: &Secret,
+    ) -> Result<Introspection, GrantError> {
+        let stored_chain = self.chain(secret.handle()).await?;
+        let Some((_, chain)) = stored_chain.filter(|(_, chain)| {
+            chain.grant.client == client.record.id && chain.current.matches(&secret.hash())
+        }) else {
+            return Ok(Introspection::default());
+        };
+        if !self.is_live(client, &chain).await? {
+            return Ok(Introspection::default());
+        }
+        Ok(Introspection {
+            active: true,
+            sub: Some(chain.grant.principal),
+            client_id: Some(client.id().to_owned()),
+            scope: Some(chain.grant.scope),
+            iss: Some(self.issuer().to_owned()),
+            exp: Some(chain.end_ms.min(chain.idle_end_ms) / 1000),
+            ..Introspection::default()
+        })
+    }
+
+    /// Revokes a refresh token or a client's access token, together with its whole token family. `client` is
+    /// `None` for the CLI. An invalid token is not an error (RFC 7009 section 2.2), but a token that would
+    /// stay valid is.
+    ///
+    /// # Errors
+    /// [`GrantError::OtherClient`] if the token belongs to another client; [`GrantError::NotRevocable`] if
+    /// this kind of token cannot be revoked here.
+    pub async fn revoke_token(
+        &self,
+        client: Option<&Client>,
+        text: &str,
+        caller: &Caller,
+    ) -> Result<(), GrantError> {
+        if Secret::parse(SecretKind::Refresh, text).is_ok() {
+            if client.is_some() {
+                return Err(GrantError::OtherClient);
+            }
+            return Ok(self.revoke(text, caller).await?);
+        }
+        // As in a refresh, a superseded token also ends the chain, because an attacker may hold the current
+        // one.
+        let handle = if let Ok(secret) = Secret::parse(SecretKind::AppRefresh, text) {
+            secret.handle().to_owned()
+        } else if let Some((claims, owner)) = self.verify_live_access_token(text).await? {
+            if claims.chain == owner.service_chain() {
+                return Err(GrantError::NotRevocable);
+            }
+            claims.chain
+        } else if self.is_irrevocable(text).await {
+            return Err(GrantError::NotRevocable);
+        } else {
+            return Ok(());
+        };
+        let Some((_, chain)) = self.chain(&handle).await? else {
+            return Ok(());
+        };
+        if client.is_none_or(|client| client.record.id != chain.grant.client) {
+            return Err(GrantError::OtherClient);
+        }
+        Ok(self
+            .end_chain(&handle, &chain.grant, "client.revoke", caller)
+            .await?)
+    }
+
+    /// Returns whether `text` is a credential that this endpoint cannot revoke. Secrets are recognised by
+    /// their format only, so that the endpoint cannot be used to test whether they are valid.
+    async fn is_irrevocable(&self, text: &str) -> bool {
+        let kinds = [SecretKind::ApiKey, SecretKind::ServiceAccount, SecretKind::Client];
+        kinds.iter().any(|kind| Secret::parse(*kind, text).is_ok())
+            || self.authorizer().authenticate(text, SystemTime::now()).is_ok()
+            || self.verified_hint(text).await.is_some()
+    }
+}

@@ -1,0 +1,39 @@
+//! The OpenID Connect provider (OpenID Connect Core 1.0, with the authorization code flow of OAuth 2.1).
+//!
+//! ```text
+//!  client ──browser──> authorize ──not signed in──> sign-in page ──> consent page
+//!                          │ <───────────────────────────────────────────┘
+//!                          └──browser, with a code──> client ──code, verifier, secret──> token chain
+//! ```
+//!
+//! Authorization codes and refresh tokens are single-use, which one guarded store transaction enforces. A
+//! second use shows that the code or token has leaked, and revokes the whole token chain. Only concurrent
+//! refreshes get a grace period of a few seconds.
+
+mod authorize;
+mod backchannel;
+pub(crate) mod claims;
+mod client_device;
+pub(crate) mod client_settings;
+pub(crate) mod clients;
+pub(crate) mod custom_claims;
+pub(crate) mod device;
+pub(crate) mod forward_auth;
+pub(crate) mod grant_error;
+pub(crate) mod introspection;
+mod logout;
+mod origins;
+mod resource_tokens;
+mod rsa_keys;
+pub(crate) mod scopes;
+mod tokens;
+
+pub use authorize::{AuthorizationOutcome, AuthorizationRequest, AuthorizationStage};
+pub use claims::UserInfo;
+pub use clients::{Client, ClientProof};
+pub use device::{Decision, DeviceError, DeviceSummary};
+pub use forward_auth::{CALLBACK_PATH, ProtectedApplication};
+pub use grant_error::GrantError;
+pub use introspection::Introspection;
+pub use logout::{LogoutRequest, ValidatedLogout};
+pub use scopes::{SCOPES, Scopes};

@@ -1,0 +1,40 @@
+//! The web origins that may make cross-origin (CORS) requests to the OAuth endpoints.
+
+use std::collections::HashSet;
+
+use url::Url;
+
+use crate::aegis::Aegis;
+use crate::store::StoreError;
+
+/// Returns the origin of an http(s) URL, serialized as in a browser's `Origin` header.
+pub(super) fn origin_of(url: &str) -> Option<String> {
+    let url = Url::parse(url).ok()?;
+    matches!(url.scheme(), "http" | "https").then(|| url.origin().ascii_serialization())
+}
+
+impl Aegis {
+    /// Returns whether any OAuth client has registered this origin.
+    pub async fn is_client_origin(&self, origin: &str) -> Result<bool, StoreError> {
+        let revision = self.authorizer().snapshot().revision();
+        let mut cached = self.inner.openid.origins.0.lock().await;
+        if let Some((_, origins)) = cached
+            .as_ref()
+            .filter(|(cached_revision, _)| *cached_revision >= revision)
+        {
+            return Ok(origins.contains(origin));
+        }
+        let mut origins = HashSet::new();
+        for client in self.all_clients().await? {
+            origins.extend(
+                client
+                    .record
+                    .redirect_uris
+                    .iter()
+                    .filter_map(|uri| origin_of(uri)),
+            );
+            origins.extend(client.options.allowed_origins);
+        }
+        Ok(cached.insert((revision, origins)).1.contains(origin))
+    }
+}

@@ -1,0 +1,382 @@
+//! Issues tokens to OAuth clients in exchange for authorization codes and refresh tokens.
+//!
+//! A token chain is the family of refresh and access tokens that descend from one sign-in. It is stored as
+//! one [`ChainRecord`], and deleting that record revokes the chain.
+
+use std::time::Duration;
+
+use chainfire_client::Retry;
+use hearth_service::clock::now_ms;
+use hearth_service::error::ApiError;
+use iam_authn::openid::{AppClaims, IdClaims, at_hash, sign_access, sign_id};
+use iam_authn::{Secret, SecretKind, pkce};
+use iam_authz::Subject;
+use iam_client::wire::TokenResponse;
+use uuid::Uuid;
+
+use super::clients::Client;
+use super::grant_error::GrantError;
+use super::scopes::Scopes;
+use crate::aegis::Aegis;
+use crate::audit_log::Audited;
+use crate::audit_log::actor::AuditActor;
+use crate::caller::Caller;
+use crate::crypto::random_bytes;
+use crate::errors::invalid;
+use crate::sessions::browser::Browser;
+use crate::sessions::refresh::{RefreshOutcome, TokenFamily};
+use crate::store::openid_records::{
+    ChainRecord, CodeRecord, Grant, LogoutRecord, chain_key, code_key, logout_key,
+};
+use crate::store::records::VERSION;
+use crate::store::{Commit, StoreError, StoredEntry};
+use crate::time::duration_ms;
+
+/// A token chain expires if it is not refreshed for this long.
+const CHAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(14 * 24 * 3600);
+/// The absolute lifetime of a token chain.
+const CHAIN_LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
+/// Attempts to commit when concurrent requests use the same code or token.
+const MAX_COMMIT_ATTEMPTS: u32 = 4;
+
+impl ChainRecord {
+    fn family(&self) -> TokenFamily<'_> {
+        TokenFamily {
+            kind: SecretKind::AppRefresh,
+            current: &self.current,
+            rotation: self.rotation.as_ref(),
+        }
+    }
+}
+
+/// Checks the PKCE verifier. A verifier for a code that has no challenge is rejected, because it indicates a
+/// PKCE downgrade attack (RFC 9700 section 4.8.2).
+fn check_verifier(challenge: &str, verifier: Option<&str>) -> Result<(), GrantError> {
+    match (challenge, verifier) {
+        ("", None | Some("")) => Ok(()),
+        (_, None) => Err(invalid("this grant type requires `code_verifier`").into()),
+        (_, Some(verifier)) if pkce::verify(challenge, verifier) => Ok(()),
+        _ => Err(GrantError::Invalid),
+    }
+}
+
+impl Aegis {
+    /// Exchanges an authorization code for tokens.
+    ///
+    /// The code is marked as used in the same guarded commit that creates the token chain, so only one of
+    /// several concurrent requests succeeds. Any further use of the code revokes that chain (RFC 6749 section
+    /// 4.1.2).
+    pub async fn redeem_code(
+        &self,
+        client: &Client,
+        code: &str,
+        redirect_uri: &str,
+        verifier: Option<&str>,
+        caller: &Caller,
+    ) -> Result<TokenResponse, GrantError> {
+        let presented =
+            Secret::parse(SecretKind::AuthorizationCode, code).map_err(|_| GrantError::Invalid)?;
+        let mut retry = Retry::with_limit(MAX_COMMIT_ATTEMPTS);
+        while retry.attempt().await.is_ok() {
+            let stored = self.store().get(&code_key(presented.handle())).await?;
+            let stored = stored.ok_or(GrantError::Invalid)?;
+            let record: CodeRecord = stored.read()?;
+            if !record.code.matches(&presented.hash()) || record.grant.client != client.record.id {
+                return Err(GrantError::Invalid);
+            }
+            if let Some(chain) = &record.chain {
+                self.end_chain(chain, &record.grant, "client.code-reuse", caller)
+                    .await?;
+                return Err(GrantError::Invalid);
+            }
+            if now_ms() >= record.end_ms || redirect_uri != record.redirect_uri {
+                return Err(GrantError::Invalid);
+            }
+            check_verifier(&record.challenge, verifier)?;
+            let handle = Uuid::now_v7().to_string();
+            let used_code = CodeRecord {
+                chain: Some(handle.clone()),
+                ..record.clone()
+            };
+            let commit = Commit::default()
+                .guard(&stored.key, stored.mod_revision)
+                .put(&stored.key, &used_code);
+            let nonce = record.nonce.as_deref();
+            let started = self.start_chain(client, &handle, &record.grant, nonce, commit, caller);
+            let (tokens, commit) = started.await?;
+            match self.commit(commit).await {
+                Ok(_) => return Ok(tokens),
+                // A concurrent request used the same code. The next attempt detects the reuse.
+                Err(StoreError::Conflict) => {}
+                Err(other) => return Err(other.into()),
+            }
+        }
+        Err(GrantError::Invalid)
+    }
+
+    /// Returns the first tokens of a grant, and the commit that makes them valid. The tokens are signed
+    /// before the commit, so that a signing failure does not consume the code.
+    pub(super) async fn start_chain(
+        &self,
+        client: &Client,
+        handle: &str,
+        grant: &Grant,
+        nonce: Option<&str>,
+        mut commit: Commit,
+        caller: &Caller,
+    ) -> Result<(TokenResponse, Audited), GrantError> {
+        let session = self
+            .browser_session(&grant.browser)
+            .await?
+            .ok_or(GrantError::Invalid)?;
+        if !self.is_grant_valid(client, grant)? {
+            return Err(GrantError::Invalid);
+        }
+        let refresh = Secret::new(SecretKind::AppRefresh, handle, &random_bytes()?);
+        let now = now_ms();
+        let chain = ChainRecord {
+            v: VERSION,
+            current: refresh.hash(),
+            grant: grant.clone(),
+            offline: Scopes::parse(&grant.scope).has("offline_access"),
+            idle_end_ms: now + duration_ms(CHAIN_IDLE_TIMEOUT),
+            end_ms: now + duration_ms(CHAIN_LIFETIME),
+            rotation: None,
+        };
+        if client.options.backchannel_logout_uri.is_some() {
+            let logout = LogoutRecord {
+                v: VERSION,
+                grant: grant.clone(),
+                issuer: self.issuer().to_owned(),
+                session_end_ms: session.end_ms,
+                ended: false,
+                attempts: 0,
+                retry_ms: 0,
+            };
+            commit = commit.put(logout_key(grant), &logout);
+        }
+        let target = format!("chain/{handle}");
+        let detail = format!("to {}", grant.client_name);
+        let actor = self.user_actor(grant.principal, caller);
+        let commit = commit
+            .put(chain_key(handle), &chain)
+            .audit(&actor, "client.sign-in", &target, &detail);
+        Ok((
+            self.issue_client_tokens(client, grant, &refresh, nonce).await?,
+            commit,
+        ))
+    }
+
+    /// Exchanges a refresh token for new tokens. Reusing a token after the grace period revokes the chain.
+    pub async fn refresh_client_tokens(
+        &self,
+        client: &Client,
+        token: &str,
+        caller: &Caller,
+    ) -> Result<TokenResponse, GrantError> {
+        let presented = Secret::parse(SecretKind::AppRefresh, token).map_err(|_| GrantError::Invalid)?;
+        let mut retry = Retry::with_limit(MAX_COMMIT_ATTEMPTS);
+        while retry.attempt().await.is_ok() {
+            let (stored, record) = self.chain(presented.handle()).await?.ok_or(GrantError::Invalid)?;
+            // Check ownership first, so that a client can neither learn about nor revoke another client's
+            // chain.
+            if record.grant.client != client.record.id {
+                return Err(GrantError::Invalid);
+            }
+            let Some(RefreshOutcome { next, rotation }) =
+                record.family().refresh(&presented, now_ms(), random_bytes()?)
+            else {
+                self.end_chain(presented.handle(), &record.grant, "client.refresh-reuse", caller)
+                    .await?;
+                return Err(GrantError::Invalid);
+            };
+            if !self.is_live(client, &record).await? {
+                self.end_chain(presented.handle(), &record.grant, "client.end-revoked", caller)
+                    .await?;
+                return Err(GrantError::Invalid);
+            }
+            let tokens = self
+                .issue_client_tokens(client, &record.grant, &next, None)
+                .await?;
+            if rotation.is_none() {
+                return Ok(tokens);
+            }
+            let renewed = ChainRecord {
+                current: next.hash(),
+                rotation,
+                idle_end_ms: now_ms() + duration_ms(CHAIN_IDLE_TIMEOUT),
+                ..record.clone()
+            };
+            let commit = Commit::default()
+                .guard(&stored.key, stored.mod_revision)
+                .put(&stored.key, &renewed);
+            match self.store().commit(commit).await {
+                Ok(_) => return Ok(tokens),
+                Err(StoreError::Conflict) => {}
+                Err(other) => return Err(other.into()),
+            }
+        }
+        Err(GrantError::Invalid)
+    }
+
+    pub(crate) async fn chain(&self, handle: &str) -> Result<Option<(StoredEntry, ChainRecord)>, StoreError> {
+        let Some(stored) = self.store().get(&chain_key(handle)).await? else {
+            return Ok(None);
+        };
+        let record = stored.read()?;
+        Ok(Some((stored, record)))
+    }
+
+    /// Returns whether the grant belongs to this client and its user may still sign in to the client.
+    pub(super) fn is_grant_valid(&self, client: &Client, grant: &Grant) -> Result<bool, ApiError> {
+        let snapshot = self.authorizer().snapshot();
+        Ok(self.active_principal(grant.principal, grant.epoch)?.is_some()
+            && grant.client == client.record.id
+            && (grant.proof.is_mfa() || !self.requires_mfa(grant.principal))
+            && client
+                .check_access(&snapshot, grant.principal, &grant.proof)
+                .is_ok())
+    }
+
+    /// Returns whether a chain can still issue tokens: it has not expired, its grant is valid, and it is
+    /// offline or its browser session still exists.
+    pub(super) async fn is_live(&self, client: &Client, chain: &ChainRecord) -> Result<bool, ApiError> {
+        if now_ms() >= chain.end_ms.min(chain.idle_end_ms) || !self.is_grant_valid(client, &chain.grant)? {
+            return Ok(false);
+        }
+        Ok(chain.offline || self.browser_session(&chain.grant.browser).await?.is_some())
+    }
+
+    /// Returns the user as the actor of an audit event.
+    pub(super) fn user_actor(&self, user: hearth_types::PrincipalId, caller: &Caller) -> AuditActor {
+        let snapshot = self.authorizer().snapshot();
+        AuditActor::principal(
+            &Subject::User(user),
+            snapshot.name_of(user).unwrap_or_default(),
+            caller,
+        )
+    }
+
+    pub(super) async fn end_chain(
+        &self,
+        handle: &str,
+        grant: &Grant,
+        action: &'static str,
+        caller: &Caller,
+    ) -> Result<(), StoreError> {
+        let actor = self.user_actor(grant.principal, caller);
+        let detail = format!("to {}", grant.client_name);
+        // No revision guard: the chain must be deleted even if a concurrent refresh has just changed it.
+        let commit = Commit::default().delete(chain_key(handle)).audit(
+            &actor,
+            action,
+            &format!("chain/{handle}"),
+            &detail,
+        );
+        self.commit(commit).await?;
+        self.inner.metrics.record_session_end(action);
+        tracing::warn!(
+            chain = handle,
+            client = grant.client_name.as_str(),
+            act = action,
+            "an OAuth client's refresh tokens were revoked"
+        );
+        Ok(())
+    }
+
+    async fn issue_client_tokens(
+        &self,
+        client: &Client,
+        grant: &Grant,
+        refresh: &Secret,
+        nonce: Option<&str>,
+    ) -> Result<TokenResponse, ApiError> {
+        let settings = self.settings();
+        let lifetime = settings.access_token_lifetime_s;
+        let iat = now_ms() / 1000;
+        let access = AppClaims {
+            iss: self.issuer().to_owned(),
+            sub: grant.principal,
+            aud: self.issuer().to_owned(),
+            exp: iat + lifetime,
+            iat,
+            jti: Uuid::now_v7().to_string(),
+            client_id: client.id().to_owned(),
+            scope: grant.scope.clone(),
+            epoch: grant.epoch,
+            chain: refresh.handle().to_owned(),
+        };
+        let scopes = Scopes::parse(&grant.scope);
+        let user = self.user_claims(client, grant.principal, scopes).await?;
+        let access = if client.tokens.audiences.is_empty() {
+            self.sign_token(|key| sign_access(&access, key))?
+        } else {
+            let mut claims = self.resource_claims(client, access.sub, access.chain, user.clone());
+            claims.scope = access.scope;
+            self.sign_for_client(client, |signer| claims.sign(signer)).await?
+        };
+        let id = IdClaims {
+            iss: self.issuer(),
+            aud: client.id(),
+            exp: iat + lifetime,
+            iat,
+            auth_time: grant.proof.at_s,
+            acr: if grant.proof.is_mfa() { "2" } else { "1" },
+            amr: &grant.proof.methods,
+            sid: &grant.browser,
+            nonce,
+            at_hash: at_hash(&access),
+            user,
+        };
+        let id_token = if scopes.has("openid") {
+            Some(
+                self.sign_for_client(client, |signer| sign_id(&id, signer))
+                    .await?,
+            )
+        } else {
+            None
+        };
+        Ok(TokenResponse {
+            access_token: access,
+            token_type: "Bearer".to_owned(),
+            expires_in: lifetime,
+            refresh_token: Some(refresh.reveal()),
+            id_token,
+            scope: Some(grant.scope.clone()),
+            issued_token_type: None,
+        })
+    }
+}
+
+impl Browser {
+    /// Builds the grant that this session's user gives to `client`.
+    pub(crate) fn grant(&self, client: &Client, scope: String) -> Grant {
+        Grant {
+            client: client.record.id,
+            client_name: client.record.name.clone(),
+            principal: self.principal,
+            epoch: self.epoch,
+            proof: self.proof.clone(),
+            scope,
+            browser: self.handle.clone(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn verifier_is_required_exactly_when_there_is_a_challenge() {
+        // RFC 7636 appendix B.
+        let verifier = "dBjftJeZ4CVP-mB92K27uhbUJU1p1r_wW1gFWFOEjXk";
+        let challenge = "E9Melhoa2OwvFrEMTJguCHaoeK1t8URWbuGJSstw-cM";
+        assert!(check_verifier(challenge, Some(verifier)).is_ok());
+        assert!(check_verifier("", None).is_ok());
+        assert!(check_verifier("", Some(verifier)).is_err());
+        for wrong in [None, Some(""), Some(challenge)] {
+            assert!(check_verifier(challenge, wrong).is_err(), "{wrong:?}");
+        }
+    }
+}

@@ -1,0 +1,312 @@
+//! Parses and verifies password hashes imported from other systems. Their cost is limited to about a second,
+//! because any unauthenticated client can make Aegis compute one.
+
+use std::fmt;
+use std::num::NonZeroU32;
+
+use aws_lc_rs::pbkdf2;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
+use iam_authn::password;
+
+const MAX_PBKDF2_ITERATIONS: u32 = 2_000_000;
+const MAX_BCRYPT_COST: u32 = 14;
+const MAX_ARGON2_KIB: u32 = 256 << 10;
+/// Limit on the product of Argon2's memory size and number of passes.
+const MAX_ARGON2_WORK_KIB: u32 = 1 << 20;
+/// The supported PBKDF2 variants: name, algorithm and block length in bytes.
+static PBKDF2_VARIANTS: [(&str, &pbkdf2::Algorithm, usize); 3] = [
+    ("pbkdf2", &pbkdf2::PBKDF2_HMAC_SHA1, 20),
+    ("pbkdf2-sha256", &pbkdf2::PBKDF2_HMAC_SHA256, 32),
+    ("pbkdf2-sha512", &pbkdf2::PBKDF2_HMAC_SHA512, 64),
+];
+
+/// The reason why a hash cannot be imported. The message never contains the hash.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum HashError {
+    #[error("the password hash is damaged, or not PBKDF2, bcrypt or Argon2")]
+    Unsupported,
+    #[error("the password hash is too costly to verify")]
+    TooCostly,
+}
+
+/// A parsed password hash. `Display` produces the stored form: a PHC string, or bcrypt's native format.
+pub(crate) enum PasswordHash {
+    Pbkdf2 {
+        name: String,
+        iterations: u32,
+        salt: Vec<u8>,
+        hash: Vec<u8>,
+    },
+    Bcrypt {
+        cost: u32,
+        text: String,
+    },
+    Argon2 {
+        variant: String,
+        version: u32,
+        memory_kib: u32,
+        passes: u32,
+        lanes: u32,
+        salt: Vec<u8>,
+        hash: Vec<u8>,
+    },
+}
+
+/// Decodes base64, including Passlib's variant, which uses `.` for `+`.
+fn decode(text: &str) -> Option<Vec<u8>> {
+    STANDARD_NO_PAD
+        .decode(text.trim_end_matches('=').replace('.', "+"))
+        .ok()
+}
+
+fn parameter(list: &str, name: &str) -> Option<u32> {
+    list.split(',')
+        .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('=')?.parse().ok())
+}
+
+impl PasswordHash {
+    /// Reads a PHC string, or the forms of Django, Passlib, Spring Security and OpenLDAP.
+    pub(crate) fn parse(text: &str) -> Result<Self, HashError> {
+        let parsed = Self::parse_fields(text).ok_or(HashError::Unsupported)?;
+        let (is_valid, is_affordable) = match &parsed {
+            Self::Pbkdf2 {
+                name,
+                iterations,
+                salt,
+                hash,
+            } => (
+                PBKDF2_VARIANTS
+                    .iter()
+                    .any(|(variant_name, ..)| variant_name == name)
+                    && *iterations > 0
+                    && salt.len() <= 256
+                    && (16..=256).contains(&hash.len()),
+                *iterations <= MAX_PBKDF2_ITERATIONS,
+            ),
+            Self::Bcrypt { cost, text } => (
+                *cost >= 4 && text.parse::<bcrypt::HashParts>().is_ok(),
+                *cost <= MAX_BCRYPT_COST,
+            ),
+            Self::Argon2 {
+                variant,
+                version,
+                memory_kib,
+                passes,
+                lanes,
+                salt,
+                hash,
+            } => (
+                matches!(
+                    (variant.as_str(), version, passes, lanes),
+                    ("id" | "i" | "d", 16 | 19, 1.., 1..=64)
+                ) && *memory_kib >= 8 * lanes
+                    && (8..=48).contains(&salt.len())
+                    && (16..=64).contains(&hash.len()),
+                *memory_kib <= MAX_ARGON2_KIB && memory_kib.saturating_mul(*passes) <= MAX_ARGON2_WORK_KIB,
+            ),
+        };
+        match (is_valid, is_affordable) {
+            (false, _) => Err(HashError::Unsupported),
+            (true, false) => Err(HashError::TooCostly),
+            (true, true) => Ok(parsed),
+        }
+    }
+
+    fn parse_fields(text: &str) -> Option<Self> {
+        let wrappers = ["{CRYPT}", "{ARGON2}", "{bcrypt}", "{argon2}", "bcrypt$", "argon2"];
+        let text = wrappers
+            .iter()
+            .find_map(|wrapper| text.strip_prefix(wrapper))
+            .unwrap_or(text);
+        let canonical = |name: &str| name.replace('_', "-").trim_end_matches("-sha1").to_owned();
+        Some(match text.splitn(7, '$').collect::<Vec<_>>()[..] {
+            ["", "2a" | "2b" | "2y", cost, _] if text.is_ascii() => Self::Bcrypt {
+                cost: cost.parse().ok()?,
+                text: text.to_owned(),
+            },
+            [name, iterations, salt, hash] => Self::Pbkdf2 {
+                name: canonical(name),
+                iterations: iterations.parse().ok()?,
+                salt: salt.into(),
+                hash: decode(hash)?,
+            },
+            ["", name, cost, salt, hash] => Self::Pbkdf2 {
+                name: canonical(name),
+                iterations: parameter(cost, "i").or_else(|| cost.parse().ok())?,
+                salt: decode(salt)?,
+                hash: decode(hash)?,
+            },
+            ["", name, version, cost, salt, hash] => Self::Argon2 {
+                variant: name.strip_prefix("argon2")?.to_owned(),
+                version: parameter(version, "v")?,
+                memory_kib: parameter(cost, "m")?,
+                passes: parameter(cost, "t")?,
+                lanes: parameter(cost, "p")?,
+                salt: decode(salt)?,
+                hash: decode(hash)?,
+            },
+            _ => return None,
+        })
+    }
+}
+
+impl fmt::Display for PasswordHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let fields = match self {
+            Self::Bcrypt { text, .. } => return f.write_str(text),
+            Self::Pbkdf2 {
+                name,
+                iterations,
+                salt,
+                hash,
+            } => {
+                write!(f, "${name}$i={iterations}")?;
+                [salt, hash]
+            }
+            Self::Argon2 {
+                variant,
+                version,
+                memory_kib,
+                passes,
+                lanes,
+                salt,
+                hash,
+            } => {
+                write!(
+                    f,
+                    "$argon2{variant}$v={version}$m={memory_kib},t={passes},p={lanes}"
+                )?;
+                [salt, hash]
+            }
+        };
+        fields
+            .iter()
+            .try_for_each(|bytes| write!(f, "${}", STANDARD_NO_PAD.encode(bytes)))
+    }
+}
+
+/// Guesses whether a value in an imported password column is a hash of any scheme: it has a scheme prefix, or
+/// a run of hex or base64 as long as a digest.
+pub(crate) fn looks_like_hash(text: &str) -> bool {
+    let is_scheme = |name: &str| {
+        !name.is_empty()
+            && name
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
+    };
+    let has_prefix = [('$', '$'), ('{', '}')].into_iter().any(|(open, close)| {
+        let parts = text.strip_prefix(open).and_then(|rest| rest.split_once(close));
+        parts.is_some_and(|(name, rest)| {
+            is_scheme(name) && (rest.len() >= 22 || open == '{' && rest.len() >= 13)
+        })
+    });
+    let has_hex = text
+        .split(|c: char| !c.is_ascii_hexdigit())
+        .any(|run| run.len() >= 32);
+    let has_base64 = text
+        .split(|c: char| !c.is_ascii_alphanumeric() && !"+/=.-_".contains(c))
+        .any(|run| {
+            let capitals = run.matches(char::is_uppercase).count();
+            run.len() >= 24 && run.ends_with('=') || run.len() >= 40 && capitals * 6 >= run.len()
+        });
+    has_prefix
+        || has_hex
+        || has_base64
+        || ["pbkdf2", "argon2$", "bcrypt$", "bcrypt_", "scrypt"]
+            .iter()
+            .any(|name| text.starts_with(name))
+}
+
+/// Like [`password::verify`], but also accepts imported hashes. It always takes at least as long as for an
+/// unknown user, so that a cheap hash does not reveal that the user exists.
+pub(crate) fn verify(text: &str, stored: Option<&str>) -> bool {
+    let Some(imported) =
+        stored.filter(|hash| !password::is_current(hash) && text.len() <= password::MAX_LENGTH)
+    else {
+        return password::verify(text, stored);
+    };
+    let _timing_padding = password::verify(text, None);
+    !text.is_empty()
+        && match PasswordHash::parse(imported) {
+            Ok(PasswordHash::Pbkdf2 {
+                name,
+                iterations,
+                salt,
+                mut hash,
+            }) => {
+                let parameters = PBKDF2_VARIANTS
+                    .iter()
+                    .find(|(variant_name, ..)| *variant_name == name)
+                    .zip(NonZeroU32::new(iterations));
+                parameters.is_some_and(|((_, algorithm, block), iterations)| {
+                    // Verify only the first block. Each further block costs as much and adds no assurance.
+                    hash.truncate(*block);
+                    pbkdf2::verify(**algorithm, iterations, &salt, text.as_bytes(), &hash).is_ok()
+                })
+            }
+            Ok(PasswordHash::Bcrypt { .. }) => bcrypt::verify(text, imported).unwrap_or(false),
+            Ok(PasswordHash::Argon2 { .. }) => password::verify(text, stored),
+            Err(_) => false,
+        }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// From Python's hashlib and libxcrypt.
+    const HASHES: [&str; 3] = [
+        "pbkdf2_sha256$1000$salt$Mo9oLKJSFKhQ6YA0iIPVZCrRFA3rNxHmpjg0rxii09w=",
+        "$pbkdf2$1000$c2FsdA$Egs1fASrTge86xyJkzJBGKxCk3I",
+        "{CRYPT}$2y$04$abcdefghijklmnopqrstuu1Ic5u/rElRXWrv5SYteOWe5Y4mog5he",
+    ];
+    /// A test vector of Argon2's reference implementation.
+    const ARGON2: &str =
+        "$argon2i$v=19$m=256,t=2,p=2$c29tZXNhbHQ$T/XOJ2mh1/TIpJHfCdQan76Q5esCFVoT5MAeIM1Oq2E";
+
+    #[test]
+    fn the_password_verifies_and_the_hash_does_not() {
+        for (hash, password) in HASHES
+            .map(|hash| (hash, "seven blue kettles sing"))
+            .into_iter()
+            .chain([(ARGON2, "password")])
+        {
+            let stored = PasswordHash::parse(hash).unwrap().to_string();
+            assert!(looks_like_hash(hash) && verify(password, Some(&stored)), "{hash}");
+            assert!(!verify(hash, Some(&stored)), "{hash}");
+        }
+    }
+
+    #[test]
+    fn costs_are_limited_and_digests_are_long_enough() {
+        for (hash, expected) in [
+            (HASHES[0].replace("$1000$", "$2000001$"), HashError::TooCostly),
+            (HASHES[2].replace("$04$", "$15$"), HashError::TooCostly),
+            (ARGON2.replace("m=256", "m=4194304"), HashError::TooCostly),
+            (ARGON2.replace("t=2", "t=4294967295"), HashError::TooCostly),
+            ("pbkdf2_sha256$1000$salt$".to_owned(), HashError::Unsupported),
+        ] {
+            assert_eq!(PasswordHash::parse(&hash).err(), Some(expected), "{hash}");
+        }
+    }
+
+    #[test]
+    fn unsupported_hashes_are_distinguished_from_passwords() {
+        for hash in [
+            "5f4dcc3b5aa765d61d8327deb882cf99",
+            "{SSHA}aaaabbbbccccddddeeeeffffgggghhhh",
+            "$1$salt$qJH7.N4xYta3aEG/dfqo/0",
+            "X03MO1qnZdYdgyfeuILPmQ==",
+        ] {
+            assert!(looks_like_hash(hash), "{hash}");
+        }
+        for password in [
+            "$ecret$auce-2026",
+            "x7Kq9mPw2LzRx7Kq9mPw",
+            "seven-blue-kettles-sing-in-the-early-morning",
+        ] {
+            assert!(!looks_like_hash(password), "{password}");
+        }
+    }
+}

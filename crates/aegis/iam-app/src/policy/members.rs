@@ -1,0 +1,189 @@
+//! How the members of a group are stored.
+//!
+//! A group record holds at most 1000 members. Further members are stored in shards: nested groups that Aegis
+//! hides from users. Every service, even of an older release, treats a shard as an ordinary group, so role
+//! bindings and deny policies apply to all members.
+//!
+//! A member never moves between records. If a change to several shards is interrupted, some of the intended
+//! additions and removals have been applied, and no other member is affected.
+
+use std::collections::{BTreeSet, HashSet};
+
+use hearth_service::error::ApiError;
+use hearth_types::PrincipalId;
+use iam_authz::{Change, Group, Subject, World};
+use iam_client::Snapshot;
+use uuid::Uuid;
+
+use crate::crypto::digest;
+use crate::errors::{graph_error, invalid};
+use crate::store::Commit;
+
+/// Maximum number of direct members of a group.
+pub(crate) const MAX_MEMBERS: usize = 100_000;
+const MEMBERS_PER_RECORD: usize = 1000;
+/// The first 32 bits of a shard's ID. The IDs of other groups begin with their creation time, or a zero byte if imported.
+const SHARD_ID_PREFIX: u128 = 0xffff_ffff;
+
+pub(crate) fn is_shard(id: PrincipalId) -> bool {
+    id.as_uuid().as_u128() >> 96 == SHARD_ID_PREFIX
+}
+
+/// Returns all possible shard IDs of a group: the 32-bit prefix, 88 bits of the group ID's hash, and an 8-bit
+/// shard number.
+fn shard_ids(group: PrincipalId) -> impl Iterator<Item = PrincipalId> {
+    let base = (SHARD_ID_PREFIX << 96) | (digest(&group) >> 40 << 8);
+    (1..MAX_MEMBERS / MEMBERS_PER_RECORD)
+        .map(move |n| PrincipalId::from_uuid(Uuid::from_u128(base | n as u128)))
+}
+
+fn stored_members(world: &World, id: PrincipalId) -> &[Subject] {
+    world.group(id).map_or(&[], |group| &group.members)
+}
+
+/// Returns the IDs of all groups, without shards.
+pub(crate) fn group_ids(world: &World) -> impl Iterator<Item = PrincipalId> {
+    world.groups().map(|(id, _)| id).filter(|id| !is_shard(*id))
+}
+
+/// The direct members of a group.
+pub(crate) fn members(world: &World, id: PrincipalId) -> impl Iterator<Item = &Subject> {
+    stored_members(world, id).iter().flat_map(|member| match member {
+        Subject::Group(shard) if is_shard(*shard) => stored_members(world, *shard),
+        member => std::slice::from_ref(member),
+    })
+}
+
+/// The groups that a subject is a direct member of.
+pub(crate) fn direct_groups(world: &World, subject: &Subject) -> BTreeSet<PrincipalId> {
+    let owner = |id| {
+        if is_shard(id) {
+            world.direct_groups(&Subject::Group(id)).next()
+        } else {
+            Some(id)
+        }
+    };
+    world.direct_groups(subject).filter_map(owner).collect()
+}
+
+/// The groups that a subject is in, directly or through others.
+pub(crate) fn all_groups(world: &World, subject: &Subject) -> Vec<PrincipalId> {
+    let subjects = world.subjects_of(subject).unwrap_or_default();
+    subjects
+        .iter()
+        .skip(1)
+        .filter_map(Subject::id)
+        .filter(|id| !is_shard(*id))
+        .collect()
+}
+
+/// Returns whether the subject stays within the limit on group memberships if it joins `group`, even through
+/// a shard.
+pub(crate) fn can_join_group(world: &World, subject: &Subject, group: PrincipalId) -> bool {
+    let memberships =
+        [subject, &Subject::Group(group)].map(|member| world.subjects_of(member).unwrap_or_default());
+    BTreeSet::from_iter(memberships.iter().flatten()).len() <= iam_authz::MAX_GROUPS_PER_PRINCIPAL
+}
+
+impl Commit {
+    /// Writes those records of a group that change. `group.members` must not contain duplicates.
+    pub(crate) fn put_members(
+        mut self,
+        world: &World,
+        id: PrincipalId,
+        group: &Group,
+    ) -> Result<Self, ApiError> {
+        if group.members.len() > MAX_MEMBERS {
+            return Err(invalid(format!(
+                "a group has at most {MAX_MEMBERS} members; nest groups"
+            )));
+        }
+        let desired: HashSet<_> = group.members.iter().collect();
+        let present: HashSet<_> = members(world, id).collect();
+        let mut added = group.members.iter().filter(|member| !present.contains(member));
+        // Keeps a record's remaining members in place, and fills its free slots with new members.
+        let mut fill = |old: &[Subject]| {
+            let mut record_members: Vec<_> = old
+                .iter()
+                .filter(|member| desired.contains(member))
+                .cloned()
+                .collect();
+            record_members.extend(
+                added
+                    .by_ref()
+                    .take(MEMBERS_PER_RECORD.saturating_sub(record_members.len()))
+                    .cloned(),
+            );
+            record_members
+        };
+        let mut head = Group {
+            name: group.name.clone(),
+            members: fill(stored_members(world, id)),
+        };
+        let mut next_world = world.clone();
+        let mut shards = Vec::new();
+        for shard in shard_ids(id) {
+            if world
+                .direct_groups(&Subject::Group(shard))
+                .all(|owner| owner != id)
+                && world.group(shard).is_some()
+            {
+                // An interrupted change has orphaned this shard.
+                next_world.remove_group(shard);
+            }
+            let members = fill(stored_members(&next_world, shard));
+            if members.is_empty() {
+                self = self.delete_shard(world, shard);
+            } else {
+                head.members.push(Subject::Group(shard));
+                shards.push((shard, members));
+            }
+        }
+        if shards.is_empty() {
+            // Without shards, preserve the order that the caller gave.
+            head.members.clone_from(&group.members);
+        }
+        if world.group(id) != Some(&head) {
+            next_world.check_group(id, &head).map_err(graph_error)?;
+            next_world.put_group(id, head.clone());
+            self = self.change(world, &Change::PutGroup(id, head));
+        }
+        for (shard, members) in shards {
+            if stored_members(&next_world, shard) == members {
+                continue;
+            }
+            // Validate under the group's name, so that errors do not mention the shard.
+            let mut record = Group {
+                name: group.name.clone(),
+                members,
+            };
+            next_world.check_group(shard, &record).map_err(graph_error)?;
+            record.name = format!("shard-{shard}")
+                .parse::<hearth_types::Name>()
+                .map_err(|error| ApiError::internal("naming a shard", error))?;
+            if world.group(shard) != Some(&record) {
+                self.staged
+                    .push(Self::default().change(world, &Change::PutGroup(shard, record)));
+            }
+        }
+        Ok(self)
+    }
+
+    fn delete_shard(mut self, world: &World, shard: PrincipalId) -> Self {
+        if world.group(shard).is_some() {
+            self.staged
+                .push(Self::default().change(world, &Change::RemoveGroup(shard)));
+        }
+        self
+    }
+
+    /// Deletes all shards of a group.
+    pub(crate) fn delete_shards(self, world: &World, id: PrincipalId) -> Self {
+        shard_ids(id).fold(self, |commit, shard| commit.delete_shard(world, shard))
+    }
+}
+
+/// The groups that a user is in, directly or through others.
+pub(crate) fn groups_of(snapshot: &Snapshot, user: PrincipalId) -> Vec<PrincipalId> {
+    all_groups(snapshot.world(), &Subject::User(user))
+}

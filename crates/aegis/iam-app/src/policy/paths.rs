@@ -1,0 +1,279 @@
+//! Converts between IDs and the paths by which users name things.
+//!
+//! - Subjects: `user/ada`, `service-account/web/deployer`, `group/ops`, `workload/service/x`
+//! - Scopes: `root`, `organisation/default`, `folder/default/prod`, `project/web`
+//! - Roles: their names
+
+use hearth_service::error::ApiError;
+use hearth_types::{FolderId, Name, OrganisationId, PrincipalId};
+use iam_authn::WorkloadPath;
+use iam_authn::names::FoldedName;
+use iam_authz::{Folder, Group, Node, PolicyRef, Principal, PrincipalKind, Role, RoleRef, Subject};
+use iam_client::wire::{BindingView, DenyView};
+use iam_client::{IndexKey, Snapshot};
+
+use super::members::is_shard;
+use crate::errors::{invalid, no_such};
+
+/// Returns whether `name` matches the full name or the label of a user or group.
+pub(crate) fn is_named(snapshot: &Snapshot, id: PrincipalId, label: &Name, name: &FoldedName) -> bool {
+    let full_name = || snapshot.profile(id).and_then(|profile| profile.name.as_deref());
+    label.as_str() == name.as_str() || full_name().is_some_and(|full_name| name.matches(full_name))
+}
+
+pub(crate) fn find_group<'a>(snapshot: &'a Snapshot, name: &str) -> Option<(PrincipalId, &'a Group)> {
+    let name = FoldedName::new(name);
+    let ids = snapshot
+        .candidates(IndexKey::Name(name.as_str()))
+        .into_iter()
+        .filter(|id| !is_shard(*id));
+    let mut groups = ids.filter_map(|id| Some((id, snapshot.world().group(id)?)));
+    groups.find(|(id, group)| is_named(snapshot, *id, &group.name, &name))
+}
+
+/// Returns the users that the index lists under `key`. They are only candidates: the caller must check for a
+/// real match.
+pub(crate) fn candidate_users<'a>(
+    snapshot: &'a Snapshot,
+    key: IndexKey<'_>,
+) -> impl Iterator<Item = (PrincipalId, &'a Principal)> + use<'a> {
+    let principals = snapshot
+        .candidates(key)
+        .into_iter()
+        .filter_map(|id| Some((id, snapshot.world().principal(id)?)));
+    principals.filter(|(_, principal)| principal.kind == PrincipalKind::User)
+}
+
+/// Finds the user with this verified email address.
+pub(crate) fn find_by_email<'a>(snapshot: &'a Snapshot, email: &str) -> Option<(PrincipalId, &'a Principal)> {
+    // Ignore only ASCII case. With Unicode folding, mailboxes other than the user's would match.
+    let is_same = |stored: &str| stored.eq_ignore_ascii_case(email.trim());
+    candidate_users(snapshot, IndexKey::Email(&email.trim().to_ascii_lowercase())).find(|(id, _)| {
+        let profile = snapshot.profile(*id).filter(|profile| profile.email_verified);
+        profile
+            .and_then(|profile| profile.email.as_deref())
+            .is_some_and(is_same)
+    })
+}
+
+pub(crate) fn find_account<'a>(
+    snapshot: &'a Snapshot,
+    project: &str,
+    name: &str,
+) -> Option<(PrincipalId, &'a Principal)> {
+    let project = snapshot.world().project_by_name(&project.parse().ok()?)?.0;
+    let is_match = |principal: &Principal| {
+        principal.kind == PrincipalKind::ServiceAccount
+            && principal.project == Some(project)
+            && principal.name.as_str() == name
+    };
+    snapshot
+        .world()
+        .principals()
+        .find(|(_, principal)| is_match(principal))
+}
+
+pub(crate) fn parse_subject(snapshot: &Snapshot, path: &str) -> Result<Subject, ApiError> {
+    let missing = || no_such("subject", path);
+    match path.split_once('/') {
+        Some(("user", name)) => find_user(snapshot, name)
+            .map(|(id, _)| Subject::User(id))
+            .ok_or_else(missing),
+        Some(("group", name)) => find_group(snapshot, name)
+            .map(|(id, _)| Subject::Group(id))
+            .ok_or_else(missing),
+        Some(("service-account", rest)) => {
+            let (project, name) = rest.split_once('/').ok_or_else(missing)?;
+            find_account(snapshot, project, name)
+                .map(|(id, _)| Subject::ServiceAccount(id))
+                .ok_or_else(missing)
+        }
+        Some(("workload", workload)) => {
+            let workload: WorkloadPath = workload
+                .parse()
+                .map_err(|error: iam_authn::WorkloadPathError| invalid(error.to_string()))?;
+            Ok(Subject::Workload(workload.to_string()))
+        }
+        _ => Err(invalid(format!(
+            "invalid subject `{path}`; use user/NAME, service-account/PROJECT/NAME, group/NAME or workload/PATH"
+        ))),
+    }
+}
+
+pub(crate) fn parse_scope(snapshot: &Snapshot, path: &str) -> Result<Node, ApiError> {
+    let world = snapshot.world();
+    match path.split_once('/') {
+        None if path == "root" => Ok(Node::Root),
+        Some(("organisation", name)) => {
+            let entry = world
+                .organisations()
+                .find(|(_, organisation)| organisation.name.as_str() == name);
+            entry
+                .map(|(id, _)| Node::Organisation(id))
+                .ok_or_else(|| no_such("scope", path))
+        }
+        Some(("folder", rest)) => {
+            let entry = rest.split_once('/').and_then(|(organisation, name)| {
+                let organisation = find_organisation(snapshot, organisation)?;
+                find_folder(snapshot, organisation, name)
+            });
+            entry
+                .map(|(id, _)| Node::Folder(id))
+                .ok_or_else(|| no_such("scope", path))
+        }
+        Some(("project", name)) => {
+            let entry = name.parse().ok().and_then(|name| world.project_by_name(&name));
+            entry
+                .map(|(id, _)| Node::Project(id))
+                .ok_or_else(|| no_such("scope", path))
+        }
+        _ => Err(invalid(format!(
+            "invalid scope `{path}`; use root, organisation/NAME, folder/ORGANISATION/NAME or project/NAME"
+        ))),
+    }
+}
+
+pub(crate) fn find_organisation(snapshot: &Snapshot, name: &str) -> Option<OrganisationId> {
+    let mut organisations = snapshot.world().organisations();
+    organisations
+        .find(|(_, organisation)| organisation.name.as_str() == name)
+        .map(|(id, _)| id)
+}
+
+/// Returns the organisation that contains a scope.
+pub(crate) fn organisation_of(snapshot: &Snapshot, node: Node) -> Option<OrganisationId> {
+    let chain = snapshot.world().chain(node)?;
+    chain.into_iter().find_map(|node| match node {
+        Node::Organisation(id) => Some(id),
+        Node::Root | Node::Folder(_) | Node::Project(_) => None,
+    })
+}
+
+pub(crate) fn find_folder<'a>(
+    snapshot: &'a Snapshot,
+    organisation: OrganisationId,
+    name: &str,
+) -> Option<(FolderId, &'a Folder)> {
+    let is_in_organisation = |id| organisation_of(snapshot, Node::Folder(id)) == Some(organisation);
+    let mut folders = snapshot.world().folders();
+    folders.find(|(id, folder)| folder.name.as_str() == name && is_in_organisation(*id))
+}
+
+/// Resolves the name of a built-in or custom role.
+pub(crate) fn parse_role(snapshot: &Snapshot, name: &str) -> Result<RoleRef, ApiError> {
+    if let Ok(role) = name.parse::<Role>() {
+        return Ok(RoleRef::BuiltIn(role));
+    }
+    let custom = name
+        .parse()
+        .ok()
+        .and_then(|name| snapshot.world().role_by_name(&name));
+    custom.map(|(id, _)| RoleRef::Custom(id)).ok_or_else(|| {
+        invalid(format!("unknown role `{name}`")).hint("`hearth iam role list` shows the roles")
+    })
+}
+
+pub(crate) fn role_name(snapshot: &Snapshot, role: RoleRef) -> String {
+    match role {
+        RoleRef::BuiltIn(role) => role.to_string(),
+        RoleRef::Custom(id) => snapshot
+            .world()
+            .role(id)
+            .map_or_else(|| role.to_string(), |role| role.name.to_string()),
+    }
+}
+
+/// Formats the policy entry behind a decision, for API responses and audit records.
+pub(crate) fn policy_ref_path(policy: &PolicyRef) -> String {
+    match policy {
+        PolicyRef::Binding(id) => format!("binding/{id}"),
+        PolicyRef::Deny(id) => format!("deny/{id}"),
+        PolicyRef::Boundary(id) => format!("boundary/{id}"),
+        PolicyRef::TokenScope => "token-scope".to_owned(),
+        PolicyRef::Platform(name) => format!("platform/{name}"),
+    }
+}
+
+pub(crate) fn deny_view(snapshot: &Snapshot, deny: &iam_authz::Deny) -> DenyView {
+    let paths = |subjects: &[Subject]| {
+        subjects
+            .iter()
+            .map(|subject| subject_path(snapshot, subject))
+            .collect()
+    };
+    DenyView {
+        id: deny.id,
+        on: scope_path_of(snapshot, &deny.node),
+        actions: deny.actions.clone(),
+        subjects: paths(&deny.subjects),
+        except: paths(&deny.except),
+        unless: deny.unless.clone(),
+    }
+}
+
+pub(crate) fn subject_path(snapshot: &Snapshot, subject: &Subject) -> String {
+    let world = snapshot.world();
+    match subject {
+        Subject::User(id) => snapshot.name_of(*id).map(|name| format!("user/{name}")),
+        Subject::ServiceAccount(id) => world.principal(*id).map(|account| {
+            let project = account.project.and_then(|id| world.project(id));
+            format!(
+                "service-account/{}/{}",
+                project.map_or("?", |project| project.name.as_str()),
+                account.name
+            )
+        }),
+        Subject::Group(id) => snapshot.name_of(*id).map(|name| format!("group/{name}")),
+        Subject::Workload(path) => Some(format!("workload/{path}")),
+    }
+    // A deleted subject is shown by its ID.
+    .unwrap_or_else(|| subject.to_string())
+}
+
+pub(crate) fn scope_path_of(snapshot: &Snapshot, node: &Node) -> String {
+    let world = snapshot.world();
+    match node {
+        Node::Root => Some("root".to_owned()),
+        Node::Organisation(id) => world
+            .organisation(*id)
+            .map(|entry| format!("organisation/{}", entry.name)),
+        Node::Project(id) => world.project(*id).map(|entry| format!("project/{}", entry.name)),
+        Node::Folder(id) => world.folder(*id).map(|entry| {
+            let organisation = organisation_of(snapshot, *node).and_then(|id| world.organisation(id));
+            let organisation = organisation.map_or("?", |organisation| organisation.name.as_str());
+            format!("folder/{organisation}/{}", entry.name)
+        }),
+    }
+    .unwrap_or_else(|| node.to_string())
+}
+
+pub(crate) fn binding_view(snapshot: &Snapshot, binding: &iam_authz::Binding) -> BindingView {
+    BindingView {
+        id: binding.id,
+        subject: subject_path(snapshot, &binding.subject),
+        role: role_name(snapshot, binding.role),
+        on: scope_path_of(snapshot, &binding.node),
+        condition: binding.condition.clone(),
+    }
+}
+
+pub(crate) fn find_user<'a>(snapshot: &'a Snapshot, name: &str) -> Option<(PrincipalId, &'a Principal)> {
+    let name = FoldedName::new(name);
+    let mut users = candidate_users(snapshot, IndexKey::Name(name.as_str()));
+    users.find(|(id, user)| is_named(snapshot, *id, &user.name, &name))
+}
+
+pub(crate) fn user_by_id(snapshot: &Snapshot, id: PrincipalId) -> Result<&Principal, ApiError> {
+    let user = snapshot
+        .world()
+        .principal(id)
+        .filter(|principal| principal.kind == PrincipalKind::User);
+    user.ok_or_else(|| no_such("user", &id.to_string()))
+}
+
+pub(crate) fn user_ids(snapshot: &Snapshot) -> impl Iterator<Item = PrincipalId> {
+    let principals = snapshot.world().principals();
+    principals
+        .filter(|(_, principal)| principal.kind == PrincipalKind::User)
+        .map(|(id, _)| id)
+}

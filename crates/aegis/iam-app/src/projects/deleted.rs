@@ -1,0 +1,429 @@
+//! Lists, restores and purges deleted projects, and frees their names.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, OrganisationId, ProjectId};
+use iam_authz::{Binding, Change, Project, ResourceRef, RoleRef, Subject, World};
+use iam_client::projects::service::{Call, FormerName, Inventory};
+use iam_client::projects::wire::{DeletedProject, ResourceQuota, UndeleteOptions};
+use iam_client::projects::{ResourceKind, closed_key, is_placeholder, placeholder_name, quota_key};
+use iam_client::records::{BindingRecord, project_key};
+use iam_client::wire::ProjectView;
+use iam_client::{OpContext, Snapshot};
+use uuid::Uuid;
+
+use super::admin::project_view;
+use crate::aegis::Aegis;
+use crate::audit_log::actor::AuditActor;
+use crate::errors::{already_exists, invalid, no_such};
+use crate::mutate::{Plan, WithRevision};
+use crate::policy::checks::{authorize_change, refuse_escalation};
+use crate::policy::paths::find_organisation;
+use crate::policy::writes::MAX_BINDINGS_PER_TXN;
+use crate::store::records::VERSION;
+use crate::store::user_records::{DELETED_PROJECTS, DeletedProjectRecord};
+use crate::store::{Commit, StoreError};
+
+/// The record of a deleted project.
+pub(crate) struct Tombstone {
+    name: Name,
+    record: DeletedProjectRecord,
+    /// The record's revision, or 0 if it is not stored.
+    revision: i64,
+}
+
+pub(crate) fn tombstone_key(name: &Name, id: ProjectId) -> String {
+    format!("{DELETED_PROJECTS}{name}/{id}")
+}
+
+impl Tombstone {
+    /// Creates a stand-in for a purged project whose resources were brought back by a Chainfire restore.
+    fn unrecorded(id: ProjectId) -> Self {
+        let organisation = OrganisationId::from_uuid(Uuid::nil());
+        let record = DeletedProjectRecord {
+            v: VERSION,
+            id,
+            organisation,
+            folder: None,
+            deleted_ms: 0,
+            bindings: Vec::new(),
+            purging: false,
+        };
+        Self {
+            name: placeholder_name(id),
+            record,
+            revision: 0,
+        }
+    }
+
+    pub(crate) fn former_name(&self) -> FormerName {
+        FormerName {
+            id: self.record.id,
+            name: self.name.clone(),
+            deleted_ms: self.record.deleted_ms,
+        }
+    }
+
+    fn key(&self) -> String {
+        tombstone_key(&self.name, self.record.id)
+    }
+
+    /// Starts a commit that succeeds only if the tombstone is unchanged and the project has not been
+    /// restored. This keeps a restore and a purge from both succeeding.
+    fn guarded_commit(&self) -> Commit {
+        Commit::default()
+            .guard(self.key(), self.revision)
+            .guard(project_key(self.record.id), 0)
+    }
+}
+
+pub(crate) fn check_not_reserved(name: &Name) -> Result<(), ApiError> {
+    if is_placeholder(name) {
+        return Err(
+            invalid(format!("`{name}` is reserved for a deleted project")).hint("choose another name")
+        );
+    }
+    Ok(())
+}
+
+fn not_found(project: &str) -> ApiError {
+    no_such("deleted project", project).hint("`hearth project list --deleted` shows them")
+}
+
+fn has_subject_and_role(world: &World, binding: &BindingRecord) -> bool {
+    let has_subject = match binding.subject {
+        Subject::User(id) | Subject::ServiceAccount(id) => world.principal(id).is_some(),
+        Subject::Group(id) => world.group(id).is_some(),
+        Subject::Workload(_) => true,
+    };
+    has_subject && !matches!(binding.role, RoleRef::Custom(id) if world.role(id).is_none())
+}
+
+/// The saved bindings that the caller could create in the `restored` project.
+fn restorable_bindings(
+    context: &OpContext,
+    restored: &Snapshot,
+    record: &DeletedProjectRecord,
+) -> Vec<Change> {
+    let may_bind = context.check("iam.binding.create", &ResourceRef::Root).is_ok();
+    let saved = record
+        .bindings
+        .iter()
+        .filter(|(_, binding)| may_bind && has_subject_and_role(restored.world(), binding));
+    let changes = saved.cloned().map(
+        |(
+            id,
+            BindingRecord {
+                subject,
+                role,
+                node,
+                condition,
+                ..
+            },
+        )| {
+            Change::PutBinding(Binding {
+                id,
+                subject,
+                role,
+                node,
+                condition,
+            })
+        },
+    );
+    changes
+        .filter(|change| refuse_escalation(context, restored, change).is_ok())
+        .collect()
+}
+
+impl Aegis {
+    /// Returns all tombstones, oldest first.
+    pub(crate) async fn tombstones(&self) -> Result<Vec<Tombstone>, StoreError> {
+        let mut tombstones = Vec::new();
+        for stored in self.store().list(DELETED_PROJECTS).await? {
+            let name = stored.key.rsplit('/').nth(1).and_then(|name| name.parse().ok());
+            let name = name.ok_or_else(|| StoreError::Record(stored.key.clone()))?;
+            tombstones.push(Tombstone {
+                name,
+                record: stored.read()?,
+                revision: stored.mod_revision,
+            });
+        }
+        tombstones.sort_by_key(|entry| entry.record.deleted_ms);
+        Ok(tombstones)
+    }
+
+    /// Finds the deleted project with this ID, or the most recently deleted one with this name.
+    async fn tombstone(&self, project: &str) -> Result<Tombstone, ApiError> {
+        let id = project.parse::<ProjectId>().ok();
+        let latest = self
+            .tombstones()
+            .await?
+            .into_iter()
+            .rfind(|entry| Some(entry.record.id) == id || entry.name.as_str() == project);
+        match (latest, id) {
+            (Some(latest), _) => Ok(latest),
+            (None, Some(id))
+                if self
+                    .call_services(Call::Stranded)
+                    .await?
+                    .require_complete()?
+                    .contains_key(&id) =>
+            {
+                Ok(Tombstone::unrecorded(id))
+            }
+            (None, _) => Err(not_found(project)),
+        }
+    }
+
+    /// Lists the deleted projects, each with its resources from `stranded`.
+    async fn deleted_projects_with_resources(
+        &self,
+        mut stranded: Inventory,
+    ) -> Result<Vec<DeletedProject>, ApiError> {
+        // A service reports a project as deleted if its snapshot does not contain it yet, so filter against
+        // an up-to-date snapshot.
+        self.catch_up().await?;
+        stranded.retain(|id, resources| {
+            resources.retain(|resource| resource.used != Some(0));
+            !resources.is_empty() && self.authorizer().project_by_id(*id).is_none()
+        });
+        let mut projects = Vec::new();
+        for Tombstone { name, record, .. } in self.tombstones().await? {
+            projects.push(DeletedProject::new(
+                record.id,
+                name,
+                record.deleted_ms,
+                stranded.remove(&record.id).unwrap_or_default(),
+            ));
+        }
+        projects.extend(
+            stranded
+                .into_iter()
+                .map(|(id, resources)| DeletedProject::new(id, placeholder_name(id), 0, resources)),
+        );
+        Ok(projects)
+    }
+
+    /// Lists the deleted projects, with the resources that they still own.
+    ///
+    /// # Errors
+    /// 503 if a service does not respond.
+    #[hearth_service::boxed]
+    pub async fn deleted_projects(&self, context: &OpContext) -> Result<Vec<DeletedProject>, ApiError> {
+        context.check("iam.project.list", &ResourceRef::Root)?;
+        self.deleted_projects_with_resources(self.call_services(Call::Stranded).await?.require_complete()?)
+            .await
+    }
+
+    /// Lists, for the monitor, the deleted projects that still own resources. Services that do not respond
+    /// are skipped.
+    #[hearth_service::boxed]
+    pub async fn stranded_projects(&self, context: &OpContext) -> Result<Vec<DeletedProject>, ApiError> {
+        if !context.actor().is_service("monitor") {
+            context.check("cluster.health.get", &ResourceRef::Root)?;
+        }
+        // Fail fast if there is no quorum.
+        self.authorizer().can_decide("iam.project.delete")?;
+        if self
+            .store()
+            .list_from(DELETED_PROJECTS, DELETED_PROJECTS, 1)
+            .await?
+            .is_empty()
+        {
+            return Ok(Vec::new());
+        }
+        let mut projects = self
+            .deleted_projects_with_resources(self.call_services(Call::Stranded).await?.inventory)
+            .await?;
+        projects.retain(|project| !project.resources.is_empty());
+        Ok(projects)
+    }
+
+    /// If a deleted project had this name, waits until no service stores anything under the name, and returns
+    /// true.
+    pub(crate) async fn free_name(&self, name: &Name) -> Result<bool, ApiError> {
+        if self
+            .store()
+            .list(&format!("{DELETED_PROJECTS}{name}/"))
+            .await?
+            .is_empty()
+        {
+            return Ok(false);
+        }
+        self.sync_project_names()
+            .await
+            .map(|()| true)
+            .map_err(|mut error| {
+                error.message = format!(
+                    "a deleted project may still have resources under the name `{name}`: {}",
+                    error.message
+                );
+                error
+            })
+    }
+
+    /// Restores the deleted project with this ID, or the most recently deleted one with this name.
+    ///
+    /// # Errors
+    /// 403 without `iam.project.create` on the root scope, 409 if the name is in use.
+    #[hearth_service::boxed]
+    pub async fn restore_project(
+        &self,
+        context: &OpContext,
+        project: &str,
+        options: &UndeleteOptions,
+    ) -> Result<WithRevision<ProjectView>, ApiError> {
+        context.check("iam.project.create", &ResourceRef::Root)?;
+        let tombstone = self.tombstone(project).await?;
+        let record = &tombstone.record;
+        let name = options.name.as_ref().unwrap_or(&tombstone.name);
+        let id = record.id;
+        check_not_reserved(name)?;
+        if record.purging {
+            return Err(
+                ApiError::new(ErrorKind::FailedPrecondition, "the project is partly purged")
+                    .hint(format!("finish that with `hearth project purge {id}`")),
+            );
+        }
+        // Only the tombstone links data stored under the old name to this project, so the services must have
+        // caught up before it is deleted.
+        self.sync_project_names().await?;
+        self.remove_dangling_bindings(context, id).await?;
+        let plan = |snapshot: &Snapshot| {
+            let world = snapshot.world();
+            if world.project(id).is_some() {
+                return Err(not_found(project));
+            }
+            if world.project_by_name(name).is_some() {
+                return Err(already_exists("project", name).hint(format!(
+                    "restore it under another name: `hearth project undelete {id} --name NAME`"
+                )));
+            }
+            let organisation = Some(record.organisation).filter(|id| world.organisation(*id).is_some());
+            let organisation = organisation.or_else(|| find_organisation(snapshot, "default"));
+            let project = Project {
+                name: name.clone(),
+                organisation: organisation.ok_or_else(|| no_such("organisation", "default"))?,
+                folder: record.folder.filter(|id| world.folder(*id).is_some()),
+            };
+            let change = Change::PutProject(id, project.clone());
+            authorize_change(context, snapshot, &change, ApiError::from)?;
+            let value = project_view(snapshot, id, &project);
+            let mut restored = snapshot.clone();
+            restored.world_mut().put_project(id, project);
+            let bindings = if options.without_bindings {
+                Vec::new()
+            } else {
+                restorable_bindings(context, &restored, record)
+            };
+            let commit = tombstone
+                .guarded_commit()
+                .change(world, &change)
+                .delete(tombstone.key())
+                .delete(closed_key(id));
+            // Transactions are limited in size, so the remaining bindings are restored in later batches.
+            let (first, rest) = bindings.split_at(bindings.len().min(MAX_BINDINGS_PER_TXN));
+            Ok(Plan {
+                value: (value, rest.to_vec()),
+                commit: first
+                    .iter()
+                    .fold(commit, |commit, binding| commit.change(world, binding)),
+                action: "iam.project.create",
+                target: format!("project/{id}"),
+                detail: format!(
+                    "{name}, restored with {} of {} role bindings",
+                    bindings.len(),
+                    record.bindings.len()
+                ),
+            })
+        };
+        let WithRevision {
+            value: (value, rest),
+            mut revision,
+        } = self.mutate(context, plan).await?;
+        self.announce_project_change().await;
+        for bindings in rest.chunks(MAX_BINDINGS_PER_TXN) {
+            let plan = |snapshot: &Snapshot| {
+                Ok(Plan {
+                    value: (),
+                    commit: bindings.iter().fold(Commit::default(), |commit, binding| {
+                        commit.change(snapshot.world(), binding)
+                    }),
+                    action: "iam.binding.create",
+                    target: format!("project/{id}"),
+                    detail: "bindings of a restored project".to_owned(),
+                })
+            };
+            revision = self.mutate(context, plan).await?.revision;
+        }
+        Ok(WithRevision { value, revision })
+    }
+
+    /// Destroys everything that was retained for restoring an empty deleted project.
+    ///
+    /// The tombstone is marked `purging` before any service deletes data, and is removed last. An interrupted
+    /// purge can therefore be repeated, and a partly purged project cannot be restored.
+    ///
+    /// # Errors
+    /// 412 if the project still has resources.
+    #[hearth_service::boxed]
+    pub async fn purge_project(&self, context: &OpContext, id: &str) -> Result<WithRevision<()>, ApiError> {
+        context.check("iam.project.delete", &ResourceRef::Root)?;
+        context.check("vmc.backup.delete", &ResourceRef::Root)?;
+        let id: ProjectId = id.parse().map_err(|_| not_found(id))?;
+        let mut tombstone = self.tombstone(&id.to_string()).await?;
+        self.sync_project_names().await?;
+        let remaining = self.blocking_resources(id).await?;
+        if !remaining.is_empty() {
+            let message = format!(
+                "the deleted project still has {}",
+                ResourceQuota::summary(&remaining)
+            );
+            return Err(
+                ApiError::new(ErrorKind::FailedPrecondition, message).hint(format!(
+                    "restore it with `hearth project undelete {id}`, and delete those first"
+                )),
+            );
+        }
+        let backups = self
+            .usage(id, &[ResourceKind::Backups])
+            .await?
+            .require_complete()?;
+        if backups.values().flatten().any(|backups| backups.used.is_none()) {
+            return Err(ApiError::new(
+                ErrorKind::FailedPrecondition,
+                "a backup target of the project is not responding",
+            )
+            .hint("find it with `hearth backup target check`, then repair or delete it"));
+        }
+        self.remove_dangling_bindings(context, id).await?;
+        let action = "iam.project.delete";
+        let target = format!("project/{id}");
+        tombstone.record.purging = true;
+        let mark_purging = tombstone.guarded_commit().put(tombstone.key(), &tombstone.record);
+        self.commit(mark_purging.audit(
+            &AuditActor::from_context(context),
+            action,
+            &target,
+            &format!("{}, purge begun", tombstone.name),
+        ))
+        .await?;
+        self.call_services(Call::Purge(id))
+            .await?
+            .require_complete()
+            .map_err(|error| error.hint("the purge is unfinished; repeat it to continue"))?;
+        self.mutate(context, |_| {
+            let commit = Commit::default()
+                .delete(tombstone.key())
+                .delete(closed_key(id))
+                .delete(quota_key(id));
+            Ok(Plan {
+                value: (),
+                commit,
+                action,
+                target: target.clone(),
+                detail: format!("{}, purged", tombstone.name),
+            })
+        })
+        .await
+    }
+}

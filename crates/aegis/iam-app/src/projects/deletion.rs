@@ -1,0 +1,321 @@
+//! Deletion of projects and organisations.
+//!
+//! ```text
+//!   active ──> closed ──empty, or forced──> deleted ──purge──> gone
+//!     ^──not empty─┘                           │
+//!     └────────────────undelete────────────────┘
+//! ```
+//! A closed project accepts no new resources. Undelete and purge are in `deleted_projects`.
+
+use hearth_service::clock::now_ms;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::ProjectId;
+use iam_authz::{Change, Node, ResourceRef, World};
+use iam_client::projects::wire::ResourceQuota;
+use iam_client::projects::{CLOSED_PROJECTS, closed_key};
+use iam_client::records::project_key;
+use iam_client::{Denied, OpContext, Snapshot};
+use serde::{Deserialize, Serialize};
+
+use super::deleted::tombstone_key;
+use crate::aegis::Aegis;
+use crate::errors::no_such;
+use crate::mutate::{Plan, WithRevision};
+use crate::policy::checks::authorize_change;
+use crate::policy::paths::find_organisation;
+use crate::policy::writes::{MAX_BINDINGS_PER_TXN, binding_record};
+use crate::store::records::VERSION;
+use crate::store::user_records::DeletedProjectRecord;
+use crate::store::{Commit, StoreError};
+
+/// A deletion that has not finished within this time is considered interrupted.
+const CLOSING_TIMEOUT_MS: u64 = 30_000;
+
+/// Maximum size of the role bindings saved for a deleted project: about 3000 bindings without conditions.
+const MAX_SAVED_BYTES: usize = 768 << 10;
+
+/// The value at [`closed_key`].
+#[derive(Serialize, Deserialize)]
+struct ClosedRecord {
+    v: u32,
+    closed_ms: u64,
+}
+
+fn close(commit: Commit, project: ProjectId) -> Commit {
+    commit.put(
+        closed_key(project),
+        &ClosedRecord {
+            v: VERSION,
+            closed_ms: now_ms(),
+        },
+    )
+}
+
+/// Returns the removals of as many of a project's role bindings as fit into one transaction.
+fn binding_removals(world: &World, project: ProjectId) -> impl Iterator<Item = Change> {
+    let bindings = world
+        .bindings()
+        .filter(move |binding| binding.node == Node::Project(project));
+    bindings
+        .take(MAX_BINDINGS_PER_TXN)
+        .map(|binding| Change::RemoveBinding(binding.id))
+}
+
+fn in_use(message: &str) -> ApiError {
+    ApiError::new(ErrorKind::FailedPrecondition, message).hint("delete those first")
+}
+
+/// Deletes the role bindings on a scope. Deny policies are administered from a higher scope, so they must
+/// have been deleted already.
+fn delete_scope_bindings(commit: Commit, world: &World, node: Node) -> Result<Commit, ApiError> {
+    let bindings: Vec<_> = world.bindings().filter(|binding| binding.node == node).collect();
+    if bindings.len() > MAX_BINDINGS_PER_TXN || world.denies().any(|deny| deny.node == node) {
+        return Err(in_use("it has deny policies, or more than 100 role bindings"));
+    }
+    let removals = bindings
+        .into_iter()
+        .map(|binding| Change::RemoveBinding(binding.id));
+    Ok(removals.fold(commit, |commit, removal| commit.change(world, &removal)))
+}
+
+impl Aegis {
+    /// Deletes a project with its role bindings. With `force`, other services are not asked whether it still
+    /// has resources.
+    ///
+    /// # Errors
+    /// 412 unless the project is empty; 503 if a service does not respond.
+    #[hearth_service::boxed]
+    pub async fn delete_project(
+        &self,
+        context: &OpContext,
+        name: &str,
+        force: bool,
+    ) -> Result<WithRevision<()>, ApiError> {
+        self.catch_up().await?;
+        let id = self.authorize_project_deletion(context, &self.authorizer().snapshot(), name)?;
+        let result = if force {
+            self.remove_project(context, name, id, Commit::default()).await
+        } else {
+            // Check first, so that a project in use is not closed needlessly. Check again after closing,
+            // because a resource may have been created in between. The guard makes the deletion fail if the
+            // project has been reopened since.
+            self.check_empty(name, id).await?;
+            let closed_revision = self.store().commit(close(Commit::default(), id)).await?;
+            let result = match self.check_empty(name, id).await {
+                Ok(()) => {
+                    self.remove_project(
+                        context,
+                        name,
+                        id,
+                        Commit::default().guard(closed_key(id), closed_revision),
+                    )
+                    .await
+                }
+                Err(error) => Err(error),
+            };
+            if result.is_err() {
+                self.reopen(id, closed_revision).await?;
+            }
+            result
+        };
+        // An error can leave the outcome unknown, so also clean up if the project is gone.
+        if self.authorizer().project_by_id(id).is_none() || result.is_ok() {
+            self.announce_project_change().await;
+            self.remove_dangling_bindings(context, id).await?;
+        }
+        result
+    }
+
+    /// Removes the bindings that did not fit into a deletion's transaction. They grant nothing while their project is deleted.
+    #[hearth_service::boxed]
+    pub(crate) async fn remove_dangling_bindings(
+        &self,
+        context: &OpContext,
+        id: ProjectId,
+    ) -> Result<(), ApiError> {
+        let dangling = |world: &World| -> Vec<Change> {
+            binding_removals(world, id)
+                .filter(|_| world.project(id).is_none())
+                .collect()
+        };
+        self.catch_up().await?;
+        while !dangling(self.authorizer().snapshot().world()).is_empty() {
+            self.mutate(context, |snapshot| {
+                let world = snapshot.world();
+                Ok(Plan {
+                    value: (),
+                    commit: dangling(world)
+                        .iter()
+                        .fold(Commit::default(), |commit, removal| commit.change(world, removal)),
+                    action: "iam.binding.delete",
+                    target: format!("project/{id}"),
+                    detail: "bindings of a deleted project".to_owned(),
+                })
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    fn authorize_project_deletion(
+        &self,
+        context: &OpContext,
+        snapshot: &Snapshot,
+        name: &str,
+    ) -> Result<ProjectId, ApiError> {
+        let (project, _) = self.authorize_project(context, "iam.project.delete", name)?;
+        // Also require the permission on the parent, so that a project's own administrator cannot hide
+        // running VMs from higher-level administrators.
+        let parent = snapshot
+            .world()
+            .parent(Node::Project(project.id))
+            .unwrap_or(Node::Root);
+        context
+            .check("iam.project.delete", &parent.as_resource())
+            .map_err(|denied| match denied {
+                Denied::Stale => denied.into(),
+                _ => ApiError::new(
+                    ErrorKind::PermissionDenied,
+                    "deleting a project requires `iam.project.delete` on its folder or organisation",
+                ),
+            })?;
+        Ok(project.id)
+    }
+
+    async fn check_empty(&self, name: &str, id: ProjectId) -> Result<(), ApiError> {
+        let remaining = self.blocking_resources(id).await.map_err(|mut error| {
+            error.message = format!("cannot check that project `{name}` is empty: {}", error.message);
+            error
+        })?;
+        if remaining.is_empty() {
+            return Ok(());
+        }
+        let message = format!(
+            "project `{name}` still has {}",
+            ResourceQuota::summary(&remaining)
+        );
+        Err(in_use(&message)
+            .hint("delete those first, or pass --force, which keeps them until the project is restored"))
+    }
+
+    async fn remove_project(
+        &self,
+        context: &OpContext,
+        name: &str,
+        id: ProjectId,
+        guards: Commit,
+    ) -> Result<WithRevision<()>, ApiError> {
+        self.mutate(context, |snapshot| {
+            let world = snapshot.world();
+            let current_id = self.authorize_project_deletion(context, snapshot, name)?;
+            let project = world
+                .project(id)
+                .filter(|_| current_id == id)
+                .ok_or_else(|| no_such("project", name))?;
+            if world
+                .principals()
+                .any(|(_, principal)| principal.project == Some(id))
+                || world.denies().any(|deny| deny.node == Node::Project(id))
+            {
+                return Err(in_use("the project has service accounts or deny policies"));
+            }
+            let bindings = world
+                .bindings()
+                .filter(|binding| binding.node == Node::Project(id));
+            let mut saved_bytes = 0;
+            let saved = bindings
+                .map(|binding| (binding.id, binding_record(binding)))
+                .take_while(|saved| {
+                    saved_bytes += serde_json::json!(saved).to_string().len();
+                    saved_bytes <= MAX_SAVED_BYTES
+                });
+            let record = DeletedProjectRecord {
+                v: VERSION,
+                id,
+                organisation: project.organisation,
+                folder: project.folder,
+                deleted_ms: now_ms(),
+                bindings: saved.collect(),
+                purging: false,
+            };
+            let commit = close(guards.clone(), id)
+                .change(world, &Change::RemoveProject(id))
+                .put(tombstone_key(&project.name, id), &record);
+            Ok(Plan {
+                value: (),
+                commit: binding_removals(world, id)
+                    .fold(commit, |commit, removal| commit.change(world, &removal)),
+                action: "iam.project.delete",
+                target: format!("project/{id}"),
+                detail: name.to_owned(),
+            })
+        })
+        .await
+    }
+
+    /// Reopens a project that still exists, unless another request has closed it since.
+    async fn reopen(&self, id: ProjectId, closed_revision: i64) -> Result<(), StoreError> {
+        let Some(project) = self.store().get(&project_key(id)).await? else {
+            return Ok(());
+        };
+        let commit = Commit::default()
+            .guard(project.key, project.mod_revision)
+            .guard(closed_key(id), closed_revision);
+        match self.store().commit(commit.delete(closed_key(id))).await {
+            Ok(_) | Err(StoreError::Conflict) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reopens the projects whose deletion was interrupted, or that an older release has restored.
+    pub async fn reopen_projects(&self) -> Result<(), StoreError> {
+        for stored in self.store().list(CLOSED_PROJECTS).await? {
+            let id = stored
+                .key
+                .strip_prefix(CLOSED_PROJECTS)
+                .and_then(|id| id.parse().ok());
+            if let Some(id) = id.filter(|id| self.authorizer().project_by_id(*id).is_some())
+                && now_ms().abs_diff(stored.read::<ClosedRecord>()?.closed_ms) > CLOSING_TIMEOUT_MS
+            {
+                self.reopen(id, stored.mod_revision).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes an empty organisation with its role bindings.
+    ///
+    /// # Errors
+    /// 412 for the organisation `default`, or if the organisation is not empty.
+    pub async fn delete_organisation(
+        &self,
+        context: &OpContext,
+        name: &str,
+    ) -> Result<WithRevision<()>, ApiError> {
+        self.mutate(context, |snapshot| {
+            context.check("iam.organisation.delete", &ResourceRef::Root)?;
+            let id = find_organisation(snapshot, name).ok_or_else(|| no_such("organisation", name))?;
+            let world = snapshot.world();
+            let node = Node::Organisation(id);
+            let change = Change::RemoveOrganisation(id);
+            authorize_change(context, snapshot, &change, ApiError::from)?;
+            if name == "default" {
+                return Err(ApiError::new(
+                    ErrorKind::FailedPrecondition,
+                    "the organisation `default` cannot be deleted",
+                ));
+            }
+            if world.subtree(node).len() > 1 || world.roles().any(|(_, role)| role.owner == node) {
+                return Err(in_use("the organisation has folders, projects or custom roles"));
+            }
+            Ok(Plan {
+                value: (),
+                commit: delete_scope_bindings(Commit::default().change(world, &change), world, node)?,
+                action: "iam.organisation.delete",
+                target: format!("organisation/{id}"),
+                detail: name.to_owned(),
+            })
+        })
+        .await
+    }
+}

@@ -1,0 +1,353 @@
+//! The default quota and per-project limits. Each service enforces the limits for its own resource kinds.
+//!
+//! A floor is a per-project minimum for a default limit. It keeps a new or lowered default from falling below
+//! what the project already uses.
+
+use std::collections::BTreeMap;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::ProjectId;
+use iam_authz::{Node, ResourceRef, World};
+use iam_client::OpContext;
+use iam_client::projects::service::Call;
+use iam_client::projects::wire::{ResourceQuota, ResourceQuotas, ResourceQuotasUpdate};
+use iam_client::projects::{DEFAULT_QUOTA_KEY, Limits, QuotaRecord, ResourceKind, quota_key};
+
+use super::services::Responses;
+use crate::aegis::Aegis;
+use crate::audit_log::actor::AuditActor;
+use crate::errors::{invalid, no_such};
+use crate::policy::paths::parse_scope;
+use crate::store::records::VERSION;
+use crate::store::{Commit, StoreError};
+
+const GET_ACTION: &str = "vmc.quota.get";
+const SET_ACTION: &str = "vmc.quota.set";
+/// This key exists once floors have been set for the projects that predate the default quota.
+const MIGRATED_KEY: &str = "/aegis/v1/migrations/default-quota";
+/// A project that predates the default quota may grow to this multiple of its usage.
+const UPGRADE_HEADROOM: u64 = 2;
+
+/// Counts a project's resources of a kind that Aegis stores. Returns `None` for other kinds.
+fn count_resources(world: &World, project: ProjectId, kind: ResourceKind) -> Option<usize> {
+    let node = Node::Project(project);
+    Some(match kind {
+        ResourceKind::ServiceAccounts => world
+            .principals()
+            .filter(|(_, principal)| principal.project == Some(project))
+            .count(),
+        ResourceKind::RoleBindings => world.bindings().filter(|binding| binding.node == node).count(),
+        ResourceKind::DenyPolicies => world.denies().filter(|deny| deny.node == node).count(),
+        _ => return None,
+    })
+}
+
+/// Checks that the project's quota allows one more resource of this kind. Other scopes have no quota.
+pub(crate) fn check_quota(
+    limits: &Limits,
+    world: &World,
+    scope: Node,
+    kind: ResourceKind,
+) -> Result<(), ApiError> {
+    match scope {
+        Node::Project(project) => limits.admit_one(kind, count_resources(world, project, kind).unwrap_or(0)),
+        _ => Ok(()),
+    }
+}
+
+/// Validates an update, and returns the resource kinds that it names.
+fn validate(update: &ResourceQuotasUpdate, project: Option<&str>) -> Result<Vec<ResourceKind>, ApiError> {
+    let mut kinds = Vec::new();
+    for name in update.limits.keys().chain(&update.unlimited).chain(&update.reset) {
+        let kind = ResourceKind::named(name).ok_or_else(|| {
+            let known_kinds: Vec<_> = ResourceKind::all().map(|kind| kind.info().name).collect();
+            invalid(format!("unknown kind of resource `{name:.64}`"))
+                .hint(format!("use one of {}", known_kinds.join(", ")))
+        })?;
+        if kinds.contains(&kind) {
+            return Err(invalid(format!("`{name}` is named twice")).hint("name each kind once"));
+        }
+        let info = kind.info();
+        let limit = update.limits.get(name);
+        if info.default.is_none() {
+            return Err(invalid(format!(
+                "{} are limited per user, not per project",
+                info.noun
+            )));
+        }
+        if let (Some(_), Some(project), Some(route)) = (limit, project, info.limit_route) {
+            return Err(invalid(format!("PlasmaVMC stores a project's limit of `{name}`"))
+                .hint(format!("set it with PUT /v1/projects/{project}/{route}")));
+        }
+        if let Some(maximum) = info.maximum.filter(|maximum| limit > Some(maximum)) {
+            return Err(
+                invalid(format!("a project can have at most {maximum} {}", info.noun))
+                    .hint("choose a lower limit"),
+            );
+        }
+        kinds.push(kind);
+    }
+    Ok(kinds)
+}
+
+fn apply(update: &ResourceQuotasUpdate, record: &mut QuotaRecord) {
+    record.limits.retain(|name, _| !update.reset.contains(name));
+    record.floors.retain(|name, _| !update.reset.contains(name));
+    record.limits.extend(
+        update
+            .limits
+            .iter()
+            .map(|(name, limit)| (name.clone(), Some(*limit))),
+    );
+    record
+        .limits
+        .extend(update.unlimited.iter().map(|name| (name.clone(), None)));
+}
+
+impl Aegis {
+    async fn quota_record(&self, key: &str) -> Result<(QuotaRecord, i64), ApiError> {
+        let stored = self.store().get(key).await?;
+        let record = QuotaRecord::parse(stored.as_ref().map(|stored| &stored.value[..]))?;
+        Ok((record, stored.map_or(0, |stored| stored.mod_revision)))
+    }
+
+    async fn limits(&self, project: ProjectId) -> Result<Limits, ApiError> {
+        let key = quota_key(project);
+        let (defaults, project_quota) =
+            tokio::try_join!(self.quota_record(DEFAULT_QUOTA_KEY), self.quota_record(&key))?;
+        Ok(Limits::new(defaults.0, project_quota.0))
+    }
+
+    /// Returns the limits to pass to [`check_quota`] for the scope with this path.
+    pub(crate) async fn limits_for_scope(&self, scope: &str) -> Result<Limits, ApiError> {
+        match parse_scope(&self.authorizer().snapshot(), scope) {
+            Ok(Node::Project(project)) => self.limits(project).await,
+            _ => Ok(Limits::default()),
+        }
+    }
+
+    /// Returns a project's usage in all services, sorted by resource kind.
+    pub(crate) async fn usage(
+        &self,
+        project: ProjectId,
+        kinds: &[ResourceKind],
+    ) -> Result<Responses, ApiError> {
+        let names = kinds.iter().map(|kind| kind.info().name.to_owned()).collect();
+        let mut responses = self.call_services(Call::Usage(project, names)).await?;
+        let limits = self.limits(project).await?;
+        let snapshot = self.authorizer().snapshot();
+        let resources = responses.inventory.entry(project).or_default();
+        for &kind in kinds {
+            resources.extend(
+                count_resources(snapshot.world(), project, kind)
+                    .map(|used| ResourceQuota::new(kind, &limits, Some(used as u64))),
+            );
+        }
+        resources.sort_by_key(|resource| ResourceKind::named(&resource.kind));
+        Ok(responses)
+    }
+
+    async fn quotas_view(&self, project: Option<ProjectId>) -> Result<ResourceQuotas, ApiError> {
+        let kinds = self.offered_kinds();
+        let mut view = ResourceQuotas::default();
+        if let Some(project) = project {
+            let mut responses = self.usage(project, &kinds).await?;
+            view.resources = responses.inventory.remove(&project).unwrap_or_default();
+            view.warnings = responses.errors.into_iter().map(|error| error.message).collect();
+        } else {
+            let limits = Limits::new(
+                self.quota_record(DEFAULT_QUOTA_KEY).await?.0,
+                QuotaRecord::default(),
+            );
+            view.resources = kinds
+                .into_iter()
+                .map(|kind| ResourceQuota::new(kind, &limits, None))
+                .collect();
+        }
+        Ok(view)
+    }
+
+    /// Returns a project's limits and usage, or the default quota if `project` is `None`.
+    #[hearth_service::boxed]
+    pub async fn quotas(
+        &self,
+        context: &OpContext,
+        project: Option<&str>,
+    ) -> Result<ResourceQuotas, ApiError> {
+        let id = match project {
+            Some(name) => Some(self.authorize_project(context, GET_ACTION, name)?.0.id),
+            None => context.check(GET_ACTION, &ResourceRef::Root).map(|_| None)?,
+        };
+        self.quotas_view(id).await
+    }
+
+    /// Changes a project's limits, or the default quota if `project` is `None`.
+    ///
+    /// # Errors
+    /// 503 if a default is lowered while a service cannot report its usage.
+    #[hearth_service::boxed]
+    pub async fn update_quotas(
+        &self,
+        context: &OpContext,
+        project: Option<&str>,
+        update: &ResourceQuotasUpdate,
+    ) -> Result<ResourceQuotas, ApiError> {
+        self.catch_up().await?;
+        context.check(SET_ACTION, &ResourceRef::Root)?;
+        let find = |name: &str| {
+            let entry = name
+                .parse()
+                .ok()
+                .and_then(|name| self.authorizer().project(&name));
+            entry
+                .map(|project| project.id)
+                .ok_or_else(|| no_such("project", name))
+        };
+        let id = project.map(find).transpose()?;
+        let actor = AuditActor::from_context(context);
+        let mut kinds = validate(update, project)?;
+        if id.is_none() {
+            let (mut record, _) = self.quota_record(DEFAULT_QUOTA_KEY).await?;
+            let old = Limits::new(record.clone(), QuotaRecord::default());
+            apply(update, &mut record);
+            let new = Limits::new(record, QuotaRecord::default());
+            // For each lowered default, first protect the projects that already use more.
+            kinds.retain(|kind| new.get(*kind).unwrap_or(u64::MAX) < old.get(*kind).unwrap_or(u64::MAX));
+            self.set_floors(&actor, Some(&new), &kinds, 1).await?;
+        }
+        self.edit_quota(&actor, id, &|record| apply(update, record))
+            .await?;
+        self.quotas_view(id).await
+    }
+
+    async fn edit_quota(
+        &self,
+        actor: &AuditActor,
+        project: Option<ProjectId>,
+        edit: &(dyn Fn(&mut QuotaRecord) + Sync),
+    ) -> Result<(), ApiError> {
+        let key = project.map_or_else(|| DEFAULT_QUOTA_KEY.to_owned(), quota_key);
+        let target = project.map_or(Node::Root, Node::Project).to_string();
+        let mut retry = chainfire_client::Retry::new();
+        while retry.attempt().await.is_ok() {
+            let (old, revision) = self.quota_record(&key).await?;
+            let mut new = old.clone();
+            edit(&mut new);
+            let non_empty = Some(&new).filter(|new| **new != QuotaRecord::default());
+            let commit = Commit::default()
+                .guard(&key, revision)
+                .replace(key.clone(), Some(&old), non_empty);
+            match self
+                .commit(commit.audit(
+                    actor,
+                    SET_ACTION,
+                    &target,
+                    &serde_json::json!(new.limits).to_string(),
+                ))
+                .await
+            {
+                Err(StoreError::Conflict) => {}
+                outcome => return Ok(outcome.map(drop)?),
+            }
+        }
+        Err(StoreError::Conflict.into())
+    }
+
+    /// Sets a floor of `headroom` times the usage for every project whose default limit would be below that.
+    /// The limits come from `defaults`, or from the current default quota if it is `None`.
+    async fn set_floors(
+        &self,
+        actor: &AuditActor,
+        defaults: Option<&Limits>,
+        kinds: &[ResourceKind],
+        headroom: u64,
+    ) -> Result<(), ApiError> {
+        if kinds.is_empty() {
+            return Ok(());
+        }
+        let projects: Vec<_> = self
+            .authorizer()
+            .snapshot()
+            .world()
+            .projects()
+            .map(|(id, _)| id)
+            .collect();
+        let mut uncounted = None;
+        for project in projects {
+            let mut floors = BTreeMap::new();
+            for resource in self
+                .usage(project, kinds)
+                .await?
+                .require_complete()?
+                .remove(&project)
+                .unwrap_or_default()
+            {
+                let default = ResourceKind::named(&resource.kind).and_then(|kind| match defaults {
+                    Some(defaults) => defaults.get(kind),
+                    None => resource.limit.filter(|_| resource.is_default),
+                });
+                match resource.used.map(|used| used.saturating_mul(headroom)) {
+                    Some(floor) if default.is_some_and(|default| floor > default) => {
+                        floors.insert(resource.kind, floor);
+                    }
+                    Some(_) => {}
+                    None => uncounted = Some(resource.description),
+                }
+            }
+            let is_replaced =
+                |name: &String| defaults.is_some() && kinds.iter().any(|kind| kind.info().name == name);
+            if !floors.is_empty()
+                || self
+                    .quota_record(&quota_key(project))
+                    .await?
+                    .0
+                    .floors
+                    .keys()
+                    .any(is_replaced)
+            {
+                let edit = |record: &mut QuotaRecord| {
+                    record.floors.retain(|name, _| !is_replaced(name));
+                    record.floors.extend(floors.clone());
+                };
+                self.edit_quota(actor, Some(project), &edit).await?;
+            }
+        }
+        uncounted.map_or(Ok(()), |description| {
+            Err(ApiError::new(
+                ErrorKind::FailedPrecondition,
+                format!("cannot measure the projects' {description}"),
+            )
+            .hint("`hearth status` shows whether a backup target is unreachable"))
+        })
+    }
+
+    /// Sets floors for the projects that predate the default quota. Runs once per cluster.
+    ///
+    /// # Errors
+    /// 503 until every service responds.
+    #[hearth_service::boxed]
+    pub async fn migrate_quotas(&self) -> Result<(), ApiError> {
+        if self.store().get(MIGRATED_KEY).await?.is_some() {
+            return Ok(());
+        }
+        self.catch_up().await?;
+        // Image storage already had a limit before the default quota existed.
+        let mut kinds = self.offered_kinds();
+        kinds.retain(|kind| *kind != ResourceKind::ImageBytes);
+        match self
+            .set_floors(&AuditActor::system(), None, &kinds, UPGRADE_HEADROOM)
+            .await
+        {
+            // A backup target may be permanently unreachable, which must not block the migration.
+            Err(error) if error.kind == ErrorKind::FailedPrecondition => tracing::warn!(
+                error = error.message,
+                "the default quota applies regardless of this usage"
+            ),
+            outcome => outcome?,
+        }
+        self.store()
+            .commit(Commit::default().put(MIGRATED_KEY, &serde_json::json!({ "v": VERSION })))
+            .await?;
+        Ok(())
+    }
+}

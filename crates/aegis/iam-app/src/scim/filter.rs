@@ -1,0 +1,278 @@
+//! Attribute paths and filters (RFC 7644 sections 3.4.2.2 and 3.10), evaluated on JSON.
+
+use hearth_service::error::ApiError;
+use serde_json::Value;
+
+use super::error::ScimType;
+use super::schema::{GROUP, USER, canonical};
+
+const MAX_LENGTH: usize = 4096;
+const MAX_DEPTH: usize = 16;
+const OPERATORS: [&str; 9] = ["eq", "ne", "co", "sw", "ew", "gt", "ge", "lt", "le"];
+
+/// An attribute path of the form `attribute[filter].sub`, with canonical names.
+#[derive(Debug)]
+pub(super) struct Path {
+    pub(super) attribute: String,
+    pub(super) filter: Option<Box<Filter>>,
+    pub(super) sub: Option<String>,
+}
+
+#[derive(Debug)]
+pub(super) enum Filter {
+    Any(Vec<Filter>),
+    All(Vec<Filter>),
+    Not(Box<Filter>),
+    Present(Path),
+    Compare(Path, &'static str, Value),
+}
+
+/// Returns the values of a multi-valued attribute. A single value becomes a list of one, and null an empty
+/// list.
+pub(super) fn items(value: &Value) -> &[Value] {
+    match value {
+        Value::Null => &[],
+        Value::Array(items) => items,
+        single => std::slice::from_ref(single),
+    }
+}
+
+/// A recursive-descent parser for filters and attribute paths.
+struct Parser<'a> {
+    rest: &'a str,
+    depth: usize,
+}
+
+impl<'a> Parser<'a> {
+    fn eat_symbol(&mut self, symbol: char) -> bool {
+        self.rest
+            .trim_start()
+            .strip_prefix(symbol)
+            .map(|rest| self.rest = rest)
+            .is_some()
+    }
+
+    fn peek(&self) -> (&'a str, &'a str) {
+        let text = self.rest.trim_start();
+        text.split_at(text.find([' ', '(', ')', '[', ']', '"']).unwrap_or(text.len()))
+    }
+
+    fn next_word(&mut self) -> &'a str {
+        let (word, rest) = self.peek();
+        self.rest = rest;
+        word
+    }
+
+    fn eat_keyword(&mut self, keyword: &str) -> bool {
+        self.peek().0.eq_ignore_ascii_case(keyword) && !self.next_word().is_empty()
+    }
+
+    /// Parses terms joined by `and` and `or`; `and` binds more tightly.
+    fn expression(&mut self) -> Option<Filter> {
+        let mut alternatives = Vec::new();
+        loop {
+            let mut conjuncts = vec![self.term()?];
+            while self.eat_keyword("and") {
+                conjuncts.push(self.term()?);
+            }
+            alternatives.push(Filter::All(conjuncts));
+            if !self.eat_keyword("or") {
+                return Some(Filter::Any(alternatives));
+            }
+        }
+    }
+
+    fn enclosed(&mut self, close: char) -> Option<Filter> {
+        self.depth = Some(self.depth + 1).filter(|depth| *depth <= MAX_DEPTH)?;
+        let filter = self.expression()?;
+        self.depth -= 1;
+        self.eat_symbol(close).then_some(filter)
+    }
+
+    fn term(&mut self) -> Option<Filter> {
+        if self.eat_keyword("not") {
+            return self
+                .eat_symbol('(')
+                .then(|| self.enclosed(')'))?
+                .map(|inner| Filter::Not(Box::new(inner)));
+        }
+        if self.eat_symbol('(') {
+            return self.enclosed(')');
+        }
+        let path = self.path()?;
+        if path.filter.is_some() && path.sub.is_none() || self.eat_keyword("pr") {
+            return Some(Filter::Present(path));
+        }
+        let operator = OPERATORS
+            .into_iter()
+            .find(|operator| self.eat_keyword(operator))?;
+        let text = self.rest.trim_start();
+        if !text.starts_with('"') {
+            return Some(Filter::Compare(
+                path,
+                operator,
+                self.next_word().to_lowercase().parse().ok()?,
+            ));
+        }
+        let mut strings = serde_json::Deserializer::from_str(text).into_iter::<Value>();
+        let value = strings.next()?.ok()?;
+        self.rest = text.get(strings.byte_offset()..)?;
+        Some(Filter::Compare(path, operator, value))
+    }
+
+    fn path(&mut self) -> Option<Path> {
+        let word = Some(self.next_word())
+            .filter(|word| word.starts_with(|c: char| c.is_ascii_alphabetic() || c == '$'))?;
+        let is_core = |urn: &str| [USER, GROUP].iter().any(|core| core.eq_ignore_ascii_case(urn));
+        let (attribute, mut sub) = match word.rsplit_once(':') {
+            // An attribute of a schema extension. Keep the full name, which matches nothing in any resource.
+            Some((urn, _)) if !is_core(urn) => (word, None),
+            split => {
+                let name = split.map_or(word, |(_, name)| name);
+                name.split_once('.')
+                    .map_or((name, None), |(attribute, sub)| (attribute, Some(sub)))
+            }
+        };
+        let mut filter = None;
+        if sub.is_none() && self.eat_symbol('[') {
+            filter = Some(Box::new(self.enclosed(']')?));
+            sub = self.eat_symbol('.').then(|| self.next_word());
+        }
+        Some(Path {
+            attribute: canonical(attribute),
+            filter,
+            sub: sub.map(canonical),
+        })
+    }
+}
+
+fn parse<'a, T>(text: &'a str, rule: fn(&mut Parser<'a>) -> Option<T>) -> Option<T> {
+    let mut parser = Parser { rest: text, depth: 0 };
+    (text.len() <= MAX_LENGTH)
+        .then(|| rule(&mut parser))?
+        .filter(|_| parser.rest.trim().is_empty())
+}
+
+impl Path {
+    pub(super) fn parse(text: &str) -> Result<Self, ApiError> {
+        parse(text, Parser::path)
+            .ok_or_else(|| ScimType::InvalidPath.error(format!("invalid attribute path `{text:.100}`")))
+    }
+
+    fn select<'a>(&self, resource: &'a Value) -> Vec<&'a Value> {
+        let values = items(&resource[&self.attribute]).iter();
+        let values = values.filter(|value| self.filter.as_ref().is_none_or(|filter| filter.matches(value)));
+        values
+            .map(|value| self.sub.as_ref().map_or(value, |sub| &value[sub]))
+            .filter(|value| !value.is_null())
+            .collect()
+    }
+}
+
+fn compare(path: &Path, actual: &Value, operator: &str, expected: &Value) -> bool {
+    // A complex attribute is compared by its `value`.
+    let actual = actual.get("value").unwrap_or(actual);
+    let (Some(actual), Some(expected)) = (actual.as_str(), expected.as_str()) else {
+        return operator == "eq" && actual == expected;
+    };
+    let fold = |text: &str| match path.attribute.as_str() {
+        "id" | "externalId" => text.to_owned(),
+        _ if text.is_ascii() => text.to_ascii_lowercase(),
+        _ => iam_authn::names::FoldedName::new(text).as_str().to_owned(),
+    };
+    let actual = fold(actual);
+    let expected = fold(expected);
+    match operator {
+        "co" => actual.contains(&expected),
+        "sw" => actual.starts_with(&expected),
+        "ew" => actual.ends_with(&expected),
+        "gt" => actual > expected,
+        "ge" => actual >= expected,
+        "lt" => actual < expected,
+        "le" => actual <= expected,
+        _ => actual == expected,
+    }
+}
+
+impl Filter {
+    pub(super) fn parse(text: &str) -> Result<Self, ApiError> {
+        parse(text, Parser::expression)
+            .ok_or_else(|| ScimType::InvalidFilter.error(format!("invalid filter `{text:.100}`")))
+    }
+
+    pub(super) fn matches(&self, resource: &Value) -> bool {
+        match self {
+            Self::Any(filters) => filters.iter().any(|filter| filter.matches(resource)),
+            Self::All(filters) => filters.iter().all(|filter| filter.matches(resource)),
+            Self::Not(filter) => !filter.matches(resource),
+            Self::Present(path) => !path.select(resource).is_empty(),
+            Self::Compare(path, operator, Value::Null) => {
+                path.select(resource).is_empty() == (*operator == "eq")
+            }
+            Self::Compare(path, "ne", expected) => !path
+                .select(resource)
+                .iter()
+                .any(|actual| compare(path, actual, "eq", expected)),
+            Self::Compare(path, operator, expected) => path
+                .select(resource)
+                .iter()
+                .any(|actual| compare(path, actual, operator, expected)),
+        }
+    }
+
+    /// Returns the attribute and value if the filter is a single `eq` comparison.
+    pub(super) fn equality(&self) -> Option<(&str, &Value)> {
+        match self {
+            Self::Any(filters) | Self::All(filters) if filters.len() == 1 => filters.first()?.equality(),
+            Self::Compare(path, "eq", value) => Some((&path.attribute, value)),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn filters_match_as_rfc_7644_specifies() {
+        let user = json!({"userName": "Jörg", "externalId": "Ab", "active": true, "name": {"familyName": "O\"B"},
+            "emails": [{"type": "home", "value": "h@example.org"}, {"type": "work", "value": "w@example.org"}]});
+        for (filter, expected) in [
+            (r#"USERNAME Eq "JÖRG""#, true),
+            (
+                r#"urn:ietf:params:scim:schemas:core:2.0:User:userName sw "j""#,
+                true,
+            ),
+            (r#"externalId eq "ab""#, false),
+            (r#"name.familyName eq "o\"b" and active eq True"#, true),
+            (r#"emails[type eq "work" and value sw "h"]"#, false),
+            (r#"emails[type eq "work"].value eq "w@example.org""#, true),
+            (r#"emails co "h@" or title pr and active eq false"#, true),
+            (r#"(emails co "h@" or title pr) and active eq false"#, false),
+            (r#"not (displayName pr) and userName ne "ada""#, true),
+        ] {
+            assert_eq!(
+                Filter::parse(filter).unwrap().matches(&user),
+                expected,
+                "{filter}"
+            );
+        }
+        let deep = format!("{}a pr{}", "(".repeat(1000), ")".repeat(1000));
+        for filter in [
+            "",
+            "userName",
+            "userName eq",
+            "userName eq ada",
+            "a is \"b\"",
+            "(a pr",
+            "a pr b",
+            "a eq \"",
+            &deep,
+        ] {
+            assert!(Filter::parse(filter).is_err(), "{filter}");
+        }
+    }
+}

@@ -1,0 +1,215 @@
+//! The SCIM operations: discovery, search, read, write and delete.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_authn::names::FoldedName;
+use iam_client::{IndexKey, OpContext, Snapshot};
+use serde_json::{Value, json};
+
+use super::error::ScimType;
+use super::filter::Filter;
+use super::kind::Kind;
+use super::request::{Projection, integer_parameter};
+use super::schema::{self, MAX_RESULTS};
+use super::{patch, resources};
+use crate::aegis::Aegis;
+use crate::errors::no_such;
+use crate::policy::members::group_ids;
+use crate::policy::paths::user_ids;
+use crate::policy::provision::{GroupSpec, UserSpec};
+use crate::users::admin::{Edit, Target};
+
+/// The kind of write request.
+#[derive(Clone, Copy, Debug)]
+pub enum Write<'a> {
+    /// POST.
+    Create,
+    /// PUT of the resource with this ID.
+    Replace(&'a str),
+    /// PATCH of the resource with this ID.
+    Patch(&'a str),
+}
+
+fn list_response(total: usize, start: usize, resources: &[Value]) -> Value {
+    json!({"schemas": ["urn:ietf:params:scim:api:messages:2.0:ListResponse"], "totalResults": total, "startIndex": start,
+        "itemsPerPage": resources.len(), "Resources": resources})
+}
+
+impl Aegis {
+    /// Returns the base URL of the SCIM endpoints.
+    #[must_use]
+    pub fn scim_base(&self) -> String {
+        format!("{}/scim/v2", self.issuer())
+    }
+
+    /// Returns a discovery document, or its item with the given `id`.
+    #[must_use]
+    pub fn scim_discovery(&self, endpoint: &str, id: Option<&str>) -> Option<Value> {
+        let base = self.scim_base();
+        let documents = match (endpoint, id) {
+            ("ServiceProviderConfig", None) => return Some(schema::service_provider_config(&base)),
+            ("ResourceTypes", _) => schema::resource_types(&base),
+            ("Schemas", _) => schema::schemas(&base),
+            _ => return None,
+        };
+        match id {
+            Some(id) => documents.into_iter().find(|document| document["id"] == id),
+            None => Some(list_response(documents.len(), 1, &documents)),
+        }
+    }
+
+    /// Lists the resources that match a search request, oldest first.
+    pub async fn scim_search(
+        &self,
+        context: &OpContext,
+        kinds: &[Kind],
+        query: &Value,
+    ) -> Result<Value, ApiError> {
+        kinds.iter().try_for_each(|kind| kind.check_read(context))?;
+        let filter = match &query["filter"] {
+            Value::Null => None,
+            filter => Some(Filter::parse(filter.as_str().unwrap_or_default())?),
+        };
+        let start = integer_parameter(query, "startIndex")?.unwrap_or(1).max(1);
+        let count = integer_parameter(query, "count")?.unwrap_or(MAX_RESULTS);
+        let projection = Projection::new(query)?;
+        // Catch up first: a client expects to read what it has just written, possibly through another
+        // replica.
+        self.catch_up().await?;
+        let snapshot = self.authorizer().snapshot();
+        let base = self.scim_base();
+        let mut results = Vec::new();
+        // Clients look up every user and group before creating it, so use an index for these filters instead
+        // of rendering every resource.
+        let candidates = match filter.as_ref().and_then(Filter::equality) {
+            Some(("externalId", Value::String(id))) => Some(snapshot.candidates(IndexKey::ExternalId(id))),
+            Some((attribute, Value::String(name)))
+                if attribute == "userName" || attribute == "displayName" && kinds == [Kind::Group] =>
+            {
+                Some(snapshot.candidates(IndexKey::Name(FoldedName::new(name).as_str())))
+            }
+            _ => None,
+        };
+        for &kind in kinds {
+            let ids: Vec<_> = match (&candidates, kind) {
+                (Some(ids), _) => ids
+                    .iter()
+                    .copied()
+                    .filter(|id| kind.exists(&snapshot, *id))
+                    .collect(),
+                (None, Kind::User) => user_ids(&snapshot).collect(),
+                (None, Kind::Group) => group_ids(snapshot.world()).collect(),
+            };
+            results.extend(ids.into_iter().map(|id| (id, kind)));
+        }
+        results.sort_by_key(|(id, _)| *id);
+        if let Some(filter) = &filter {
+            results.retain(|(id, kind)| filter.matches(&kind.render(&snapshot, &base, *id)));
+        }
+        let page = results.iter().skip(start - 1).take(count.min(MAX_RESULTS));
+        let page: Vec<_> = page
+            .map(|(id, kind)| projection.apply(kind.render(&snapshot, &base, *id)))
+            .collect();
+        Ok(list_response(results.len(), start, &page))
+    }
+
+    /// Returns one resource.
+    pub async fn scim_get(
+        &self,
+        context: &OpContext,
+        kind: Kind,
+        id: &str,
+        query: &Value,
+    ) -> Result<Value, ApiError> {
+        kind.check_read(context)?;
+        self.catch_up().await?;
+        let snapshot = self.authorizer().snapshot();
+        let parsed = kind.parse_id(id)?;
+        let resource = kind
+            .exists(&snapshot, parsed)
+            .then(|| kind.render(&snapshot, &self.scim_base(), parsed));
+        Ok(Projection::new(query)?.apply(resource.ok_or_else(|| no_such(kind.noun(), id))?))
+    }
+
+    /// Creates, replaces or patches a resource and returns it.
+    ///
+    /// # Errors
+    /// The same as for changing users and groups through the REST API. If an update is rejected, any part of
+    /// it that revokes access is still applied.
+    pub async fn scim_write(
+        &self,
+        context: &OpContext,
+        kind: Kind,
+        write: Write<'_>,
+        body: &Value,
+        query: &Value,
+    ) -> Result<Value, ApiError> {
+        kind.check_read(context)?;
+        let base = self.scim_base();
+        let projection = Projection::new(query)?;
+        let (target, missing_error) = match write {
+            Write::Create => (Target::with_new_id(), ScimType::InvalidValue),
+            Write::Replace(id) => (Target::Id(kind.parse_id(id)?), ScimType::InvalidValue),
+            Write::Patch(id) => (Target::Id(kind.parse_id(id)?), ScimType::Mutability),
+        };
+        // A patch is applied to the resource as it is inside the transaction, so that concurrent patches do
+        // not undo each other.
+        let desired_resource = |snapshot: &Snapshot, id| match write {
+            Write::Patch(_) => {
+                let mut resource = kind.render(snapshot, &base, id);
+                patch::apply(&mut resource, body).map(|()| resource)
+            }
+            Write::Create | Write::Replace(_) => Ok(body.clone()),
+        };
+        let edit_user: Edit<'_, UserSpec> = &|snapshot, id, spec| {
+            resources::read_user(&desired_resource(snapshot, id)?, missing_error, spec)?;
+            spec.resolve_email_conflict(snapshot, id);
+            Ok(())
+        };
+        let edit_group: Edit<'_, GroupSpec> = &|snapshot, id, spec| {
+            resources::read_group(snapshot, &desired_resource(snapshot, id)?, missing_error, spec)
+        };
+        let result = match kind {
+            Kind::User => self.write_user(context, target, None, edit_user).await,
+            Kind::Group => self.write_group(context, target, edit_group).await,
+        };
+        let (id, snapshot) = match (result, target) {
+            (Err(rejection), Target::Id(id)) if rejection.kind != ErrorKind::Unavailable => {
+                let valid_part = |snapshot: &Snapshot| match write {
+                    Write::Patch(_) => {
+                        let mut resource = kind.render(snapshot, &base, id);
+                        patch::apply_valid(&mut resource, body);
+                        resource
+                    }
+                    Write::Create | Write::Replace(_) => body.clone(),
+                };
+                return Err(self
+                    .apply_revocations(rejection, context, kind, id, &valid_part)
+                    .await);
+            }
+            (result, _) => result?.value,
+        };
+        Ok(projection.apply(kind.render(&snapshot, &base, id)))
+    }
+
+    /// Deletes a resource.
+    ///
+    /// # Errors
+    /// The same as for deleting users and groups through the REST API. If a precondition prevents the
+    /// deletion, the user is deactivated or the group is emptied instead.
+    pub async fn scim_delete(&self, context: &OpContext, kind: Kind, id: &str) -> Result<(), ApiError> {
+        let id = kind.parse_id(id)?;
+        let result = match kind {
+            Kind::User => self.remove_user(context, Target::Id(id)).await,
+            Kind::Group => self.remove_group(context, Target::Id(id)).await,
+        };
+        match result {
+            Err(rejection) if rejection.kind == ErrorKind::FailedPrecondition => {
+                let without_access = |_: &Snapshot| json!({"active": false, "members": []});
+                Err(self
+                    .apply_revocations(rejection, context, kind, id, &without_access)
+                    .await)
+            }
+            result => result.map(drop),
+        }
+    }
+}

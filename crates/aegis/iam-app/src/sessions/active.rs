@@ -1,0 +1,158 @@
+//! Lists and ends a user's sessions: those of browsers, the CLI and OAuth clients.
+
+use hearth_service::clock::now_ms;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::PrincipalId;
+use iam_authz::{ResourceRef, Subject};
+use iam_client::OpContext;
+use iam_client::wire::{SignInKind, SignInView};
+use uuid::Uuid;
+
+use super::revocation::RevocationAudit;
+use crate::aegis::Aegis;
+use crate::audit_log::actor::AuditActor;
+use crate::errors::no_such;
+use crate::policy::paths::find_user;
+use crate::store::openid_records::{BROWSERS, BrowserRecord, CHAINS, ChainRecord, browser_key, chain_key};
+use crate::store::records::{SESSIONS, SessionRecord, session_key};
+use crate::store::{Commit, StoreError};
+
+/// Returns a session's start time. Its handle is a version 7 UUID, which contains the creation time.
+fn session_start_ms(handle: &str) -> u64 {
+    let stamp = handle.parse::<Uuid>().ok().and_then(|id| id.get_timestamp());
+    let (seconds, nanos) = stamp.map_or((0, 0), |stamp| stamp.to_unix());
+    seconds * 1000 + u64::from(nanos) / 1_000_000
+}
+
+impl Aegis {
+    /// Resolves the user that a request is about: the caller by default, or the named user if the caller has
+    /// the permission `action`.
+    fn resolve_session_owner(
+        &self,
+        context: &OpContext,
+        user: Option<&str>,
+        action: &'static str,
+    ) -> Result<PrincipalId, ApiError> {
+        if context.actor().cap().is_some() || context.actor().api_key().is_some() {
+            let message = "a restricted token or an API key cannot list or end sessions";
+            return Err(ApiError::new(ErrorKind::PermissionDenied, message));
+        }
+        let Some(name) = user else {
+            return match *context.actor().subject() {
+                Subject::User(id) => Ok(id),
+                _ => Err(ApiError::new(
+                    ErrorKind::FailedPrecondition,
+                    "only users have sessions",
+                )),
+            };
+        };
+        context.check(action, &ResourceRef::Root)?;
+        let snapshot = self.authorizer().snapshot();
+        let user_id = find_user(&snapshot, name).map(|(id, _)| id);
+        user_id.ok_or_else(|| no_such("user", name))
+    }
+
+    /// Lists a user's sessions, oldest first.
+    ///
+    /// # Errors
+    /// 403 if a user is named and the caller lacks `iam.user.get`.
+    pub async fn sign_ins(
+        &self,
+        context: &OpContext,
+        user: Option<&str>,
+    ) -> Result<Vec<SignInView>, ApiError> {
+        let user_id = self.resolve_session_owner(context, user, "iam.user.get")?;
+        Ok(self.sign_ins_of(user_id).await?)
+    }
+
+    pub(crate) async fn sign_ins_of(&self, user_id: PrincipalId) -> Result<Vec<SignInView>, StoreError> {
+        let now = now_ms();
+        let view = |key: &str, kind, program: &str, address: Option<String>, end_ms| {
+            let id = key.rsplit('/').next().unwrap_or_default().to_owned();
+            SignInView {
+                began_ms: session_start_ms(&id),
+                id,
+                kind,
+                program: program.to_owned(),
+                address,
+                end_ms,
+            }
+        };
+        let mut sessions = Vec::new();
+        for stored in self.store().list(BROWSERS).await? {
+            let record: BrowserRecord = stored.read()?;
+            if record.principal == user_id {
+                let address = Some(record.address);
+                sessions.push(view(&stored.key, SignInKind::Browser, "", address, record.end_ms));
+            }
+        }
+        for stored in self.store().list(SESSIONS).await? {
+            let record: SessionRecord = stored.read()?;
+            if record.principal == user_id {
+                let end = record.end_ms.min(record.idle_end_ms);
+                sessions.push(view(
+                    &stored.key,
+                    SignInKind::Cluster,
+                    &record.client_id,
+                    None,
+                    end,
+                ));
+            }
+        }
+        for stored in self.store().list(CHAINS).await? {
+            let record: ChainRecord = stored.read()?;
+            if record.grant.principal == user_id {
+                let end = record.end_ms.min(record.idle_end_ms);
+                let name = record.grant.client_name.as_str();
+                sessions.push(view(&stored.key, SignInKind::Program, name, None, end));
+            }
+        }
+        sessions.retain(|session| now < session.end_ms);
+        sessions.sort_by(|a, b| a.id.cmp(&b.id));
+        Ok(sessions)
+    }
+
+    /// Ends a session and revokes its access tokens.
+    ///
+    /// # Errors
+    /// 403 if a user is named and the caller lacks `iam.user.update`.
+    pub async fn end_sign_in(
+        &self,
+        context: &OpContext,
+        user: Option<&str>,
+        id: &str,
+    ) -> Result<(), ApiError> {
+        let user_id = self.resolve_session_owner(context, user, "iam.user.update")?;
+        self.end_sign_in_of(user_id, id, &AuditActor::from_context(context))
+            .await
+    }
+
+    pub(crate) async fn end_sign_in_of(
+        &self,
+        user_id: PrincipalId,
+        id: &str,
+        actor: &AuditActor,
+    ) -> Result<(), ApiError> {
+        let sessions = self.sign_ins_of(user_id).await?;
+        let session = sessions.into_iter().find(|session| session.id == id);
+        let session = session.ok_or_else(|| no_such("session", id))?;
+        let key = match session.kind {
+            SignInKind::Browser => browser_key(id),
+            SignInKind::Cluster => session_key(id),
+            SignInKind::Program => chain_key(id),
+        };
+        let detail = format!("of user/{user_id} {}", session.program);
+        let commit = self
+            .with_logout_of_chain(Commit::default().delete(key), id)
+            .await?;
+        let audit = RevocationAudit {
+            action: "session.end",
+            target: &format!("session/{id}"),
+            detail: detail.trim_end(),
+        };
+        self.revoke_session(user_id, id, commit, actor, audit).await?;
+        self.notify_session_ended();
+        self.inner.metrics.record_session_end("session.end");
+        Ok(())
+    }
+}

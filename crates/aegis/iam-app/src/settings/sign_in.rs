@@ -1,0 +1,171 @@
+//! The cluster's sign-in settings: the organisation's name and logo, and whether all users need a second
+//! factor.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_authn::SecretHash;
+use iam_client::OpContext;
+use iam_client::records::{SIGN_IN_SETTINGS_KEY, SignInSettingsRecord, VERSION};
+use iam_client::wire::settings::{SignInSettings, SignInSettingsUpdate};
+
+use crate::aegis::Aegis;
+use crate::errors::invalid;
+use crate::mutate::{Plan, WithRevision};
+use crate::policy::checks::require_administrator;
+use crate::policy::provision::clean_text;
+use crate::store::user_records::{LOGO_KEY, LogoRecord};
+use crate::store::{Commit, StoreError};
+
+/// Maximum size of the logo.
+pub const MAX_LOGO_BYTES: usize = 128 << 10;
+
+/// The organisation's name and logo, as shown on the sign-in pages.
+#[derive(Clone, Debug)]
+pub struct Branding {
+    /// The organisation's name, or `Hearth` if none is set.
+    pub name: String,
+    /// The hash of the logo, if there is one.
+    pub logo_hash: Option<String>,
+}
+
+fn image_type(image: &[u8]) -> Option<&'static str> {
+    match image {
+        [0x89, b'P', b'N', b'G', ..] => Some("image/png"),
+        [0xff, 0xd8, 0xff, ..] => Some("image/jpeg"),
+        [b'G', b'I', b'F', b'8', ..] => Some("image/gif"),
+        [b'R', b'I', b'F', b'F', _, _, _, _, b'W', b'E', b'B', b'P', ..] => Some("image/webp"),
+        _ => {
+            let text = String::from_utf8_lossy(image);
+            (text.contains("<svg") && text.contains("http://www.w3.org/2000/svg") && !text.contains("<html"))
+                .then_some("image/svg+xml")
+        }
+    }
+}
+
+impl Aegis {
+    /// Returns the organisation's name and logo hash.
+    #[must_use]
+    pub fn branding(&self) -> Branding {
+        let settings = self.authorizer().snapshot().sign_in_settings().clone();
+        Branding {
+            name: settings.organisation_name.unwrap_or_else(|| "Hearth".to_owned()),
+            logo_hash: settings.logo_hash,
+        }
+    }
+
+    /// Whether an SMTP server is configured.
+    #[must_use]
+    pub fn sends_email(&self) -> bool {
+        self.authorizer().snapshot().sign_in_settings().sends_email
+    }
+
+    /// Gets the sign-in settings.
+    #[must_use]
+    pub fn sign_in_settings(&self) -> SignInSettings {
+        let record = self.authorizer().snapshot().sign_in_settings().clone();
+        let mut view = SignInSettings::default();
+        view.organisation_name = record.organisation_name;
+        view.has_logo = record.logo_hash.is_some();
+        view.require_mfa = record.require_mfa;
+        view
+    }
+
+    /// Writes `commit` together with a change of the published settings.
+    pub(crate) async fn change_settings(
+        &self,
+        context: &OpContext,
+        commit: Commit,
+        action: &'static str,
+        detail: &str,
+        edit: &(dyn Fn(&mut SignInSettingsRecord) + Sync),
+    ) -> Result<WithRevision<()>, ApiError> {
+        self.mutate(context, |snapshot| {
+            require_administrator(context, snapshot)?;
+            let old = snapshot.sign_in_settings();
+            if old.v > VERSION {
+                return Err(StoreError::Record(SIGN_IN_SETTINGS_KEY.to_owned()).into());
+            }
+            let mut new = old.clone();
+            new.v = VERSION;
+            edit(&mut new);
+            Ok(Plan {
+                value: (),
+                commit: commit
+                    .clone()
+                    .replace(SIGN_IN_SETTINGS_KEY.to_owned(), Some(old), Some(&new)),
+                action,
+                target: "root".to_owned(),
+                detail: detail.to_owned(),
+            })
+        })
+        .await
+    }
+
+    /// Updates the sign-in settings.
+    pub async fn update_sign_in_settings(
+        &self,
+        context: &OpContext,
+        update: &SignInSettingsUpdate,
+    ) -> Result<WithRevision<SignInSettings>, ApiError> {
+        let name = clean_text("organisation's name", update.organisation_name.as_deref())?;
+        let edit = |settings: &mut SignInSettingsRecord| {
+            if update.organisation_name.is_some() {
+                settings.organisation_name.clone_from(&name);
+            }
+            settings.require_mfa = update.require_mfa.unwrap_or(settings.require_mfa);
+        };
+        let changed = self
+            .change_settings(context, Commit::default(), "settings.update", "", &edit)
+            .await?;
+        Ok(WithRevision {
+            value: self.sign_in_settings(),
+            revision: changed.revision,
+        })
+    }
+
+    /// Sets the logo, or removes it.
+    ///
+    /// # Errors
+    /// 400 if the data is not a supported image.
+    pub async fn set_logo(
+        &self,
+        context: &OpContext,
+        image: Option<&[u8]>,
+    ) -> Result<WithRevision<()>, ApiError> {
+        require_administrator(context, &self.authorizer().snapshot())?;
+        let record = image.map(|image| {
+            let content_type = image_type(image)
+                .ok_or_else(|| invalid("the logo must be a PNG, JPEG, GIF, WebP or SVG image"))?;
+            Ok::<_, ApiError>(LogoRecord {
+                v: VERSION,
+                content_type: content_type.to_owned(),
+                image: STANDARD.encode(image),
+            })
+        });
+        let record = record.transpose()?;
+        let hash = record
+            .as_ref()
+            .map(|record| SecretHash::of(&record.image).as_str().to_owned());
+        let commit = Commit::default().replace(LOGO_KEY.to_owned(), None, record.as_ref());
+        self.change_settings(context, commit, "settings.update", "logo", &|settings| {
+            settings.logo_hash.clone_from(&hash)
+        })
+        .await
+    }
+
+    /// Returns the logo's media type and bytes.
+    ///
+    /// # Errors
+    /// 404 if no logo is set.
+    pub async fn logo(&self) -> Result<(String, Vec<u8>), ApiError> {
+        let stored = self.store().get(LOGO_KEY).await?;
+        let record: LogoRecord = stored
+            .ok_or_else(|| ApiError::new(ErrorKind::NotFound, "no logo is set"))?
+            .read()?;
+        let image = STANDARD
+            .decode(record.image)
+            .map_err(|_| StoreError::Record(LOGO_KEY.to_owned()))?;
+        Ok((record.content_type, image))
+    }
+}

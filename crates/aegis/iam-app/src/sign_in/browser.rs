@@ -1,0 +1,370 @@
+//! Browser sessions: sign-in with one or two factors, session cookies, CSRF tokens and sign-out.
+//!
+//! Between the first and the second factor, a browser has a short-lived pending session. It is stored under a
+//! separate key, so its cookie is not accepted as a full session.
+
+use std::time::Duration;
+
+use hearth_service::clock::now_ms;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::PrincipalId;
+use iam_authn::{Secret, SecretKind};
+use iam_authz::Principal;
+use uuid::Uuid;
+
+use super::passkeys::PasskeyAssertion;
+use crate::aegis::Aegis;
+use crate::audit_log::actor::AuditActor;
+use crate::caller::Caller;
+use crate::crypto::random_bytes;
+use crate::sessions::browser::Browser;
+use crate::sessions::revocation::RevocationAudit;
+use crate::store::openid_records::{
+    AuthenticationEvent, BrowserRecord, browser_key, pending_mfa_browser_key,
+};
+use crate::store::{Commit, StoreError, StoredEntry};
+
+pub(crate) const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
+
+/// How long the user has to present the second factor after the first.
+const PENDING_SESSION_LIFETIME: Duration = Duration::from_secs(5 * 60);
+
+/// The state of a sign-in after the first factor.
+#[derive(Clone, Debug)]
+pub enum BrowserSignIn {
+    /// The user is signed in.
+    Complete(Browser),
+    /// A second factor is still required. The cookie is valid only for presenting it, and for a session that
+    /// the user already had.
+    NeedsSecondFactor(Browser),
+}
+
+/// A user who has just authenticated, and the session that the browser had before.
+struct Authentication {
+    /// The session, with a new cookie.
+    browser: Browser,
+    /// The caller's commit, with a guard on the continued session if there is one.
+    commit: Commit,
+    /// The previous session, if it belongs to the same user. It keeps its ID, so the user stays signed in to
+    /// the applications that were opened from it.
+    continued: Option<BrowserRecord>,
+}
+
+/// A user who has presented at least one factor.
+#[derive(Clone, Copy)]
+pub(crate) struct AuthenticatedUser<'a> {
+    pub(crate) principal: PrincipalId,
+    pub(crate) person: &'a Principal,
+}
+
+impl Aegis {
+    /// Returns the session for a cookie. A single-factor session is rejected if the user is now required to
+    /// use MFA.
+    ///
+    /// # Errors
+    /// If the store is unavailable, or the policy snapshot is too stale to decide.
+    pub async fn browser(&self, cookie: &str) -> Result<Option<Browser>, ApiError> {
+        let browser = self.load_browser(cookie, browser_key).await?;
+        Ok(browser.filter(|browser| browser.proof.is_mfa() || !self.requires_mfa(browser.principal)))
+    }
+
+    /// Returns the pending session for a cookie, whose user still has to present a second factor.
+    ///
+    /// # Errors
+    /// Same as [`Self::browser`].
+    pub async fn pending_browser(&self, cookie: &str) -> Result<Option<Browser>, ApiError> {
+        self.load_browser(cookie, pending_mfa_browser_key).await
+    }
+
+    /// Returns the browser session with this ID, unless it has ended or expired.
+    pub(crate) async fn browser_session(&self, handle: &str) -> Result<Option<BrowserRecord>, StoreError> {
+        let stored = self.store().get(&browser_key(handle)).await?;
+        let record = stored
+            .as_ref()
+            .map(StoredEntry::read::<BrowserRecord>)
+            .transpose()?;
+        Ok(record.filter(|record| now_ms() < record.end_ms))
+    }
+
+    /// Prepares the session of a user who has just authenticated. A live previous session of the same user
+    /// continues; any other previous session is ended.
+    async fn prepare_session(
+        &self,
+        user: AuthenticatedUser<'_>,
+        methods: &[&str],
+        previous: Option<&Browser>,
+        mut commit: Commit,
+    ) -> Result<Authentication, ApiError> {
+        let AuthenticatedUser { principal, person } = user;
+        let mut handle = Uuid::now_v7().to_string();
+        let mut continued = None;
+        if let Some(previous) = previous
+            && let Some(stored) = self.store().get(&browser_key(&previous.handle)).await?
+        {
+            let record: BrowserRecord = stored.read()?;
+            if record.principal == principal && record.epoch == person.epoch && now_ms() < record.end_ms {
+                // The guard keeps a concurrent sign-out from being undone.
+                commit = commit.guard(stored.key, stored.mod_revision);
+                handle = previous.handle.clone();
+                continued = Some(record);
+            } else {
+                self.end_browser_session(
+                    record.principal,
+                    &previous.handle,
+                    &AuditActor::system(),
+                    "replaced by a new session",
+                )
+                .await?;
+            }
+        }
+        let browser = Browser {
+            cookie: Secret::new(SecretKind::Browser, &handle, &random_bytes()?),
+            handle,
+            principal,
+            epoch: person.epoch,
+            proof: AuthenticationEvent {
+                at_s: now_ms() / 1000,
+                methods: methods.iter().map(|&method| method.to_owned()).collect(),
+            },
+            name: person.name.clone(),
+            username: self.username(principal),
+        };
+        Ok(Authentication {
+            browser,
+            commit,
+            continued,
+        })
+    }
+
+    /// Starts a session for a user who has presented all required factors.
+    pub(crate) async fn start_session(
+        &self,
+        user: AuthenticatedUser<'_>,
+        methods: &[&str],
+        audit_detail: &str,
+        previous: Option<&Browser>,
+        commit: Commit,
+        caller: &Caller,
+    ) -> Result<Browser, ApiError> {
+        let Authentication { browser, commit, .. } =
+            self.prepare_session(user, methods, previous, commit).await?;
+        let commit = commit.put(
+            browser_key(&browser.handle),
+            &browser.record(SESSION_LIFETIME, caller),
+        );
+        let target = format!("browser/{}", browser.handle);
+        self.commit(commit.audit(&browser.acting(caller), "browser.sign-in", &target, audit_detail))
+            .await?;
+        Ok(browser)
+    }
+
+    async fn load_browser(
+        &self,
+        cookie: &str,
+        key_for_handle: fn(&str) -> String,
+    ) -> Result<Option<Browser>, ApiError> {
+        let Ok(cookie) = Secret::parse(SecretKind::Browser, cookie) else {
+            return Ok(None);
+        };
+        let Some(stored) = self.store().get(&key_for_handle(cookie.handle())).await? else {
+            return Ok(None);
+        };
+        let record: BrowserRecord = stored.read()?;
+        if !record.cookie.matches(&cookie.hash()) || now_ms() >= record.end_ms {
+            return Ok(None);
+        }
+        let person = self.active_principal(record.principal, record.epoch)?;
+        Ok(person.map(|person| Browser {
+            handle: cookie.handle().to_owned(),
+            principal: record.principal,
+            epoch: record.epoch,
+            proof: record.proof,
+            username: self.username(record.principal),
+            name: person.name,
+            cookie,
+        }))
+    }
+
+    /// Signs a browser in with a password. The cookie is always replaced, which prevents session fixation.
+    /// Another user's session in that browser is ended.
+    ///
+    /// # Errors
+    /// 401 for wrong credentials, or 429 after too many failures from the same address.
+    pub async fn sign_in_browser(
+        &self,
+        username: &str,
+        password: &str,
+        previous: Option<&Browser>,
+        caller: &Caller,
+    ) -> Result<BrowserSignIn, ApiError> {
+        let (principal, person) = self.verify_password(username, password, caller).await?;
+        self.after_first_factor(principal, &person, "pwd", "by password", previous, caller)
+            .await
+    }
+
+    /// Continues a sign-in after the first factor: starts a session, or a pending session if a second factor
+    /// is needed. `method` is the factor's `amr` value.
+    pub(crate) async fn after_first_factor(
+        &self,
+        principal: PrincipalId,
+        person: &Principal,
+        method: &str,
+        audit_detail: &str,
+        previous: Option<&Browser>,
+        caller: &Caller,
+    ) -> Result<BrowserSignIn, ApiError> {
+        let user = AuthenticatedUser { principal, person };
+        let methods = [method];
+        if !self.requires_mfa(principal) && !self.has_factor(principal).await? {
+            let started =
+                self.start_session(user, &methods, audit_detail, previous, Commit::default(), caller);
+            return Ok(BrowserSignIn::Complete(started.await?));
+        }
+        let Authentication {
+            browser: pending,
+            mut commit,
+            continued,
+        } = self
+            .prepare_session(user, &methods, previous, Commit::default())
+            .await?;
+        if let Some(mut session) = continued {
+            // The existing session moves to the new cookie, and keeps its earlier authentication until the
+            // second factor is presented.
+            session.cookie = pending.cookie.hash();
+            commit = commit.put(browser_key(&pending.handle), &session);
+        }
+        let commit = commit.put(
+            pending_mfa_browser_key(&pending.handle),
+            &pending.record(PENDING_SESSION_LIFETIME, caller),
+        );
+        self.store().commit(commit).await?;
+        Ok(BrowserSignIn::NeedsSecondFactor(pending))
+    }
+
+    /// Creates a pending session for a single-factor session, so that its user can add a second factor. The
+    /// cookie stays the same.
+    pub async fn step_up(&self, browser: &Browser, caller: &Caller) -> Result<(), ApiError> {
+        let record = browser.record(PENDING_SESSION_LIFETIME, caller);
+        self.store()
+            .commit(Commit::default().put(pending_mfa_browser_key(&browser.handle), &record))
+            .await?;
+        Ok(())
+    }
+
+    /// Turns a pending session into a full one after the second factor `method`, atomically with `commit`.
+    pub(crate) async fn complete_sign_in(
+        &self,
+        pending: &Browser,
+        method: &str,
+        commit: Commit,
+        caller: &Caller,
+    ) -> Result<Browser, ApiError> {
+        let person = self.active_principal(pending.principal, pending.epoch)?;
+        let person = person.ok_or_else(|| ApiError::new(ErrorKind::FailedPrecondition, "sign in again"))?;
+        let methods = [pending.first_method(), method, "mfa"];
+        let audit_detail = pending.describe_two_factors("code");
+        let commit = commit.delete(pending_mfa_browser_key(&pending.handle));
+        let user = AuthenticatedUser {
+            principal: pending.principal,
+            person: &person,
+        };
+        self.start_session(user, &methods, &audit_detail, Some(pending), commit, caller)
+            .await
+    }
+
+    /// Completes a pending sign-in with a one-time code.
+    ///
+    /// # Errors
+    /// 401 for a wrong code, 412 if the pending session has expired, 429 after too many wrong codes.
+    pub async fn sign_in_with_code(
+        &self,
+        cookie: &str,
+        code: &str,
+        caller: &Caller,
+    ) -> Result<Browser, ApiError> {
+        let pending = self
+            .load_browser(cookie, pending_mfa_browser_key)
+            .await?
+            .ok_or_else(|| {
+                ApiError::new(
+                    ErrorKind::FailedPrecondition,
+                    "the sign-in has expired; sign in again",
+                )
+            })?;
+        self.check_factor(pending.principal, code, caller).await?;
+        self.complete_sign_in(&pending, "otp", Commit::default(), caller)
+            .await
+    }
+
+    /// Signs a browser in with a passkey, either alone or as the second factor of the pending session whose
+    /// cookie is given. The authenticator has verified the user, so both cases count as two factors.
+    ///
+    /// # Errors
+    /// 401 if the passkey is rejected, or 429 after too many failures from the same address.
+    pub async fn sign_in_with_passkey(
+        &self,
+        assertion: &PasskeyAssertion<'_>,
+        pending: Option<&str>,
+        previous: Option<&Browser>,
+        caller: &Caller,
+    ) -> Result<Browser, ApiError> {
+        let pending = match pending {
+            Some(cookie) => self.load_browser(cookie, pending_mfa_browser_key).await?,
+            None => None,
+        };
+        let (principal, mut commit) = self.check_passkey(assertion, caller).await?;
+        let epoch = self
+            .authorizer()
+            .snapshot()
+            .world()
+            .principal(principal)
+            .map(|principal_record| principal_record.epoch);
+        let person = self
+            .active_principal(principal, epoch.unwrap_or_default())?
+            .ok_or_else(|| ApiError::new(ErrorKind::Unauthenticated, "this passkey's account is disabled"))?;
+        let mut methods = vec!["pop", "mfa"];
+        let mut audit_detail = "by passkey".to_owned();
+        if let Some(pending) = &pending {
+            commit = commit.delete(pending_mfa_browser_key(&pending.handle));
+            if pending.principal == principal {
+                methods.insert(0, pending.first_method());
+                audit_detail = pending.describe_two_factors("passkey");
+            }
+        }
+        let user = AuthenticatedUser {
+            principal,
+            person: &person,
+        };
+        let started = self.start_session(user, &methods, &audit_detail, previous, commit, caller);
+        let browser = started.await?;
+        self.inner.metrics.record_sign_in(true);
+        Ok(browser)
+    }
+
+    /// Signs a browser out. This also ends the token chains that were started from its session, except
+    /// offline ones.
+    pub async fn sign_out_browser(&self, browser: &Browser, caller: &Caller) -> Result<(), ApiError> {
+        self.end_browser_session(browser.principal, &browser.handle, &browser.acting(caller), "")
+            .await
+    }
+
+    pub(crate) async fn end_browser_session(
+        &self,
+        user: PrincipalId,
+        handle: &str,
+        actor: &AuditActor,
+        detail: &str,
+    ) -> Result<(), ApiError> {
+        let commit = Commit::default()
+            .delete(browser_key(handle))
+            .delete(pending_mfa_browser_key(handle));
+        let audit = RevocationAudit {
+            action: "browser.sign-out",
+            target: &format!("browser/{handle}"),
+            detail,
+        };
+        self.revoke_session(user, handle, commit, actor, audit).await?;
+        self.notify_session_ended();
+        Ok(())
+    }
+}

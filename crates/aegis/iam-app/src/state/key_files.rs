@@ -1,0 +1,197 @@
+//! Updates a node's seal key files as a rotation progresses.
+//!
+//! Keys are transferred between Aegis servers over mutual TLS. They never pass through Chainfire, where the
+//! old key could decrypt them.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use hearth_seal::{Key, Keyring, hmac_sha256};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::machines;
+use hearth_service::pki::write_private;
+use hearth_service::tasks::chain;
+use hearth_service::tls::Identity;
+use iam_client::AegisClient;
+use iam_client::wire::rotation::RotationPhase;
+
+use crate::store::records::VERSION;
+use crate::store::rotation_records::{KEY_HOLDERS, KeyHolderRecord, RotationRecord};
+use crate::store::{Commit, Store};
+
+/// FlashDNS's seal key file, in the same directory as Aegis's. Its new keys are derived from Aegis's keys.
+const DNS_FILE: &str = "dns-seal.key";
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The seal key files of this server's node.
+#[derive(Clone, Debug)]
+pub struct KeyFiles {
+    /// The path of Aegis's seal key file.
+    pub seal_key: PathBuf,
+    /// This server's certificate.
+    pub identity: Identity,
+    /// The URL at which other servers reach this one; `None` in a single-machine cluster.
+    pub url: Option<String>,
+}
+
+pub(crate) fn key_id(key: &Key) -> String {
+    STANDARD.encode(hmac_sha256(key, b"seal key id"))
+}
+
+fn find_key(keyring: &Keyring, id: &str) -> Option<Key> {
+    keyring.keys().find(|key| key_id(key) == id).copied()
+}
+
+fn load(file: &Path) -> Result<Keyring, ApiError> {
+    Keyring::load(file).map_err(|error| ApiError::internal("reading the seal key", error))
+}
+
+/// Adds keys to a keyring file, and makes `current` the sealing key unless a newer one is already active.
+fn extend_keyring_file(file: &Path, keys: impl Iterator<Item = Key>, current: &Key) -> Result<(), ApiError> {
+    let before = load(file)?;
+    let mut keyring = before.clone();
+    keys.for_each(|key| keyring.add(key));
+    keyring.activate(current);
+    if keyring == before {
+        return Ok(());
+    }
+    save(file, &keyring)
+}
+
+fn save(file: &Path, keyring: &Keyring) -> Result<(), ApiError> {
+    write_private(file, &keyring.to_bytes())
+        .map_err(|error| ApiError::internal("writing the seal key", error))
+}
+
+impl KeyFiles {
+    pub(crate) fn machine(&self) -> String {
+        self.identity
+            .names()
+            .machine()
+            .unwrap_or(LOCAL_MACHINE)
+            .to_owned()
+    }
+
+    pub(crate) fn removed_machines(&self) -> Result<BTreeSet<String>, ApiError> {
+        machines::read_refused(&self.identity.files().ca)
+            .map_err(|error| ApiError::internal("reading the removed machines", error))
+    }
+
+    /// Checks that the files are writable by rewriting them unchanged.
+    pub(crate) fn check_writable(&self) -> Result<(), ApiError> {
+        let files = [self.seal_key.clone(), self.seal_key.with_file_name(DNS_FILE)];
+        files
+            .iter()
+            .filter(|file| file.exists())
+            .try_for_each(|file| save(file, &load(file)?))
+    }
+
+    pub(crate) fn add(&self, key: Key) -> Result<(), ApiError> {
+        let mut keyring = load(&self.seal_key)?;
+        keyring.add(key);
+        self.merge(&keyring)
+    }
+
+    fn merge(&self, keyring: &Keyring) -> Result<(), ApiError> {
+        let dns_file = self.seal_key.with_file_name(DNS_FILE);
+        if dns_file.exists() {
+            let derive = |key: &Key| hmac_sha256(key, b"flashdns seal key");
+            extend_keyring_file(
+                &dns_file,
+                keyring.keys().skip(1).map(derive),
+                &derive(keyring.current()),
+            )?;
+        }
+        extend_keyring_file(&self.seal_key, keyring.keys().copied(), keyring.current())
+    }
+
+    pub(crate) fn report(&self, seal_key: Option<String>, is_active: bool) -> KeyHolderRecord {
+        KeyHolderRecord {
+            v: VERSION,
+            url: self.url.clone(),
+            seal_key,
+            is_active,
+        }
+    }
+
+    async fn fetch(&self, url: &str) -> Option<Keyring> {
+        let client = AegisClient::with_identity(url, &self.identity).ok()?;
+        let response = tokio::time::timeout(FETCH_TIMEOUT, client.seal_keyring())
+            .await
+            .ok()?;
+        let response = response
+            .inspect_err(|error| tracing::warn!(url, error = %chain(error), "cannot fetch the new seal key"));
+        Keyring::parse(&STANDARD.decode(response.ok()?.keyring).ok()?)
+    }
+
+    /// Fetches, stores and activates the newest seal key, as far as the rotation's phase allows. The
+    /// machine's state is reported to the store only after the key files have been written.
+    ///
+    /// # Errors
+    /// 503 if the store is unavailable, or if a key that is already in use cannot be fetched.
+    pub async fn sync(&self, store: &Store) -> Result<(), ApiError> {
+        let (rotation, _) = RotationRecord::read(store).await?;
+        let holders = KeyHolderRecord::list(store).await?;
+        let machine = self.machine();
+        let mut report = self.report(None, false);
+        if let Some(id) = &rotation.seal_key {
+            let mut keyring = load(&self.seal_key)?;
+            let removed = self.removed_machines()?;
+            for (other_machine, holder) in &holders {
+                let is_source = *other_machine != machine
+                    && !removed.contains(other_machine)
+                    && rotation.is_stored_by(holder);
+                if is_source
+                    && find_key(&keyring, id).is_none()
+                    && let Some(url) = &holder.url
+                {
+                    keyring = self.fetch(url).await.unwrap_or(keyring);
+                }
+            }
+            let is_active = rotation.phase != RotationPhase::DistributingSealKey;
+            if let Some(key) = find_key(&keyring, id) {
+                if is_active {
+                    keyring.activate(&key);
+                }
+                self.merge(&keyring)?;
+                report = self.report(Some(id.clone()), is_active);
+            } else if is_active {
+                let message = format!(
+                    "`{}` lacks the current seal key; start another control-plane node, or copy the file from one",
+                    self.seal_key.display()
+                );
+                return Err(ApiError::new(ErrorKind::Unavailable, message));
+            }
+        }
+        // A single machine has nothing to report before its first rotation.
+        if holders.get(&machine) != Some(&report) && (self.url.is_some() || rotation.seal_key.is_some()) {
+            store
+                .commit(Commit::default().put(format!("{KEY_HOLDERS}{machine}"), &report))
+                .await?;
+        }
+        Ok(())
+    }
+}
+
+/// The node name used in a single-node cluster.
+pub(crate) const LOCAL_MACHINE: &str = "local";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_seal_key_survives_a_power_cut() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        let file = scenario.dir().join("seal.key");
+        std::fs::write(&file, Keyring::new([1; 32]).to_bytes()).unwrap();
+        scenario.assume_durable();
+        extend_keyring_file(&file, std::iter::once([2; 32]), &[2; 32]).unwrap();
+        scenario.acknowledge("add a key");
+    }
+}

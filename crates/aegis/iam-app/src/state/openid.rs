@@ -1,0 +1,30 @@
+//! The caches of the OpenID Connect provider.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use iam_authn::openid::RsaKey;
+
+/// The OpenID Connect provider's in-memory state on one server.
+#[derive(Default)]
+pub(crate) struct OpenIdState {
+    pub(crate) rsa_keys: RsaKeyCache,
+    pub(crate) origins: OriginCache,
+    /// Wakes the task that sends logout tokens.
+    pub(crate) session_ended: tokio::sync::Notify,
+}
+
+/// Decrypted RSA keys, indexed by the ID of the paired signing key.
+#[derive(Default)]
+pub(super) struct RsaKeyCache(Mutex<HashMap<String, Arc<RsaKey>>>);
+
+impl RsaKeyCache {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, HashMap<String, Arc<RsaKey>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The allowed origins, with the policy revision at which they were read. Every change to a client advances
+/// that revision, which invalidates the cache.
+#[derive(Default)]
+pub(super) struct OriginCache(pub(crate) tokio::sync::Mutex<Option<(i64, HashSet<String>)>>);

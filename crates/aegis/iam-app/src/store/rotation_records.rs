@@ -1,0 +1,73 @@
+//! The stored state of a key rotation. It contains no secrets and is not sealed, because a server must be
+//! able to read it to learn which key it lacks.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use iam_client::wire::rotation::RotationPhase;
+use serde::{Deserialize, Serialize};
+
+use super::{Store, StoreError};
+
+/// The key is part of the policy, so a change wakes every server and survives a restore of Chainfire.
+pub(crate) const ROTATION_KEY: &str = "/aegis/v1/public/key-rotation";
+/// Key prefix of the records of machines that hold or once held the seal key.
+pub(crate) const KEY_HOLDERS: &str = "/aegis/v1/key-holders/";
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct RotationRecord {
+    pub(crate) v: u32,
+    pub(crate) phase: RotationPhase,
+    /// When the record was last written.
+    pub(crate) since_ms: u64,
+    /// Whether each CA step stops waiting for lagging processes after a timeout.
+    pub(crate) force: bool,
+    /// The ID of the newest seal key.
+    pub(crate) seal_key: Option<String>,
+    /// The CAs whose keys were stored under an earlier seal key.
+    pub(crate) old_authorities: Vec<String>,
+    /// The control-plane machines that had been removed when this rotation began.
+    pub(crate) removed: BTreeSet<String>,
+    /// The value of `removed` for the last completed rotation. These machines hold no valid keys.
+    pub(crate) locked_out: BTreeSet<String>,
+}
+
+/// A machine's report on its seal key files.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct KeyHolderRecord {
+    pub(crate) v: u32,
+    /// The URL at which other servers reach the machine's Aegis.
+    pub(crate) url: Option<String>,
+    /// The ID of the rotation's key, once the machine has stored it.
+    pub(crate) seal_key: Option<String>,
+    /// Whether the machine has stopped sealing with earlier keys.
+    pub(crate) is_active: bool,
+}
+
+impl RotationRecord {
+    /// Reads the record and its revision, which is 0 if there has been no rotation.
+    pub(crate) async fn read(store: &Store) -> Result<(Self, i64), StoreError> {
+        match store.get(ROTATION_KEY).await? {
+            Some(stored) => Ok((stored.read()?, stored.mod_revision)),
+            None => Ok((Self::default(), 0)),
+        }
+    }
+
+    pub(crate) fn is_stored_by(&self, holder: &KeyHolderRecord) -> bool {
+        self.seal_key.is_some() && holder.seal_key == self.seal_key
+    }
+}
+
+impl KeyHolderRecord {
+    /// Returns all reports, by machine name.
+    pub(crate) async fn list(store: &Store) -> Result<BTreeMap<String, Self>, StoreError> {
+        let records = store.list(KEY_HOLDERS).await?.into_iter();
+        records
+            .map(|stored| {
+                Ok((
+                    stored.key.trim_start_matches(KEY_HOLDERS).to_owned(),
+                    stored.read()?,
+                ))
+            })
+            .collect()
+    }
+}

@@ -1,0 +1,143 @@
+//! Grants behind database certificates. A grant records who obtained a certificate, with which credential,
+//! and for which project.
+//!
+//! FlareDB's stores do not read the policy, so every Aegis server tells the stores on its node which grants
+//! are revoked (`hearth_service::grants`). All certificates of one credential and project share a grant.
+
+use std::time::Duration;
+
+use chainfire_client::Retry;
+use hearth_service::clock::now_ms;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::ProjectId;
+use iam_authz::{ChangeRequester, require_unconditional_permission};
+use iam_client::{Actor, Delegation, Node, Subject};
+use serde::{Deserialize, Serialize};
+
+use crate::aegis::Aegis;
+use crate::policy::revocations::source_id;
+use crate::store::records::VERSION;
+use crate::store::{Commit, StoreError};
+use crate::time::duration_ms;
+
+/// Key prefix of the grant records; the project and the grant ID follow it.
+pub(crate) const GRANTS: &str = "/aegis/v1/secret/certificate-grants/";
+/// The permissions that a database certificate confers.
+pub(crate) const DATABASE_ACTIONS: [&str; 2] = ["db.key.read", "db.key.write"];
+const MAX_GRANTS_PER_PROJECT: usize = 1000;
+const MAX_GRANTS_PER_OWNER: usize = 100;
+/// Extra lifetime of a grant, so that further certificates with the same lifetime need no write.
+const HEADROOM_MS: u64 = 3_600_000;
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct GrantRecord {
+    v: u32,
+    owner: Subject,
+    delegation: Delegation,
+    project: Option<ProjectId>,
+    /// The time by which all certificates of this grant have expired.
+    pub(crate) end_ms: u64,
+}
+
+impl Aegis {
+    /// Records the grant for a new certificate and returns its ID.
+    pub(crate) async fn record_grant(
+        &self,
+        actor: &Actor,
+        project: Option<ProjectId>,
+        lifetime: Duration,
+    ) -> Result<String, ApiError> {
+        let owner = actor.subject().clone();
+        let delegation = self.authorizer().delegation_of(actor);
+        let id = source_id(&serde_json::json!([owner, delegation, project]).to_string()).to_string();
+        let prefix = format!(
+            "{GRANTS}{}/",
+            project.map_or_else(|| "root".to_owned(), |id| id.to_string())
+        );
+        let key = format!("{prefix}{id}");
+        let end_ms = now_ms() + duration_ms(lifetime);
+        let record = GrantRecord {
+            v: VERSION,
+            owner,
+            delegation,
+            project,
+            end_ms: end_ms + HEADROOM_MS,
+        };
+        let mut retry = Retry::new();
+        loop {
+            retry.attempt().await?;
+            let commit = match self.store().get(&key).await? {
+                Some(stored) if stored.read::<GrantRecord>()?.end_ms >= end_ms => return Ok(id),
+                Some(stored) => Commit::default().guard(&key, stored.mod_revision),
+                None => {
+                    self.check_grant_limits(&prefix, &record.owner).await?;
+                    // Commit this as a policy change, which makes the servers recompute the revoked grants.
+                    // The caller's credential may have been revoked since it was checked.
+                    self.with_policy_bump(Commit::default().guard(&key, 0)).await?
+                }
+            };
+            match self.store().commit(commit.put(&key, &record)).await {
+                Ok(_) => return Ok(id),
+                Err(StoreError::Conflict) => {}
+                Err(other) => return Err(other.into()),
+            }
+        }
+    }
+
+    async fn check_grant_limits(&self, prefix: &str, owner: &Subject) -> Result<(), ApiError> {
+        let grants = self.store().list(prefix).await?;
+        let owner_grants = grants.iter().filter(|stored| {
+            stored
+                .read::<GrantRecord>()
+                .is_ok_and(|grant| grant.owner == *owner)
+        });
+        if grants.len() < MAX_GRANTS_PER_PROJECT && owner_grants.count() < MAX_GRANTS_PER_OWNER {
+            return Ok(());
+        }
+        let message = format!(
+            "too many credentials have unexpired database certificates here; the limits are {MAX_GRANTS_PER_OWNER} per user and {MAX_GRANTS_PER_PROJECT} per project"
+        );
+        Err(ApiError::new(ErrorKind::ResourceExhausted, message)
+            .hint("use one that has, or wait until their certificates expire"))
+    }
+
+    fn is_certificate_grant_valid(&self, grant: &GrantRecord) -> bool {
+        let Ok(actor) = self
+            .authorizer()
+            .last_known_delegate(&grant.owner, &grant.delegation)
+        else {
+            return false;
+        };
+        let snapshot = self.authorizer().snapshot();
+        let node = grant.project.map_or(Node::Root, Node::Project);
+        let requester = ChangeRequester {
+            subject: actor.subject(),
+            context: actor.context(),
+        };
+        grant
+            .project
+            .is_none_or(|id| snapshot.world().project(id).is_some())
+            && DATABASE_ACTIONS.into_iter().all(|action| {
+                require_unconditional_permission(snapshot.world(), &requester, action, node).is_ok()
+            })
+    }
+
+    /// Returns the IDs of the grants whose credential is revoked or whose owner has lost access. Only a
+    /// policy change can add to this list.
+    pub async fn revoked_grants(&self) -> Result<Vec<String>, ApiError> {
+        let mut grants = self.store().list(GRANTS).await?;
+        if !grants.is_empty() {
+            // A grant may be newer than the snapshot.
+            self.catch_up().await?;
+        }
+        grants.retain(|stored| {
+            !stored
+                .read()
+                .is_ok_and(|grant| self.is_certificate_grant_valid(&grant))
+        });
+        Ok(grants
+            .iter()
+            .filter_map(|stored| Some(stored.key.rsplit_once('/')?.1.to_owned()))
+            .collect())
+    }
+}

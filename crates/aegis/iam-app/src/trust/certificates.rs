@@ -1,0 +1,217 @@
+//! Certificate issuance: renewals for workloads that present their current certificate, initial certificates
+//! for nodes that Kindling admits, and client certificates for databases.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::{Duration, SystemTime};
+
+use flaredb_client::gateway::client_identity;
+use hearth_service::clock::now_ms;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::grants;
+use hearth_service::machines::{self, PeerNames};
+use hearth_service::pki::{LEAF_LIFETIME, LeafRequest, PkiError, requested_key};
+use hearth_types::Name;
+use iam_authn::{WorkloadKind, WorkloadPath};
+use iam_client::wire::{IssueRequest, NewDatabaseCertificate, RenewAnswer};
+use iam_client::{Node, OpContext, ResourceRef};
+
+use super::certificate_grants::DATABASE_ACTIONS;
+use super::rotation::AEGIS_IDENTITY;
+use crate::aegis::Aegis;
+use crate::audit_log::actor::AuditActor;
+use crate::errors::invalid;
+use crate::mutate::WithRevision;
+use crate::policy::checks::{refuse_ordinary_token, require_unconditional_permissions};
+use crate::store::Commit;
+
+/// Maximum size of a certificate signing request.
+const MAX_CSR_BYTES: usize = 8192;
+/// Maximum lifetime of a database client certificate.
+const MAX_LIFETIME_DAYS: u32 = 365;
+const API_PROXY: &str = "service/api";
+const LOCAL_NAME: &str = "localhost";
+const LOCAL_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
+fn invalid_csr(error: PkiError) -> ApiError {
+    invalid("invalid certificate signing request; expected PKCS#10 in PEM format").source(error)
+}
+
+impl Aegis {
+    /// Renews the certificate with which the caller authenticated. Only the key is taken from the CSR; every
+    /// name comes from the verified certificate, except the API proxy's public name.
+    ///
+    /// # Errors
+    /// 403 for callers without a certificate, 400 for an invalid CSR.
+    pub async fn renew_certificate(
+        &self,
+        context: &OpContext,
+        names: PeerNames,
+        csr: &str,
+    ) -> Result<WithRevision<RenewAnswer>, ApiError> {
+        let Some(workload) = context.actor().workload() else {
+            return Err(ApiError::new(
+                ErrorKind::PermissionDenied,
+                "renewing a certificate requires authentication with that certificate",
+            ));
+        };
+        let names = if names == PeerNames::default() {
+            PeerNames {
+                dns: vec![LOCAL_NAME.to_owned()],
+                ips: vec![LOCAL_ADDRESS],
+            }
+        } else {
+            names
+        };
+        self.sign(
+            context,
+            "certificate.renew",
+            workload.to_string(),
+            names,
+            LEAF_LIFETIME,
+            csr,
+        )
+        .await
+    }
+
+    /// Issues the first certificate of a process on a joining node. Kindling decides which nodes may join.
+    /// Operator certificates are never issued this way.
+    ///
+    /// # Errors
+    /// 403 for any caller other than Kindling, 400 for an invalid request.
+    pub async fn issue_certificate(
+        &self,
+        context: &OpContext,
+        request: &IssueRequest,
+    ) -> Result<WithRevision<RenewAnswer>, ApiError> {
+        if !context.actor().is_service("kindling") {
+            return Err(ApiError::new(
+                ErrorKind::PermissionDenied,
+                "only Kindling can request certificates for joining nodes",
+            )
+            .hint("create a join token with `hearth node token create`"));
+        }
+        let workload: WorkloadPath = request
+            .path
+            .parse()
+            .map_err(|error: iam_authn::WorkloadPathError| invalid(error.to_string()))?;
+        if workload.kind == WorkloadKind::Operator {
+            return Err(invalid("operator certificates are issued only on the first node"));
+        }
+        let machine: Name = request
+            .machine
+            .parse()
+            .map_err(|_| invalid(format!("invalid node name `{}`", request.machine)))?;
+        let mut names = PeerNames {
+            dns: vec![
+                LOCAL_NAME.to_owned(),
+                machines::dns_name(machine.as_str(), &self.settings().domain),
+            ],
+            ips: vec![LOCAL_ADDRESS, request.address],
+        };
+        if workload.to_string() == AEGIS_IDENTITY {
+            // This certificate lets the node fetch the seal key.
+            self.record_key_holder(machine.as_str()).await?;
+        }
+        let incarnation = self.settings().incarnation.as_ref();
+        names
+            .dns
+            .extend(incarnation.map(|current| current.dns_name(&self.settings().domain)));
+        self.sign(
+            context,
+            "certificate.issue",
+            workload.to_string(),
+            names,
+            LEAF_LIFETIME,
+            &request.csr,
+        )
+        .await
+    }
+
+    /// Issues a database client certificate. It contains no host name, so it cannot impersonate a server. It
+    /// has no workload identity, so other services reject it and it cannot be renewed.
+    ///
+    /// # Errors
+    /// 401 for an ordinary access token; 403 unless the caller may unconditionally read and write keys in the
+    /// scope.
+    pub async fn create_database_certificate(
+        &self,
+        context: &OpContext,
+        request: &NewDatabaseCertificate,
+    ) -> Result<WithRevision<RenewAnswer>, ApiError> {
+        const ACTION: &str = "db.certificate.create";
+        let find = |name| self.authorizer().check_project(context.actor(), ACTION, name);
+        let project = request
+            .project
+            .as_ref()
+            .map(find)
+            .transpose()?
+            .map(|(project, _)| project.id);
+        context.check(ACTION, &project.map_or(ResourceRef::Root, ResourceRef::Project))?;
+        let snapshot = self.authorizer().snapshot();
+        let scope = project.map_or(Node::Root, Node::Project);
+        require_unconditional_permissions(context, &snapshot, &DATABASE_ACTIONS, scope)?;
+        refuse_ordinary_token(context)?;
+        if !(1..=MAX_LIFETIME_DAYS).contains(&request.days) {
+            return Err(invalid(format!(
+                "a certificate's lifetime must be 1 to {MAX_LIFETIME_DAYS} days, not {}",
+                request.days
+            )));
+        }
+        let mut lifetime_s = u64::from(request.days) * 24 * 3600;
+        // A certificate must not outlive the API key that requested it.
+        if let Some(end_s) = context.actor().api_key().and(context.actor().expires_s()) {
+            lifetime_s = lifetime_s.min(end_s.saturating_sub(now_ms() / 1000));
+        }
+        let lifetime = Duration::from_secs(lifetime_s);
+        let mut names = PeerNames::default();
+        requested_key(&request.csr).map_err(invalid_csr)?;
+        if context.actor().workload().is_none() {
+            let grant = self.record_grant(context.actor(), project, lifetime).await?;
+            names.dns.push(grants::dns_name(&grant));
+        }
+        let project = project.map(|id| id.to_string());
+        let path = client_identity(project.as_deref(), request.database.as_str(), request.generation);
+        self.sign(context, ACTION, path, names, lifetime, &request.csr)
+            .await
+    }
+
+    async fn sign(
+        &self,
+        context: &OpContext,
+        action: &str,
+        path: String,
+        mut names: PeerNames,
+        lifetime: Duration,
+        csr: &str,
+    ) -> Result<WithRevision<RenewAnswer>, ApiError> {
+        if csr.len() > MAX_CSR_BYTES {
+            return Err(invalid("the certificate signing request is too long"));
+        }
+        let detail = names.machine().unwrap_or_default().to_owned();
+        // Every node's API proxy serves the cluster's public name.
+        let public_name = self
+            .public_name()
+            .filter(|name| path == API_PROXY && !names.dns.contains(name));
+        names.dns.extend(public_name);
+        let request = LeafRequest {
+            trust_domain: self.settings().domain.clone(),
+            path: path.clone(),
+            dns: names.dns,
+            ips: names.ips,
+            lifetime,
+        };
+        let (authority, bundle) = self.signing_authority().await?;
+        let certificate = authority
+            .sign_csr(csr, &request, SystemTime::now())
+            .map_err(invalid_csr)?;
+        // Commit the audit record first, so that no certificate is returned without one.
+        let actor = AuditActor::from_context(context);
+        let commit = Commit::default().audit(&actor, action, &format!("workload/{path}"), &detail);
+        let revision = self.commit(commit).await?;
+        let ca = bundle.certificates;
+        Ok(WithRevision {
+            value: RenewAnswer { certificate, ca },
+            revision,
+        })
+    }
+}

@@ -1,0 +1,293 @@
+//! The URLs under which the cluster issues tokens, so that `public_url` can change one node at a time.
+//!
+//! ```text
+//!  a server starts with a URL ──> published ──90 days after the last server used it, or deleted──> refused
+//! ```
+//!
+//! Every verifier accepts all published issuers, and Aegis serves a request as the issuer that matches its
+//! `Host` header. A client that knows only the old URL therefore sees no change.
+
+use std::sync::Arc;
+
+use hearth_service::clock::now_ms;
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_authn::SecretHash;
+use iam_client::records::{ISSUERS, IssuerRecord, POLICY_KEY, PolicyRecord, VERSION};
+use iam_client::wire::IssuerView;
+use iam_client::{OpContext, ResourceRef, Snapshot};
+use url::Url;
+
+use super::node_url::node_url;
+use crate::aegis::Aegis;
+use crate::audit_log::actor::AuditActor;
+use crate::errors::{invalid, no_such};
+use crate::mutate::{CATCH_UP_TIMEOUT, Plan, WithRevision};
+use crate::policy::checks::refuse_ordinary_token;
+use crate::store::Commit;
+
+const DAY_S: u64 = 24 * 3600;
+/// How long an issuer is accepted after its last renewal. This equals the maximum lifetime of an OAuth
+/// client's refresh tokens.
+const LIFETIME_S: u64 = 90 * DAY_S;
+/// Maximum number of issuers that administrators can publish.
+const MAX_ISSUERS: usize = 16;
+const MAX_URL_BYTES: usize = 300;
+/// Issuers and signing keys together decide which tokens are valid, so one permission covers both.
+const MANAGE_ACTION: &str = "iam.signingkey.rotate";
+
+fn issuer_key(url: &str) -> String {
+    format!("{ISSUERS}{}", SecretHash::of(url).as_str())
+}
+
+fn renewed_record(url: &str, now_s: u64) -> IssuerRecord {
+    IssuerRecord {
+        v: VERSION,
+        url: url.to_owned(),
+        expires_s: now_s + LIFETIME_S,
+    }
+}
+
+/// Whether two URLs have the same scheme, host and port.
+pub(crate) fn is_same_origin(left: &str, right: &str) -> bool {
+    matches!((Url::parse(left), Url::parse(right)), (Ok(left), Ok(right)) if left.origin() == right.origin())
+}
+
+/// Validates an issuer URL. Issuers are compared as strings, so only a trailing slash is normalised.
+fn validate_issuer_url(text: &str) -> Result<&str, ApiError> {
+    let url = text.trim_end_matches('/');
+    let is_plain = |rest: &str| {
+        rest.bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-._:[]".contains(&byte))
+    };
+    if url.len() > MAX_URL_BYTES
+        || !url.strip_prefix("https://").is_some_and(is_plain)
+        || Url::parse(url).is_err()
+    {
+        return Err(
+            invalid("invalid issuer URL").hint("use https://HOST or https://HOST:PORT, without a path")
+        );
+    }
+    Ok(url)
+}
+
+impl Aegis {
+    /// Returns the issuer under which the current request is served.
+    #[must_use]
+    pub fn issuer(&self) -> &str {
+        self.issuer.as_deref().unwrap_or(&self.settings().public_url)
+    }
+
+    /// Returns a handle for a request that was sent to `host` (`NAME[:PORT]`). The host selects one of the
+    /// published issuers; any other host gets `public_url`.
+    #[must_use]
+    pub(crate) fn for_host(&self, host: &str) -> Self {
+        let requested = format!("https://{host}");
+        let mut accepted = self.accepted_issuers().into_iter();
+        Self {
+            inner: self.inner.clone(),
+            address: self.address,
+            node_url: node_url(&self.settings().public_url, self.address, host).map(Arc::from),
+            issuer: accepted
+                .find(|url| is_same_origin(url, &requested))
+                .map(Arc::from),
+        }
+    }
+
+    /// The DNS name in `public_url`; `None` for an IP address.
+    pub(crate) fn public_name(&self) -> Option<String> {
+        Url::parse(&self.settings().public_url)
+            .ok()?
+            .domain()
+            .map(str::to_owned)
+    }
+
+    /// Returns `public_url`, followed by the other published issuers.
+    pub(crate) fn accepted_issuers(&self) -> Vec<String> {
+        let own_url = self.settings().public_url.as_str();
+        let snapshot = self.authorizer().snapshot();
+        let published = snapshot
+            .issuers(now_ms() / 1000)
+            .map(|record| record.url.as_str());
+        let urls = std::iter::once(own_url).chain(published.filter(|url| *url != own_url));
+        urls.map(str::to_owned).collect()
+    }
+
+    /// Returns the issuer to verify `token` against. That is the token's own issuer if it is accepted;
+    /// otherwise verification against the result fails.
+    pub(crate) fn expected_issuer(&self, token: &str) -> String {
+        let snapshot = self.authorizer().snapshot();
+        let own_url = &self.settings().public_url;
+        snapshot
+            .expected_issuer(token, own_url, now_ms() / 1000)
+            .to_owned()
+    }
+
+    /// Publishes or renews this server's issuer and removes expired ones. Every replica calls this before it
+    /// serves, and then periodically. `previous` is the issuer used under an older release that did not
+    /// publish issuers.
+    ///
+    /// # Errors
+    /// 409 if the policy changed concurrently.
+    pub async fn publish_issuer(&self, previous: Option<&str>, now_s: u64) -> Result<(), ApiError> {
+        let own_record = renewed_record(&self.settings().public_url, now_s);
+        let key = issuer_key(&own_record.url);
+        let (generation, policy_revision) = self.policy_version().await?;
+        let mut commit = Commit::default();
+        let mut published = None;
+        let mut has_others = false;
+        let stored_issuers = self.store().list(ISSUERS).await?;
+        // A new cluster is at its first generation, and has never had another issuer.
+        let previous =
+            previous.filter(|url| stored_issuers.is_empty() && generation > 1 && *url != own_record.url);
+        for stored in stored_issuers {
+            let record: IssuerRecord = stored.read()?;
+            if stored.key == key {
+                published = Some(record);
+            } else if record.expires_s <= now_s {
+                commit = commit.delete(stored.key);
+            } else {
+                has_others = true;
+            }
+        }
+        if published.is_none() && (has_others || previous.is_some()) {
+            let mut commit = Commit::default().put(&key, &own_record);
+            if let Some(url) = previous {
+                commit = commit.put(issuer_key(url), &renewed_record(url, now_s));
+            }
+            let plan = |_: &Snapshot| {
+                Ok(Plan {
+                    value: (),
+                    commit: commit.clone(),
+                    action: "issuer.publish",
+                    target: "root".to_owned(),
+                    detail: own_record.url.clone(),
+                })
+            };
+            self.mutate_as(&AuditActor::system(), plan).await?;
+            return Ok(());
+        }
+        if published.is_none_or(|record| record.expires_s + DAY_S <= own_record.expires_s) {
+            commit = commit.put(&key, &own_record);
+        }
+        if commit.puts.is_empty() && commit.deletes.is_empty() {
+            return Ok(());
+        }
+        // This write does not change which issuers are accepted now, so it has no audit record. It must
+        // therefore leave the generation unchanged: the revocation snapshot (`restore.rs`) is updated along
+        // with the audit log, and would otherwise look older than the next backup.
+        let policy = PolicyRecord {
+            v: VERSION,
+            generation,
+        };
+        let commit = commit.guard(POLICY_KEY, policy_revision).put(POLICY_KEY, &policy);
+        let revision = self.store().commit(commit).await?;
+        Ok(self.authorizer().at_least(revision, CATCH_UP_TIMEOUT).await?)
+    }
+
+    fn issuer_view(&self, record: &IssuerRecord) -> IssuerView {
+        IssuerView {
+            url: record.url.clone(),
+            current: record.url == self.settings().public_url,
+            expires_s: record.expires_s,
+        }
+    }
+
+    /// Lists the published issuers.
+    pub fn issuers(&self, context: &OpContext) -> Result<Vec<IssuerView>, ApiError> {
+        context.check("iam.authority.get", &ResourceRef::Root)?;
+        let snapshot = self.authorizer().snapshot();
+        let published = snapshot.issuers(now_ms() / 1000);
+        Ok(published.map(|record| self.issuer_view(record)).collect())
+    }
+
+    /// Accepts an issuer for 90 days from now.
+    ///
+    /// # Errors
+    /// 400 for an invalid URL, 401 for an ordinary access token, 409 for the issuer of an identity provider.
+    pub async fn add_issuer(
+        &self,
+        context: &OpContext,
+        url: &str,
+    ) -> Result<WithRevision<IssuerView>, ApiError> {
+        context.check(MANAGE_ACTION, &ResourceRef::Root)?;
+        refuse_ordinary_token(context)?;
+        let now_s = now_ms() / 1000;
+        let record = renewed_record(validate_issuer_url(url)?, now_s);
+        if self
+            .provider_records()
+            .await?
+            .iter()
+            .any(|provider| provider.issuer == record.url)
+        {
+            let message = format!("`{}` is the issuer of an identity provider", record.url);
+            return Err(ApiError::new(ErrorKind::AlreadyExists, message));
+        }
+        self.mutate(context, |snapshot| {
+            context.check(MANAGE_ACTION, &ResourceRef::Root)?;
+            if snapshot
+                .issuers(now_s)
+                .filter(|other| other.url != record.url)
+                .count()
+                >= MAX_ISSUERS
+            {
+                let message = format!("the limit of {MAX_ISSUERS} issuers is reached");
+                return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete one first"));
+            }
+            Ok(Plan {
+                value: self.issuer_view(&record),
+                commit: Commit::default().put(issuer_key(&record.url), &record),
+                action: "issuer.add",
+                target: "root".to_owned(),
+                detail: record.url.clone(),
+            })
+        })
+        .await
+    }
+
+    /// Stops accepting an issuer. A server that still has it as its `public_url` publishes it again.
+    ///
+    /// # Errors
+    /// 412 for this server's own issuer.
+    pub async fn delete_issuer(&self, context: &OpContext, url: &str) -> Result<WithRevision<()>, ApiError> {
+        let url = url.trim_end_matches('/');
+        self.mutate(context, |snapshot| {
+            context.check(MANAGE_ACTION, &ResourceRef::Root)?;
+            if url == self.settings().public_url {
+                let message = format!("`{url}` is the current issuer");
+                return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+                    .hint("change the cluster's public name on every node first"));
+            }
+            let published = snapshot.issuers(now_ms() / 1000).find(|record| record.url == url);
+            let record = published.ok_or_else(|| no_such("issuer", url))?;
+            Ok(Plan {
+                value: (),
+                commit: Commit::default().replace(issuer_key(url), Some(record), None),
+                action: "issuer.delete",
+                target: "root".to_owned(),
+                detail: url.to_owned(),
+            })
+        })
+        .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_issuer_is_a_plain_https_origin() {
+        assert_eq!(
+            validate_issuer_url("https://aegis.test:8443/").ok(),
+            Some("https://aegis.test:8443")
+        );
+        for url in [
+            "http://aegis.test",
+            "https://aegis.test/path",
+            "https://ada@aegis.test",
+            "https://aegis.test:port",
+        ] {
+            assert!(validate_issuer_url(url).is_err(), "{url}");
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! The steps of a key rotation, and the machines or processes that each step waits for.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use hearth_service::clock::now_ms;
+use hearth_service::error::ApiError;
+use iam_client::certs::FIRST_REPORT;
+use iam_client::wire::rotation::RotationPhase;
+use iam_client::wire::{AuthorityChange, AuthorityStep};
+
+use crate::aegis::Aegis;
+use crate::audit_log::actor::AuditActor;
+use crate::crypto::random_bytes;
+use crate::state::key_files::{KeyFiles, key_id};
+use crate::store::rotation_records::{KEY_HOLDERS, KeyHolderRecord, RotationRecord};
+use crate::store::trust_records::AuthoritiesRecord;
+use crate::store::{Commit, MAX_PAGE_RECORDS, SECRET_PREFIX, StoreError};
+use crate::trust::authorities::ROTATE_ACTION;
+
+/// How long a forced step still waits. This is ample time for every running process to catch up.
+const FORCE_AFTER_MS: u64 = 120_000;
+
+/// Returns the next step of the CA replacement, or `None` if it is complete. A replacement that was started
+/// manually is finished first, and its CA counts as old.
+fn next_ca_step(rotation: &RotationRecord, authorities: &AuthoritiesRecord) -> Option<AuthorityStep> {
+    if authorities.next.is_some() {
+        Some(AuthorityStep::Activate)
+    } else if authorities.previous.is_some() {
+        Some(AuthorityStep::Retire)
+    } else {
+        rotation
+            .old_authorities
+            .contains(&authorities.signing.name)
+            .then_some(AuthorityStep::Prepare)
+    }
+}
+
+impl Aegis {
+    /// Returns the reports of the current control-plane machines.
+    pub(super) async fn member_reports(&self) -> Result<BTreeMap<String, KeyHolderRecord>, ApiError> {
+        let mut holders = self.key_holders().await?;
+        let removed = self.removed_machines()?;
+        holders.retain(|machine, _| self.is_member(machine, &removed));
+        Ok(holders)
+    }
+
+    /// Returns the machines or processes that the next step waits for.
+    pub(super) async fn rotation_blockers(&self, rotation: &RotationRecord) -> Result<Vec<String>, ApiError> {
+        match rotation.phase {
+            RotationPhase::DistributingSealKey | RotationPhase::ActivatingSealKey => {
+                let must_be_active = rotation.phase == RotationPhase::ActivatingSealKey;
+                let mut members = self.member_reports().await?;
+                members.retain(|_, holder| {
+                    !rotation.is_stored_by(holder) || must_be_active && !holder.is_active
+                });
+                Ok(members.into_keys().collect())
+            }
+            RotationPhase::ReplacingCa => {
+                self.blocking_processes(rotation, &self.authorities_record().await?.0)
+                    .await
+            }
+            _ => Ok(Vec::new()),
+        }
+    }
+
+    async fn blocking_processes(
+        &self,
+        rotation: &RotationRecord,
+        authorities: &AuthoritiesRecord,
+    ) -> Result<Vec<String>, ApiError> {
+        if next_ca_step(rotation, authorities).is_some() {
+            return self.lagging_processes(authorities).await;
+        }
+        self.processes_where(|holder| {
+            holder
+                .trusted
+                .iter()
+                .any(|name| rotation.old_authorities.contains(name))
+        })
+        .await
+    }
+
+    /// Updates this server's key files, and takes the next rotation step if it is due. Returns whether a
+    /// rotation is in progress.
+    ///
+    /// # Errors
+    /// 409 if another server took the step first. Also fails if the store or the key files are unusable.
+    pub async fn advance_key_rotation(&self) -> Result<bool, ApiError> {
+        let (mut rotation, revision) = RotationRecord::read(self.store()).await?;
+        let Some(files) = self.inner.key_files.get() else {
+            return Ok(false);
+        };
+        files.sync(self.store()).await?;
+        if rotation.phase == RotationPhase::Idle {
+            return Ok(false);
+        }
+        let removed = self.removed_key_holders().await?;
+        let is_key_missing = rotation.phase == RotationPhase::DistributingSealKey
+            && !self
+                .member_reports()
+                .await?
+                .values()
+                .any(|holder| rotation.is_stored_by(holder));
+        // A machine that is removed during the rotation may already have the new keys, so the rotation
+        // restarts.
+        if is_key_missing || !removed.is_subset(&rotation.removed) {
+            rotation.removed.extend(removed);
+            self.create_seal_key(files, rotation, revision).await?;
+        } else if rotation.phase == RotationPhase::ReplacingCa {
+            self.sync_signing_keys().await?;
+            self.replace_ca(rotation, revision).await?;
+        } else if self.rotation_blockers(&rotation).await?.is_empty() {
+            self.finish_seal_phase(rotation, revision).await?;
+        }
+        Ok(true)
+    }
+
+    async fn record_step(
+        &self,
+        commit: Commit,
+        next: &RotationRecord,
+        revision: i64,
+        description: &str,
+    ) -> Result<(), ApiError> {
+        let commit = self.with_rotation(commit, next, revision).await?;
+        self.commit(commit.audit(&AuditActor::system(), ROTATE_ACTION, "key-rotation", description))
+            .await?;
+        tracing::info!(step = description, "the key rotation has advanced");
+        Ok(())
+    }
+
+    /// Creates a new seal key. Its ID is committed before the key is written to disk, so that only one
+    /// server's key wins. If a crash loses the key in between, the machine's next report shows that and
+    /// another key is created. This is safe because nothing is sealed with a key until every machine has it
+    /// on disk.
+    async fn create_seal_key(
+        &self,
+        files: &KeyFiles,
+        mut rotation: RotationRecord,
+        revision: i64,
+    ) -> Result<(), ApiError> {
+        files.check_writable()?;
+        let key = random_bytes()?;
+        rotation.phase = RotationPhase::DistributingSealKey;
+        rotation.seal_key = Some(key_id(&key));
+        let report = files.report(rotation.seal_key.clone(), false);
+        let commit = Commit::default().put(format!("{KEY_HOLDERS}{}", files.machine()), &report);
+        self.record_step(commit, &rotation, revision, "created a seal key")
+            .await?;
+        files.add(key)
+    }
+
+    async fn finish_seal_phase(&self, mut rotation: RotationRecord, revision: i64) -> Result<(), ApiError> {
+        let (phase, commit, description) = match rotation.phase {
+            RotationPhase::DistributingSealKey => (
+                RotationPhase::ActivatingSealKey,
+                Commit::default(),
+                "distributed the seal key",
+            ),
+            RotationPhase::ActivatingSealKey => (
+                RotationPhase::Resealing,
+                Commit::default(),
+                "activated the seal key",
+            ),
+            _ => {
+                self.reseal(revision).await?;
+                let (authorities, _) = self.authorities_record().await?;
+                rotation.old_authorities = authorities
+                    .all()
+                    .map(|authority| authority.name.clone())
+                    .collect();
+                let (stored, root) = self.root_record().await?;
+                let (_, commit) = self.plan_signing_key(stored.mod_revision, root, true)?;
+                (
+                    RotationPhase::ReplacingCa,
+                    commit,
+                    "replaced the token signing key",
+                )
+            }
+        };
+        rotation.phase = phase;
+        self.record_step(commit, &rotation, revision, description).await
+    }
+
+    /// Rewrites the sealed records that are older than `revision`, the point from which every server seals
+    /// with the new key. A conflict means that the record has been written or deleted since, so it is
+    /// ignored.
+    async fn reseal(&self, revision: i64) -> Result<(), StoreError> {
+        let mut start_key = SECRET_PREFIX.to_owned();
+        loop {
+            let mut page = self
+                .store()
+                .list_from(SECRET_PREFIX, &start_key, MAX_PAGE_RECORDS / 10)
+                .await?;
+            let Some(last) = page.last() else { return Ok(()) };
+            start_key = format!("{}\0", last.key);
+            page.retain(|stored| stored.mod_revision < revision);
+            for stored in page {
+                let mut commit = Commit::default().guard(&stored.key, stored.mod_revision);
+                commit.puts.push((stored.key, stored.value));
+                match self.store().commit(commit).await {
+                    Ok(_) | Err(StoreError::Conflict) => {}
+                    Err(other) => return Err(other),
+                }
+            }
+        }
+    }
+
+    async fn replace_ca(&self, mut rotation: RotationRecord, revision: i64) -> Result<(), ApiError> {
+        let authorities = self.authorities_record().await?;
+        let waited_ms = now_ms().abs_diff(rotation.since_ms);
+        let force = rotation.force && waited_ms >= FORCE_AFTER_MS;
+        if !force
+            && !self
+                .blocking_processes(&rotation, &authorities.0)
+                .await?
+                .is_empty()
+        {
+            return Ok(());
+        }
+        match next_ca_step(&rotation, &authorities.0) {
+            // Wait for newly started processes to send their first report; until then Aegis does not know of
+            // them.
+            Some(AuthorityStep::Activate) if Duration::from_millis(waited_ms) < FIRST_REPORT => Ok(()),
+            Some(step) => {
+                let commit = self.with_rotation(Commit::default(), &rotation, revision).await?;
+                let (record, record_revision) = authorities;
+                self.step_authority(
+                    record,
+                    record_revision,
+                    &AuthorityChange { step, force },
+                    commit,
+                    &AuditActor::system(),
+                )
+                .await
+                .map(drop)
+            }
+            None => {
+                rotation.phase = RotationPhase::Idle;
+                rotation.locked_out = rotation.removed.clone();
+                self.record_step(Commit::default(), &rotation, revision, "completed")
+                    .await
+            }
+        }
+    }
+}

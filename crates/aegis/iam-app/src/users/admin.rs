@@ -1,0 +1,394 @@
+//! Administration of users: create, show, update and delete.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::PrincipalId;
+use iam_authz::{Change, PrincipalKind, ResourceRef, Subject};
+use iam_client::records::profile_key;
+use iam_client::wire::people::{User, UserCreate, UserUpdate};
+use iam_client::{OpContext, Snapshot};
+use uuid::Uuid;
+
+use crate::aegis::Aegis;
+use crate::errors::no_such;
+use crate::mutate::{Plan, WithRevision};
+use crate::policy::checks::{refuse_acting_as, refuse_escalation, refuse_ordinary_token};
+use crate::policy::members::{direct_groups, groups_of};
+use crate::policy::paths::{find_user, user_by_id};
+use crate::policy::provision::{GroupSpec, UserSpec};
+use crate::policy::writes::delete_subject_bindings;
+use crate::store::Commit;
+use crate::store::openid_records::consents_key;
+use crate::store::records::{factor_key, password_key};
+use crate::store::trust_records::{LINKS, LinkRecord};
+use crate::store::user_records::{attributes_key, ssh_keys_key};
+
+/// Maximum number of groups from which a user is removed in the deleting transaction, whose size is limited.
+/// In any further groups, the ID stays hidden until their next change.
+const MAX_GROUP_REMOVALS: usize = 8;
+
+/// The user or group that a change applies to.
+#[derive(Clone, Copy)]
+pub(crate) enum Target<'a> {
+    /// A user or group that the change creates with this ID.
+    New(PrincipalId),
+    Named(&'a str),
+    Id(PrincipalId),
+}
+
+impl Target<'_> {
+    pub(crate) fn with_new_id() -> Self {
+        Self::New(PrincipalId::from_uuid(Uuid::now_v7()))
+    }
+
+    pub(crate) fn user(self, snapshot: &Snapshot) -> Result<PrincipalId, ApiError> {
+        match self {
+            Self::New(id) => Ok(id),
+            Self::Named(name) => find_user(snapshot, name)
+                .map(|(id, _)| id)
+                .ok_or_else(|| no_such("user", name)),
+            Self::Id(id) => user_by_id(snapshot, id).map(|_| id),
+        }
+    }
+}
+
+/// A callback that edits the desired state. It is called again after a concurrent change.
+pub(crate) type Edit<'a, T> = &'a (dyn Fn(&Snapshot, PrincipalId, &mut T) -> Result<(), ApiError> + Sync);
+
+/// The ID of the changed user or group, and the snapshot after the change.
+pub(crate) type PrincipalWriteResult = WithRevision<(PrincipalId, Snapshot)>;
+
+pub(crate) fn user_view(snapshot: &Snapshot, id: PrincipalId) -> Result<User, ApiError> {
+    let mut view = User::new(id, user_by_id(snapshot, id)?.name.clone());
+    let UserSpec {
+        name,
+        disabled,
+        profile,
+        ..
+    } = UserSpec::current(snapshot, id);
+    view.username = name;
+    view.disabled = disabled;
+    view.display_name = profile.display_name;
+    view.given_name = profile.given_name;
+    view.family_name = profile.family_name;
+    view.email = profile.email;
+    view.email_verified = profile.email_verified;
+    view.require_mfa = profile.require_mfa;
+    view.directory = profile.directory;
+    let groups = groups_of(snapshot, id)
+        .into_iter()
+        .filter_map(|group| snapshot.name_of(group));
+    view.groups = groups.map(str::to_owned).collect();
+    view.groups.sort();
+    Ok(view)
+}
+
+fn written_user_view(result: PrincipalWriteResult) -> Result<WithRevision<User>, ApiError> {
+    let (id, snapshot) = &result.value;
+    Ok(WithRevision {
+        value: user_view(snapshot, *id)?,
+        revision: result.revision,
+    })
+}
+
+/// Refuses to change an entry that an LDAP directory manages, because the next synchronization would
+/// overwrite the change.
+pub(crate) fn refuse_directory_entry(snapshot: &Snapshot, id: PrincipalId) -> Result<(), ApiError> {
+    let Some(directory) = snapshot
+        .profile(id)
+        .and_then(|profile| profile.directory.as_ref())
+    else {
+        return Ok(());
+    };
+    let name = snapshot.name_of(id).unwrap_or_default();
+    let message = format!("`{name}` is managed by the LDAP directory `{directory}`");
+    Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("make the change there"))
+}
+
+/// Sets a field if the request has a value for it.
+pub(crate) fn set_if_present(field: &mut Option<String>, value: Option<&String>) {
+    if value.is_some() {
+        *field = value.cloned();
+    }
+}
+
+/// Checks that the caller may bring a user into this state, and plans the writes.
+pub(crate) fn plan_user(
+    context: &OpContext,
+    snapshot: &Snapshot,
+    id: PrincipalId,
+    mut spec: UserSpec,
+    password_hash: Option<&str>,
+) -> Result<Plan<()>, ApiError> {
+    let old = UserSpec::current(snapshot, id);
+    let subject = Subject::User(id);
+    let is_new = snapshot.world().principal(id).is_none();
+    let action = if is_new {
+        "iam.user.create"
+    } else {
+        "iam.user.update"
+    };
+    context.check(action, &ResourceRef::Root)?;
+    let old_profile = &old.profile;
+    let new_profile = &spec.profile;
+    // Applications recognise a user by name or address, and the address receives reset links.
+    let changes_identity = password_hash.is_some()
+        || old.name != spec.name
+        || (&old_profile.email, old_profile.email_verified)
+            != (
+                &new_profile.email,
+                new_profile.email_verified && new_profile.email.is_some(),
+            );
+    let changes_names = (
+        &old_profile.display_name,
+        &old_profile.given_name,
+        &old_profile.family_name,
+    ) != (
+        &new_profile.display_name,
+        &new_profile.given_name,
+        &new_profile.family_name,
+    );
+    if changes_identity || changes_names {
+        refuse_directory_entry(snapshot, id)?;
+    }
+    if is_new {
+        refuse_ordinary_token(context)?;
+    } else if changes_identity
+        || old_profile.external_id != new_profile.external_id
+        || old_profile.require_mfa && !new_profile.require_mfa
+    {
+        refuse_acting_as(context, snapshot, &subject)?;
+    }
+    if spec.disabled && context.actor().subject() == &subject {
+        // The caller stays enabled and can undo the change, so one administrator always remains.
+        return Err(
+            ApiError::new(ErrorKind::FailedPrecondition, "you cannot disable yourself")
+                .hint("ask another administrator"),
+        );
+    }
+    let sets_status = spec.revoke_tokens || old.disabled != spec.disabled;
+    spec.profile.disabled_by_directory &= !sets_status;
+    let mut commit = Commit::default();
+    if let Some(hash) = password_hash {
+        spec.revoke_tokens = true;
+        spec.profile.directory_id = None;
+        commit = commit.put_password(id, hash);
+    }
+    let (commit, user) = commit.put_user(snapshot, id, &spec)?;
+    // Enabling a user restores the permissions that are bound to the user.
+    refuse_escalation(context, snapshot, &Change::PutPrincipal(id, user))?;
+    let detail = match (is_new, sets_status, password_hash) {
+        (false, _, Some(_)) => format!("password of {}", spec.name),
+        (false, true, None) => format!("disabled: {}", spec.disabled),
+        _ => spec.name,
+    };
+    Ok(Plan {
+        value: (),
+        commit,
+        action,
+        target: subject.to_string(),
+        detail,
+    })
+}
+
+impl Plan<()> {
+    pub(crate) fn with_snapshot(self, snapshot: &Snapshot, id: PrincipalId) -> Plan<(PrincipalId, Snapshot)> {
+        Plan {
+            value: (id, self.commit.applied_to(snapshot)),
+            commit: self.commit,
+            action: self.action,
+            target: self.target,
+            detail: self.detail,
+        }
+    }
+}
+
+impl Commit {
+    /// Deletes all of a user's credentials, except federated identities.
+    pub(super) fn delete_credentials(self, snapshot: &Snapshot, user: PrincipalId) -> Self {
+        self.delete(password_key(user))
+            .delete(factor_key(user))
+            .delete_passkeys(user)
+            .delete_api_keys(snapshot, user, |_| true)
+    }
+}
+
+impl Aegis {
+    /// Lists the first `count` users whose label sorts after `after`.
+    pub fn users(&self, context: &OpContext, after: &str, count: usize) -> Result<Vec<User>, ApiError> {
+        context.check("iam.user.list", &ResourceRef::Root)?;
+        let snapshot = self.authorizer().snapshot();
+        let users = snapshot
+            .world()
+            .principals()
+            .filter(|(_, principal)| principal.kind == PrincipalKind::User);
+        let mut labels: Vec<_> = users
+            .map(|(id, user)| (user.name.as_str(), id))
+            .filter(|(label, _)| *label > after)
+            .collect();
+        labels.sort_unstable();
+        labels
+            .iter()
+            .take(count)
+            .map(|(_, id)| user_view(&snapshot, *id))
+            .collect()
+    }
+
+    /// Gets a user.
+    pub fn user(&self, context: &OpContext, name: &str) -> Result<User, ApiError> {
+        context.check("iam.user.get", &ResourceRef::Root)?;
+        let snapshot = self.authorizer().snapshot();
+        user_view(&snapshot, Target::Named(name).user(&snapshot)?)
+    }
+
+    /// Creates or updates a user on behalf of the caller.
+    pub(crate) async fn write_user(
+        &self,
+        context: &OpContext,
+        target: Target<'_>,
+        password_hash: Option<&str>,
+        edit: Edit<'_, UserSpec>,
+    ) -> Result<PrincipalWriteResult, ApiError> {
+        if !matches!(target, Target::New(_)) {
+            // Check before the lookup, whose error reveals whether the user exists.
+            context.check("iam.user.update", &ResourceRef::Root)?;
+        }
+        self.mutate(context, |snapshot| {
+            let id = target.user(snapshot)?;
+            let mut spec = UserSpec::current(snapshot, id);
+            edit(snapshot, id, &mut spec)?;
+            Ok(plan_user(context, snapshot, id, spec, password_hash)?.with_snapshot(snapshot, id))
+        })
+        .await
+    }
+
+    /// Creates a user.
+    ///
+    /// # Errors
+    /// 400 for an invalid name or a weak password, 401 for an ordinary access token, 409 if the name is in
+    /// use.
+    pub async fn create_user(
+        &self,
+        context: &OpContext,
+        new: &UserCreate,
+    ) -> Result<WithRevision<User>, ApiError> {
+        // Check before computing the costly hash. The mutation checks again at its own revision.
+        context.check("iam.user.create", &ResourceRef::Root)?;
+        refuse_ordinary_token(context)?;
+        let hash = match &new.password {
+            Some(password) => Some(self.hash_new_password(password, &new.name).await?),
+            None => None,
+        };
+        let edit: Edit<'_, UserSpec> = &|_, _, spec| {
+            spec.name.clone_from(&new.name);
+            spec.profile.display_name.clone_from(&new.display_name);
+            spec.profile.given_name.clone_from(&new.given_name);
+            spec.profile.family_name.clone_from(&new.family_name);
+            spec.profile.require_mfa = new.require_mfa.unwrap_or(false);
+            spec.set_email(new.email.clone());
+            Ok(())
+        };
+        written_user_view(
+            self.write_user(context, Target::with_new_id(), hash.as_deref(), edit)
+                .await?,
+        )
+    }
+
+    /// Updates a user. Disabling, enabling and a new password revoke all of its tokens.
+    ///
+    /// # Errors
+    /// 403 for changing the name, address or password of a user who holds a permission that the caller lacks.
+    pub async fn change_user(
+        &self,
+        context: &OpContext,
+        name: &str,
+        update: &UserUpdate,
+    ) -> Result<WithRevision<User>, ApiError> {
+        context.check("iam.user.update", &ResourceRef::Root)?;
+        let hash = match &update.password {
+            Some(password) => Some(self.hash_new_password(password, name).await?),
+            None => None,
+        };
+        let edit: Edit<'_, UserSpec> = &|_, _, spec| {
+            if let Some(disabled) = update.disabled {
+                spec.disabled = disabled;
+                spec.revoke_tokens = true;
+            }
+            if let Some(username) = &update.username {
+                spec.name.clone_from(username);
+            }
+            set_if_present(&mut spec.profile.display_name, update.display_name.as_ref());
+            set_if_present(&mut spec.profile.given_name, update.given_name.as_ref());
+            set_if_present(&mut spec.profile.family_name, update.family_name.as_ref());
+            if update.email.is_some() {
+                spec.profile.email = update.email.clone();
+                spec.profile.email_verified = true;
+            }
+            spec.profile.email_verified = update.email_verified.unwrap_or(spec.profile.email_verified);
+            spec.profile.require_mfa = update.require_mfa.unwrap_or(spec.profile.require_mfa);
+            Ok(())
+        };
+        written_user_view(
+            self.write_user(context, Target::Named(name), hash.as_deref(), edit)
+                .await?,
+        )
+    }
+
+    /// Deletes a user with its credentials, memberships and role bindings. Its ID is never used again.
+    ///
+    /// # Errors
+    /// 412 for the caller's own account.
+    pub async fn delete_user(&self, context: &OpContext, name: &str) -> Result<WithRevision<()>, ApiError> {
+        self.remove_user(context, Target::Named(name)).await
+    }
+
+    pub(crate) async fn remove_user(
+        &self,
+        context: &OpContext,
+        target: Target<'_>,
+    ) -> Result<WithRevision<()>, ApiError> {
+        context.check("iam.user.delete", &ResourceRef::Root)?;
+        let identities = self.store().list(LINKS).await?;
+        self.mutate(context, |snapshot| {
+            context.check("iam.user.delete", &ResourceRef::Root)?;
+            let id = target.user(snapshot)?;
+            let subject = Subject::User(id);
+            let world = snapshot.world();
+            if context.actor().subject() == &subject {
+                return Err(
+                    ApiError::new(ErrorKind::FailedPrecondition, "you cannot delete yourself")
+                        .hint("ask another administrator"),
+                );
+            }
+            let mut commit = Commit::default()
+                .change(world, &Change::RemovePrincipal(id))
+                .delete_credentials(snapshot, id)
+                .delete_user_links(id)
+                .delete(ssh_keys_key(id))
+                .delete(consents_key(id));
+            // The import record is kept, so that the next import knows about the deletion.
+            commit = commit.delete(attributes_key(id));
+            if let Some(profile) = snapshot.profile(id) {
+                commit = commit.replace(profile_key(id), Some(profile), None);
+            }
+            for stored in &identities {
+                if stored.read::<LinkRecord>()?.principal == id {
+                    commit = commit.delete(&stored.key);
+                }
+            }
+            let groups = direct_groups(world, &subject).into_iter();
+            for group in groups.take(MAX_GROUP_REMOVALS) {
+                let mut spec = GroupSpec::current(snapshot, group);
+                spec.members.retain(|member| *member != subject);
+                commit = commit.put_group(snapshot, group, &spec)?.0;
+            }
+            Ok(Plan {
+                value: (),
+                commit: delete_subject_bindings(commit, snapshot, &subject)?,
+                action: "iam.user.delete",
+                target: subject.to_string(),
+                detail: snapshot.name_of(id).unwrap_or_default().to_owned(),
+            })
+        })
+        .await
+    }
+}

@@ -1,0 +1,279 @@
+//! The account page's requests: profile, password, second factors, keys and sessions.
+
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
+use hearth_service::error::{ApiError, ErrorKind, http_status};
+use iam_app::http::pages::{PageForm, error_page, notice, page, set_cookie};
+use iam_app::http::return_to::ReturnTo;
+use iam_app::{Aegis, Browser, Caller};
+use iam_client::wire::PasswordChange;
+use iam_client::wire::people::ProfileUpdate;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::account_page::{ACCOUNT_FORM, AccountPage, form_start};
+use super::factor::{recovery_codes_page, setup_page};
+use super::links::{check_passwords_match, password_set_page};
+use super::passkeys::registration_form;
+use super::prompts::sign_in_page;
+use super::request::browser_session;
+
+/// A form of the account page. Each action reads only its own fields.
+#[derive(Deserialize, Serialize, ToSchema)]
+pub(super) struct AccountForm {
+    /// The CSRF token.
+    token: String,
+    /// `profile`, `email` or `password`; `begin`, `confirm` or `remove` for two-factor authentication; `begin-passkey`,
+    /// `add-passkey` or `remove-passkey`; `add-ssh-key`, `delete-ssh-key`, `revoke-api-key` or `end-session`.
+    act: String,
+    /// The current password.
+    #[serde(default)]
+    password: String,
+    #[serde(default)]
+    new_password: String,
+    /// The new password again.
+    #[serde(default)]
+    repeated: String,
+    #[serde(default)]
+    code: String,
+    /// The TOTP key that the page displayed.
+    #[serde(default)]
+    key: String,
+    /// The passkey to remove.
+    #[serde(default)]
+    passkey: String,
+    /// Name of the new passkey.
+    #[serde(default)]
+    name: String,
+    /// The new passkey's `clientDataJSON`, in base64url.
+    #[serde(default)]
+    client_data: String,
+    #[serde(default)]
+    device_data: String,
+    #[serde(default)]
+    display_name: String,
+    #[serde(default)]
+    given_name: String,
+    #[serde(default)]
+    family_name: String,
+    #[serde(default)]
+    email: String,
+    /// The new SSH key.
+    #[serde(default)]
+    public_key: String,
+    /// ID of the SSH key, API key or session.
+    #[serde(default)]
+    id: String,
+}
+
+/// The result of a successful action.
+enum Outcome {
+    /// Show the account page with this confirmation message.
+    Done(&'static str),
+    /// Show a different page.
+    Page(Response),
+}
+
+async fn render_account_page(
+    aegis: &Aegis,
+    browser: &Browser,
+    status: StatusCode,
+    message: &str,
+    failed_action: &str,
+) -> Response {
+    aegis.account(browser).await.map_or_else(error_page, |account| {
+        let content = AccountPage {
+            aegis,
+            browser,
+            account: &account,
+            failed_action,
+        };
+        page(status, "Your account", &content.render(message))
+    })
+}
+
+/// Show account page
+///
+/// Shows the sign-in page first if needed.
+#[utoipa::path(get, path = "/account", tag = "pages",
+    responses(
+        (status = 200, description = "The account page or the sign-in page", content_type = "text/html"),
+    ))]
+pub(super) async fn show(aegis: Aegis, headers: HeaderMap) -> Response {
+    match browser_session(&aegis, &headers).await {
+        Ok(Some(browser)) => render_account_page(&aegis, &browser, StatusCode::OK, "", "").await,
+        Ok(None) => sign_in_page(&aegis, StatusCode::OK, &ReturnTo::Account, None, "", ""),
+        Err(response) => *response,
+    }
+}
+
+/// Update account
+///
+/// Submits a form of the account page.
+#[utoipa::path(post, path = "/account", tag = "pages",
+    request_body(content = AccountForm, content_type = "application/x-www-form-urlencoded"),
+    responses(
+        (status = 200, description = "The next page", content_type = "text/html"),
+        (status = 401, description = "Incorrect password or code", content_type = "text/html"),
+        (status = 403, description = "The form came from another origin or has expired", content_type = "text/html"),
+    ))]
+pub(super) async fn change(
+    aegis: Aegis,
+    caller: Caller,
+    headers: HeaderMap,
+    PageForm(input): PageForm<AccountForm>,
+) -> Response {
+    let browser = match browser_session(&aegis, &headers).await {
+        Ok(Some(browser)) => browser,
+        Ok(None) => {
+            return sign_in_page(&aegis, StatusCode::UNAUTHORIZED, &ReturnTo::Account, None, "", "");
+        }
+        Err(response) => return *response,
+    };
+    let outcome = if browser.verify_form_token(ACCOUNT_FORM, "", &input.token) {
+        perform_action(&aegis, &browser, &input, &caller).await
+    } else {
+        Err(ApiError::new(
+            ErrorKind::PermissionDenied,
+            "the page has expired; try again",
+        ))
+    };
+    let (status, message, failed_action) = match outcome {
+        Ok(Outcome::Page(response)) => return response,
+        Ok(Outcome::Done(text)) => (
+            StatusCode::OK,
+            format!("<p class=\"notice done\" role=\"status\">{text}</p>\n"),
+            "",
+        ),
+        Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => {
+            return error_page(error);
+        }
+        Err(error) => (
+            http_status(error.kind),
+            notice(&error.to_string()),
+            input.act.as_str(),
+        ),
+    };
+    render_account_page(&aegis, &browser, status, &message, failed_action).await
+}
+
+async fn perform_action(
+    aegis: &Aegis,
+    browser: &Browser,
+    input: &AccountForm,
+    caller: &Caller,
+) -> Result<Outcome, ApiError> {
+    let password = &input.password;
+    let mut update = ProfileUpdate::default();
+    let (result, confirmation) = match input.act.as_str() {
+        "profile" => {
+            update.display_name = Some(input.display_name.clone());
+            update.given_name = Some(input.given_name.clone());
+            update.family_name = Some(input.family_name.clone());
+            (
+                aegis
+                    .update_browser_profile(browser, &update, password, caller)
+                    .await,
+                "Your profile is saved.",
+            )
+        }
+        "email" => {
+            update.email = Some(input.email.clone());
+            (
+                aegis
+                    .update_browser_profile(browser, &update, password, caller)
+                    .await,
+                "Open the link that was sent to the new address.",
+            )
+        }
+        "password" => {
+            check_passwords_match(&input.new_password, &input.repeated)?;
+            let change = PasswordChange {
+                old_password: password.clone(),
+                new_password: input.new_password.clone(),
+            };
+            aegis.change_browser_password(browser, &change, caller).await?;
+            return Ok(Outcome::Page(set_cookie(password_set_page(aegis), "")));
+        }
+        "add-ssh-key" => (
+            aegis
+                .add_browser_ssh_key(browser, &input.public_key, password, caller)
+                .await,
+            "The SSH key is added.",
+        ),
+        "delete-ssh-key" => (
+            aegis.delete_browser_ssh_key(browser, &input.id, caller).await,
+            "The SSH key is deleted. Existing VMs keep it.",
+        ),
+        "revoke-api-key" => (
+            aegis.revoke_browser_api_key(browser, &input.id, caller).await,
+            "The API key is revoked.",
+        ),
+        "end-session" => (
+            aegis.end_own_session(browser, &input.id, caller).await,
+            "The session has ended.",
+        ),
+        "remove" => (
+            aegis.remove_factor(browser, password, &input.code, caller).await,
+            "The authenticator app is removed.",
+        ),
+        "add-passkey" => (
+            aegis
+                .add_passkey(
+                    browser,
+                    &input.name,
+                    &input.client_data,
+                    &input.device_data,
+                    caller,
+                )
+                .await,
+            "The passkey is added.",
+        ),
+        "remove-passkey" => (
+            aegis
+                .remove_passkey(browser, password, &input.passkey, caller)
+                .await,
+            "The passkey is removed.",
+        ),
+        _ => return setup_step(aegis, browser, input, caller).await.map(Outcome::Page),
+    };
+    result.map(|()| Outcome::Done(confirmation))
+}
+
+/// Handles the actions that set up a second factor, each of which responds with a separate page.
+async fn setup_step(
+    aegis: &Aegis,
+    browser: &Browser,
+    input: &AccountForm,
+    caller: &Caller,
+) -> Result<Response, ApiError> {
+    match input.act.as_str() {
+        "begin" => {
+            let factor = aegis.begin_factor(browser, &input.password, caller).await?;
+            Ok(setup_page(&factor, "", &form_start(browser), ""))
+        }
+        "confirm" => match aegis.confirm_factor(browser, &input.code, caller).await {
+            Ok(codes) => Ok(recovery_codes_page(&codes, &ReturnTo::Account)),
+            Err(error) => match aegis.pending_factor(browser, &input.key).await? {
+                Some(factor) => Ok(setup_page(&factor, "", &form_start(browser), &error.message)),
+                None => Err(error),
+            },
+        },
+        "begin-passkey" => {
+            let challenge = aegis.begin_passkey(browser, &input.password, caller).await?;
+            let existing_passkeys = aegis.passkeys(browser.principal()).await?;
+            let form = registration_form(
+                browser,
+                &browser.form_token(ACCOUNT_FORM, ""),
+                &challenge,
+                &existing_passkeys,
+            );
+            let body = format!("<p>Your browser will ask for your fingerprint, face or PIN.</p>\n{form}");
+            Ok(page(StatusCode::OK, "Add a passkey", &body))
+        }
+        _ => Err(ApiError::new(
+            ErrorKind::InvalidArgument,
+            "unknown action; use one of the buttons",
+        )),
+    }
+}

@@ -1,0 +1,194 @@
+//! The OpenID Connect authorization endpoint and its consent page.
+
+use axum::extract::rejection::StringRejection;
+use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::response::Response;
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_app::http::pages::{PageForm, error_page, escape, meta_redirect, page, redirect};
+use iam_app::http::return_to::ReturnTo;
+use iam_app::openid::{AuthorizationOutcome, AuthorizationRequest, AuthorizationStage, Scopes};
+use iam_app::{Aegis, Browser, Caller};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::factor::ask_second_factor;
+use super::prompts::sign_in_page;
+use super::request::{browser_session, parse_query, raw_query, redirect_to_get};
+
+const CONSENT_FORM: &str = "consent";
+
+/// Returns the client ID of an authorization request, for display.
+pub(super) fn client_name(query_string: &str) -> Option<String> {
+    parse_query::<AuthorizationRequest>(query_string).map(|request| request.client_id)
+}
+
+/// Advances an authorization request and returns the next page or redirect. With `after_form`, the browser is
+/// forwarded by a page instead of an HTTP redirect, which the form's `form-action` policy would block.
+pub(super) async fn continue_authorization(
+    aegis: &Aegis,
+    query_string: &str,
+    browser: Option<&Browser>,
+    step: AuthorizationStage,
+    caller: &Caller,
+    after_form: bool,
+) -> Response {
+    let Some(request) = parse_query::<AuthorizationRequest>(query_string) else {
+        let message = "invalid request from the application: a parameter is repeated or malformed";
+        return error_page(ApiError::new(ErrorKind::InvalidArgument, message));
+    };
+    let next = match aegis.authorize(&request, browser, step, caller).await {
+        Ok(next) => next,
+        Err(error) => return error_page(error),
+    };
+    match (next, browser) {
+        (AuthorizationOutcome::Redirect(url), _) if after_form => meta_redirect(&url),
+        (AuthorizationOutcome::Redirect(url), _) => redirect(&url),
+        (AuthorizationOutcome::Post { action, fields }, _) => super::form_post::respond(&action, &fields),
+        (AuthorizationOutcome::SetUpFactor, Some(browser)) => match aegis.step_up(browser, caller).await {
+            Ok(()) => ask_second_factor(aegis, &ReturnTo::Authorize(query_string.to_owned()), browser).await,
+            Err(error) => error_page(error),
+        },
+        (
+            AuthorizationOutcome::Consent {
+                client,
+                redirect_uri,
+                scopes,
+            },
+            Some(browser),
+        ) => consent_page(browser, query_string, &client, &redirect_uri, scopes),
+        (AuthorizationOutcome::SetUpFactor, None) => sign_in_page(
+            aegis,
+            StatusCode::OK,
+            &ReturnTo::Authorize(query_string.to_owned()),
+            None,
+            "",
+            "",
+        ),
+        (AuthorizationOutcome::Consent { client, .. } | AuthorizationOutcome::SignIn { client }, _) => {
+            let return_to = ReturnTo::Authorize(query_string.to_owned());
+            let username = request.login_hint.as_deref().unwrap_or_default();
+            sign_in_page(aegis, StatusCode::OK, &return_to, Some(&client), username, "")
+        }
+    }
+}
+
+/// Describes the data that `scopes` give access to, as HTML list items.
+pub(super) fn scope_items(scopes: Scopes) -> String {
+    let items = scopes.iter().filter_map(|scope| match scope {
+        "profile" => Some("<li>your username and full name</li>\n"),
+        "email" => Some("<li>your email address</li>\n"),
+        "groups" => Some("<li>your group memberships</li>\n"),
+        "offline_access" => Some("<li>this information while you are not signed in</li>\n"),
+        _ => None,
+    });
+    std::iter::once("<li>your user ID</li>\n").chain(items).collect()
+}
+
+fn consent_page(
+    browser: &Browser,
+    query_string: &str,
+    client: &str,
+    redirect_uri: &str,
+    scopes: Scopes,
+) -> Response {
+    let items = scope_items(scopes);
+    // Show only the URI's scheme and authority, which is the part that users can judge.
+    let host = redirect_uri.splitn(4, '/').take(3).collect::<Vec<_>>().join("/");
+    let body = format!(
+        "<p>You are signed in as <strong>{}</strong>. <strong>{}</strong> is requesting access to:</p>\n<ul>\n{items}</ul>\n\
+         <p class=\"quiet\">It gets no access to your resources. You will be redirected to <code>{}</code>.</p>\n\
+         <form method=\"post\" action=\"/consent\">\n\
+         <input type=\"hidden\" name=\"request\" value=\"{}\">\n\
+         <input type=\"hidden\" name=\"token\" value=\"{}\">\n\
+         <p class=\"buttons\"><button name=\"decision\" value=\"agree\">Continue</button>\n\
+         <button class=\"other\" name=\"decision\" value=\"refuse\">Deny</button></p>\n</form>\n",
+        escape(browser.username()),
+        escape(client),
+        escape(&host),
+        escape(query_string),
+        browser.form_token(CONSENT_FORM, query_string),
+    );
+    page(StatusCode::OK, &format!("Continue to {}?", escape(client)), &body)
+}
+
+/// Start authorization
+///
+/// The OAuth authorization endpoint, for the code flow.
+#[utoipa::path(get, path = "/oauth2/authorize", tag = "openid",
+    params(AuthorizationRequest),
+    responses(
+        (status = 200, description = "The sign-in page or the consent page", content_type = "text/html"),
+        (status = 303, description = "Redirect to the client with a code or an error"),
+        (status = 400, description = "The client or the redirect URI is not registered", content_type = "text/html"),
+    ))]
+pub(super) async fn authorize(aegis: Aegis, caller: Caller, headers: HeaderMap, uri: Uri) -> Response {
+    match browser_session(&aegis, &headers).await {
+        Ok(browser) => {
+            let query = raw_query(&uri);
+            continue_authorization(
+                &aegis,
+                query,
+                browser.as_ref(),
+                AuthorizationStage::Started,
+                &caller,
+                false,
+            )
+            .await
+        }
+        Err(response) => *response,
+    }
+}
+
+/// Start authorization by form
+///
+/// Redirects to the GET endpoint with the form as the query string.
+#[utoipa::path(post, path = "/oauth2/authorize", tag = "openid",
+    request_body(content = String, content_type = "application/x-www-form-urlencoded"),
+    responses(
+        (status = 303, description = "Redirect to the GET endpoint"),
+        (status = 400, description = "The form is malformed or too long", content_type = "text/html"),
+    ))]
+pub(super) async fn authorize_form(body: Result<String, StringRejection>) -> Response {
+    redirect_to_get("/oauth2/authorize", body)
+}
+
+/// The form of the consent page. `request` is the query string of the authorization request.
+#[derive(Deserialize, Serialize, ToSchema)]
+pub(super) struct ConsentForm {
+    request: String,
+    /// The CSRF token, bound to `request`.
+    token: String,
+    /// `agree` or `refuse`.
+    decision: String,
+}
+
+/// Submit consent
+///
+/// Submits the form of the consent page.
+#[utoipa::path(post, path = "/consent", tag = "pages",
+    request_body(content = ConsentForm, content_type = "application/x-www-form-urlencoded"),
+    responses(
+        (status = 200, description = "A page that returns to the client", content_type = "text/html"),
+        (status = 403, description = "The form came from another origin or has expired", content_type = "text/html"),
+    ))]
+pub(super) async fn consent(
+    aegis: Aegis,
+    caller: Caller,
+    headers: HeaderMap,
+    PageForm(input): PageForm<ConsentForm>,
+) -> Response {
+    let browser = match browser_session(&aegis, &headers).await {
+        Ok(browser) => browser,
+        Err(response) => return *response,
+    };
+    let has_valid_token = browser
+        .as_ref()
+        .is_some_and(|browser| browser.verify_form_token(CONSENT_FORM, &input.request, &input.token));
+    let step = match input.decision.as_str() {
+        // The user has signed out or switched accounts since the form was rendered, so start again.
+        _ if !has_valid_token => AuthorizationStage::Started,
+        "agree" => AuthorizationStage::ConsentGiven,
+        _ => AuthorizationStage::ConsentDenied,
+    };
+    continue_authorization(&aegis, &input.request, browser.as_ref(), step, &caller, true).await
+}

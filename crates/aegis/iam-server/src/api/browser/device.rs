@@ -1,0 +1,197 @@
+//! The page on which a signed-in user approves a device (RFC 8628 section 3.3).
+
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
+use hearth_api::Query;
+use hearth_service::error::{ApiError, ErrorKind, http_status};
+use iam_app::http::pages::{PageForm, error_page, escape, notice, page};
+use iam_app::http::return_to::ReturnTo;
+use iam_app::openid::{Decision, DeviceSummary};
+use iam_app::{Aegis, Browser, Caller};
+use iam_authn::device::normalise;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::authorize::scope_items;
+use super::prompts::sign_in_page;
+use super::request::browser_session;
+
+/// Query of the device page. It has the code if the user opened `verification_uri_complete`.
+#[derive(Debug, Deserialize)]
+pub(super) struct CodeQuery {
+    user_code: Option<String>,
+}
+
+/// The form of the device approval page.
+#[derive(Deserialize, Serialize, ToSchema)]
+pub(super) struct DecisionForm {
+    user_code: String,
+    /// The CSRF token.
+    token: String,
+    /// `review`, `approve` or `deny`.
+    decision: String,
+}
+
+const DEVICE_FORM: &str = "device";
+
+/// Renders the form that asks for the user code. The user can edit the code, so the CSRF token is not bound
+/// to it.
+fn code_entry_page(status: StatusCode, browser: &Browser, code: &str, error_message: &str) -> Response {
+    let body = format!(
+        "<p>You are signed in as <strong>{}</strong>. Enter the code that your device shows.</p>\n{}\
+         <form method=\"post\" action=\"/device\">\n\
+         <input type=\"hidden\" name=\"token\" value=\"{}\">\n\
+         <label>Code\n<input class=\"code\" name=\"user_code\" value=\"{}\" autocomplete=\"off\" spellcheck=\"false\" \
+         required autofocus></label>\n\
+         <p class=\"buttons\"><button name=\"decision\" value=\"review\">Continue</button></p>\n</form>\n",
+        escape(browser.username()),
+        notice(error_message),
+        browser.form_token(DEVICE_FORM, ""),
+        escape(code),
+    );
+    page(status, "Sign in a device", &body)
+}
+
+/// Shows which client requests which access, and from which address (RFC 8628 section 5.4). The CSRF token is
+/// bound to the code.
+fn review_page(browser: &Browser, code: &str, device: &DeviceSummary) -> Response {
+    let source = device
+        .address
+        .as_deref()
+        .map(|address| format!(" at <code>{}</code>", escape(address)));
+    let access = match device.scopes {
+        Some(scopes) => format!(":</p>\n<ul>\n{}</ul>", scope_items(scopes)),
+        None => " your account, with all your permissions.</p>".to_owned(),
+    };
+    let body = format!(
+        "<p>You are signed in as <strong>{}</strong>. <strong>{}</strong>{} is requesting access to{access}\n\
+         <p>Approve only if you just started this sign-in and the device shows the code <code>{code}</code>.</p>\n\
+         <form method=\"post\" action=\"/device\">\n\
+         <input type=\"hidden\" name=\"token\" value=\"{}\">\n\
+         <input type=\"hidden\" name=\"user_code\" value=\"{code}\">\n\
+         <p class=\"buttons\"><button name=\"decision\" value=\"approve\">Approve</button>\n\
+         <button class=\"other\" name=\"decision\" value=\"deny\">Deny</button></p>\n</form>\n",
+        escape(browser.username()),
+        escape(&device.client),
+        source.unwrap_or_default(),
+        browser.form_token(DEVICE_FORM, code),
+        code = escape(code),
+    );
+    page(StatusCode::OK, "Approve this device?", &body)
+}
+
+/// Show device approval page
+///
+/// The verification page of the device flow (RFC 8628 section 3.3).
+#[utoipa::path(get, path = "/device", operation_id = "show_device_page", tag = "pages",
+    params(("user_code" = Option<String>, Query, description = "The code to fill in")),
+    responses(
+        (status = 200, description = "The approval page or the sign-in page", content_type = "text/html"),
+    ))]
+pub(super) async fn show(
+    aegis: Aegis,
+    caller: Caller,
+    headers: HeaderMap,
+    query: Result<Query<CodeQuery>, ApiError>,
+) -> Response {
+    let code = query.ok().and_then(|query| normalise(&query.0.user_code?));
+    match browser_session(&aegis, &headers).await {
+        Ok(Some(browser)) => match &code {
+            None => code_entry_page(StatusCode::OK, &browser, "", ""),
+            Some(code) => match aegis.device_summary(code, &caller).await {
+                Ok(device) => review_page(&browser, code, &device),
+                Err(error) => code_entry_page(StatusCode::OK, &browser, code, &error.to_string()),
+            },
+        },
+        Ok(None) => sign_in_page(&aegis, StatusCode::OK, &ReturnTo::Device(code), None, "", ""),
+        Err(response) => *response,
+    }
+}
+
+/// Approve or deny device
+///
+/// Submits the form of the device approval page.
+#[utoipa::path(post, path = "/device", tag = "pages",
+    request_body(content = DecisionForm, content_type = "application/x-www-form-urlencoded"),
+    responses(
+        (status = 200, description = "The decision was recorded", content_type = "text/html"),
+        (status = 401, description = "The sign-in page", content_type = "text/html"),
+        (status = 403, description = "The form came from another origin or has expired", content_type = "text/html"),
+        (status = 404, description = "The code is invalid or has expired", content_type = "text/html"),
+    ))]
+pub(super) async fn decide(
+    aegis: Aegis,
+    caller: Caller,
+    headers: HeaderMap,
+    PageForm(input): PageForm<DecisionForm>,
+) -> Response {
+    let browser = match browser_session(&aegis, &headers).await {
+        Ok(Some(browser)) => browser,
+        Ok(None) => {
+            let return_to = ReturnTo::Device(normalise(&input.user_code));
+            return sign_in_page(
+                &aegis,
+                StatusCode::UNAUTHORIZED,
+                &return_to,
+                None,
+                "",
+                "your session has expired",
+            );
+        }
+        Err(response) => return *response,
+    };
+    let code = normalise(&input.user_code).unwrap_or_else(|| input.user_code.clone());
+    let retry_page =
+        |status, error_message: &str| code_entry_page(status, &browser, &input.user_code, error_message);
+    let is_reviewed = browser.verify_form_token(DEVICE_FORM, &code, &input.token);
+    if !is_reviewed && !browser.verify_form_token(DEVICE_FORM, "", &input.token) {
+        return retry_page(StatusCode::FORBIDDEN, "the page has expired; try again");
+    }
+    let decision = match input.decision.as_str() {
+        "approve" => Some(Decision::Approve),
+        "deny" => Some(Decision::Deny),
+        "review" => None,
+        _ => return retry_page(StatusCode::BAD_REQUEST, "choose Approve or Deny"),
+    };
+    match submit(&aegis, &browser, &code, is_reviewed, decision, &caller).await {
+        Ok(response) => response,
+        Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => error_page(error),
+        Err(error) if error.kind == ErrorKind::Unauthenticated => {
+            let return_to = ReturnTo::Device(normalise(&code));
+            sign_in_page(
+                &aegis,
+                StatusCode::UNAUTHORIZED,
+                &return_to,
+                None,
+                "",
+                &error.to_string(),
+            )
+        }
+        Err(error) => retry_page(http_status(error.kind), &error.to_string()),
+    }
+}
+
+async fn submit(
+    aegis: &Aegis,
+    browser: &Browser,
+    code: &str,
+    is_reviewed: bool,
+    decision: Option<Decision>,
+    caller: &Caller,
+) -> Result<Response, ApiError> {
+    let device = aegis.device_summary(code, caller).await?;
+    // Scripts written for the first release approve the CLI in one step. An OAuth client always needs the
+    // review page first.
+    let Some(decision) = decision.filter(|_| is_reviewed || device.scopes.is_none()) else {
+        return Ok(review_page(browser, code, &device));
+    };
+    aegis.device_decide(code, browser, decision, caller).await?;
+    let (title, body) = match decision {
+        Decision::Approve => (
+            "Device approved",
+            "<p>You can close this page and return to the device.</p>\n",
+        ),
+        Decision::Deny => ("Device denied", "<p>The device was not signed in.</p>\n"),
+    };
+    Ok(page(StatusCode::OK, title, body))
+}

@@ -1,0 +1,118 @@
+//! Passkey forms and passkey sign-in. These pages need a script, because WebAuthn is only available to
+//! JavaScript.
+
+use axum::http::{HeaderMap, header};
+use axum::response::{IntoResponse as _, Response};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use hearth_service::error::{ErrorKind, http_status};
+use iam_app::http::pages::{PageForm, cookie, error_page, escape};
+use iam_app::http::return_to::ReturnTo;
+use iam_app::{Aegis, Browser, Caller, Passkey, PasskeyAssertion};
+use iam_authn::passkey::ALGORITHMS;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::prompts::{ERROR_OUTPUT, hidden_inputs, sign_in_page};
+use super::request::browser_session;
+use super::sign_in::finish_sign_in;
+
+const SCRIPT: &str = include_str!("passkeys.js");
+
+/// Serves `passkeys.js`.
+pub(crate) async fn script() -> Response {
+    let headers = [
+        (header::CONTENT_TYPE, "text/javascript; charset=utf-8"),
+        (header::CACHE_CONTROL, "max-age=3600"),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    ];
+    (headers, SCRIPT).into_response()
+}
+
+/// Renders the form that asks the authenticator to create a passkey.
+pub(super) fn registration_form(
+    browser: &Browser,
+    token: &str,
+    challenge: &str,
+    existing: &[Passkey],
+) -> String {
+    let existing: Vec<_> = existing.iter().map(|passkey| passkey.id.as_str()).collect();
+    format!(
+        "<form method=\"post\" action=\"/account\" data-passkey=\"make\" data-challenge=\"{challenge}\" \
+         data-user=\"{}\" data-name=\"{}\" data-known=\"{}\" data-algorithms=\"{}\" hidden>\n\
+         <input type=\"hidden\" name=\"token\" value=\"{token}\">\n\
+         <input type=\"hidden\" name=\"act\" value=\"add-passkey\">\n{}\
+         <label>Passkey name\n<input name=\"name\" maxlength=\"50\" placeholder=\"laptop\" autofocus></label>\n\
+         {ERROR_OUTPUT}<p class=\"buttons\"><button>Create passkey</button></p>\n</form>\n",
+        URL_SAFE_NO_PAD.encode(browser.principal().as_uuid().as_bytes()),
+        escape(browser.username()),
+        existing.join(" "),
+        ALGORITHMS.map(|algorithm| algorithm.to_string()).join(" "),
+        hidden_inputs(&["client_data", "device_data"]),
+    )
+}
+
+/// A WebAuthn assertion. `then` is the path of the page to continue to.
+#[derive(Deserialize, Serialize, ToSchema)]
+pub(super) struct PasskeyForm {
+    then: String,
+    /// The credential ID.
+    id: String,
+    /// The user handle.
+    user: String,
+    client_data: String,
+    device_data: String,
+    signature: String,
+}
+
+/// Sign in with passkey
+///
+/// Submits a WebAuthn assertion from the sign-in page.
+#[utoipa::path(post, path = "/passkey", tag = "pages",
+    request_body(content = PasskeyForm, content_type = "application/x-www-form-urlencoded"),
+    responses(
+        (status = 200, description = "The next page", content_type = "text/html"),
+        (status = 303, description = "Redirect to the next page"),
+        (status = 401, description = "The passkey was rejected", content_type = "text/html"),
+        (status = 403, description = "The form came from another origin or has expired", content_type = "text/html"),
+    ))]
+pub(super) async fn by_passkey(
+    aegis: Aegis,
+    caller: Caller,
+    headers: HeaderMap,
+    PageForm(input): PageForm<PasskeyForm>,
+) -> Response {
+    let return_to = ReturnTo::parse(&input.then).unwrap_or(ReturnTo::Account);
+    let previous_session = match browser_session(&aegis, &headers).await {
+        Ok(previous_session) => previous_session,
+        Err(response) => return *response,
+    };
+    let assertion = PasskeyAssertion {
+        id: &input.id,
+        user: &input.user,
+        client_data: &input.client_data,
+        authenticator_data: &input.device_data,
+        signature: &input.signature,
+    };
+    let partial_session_cookie = cookie(&headers).filter(|_| previous_session.is_none());
+    match aegis
+        .sign_in_with_passkey(
+            &assertion,
+            partial_session_cookie,
+            previous_session.as_ref(),
+            &caller,
+        )
+        .await
+    {
+        Ok(browser) => finish_sign_in(&aegis, &return_to, &browser, &caller).await,
+        Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => error_page(error),
+        Err(error) => sign_in_page(
+            &aegis,
+            http_status(error.kind),
+            &return_to,
+            None,
+            "",
+            &error.to_string(),
+        ),
+    }
+}
