@@ -31,7 +31,9 @@
 //! | parts of the handle | `state`, `audit_log`, `policy` |
 //! | base | `store`, `seal`, `errors`, `caller`, `limiter`, `metrics`, `password_hash`, `crypto`, `time` |
 //!
-//! Most modules above the handle add their operations to [`Aegis`] as methods.
+//! Most modules above the handle add their operations to [`Aegis`] as methods. LDAP, SCIM and imports have
+//! types of their own, which borrow the handle: [`ldap::Ldap`], [`scim::ScimProvider`],
+//! [`import::UserImporter`] and [`import::RealmExporter`].
 //!
 //! # Terms
 //!
@@ -54,8 +56,8 @@ mod crypto;
 mod errors;
 mod federation;
 pub mod http;
-mod import;
-mod ldap;
+pub mod import;
+pub mod ldap;
 mod lifecycle;
 mod limiter;
 mod metrics;

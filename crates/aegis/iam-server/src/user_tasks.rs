@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use hearth_service::tasks::{Kind, Tasks, chain};
 use iam_app::Aegis;
+use iam_app::ldap::Ldap;
 
 /// How often to check whether a directory is due for synchronization.
 const DIRECTORY_PERIOD: Duration = Duration::from_secs(30);
@@ -25,7 +26,7 @@ pub(crate) fn spawn(aegis: &Aegis, tasks: &Tasks) {
         loop {
             let round = async {
                 tokio::time::sleep(DIRECTORY_PERIOD).await;
-                if let Err(error) = app.sync_due_directories().await {
+                if let Err(error) = Ldap::new(&app).sync_due_directories().await {
                     tracing::warn!(error = %chain(&error), "cannot synchronize directories; retrying later");
                 }
             };

@@ -6,20 +6,32 @@ use iam_authz::ResourceRef;
 use iam_client::OpContext;
 use iam_client::wire::people::{ImportOptions, ImportReport, ImportedUser, NewPasswordLink};
 
+use super::csv::importer::CsvImporter;
 use super::decode;
 use super::limits::run_blocking;
+use super::realm::importer::RealmImporter;
 use crate::aegis::Aegis;
 use crate::errors::invalid;
 use crate::policy::checks::refuse_ordinary_token;
 use crate::policy::paths::find_user;
 
-impl Aegis {
+/// Imports users from a file in any supported format.
+pub struct UserImporter<'a> {
+    aegis: &'a Aegis,
+}
+
+impl<'a> UserImporter<'a> {
+    #[must_use]
+    pub const fn new(aegis: &'a Aegis) -> Self {
+        Self { aegis }
+    }
+
     /// Creates and updates the users in a CSV file or a Keycloak realm export, and adds them to groups.
     ///
     /// # Errors
     /// 400, naming the faulty lines; 401 if the caller uses an ordinary access token; 403 if the caller lacks
     /// permission.
-    pub async fn import_users(
+    pub async fn import(
         &self,
         context: &OpContext,
         file: Bytes,
@@ -40,15 +52,23 @@ impl Aegis {
         let mut invitation = NewPasswordLink::default();
         invitation.send_email = options.send_email == Some(true);
         if invitation.send_email {
-            self.mailer().await?;
+            self.aegis.mailer().await?;
         }
-        self.catch_up().await?;
+        self.aegis.catch_up().await?;
         let is_json = text
             .trim_start_matches(|c: char| c == '[' || c.is_whitespace())
             .starts_with('{');
         match (is_json, &options.realm, &options.ignore_columns) {
-            (true, _, None) => self.import_realm(context, text, options, &mut report).await?,
-            (false, None, _) => self.import_table(context, text, options, &mut report).await?,
+            (true, _, None) => {
+                RealmImporter::new(self.aegis)
+                    .import(context, text, options, &mut report)
+                    .await?
+            }
+            (false, None, _) => {
+                CsvImporter::new(self.aegis)
+                    .import(context, text, options, &mut report)
+                    .await?
+            }
             _ => {
                 return Err(invalid(
                     "only a Keycloak export has realms, and only a CSV file has columns",
@@ -72,7 +92,7 @@ impl Aegis {
     ) -> Result<(), ApiError> {
         let mut failures_in_a_row = 0;
         for user in users {
-            let snapshot = self.authorizer().snapshot();
+            let snapshot = self.aegis.authorizer().snapshot();
             let Some((id, _)) = find_user(&snapshot, &user.username) else {
                 continue;
             };
@@ -80,10 +100,11 @@ impl Aegis {
             let is_from_directory = snapshot
                 .profile(id)
                 .is_some_and(|profile| profile.directory_id.is_some());
-            if user.disabled || is_from_directory || self.has_password(id).await? {
+            if user.disabled || is_from_directory || self.aegis.has_password(id).await? {
                 continue;
             }
             match self
+                .aegis
                 .create_password_link(context, &user.username, invitation)
                 .await
             {

@@ -6,3 +6,6 @@ mod importer;
 mod limits;
 mod realm;
 mod writer;
+
+pub use importer::UserImporter;
+pub use realm::export::RealmExporter;

@@ -24,29 +24,32 @@ const USERS_PER_BATCH: usize = 20;
 /// Plans the change to one user. It is called again if the commit conflicts with a concurrent change.
 type UserPlanner<'a, T> = &'a (dyn Fn(&Snapshot, &T) -> Result<Plan<()>, ApiError> + Sync);
 
-impl Aegis {
-    pub(crate) async fn stored_hash(&self, password: Option<&Password>) -> Result<Option<String>, ApiError> {
-        Ok(match password {
-            Some(Password::Plain(text)) => Some(self.inner.hashing.hash(text, random_bytes()?).await?),
-            Some(Password::Hash(hash)) => Some(hash.clone()),
-            None => None,
-        })
-    }
+pub(crate) async fn stored_hash(
+    aegis: &Aegis,
+    password: Option<&Password>,
+) -> Result<Option<String>, ApiError> {
+    Ok(match password {
+        Some(Password::Plain(text)) => Some(aegis.inner.hashing.hash(text, random_bytes()?).await?),
+        Some(Password::Hash(hash)) => Some(hash.clone()),
+        None => None,
+    })
+}
 
-    /// Writes users, which must be distinct. Each user is written atomically with their status and
-    /// credentials.
-    pub(crate) async fn write_users<T: Sync>(
-        &self,
-        context: &OpContext,
-        users: &[T],
-        plan: UserPlanner<'_, T>,
-    ) -> Result<(), ApiError> {
-        for batch in users.chunks(if users.len() > MAX_UNBATCHED {
-            USERS_PER_BATCH
-        } else {
-            1
-        }) {
-            self.mutate(context, |snapshot| {
+/// Writes users, which must be distinct. Each user is written atomically with their status and
+/// credentials.
+pub(crate) async fn write_users<T: Sync>(
+    aegis: &Aegis,
+    context: &OpContext,
+    users: &[T],
+    plan: UserPlanner<'_, T>,
+) -> Result<(), ApiError> {
+    for batch in users.chunks(if users.len() > MAX_UNBATCHED {
+        USERS_PER_BATCH
+    } else {
+        1
+    }) {
+        aegis
+            .mutate(context, |snapshot| {
                 if let [user] = batch {
                     return plan(snapshot, user);
                 }
@@ -68,7 +71,6 @@ impl Aegis {
                 })
             })
             .await?;
-        }
-        Ok(())
     }
+    Ok(())
 }

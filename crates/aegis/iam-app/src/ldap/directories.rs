@@ -37,9 +37,20 @@ fn sync_view(record: DirectorySyncRecord) -> DirectorySync {
     view
 }
 
-impl Aegis {
+/// The operations on the cluster's LDAP directories. `sync` adds synchronization and password checks.
+#[derive(Clone, Copy)]
+pub struct Ldap<'a> {
+    pub(super) aegis: &'a Aegis,
+}
+
+impl<'a> Ldap<'a> {
+    #[must_use]
+    pub const fn new(aegis: &'a Aegis) -> Self {
+        Self { aegis }
+    }
+
     pub(crate) async fn stored_directories(&self) -> Result<Vec<StoredDirectory>, StoreError> {
-        let records = self.store().list(DIRECTORIES).await?;
+        let records = self.aegis.store().list(DIRECTORIES).await?;
         records
             .iter()
             .map(|stored| {
@@ -59,7 +70,12 @@ impl Aegis {
     }
 
     pub(super) async fn last_sync(&self, name: &Name) -> Result<(DirectorySyncRecord, i64), StoreError> {
-        match self.store().get(&format!("{DIRECTORY_SYNCS}{name}")).await? {
+        match self
+            .aegis
+            .store()
+            .get(&format!("{DIRECTORY_SYNCS}{name}"))
+            .await?
+        {
             Some(stored) => Ok((stored.read()?, stored.mod_revision)),
             None => Ok((DirectorySyncRecord::default(), 0)),
         }
@@ -98,8 +114,9 @@ impl Aegis {
             context.check("iam.provider.set", &ResourceRef::Root)?;
         }
         // Fail fast if the cluster has no quorum.
-        self.authorizer().can_decide("iam.provider.set")?;
+        self.aegis.authorizer().can_decide("iam.provider.set")?;
         if self
+            .aegis
             .settings()
             .incarnation
             .as_ref()
@@ -178,7 +195,7 @@ impl Aegis {
         name: &str,
         settings: &DirectorySettings,
     ) -> Result<Directory, ApiError> {
-        require_administrator(context, &self.authorizer().snapshot())?;
+        require_administrator(context, &self.aegis.authorizer().snapshot())?;
         let name: Name = name
             .parse()
             .map_err(|error: hearth_types::NameError| invalid(error.to_string()))?;
@@ -195,7 +212,8 @@ impl Aegis {
         let commit = Commit::default().put(format!("{DIRECTORIES}{name}"), &record);
         let actor = AuditActor::from_context(context);
         let target = format!("directory/{name}");
-        self.commit(commit.audit(&actor, "directory.set", &target, &record.server.url))
+        self.aegis
+            .commit(commit.audit(&actor, "directory.set", &target, &record.server.url))
             .await?;
         self.directory_view(record).await
     }
@@ -214,7 +232,7 @@ impl Aegis {
     pub async fn delete_directory(&self, context: &OpContext, name: &str) -> Result<(), ApiError> {
         context.check("iam.provider.delete", &ResourceRef::Root)?;
         let actor = AuditActor::from_context(context);
-        let snapshot = self.authorizer().snapshot();
+        let snapshot = self.aegis.authorizer().snapshot();
         let caller_profile = context.actor().subject().id().and_then(|id| snapshot.profile(id));
         if caller_profile.is_some_and(|profile| profile.directory.as_deref() == Some(name)) {
             let message = "your own account comes from this directory and would be disabled";
@@ -226,7 +244,8 @@ impl Aegis {
             let commit = Commit::default()
                 .delete(format!("{DIRECTORIES}{name}"))
                 .delete(format!("{DIRECTORY_SYNCS}{name}"));
-            self.commit(commit.audit(&actor, "directory.delete", &format!("directory/{name}"), ""))
+            self.aegis
+                .commit(commit.audit(&actor, "directory.delete", &format!("directory/{name}"), ""))
                 .await?;
         }
         // Detach users and groups even if the record is gone, because an earlier deletion may have been

@@ -9,3 +9,5 @@ mod pin;
 mod settings;
 mod sync;
 pub(crate) mod validity;
+
+pub use directories::Ldap;

@@ -16,7 +16,7 @@ use iam_client::{IndexKey, Snapshot};
 use uuid::Uuid;
 
 use super::client::{BindResult, Connection};
-use super::directories::StoredDirectory;
+use super::directories::{Ldap, StoredDirectory};
 use super::entries::{LdapGroup, LdapUser, PrimaryGroup, normalize_dn};
 use super::validity::update_password_stamp;
 use crate::aegis::Aegis;
@@ -171,8 +171,7 @@ impl<'a> SyncRun<'a> {
     /// returned.
     async fn apply(&mut self, dn: &str, step: SyncStep<'_>) -> Result<Option<Subject>, ApiError> {
         let revision = self.directory.revision;
-        match self
-            .aegis
+        match Ldap::new(self.aegis)
             .apply_step(self.directory_name(), &AuditActor::system(), revision, step)
             .await
         {
@@ -442,7 +441,7 @@ impl<'a> SyncRun<'a> {
     }
 }
 
-impl Aegis {
+impl Ldap<'_> {
     /// Commits a step, unless it changes nothing. The commit is guarded by the revision of the directory's
     /// record, so a synchronization cannot write after the directory was changed or deleted. Returns the
     /// subject and whether anything changed.
@@ -455,11 +454,11 @@ impl Aegis {
     ) -> Result<(Subject, bool), ApiError> {
         // Yield now and then, so that thousands of unchanged entries do not block the executor thread.
         tokio::task::coop::consume_budget().await;
-        let (subject, commit) = step(&self.authorizer().snapshot())?;
+        let (subject, commit) = step(&self.aegis.authorizer().snapshot())?;
         if commit.is_empty() {
             return Ok((subject, false));
         }
-        let mutation = self.mutate_as(actor, |snapshot| {
+        let mutation = self.aegis.mutate_as(actor, |snapshot| {
             let (subject, commit) = step(snapshot)?;
             Ok(Plan {
                 target: subject.to_string(),
@@ -477,14 +476,14 @@ impl Aegis {
         &self,
         directory: &StoredDirectory,
     ) -> Result<DirectorySyncRecord, ApiError> {
-        let mut run = SyncRun::new(self, directory);
+        let mut run = SyncRun::new(self.aegis, directory);
         let started_ms = now_ms();
         let record = &directory.record;
         let outcome = async {
             let (users, groups) = Connection::open(&record.server).await?.read_all(record).await?;
             run.report.users = users.len();
             run.report.groups = groups.len();
-            self.catch_up().await?;
+            self.aegis.catch_up().await?;
             run.sync_users(&users).await?;
             run.sync_groups(&groups).await
         }
@@ -497,7 +496,8 @@ impl Aegis {
             ..run.report
         };
         let commit = Commit::default().guard(format!("{DIRECTORIES}{}", record.name), directory.revision);
-        self.store()
+        self.aegis
+            .store()
             .commit(commit.put(format!("{DIRECTORY_SYNCS}{}", record.name), &report))
             .await?;
         outcome.map(|()| report)
@@ -522,6 +522,7 @@ impl Aegis {
                 ..last
             };
             match self
+                .aegis
                 .store()
                 .commit(Commit::default().guard(&key, revision).put(&key, &claim))
                 .await
@@ -538,14 +539,14 @@ impl Aegis {
 
     /// Checks a password against the directory of an existing user, or against all directories for an unknown
     /// name. On success, creates or updates the user and returns their ID.
-    pub(crate) async fn verify_at_directory(
+    pub(crate) async fn verify_password(
         &self,
         directories: &[StoredDirectory],
         existing_user: Option<PrincipalId>,
         login_name: &str,
         password: &str,
     ) -> Result<Option<PrincipalId>, ApiError> {
-        let snapshot = self.authorizer().snapshot();
+        let snapshot = self.aegis.authorizer().snapshot();
         let mut failure = None;
         let name = existing_user
             .and_then(|id| snapshot.name_of(id))
@@ -574,7 +575,7 @@ impl Aegis {
                     return Err(error.hint("change it in your organisation's directory, then sign in again"));
                 }
                 Ok(Some((BindResult::Accepted, entry, groups))) => {
-                    let user = SyncRun::new(self, directory)
+                    let user = SyncRun::new(self.aegis, directory)
                         .sync_single_user(&entry, &groups)
                         .await?;
                     // Reject the sign-in if the name now belongs to a different entry.
@@ -598,8 +599,8 @@ impl Aegis {
     /// Disables the users of a deleted directory, and makes them and its groups local. Returns the number of
     /// users and groups.
     pub(super) async fn detach_all(&self, directory: &str, actor: &AuditActor) -> Result<usize, ApiError> {
-        self.catch_up().await?;
-        let snapshot = self.authorizer().snapshot();
+        self.aegis.catch_up().await?;
+        let snapshot = self.aegis.authorizer().snapshot();
         let principals = user_ids(&snapshot).chain(group_ids(snapshot.world()));
         let directory_principals: Vec<_> = principals
             .filter(|id| belongs_to(&snapshot, *id, directory))

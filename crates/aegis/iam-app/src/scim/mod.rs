@@ -13,5 +13,5 @@ mod schema;
 
 pub use error::ScimType;
 pub use kind::Kind;
-pub use provider::Write;
+pub use provider::{ScimProvider, Write};
 pub use request::{parse_body, parse_query};

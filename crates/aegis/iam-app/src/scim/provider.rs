@@ -34,17 +34,28 @@ fn list_response(total: usize, start: usize, resources: &[Value]) -> Value {
         "itemsPerPage": resources.len(), "Resources": resources})
 }
 
-impl Aegis {
+/// Serves the cluster's users and groups as SCIM resources.
+#[derive(Clone, Copy)]
+pub struct ScimProvider<'a> {
+    pub(super) aegis: &'a Aegis,
+}
+
+impl<'a> ScimProvider<'a> {
+    #[must_use]
+    pub const fn new(aegis: &'a Aegis) -> Self {
+        Self { aegis }
+    }
+
     /// Returns the base URL of the SCIM endpoints.
     #[must_use]
-    pub fn scim_base(&self) -> String {
-        format!("{}/scim/v2", self.issuer())
+    pub fn base_url(&self) -> String {
+        format!("{}/scim/v2", self.aegis.issuer())
     }
 
     /// Returns a discovery document, or its item with the given `id`.
     #[must_use]
-    pub fn scim_discovery(&self, endpoint: &str, id: Option<&str>) -> Option<Value> {
-        let base = self.scim_base();
+    pub fn discovery(&self, endpoint: &str, id: Option<&str>) -> Option<Value> {
+        let base = self.base_url();
         let documents = match (endpoint, id) {
             ("ServiceProviderConfig", None) => return Some(schema::service_provider_config(&base)),
             ("ResourceTypes", _) => schema::resource_types(&base),
@@ -58,7 +69,7 @@ impl Aegis {
     }
 
     /// Lists the resources that match a search request, oldest first.
-    pub async fn scim_search(
+    pub async fn search(
         &self,
         context: &OpContext,
         kinds: &[Kind],
@@ -74,9 +85,9 @@ impl Aegis {
         let projection = Projection::new(query)?;
         // Catch up first: a client expects to read what it has just written, possibly through another
         // replica.
-        self.catch_up().await?;
-        let snapshot = self.authorizer().snapshot();
-        let base = self.scim_base();
+        self.aegis.catch_up().await?;
+        let snapshot = self.aegis.authorizer().snapshot();
+        let base = self.base_url();
         let mut results = Vec::new();
         // Clients look up every user and group before creating it, so use an index for these filters instead
         // of rendering every resource.
@@ -113,7 +124,7 @@ impl Aegis {
     }
 
     /// Returns one resource.
-    pub async fn scim_get(
+    pub async fn get(
         &self,
         context: &OpContext,
         kind: Kind,
@@ -121,12 +132,12 @@ impl Aegis {
         query: &Value,
     ) -> Result<Value, ApiError> {
         kind.check_read(context)?;
-        self.catch_up().await?;
-        let snapshot = self.authorizer().snapshot();
+        self.aegis.catch_up().await?;
+        let snapshot = self.aegis.authorizer().snapshot();
         let parsed = kind.parse_id(id)?;
         let resource = kind
             .exists(&snapshot, parsed)
-            .then(|| kind.render(&snapshot, &self.scim_base(), parsed));
+            .then(|| kind.render(&snapshot, &self.base_url(), parsed));
         Ok(Projection::new(query)?.apply(resource.ok_or_else(|| no_such(kind.noun(), id))?))
     }
 
@@ -135,7 +146,7 @@ impl Aegis {
     /// # Errors
     /// The same as for changing users and groups through the REST API. If an update is rejected, any part of
     /// it that revokes access is still applied.
-    pub async fn scim_write(
+    pub async fn write(
         &self,
         context: &OpContext,
         kind: Kind,
@@ -144,7 +155,7 @@ impl Aegis {
         query: &Value,
     ) -> Result<Value, ApiError> {
         kind.check_read(context)?;
-        let base = self.scim_base();
+        let base = self.base_url();
         let projection = Projection::new(query)?;
         let (target, missing_error) = match write {
             Write::Create => (Target::with_new_id(), ScimType::InvalidValue),
@@ -169,8 +180,8 @@ impl Aegis {
             resources::read_group(snapshot, &desired_resource(snapshot, id)?, missing_error, spec)
         };
         let result = match kind {
-            Kind::User => self.write_user(context, target, None, edit_user).await,
-            Kind::Group => self.write_group(context, target, edit_group).await,
+            Kind::User => self.aegis.write_user(context, target, None, edit_user).await,
+            Kind::Group => self.aegis.write_group(context, target, edit_group).await,
         };
         let (id, snapshot) = match (result, target) {
             (Err(rejection), Target::Id(id)) if rejection.kind != ErrorKind::Unavailable => {
@@ -196,11 +207,11 @@ impl Aegis {
     /// # Errors
     /// The same as for deleting users and groups through the REST API. If a precondition prevents the
     /// deletion, the user is deactivated or the group is emptied instead.
-    pub async fn scim_delete(&self, context: &OpContext, kind: Kind, id: &str) -> Result<(), ApiError> {
+    pub async fn delete(&self, context: &OpContext, kind: Kind, id: &str) -> Result<(), ApiError> {
         let id = kind.parse_id(id)?;
         let result = match kind {
-            Kind::User => self.remove_user(context, Target::Id(id)).await,
-            Kind::Group => self.remove_group(context, Target::Id(id)).await,
+            Kind::User => self.aegis.remove_user(context, Target::Id(id)).await,
+            Kind::Group => self.aegis.remove_group(context, Target::Id(id)).await,
         };
         match result {
             Err(rejection) if rejection.kind == ErrorKind::FailedPrecondition => {

@@ -13,8 +13,8 @@ use serde_json::Value;
 
 use super::filter::items;
 use super::kind::Kind;
+use super::provider::ScimProvider;
 use super::resources;
-use crate::aegis::Aegis;
 use crate::policy::provision::{GroupSpec, UserSpec};
 use crate::users::admin::{Edit, Target};
 
@@ -29,7 +29,7 @@ fn listed_members(group: &Value) -> Option<HashSet<PrincipalId>> {
     (ids.is_empty() == values.is_empty()).then_some(ids)
 }
 
-impl Aegis {
+impl ScimProvider<'_> {
     /// Deactivates the user, or removes the group's members, as far as the desired resource asks for that.
     /// Returns the error to respond with.
     pub(super) async fn apply_revocations(
@@ -61,11 +61,13 @@ impl Aegis {
         };
         let (result, message_suffix) = match kind {
             Kind::User => (
-                self.write_user(context, Target::Id(id), None, edit_user).await,
+                self.aegis
+                    .write_user(context, Target::Id(id), None, edit_user)
+                    .await,
                 "; only the deactivation was applied",
             ),
             Kind::Group => (
-                self.write_group(context, Target::Id(id), edit_group).await,
+                self.aegis.write_group(context, Target::Id(id), edit_group).await,
                 "; only the removal of members was applied",
             ),
         };

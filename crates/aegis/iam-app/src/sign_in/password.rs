@@ -15,6 +15,7 @@ use crate::aegis::Aegis;
 use crate::audit_log::actor::AuditActor;
 use crate::caller::Caller;
 use crate::crypto::random_bytes;
+use crate::ldap::Ldap;
 use crate::limiter::refuse_when_limited;
 use crate::policy::paths::{find_by_email, find_user};
 use crate::sessions::tokens::TokenHolder;
@@ -55,7 +56,8 @@ impl Aegis {
         let is_imported = stored
             .as_ref()
             .is_some_and(|record| !password::is_current(&record.hash));
-        let directories = self.stored_directories().await?;
+        let ldap = Ldap::new(self);
+        let directories = ldap.stored_directories().await?;
         let password_matches = self
             .inner
             .hashing
@@ -70,8 +72,8 @@ impl Aegis {
                 password_matches.then(|| (id, user.clone()))
             }
             _ => {
-                let id = self
-                    .verify_at_directory(&directories, user_id, username, password)
+                let id = ldap
+                    .verify_password(&directories, user_id, username, password)
                     .await;
                 let id = id.inspect_err(|_| {
                     self.inner

@@ -9,7 +9,7 @@ use hearth_api::Path;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::chain;
 use iam_app::Aegis;
-use iam_app::scim::{Kind, ScimType, Write, parse_body, parse_query};
+use iam_app::scim::{Kind, ScimProvider, ScimType, Write, parse_body, parse_query};
 use iam_client::OpContext;
 use serde_json::{Value, json};
 
@@ -86,7 +86,7 @@ async fn serve(
 ) -> Response {
     let response = async {
         route(
-            &aegis,
+            ScimProvider::new(&aegis),
             &context?,
             &path?.0,
             &method,
@@ -99,7 +99,7 @@ async fn serve(
 }
 
 async fn route(
-    aegis: &Aegis,
+    scim: ScimProvider<'_>,
     context: &OpContext,
     path: &str,
     method: &Method,
@@ -126,8 +126,8 @@ async fn route(
         "Users" => Kind::User,
         "Groups" => Kind::Group,
         ".search" if method == Method::POST && id.is_none() => {
-            return aegis
-                .scim_search(context, &[Kind::User, Kind::Group], &body.await?)
+            return scim
+                .search(context, &[Kind::User, Kind::Group], &body.await?)
                 .await
                 .map(ok);
         }
@@ -138,8 +138,8 @@ async fn route(
             ));
         }
         _ => {
-            let document = aegis
-                .scim_discovery(endpoint, id)
+            let document = scim
+                .discovery(endpoint, id)
                 .ok_or_else(|| ApiError::new(ErrorKind::NotFound, "no such SCIM endpoint"))?;
             return Ok(if method == Method::GET {
                 ok(document)
@@ -149,12 +149,12 @@ async fn route(
         }
     };
     let write = match (method.as_str(), id) {
-        ("GET", None) => return aegis.scim_search(context, &[kind], query).await.map(ok),
-        ("POST", Some(".search")) => return aegis.scim_search(context, &[kind], &body.await?).await.map(ok),
-        ("GET", Some(id)) => return aegis.scim_get(context, kind, id, query).await.map(ok),
+        ("GET", None) => return scim.search(context, &[kind], query).await.map(ok),
+        ("POST", Some(".search")) => return scim.search(context, &[kind], &body.await?).await.map(ok),
+        ("GET", Some(id)) => return scim.get(context, kind, id, query).await.map(ok),
         ("DELETE", Some(id)) => {
-            return aegis
-                .scim_delete(context, kind, id)
+            return scim
+                .delete(context, kind, id)
                 .await
                 .map(|()| StatusCode::NO_CONTENT.into_response());
         }
@@ -163,15 +163,13 @@ async fn route(
         ("PATCH", Some(id)) => Write::Patch(id),
         _ => return Ok(method_not_allowed()),
     };
-    let resource = aegis
-        .scim_write(context, kind, write, &body.await?, query)
-        .await?;
+    let resource = scim.write(context, kind, write, &body.await?, query).await?;
     if !matches!(write, Write::Create) {
         return Ok(ok(resource));
     }
     let location = format!(
         "{}/{endpoint}/{}",
-        aegis.scim_base(),
+        scim.base_url(),
         resource["id"].as_str().unwrap_or_default()
     );
     Ok((

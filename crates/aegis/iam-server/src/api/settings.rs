@@ -4,6 +4,7 @@ use axum::body::Body;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path, routes};
 use hearth_service::error::ApiError;
+use iam_app::ldap::Ldap;
 use iam_app::{Aegis, MAX_LOGO_BYTES, WithRevision};
 use iam_client::OpContext;
 use iam_client::wire::Page;
@@ -139,7 +140,7 @@ async fn list_directories(
 ) -> Result<Json<Page<Directory>>, ApiError> {
     Ok(page_of(
         query.page,
-        aegis.directories(&context).await?,
+        Ldap::new(&aegis).directories(&context).await?,
         |directory| directory.name.clone(),
     ))
 }
@@ -157,7 +158,7 @@ async fn get_directory(
     context: OpContext,
     Path(directory): Path<String>,
 ) -> Result<([(HeaderName, HeaderValue); 1], Json<Directory>), ApiError> {
-    let view = aegis.directory(&context, &directory).await?;
+    let view = Ldap::new(&aegis).directory(&context, &directory).await?;
     Ok(([(header::ETAG, hearth_api::etag_of(&view.settings))], Json(view)))
 }
 
@@ -180,7 +181,10 @@ async fn set_directory(
     Path(directory): Path<String>,
     Json(body): Json<DirectorySettings>,
 ) -> Result<Json<Directory>, ApiError> {
-    aegis.set_directory(&context, &directory, &body).await.map(Json)
+    Ldap::new(&aegis)
+        .set_directory(&context, &directory, &body)
+        .await
+        .map(Json)
 }
 
 /// Delete LDAP directory
@@ -196,7 +200,7 @@ async fn delete_directory(
     context: OpContext,
     Path(directory): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    aegis.delete_directory(&context, &directory).await?;
+    Ldap::new(&aegis).delete_directory(&context, &directory).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -216,7 +220,10 @@ async fn sync_directory(
     context: OpContext,
     Path(directory): Path<String>,
 ) -> Result<Json<DirectorySync>, ApiError> {
-    aegis.sync_directory(&context, &directory).await.map(Json)
+    Ldap::new(&aegis)
+        .sync_directory(&context, &directory)
+        .await
+        .map(Json)
 }
 
 /// Tells the monitor which directories fail to synchronize.
@@ -224,5 +231,5 @@ pub(super) async fn failing_directories(
     aegis: Aegis,
     context: OpContext,
 ) -> Result<Json<Vec<(hearth_types::Name, String)>>, ApiError> {
-    aegis.failing_directories(&context).await.map(Json)
+    Ldap::new(&aegis).failing_directories(&context).await.map(Json)
 }

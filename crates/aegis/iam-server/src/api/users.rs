@@ -6,6 +6,7 @@ use axum::response::{IntoResponse as _, Response};
 use hearth_api::{Json, ListQuery, OptionalJson, PageAlias, Pagination, Path, Query, routes};
 use hearth_service::error::ApiError;
 use iam_app::http::oauth::no_store;
+use iam_app::import::{RealmExporter, UserImporter};
 use iam_app::{Aegis, WithRevision};
 use iam_client::OpContext;
 use iam_client::wire::people::{
@@ -199,9 +200,8 @@ async fn import_users(
 ) -> Result<Response, ApiError> {
     context.check("iam.user.create", &iam_client::ResourceRef::Root)?;
     let file = upload::read(body, MAX_IMPORT_BYTES).await?;
-    Ok(no_store(
-        Json(aegis.import_users(&context, file, &options).await?).into_response(),
-    ))
+    let report = UserImporter::new(&aegis).import(&context, file, &options).await?;
+    Ok(no_store(Json(report).into_response()))
 }
 
 /// Export users
@@ -216,9 +216,8 @@ async fn export_users(
     context: OpContext,
     Json(body): Json<UserExportOptions>,
 ) -> Result<Response, ApiError> {
-    Ok(no_store(
-        Json(aegis.export_users(&context, &body).await?).into_response(),
-    ))
+    let export = RealmExporter::new(&aegis).export(&context, &body).await?;
+    Ok(no_store(Json(export).into_response()))
 }
 
 /// Get user attributes

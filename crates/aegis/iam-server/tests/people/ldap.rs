@@ -164,7 +164,10 @@ async fn users_and_groups_follow_the_directory() {
         api.get("/v1/users/ada").await["groups"],
         json!(["Site Admins", "unix"])
     );
-    server.aegis.sync_due_directories().await.unwrap();
+    iam_server::app::ldap::Ldap::new(&server.aegis)
+        .sync_due_directories()
+        .await
+        .unwrap();
     let last_sync = &api.get("/v1/directories/corp").await["last_sync"];
     assert_eq!(
         json!([last_sync["users"], last_sync["groups"], last_sync["skipped"]]),

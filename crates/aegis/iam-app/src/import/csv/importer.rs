@@ -17,7 +17,7 @@ use super::table::{self, Row};
 use crate::aegis::Aegis;
 use crate::errors::invalid;
 use crate::import::limits::{limit_invitations, limit_plain_passwords, run_blocking};
-use crate::import::writer::Password;
+use crate::import::writer::{Password, stored_hash, write_users};
 use crate::policy::members::direct_groups;
 use crate::policy::paths::{find_group, find_user, user_by_id};
 use crate::policy::provision::{GroupSpec, UserSpec};
@@ -190,8 +190,16 @@ fn fail_on_problems(mut problems: Vec<(u64, String)>) -> Result<(), ApiError> {
     Err(invalid(messages.join("; ")).hint("nothing was imported; correct the file and repeat"))
 }
 
-impl Aegis {
-    pub(crate) async fn import_table(
+pub(crate) struct CsvImporter<'a> {
+    aegis: &'a Aegis,
+}
+
+impl<'a> CsvImporter<'a> {
+    pub(crate) const fn new(aegis: &'a Aegis) -> Self {
+        Self { aegis }
+    }
+
+    pub(crate) async fn import(
         &self,
         context: &OpContext,
         text: String,
@@ -212,7 +220,7 @@ impl Aegis {
         report.warnings.extend(warnings);
         limit_plain_passwords(rows.iter().filter_map(|row| row.password.as_ref()))?;
         limit_invitations(options, rows.iter().filter(|row| row.password.is_none()).count())?;
-        let snapshot = Snapshot::clone(&self.authorizer().snapshot());
+        let snapshot = Snapshot::clone(&self.aegis.authorizer().snapshot());
         let mut plan = DryRun {
             snapshot,
             users: Vec::new(),
@@ -264,11 +272,10 @@ impl Aegis {
             users.push((
                 user,
                 is_new,
-                self.stored_hash(user.row.password.as_ref().filter(|_| is_new))
-                    .await?,
+                stored_hash(self.aegis, user.row.password.as_ref().filter(|_| is_new)).await?,
             ));
         }
-        self.write_users(context, &users, &|snapshot, (user, is_new, hash)| {
+        write_users(self.aegis, context, &users, &|snapshot, (user, is_new, hash)| {
             if !is_new {
                 user_by_id(snapshot, user.id)?;
             }
@@ -286,7 +293,7 @@ impl Aegis {
                 spec.members.extend(group.members.iter().cloned());
                 Ok(())
             };
-            self.upsert_group(context, group.name, edit).await?;
+            self.aegis.upsert_group(context, group.name, edit).await?;
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Imports users from the CSV files of spreadsheets and other identity providers.
 
 mod cells;
-mod importer;
+pub(super) mod importer;
 mod status;
 mod table;

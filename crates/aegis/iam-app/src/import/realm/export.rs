@@ -302,20 +302,30 @@ impl Export {
     }
 }
 
-impl Aegis {
+/// Exports the cluster's users as a Keycloak realm.
+pub struct RealmExporter<'a> {
+    aegis: &'a Aegis,
+}
+
+impl<'a> RealmExporter<'a> {
+    #[must_use]
+    pub const fn new(aegis: &'a Aegis) -> Self {
+        Self { aegis }
+    }
+
     /// Exports the users, groups and OAuth clients.
     ///
     /// # Errors
     /// 403 unless the caller is an unrestricted administrator. API keys and service accounts cannot export
     /// credentials.
     #[hearth_service::boxed]
-    pub async fn export_users(
+    pub async fn export(
         &self,
         context: &OpContext,
         options: &UserExportOptions,
     ) -> Result<UserExport, ApiError> {
-        self.catch_up().await?;
-        let snapshot = self.authorizer().snapshot();
+        self.aegis.catch_up().await?;
+        let snapshot = self.aegis.authorizer().snapshot();
         let actor = context.actor();
         let include_credentials = options.credentials;
         require_administrator(context, &snapshot)?;
@@ -347,15 +357,19 @@ impl Aegis {
                     refuse_acting_as(context, &snapshot, subject)?;
                 }
             }
-            passwords = self.store().records_by_user(PASSWORDS, "").await?;
+            passwords = self.aegis.store().records_by_user(PASSWORDS, "").await?;
         }
         let export = Export {
             snapshot,
-            clients: self.all_clients().await?,
+            clients: self.aegis.all_clients().await?,
             include_credentials,
-            attributes: self.store().records_by_user(USER_DATA, "/attributes").await?,
+            attributes: self
+                .aegis
+                .store()
+                .records_by_user(USER_DATA, "/attributes")
+                .await?,
             passwords,
-            factors: self.store().records_by_user(FACTORS, "").await?,
+            factors: self.aegis.store().records_by_user(FACTORS, "").await?,
             roles: BTreeMap::new(),
             parents: BTreeMap::new(),
         };
@@ -364,13 +378,14 @@ impl Aegis {
         } else {
             "without credentials"
         };
-        self.commit(Commit::default().audit(
-            &AuditActor::from_context(context),
-            "user.export",
-            "root",
-            detail,
-        ))
-        .await?;
+        self.aegis
+            .commit(Commit::default().audit(
+                &AuditActor::from_context(context),
+                "user.export",
+                "root",
+                detail,
+            ))
+            .await?;
         run_blocking(move || Ok(export.write())).await
     }
 }

@@ -14,6 +14,7 @@ use super::groups::Groups;
 use super::skipped::Skipped;
 use crate::aegis::Aegis;
 use crate::import::limits::{limit_invitations, limit_plain_passwords, run_blocking};
+use crate::import::writer::{stored_hash, write_users};
 use crate::openid::clients::Client;
 use crate::policy::checks::require_administrator;
 use crate::policy::members::direct_groups;
@@ -22,7 +23,15 @@ use crate::store::user_records::{DELETED_PROJECTS, DeletedProjectRecord, USER_DA
 use crate::users::admin::Target;
 use crate::users::groups::plan_group;
 
-impl Aegis {
+pub(crate) struct RealmImporter<'a> {
+    aegis: &'a Aegis,
+}
+
+impl<'a> RealmImporter<'a> {
+    pub(crate) const fn new(aegis: &'a Aegis) -> Self {
+        Self { aegis }
+    }
+
     /// Returns the IDs that role bindings, deny policies, clients and deleted projects refer to. A new user
     /// with such an ID would inherit those references.
     async fn reserved_ids(
@@ -41,7 +50,7 @@ impl Aegis {
             .filter_map(Subject::id)
             .collect();
         ids.extend(clients.iter().map(Client::service_subject));
-        for stored in self.store().list(DELETED_PROJECTS).await? {
+        for stored in self.aegis.store().list(DELETED_PROJECTS).await? {
             ids.extend(
                 stored
                     .read::<DeletedProjectRecord>()?
@@ -54,7 +63,7 @@ impl Aegis {
     }
 
     #[hearth_service::boxed]
-    pub(crate) async fn import_realm(
+    pub(crate) async fn import(
         &self,
         context: &OpContext,
         text: String,
@@ -62,12 +71,12 @@ impl Aegis {
         report: &mut ImportReport,
     ) -> Result<(), ApiError> {
         // Choosing a user's ID allows impersonating its previous owner in every application.
-        require_administrator(context, &self.authorizer().snapshot())?;
+        require_administrator(context, &self.aegis.authorizer().snapshot())?;
         let realm_name = options.realm.clone();
         let realm = run_blocking(move || file::read(&text, realm_name.as_deref())).await?;
-        let snapshot = self.authorizer().snapshot();
-        let existing = self.all_clients().await?;
-        let previous_imports = self.store().records_by_user(USER_DATA, "/import").await?;
+        let snapshot = self.aegis.authorizer().snapshot();
+        let existing = self.aegis.all_clients().await?;
+        let previous_imports = self.aegis.store().records_by_user(USER_DATA, "/import").await?;
         let reserved_ids = self.reserved_ids(&snapshot, &existing).await?;
         let mut run = DryRun {
             context,
@@ -150,32 +159,38 @@ impl Aegis {
             if account.previous_import.is_none() {
                 // A deleted user's ID stays in some groups until they are next written. Rewrite them now, so
                 // that a new user with that ID does not inherit the memberships.
-                let stale = direct_groups(self.authorizer().snapshot().world(), &Subject::User(account.id));
+                let stale = direct_groups(
+                    self.aegis.authorizer().snapshot().world(),
+                    &Subject::User(account.id),
+                );
                 for group in stale {
-                    self.write_group(context, Target::Id(group), &|_, _, _| Ok(()))
+                    self.aegis
+                        .write_group(context, Target::Id(group), &|_, _, _| Ok(()))
                         .await?;
                 }
             }
-            users.push((account, self.stored_hash(account.password.as_ref()).await?));
+            users.push((account, stored_hash(self.aegis, account.password.as_ref()).await?));
         }
-        self.write_users(context, &users, &|snapshot, (account, hash)| {
+        write_users(self.aegis, context, &users, &|snapshot, (account, hash)| {
             account.plan(context, snapshot, hash.as_deref())
         })
         .await?;
         for change in &run.groups.changes {
-            self.mutate(context, |snapshot| {
-                plan_group(
-                    context,
-                    snapshot,
-                    change.id,
-                    &change.apply(GroupSpec::current(snapshot, change.id)),
-                )
-            })
-            .await?;
+            self.aegis
+                .mutate(context, |snapshot| {
+                    plan_group(
+                        context,
+                        snapshot,
+                        change.id,
+                        &change.apply(GroupSpec::current(snapshot, change.id)),
+                    )
+                })
+                .await?;
         }
         for client in clients {
             let detail = format!("{} from the realm {}", client.id(), run.realm.realm);
-            self.save_client(context, "iam.client.create", client, &detail)
+            self.aegis
+                .save_client(context, "iam.client.create", client, &detail)
                 .await?;
         }
         Ok(())

@@ -13,10 +13,10 @@
 mod clients;
 mod credentials;
 mod dry_run;
-mod export;
+pub(super) mod export;
 mod file;
 mod groups;
-mod importer;
+pub(super) mod importer;
 mod mappers;
 mod skipped;
 mod users;
