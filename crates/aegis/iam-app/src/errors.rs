@@ -2,13 +2,13 @@
 
 use feature_tables::FeatureLevel;
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_service::pki::{Authority, PkiError};
+use hearth_service::pki::PkiError;
 use hearth_types::Name;
 use iam_authz::GraphError;
 use iam_client::Denied;
 
 use crate::seal::SealError;
-use crate::store::{Store, StoreError};
+use crate::store::StoreError;
 
 pub(crate) fn invalid(message: impl Into<String>) -> ApiError {
     ApiError::new(ErrorKind::InvalidArgument, message)

@@ -36,7 +36,7 @@ use crate::store::records::{
 };
 use crate::store::{Commit, Store, StoreError, StoredEntry};
 
-pub use AuditLimits;
+pub use self::size_limit::AuditLimits;
 
 const KEY_PURPOSE: &str = "audit trail key";
 /// Maximum number of attempts under contention. An attempt fails only because another server's write

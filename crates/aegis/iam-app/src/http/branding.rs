@@ -5,7 +5,7 @@ use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse as _, Response};
 use hearth_service::error::{ApiError, ErrorKind};
 
-use super::pages::{PageContent, redirect};
+use super::pages::{PageContent, redirect, render_failure};
 use crate::aegis::Aegis;
 
 /// Middleware that renders a page with the organisation's name and logo, so that page handlers need not know
@@ -13,7 +13,10 @@ use crate::aegis::Aegis;
 pub(super) async fn apply(State(aegis): State<Aegis>, mut response: Response) -> Response {
     if let Some(content) = response.extensions_mut().remove::<PageContent>() {
         response.headers_mut().remove(header::CONTENT_LENGTH);
-        *response.body_mut() = content.render(&aegis.branding()).into();
+        match content.render(&aegis.branding()) {
+            Ok(html) => *response.body_mut() = html.into(),
+            Err(error) => return render_failure(error),
+        }
     }
     response
 }

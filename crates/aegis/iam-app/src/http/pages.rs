@@ -1,6 +1,9 @@
 //! Helpers for Aegis's HTML pages: layout, security headers, cookies and form extraction. Only pages that use
 //! passkeys run a script.
 //!
+//! All HTML comes from the templates in each crate's `templates/`. They escape every value, unless it is
+//! marked `safe`, which is reserved for constants and the output of other templates.
+//!
 //! Forms have two defences against cross-site request forgery. [`PageForm`] checks the `Origin` header of
 //! every form. A form of a signed-in user also carries a token that is bound to the browser and to the form's
 //! content.
@@ -9,6 +12,10 @@
 //! `Origin: null` for Aegis's own forms (Fetch standard, "append a request Origin header"), which would make
 //! them indistinguishable from cross-site forms.
 
+use std::fmt;
+
+use askama::Template;
+use askama::filters::Escaper;
 use axum::extract::{FromRequest, FromRequestParts as _, Request};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -24,8 +31,6 @@ use crate::trust::issuers::is_same_origin;
 
 const BASE_CSP: &str = "default-src 'none'; style-src 'self'; img-src 'self'; form-action 'self'; \
                       frame-ancestors 'none'; base-uri 'none'";
-/// Added to the `<head>` of pages that use passkeys.
-const PASSKEY_SCRIPT_TAG: &str = "<script src=\"/passkeys.js\" defer></script>\n";
 /// With the `__Host-` prefix, the cookie is sent only over TLS, applies to the whole host, and cannot be set
 /// by another host (RFC 6265bis section 4.1.3.2).
 const SESSION_COOKIE_NAME: &str = "__Host-hearth";
@@ -41,33 +46,73 @@ pub async fn style() -> Response {
     (headers, STYLE).into_response()
 }
 
-pub fn escape(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for c in text.chars() {
-        match c {
-            '&' => out.push_str("&amp;"),
-            '<' => out.push_str("&lt;"),
-            '>' => out.push_str("&gt;"),
-            '"' => out.push_str("&quot;"),
-            '\'' => out.push_str("&#39;"),
-            other => out.push(other),
+/// The escaper of all templates, which `askama.toml` selects. It writes `&amp;` where askama's own writes
+/// `&#38;`, because scripts that submit Aegis's forms may decode only the named entities.
+#[derive(Clone, Copy)]
+pub struct HtmlEscaper;
+
+impl Escaper for HtmlEscaper {
+    fn write_escaped_str<W: fmt::Write>(&self, mut out: W, text: &str) -> fmt::Result {
+        for c in text.chars() {
+            match c {
+                '&' => out.write_str("&amp;")?,
+                '<' => out.write_str("&lt;")?,
+                '>' => out.write_str("&gt;")?,
+                '"' => out.write_str("&quot;")?,
+                '\'' => out.write_str("&#39;")?,
+                other => out.write_char(other)?,
+            }
         }
+        Ok(())
     }
-    out
 }
 
-/// Builds a page. `title` and `body` are HTML, so the caller must escape them.
-pub fn page(status: StatusCode, title: &str, body: &str) -> Response {
-    let head = if body.contains(" data-passkey=") {
-        PASSKEY_SCRIPT_TAG
-    } else {
-        ""
-    };
-    page_with_head(status, title, head, body)
+#[derive(Template)]
+#[template(path = "layout.html")]
+struct Layout<'a> {
+    content: &'a PageContent,
+    branding: &'a Branding,
+}
+
+/// The elements of `<head>` that only some pages have.
+#[derive(Template)]
+#[template(path = "head.html")]
+struct Head<'a> {
+    uses_passkeys: bool,
+    refresh_url: Option<&'a str>,
+}
+
+#[derive(Template)]
+#[template(path = "message.html")]
+struct MessagePage<'a> {
+    text: &'a str,
+    is_alert: bool,
+}
+
+#[derive(Template)]
+#[template(path = "redirect.html")]
+struct RedirectPage<'a> {
+    location: &'a str,
+}
+
+/// The message above a form that reports the result of its last submission.
+#[derive(Template)]
+#[template(path = "notice.html")]
+pub enum Notice {
+    Empty,
+    Failure(String),
+    Success(&'static str),
+}
+
+impl Notice {
+    /// Shows a lower-case error message as a sentence.
+    pub fn failure(message: impl fmt::Display) -> Self {
+        Self::Failure(to_sentence(&message.to_string()))
+    }
 }
 
 /// The content of a page, without the organisation's name and logo. It travels in the response's extensions
-/// until the `branding` middleware renders it. All fields are HTML.
+/// until the `branding` middleware renders it. `title` is text; `head` and `body` are rendered templates.
 #[derive(Clone)]
 pub(super) struct PageContent {
     title: String,
@@ -76,35 +121,60 @@ pub(super) struct PageContent {
 }
 
 impl PageContent {
-    pub(super) fn render(&self, branding: &Branding) -> String {
-        let Self { title, head, body } = self;
-        let name = escape(&branding.name);
-        let logo = branding
-            .logo_hash
-            .as_ref()
-            .map(|hash| format!("<img src=\"/logo?{}\" alt=\"\">", escape(hash)));
-        let logo = logo.unwrap_or_default();
-        format!(
-            "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
-             <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
-             <meta name=\"color-scheme\" content=\"light dark\">\n{head}<title>{title} - {name}</title>\n\
-             <link rel=\"stylesheet\" href=\"/pages.css\">\n</head>\n\
-             <body>\n<main>\n<p class=\"brand\">{logo}{name}</p>\n<h1>{title}</h1>\n{body}</main>\n</body>\n</html>\n"
-        )
+    pub(super) fn render(&self, branding: &Branding) -> askama::Result<String> {
+        let layout = Layout {
+            content: self,
+            branding,
+        };
+        layout.render()
     }
 }
 
-fn page_with_head(status: StatusCode, title: &str, head: &str, body: &str) -> Response {
+pub(super) fn render_failure(error: askama::Error) -> Response {
+    ApiError::internal("rendering the page", error).into_response()
+}
+
+/// Builds a page with the common layout and security headers.
+pub fn page(status: StatusCode, title: &str, body: &impl Template) -> Response {
+    build_page(status, title, body, None).unwrap_or_else(render_failure)
+}
+
+/// Builds a 200 page with one paragraph.
+pub fn message_page(title: &str, text: &str) -> Response {
+    page(
+        StatusCode::OK,
+        title,
+        &MessagePage {
+            text,
+            is_alert: false,
+        },
+    )
+}
+
+/// Builds a page with one paragraph that explains a failure.
+pub fn alert_page(status: StatusCode, title: &str, text: &str) -> Response {
+    page(status, title, &MessagePage { text, is_alert: true })
+}
+
+fn build_page(
+    status: StatusCode,
+    title: &str,
+    body: &impl Template,
+    refresh_url: Option<&str>,
+) -> askama::Result<Response> {
+    let body = body.render()?;
+    let uses_passkeys = body.contains(" data-passkey=");
+    let head = Head {
+        uses_passkeys,
+        refresh_url,
+    };
     let content = PageContent {
         title: title.to_owned(),
-        head: head.to_owned(),
-        body: body.to_owned(),
+        head: head.render()?,
+        body,
     };
-    let scripts = if head == PASSKEY_SCRIPT_TAG {
-        "; script-src 'self'"
-    } else {
-        ""
-    };
+
+    let scripts = if uses_passkeys { "; script-src 'self'" } else { "" };
     let policy = format!("{BASE_CSP}{scripts}");
     let headers = [
         (header::CONTENT_TYPE, "text/html; charset=utf-8"),
@@ -113,7 +183,9 @@ fn page_with_head(status: StatusCode, title: &str, head: &str, body: &str) -> Re
         (header::REFERRER_POLICY, "same-origin"),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     ];
-    no_store((status, headers, axum::Extension(content), ()).into_response())
+    Ok(no_store(
+        (status, headers, axum::Extension(content), ()).into_response(),
+    ))
 }
 
 /// Shows an error page without redirecting. Internal and data-loss errors get the ordinary API response.
@@ -121,11 +193,8 @@ pub fn error_page(error: ApiError) -> Response {
     if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) {
         return error.into_response();
     }
-    let body = format!(
-        "<p role=\"alert\">{}</p>\n",
-        escape(&to_sentence(&error.to_string()))
-    );
-    page(http_status(error.kind), "Request failed", &body)
+    let text = to_sentence(&error.to_string());
+    alert_page(http_status(error.kind), "Request failed", &text)
 }
 
 /// Formats a lower-case error message as a sentence, with a capital letter and a full stop.
@@ -138,27 +207,12 @@ pub(super) fn to_sentence(text: &str) -> String {
     format!("{first}{}.", chars.as_str().trim_end_matches('.'))
 }
 
-/// Renders a message above a form that explains why the form is shown again. Empty text renders nothing.
-pub fn notice(text: &str) -> String {
-    if text.is_empty() {
-        return String::new();
-    }
-    format!(
-        "<p class=\"notice\" role=\"alert\">{}</p>\n",
-        escape(&to_sentence(text))
-    )
-}
-
 /// Redirects the browser with a `<meta>` refresh after a form was submitted. An HTTP redirect would not work:
 /// browsers apply the CSP's `form-action` to every redirect that follows a form, including those that the
 /// application issues next.
 pub fn meta_redirect(location: &str) -> Response {
-    let location = escape(location);
-    let head = format!("<meta http-equiv=\"refresh\" content=\"0;url={location}\">\n");
-    let body = format!(
-        "<p>Redirecting you to the application. <a class=\"button\" href=\"{location}\">Continue</a></p>\n"
-    );
-    page_with_head(StatusCode::OK, "Signed in", &head, &body)
+    let body = RedirectPage { location };
+    build_page(StatusCode::OK, "Signed in", &body, Some(location)).unwrap_or_else(render_failure)
 }
 
 /// Redirects the browser with a 303.
@@ -186,11 +240,11 @@ impl<T: DeserializeOwned> FromRequest<Aegis> for PageForm<T> {
         let is_same_host =
             host(&parts).is_some_and(|host| origin_matches(&parts.headers, &format!("https://{host}")));
         if !is_same_host && !origin_matches(&parts.headers, aegis.issuer()) {
-            let body = format!(
-                "<p role=\"alert\">This form did not come from {}. Open the page there and try again.</p>\n",
-                escape(aegis.issuer())
+            let text = format!(
+                "This form did not come from {}. Open the page there and try again.",
+                aegis.issuer()
             );
-            return Err(page(StatusCode::FORBIDDEN, "Request rejected", &body));
+            return Err(alert_page(StatusCode::FORBIDDEN, "Request rejected", &text));
         }
         match Form::from_request(Request::from_parts(parts, body), &aegis).await {
             Ok(Form(form)) => Ok(Self(form)),
@@ -260,13 +314,24 @@ mod tests {
         headers
     }
 
+    /// Returns `text` as a template writes it by default.
+    fn escape(text: &str) -> String {
+        #[derive(Template)]
+        #[template(source = "{{ text }}", ext = "html")]
+        struct Text<'a> {
+            text: &'a str,
+        }
+        Text { text }.render().unwrap()
+    }
+
     #[test]
     fn user_input_is_html_escaped() {
         assert_eq!(
             escape("<a href=\"x\">'&"),
             "&lt;a href=&quot;x&quot;&gt;&#39;&amp;"
         );
-        assert!(notice("the `<b>` is wrong").contains("The `&lt;b&gt;` is wrong."));
+        let notice = Notice::failure("the `<b>` is wrong").render().unwrap();
+        assert!(notice.contains("The `&lt;b&gt;` is wrong."));
     }
 
     #[test]

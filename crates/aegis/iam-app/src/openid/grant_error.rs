@@ -2,7 +2,6 @@
 
 use hearth_service::error::ApiError;
 
-use super::clients::Client;
 use crate::store::StoreError;
 
 /// Why a token request or a revocation was rejected.

@@ -17,7 +17,6 @@ use iam_authn::token::{MAX_LIFETIME_S, SigningKey, TokenError};
 use iam_authz::ResourceRef;
 use iam_client::records::{SigningKeyRecord, VERSION as PUBLIC_VERSION, signing_key_key};
 use iam_client::{MAX_STALE_READ, OpContext};
-use rcgen::PublicKeyData as _;
 
 use crate::aegis::Aegis;
 use crate::audit_log::actor::AuditActor;

@@ -3,7 +3,7 @@
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use hearth_service::error::{ApiError, ErrorKind, http_status};
-use iam_app::http::pages::{PageForm, error_page, notice, page, set_cookie};
+use iam_app::http::pages::{Notice, PageForm, error_page, page, set_cookie};
 use iam_app::http::return_to::ReturnTo;
 use iam_app::{Aegis, Browser, Caller};
 use iam_client::wire::PasswordChange;
@@ -11,11 +11,11 @@ use iam_client::wire::people::ProfileUpdate;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::account_page::{ACCOUNT_FORM, AccountPage, form_start};
-use super::factor::{recovery_codes_page, setup_page};
+use super::account_page::{ACCOUNT_FORM, AccountPage};
+use super::factor::{SetupPage, recovery_codes_page};
 use super::links::{check_passwords_match, password_set_page};
-use super::passkeys::registration_form;
-use super::prompts::sign_in_page;
+use super::passkeys::registration_page;
+use super::prompts::SignInPage;
 use super::request::browser_session;
 
 /// A form of the account page. Each action reads only its own fields.
@@ -78,18 +78,16 @@ async fn render_account_page(
     aegis: &Aegis,
     browser: &Browser,
     status: StatusCode,
-    message: &str,
-    failed_action: &str,
+    notice: Notice,
+    failed_action: Option<&str>,
 ) -> Response {
-    aegis.account(browser).await.map_or_else(error_page, |account| {
-        let content = AccountPage {
-            aegis,
-            browser,
-            account: &account,
-            failed_action,
-        };
-        page(status, "Your account", &content.render(message))
-    })
+    match aegis.account(browser).await {
+        Ok(account) => {
+            let body = AccountPage::new(aegis, browser, &account, notice, failed_action);
+            page(status, "Your account", &body)
+        }
+        Err(error) => error_page(error),
+    }
 }
 
 /// Show account page
@@ -101,8 +99,8 @@ async fn render_account_page(
     ))]
 pub(super) async fn show(aegis: Aegis, headers: HeaderMap) -> Response {
     match browser_session(&aegis, &headers).await {
-        Ok(Some(browser)) => render_account_page(&aegis, &browser, StatusCode::OK, "", "").await,
-        Ok(None) => sign_in_page(&aegis, StatusCode::OK, &ReturnTo::Account, None, "", ""),
+        Ok(Some(browser)) => render_account_page(&aegis, &browser, StatusCode::OK, Notice::Empty, None).await,
+        Ok(None) => SignInPage::new(&aegis, &ReturnTo::Account).respond(StatusCode::OK),
         Err(response) => *response,
     }
 }
@@ -126,7 +124,7 @@ pub(super) async fn change(
     let browser = match browser_session(&aegis, &headers).await {
         Ok(Some(browser)) => browser,
         Ok(None) => {
-            return sign_in_page(&aegis, StatusCode::UNAUTHORIZED, &ReturnTo::Account, None, "", "");
+            return SignInPage::new(&aegis, &ReturnTo::Account).respond(StatusCode::UNAUTHORIZED);
         }
         Err(response) => return *response,
     };
@@ -138,23 +136,24 @@ pub(super) async fn change(
             "the page has expired; try again",
         ))
     };
-    let (status, message, failed_action) = match outcome {
-        Ok(Outcome::Page(response)) => return response,
-        Ok(Outcome::Done(text)) => (
-            StatusCode::OK,
-            format!("<p class=\"notice done\" role=\"status\">{text}</p>\n"),
-            "",
-        ),
-        Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => {
-            return error_page(error);
+    match outcome {
+        Ok(Outcome::Page(response)) => response,
+        Ok(Outcome::Done(text)) => {
+            render_account_page(&aegis, &browser, StatusCode::OK, Notice::Success(text), None).await
         }
-        Err(error) => (
-            http_status(error.kind),
-            notice(&error.to_string()),
-            input.act.as_str(),
-        ),
-    };
-    render_account_page(&aegis, &browser, status, &message, failed_action).await
+        Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => error_page(error),
+        Err(error) => {
+            let status = http_status(error.kind);
+            render_account_page(
+                &aegis,
+                &browser,
+                status,
+                Notice::failure(&error),
+                Some(&input.act),
+            )
+            .await
+        }
+    }
 }
 
 async fn perform_action(
@@ -247,29 +246,23 @@ async fn setup_step(
     input: &AccountForm,
     caller: &Caller,
 ) -> Result<Response, ApiError> {
+    let token = browser.form_token(ACCOUNT_FORM, "");
     match input.act.as_str() {
         "begin" => {
             let factor = aegis.begin_factor(browser, &input.password, caller).await?;
-            Ok(setup_page(&factor, "", &form_start(browser), ""))
+            Ok(SetupPage::new(&factor, token).show())
         }
         "confirm" => match aegis.confirm_factor(browser, &input.code, caller).await {
             Ok(codes) => Ok(recovery_codes_page(&codes, &ReturnTo::Account)),
             Err(error) => match aegis.pending_factor(browser, &input.key).await? {
-                Some(factor) => Ok(setup_page(&factor, "", &form_start(browser), &error.message)),
+                Some(factor) => Ok(SetupPage::new(&factor, token).reject(&error.message)),
                 None => Err(error),
             },
         },
         "begin-passkey" => {
             let challenge = aegis.begin_passkey(browser, &input.password, caller).await?;
             let existing_passkeys = aegis.passkeys(browser.principal()).await?;
-            let form = registration_form(
-                browser,
-                &browser.form_token(ACCOUNT_FORM, ""),
-                &challenge,
-                &existing_passkeys,
-            );
-            let body = format!("<p>Your browser will ask for your fingerprint, face or PIN.</p>\n{form}");
-            Ok(page(StatusCode::OK, "Add a passkey", &body))
+            Ok(registration_page(browser, &token, &challenge, &existing_passkeys))
         }
         _ => Err(ApiError::new(
             ErrorKind::InvalidArgument,

@@ -1,10 +1,11 @@
 //! The OpenID Connect authorization endpoint and its consent page.
 
+use askama::Template;
 use axum::extract::rejection::StringRejection;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 use hearth_service::error::{ApiError, ErrorKind};
-use iam_app::http::pages::{PageForm, error_page, escape, meta_redirect, page, redirect};
+use iam_app::http::pages::{PageForm, error_page, meta_redirect, page, redirect};
 use iam_app::http::return_to::ReturnTo;
 use iam_app::openid::{AuthorizationOutcome, AuthorizationRequest, AuthorizationStage, Scopes};
 use iam_app::{Aegis, Browser, Caller};
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::factor::ask_second_factor;
-use super::prompts::sign_in_page;
+use super::prompts::SignInPage;
 use super::request::{browser_session, parse_query, raw_query, redirect_to_get};
 
 const CONSENT_FORM: &str = "consent";
@@ -56,32 +57,29 @@ pub(super) async fn continue_authorization(
             },
             Some(browser),
         ) => consent_page(browser, query_string, &client, &redirect_uri, scopes),
-        (AuthorizationOutcome::SetUpFactor, None) => sign_in_page(
-            aegis,
-            StatusCode::OK,
-            &ReturnTo::Authorize(query_string.to_owned()),
-            None,
-            "",
-            "",
-        ),
+        (AuthorizationOutcome::SetUpFactor, None) => {
+            SignInPage::new(aegis, &ReturnTo::Authorize(query_string.to_owned())).respond(StatusCode::OK)
+        }
         (AuthorizationOutcome::Consent { client, .. } | AuthorizationOutcome::SignIn { client }, _) => {
             let return_to = ReturnTo::Authorize(query_string.to_owned());
             let username = request.login_hint.as_deref().unwrap_or_default();
-            sign_in_page(aegis, StatusCode::OK, &return_to, Some(&client), username, "")
+            SignInPage::new(aegis, &return_to)
+                .client_name(Some(&client))
+                .username(username)
+                .respond(StatusCode::OK)
         }
     }
 }
 
-/// Describes the data that `scopes` give access to, as HTML list items.
-pub(super) fn scope_items(scopes: Scopes) -> String {
-    let items = scopes.iter().filter_map(|scope| match scope {
-        "profile" => Some("<li>your username and full name</li>\n"),
-        "email" => Some("<li>your email address</li>\n"),
-        "groups" => Some("<li>your group memberships</li>\n"),
-        "offline_access" => Some("<li>this information while you are not signed in</li>\n"),
-        _ => None,
-    });
-    std::iter::once("<li>your user ID</li>\n").chain(items).collect()
+#[derive(Template)]
+#[template(path = "consent.html")]
+struct ConsentPage<'a> {
+    username: &'a str,
+    client: &'a str,
+    scopes: Scopes,
+    redirect_origin: String,
+    query_string: &'a str,
+    token: String,
 }
 
 fn consent_page(
@@ -91,24 +89,17 @@ fn consent_page(
     redirect_uri: &str,
     scopes: Scopes,
 ) -> Response {
-    let items = scope_items(scopes);
     // Show only the URI's scheme and authority, which is the part that users can judge.
-    let host = redirect_uri.splitn(4, '/').take(3).collect::<Vec<_>>().join("/");
-    let body = format!(
-        "<p>You are signed in as <strong>{}</strong>. <strong>{}</strong> is requesting access to:</p>\n<ul>\n{items}</ul>\n\
-         <p class=\"quiet\">It gets no access to your resources. You will be redirected to <code>{}</code>.</p>\n\
-         <form method=\"post\" action=\"/consent\">\n\
-         <input type=\"hidden\" name=\"request\" value=\"{}\">\n\
-         <input type=\"hidden\" name=\"token\" value=\"{}\">\n\
-         <p class=\"buttons\"><button name=\"decision\" value=\"agree\">Continue</button>\n\
-         <button class=\"other\" name=\"decision\" value=\"refuse\">Deny</button></p>\n</form>\n",
-        escape(browser.username()),
-        escape(client),
-        escape(&host),
-        escape(query_string),
-        browser.form_token(CONSENT_FORM, query_string),
-    );
-    page(StatusCode::OK, &format!("Continue to {}?", escape(client)), &body)
+    let redirect_origin = redirect_uri.splitn(4, '/').take(3).collect::<Vec<_>>().join("/");
+    let body = ConsentPage {
+        username: browser.username(),
+        client,
+        scopes,
+        redirect_origin,
+        query_string,
+        token: browser.form_token(CONSENT_FORM, query_string),
+    };
+    page(StatusCode::OK, &format!("Continue to {client}?"), &body)
 }
 
 /// Start authorization

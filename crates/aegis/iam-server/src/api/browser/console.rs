@@ -13,7 +13,7 @@ use iam_app::{Aegis, Caller};
 use iam_client::{CREDENTIALS_AUDIENCE, DNS_KEYS_AUDIENCE};
 use serde::Deserialize;
 
-use super::prompts::sign_in_page;
+use super::prompts::SignInPage;
 
 /// Header that carries the value of the session cookie. The cookie itself is not accepted: a script can make
 /// the browser send it, but cannot read its value.
@@ -47,7 +47,7 @@ struct SignInQuery {
 async fn show_sign_in(aegis: Aegis, Query(query): Query<SignInQuery>) -> Response {
     let return_to =
         ReturnTo::parse(&query.return_to).unwrap_or_else(|| ReturnTo::Console(CONSOLE.to_owned()));
-    sign_in_page(&aegis, StatusCode::OK, &return_to, None, "", "")
+    SignInPage::new(&aegis, &return_to).respond(StatusCode::OK)
 }
 
 async fn sign_out(

@@ -1,10 +1,11 @@
 //! The page on which a signed-in user approves a device (RFC 8628 section 3.3).
 
+use askama::Template;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use hearth_api::Query;
 use hearth_service::error::{ApiError, ErrorKind, http_status};
-use iam_app::http::pages::{PageForm, error_page, escape, notice, page};
+use iam_app::http::pages::{Notice, PageForm, error_page, message_page, page};
 use iam_app::http::return_to::ReturnTo;
 use iam_app::openid::{Decision, DeviceSummary};
 use iam_app::{Aegis, Browser, Caller};
@@ -12,8 +13,7 @@ use iam_authn::device::normalise;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::authorize::scope_items;
-use super::prompts::sign_in_page;
+use super::prompts::SignInPage;
 use super::request::browser_session;
 
 /// Query of the device page. It has the code if the user opened `verification_uri_complete`.
@@ -34,49 +34,45 @@ pub(super) struct DecisionForm {
 
 const DEVICE_FORM: &str = "device";
 
+#[derive(Template)]
+#[template(path = "device_code.html")]
+struct CodeEntryPage<'a> {
+    username: &'a str,
+    notice: Notice,
+    token: String,
+    code: &'a str,
+}
+
+#[derive(Template)]
+#[template(path = "device_review.html")]
+struct ReviewPage<'a> {
+    username: &'a str,
+    device: &'a DeviceSummary,
+    token: String,
+    code: &'a str,
+}
+
 /// Renders the form that asks for the user code. The user can edit the code, so the CSRF token is not bound
 /// to it.
-fn code_entry_page(status: StatusCode, browser: &Browser, code: &str, error_message: &str) -> Response {
-    let body = format!(
-        "<p>You are signed in as <strong>{}</strong>. Enter the code that your device shows.</p>\n{}\
-         <form method=\"post\" action=\"/device\">\n\
-         <input type=\"hidden\" name=\"token\" value=\"{}\">\n\
-         <label>Code\n<input class=\"code\" name=\"user_code\" value=\"{}\" autocomplete=\"off\" spellcheck=\"false\" \
-         required autofocus></label>\n\
-         <p class=\"buttons\"><button name=\"decision\" value=\"review\">Continue</button></p>\n</form>\n",
-        escape(browser.username()),
-        notice(error_message),
-        browser.form_token(DEVICE_FORM, ""),
-        escape(code),
-    );
+fn code_entry_page(status: StatusCode, browser: &Browser, code: &str, notice: Notice) -> Response {
+    let body = CodeEntryPage {
+        username: browser.username(),
+        notice,
+        token: browser.form_token(DEVICE_FORM, ""),
+        code,
+    };
     page(status, "Sign in a device", &body)
 }
 
 /// Shows which client requests which access, and from which address (RFC 8628 section 5.4). The CSRF token is
 /// bound to the code.
 fn review_page(browser: &Browser, code: &str, device: &DeviceSummary) -> Response {
-    let source = device
-        .address
-        .as_deref()
-        .map(|address| format!(" at <code>{}</code>", escape(address)));
-    let access = match device.scopes {
-        Some(scopes) => format!(":</p>\n<ul>\n{}</ul>", scope_items(scopes)),
-        None => " your account, with all your permissions.</p>".to_owned(),
+    let body = ReviewPage {
+        username: browser.username(),
+        device,
+        token: browser.form_token(DEVICE_FORM, code),
+        code,
     };
-    let body = format!(
-        "<p>You are signed in as <strong>{}</strong>. <strong>{}</strong>{} is requesting access to{access}\n\
-         <p>Approve only if you just started this sign-in and the device shows the code <code>{code}</code>.</p>\n\
-         <form method=\"post\" action=\"/device\">\n\
-         <input type=\"hidden\" name=\"token\" value=\"{}\">\n\
-         <input type=\"hidden\" name=\"user_code\" value=\"{code}\">\n\
-         <p class=\"buttons\"><button name=\"decision\" value=\"approve\">Approve</button>\n\
-         <button class=\"other\" name=\"decision\" value=\"deny\">Deny</button></p>\n</form>\n",
-        escape(browser.username()),
-        escape(&device.client),
-        source.unwrap_or_default(),
-        browser.form_token(DEVICE_FORM, code),
-        code = escape(code),
-    );
     page(StatusCode::OK, "Approve this device?", &body)
 }
 
@@ -97,13 +93,13 @@ pub(super) async fn show(
     let code = query.ok().and_then(|query| normalise(&query.0.user_code?));
     match browser_session(&aegis, &headers).await {
         Ok(Some(browser)) => match &code {
-            None => code_entry_page(StatusCode::OK, &browser, "", ""),
+            None => code_entry_page(StatusCode::OK, &browser, "", Notice::Empty),
             Some(code) => match aegis.device_summary(code, &caller).await {
                 Ok(device) => review_page(&browser, code, &device),
-                Err(error) => code_entry_page(StatusCode::OK, &browser, code, &error.to_string()),
+                Err(error) => code_entry_page(StatusCode::OK, &browser, code, Notice::failure(&error)),
             },
         },
-        Ok(None) => sign_in_page(&aegis, StatusCode::OK, &ReturnTo::Device(code), None, "", ""),
+        Ok(None) => SignInPage::new(&aegis, &ReturnTo::Device(code)).respond(StatusCode::OK),
         Err(response) => *response,
     }
 }
@@ -129,20 +125,16 @@ pub(super) async fn decide(
         Ok(Some(browser)) => browser,
         Ok(None) => {
             let return_to = ReturnTo::Device(normalise(&input.user_code));
-            return sign_in_page(
-                &aegis,
-                StatusCode::UNAUTHORIZED,
-                &return_to,
-                None,
-                "",
-                "your session has expired",
-            );
+            return SignInPage::new(&aegis, &return_to)
+                .error("your session has expired")
+                .respond(StatusCode::UNAUTHORIZED);
         }
         Err(response) => return *response,
     };
     let code = normalise(&input.user_code).unwrap_or_else(|| input.user_code.clone());
-    let retry_page =
-        |status, error_message: &str| code_entry_page(status, &browser, &input.user_code, error_message);
+    let retry_page = |status, error_message: &str| {
+        code_entry_page(status, &browser, &input.user_code, Notice::failure(error_message))
+    };
     let is_reviewed = browser.verify_form_token(DEVICE_FORM, &code, &input.token);
     if !is_reviewed && !browser.verify_form_token(DEVICE_FORM, "", &input.token) {
         return retry_page(StatusCode::FORBIDDEN, "the page has expired; try again");
@@ -158,14 +150,9 @@ pub(super) async fn decide(
         Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => error_page(error),
         Err(error) if error.kind == ErrorKind::Unauthenticated => {
             let return_to = ReturnTo::Device(normalise(&code));
-            sign_in_page(
-                &aegis,
-                StatusCode::UNAUTHORIZED,
-                &return_to,
-                None,
-                "",
-                &error.to_string(),
-            )
+            SignInPage::new(&aegis, &return_to)
+                .error(&error)
+                .respond(StatusCode::UNAUTHORIZED)
         }
         Err(error) => retry_page(http_status(error.kind), &error.to_string()),
     }
@@ -186,12 +173,11 @@ async fn submit(
         return Ok(review_page(browser, code, &device));
     };
     aegis.device_decide(code, browser, decision, caller).await?;
-    let (title, body) = match decision {
-        Decision::Approve => (
+    Ok(match decision {
+        Decision::Approve => message_page(
             "Device approved",
-            "<p>You can close this page and return to the device.</p>\n",
+            "You can close this page and return to the device.",
         ),
-        Decision::Deny => ("Device denied", "<p>The device was not signed in.</p>\n"),
-    };
-    Ok(page(StatusCode::OK, title, body))
+        Decision::Deny => message_page("Device denied", "The device was not signed in."),
+    })
 }

@@ -1,90 +1,104 @@
 //! Setting up an authenticator app: from the account page, or during a sign-in that requires a second factor.
 
+use askama::Template;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use hearth_service::error::{ApiError, ErrorKind};
-use iam_app::http::pages::{PageForm, cookie, error_page, escape, notice, page, set_cookie};
+use iam_app::http::pages::{Notice, PageForm, cookie, error_page, page, set_cookie};
 use iam_app::http::return_to::ReturnTo;
 use iam_app::{Aegis, Browser, Caller, NewFactor};
 use qrcodegen::{QrCode, QrCodeEcc};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::prompts::{code_prompt_page, sign_in_page};
+use super::prompts::{SignInPage, code_prompt_page};
 
 const ENROL_FORM: &str = "enrol";
 
-/// Renders `address` as an SVG QR code. Returns `None` if it is too long to encode.
-fn qr_code(address: &str) -> Option<String> {
-    let code = QrCode::encode_text(address, QrCodeEcc::Medium).ok()?;
-    let size = code.size();
-    let dark_modules = (0..size)
-        .flat_map(|y| (0..size).map(move |x| (x, y)))
-        .filter(|(x, y)| code.get_module(*x, *y));
-    let path: String = dark_modules.map(|(x, y)| format!("M{x} {y}h1v1h-1z")).collect();
-    let width = size + 8;
-    Some(format!(
-        "<svg class=\"qr\" viewBox=\"-4 -4 {width} {width}\" role=\"img\" aria-label=\"The key as a QR code\">\
-         <path d=\"{path}\"/></svg>\n"
-    ))
+/// The width of the blank border that a QR code needs, in modules (the code's squares).
+const QR_MARGIN: i32 = 4;
+
+/// A QR code as SVG path data, with one unit per module.
+struct QrImage {
+    width: i32,
+    path: String,
 }
 
-/// Renders the page that shows a new TOTP key. `form` is the form's opening tag with its hidden fields.
+impl QrImage {
+    /// Returns `None` if `text` is too long to encode.
+    fn encode(text: &str) -> Option<Self> {
+        let code = QrCode::encode_text(text, QrCodeEcc::Medium).ok()?;
+        let mut path = String::new();
+        for y in 0..code.size() {
+            for x in 0..code.size() {
+                if code.get_module(x, y) {
+                    path += &format!("M{x} {y}h1v1h-1z");
+                }
+            }
+        }
+        Some(Self {
+            width: code.size() + 2 * QR_MARGIN,
+            path,
+        })
+    }
+}
+
+/// The page that shows a new TOTP key.
 ///
 /// The form submits the key along with the code. After a mistyped code the page can then be shown again, but
 /// only to a client that already knows the key.
-pub(super) fn setup_page(factor: &NewFactor, intro: &str, form: &str, error_message: &str) -> Response {
-    let key = escape(&factor.key);
-    let body = format!(
-        "{}<p>{intro}Scan the QR code with your authenticator app, or enter the key. Then enter the code from the app.</p>\n{}\
-         <p class=\"quiet\"><code>{key}</code></p>\n{form}<input type=\"hidden\" name=\"key\" value=\"{key}\">\n\
-         <label>Code\n<input class=\"code\" name=\"code\" inputmode=\"numeric\" autocomplete=\"one-time-code\" required></label>\n\
-         <p class=\"buttons\"><button name=\"act\" value=\"confirm\">Turn on</button></p>\n</form>\n",
-        notice(error_message),
-        qr_code(&factor.uri).unwrap_or_default(),
-    );
-    let status = if error_message.is_empty() {
-        StatusCode::OK
-    } else {
-        StatusCode::UNAUTHORIZED
-    };
-    page(status, "Set up two-factor authentication", &body)
+#[derive(Template)]
+#[template(path = "factor_setup.html")]
+pub(super) struct SetupPage<'a> {
+    key: &'a str,
+    qr_code: Option<QrImage>,
+    token: String,
+    /// Where the sign-in continues; `None` if the user came from the account page.
+    sign_in_target: Option<&'a ReturnTo>,
+    notice: Notice,
+}
+
+impl<'a> SetupPage<'a> {
+    const TITLE: &'static str = "Set up two-factor authentication";
+
+    pub(super) fn new(factor: &'a NewFactor, token: String) -> Self {
+        Self {
+            key: &factor.key,
+            qr_code: QrImage::encode(&factor.uri),
+            token,
+            sign_in_target: None,
+            notice: Notice::Empty,
+        }
+    }
+
+    fn during_sign_in(partial_session: &Browser, factor: &'a NewFactor, return_to: &'a ReturnTo) -> Self {
+        Self {
+            sign_in_target: Some(return_to),
+            ..Self::new(factor, partial_session.form_token(ENROL_FORM, ""))
+        }
+    }
+
+    pub(super) fn show(self) -> Response {
+        page(StatusCode::OK, Self::TITLE, &self)
+    }
+
+    /// Shows the page again, with the reason why the code was not accepted.
+    pub(super) fn reject(mut self, message: &str) -> Response {
+        self.notice = Notice::failure(message);
+        page(StatusCode::UNAUTHORIZED, Self::TITLE, &self)
+    }
+}
+
+#[derive(Template)]
+#[template(path = "recovery_codes.html")]
+struct RecoveryCodesPage<'a> {
+    codes: &'a [String],
+    return_to: &'a ReturnTo,
 }
 
 pub(super) fn recovery_codes_page(codes: &[String], return_to: &ReturnTo) -> Response {
-    let items: String = codes
-        .iter()
-        .map(|code| format!("<li><code>{}</code></li>\n", escape(code)))
-        .collect();
-    let body = format!(
-        "<p>Each sign-in now requires a code. Store these recovery codes in a safe place, not on your phone. Each \
-         can be used once instead of a code. They are not shown again.</p>\n<ul class=\"codes\">\n{items}</ul>\n\
-         <p class=\"buttons\"><a class=\"button other\" download=\"recovery-codes.txt\" href=\"data:text/plain,{}%0A\">Download</a>\n\
-         <a class=\"button\" href=\"{}\">Continue</a></p>\n",
-        escape(&codes.join("%0A")),
-        escape(&return_to.to_path()),
-    );
+    let body = RecoveryCodesPage { codes, return_to };
     page(StatusCode::OK, "Two-factor authentication is on", &body)
-}
-
-fn enrolment_page(
-    partial_session: &Browser,
-    factor: &NewFactor,
-    return_to: &ReturnTo,
-    error_message: &str,
-) -> Response {
-    let form = format!(
-        "<form method=\"post\" action=\"/second-factor/enrol\">\n<input type=\"hidden\" name=\"token\" value=\"{}\">\n\
-         <input type=\"hidden\" name=\"then\" value=\"{}\">\n",
-        partial_session.form_token(ENROL_FORM, ""),
-        escape(&return_to.to_path()),
-    );
-    setup_page(
-        factor,
-        "This sign-in requires a second factor. ",
-        &form,
-        error_message,
-    )
 }
 
 /// Asks a browser that has passed the first factor for the second. A user without a second factor gets the
@@ -95,8 +109,8 @@ pub(super) async fn ask_second_factor(
     partial_session: &Browser,
 ) -> Response {
     match aegis.begin_enrolment(partial_session).await {
-        Ok(Some(factor)) => enrolment_page(partial_session, &factor, return_to, ""),
-        Ok(None) => code_prompt_page(aegis, StatusCode::OK, return_to, ""),
+        Ok(Some(factor)) => SetupPage::during_sign_in(partial_session, &factor, return_to).show(),
+        Ok(None) => code_prompt_page(aegis, StatusCode::OK, return_to, Notice::Empty),
         Err(error) => error_page(error),
     }
 }
@@ -138,14 +152,9 @@ pub(super) async fn enrol_second_factor(
         let Some(partial_session) = partial_session
             .filter(|partial_session| partial_session.verify_form_token(ENROL_FORM, "", &input.token))
         else {
-            return Ok(sign_in_page(
-                &aegis,
-                StatusCode::UNAUTHORIZED,
-                &return_to,
-                None,
-                "",
-                "the sign-in has expired; sign in again",
-            ));
+            return Ok(SignInPage::new(&aegis, &return_to)
+                .error("the sign-in has expired; sign in again")
+                .respond(StatusCode::UNAUTHORIZED));
         };
         match aegis
             .confirm_enrolment(&partial_session, &input.code, &caller)
@@ -156,12 +165,10 @@ pub(super) async fn enrol_second_factor(
                 &browser.cookie(),
             )),
             Err(error) => match aegis.pending_factor(&partial_session, &input.key).await? {
-                Some(factor) if error.kind == ErrorKind::Unauthenticated => Ok(enrolment_page(
-                    &partial_session,
-                    &factor,
-                    &return_to,
-                    &error.message,
-                )),
+                Some(factor) if error.kind == ErrorKind::Unauthenticated => {
+                    let setup = SetupPage::during_sign_in(&partial_session, &factor, &return_to);
+                    Ok(setup.reject(&error.message))
+                }
                 _ => Err::<_, ApiError>(error),
             },
         }

@@ -1,27 +1,24 @@
 //! The page that posts an authorization response to the client (OAuth 2.0 Form Post Response Mode).
 
+use askama::Template;
 use aws_lc_rs::digest::{SHA256, digest};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use iam_app::http::pages::{escape, page};
+use iam_app::http::pages::page;
 
 const SCRIPT: &str = "document.getElementById('response').submit()";
 
+#[derive(Template)]
+#[template(path = "form_post.html")]
+struct FormPostPage<'a> {
+    action: &'a str,
+    fields: &'a [(&'a str, String)],
+}
+
 pub(super) fn respond(action: &str, fields: &[(&str, String)]) -> Response {
-    let input = |(name, value): &(&str, String)| {
-        format!(
-            "<input type=\"hidden\" name=\"{name}\" value=\"{}\">\n",
-            escape(value)
-        )
-    };
-    let body = format!(
-        "<form id=\"response\" method=\"post\" action=\"{}\">\n{}\
-         <p class=\"buttons\"><button>Continue</button></p>\n</form>\n<script>{SCRIPT}</script>\n",
-        escape(action),
-        fields.iter().map(input).collect::<String>(),
-    );
+    let body = FormPostPage { action, fields };
     let mut response = page(StatusCode::OK, "Returning to the application", &body);
     // The policy omits `form-action`, because browsers would also apply it to the application's subsequent
     // redirects.

@@ -1,22 +1,52 @@
 //! The forgotten-password page, and the pages that invitation, password reset and email verification links
 //! open.
 
+use askama::Template;
 use axum::http::StatusCode;
 use axum::response::Response;
 use hearth_api::{Query, routes};
 use hearth_service::error::{ApiError, ErrorKind};
-use iam_app::http::pages::{PageForm, error_page, escape, notice, page};
+use iam_app::http::pages::{Notice, PageForm, error_page, page};
 use iam_app::{Aegis, Caller};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 
-pub(super) const NEW_PASSWORD_FIELDS: &str = "<label>New password\n<input name=\"new_password\" type=\"password\" minlength=\"10\" \
-    autocomplete=\"new-password\" required>\n<small>At least 10 characters. A few unrelated words work well.</small></label>\n\
-    <label>Repeat the new password\n<input name=\"repeated\" type=\"password\" autocomplete=\"new-password\" required></label>\n";
-const ACCOUNT_BUTTON: &str = "<p class=\"buttons\"><a class=\"button\" href=\"/account\">Continue</a></p>\n";
-const CONSOLE_BUTTONS: &str = "<p class=\"buttons\"><a class=\"button other\" href=\"/account\">Your account</a>\n\
-    <a class=\"button\" href=\"/console/\">Continue</a></p>\n";
+#[derive(Template)]
+#[template(path = "forgot_password.html")]
+struct ForgotPasswordPage {
+    sends_email: bool,
+}
+
+#[derive(Template)]
+#[template(path = "reset_requested.html")]
+struct ResetRequestedPage;
+
+#[derive(Template)]
+#[template(path = "choose_password.html")]
+struct ChoosePasswordPage<'a> {
+    notice: Notice,
+    token: &'a str,
+    username: String,
+}
+
+#[derive(Template)]
+#[template(path = "password_set.html")]
+struct PasswordSetPage {
+    has_console: bool,
+}
+
+#[derive(Template)]
+#[template(path = "confirm_email.html")]
+struct ConfirmEmailPage {
+    email: String,
+    username: String,
+    token: String,
+}
+
+#[derive(Template)]
+#[template(path = "email_confirmed.html")]
+struct EmailConfirmedPage;
 
 pub(super) fn endpoints() -> OpenApiRouter<Aegis> {
     OpenApiRouter::new()
@@ -36,12 +66,9 @@ pub(super) fn check_passwords_match(password: &str, repeated: &str) -> Result<()
 }
 
 pub(super) fn password_set_page(aegis: &Aegis) -> Response {
-    let buttons = if aegis.settings().console_url.is_some() {
-        CONSOLE_BUTTONS
-    } else {
-        ACCOUNT_BUTTON
+    let body = PasswordSetPage {
+        has_console: aegis.settings().console_url.is_some(),
     };
-    let body = format!("<p>All of your sessions have ended. Sign in with your new password.</p>\n{buttons}");
     page(StatusCode::OK, "Your password is set", &body)
 }
 
@@ -74,14 +101,10 @@ pub(super) struct SetPasswordForm {
 #[utoipa::path(get, path = "/account/forgot", tag = "pages",
     responses((status = 200, description = "The page", content_type = "text/html")))]
 async fn show_forgot_password(aegis: Aegis) -> Response {
-    let body = if aegis.sends_email() {
-        "<p>We will send you a link with which you can choose a new one.</p>\n<form method=\"post\" action=\"/account/forgot\">\n\
-         <label>Username or email address\n<input name=\"username\" autocomplete=\"username\" autocapitalize=\"none\" \
-         spellcheck=\"false\" required autofocus></label>\n<p class=\"buttons\"><button>Send link</button></p>\n</form>\n"
-    } else {
-        "<p>Ask an administrator for a password reset link.</p>\n"
+    let body = ForgotPasswordPage {
+        sends_email: aegis.sends_email(),
     };
-    page(StatusCode::OK, "Forgot your password?", body)
+    page(StatusCode::OK, "Forgot your password?", &body)
 }
 
 /// Request password reset link
@@ -101,24 +124,23 @@ async fn submit_forgot_password(
     if !aegis.sends_email() {
         return show_forgot_password(aegis).await;
     }
-    let body = "<p>If that account exists and has a password and a verified email address, a link is on its way. It works for \
-                one hour.</p>\n<p class=\"quiet\">If nothing arrives, ask an administrator.</p>\n";
-    let result = aegis.request_password_reset(&input.username, &caller);
-    result.map_or_else(error_page, |()| page(StatusCode::OK, "Check your email", body))
+    match aegis.request_password_reset(&input.username, &caller) {
+        Ok(()) => page(StatusCode::OK, "Check your email", &ResetRequestedPage),
+        Err(error) => error_page(error),
+    }
 }
 
-async fn password_form(aegis: &Aegis, status: StatusCode, token: &str, error_message: &str) -> Response {
-    aegis.password_link_user(token).await.map_or_else(error_page, |name| {
-        let body = format!(
-            "{}<form method=\"post\" action=\"/account/password\">\n<input type=\"hidden\" name=\"token\" value=\"{}\">\n\
-             <label>Username\n<input value=\"{}\" autocomplete=\"username\" readonly></label>\n{NEW_PASSWORD_FIELDS}\
-             <p class=\"buttons\"><button>Set password</button></p>\n</form>\n",
-            notice(error_message),
-            escape(token),
-            escape(&name),
-        );
-        page(status, "Choose a password", &body)
-    })
+async fn password_form(aegis: &Aegis, status: StatusCode, token: &str, notice: Notice) -> Response {
+    let username = match aegis.password_link_user(token).await {
+        Ok(username) => username,
+        Err(error) => return error_page(error),
+    };
+    let body = ChoosePasswordPage {
+        notice,
+        token,
+        username,
+    };
+    page(status, "Choose a password", &body)
 }
 
 /// Open invitation or reset link
@@ -130,7 +152,7 @@ async fn password_form(aegis: &Aegis, status: StatusCode, token: &str, error_mes
         (status = 404, description = "The link is invalid, expired or used", content_type = "text/html"),
     ))]
 async fn show_set_password(aegis: Aegis, Query(link): Query<LinkToken>) -> Response {
-    password_form(&aegis, StatusCode::OK, &link.token, "").await
+    password_form(&aegis, StatusCode::OK, &link.token, Notice::Empty).await
 }
 
 /// Set password with link
@@ -157,7 +179,13 @@ async fn submit_set_password(
     match set_password.await {
         Ok(()) => password_set_page(&aegis),
         Err(error) if error.kind == ErrorKind::InvalidArgument => {
-            password_form(&aegis, StatusCode::BAD_REQUEST, &input.token, &error.to_string()).await
+            password_form(
+                &aegis,
+                StatusCode::BAD_REQUEST,
+                &input.token,
+                Notice::failure(&error),
+            )
+            .await
         }
         Err(error) => error_page(error),
     }
@@ -172,17 +200,16 @@ async fn submit_set_password(
         (status = 404, description = "The link is invalid, expired or used", content_type = "text/html"),
     ))]
 async fn show_confirm_email(aegis: Aegis, Query(link): Query<LinkToken>) -> Response {
-    aegis.email_link_target(&link.token).await.map_or_else(error_page, |(name, email)| {
-        let body = format!(
-            "<p>Use <strong>{}</strong> for the account <strong>{}</strong>? Confirm only if that account is yours.</p>\n\
-             <form method=\"post\" action=\"/account/email\">\n<input type=\"hidden\" name=\"token\" value=\"{}\">\n\
-             <p class=\"buttons\"><button>Confirm</button></p>\n</form>\n",
-            escape(&email),
-            escape(&name),
-            escape(&link.token),
-        );
-        page(StatusCode::OK, "Confirm your email address", &body)
-    })
+    let (username, email) = match aegis.email_link_target(&link.token).await {
+        Ok(target) => target,
+        Err(error) => return error_page(error),
+    };
+    let body = ConfirmEmailPage {
+        email,
+        username,
+        token: link.token,
+    };
+    page(StatusCode::OK, "Confirm your email address", &body)
 }
 
 /// Confirm email address
@@ -196,8 +223,12 @@ async fn show_confirm_email(aegis: Aegis, Query(link): Query<LinkToken>) -> Resp
         (status = 404, description = "The link is invalid, expired or used", content_type = "text/html"),
     ))]
 async fn submit_confirm_email(aegis: Aegis, caller: Caller, PageForm(link): PageForm<LinkToken>) -> Response {
-    let result = aegis.use_email_link(&link.token, &caller).await;
-    result.map_or_else(error_page, |()| {
-        page(StatusCode::OK, "Your email address is confirmed", ACCOUNT_BUTTON)
-    })
+    match aegis.use_email_link(&link.token, &caller).await {
+        Ok(()) => page(
+            StatusCode::OK,
+            "Your email address is confirmed",
+            &EmailConfirmedPage,
+        ),
+        Err(error) => error_page(error),
+    }
 }

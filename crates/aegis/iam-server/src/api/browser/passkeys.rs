@@ -1,19 +1,20 @@
 //! Passkey forms and passkey sign-in. These pages need a script, because WebAuthn is only available to
 //! JavaScript.
 
-use axum::http::{HeaderMap, header};
+use askama::Template;
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hearth_service::error::{ErrorKind, http_status};
-use iam_app::http::pages::{PageForm, cookie, error_page, escape};
+use iam_app::http::pages::{PageForm, cookie, error_page, page};
 use iam_app::http::return_to::ReturnTo;
 use iam_app::{Aegis, Browser, Caller, Passkey, PasskeyAssertion};
 use iam_authn::passkey::ALGORITHMS;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::prompts::{ERROR_OUTPUT, hidden_inputs, sign_in_page};
+use super::prompts::SignInPage;
 use super::request::browser_session;
 use super::sign_in::finish_sign_in;
 
@@ -29,27 +30,33 @@ pub(crate) async fn script() -> Response {
     (headers, SCRIPT).into_response()
 }
 
-/// Renders the form that asks the authenticator to create a passkey.
-pub(super) fn registration_form(
+#[derive(Template)]
+#[template(path = "passkey_registration.html")]
+struct RegistrationPage<'a> {
+    token: &'a str,
+    challenge: &'a str,
+    user_handle: String,
+    username: &'a str,
+    existing_ids: Vec<&'a str>,
+    algorithms: String,
+}
+
+/// Renders the page that asks the authenticator to create a passkey.
+pub(super) fn registration_page(
     browser: &Browser,
     token: &str,
     challenge: &str,
     existing: &[Passkey],
-) -> String {
-    let existing: Vec<_> = existing.iter().map(|passkey| passkey.id.as_str()).collect();
-    format!(
-        "<form method=\"post\" action=\"/account\" data-passkey=\"make\" data-challenge=\"{challenge}\" \
-         data-user=\"{}\" data-name=\"{}\" data-known=\"{}\" data-algorithms=\"{}\" hidden>\n\
-         <input type=\"hidden\" name=\"token\" value=\"{token}\">\n\
-         <input type=\"hidden\" name=\"act\" value=\"add-passkey\">\n{}\
-         <label>Passkey name\n<input name=\"name\" maxlength=\"50\" placeholder=\"laptop\" autofocus></label>\n\
-         {ERROR_OUTPUT}<p class=\"buttons\"><button>Create passkey</button></p>\n</form>\n",
-        URL_SAFE_NO_PAD.encode(browser.principal().as_uuid().as_bytes()),
-        escape(browser.username()),
-        existing.join(" "),
-        ALGORITHMS.map(|algorithm| algorithm.to_string()).join(" "),
-        hidden_inputs(&["client_data", "device_data"]),
-    )
+) -> Response {
+    let body = RegistrationPage {
+        token,
+        challenge,
+        user_handle: URL_SAFE_NO_PAD.encode(browser.principal().as_uuid().as_bytes()),
+        username: browser.username(),
+        existing_ids: existing.iter().map(|passkey| passkey.id.as_str()).collect(),
+        algorithms: ALGORITHMS.map(|algorithm| algorithm.to_string()).join(" "),
+    };
+    page(StatusCode::OK, "Add a passkey", &body)
 }
 
 /// A WebAuthn assertion. `then` is the path of the page to continue to.
@@ -106,13 +113,8 @@ pub(super) async fn by_passkey(
     {
         Ok(browser) => finish_sign_in(&aegis, &return_to, &browser, &caller).await,
         Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => error_page(error),
-        Err(error) => sign_in_page(
-            &aegis,
-            http_status(error.kind),
-            &return_to,
-            None,
-            "",
-            &error.to_string(),
-        ),
+        Err(error) => SignInPage::new(&aegis, &return_to)
+            .error(&error)
+            .respond(http_status(error.kind)),
     }
 }

@@ -3,7 +3,7 @@
 use axum::http::HeaderMap;
 use axum::response::Response;
 use hearth_service::error::{ErrorKind, http_status};
-use iam_app::http::pages::{PageForm, cookie, error_page, redirect, set_cookie};
+use iam_app::http::pages::{Notice, PageForm, cookie, error_page, redirect, set_cookie};
 use iam_app::http::return_to::ReturnTo;
 use iam_app::openid::AuthorizationStage;
 use iam_app::{Aegis, Browser, BrowserSignIn, Caller};
@@ -12,7 +12,7 @@ use utoipa::ToSchema;
 
 use super::authorize::{client_name, continue_authorization};
 use super::factor::ask_second_factor;
-use super::prompts::{code_prompt_page, sign_in_page};
+use super::prompts::{SignInPage, code_prompt_page};
 use super::request::browser_session;
 
 /// The form of the sign-in page.
@@ -67,14 +67,11 @@ pub(super) async fn sign_in(
                 ReturnTo::Device(_) | ReturnTo::Account | ReturnTo::Console(_) => None,
             };
             let status = http_status(error.kind);
-            sign_in_page(
-                &aegis,
-                status,
-                &return_to,
-                client_name.as_deref(),
-                &input.username,
-                &error.to_string(),
-            )
+            SignInPage::new(&aegis, &return_to)
+                .client_name(client_name.as_deref())
+                .username(&input.username)
+                .error(&error)
+                .respond(status)
         }
         Err(error) => error_page(error),
     }
@@ -149,15 +146,15 @@ pub(super) async fn second_factor(
     match aegis.sign_in_with_code(cookie, &input.code, &caller).await {
         Ok(browser) => finish_sign_in(&aegis, &return_to, &browser, &caller).await,
         // Too much time has passed since the password was entered.
-        Err(error) if error.kind == ErrorKind::FailedPrecondition => sign_in_page(
-            &aegis,
-            http_status(ErrorKind::Unauthenticated),
-            &return_to,
-            None,
-            "",
-            &error.to_string(),
-        ),
+        Err(error) if error.kind == ErrorKind::FailedPrecondition => SignInPage::new(&aegis, &return_to)
+            .error(&error)
+            .respond(http_status(ErrorKind::Unauthenticated)),
         Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => error_page(error),
-        Err(error) => code_prompt_page(&aegis, http_status(error.kind), &return_to, &error.to_string()),
+        Err(error) => code_prompt_page(
+            &aegis,
+            http_status(error.kind),
+            &return_to,
+            Notice::failure(&error),
+        ),
     }
 }

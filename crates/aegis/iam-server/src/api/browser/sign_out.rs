@@ -1,10 +1,13 @@
 //! Sign-out of a browser, by the user or at an OAuth client's request (OpenID Connect RP-Initiated Logout).
 
+use askama::Template;
 use axum::extract::rejection::StringRejection;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 use hearth_service::error::{ApiError, ErrorKind};
-use iam_app::http::pages::{PageForm, error_page, escape, meta_redirect, page, redirect, set_cookie};
+use iam_app::http::pages::{
+    PageForm, alert_page, error_page, message_page, meta_redirect, page, redirect, set_cookie,
+};
 use iam_app::openid::{LogoutRequest, ValidatedLogout};
 use iam_app::{Aegis, Browser, Caller};
 use serde::{Deserialize, Serialize};
@@ -12,7 +15,7 @@ use utoipa::ToSchema;
 
 use super::request::{browser_session, parse_query, raw_query, redirect_to_get};
 
-const SIGN_OUT_FORM: &str = "sign-out";
+pub(super) const SIGN_OUT_FORM: &str = "sign-out";
 
 /// The form of the sign-out page. `request` is the query string of the logout request.
 #[derive(Deserialize, Serialize, ToSchema)]
@@ -22,29 +25,21 @@ pub(super) struct SignOutForm {
     token: String,
 }
 
-/// The form that signs this browser out. `content` is HTML.
-pub(super) fn sign_out_form(browser: &Browser, request: &str, content: &str) -> String {
-    format!(
-        "<form id=\"sign-out\" method=\"post\" action=\"/sign-out\">\n\
-         <input type=\"hidden\" name=\"request\" value=\"{}\">\n\
-         <input type=\"hidden\" name=\"token\" value=\"{}\">\n{content}</form>\n",
-        escape(request),
-        browser.form_token(SIGN_OUT_FORM, request),
-    )
+#[derive(Template)]
+#[template(path = "sign_out.html")]
+struct SignOutPage<'a> {
+    username: &'a str,
+    request: &'a str,
+    token: String,
 }
 
 /// Renders the page that asks the user to confirm the sign-out.
 pub(super) fn confirm_sign_out_page(browser: &Browser, request: &str) -> Response {
-    let body = format!(
-        "<p>You are signed in as <strong>{}</strong>. Applications that you signed in to from this browser will ask you \
-         to sign in again.</p>\n{}",
-        escape(browser.username()),
-        sign_out_form(
-            browser,
-            request,
-            "<p class=\"buttons\"><button>Sign out</button></p>\n"
-        ),
-    );
+    let body = SignOutPage {
+        username: browser.username(),
+        request,
+        token: browser.form_token(SIGN_OUT_FORM, request),
+    };
     page(StatusCode::OK, "Sign out?", &body)
 }
 
@@ -54,7 +49,7 @@ pub(super) fn signed_out_response(return_to: Option<&str>, after_form: bool) -> 
     let response = match return_to {
         Some(url) if after_form => meta_redirect(url),
         Some(url) => redirect(url),
-        None => page(StatusCode::OK, "Signed out", "<p>You can close this page.</p>\n"),
+        None => message_page("Signed out", "You can close this page."),
     };
     set_cookie(response, "")
 }
@@ -80,10 +75,10 @@ pub(super) async fn sign_out(
         Err(response) => return *response,
     };
     if !browser.verify_form_token(SIGN_OUT_FORM, &input.request, &input.token) {
-        return page(
+        return alert_page(
             StatusCode::FORBIDDEN,
             "Request rejected",
-            "<p role=\"alert\">This page has expired. Reload it.</p>\n",
+            "This page has expired. Reload it.",
         );
     }
     let Some(request) = parse_query(&input.request) else {
@@ -140,11 +135,9 @@ pub(super) async fn logout(aegis: Aegis, caller: Caller, headers: HeaderMap, uri
                 "the id_token_hint is not valid, so nobody was signed out",
             ))
         }
-        None if sign_out.hint.is_none() && sign_out.redirect_url.is_none() => page(
-            StatusCode::OK,
-            "Not signed in",
-            "<p>Nobody is signed in in this browser.</p>\n",
-        ),
+        None if sign_out.hint.is_none() && sign_out.redirect_url.is_none() => {
+            message_page("Not signed in", "Nobody is signed in in this browser.")
+        }
         _ => signed_out_response(sign_out.redirect_url.as_deref(), false),
     }
 }
