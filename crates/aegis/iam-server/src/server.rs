@@ -16,6 +16,7 @@ use hearth_service::pki::{Authority, write_private};
 use hearth_service::server::{BindError, Listener, ServeOptions, serve};
 use hearth_service::tasks::{Kind, RoleFuture, Tasks, chain};
 use hearth_service::tls::{ClientAuth, Identity, TlsError};
+use hearth_types::Backoff;
 use iam_app::store::{ChainfireStore, Store, StoreError};
 use iam_app::{Aegis, KeyFiles, RevocationSnapshotFile, Secrets, Settings, SetupError};
 use iam_authn::token::MAX_LIFETIME_S;
@@ -299,7 +300,7 @@ async fn initial_refresh(
     tasks: &Tasks,
 ) -> Result<(), RunError> {
     let started_at = Instant::now();
-    let mut backoff = RETRY_INTERVAL;
+    let mut backoff = Backoff::new(RETRY_INTERVAL, Duration::MAX);
     loop {
         match refresh_state(aegis, revocation_snapshot, previous_issuer).await {
             Err(error)
@@ -308,8 +309,7 @@ async fn initial_refresh(
                     && !tasks.is_stopping() =>
             {
                 // Back off, so that one of several competing replicas can finish.
-                tokio::time::sleep(backoff).await;
-                backoff *= 2;
+                tokio::time::sleep(backoff.next_delay()).await;
             }
             other => return other.map_err(RunError::RestoreCheck),
         }

@@ -4,8 +4,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_mail::{install_tls_provider, parse_ca};
+use hearth_mail::parse_ca;
 use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::http_client::install_tls_provider;
 use iam_client::wire::settings::DirectoryKind;
 use ldap3::adapters::{Adapter, EntriesOnly, PagedResults};
 use ldap3::{Ldap, LdapConnAsync, LdapConnSettings, LdapError, Scope, SearchEntry, ldap_escape};

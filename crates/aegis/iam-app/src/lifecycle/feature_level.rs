@@ -94,10 +94,7 @@ impl Aegis {
 }
 
 fn outdated_error(outdated: &[String]) -> ApiError {
-    let mut names = outdated[..outdated.len().min(MAX_LISTED_PROCESSES)].join(", ");
-    if outdated.len() > MAX_LISTED_PROCESSES {
-        names += &format!(" and {} more", outdated.len() - MAX_LISTED_PROCESSES);
-    }
+    let names = hearth_text::format::list(outdated, MAX_LISTED_PROCESSES);
     ApiError::new(
         ErrorKind::FailedPrecondition,
         format!("cannot finalize the upgrade, because these processes last ran an older build: {names}"),

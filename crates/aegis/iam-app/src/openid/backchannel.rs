@@ -9,22 +9,22 @@ use std::time::Duration;
 
 use hearth_service::clock::now_ms;
 use hearth_service::error::ApiError;
+use hearth_service::http_client;
 use hearth_service::tasks::chain;
+use hearth_types::Backoff;
 use iam_authn::openid::{LogoutClaims, sign_logout};
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
 use super::clients::Client;
 use crate::aegis::Aegis;
-use crate::state::provider_cache::http_client;
 use crate::store::openid_records::{BROWSERS, BrowserRecord, LOGOUTS, LogoutRecord, browser_key, logout_key};
 use crate::store::{Commit, StoreError, StoredEntry};
 use crate::time::duration_ms;
 
 const SCAN_PERIOD: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// The delay after the first attempt. It doubles with each further attempt.
-const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(15);
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(15), Duration::from_secs(256 * 60));
 /// With the backoff, these attempts span about two hours.
 const MAX_ATTEMPTS: u32 = 10;
 /// Maximum number of deliveries per scan; the next scan sends the rest.
@@ -77,7 +77,7 @@ impl Aegis {
         if deliveries.is_empty() {
             return Ok(0);
         }
-        let http = http_client().timeout(REQUEST_TIMEOUT).build();
+        let http = http_client::direct().timeout(REQUEST_TIMEOUT).build();
         let http = http.map_err(|error| ApiError::internal("preparing logout requests", error))?;
         let mut requests = JoinSet::new();
         for delivery in deliveries {
@@ -159,8 +159,7 @@ impl Aegis {
             } else if now >= record.retry_ms {
                 let token = self.logout_token(client, &record).await?;
                 // Claim the delivery before sending it, so that no other replica sends it at the same time.
-                record.retry_ms =
-                    now + (duration_ms(INITIAL_RETRY_DELAY) << record.attempts.min(MAX_ATTEMPTS));
+                record.retry_ms = now + duration_ms(RETRY_BACKOFF.delay(record.attempts));
                 record.ended = true;
                 record.attempts += 1;
                 if let Some(revision) = self.replace_logout(&record, revision, Some(&record)).await? {

@@ -4,10 +4,12 @@
 //! once in the whole cluster, and guessing at many servers in parallel is throttled as if there were one
 //! server.
 
+use std::time::Duration;
+
 use chainfire_client::Retry;
 use hearth_service::clock::now_ms;
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::PrincipalId;
+use hearth_types::{Backoff, PrincipalId};
 use iam_authn::{SecretHash, totp};
 use iam_authz::{ResourceRef, Subject};
 use iam_client::OpContext;
@@ -22,13 +24,12 @@ use crate::policy::paths::find_user;
 use crate::sessions::browser::Browser;
 use crate::store::records::{FactorRecord, VERSION, factor_key};
 use crate::store::{Commit, StoreError, StoredEntry};
+use crate::time::duration_ms;
 
 /// Number of wrong codes after which the user must wait.
 const FAILURES_BEFORE_BACKOFF: u32 = 5;
-/// The initial lockout time, which doubles with each further wrong code.
-const INITIAL_BACKOFF_MS: u64 = 30_000;
-/// Caps the lockout time at about half an hour.
-const MAX_DOUBLINGS: u32 = 6;
+/// The lockout time, which doubles with each further wrong code.
+const LOCKOUT: Backoff = Backoff::new(Duration::from_secs(30), Duration::from_secs(32 * 60));
 /// Maximum number of attempts when concurrent requests conflict on the same user's record.
 const MAX_COMMIT_ATTEMPTS: u32 = 4;
 
@@ -112,8 +113,7 @@ impl Aegis {
             } else {
                 record.failures = record.failures.saturating_add(1);
                 if let Some(excess_failures) = record.failures.checked_sub(FAILURES_BEFORE_BACKOFF) {
-                    record.wait_until_ms =
-                        now_ms() + (INITIAL_BACKOFF_MS << excess_failures.min(MAX_DOUBLINGS));
+                    record.wait_until_ms = now_ms() + duration_ms(LOCKOUT.delay(excess_failures));
                 }
             }
             let commit = Commit::default()

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use hearth_service::clock::now_ms;
 use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::http_client;
 use hearth_service::tasks::chain;
 use hearth_types::Name;
 use iam_authn::assertion::ClientKey;
@@ -198,17 +199,8 @@ pub(crate) async fn discover(provider: &ProviderRecord) -> Result<ProviderMetada
     })
 }
 
-/// Returns a builder for outbound HTTP clients that use no proxy and do not follow redirects.
-pub(crate) fn http_client() -> reqwest::ClientBuilder {
-    // This only fails if a crypto provider is already installed, which is fine.
-    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-    reqwest::Client::builder()
-        .redirect(reqwest::redirect::Policy::none())
-        .no_proxy()
-}
-
 fn client(ca: Option<&str>) -> reqwest::Result<reqwest::Client> {
-    let mut builder = http_client().https_only(true).timeout(REQUEST_TIMEOUT);
+    let mut builder = http_client::direct().https_only(true).timeout(REQUEST_TIMEOUT);
     if let Some(ca) = ca {
         builder = builder.tls_certs_only(reqwest::Certificate::from_pem_bundle(ca.as_bytes())?);
     }

@@ -318,7 +318,7 @@ impl Aegis {
         let now = Instant::now();
         refuse_when_limited(self.inner.self_service_limiter.address_wait_time(address, now))?;
         self.inner.self_service_limiter.record_request(address, now);
-        let name = name.chars().take(iam_authn::names::MAX_LENGTH).collect();
+        let name = hearth_text::format::truncate(name, iam_authn::names::MAX_LENGTH);
         if self
             .inner
             .reset_queue
