@@ -1,8 +1,6 @@
 //! Self-service operations on a user's own account, from a browser or through the API.
 
-use std::time::Instant;
-
-use hearth_service::clock::now_ms;
+use hearth_service::clock::now_s;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
 use iam_authz::Subject;
@@ -17,7 +15,6 @@ use crate::audit_log::actor::AuditActor;
 use crate::caller::Caller;
 use crate::credentials::api_keys::valid_key_views;
 use crate::errors::{invalid, no_such};
-use crate::limiter::refuse_when_limited;
 use crate::mutate::{Plan, WithRevision};
 use crate::policy::checks::{refuse_ordinary_token, require_own_user};
 use crate::policy::paths::user_by_id;
@@ -61,13 +58,9 @@ impl Aegis {
     /// Rate-limits users' changes to their own account. These need no permission and each writes an audit
     /// record, so without a limit any user could fill the store.
     pub(crate) fn limit_own_changes(&self, user: PrincipalId, actor: &AuditActor) -> Result<(), ApiError> {
-        if let (true, Ok(address)) = (
-            actor.actor == Subject::User(user).to_string(),
-            actor.address.parse(),
-        ) {
-            let now = Instant::now();
-            refuse_when_limited(self.inner.self_service_limiter.address_wait_time(address, now))?;
-            self.inner.self_service_limiter.record_request(address, now);
+        let is_own_account = actor.actor == Subject::User(user).to_string();
+        if is_own_account && let Ok(address) = actor.address.parse() {
+            self.inner.self_service_limiter.admit_request(address)?;
         }
         Ok(())
     }
@@ -91,7 +84,7 @@ impl Aegis {
                 .await
                 .map(drop);
         }
-        if now_ms() / 1000 > browser.auth_at() + RECENT_SIGN_IN_S {
+        if now_s() > browser.auth_at() + RECENT_SIGN_IN_S {
             let message = "this change requires a sign-in within the last 10 minutes";
             return Err(ApiError::new(ErrorKind::Unauthenticated, message).hint("sign out and sign in again"));
         }
@@ -161,7 +154,7 @@ impl Aegis {
         if update.email.is_some() {
             self.confirm_identity(browser, password, caller).await?;
         }
-        self.update_profile(browser.principal(), update, &browser.acting(caller))
+        self.update_profile(browser.principal(), update, &browser.audit_actor(caller))
             .await
     }
 
@@ -189,7 +182,7 @@ impl Aegis {
             set_if_present(&mut spec.profile.family_name, update.family_name.as_ref());
             Ok(Plan {
                 value: (),
-                commit: Commit::default().put_user(snapshot, id, &spec)?.0,
+                commit: Commit::default().put_user(snapshot, id, &spec)?,
                 action: "user.change-own-profile",
                 target: format!("user/{id}"),
                 detail: String::new(),
@@ -227,7 +220,7 @@ impl Aegis {
         change: &PasswordChange,
         caller: &Caller,
     ) -> Result<(), ApiError> {
-        self.replace_password(browser.principal(), change, &browser.acting(caller), caller)
+        self.replace_password(browser.principal(), change, &browser.audit_actor(caller), caller)
             .await
             .map(drop)
     }
@@ -260,8 +253,7 @@ impl Aegis {
                 value: (),
                 commit: Commit::default()
                     .put_password(id, &hash)
-                    .put_user(snapshot, id, &spec)?
-                    .0,
+                    .put_user(snapshot, id, &spec)?,
                 action: "user.change-own-password",
                 target: format!("user/{id}"),
                 detail: String::new(),
@@ -282,7 +274,7 @@ impl Aegis {
         caller: &Caller,
     ) -> Result<(), ApiError> {
         self.confirm_identity(browser, password, caller).await?;
-        self.add_ssh_key_of(browser.principal(), text, &browser.acting(caller))
+        self.add_ssh_key_of(browser.principal(), text, &browser.audit_actor(caller))
             .await
             .map(drop)
     }
@@ -294,7 +286,7 @@ impl Aegis {
         id: &str,
         caller: &Caller,
     ) -> Result<(), ApiError> {
-        self.delete_ssh_key_of(browser.principal(), id, &browser.acting(caller))
+        self.delete_ssh_key_of(browser.principal(), id, &browser.audit_actor(caller))
             .await
     }
 
@@ -305,7 +297,7 @@ impl Aegis {
         id: &str,
         caller: &Caller,
     ) -> Result<(), ApiError> {
-        self.end_sign_in_of(browser.principal(), id, &browser.acting(caller))
+        self.end_sign_in_of(browser.principal(), id, &browser.audit_actor(caller))
             .await
     }
 
@@ -317,7 +309,7 @@ impl Aegis {
         caller: &Caller,
     ) -> Result<(), ApiError> {
         let user = browser.principal();
-        let actor = browser.acting(caller);
+        let actor = browser.audit_actor(caller);
         let missing = || no_such("API key", id);
         let id: Uuid = id.parse().map_err(|_| missing())?;
         let mutation = self.mutate_as(&actor, |snapshot| {

@@ -42,6 +42,15 @@ pub struct Settings {
     pub incarnation: Option<hearth_service::incarnation::Incarnation>,
 }
 
+impl Settings {
+    /// Returns whether this cluster is a restore drill: a copy that must not affect the outside world.
+    pub(crate) fn is_drill(&self) -> bool {
+        self.incarnation
+            .as_ref()
+            .is_some_and(|incarnation| incarnation.is_drill())
+    }
+}
+
 /// A handle to the Aegis application. Clones share their state. All durable state is in the store, so any
 /// number of replicas can serve requests.
 #[derive(Clone)]
@@ -62,7 +71,7 @@ pub(crate) struct Inner {
     pub(crate) signing: SigningKeyCache,
     /// The cluster's initial CA, as long as this node still trusts it.
     pub(crate) first_authority: Option<AuthorityRecord>,
-    pub(crate) upstream: ProviderCache,
+    pub(crate) provider_cache: ProviderCache,
     pub(crate) openid: OpenIdState,
     pub(crate) sealer: Arc<Sealer>,
     /// Unset when the store is in memory.
@@ -78,7 +87,7 @@ pub(crate) struct Inner {
     /// their own account and API keys.
     pub(crate) self_service_limiter: Limiter,
     pub(crate) metrics: Metrics,
-    pub(crate) trail: AuditLog,
+    pub(crate) audit_log: AuditLog,
     pub(crate) archive: Archive,
     pub(crate) services: Services,
     /// Serialises this server's policy changes.
@@ -118,7 +127,7 @@ impl Aegis {
     /// Commits a change and its audit records in one transaction.
     pub(crate) async fn commit(&self, audited: Audited) -> Result<i64, StoreError> {
         self.inner
-            .trail
+            .audit_log
             .commit_for_user(audited, &self.authorizer().snapshot())
             .await
     }

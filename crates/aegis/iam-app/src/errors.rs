@@ -56,7 +56,7 @@ pub enum SetupError {
     #[error("cannot create or read the token signing key")]
     SigningKey,
     #[error("cannot create or read the audit log's signing key")]
-    TrailKey,
+    AuditLogKey,
     /// A file is missing at the first start.
     #[error("this is the first start and the {0} cannot be read; `hearth cluster init` creates it")]
     Missing(&'static str),

@@ -87,13 +87,19 @@ impl Limiter {
         take_token(&mut tables.names, (address, name.to_owned()), now, NAME_REFILL);
         take_token(&mut tables.addresses, address, now, ADDRESS_REFILL);
     }
-}
 
-impl Limiter {
     /// Like [`Self::wait_time`], for requests that are limited by address only.
     pub(crate) fn address_wait_time(&self, address: IpAddr, now: Instant) -> Duration {
         let tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
         time_until_token(&tables.addresses, &address, now, ADDRESS_BURST, ADDRESS_REFILL)
+    }
+
+    /// Counts a request, or fails with 429 if the address has reached its limit.
+    pub(crate) fn admit_request(&self, address: IpAddr) -> Result<(), ApiError> {
+        let now = Instant::now();
+        refuse_when_limited(self.address_wait_time(address, now))?;
+        self.record_request(address, now);
+        Ok(())
     }
 
     /// Counts a request against the address's limit.

@@ -22,6 +22,7 @@ use iam_client::records::{POLICY_KEY, PolicyRecord};
 use iam_client::{OpContext, Snapshot};
 
 use crate::aegis::Aegis;
+use crate::audit_log::Audited;
 use crate::audit_log::actor::AuditActor;
 use crate::store::records::VERSION;
 use crate::store::{Commit, Store, StoreError};
@@ -47,6 +48,15 @@ pub(crate) struct Plan<T> {
     pub(crate) action: &'static str,
     pub(crate) target: String,
     pub(crate) detail: String,
+}
+
+/// The version of the stored policy. Both numbers are 0 before the cluster's first start.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct PolicyVersion {
+    /// Counts the policy's changes.
+    pub(crate) generation: u64,
+    /// The store revision of the last change.
+    pub(crate) revision: i64,
 }
 
 impl Aegis {
@@ -87,10 +97,10 @@ impl Aegis {
         let _guard = lock_result.map_err(|_| StoreError::Busy)?;
         let mut retry = Retry::with_limit(MAX_COMMIT_ATTEMPTS);
         while retry.attempt().await.is_ok() {
-            let (generation, policy_revision) = self.policy_version().await?;
+            let version = self.policy_version().await?;
             self.inner
                 .authorizer
-                .at_least(policy_revision, CATCH_UP_TIMEOUT)
+                .at_least(version.revision, CATCH_UP_TIMEOUT)
                 .await?;
             let Plan {
                 value,
@@ -100,15 +110,8 @@ impl Aegis {
                 detail,
             } = plan(&self.inner.authorizer.snapshot())?;
             let audit_actor = build_actor();
-            match self
-                .commit_stages(
-                    commit,
-                    (generation, policy_revision),
-                    &audit_actor,
-                    (action, &target, &detail),
-                )
-                .await
-            {
+            let audit = |stage: Commit| stage.audit(&audit_actor, action, &target, &detail);
+            match self.commit_stages(commit, version, &audit).await {
                 Ok(revision) => {
                     self.inner.metrics.record_policy_change(action);
                     tracing::info!(actor = audit_actor.name, action, target, "the policy changed");
@@ -131,25 +134,25 @@ impl Aegis {
     async fn commit_stages(
         &self,
         mut commit: Commit,
-        policy: (u64, i64),
-        actor: &AuditActor,
-        audit: (&str, &str, &str),
+        version: PolicyVersion,
+        audit: &(dyn Fn(Commit) -> Audited + Sync),
     ) -> Result<i64, StoreError> {
-        let (generation, mut revision) = policy;
-        let (action, target, detail) = audit;
+        // Every stage gets the main commit's guards, and the last one shares its transaction.
         let mut stages = std::mem::take(&mut commit.staged);
         let last = stages.pop().unwrap_or_default();
         for stage in &mut stages {
             stage.guards.clone_from(&commit.guards);
         }
         stages.push(commit.and(last));
-        for (generation, stage) in (generation + 1..).zip(stages) {
+
+        let mut revision = version.revision;
+        for (generation, stage) in (version.generation + 1..).zip(stages) {
             let next = PolicyRecord {
                 v: VERSION,
                 generation,
             };
             let stage = stage.guard(POLICY_KEY, revision).put(POLICY_KEY, &next);
-            revision = self.commit(stage.audit(actor, action, target, detail)).await?;
+            revision = self.commit(audit(stage)).await?;
         }
         Ok(revision)
     }
@@ -157,7 +160,7 @@ impl Aegis {
     /// Turns a commit into a policy change, which notifies every server. This is for writes that are not
     /// planned on the snapshot; the caller must retry after a conflict.
     pub(crate) async fn with_policy_bump(&self, commit: Commit) -> Result<Commit, StoreError> {
-        let (generation, revision) = self.policy_version().await?;
+        let PolicyVersion { generation, revision } = self.policy_version().await?;
         let next = PolicyRecord {
             v: VERSION,
             generation: generation + 1,
@@ -167,20 +170,21 @@ impl Aegis {
 
     /// Waits until the snapshot contains every change that was acknowledged before this call.
     pub(crate) async fn catch_up(&self) -> Result<(), ApiError> {
-        let (_, revision) = self.policy_version().await?;
+        let revision = self.policy_version().await?.revision;
         Ok(self.inner.authorizer.at_least(revision, CATCH_UP_TIMEOUT).await?)
     }
 
-    /// Returns the policy's generation and the revision of its last change. Both are 0 before the first
-    /// start.
-    pub(crate) async fn policy_version(&self) -> Result<(u64, i64), StoreError> {
+    pub(crate) async fn policy_version(&self) -> Result<PolicyVersion, StoreError> {
         read_policy_version(self.store()).await
     }
 }
 
-pub(crate) async fn read_policy_version(store: &Store) -> Result<(u64, i64), StoreError> {
+pub(crate) async fn read_policy_version(store: &Store) -> Result<PolicyVersion, StoreError> {
     match store.get(POLICY_KEY).await? {
-        None => Ok((0, 0)),
-        Some(stored) => Ok((stored.read::<PolicyRecord>()?.generation, stored.mod_revision)),
+        None => Ok(PolicyVersion::default()),
+        Some(stored) => Ok(PolicyVersion {
+            generation: stored.read::<PolicyRecord>()?.generation,
+            revision: stored.mod_revision,
+        }),
     }
 }

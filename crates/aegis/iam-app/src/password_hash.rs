@@ -14,12 +14,19 @@ const MAX_BCRYPT_COST: u32 = 14;
 const MAX_ARGON2_KIB: u32 = 256 << 10;
 /// Limit on the product of Argon2's memory size and number of passes.
 const MAX_ARGON2_WORK_KIB: u32 = 1 << 20;
-/// The supported PBKDF2 variants: name, algorithm and block length in bytes.
-static PBKDF2_VARIANTS: [(&str, &pbkdf2::Algorithm, usize); 3] = [
-    ("pbkdf2", &pbkdf2::PBKDF2_HMAC_SHA1, 20),
-    ("pbkdf2-sha256", &pbkdf2::PBKDF2_HMAC_SHA256, 32),
-    ("pbkdf2-sha512", &pbkdf2::PBKDF2_HMAC_SHA512, 64),
-];
+const MIN_BCRYPT_COST: u32 = 4;
+/// Argon2 1.0 and 1.3.
+const ARGON2_VERSIONS: [u32; 2] = [0x10, 0x13];
+
+/// Returns the algorithm of a supported PBKDF2 variant, and its block length in bytes.
+fn pbkdf2_variant(name: &str) -> Option<(pbkdf2::Algorithm, usize)> {
+    match name {
+        "pbkdf2" => Some((pbkdf2::PBKDF2_HMAC_SHA1, 20)),
+        "pbkdf2-sha256" => Some((pbkdf2::PBKDF2_HMAC_SHA256, 32)),
+        "pbkdf2-sha512" => Some((pbkdf2::PBKDF2_HMAC_SHA512, 64)),
+        _ => None,
+    }
+}
 
 /// The reason why a hash cannot be imported. The message never contains the hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -69,25 +76,32 @@ impl PasswordHash {
     /// Reads a PHC string, or the forms of Django, Passlib, Spring Security and OpenLDAP.
     pub(crate) fn parse(text: &str) -> Result<Self, HashError> {
         let parsed = Self::parse_fields(text).ok_or(HashError::Unsupported)?;
-        let (is_valid, is_affordable) = match &parsed {
+        if !parsed.is_valid() {
+            return Err(HashError::Unsupported);
+        }
+        if !parsed.is_affordable() {
+            return Err(HashError::TooCostly);
+        }
+        Ok(parsed)
+    }
+
+    /// Checks the scheme's parameters, and the lengths of the salt and the digest in bytes.
+    fn is_valid(&self) -> bool {
+        match self {
             Self::Pbkdf2 {
                 name,
                 iterations,
                 salt,
                 hash,
-            } => (
-                PBKDF2_VARIANTS
-                    .iter()
-                    .any(|(variant_name, ..)| variant_name == name)
+            } => {
+                pbkdf2_variant(name).is_some()
                     && *iterations > 0
                     && salt.len() <= 256
-                    && (16..=256).contains(&hash.len()),
-                *iterations <= MAX_PBKDF2_ITERATIONS,
-            ),
-            Self::Bcrypt { cost, text } => (
-                *cost >= 4 && text.parse::<bcrypt::HashParts>().is_ok(),
-                *cost <= MAX_BCRYPT_COST,
-            ),
+                    && (16..=256).contains(&hash.len())
+            }
+            Self::Bcrypt { cost, text } => {
+                *cost >= MIN_BCRYPT_COST && text.parse::<bcrypt::HashParts>().is_ok()
+            }
             Self::Argon2 {
                 variant,
                 version,
@@ -96,20 +110,25 @@ impl PasswordHash {
                 lanes,
                 salt,
                 hash,
-            } => (
-                matches!(
-                    (variant.as_str(), version, passes, lanes),
-                    ("id" | "i" | "d", 16 | 19, 1.., 1..=64)
-                ) && *memory_kib >= 8 * lanes
+            } => {
+                matches!(variant.as_str(), "id" | "i" | "d")
+                    && ARGON2_VERSIONS.contains(version)
+                    && *passes > 0
+                    && (1..=64).contains(lanes)
+                    && *memory_kib >= 8 * lanes
                     && (8..=48).contains(&salt.len())
-                    && (16..=64).contains(&hash.len()),
-                *memory_kib <= MAX_ARGON2_KIB && memory_kib.saturating_mul(*passes) <= MAX_ARGON2_WORK_KIB,
-            ),
-        };
-        match (is_valid, is_affordable) {
-            (false, _) => Err(HashError::Unsupported),
-            (true, false) => Err(HashError::TooCostly),
-            (true, true) => Ok(parsed),
+                    && (16..=64).contains(&hash.len())
+            }
+        }
+    }
+
+    fn is_affordable(&self) -> bool {
+        match self {
+            Self::Pbkdf2 { iterations, .. } => *iterations <= MAX_PBKDF2_ITERATIONS,
+            Self::Bcrypt { cost, .. } => *cost <= MAX_BCRYPT_COST,
+            Self::Argon2 {
+                memory_kib, passes, ..
+            } => *memory_kib <= MAX_ARGON2_KIB && memory_kib.saturating_mul(*passes) <= MAX_ARGON2_WORK_KIB,
         }
     }
 
@@ -125,6 +144,7 @@ impl PasswordHash {
                 cost: cost.parse().ok()?,
                 text: text.to_owned(),
             },
+            // Django's form has no leading `$`, and its salt is not encoded.
             [name, iterations, salt, hash] => Self::Pbkdf2 {
                 name: canonical(name),
                 iterations: iterations.parse().ok()?,
@@ -195,12 +215,14 @@ pub(crate) fn looks_like_hash(text: &str) -> bool {
                 .chars()
                 .all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
     };
-    let has_prefix = [('$', '$'), ('{', '}')].into_iter().any(|(open, close)| {
+    // The shortest digests have 22 characters (MD5 crypt) and 13 characters (DES crypt).
+    let has_scheme = |open: char, close: char, min_digest_len: usize| {
         let parts = text.strip_prefix(open).and_then(|rest| rest.split_once(close));
-        parts.is_some_and(|(name, rest)| {
-            is_scheme(name) && (rest.len() >= 22 || open == '{' && rest.len() >= 13)
-        })
-    });
+        parts.is_some_and(|(name, digest)| is_scheme(name) && digest.len() >= min_digest_len)
+    };
+    let has_prefix = has_scheme('$', '$', 22) || has_scheme('{', '}', 13);
+
+    // A 128-bit digest has 32 characters in hex, and 24 in padded base64.
     let has_hex = text
         .split(|c: char| !c.is_ascii_hexdigit())
         .any(|run| run.len() >= 32);
@@ -208,7 +230,10 @@ pub(crate) fn looks_like_hash(text: &str) -> bool {
         .split(|c: char| !c.is_ascii_alphanumeric() && !"+/=.-_".contains(c))
         .any(|run| {
             let capitals = run.matches(char::is_uppercase).count();
-            run.len() >= 24 && run.ends_with('=') || run.len() >= 40 && capitals * 6 >= run.len()
+            let is_padded_digest = run.len() >= 24 && run.ends_with('=');
+            // Unlike random base64, a long passphrase has few capital letters.
+            let looks_random = run.len() >= 40 && capitals * 6 >= run.len();
+            is_padded_digest || looks_random
         });
     has_prefix
         || has_hex
@@ -227,28 +252,30 @@ pub(crate) fn verify(text: &str, stored: Option<&str>) -> bool {
         return password::verify(text, stored);
     };
     let _timing_padding = password::verify(text, None);
-    !text.is_empty()
-        && match PasswordHash::parse(imported) {
-            Ok(PasswordHash::Pbkdf2 {
-                name,
-                iterations,
-                salt,
-                mut hash,
-            }) => {
-                let parameters = PBKDF2_VARIANTS
-                    .iter()
-                    .find(|(variant_name, ..)| *variant_name == name)
-                    .zip(NonZeroU32::new(iterations));
-                parameters.is_some_and(|((_, algorithm, block), iterations)| {
-                    // Verify only the first block. Each further block costs as much and adds no assurance.
-                    hash.truncate(*block);
-                    pbkdf2::verify(**algorithm, iterations, &salt, text.as_bytes(), &hash).is_ok()
-                })
-            }
-            Ok(PasswordHash::Bcrypt { .. }) => bcrypt::verify(text, imported).unwrap_or(false),
-            Ok(PasswordHash::Argon2 { .. }) => password::verify(text, stored),
-            Err(_) => false,
+    if text.is_empty() {
+        return false;
+    }
+    match PasswordHash::parse(imported) {
+        Ok(PasswordHash::Pbkdf2 {
+            name,
+            iterations,
+            salt,
+            mut hash,
+        }) => {
+            let Some((algorithm, block_len)) = pbkdf2_variant(&name) else {
+                return false;
+            };
+            let Some(iterations) = NonZeroU32::new(iterations) else {
+                return false;
+            };
+            // Verify only the first block. Each further block costs as much and adds no assurance.
+            hash.truncate(block_len);
+            pbkdf2::verify(algorithm, iterations, &salt, text.as_bytes(), &hash).is_ok()
         }
+        Ok(PasswordHash::Bcrypt { .. }) => bcrypt::verify(text, imported).unwrap_or(false),
+        Ok(PasswordHash::Argon2 { .. }) => password::verify(text, stored),
+        Err(_) => false,
+    }
 }
 
 #[cfg(test)]

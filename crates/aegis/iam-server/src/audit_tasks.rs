@@ -6,6 +6,7 @@ use std::time::Duration;
 use chainfire_client::{Client, ListWatchUpdate, WatchEvent};
 use hearth_api::audit::OUTBOXES;
 use hearth_service::tasks::{Kind, Tasks, chain};
+use iam_app::store::StoreError;
 use iam_app::{Aegis, AuditLimits};
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -98,26 +99,29 @@ async fn audit_limits(aegis: &Aegis, client: &Client, max_records: Option<u64>) 
     }
 }
 
-async fn maintain(aegis: Aegis, client: Client, max_records: Option<u64>) {
-    // Logs the outcome of a step and returns whether it processed any records.
-    let log_progress = |outcome| match outcome {
+/// Logs the outcome of a maintenance step, and returns whether it processed any records.
+fn log_progress(outcome: Result<u64, StoreError>) -> bool {
+    match outcome {
         Ok(0) => false,
         Ok(records) => {
             tracing::info!(records, "audit records were imported, archived or expired");
             true
         }
-        Err::<u64, iam_app::store::StoreError>(error) => {
+        Err(error) => {
             tracing::warn!(error = %chain(&error), "audit log maintenance failed; retrying later");
             false
         }
-    };
+    }
+}
+
+async fn maintain(aegis: Aegis, client: Client, max_records: Option<u64>) {
+    let is_unlimited = max_records == Some(0);
     loop {
-        let has_more = max_records != Some(0)
-            && log_progress(
-                aegis
-                    .trim_audit(audit_limits(&aegis, &client, max_records).await)
-                    .await,
-            );
+        let mut has_more = false;
+        if !is_unlimited {
+            let limits = audit_limits(&aegis, &client, max_records).await;
+            has_more = log_progress(aegis.trim_audit(limits).await);
+        }
         if !has_more {
             tokio::select! {
                 () = sleep(MAINTENANCE_PERIOD) => {}

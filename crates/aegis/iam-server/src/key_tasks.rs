@@ -52,7 +52,8 @@ fn on_policy_change<F>(
                 .as_ref()
                 .err()
                 .filter(|error| error.kind != ErrorKind::Conflict);
-            if let (Some(error), false) = (failure, has_failed) {
+            // A conflict only means that another server was faster. Of consecutive failures, log the first.
+            if !has_failed && let Some(error) = failure {
                 tracing::warn!(task = name, error = %chain(error), "a background task failed; retrying");
             }
             has_failed = failure.is_some();

@@ -84,6 +84,7 @@ fn settings(config: &Config, identity: &Identity) -> Result<Settings, RunError> 
             expected: "between 10 and 600",
         });
     }
+
     let public_url = config.aegis.public_url.trim_end_matches('/');
     if !public_url.starts_with("https://") {
         return Err(RunError::Config {
@@ -92,6 +93,7 @@ fn settings(config: &Config, identity: &Identity) -> Result<Settings, RunError> 
             expected: "a URL that begins with https://",
         });
     }
+
     let audit_database = match config.aegis.audit_pd.as_slice() {
         [] => None,
         pd => Some(Raw::new(
@@ -130,6 +132,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
             ca_key: std::fs::read_to_string(&config.aegis.ca_key).ok(),
             bootstrap_token: std::fs::read_to_string(&config.aegis.bootstrap_token_file).ok(),
         };
+
+        // Open the store.
         let client = chainfire_client::Client::connect(&config.chainfire_client, Some(identity.clone()))?;
         let issuer = AuthorizerConfig::new(&settings.public_url, &settings.domain).of_aegis();
         let authorizer = Authorizer::start(client.clone(), issuer, &tasks).await?;
@@ -143,6 +147,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         let aegis = open_with_retry(store, authorizer, settings, &secrets, &tasks).await?;
         aegis.set_key_files(key_files);
         let aegis = aegis.with_address(config.service.address);
+
+        // Repair the store if it was restored from a backup.
         let local_authority = secrets
             .ca_key
             .as_ref()
@@ -159,6 +165,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         if let Err(error) = update_ca_key_file(&aegis, &config.aegis.ca_key).await {
             tracing::warn!(error = %chain(&error), "cannot store the CA key; retrying later");
         }
+
+        // Start the background tasks.
         let health = Health::new(&config.service.name);
         health.register(|registry| aegis.metrics().register(registry));
         watch_readiness(&aegis, &health, &tasks);
@@ -183,6 +191,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         if let Some(root_identity) = root_shell_identity(&config) {
             certs::spawn_renewer(root_identity, "shell", &url, &tasks);
         }
+
         let router = api::router(aegis, requests, health::router(health));
         let options = ServeOptions::tls(identity, ClientAuth::Optional);
         let stop = tasks.clone();

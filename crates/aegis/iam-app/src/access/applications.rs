@@ -50,11 +50,16 @@ fn validate_actions(actions: &[String]) -> Result<BTreeSet<String>, ApiError> {
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
     };
-    match actions.iter().find(|action| !action.split_once('.').is_some_and(|(kind, verb)| is_word(kind) && is_word(verb))) {
-        Some(action) => Err(invalid(format!("invalid action `{action:.130}`"))
-            .hint("use TYPE.VERB without the application's name, such as page.edit; both are made of letters, digits, - and _")),
-        None => Ok(actions.iter().cloned().collect()),
+    for action in actions {
+        let is_valid = action
+            .split_once('.')
+            .is_some_and(|(kind, verb)| is_word(kind) && is_word(verb));
+        if !is_valid {
+            let hint = "use TYPE.VERB without the application's name, such as page.edit; both are made of letters, digits, - and _";
+            return Err(invalid(format!("invalid action `{action:.130}`")).hint(hint));
+        }
     }
+    Ok(actions.iter().cloned().collect())
 }
 
 fn check_resources(application: &ApplicationRecord) -> Result<(), ApiError> {
@@ -119,12 +124,8 @@ fn require_permissions_to_move(
     };
     for action in &old.actions {
         let action = format!("{}.{action}", old.name);
-        if !decide(
-            snapshot.world(),
-            &AuthzRequest::new(actor.subject(), &action, &scope, actor.context()),
-        )
-        .allowed
-        {
+        let request = AuthzRequest::new(actor.subject(), &action, &scope, actor.context());
+        if !decide(snapshot.world(), &request).allowed {
             let message =
                 format!("moving the application requires all of its permissions, and you lack `{action}`");
             return Err(ApiError::new(ErrorKind::PermissionDenied, message));
@@ -176,6 +177,7 @@ impl Aegis {
                 let message = format!("the limit of {MAX_APPLICATIONS} applications is reached");
                 return Err(ApiError::new(ErrorKind::ResourceExhausted, message));
             }
+
             let mut record = old
                 .cloned()
                 .unwrap_or_else(|| ApplicationRecord::new(name.clone()));

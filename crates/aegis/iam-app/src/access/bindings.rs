@@ -82,14 +82,14 @@ impl Aegis {
                     "this binding already exists",
                 ));
             }
-            check_quota(&limits, snapshot.world(), node, ResourceKind::RoleBindings)
-                // A tenant that uses up the quota must not block a cluster administrator's bindings.
-                .or_else(|quota_error| {
-                    context
-                        .check("vmc.quota.set", &Node::Root.as_resource())
-                        .map(drop)
-                        .map_err(|_| quota_error)
-                })?;
+
+            // A tenant that uses up the quota must not block a cluster administrator's bindings.
+            if let Err(quota_error) = check_quota(&limits, snapshot.world(), node, ResourceKind::RoleBindings)
+                && context.check("vmc.quota.set", &Node::Root.as_resource()).is_err()
+            {
+                return Err(quota_error);
+            }
+
             let view = binding_view(snapshot, &binding);
             Ok(Plan {
                 commit: Commit::default().change(snapshot.world(), &change),

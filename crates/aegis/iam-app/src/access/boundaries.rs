@@ -86,6 +86,7 @@ impl Aegis {
             if !unchanged {
                 authorize_change(context, snapshot, &change, ApiError::from)?;
             }
+
             let detail = match &requested.limit {
                 None => "no boundary".to_owned(),
                 Some(limit) => format!("at most {} on {}", limit.role, limit.on),

@@ -36,6 +36,7 @@ pub(crate) fn resolve_deny(snapshot: &Snapshot, id: DenyId, new: &NewDeny) -> Re
     if let Some(unless) = &new.unless {
         unless.check().map_err(|error| invalid(error.to_string()))?;
     }
+
     let deny = Deny {
         id,
         node,

@@ -1,4 +1,4 @@
-//! Authorization queries: explained decisions, searches and dry runs of policy changes.
+//! Authorization queries: explained decisions and searches.
 //!
 //! Callers may always query their own access. A query about another subject requires `iam.binding.list` on
 //! the scope, and searches omit the scopes where the caller lacks that permission.
@@ -105,11 +105,11 @@ impl Aegis {
             &assumptions,
         )?;
         let resource = node.as_resource();
-        let question = AuthzRequest {
+        let authz_request = AuthzRequest {
             attributes: assumed_attributes(&assumptions),
             ..AuthzRequest::new(&subject, action, &resource, auth_context)
         };
-        let explanation = explain(snapshot.world(), &question);
+        let explanation = explain(snapshot.world(), &authz_request);
         let names = |policies: &[PolicyRef]| policies.iter().map(policy_ref_path).collect();
         Ok(CheckAnswer {
             allowed: explanation.decision.allowed,

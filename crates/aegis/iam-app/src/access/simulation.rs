@@ -162,6 +162,7 @@ impl Aegis {
             after.world_mut().apply(&change);
             changes.push(change);
         }
+
         let auth_context = assumed_context(&request.given, AuthenticatedBy::Token);
         let before = snapshot.clone();
         // This evaluates many thousands of decisions, so it must not block the event loop.

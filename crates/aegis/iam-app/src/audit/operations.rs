@@ -88,37 +88,33 @@ fn view(record: AuditRecord) -> AuditView {
 }
 
 fn matches_filter(query: &AuditFilter, record: &AuditRecord) -> bool {
-    let passes = |filter: &Option<String>, test: &dyn Fn(&str) -> bool| filter.as_deref().is_none_or(test);
-    let matches_action = |expected: &str| match expected.strip_suffix('*') {
+    let matches_action = |pattern: &str| match pattern.strip_suffix('*') {
         Some(prefix) => record.action.starts_with(prefix),
-        None => record.action == expected,
+        None => record.action == pattern,
     };
-    passes(&query.actor, &|expected| {
-        record.actor == expected || record.actor_name == expected
-    }) && passes(&query.action, &matches_action)
-        && passes(&query.about, &|expected| {
-            record.target.contains(expected) || record.detail.contains(expected)
-        })
-        && passes(&query.resource, &|expected| matches_resource(record, expected))
-        && query.result.is_none_or(|expected| result_of(record) == expected)
-        && passes(&query.request_id, &|expected| record.request_id == expected)
-        && query.since_s.is_none_or(|since| record.time_ms / 1000 >= since)
-        && query.until_s.is_none_or(|until| record.time_ms / 1000 < until)
+    let is_actor = |actor: &str| record.actor == actor || record.actor_name == actor;
+    let mentions = |text: &str| record.target.contains(text) || record.detail.contains(text);
+    let is_resource = |resource: &str| matches_resource(record, resource);
+    let is_request = |id: &str| record.request_id == id;
+    let time_s = record.time_ms / 1000;
+
+    query.actor.as_deref().is_none_or(is_actor)
+        && query.action.as_deref().is_none_or(matches_action)
+        && query.about.as_deref().is_none_or(mentions)
+        && query.resource.as_deref().is_none_or(is_resource)
+        && query.result.is_none_or(|result| result_of(record) == result)
+        && query.request_id.as_deref().is_none_or(is_request)
+        && query.since_s.is_none_or(|since| time_s >= since)
+        && query.until_s.is_none_or(|until| time_s < until)
 }
 
 /// Returns whether this record and all earlier ones are older than the query's `since_s`, so that the scan
 /// can stop. An imported legacy record never stops it, because its timestamp is unrelated to its position in
 /// the log.
 fn is_before_query_range(query: &AuditFilter, record: &AuditRecord) -> bool {
-    let is_old = |since: u64| {
-        record
-            .logged_ms
-            .unwrap_or(record.time_ms)
-            .saturating_add(MAX_CLOCK_SKEW_MS)
-            / 1000
-            < since
-    };
-    record.adopted_ms.is_none() && query.since_s.is_some_and(is_old)
+    let logged_ms = record.logged_ms.unwrap_or(record.time_ms);
+    let latest_s = logged_ms.saturating_add(MAX_CLOCK_SKEW_MS) / 1000;
+    record.adopted_ms.is_none() && query.since_s.is_some_and(|since| latest_s < since)
 }
 
 impl Aegis {
@@ -139,12 +135,10 @@ impl Aegis {
         let name = project
             .parse()
             .map_err(|_| invalid("`project` is neither a project's name nor its ID"))?;
-        Ok(Some(
-            self.authorizer()
-                .check_project(context.actor(), READ_ACTION, &name)?
-                .0
-                .id,
-        ))
+        let (project, _) = self
+            .authorizer()
+            .check_project(context.actor(), READ_ACTION, &name)?;
+        Ok(Some(project.id))
     }
 
     /// Returns a page of matching records, newest first. A page may be shorter than `limit` even if more
@@ -192,10 +186,16 @@ impl Aegis {
                     break;
                 }
             }
+
             let is_end = stored.len() < batch && items.len() < limit;
-            if is_end || items.len() >= limit || scanned >= MAX_SCANNED_RECORDS {
-                let next = before.filter(|_| !is_end).map(|before| before.to_string());
-                let next = next.and_then(|next| PageToken::after(&next).ok());
+            if is_end {
+                return Ok(Page {
+                    items,
+                    next_page: None,
+                });
+            }
+            if items.len() >= limit || scanned >= MAX_SCANNED_RECORDS {
+                let next = before.and_then(|number| PageToken::after(&number.to_string()).ok());
                 return Ok(Page {
                     items,
                     next_page: next.map(|token| token.to_string()),
@@ -208,7 +208,7 @@ impl Aegis {
     pub async fn audit_state(&self, context: &OpContext) -> Result<AuditState, ApiError> {
         context.check(READ_ACTION, &ResourceRef::Root)?;
         self.collect_audit_records().await;
-        let (key, checkpoint, start) = self.inner.trail.state().await?;
+        let (key, checkpoint, start) = self.inner.audit_log.state().await?;
         Ok(AuditState {
             key,
             checkpoint,
@@ -233,7 +233,7 @@ impl Aegis {
     /// Imports legacy records into the log, archives older records in FlareDB, and deletes those past the
     /// retention period. Returns the total number of records affected.
     pub async fn maintain_audit_log(&self) -> Result<u64, StoreError> {
-        let imported = self.inner.trail.import_legacy_records().await?;
+        let imported = self.inner.audit_log.import_legacy_records().await?;
         let archived = self.inner.archive.archive_old_blocks().await?;
         let keep_ms = u64::from(self.settings().audit_keep_days) * DAY_MS;
         let expired = match keep_ms {
@@ -249,7 +249,7 @@ impl Aegis {
     /// Expires some of the oldest records if the log is over its limit, and returns how many.
     #[hearth_service::boxed]
     pub async fn trim_audit(&self, limits: AuditLimits) -> Result<u64, StoreError> {
-        match self.inner.trail.trim(&self.inner.archive, limits).await {
+        match self.inner.audit_log.trim(&self.inner.archive, limits).await {
             // Another server is trimming the log.
             Err(StoreError::Conflict) => Ok(0),
             other => other,
@@ -258,14 +258,14 @@ impl Aegis {
 
     /// Completes when the log has grown enough to be archived and trimmed.
     pub async fn audit_maintenance_due(&self) {
-        self.inner.trail.shares.maintenance_due.notified().await;
+        self.inner.audit_log.shares.maintenance_due.notified().await;
     }
 
     /// Deletes the oldest records, in whole blocks of 256 that are older than `before_ms` (Unix time).
     /// Returns the number of records deleted.
     pub async fn expire_audit_records(&self, before_ms: u64) -> Result<u64, StoreError> {
         self.inner
-            .trail
+            .audit_log
             .expire_before(&self.inner.archive, before_ms)
             .await
     }

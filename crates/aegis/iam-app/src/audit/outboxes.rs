@@ -1,5 +1,7 @@
 //! Moves records from the services' outboxes to the audit log. One transaction deletes the outbox entry and
 //! appends its records, so each record is logged exactly once.
+//!
+//! An outbox is a key prefix in Chainfire under which a service leaves its audit events for Aegis.
 
 use hearth_api::audit::{Entry, Event, MAX_ENTRY_EVENTS, OUTBOXES};
 use hearth_service::clock::now_ms;
@@ -56,7 +58,7 @@ impl Aegis {
     /// Appends the pending outbox entries to the log. Returns false if some had to be left for later.
     #[hearth_service::boxed]
     pub async fn collect_audit_records(&self) -> bool {
-        let _guard = self.inner.trail.collecting.lock().await;
+        let _guard = self.inner.audit_log.collecting.lock().await;
         for _ in 0..MAX_ATTEMPTS {
             match self.collect_once().await {
                 Ok(is_complete) => return is_complete,
@@ -94,7 +96,7 @@ impl Aegis {
                 continue;
             };
             let tenant = stored.key.rsplit('/').nth(1).unwrap_or_default();
-            if self.inner.trail.shares.is_throttled(tenant) {
+            if self.inner.audit_log.shares.is_throttled(tenant) {
                 is_complete = false;
                 continue;
             }

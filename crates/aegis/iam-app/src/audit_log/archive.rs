@@ -18,7 +18,7 @@ use flaredb_client::{Pair, Raw};
 use iam_authn::trail::Hash;
 
 use crate::store::records::{AUDIT_BLOCKS, AUDIT_RECORDS, AuditBlockRecord, VERSION, audit_record_key};
-use crate::store::{Commit, Store, StoreError, StoredEntry};
+use crate::store::{ABSENT_REVISION, Commit, Store, StoreError, StoredEntry};
 
 /// Number of records that are archived and expired together. Their keys differ only in the last two hex
 /// digits.
@@ -27,6 +27,9 @@ pub(crate) const RECORDS_PER_BLOCK: usize = 256;
 const MAX_BLOCKS_PER_SWEEP: usize = 256;
 /// Maximum size of one write to FlareDB.
 const MAX_PUT_BYTES: usize = 1 << 20;
+
+/// The TTL of a FlareDB value that never expires.
+const NO_TTL: u64 = 0;
 
 /// Access to audit records, whether they are in Chainfire or in FlareDB.
 #[derive(Debug)]
@@ -65,6 +68,7 @@ impl Archive {
     /// Reads the block that `pointer` refers to from FlareDB, and restores the records' Chainfire keys.
     async fn fetch_block(&self, pointer: &StoredEntry) -> Result<Vec<StoredEntry>, StoreError> {
         let start = archive_prefix(&pointer.read()?);
+        // `~` sorts after every hex digit.
         let end = format!("{start}~");
         let pairs = self
             .database()?
@@ -135,13 +139,16 @@ impl Archive {
             .store
             .list_descending(AUDIT_RECORDS, Some(&end), limit)
             .await?;
+
+        // Continue in the archive. The range may begin and end inside a block, which adds two blocks.
         let end = records.last().map_or(end, |oldest| oldest.key.clone());
         let pointers_end = pointer_key(&end) + "~";
-        for pointer in self
+        let max_blocks = limit / RECORDS_PER_BLOCK + 2;
+        let pointers = self
             .store
-            .list_descending(AUDIT_BLOCKS, Some(&pointers_end), limit / RECORDS_PER_BLOCK + 2)
-            .await?
-        {
+            .list_descending(AUDIT_BLOCKS, Some(&pointers_end), max_blocks)
+            .await?;
+        for pointer in pointers {
             if records.len() < limit {
                 let block = self.fetch_block(&pointer).await?.into_iter().rev();
                 records.extend(block.filter(|record| record.key < end));
@@ -173,7 +180,7 @@ impl Archive {
         if let Some(pointer) = &pointer {
             self.put_block(&pointer.read()?, block, grace_s).await?;
         }
-        let pointer_revision = pointer.map_or(0, |pointer| pointer.mod_revision);
+        let pointer_revision = pointer.map_or(ABSENT_REVISION, |pointer| pointer.mod_revision);
         let mut commit = Commit::default()
             .guard(pointer_key(&key), pointer_revision)
             .delete(pointer_key(&key));
@@ -201,12 +208,12 @@ impl Archive {
                 v: VERSION,
                 last: Hash::of_record(&last.value),
             };
-            self.put_block(&pointer, block, 0).await?;
+            self.put_block(&pointer, block, NO_TTL).await?;
             let key = pointer_key(&first.key);
             // The guards make the commit fail if the block was archived or deleted after it was read.
             let mut commit = Commit::default()
                 .guard(&first.key, first.mod_revision)
-                .guard(&key, 0)
+                .guard_absent(&key)
                 .put(&key, &pointer);
             commit.delete_prefixes.push(block_prefix(&first.key).to_owned());
             match self.store.commit(commit).await {

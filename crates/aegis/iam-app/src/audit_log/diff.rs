@@ -17,7 +17,10 @@ pub(super) fn policy_changes(commit: &Commit) -> Vec<ChangeRecord> {
         .iter()
         .map(|(key, value)| (key, Some(value.as_slice())));
     let change_records = deletes.chain(puts).filter_map(|(key, value)| {
-        let relative_key = key.strip_prefix(PUBLIC_PREFIX).filter(|_| key != POLICY_KEY)?;
+        if key == POLICY_KEY {
+            return None;
+        }
+        let relative_key = key.strip_prefix(PUBLIC_PREFIX)?;
         let before = commit.before.iter().find(|(old_key, _)| old_key == key);
         let after = value.and_then(|value| serde_json::from_slice(value).ok());
         let before = before.map(|(_, old)| old.clone());

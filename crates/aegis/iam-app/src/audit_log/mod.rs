@@ -34,7 +34,7 @@ use crate::store::records::{
     AUDIT_HEAD_KEY, AUDIT_RECORDS, AUDIT_SIGNING_KEY, AUDIT_START_KEY, AuditHeadRecord, AuditKeyRecord,
     AuditRecord, AuditStartRecord, LEGACY_AUDIT_RECORDS, RequestFields, VERSION, audit_record_key,
 };
-use crate::store::{Commit, Store, StoreError, StoredEntry};
+use crate::store::{ABSENT_REVISION, Commit, Store, StoreError, StoredEntry};
 
 pub use self::size_limit::AuditLimits;
 
@@ -65,7 +65,7 @@ enum Expiry {
     Size(u64),
 }
 
-/// Writes together with the audit records that describe them. Only a [`AuditLog`] can commit them.
+/// Writes together with the audit records that describe them. Only an [`AuditLog`] can commit them.
 #[derive(Clone, Debug)]
 pub struct Audited {
     commit: Commit,
@@ -118,20 +118,20 @@ impl Audited {
 impl Commit {
     /// Attaches an audit record to these writes, with the actor, the action, its target and a human-readable
     /// detail.
-    pub fn audit(self, acting: &AuditActor, action: &str, target: &str, detail: &str) -> Audited {
+    pub fn audit(self, actor: &AuditActor, action: &str, target: &str, detail: &str) -> Audited {
         let record = AuditRecord {
             v: VERSION,
             time_ms: now_ms(),
-            actor: acting.actor.clone(),
-            actor_name: acting.name.clone(),
-            credential: acting.credential.clone(),
-            address: acting.address.clone(),
+            actor: actor.actor.clone(),
+            actor_name: actor.name.clone(),
+            credential: actor.credential.clone(),
+            address: actor.address.clone(),
             action: action.to_owned(),
             target: target.to_owned(),
-            request_id: acting.request_id.clone(),
+            request_id: actor.request_id.clone(),
             detail: detail.to_owned(),
-            allowed_by: acting.allowed_by.clone(),
-            policy_revision: acting.policy_revision,
+            allowed_by: actor.allowed_by.clone(),
+            policy_revision: actor.policy_revision,
             changes: policy_changes(&self),
             ..AuditRecord::default()
         };
@@ -162,7 +162,7 @@ impl Head {
             // The key must not exist. A record beyond the head was not written by Aegis, and must be neither
             // overwritten nor signed.
             let record_key = audit_record_key(record.n);
-            commit = commit.guard(&record_key, 0);
+            commit = commit.guard_absent(&record_key);
             commit.puts.push((record_key, bytes));
         }
         let next = AuditHeadRecord {
@@ -171,10 +171,10 @@ impl Head {
             tree,
             last,
         };
-        if self.revision == 0 {
+        if self.revision == ABSENT_REVISION {
             // Likewise, do not start a new log if the head is missing but the start record of an earlier log
             // exists.
-            commit = commit.guard(AUDIT_START_KEY, 0);
+            commit = commit.guard_absent(AUDIT_START_KEY);
         }
         let commit = commit
             .guard(AUDIT_HEAD_KEY, self.revision)
@@ -197,13 +197,13 @@ impl AuditLog {
                 break stored.read::<AuditKeyRecord>()?.seed.open(sealer, KEY_PURPOSE)?;
             }
             let mut seed = [0_u8; 32];
-            getrandom::fill(&mut seed).map_err(|_| SetupError::TrailKey)?;
+            getrandom::fill(&mut seed).map_err(|_| SetupError::AuditLogKey)?;
             let record = AuditKeyRecord {
                 v: VERSION,
                 seed: Sealed::new(sealer, KEY_PURPOSE, &seed)?,
             };
             let commit = Commit::default()
-                .guard(AUDIT_SIGNING_KEY, 0)
+                .guard_absent(AUDIT_SIGNING_KEY)
                 .put(AUDIT_SIGNING_KEY, &record);
             match store.commit(commit).await {
                 // Read the key back. Another server may have created it first, or the response to this commit
@@ -212,8 +212,8 @@ impl AuditLog {
                 Err(other) => return Err(other.into()),
             }
         };
-        let seed: [u8; 32] = seed.try_into().map_err(|_| SetupError::TrailKey)?;
-        let key = SigningKey::from_seed(name, &seed).map_err(|_| SetupError::TrailKey)?;
+        let seed: [u8; 32] = seed.try_into().map_err(|_| SetupError::AuditLogKey)?;
+        let key = SigningKey::from_seed(name, &seed).map_err(|_| SetupError::AuditLogKey)?;
         tracing::info!(key = %key.public(), "the audit log is signed with this key");
         Ok(Self {
             store,
@@ -242,8 +242,8 @@ impl AuditLog {
         let size = head.record.tree.size();
         let root = head.record.tree.root();
         let signed = self.key.public().verify_checkpoint(&head.record.checkpoint);
-        let is_authentic = signed.is_ok_and(|signed| (signed.size, signed.root) == (size, root));
-        if head.revision == 0 || is_authentic {
+        let is_authentic = signed.is_ok_and(|signed| signed.size == size && signed.root == root);
+        if head.revision == ABSENT_REVISION || is_authentic {
             return Ok(head);
         }
         tracing::error!("the head of the audit log was not signed by Aegis");
@@ -366,7 +366,7 @@ impl AuditLog {
 
     /// Returns the public key, the signed checkpoint, and the Merkle tree of the expired records.
     pub(crate) async fn state(&self) -> Result<(String, String, Tree), StoreError> {
-        let mut previous_revision = self.read_start().await?.1;
+        let (_, mut previous_revision) = self.read_start().await?;
         let mut retry = Retry::with_limit(MAX_ATTEMPTS);
         while retry.attempt().await.is_ok() {
             let head = self.read_head().await?.record;
@@ -390,7 +390,7 @@ impl AuditLog {
     /// is absent).
     async fn read_start(&self) -> Result<(AuditStartRecord, i64), StoreError> {
         match self.store.get(AUDIT_START_KEY).await? {
-            None => Ok((AuditStartRecord::default(), 0)),
+            None => Ok((AuditStartRecord::default(), ABSENT_REVISION)),
             Some(stored) => Ok((stored.read()?, stored.mod_revision)),
         }
     }
@@ -398,17 +398,10 @@ impl AuditLog {
     /// Deletes the oldest blocks whose records are all older than `before_ms`, and returns the number of
     /// records deleted. The rest of the log stays verifiable, and each deletion appends a record that
     /// verifiers look for.
-    pub(crate) async fn expire_before(
-        &self,
-        record_store: &Archive,
-        before_ms: u64,
-    ) -> Result<u64, StoreError> {
+    pub(crate) async fn expire_before(&self, archive: &Archive, before_ms: u64) -> Result<u64, StoreError> {
         let mut expired = 0;
         for _ in 0..MAX_EXPIRED_BLOCKS_PER_SWEEP {
-            if !self
-                .expire_oldest_block(record_store, Expiry::Age(before_ms))
-                .await?
-            {
+            if !self.expire_oldest_block(archive, Expiry::Age(before_ms)).await? {
                 break;
             }
             expired += RECORDS_PER_BLOCK;
@@ -420,11 +413,11 @@ impl AuditLog {
     ///
     /// One transaction deletes the records, advances the start and appends the audit record. It is guarded by
     /// the start's revision, so two servers cannot both expire the same block.
-    async fn expire_oldest_block(&self, record_store: &Archive, expiry: Expiry) -> Result<bool, StoreError> {
+    async fn expire_oldest_block(&self, archive: &Archive, expiry: Expiry) -> Result<bool, StoreError> {
         let (start, start_revision) = self.read_start().await?;
         let first = start.tree.size();
         // Keep an incomplete block. Also keep a block with a gap, which is evidence for an investigation.
-        let Some(block) = record_store.block(first).await? else {
+        let Some(block) = archive.block(first).await? else {
             return Ok(false);
         };
         let mut tree = start.tree;
@@ -440,13 +433,10 @@ impl AuditLog {
         if matches!(expiry, Expiry::Age(before_ms) if newest_ms >= before_ms) {
             return Ok(false);
         }
-        if let Some(stored) = record_store
-            .records_from(first + RECORDS_PER_BLOCK)
-            .await?
-            .first()
-        {
+        if let Some(stored) = archive.records_from(first + RECORDS_PER_BLOCK).await?.first() {
             prev_hashes.push(stored.read::<AuditRecord>()?.prev);
         }
+
         // Each record holds the hash of its predecessor, so a mismatch means that a record was modified.
         // Deleting the block would then make the rest of the log unverifiable for good, and would destroy the
         // evidence.
@@ -455,6 +445,7 @@ impl AuditLog {
             tracing::error!(first, "the audit log was modified; its old records are kept");
             return Ok(false);
         }
+
         for hash in hashes {
             tree.push(hash);
         }
@@ -467,7 +458,7 @@ impl AuditLog {
             }
         };
         let detail = format!("{reason}records {first} to {}", first + RECORDS_PER_BLOCK - 1);
-        let commit = record_store
+        let commit = archive
             .prepare_removal(first, &block, grace_s)
             .await?
             .guard(AUDIT_START_KEY, start_revision)

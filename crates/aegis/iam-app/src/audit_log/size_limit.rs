@@ -61,7 +61,7 @@ impl AuditLog {
             .store
             .commit(
                 Commit::default()
-                    .guard(PROGRESS_KEY, 0)
+                    .guard_absent(PROGRESS_KEY)
                     .put(PROGRESS_KEY, &initial),
             )
             .await?;
@@ -71,12 +71,18 @@ impl AuditLog {
     /// Returns whether the log is over its limit. If it is far over, also turns on throttling of tenants that
     /// have used their share.
     async fn check_size(&self, total: u64, in_chainfire: u64) -> Result<bool, StoreError> {
-        let counted_from = self.load_progress().await?.0.counted_from;
+        let (progress, _) = self.load_progress().await?;
+        let counted_from = progress.counted_from;
         let size = self.read_head().await?.record.tree.size();
-        let retained = size.saturating_sub(self.read_start().await?.0.tree.size().max(counted_from));
+        let (start, _) = self.read_start().await?;
+        let retained = size.saturating_sub(start.tree.size().max(counted_from));
+
         let oldest = self.store.list_from(AUDIT_RECORDS, AUDIT_RECORDS, 1).await?;
         let oldest = oldest.first().map(StoredEntry::read::<AuditRecord>).transpose()?;
-        let unarchived = size.saturating_sub(oldest.map_or(size, |record| record.n).max(counted_from));
+        let first_unarchived = oldest.map_or(size, |record| record.n);
+        let unarchived = size.saturating_sub(first_unarchived.max(counted_from));
+
+        // A small excess is normal, because the log grows between two runs of maintenance.
         let is_far_over =
             |count: u64, limit: u64| count.saturating_sub(limit) > (limit / 4).max(2 * MIN_RECORDS);
         self.shares.update_limit(
@@ -122,6 +128,7 @@ impl AuditLog {
                 progress.flooded_ms = progress.flooded_ms.max(record.time_ms);
             }
         }
+
         let is_flooded = now.saturating_sub(progress.flooded_ms) < RECENT_WINDOW_MS;
         for (index, stored) in block.iter().enumerate() {
             let mut record: AuditRecord = stored.read()?;

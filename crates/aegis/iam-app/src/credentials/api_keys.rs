@@ -3,9 +3,7 @@
 //! A key is stored as a policy record with the digest of its secret. Every service can therefore verify it
 //! locally, and a revocation propagates as quickly as the deletion of a role binding.
 
-use std::time::Instant;
-
-use hearth_service::clock::now_ms;
+use hearth_service::clock::{now_ms, now_s};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
 use iam_authn::{Secret, SecretKind};
@@ -18,7 +16,6 @@ use uuid::Uuid;
 use crate::aegis::Aegis;
 use crate::crypto::random_bytes;
 use crate::errors::{invalid, no_such};
-use crate::limiter::refuse_when_limited;
 use crate::mutate::{Plan, WithRevision};
 use crate::policy::checks::{refuse_acting_as, refuse_ordinary_token};
 use crate::policy::paths::{parse_subject, scope_path_of, subject_path};
@@ -130,7 +127,7 @@ fn keys_of(snapshot: &Snapshot, holder: PrincipalId) -> impl Iterator<Item = (Uu
 }
 
 pub(crate) fn valid_key_views(snapshot: &Snapshot, holder: &Subject, id: PrincipalId) -> Vec<ApiKeyView> {
-    let now_s = now_ms() / 1000;
+    let now_s = now_s();
     let valid_keys = keys_of(snapshot, id).filter(|(_, key)| snapshot.holder(key, now_s).is_some());
     valid_keys
         .map(|(id, key)| view(snapshot, id, key, holder))
@@ -186,11 +183,12 @@ impl Aegis {
         let is_own = requested_holder.is_ok_and(|(subject, _)| &subject == context.actor().subject());
         // Any user may create and revoke their own keys, and each operation leaves audit records for a year.
         // Without a rate limit, any user could fill the store.
-        if let Some(address) = context.actor().source().filter(|_| is_own) {
-            let now = Instant::now();
-            refuse_when_limited(self.inner.self_service_limiter.address_wait_time(address, now))?;
-            self.inner.self_service_limiter.record_request(address, now);
+        if let Some(address) = context.actor().source()
+            && is_own
+        {
+            self.inner.self_service_limiter.admit_request(address)?;
         }
+
         let id = Uuid::now_v7();
         let secret = Secret::new(SecretKind::ApiKey, &id.to_string(), &random_bytes()?);
         let created_ms = now_ms();
@@ -217,6 +215,7 @@ impl Aegis {
                 return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
                     .hint("revoke one with `hearth iam key revoke`"));
             }
+
             let limit = new.limit.as_ref();
             let record = ApiKeyRecord {
                 v: VERSION,

@@ -1,7 +1,7 @@
 //! Public keys of OAuth clients and service accounts, and verification of the JWT assertions that they sign
 //! with the private keys.
 
-use hearth_service::clock::now_ms;
+use hearth_service::clock::now_s;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
 use iam_authn::SecretHash;
@@ -165,7 +165,7 @@ impl Aegis {
             .flat_map(|issuer| paths.map(|path| format!("{issuer}{path}")))
             .collect();
         let audiences: Vec<&str> = urls.iter().map(String::as_str).collect();
-        let verified = match verify(assertion, &keys, client, &audiences, now_ms() / 1000) {
+        let verified = match verify(assertion, &keys, client, &audiences, now_s()) {
             Ok(verified) => verified,
             Err(error) => {
                 tracing::info!(client, %error, "a client assertion was rejected");
@@ -184,11 +184,8 @@ impl Aegis {
     pub(crate) async fn use_once(&self, value: &str, end_ms: u64) -> Result<bool, StoreError> {
         let key = assertion_key(&SecretHash::of(value));
         let record = AssertionRecord { v: VERSION, end_ms };
-        match self
-            .store()
-            .commit(Commit::default().guard(&key, 0).put(&key, &record))
-            .await
-        {
+        let commit = Commit::default().guard_absent(&key).put(&key, &record);
+        match self.store().commit(commit).await {
             Ok(_) => Ok(true),
             Err(StoreError::Conflict) => Ok(false),
             Err(other) => Err(other),

@@ -112,6 +112,7 @@ impl Aegis {
             if current_id != id {
                 return Err(no_such("service account", name));
             }
+
             let removal = Change::RemovePrincipal(id);
             let mut commit = Commit::default()
                 .change(snapshot.world(), &removal)
@@ -153,6 +154,7 @@ impl Aegis {
             )
             .hint("use an existing secret, or delete and recreate the service account"));
         }
+
         self.mutate(context, |snapshot| {
             self.authorize_project(context, "iam.serviceaccount.update", project)?;
             let (id, _) = find_account(snapshot, project, account)

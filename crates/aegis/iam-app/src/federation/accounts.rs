@@ -36,7 +36,7 @@ fn link_commit(provider: &ProviderRecord, sub: &str, principal: PrincipalId) -> 
         principal,
     };
     let key = link_key(provider.id, sub, None);
-    Commit::default().guard(&key, 0).put(&key, &record)
+    Commit::default().guard_absent(&key).put(&key, &record)
 }
 
 /// The user with this `externalId`, if there is exactly one.
@@ -49,7 +49,31 @@ fn find_by_external_id(snapshot: &Snapshot, value: &str) -> Option<PrincipalId> 
     let mut users = candidate_users(snapshot, IndexKey::ExternalId(value))
         .map(|(id, _)| id)
         .filter(has_external_id);
-    users.next().filter(|_| users.next().is_none())
+    match (users.next(), users.next()) {
+        (Some(only), None) => Some(only),
+        _ => None,
+    }
+}
+
+/// Finds the existing user that the provider's settings let a new identity link to. Also returns what
+/// matched, for messages.
+fn find_matching_user(
+    snapshot: &Snapshot,
+    provider: &ProviderRecord,
+    claims: &Claims,
+    user: &ExternalUser,
+) -> Option<(PrincipalId, &'static str)> {
+    if let Some(claim) = &provider.rules.external_id_claim
+        && let Some(external_id) = claims.text(claim)
+        && let Some(id) = find_by_external_id(snapshot, external_id)
+    {
+        return Some((id, "external ID"));
+    }
+    if provider.rules.link_by_email && user.email_verified {
+        let (id, _) = find_by_email(snapshot, user.email.as_deref()?)?;
+        return Some((id, "email address"));
+    }
+    None
 }
 
 /// Builds the commit that applies the provider's claims to the user. Profile fields that the provider does
@@ -67,7 +91,8 @@ fn user_sync_commit(
         user.display_name = user.display_name.or(old.display_name);
         user.given_name = user.given_name.or(old.given_name);
         user.family_name = user.family_name.or(old.family_name);
-        if user.email.is_none() || user.email == old.email && old.email_verified {
+        let is_already_verified = user.email == old.email && old.email_verified;
+        if user.email.is_none() || is_already_verified {
             user.email = old.email;
             user.email_verified = old.email_verified;
         }
@@ -106,19 +131,7 @@ impl Aegis {
     ) -> Result<PrincipalId, ApiError> {
         let user = claims.user(&provider.rules);
         let snapshot = self.authorizer().snapshot();
-        let email = user
-            .email
-            .as_deref()
-            .filter(|_| provider.rules.link_by_email && user.email_verified);
-        let external_id = provider
-            .rules
-            .external_id_claim
-            .as_ref()
-            .and_then(|claim| claims.text(claim));
-        let by_id =
-            external_id.and_then(|value| Some((find_by_external_id(&snapshot, value)?, "external ID")));
-        let by_email = || Some((find_by_email(&snapshot, email?)?.0, "email address"));
-        if let Some((id, matched_by)) = by_id.or_else(by_email) {
+        if let Some((id, matched_by)) = find_matching_user(&snapshot, provider, claims, &user) {
             // Email addresses get reassigned, so the identity that was linked first keeps the account.
             if self
                 .links_of(id)
@@ -132,21 +145,20 @@ impl Aegis {
                     &format!("the account with your {matched_by} is linked to another identity"),
                 ));
             }
+
             let actor = AuditActor::principal(
                 &Subject::User(id),
                 snapshot.name_of(id).unwrap_or_default(),
                 caller,
             );
             let detail = format!("{sub} of {}, by {matched_by}", provider.name);
-            self.commit(link_commit(provider, sub, id).audit(
-                &actor,
-                "link.create",
-                &format!("user/{id}"),
-                &detail,
-            ))
-            .await?;
+            let audited =
+                link_commit(provider, sub, id).audit(&actor, "link.create", &format!("user/{id}"), &detail);
+            self.commit(audited).await?;
             return Ok(id);
         }
+
+        // No existing user matches, so create one.
         if !provider.creates_users() {
             return Err(unlinked_error(provider, sub, "you have no account here"));
         }
@@ -167,11 +179,11 @@ impl Aegis {
         };
         let actor = AuditActor::principal(&Subject::User(principal), name, caller);
         let created = self.mutate_as(&actor, |snapshot| {
-            let created =
-                link_commit(provider, sub, principal).create_external_user(snapshot, principal, &user);
+            let commit =
+                link_commit(provider, sub, principal).create_external_user(snapshot, principal, &user)?;
             Ok(Plan {
                 value: principal,
-                commit: created?.0,
+                commit,
                 action: "iam.user.create",
                 target: format!("user/{principal}"),
                 detail: format!("{name}, who is {sub} of {}", provider.name),

@@ -64,18 +64,20 @@ impl Claims {
             .into_iter()
             .find(|claims| string_claim(claims, "email").is_some());
         let verified = contact.and_then(|claims| claims.get("email_verified"));
-        // Entra ID never sends `email_verified`. Its `xms_edov` claim says whether the tenant owns the
-        // address's domain.
-        let domain_verified = self.id_token.get("xms_edov").filter(|_| rules.trust_email);
+        let is_true = |flag: &Value| flag == true || flag == "true" || flag == "1" || flag == 1;
+        let email_verified = match verified {
+            Some(flag) => is_true(flag),
+            // Entra ID never sends `email_verified`. Its `xms_edov` claim says whether the tenant owns the
+            // address's domain.
+            None => rules.trust_email && self.id_token.get("xms_edov").is_none_or(is_true),
+        };
         ExternalUser {
             name: String::new(),
             display_name: owned("name"),
             given_name: owned("given_name"),
             family_name: owned("family_name"),
             email: owned("email"),
-            email_verified: verified.or(domain_verified).map_or(rules.trust_email, |flag| {
-                flag == true || flag == "true" || flag == "1" || flag == 1
-            }),
+            email_verified,
         }
     }
 
@@ -178,10 +180,8 @@ mod tests {
     fn email_verified_applies_only_to_the_address_in_the_same_claim_set() {
         let verified = json!({"email": "eve@corp.example", "email_verified": true});
         let user = claims(&verified, &json!({"email": "ada@corp.example"})).user(&ClaimRules::default());
-        assert_eq!(
-            (user.email.as_deref(), user.email_verified),
-            (Some("ada@corp.example"), false)
-        );
+        assert_eq!(user.email.as_deref(), Some("ada@corp.example"));
+        assert!(!user.email_verified);
         assert!(
             claims(&verified, &json!({}))
                 .user(&ClaimRules::default())

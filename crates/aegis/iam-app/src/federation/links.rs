@@ -78,6 +78,7 @@ impl Aegis {
                 "`sub` must have 1 to {MAX_SUB_BYTES} bytes and no wildcard or control character"
             )));
         }
+
         let account = matches!(holder, Subject::ServiceAccount(_)).then_some(id);
         let provider = match link.provider.as_str() {
             VM_PROVIDER if account.is_some() && link.sub.parse::<uuid::Uuid>().is_ok() => VM_PROVIDER_ID,
@@ -98,6 +99,7 @@ impl Aegis {
             )
             .hint("delete some"));
         }
+
         let record = LinkRecord {
             v: VERSION,
             provider: link.provider.clone(),
@@ -110,7 +112,7 @@ impl Aegis {
             Ok(Plan {
                 value: (),
                 commit: Commit::default()
-                    .guard(&key, 0)
+                    .guard_absent(&key)
                     .put(&key, &record)
                     .update_revocations(snapshot, id, &[], &[&key]),
                 action: "link.create",

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use hearth_service::clock::now_ms;
+use hearth_service::clock::now_s;
 use hearth_service::error::ApiError;
 use iam_authn::assertion::unverified_claims;
 use iam_authn::pkce;
@@ -63,6 +63,22 @@ pub struct FederationCallback {
     iss: Option<String>,
 }
 
+impl FederationCallback {
+    fn authorization_code(&self, provider: &ProviderRecord) -> Result<&str, ApiError> {
+        // Check the `iss` parameter to prevent mix-up attacks (RFC 9207).
+        if self.iss.as_ref().is_some_and(|issuer| *issuer != provider.issuer) {
+            return Err(sign_in_error(format!(
+                "this response is not from `{}`",
+                provider.name
+            )));
+        }
+        self.code.as_deref().ok_or_else(|| {
+            let error = self.error.as_deref().unwrap_or("no code");
+            sign_in_error(format!("`{}` did not sign you in ({error:.60})", provider.name))
+        })
+    }
+}
+
 /// A verified ID token, and the access token that came with it.
 struct Identity {
     sub: String,
@@ -101,9 +117,13 @@ fn scopes(provider: &ProviderRecord, endpoints: &Endpoints) -> String {
             .map(|supported_scopes| supported_scopes.iter().any(|supported| supported == scope))
     };
     let mut scopes = vec!["openid", "profile"];
-    scopes.extend(offers("email").unwrap_or(true).then_some("email"));
+    if offers("email").unwrap_or(true) {
+        scopes.push("email");
+    }
     let maps_groups = !provider.rules.group_mappings.is_empty();
-    scopes.extend((maps_groups && offers("groups").unwrap_or(false)).then_some("groups"));
+    if maps_groups && offers("groups").unwrap_or(false) {
+        scopes.push("groups");
+    }
     for scope in &provider.rules.extra_scopes {
         if !scopes.contains(&scope.as_str()) {
             scopes.push(scope);
@@ -130,9 +150,9 @@ impl Aegis {
             nonce: random_token()?,
             verifier: random_token()?,
             return_to,
-            started_at_s: now_ms() / 1000,
+            started_at_s: now_s(),
         };
-        let metadata = self.inner.upstream.metadata(&provider).await?;
+        let metadata = self.inner.provider_cache.metadata(&provider).await?;
         let url = with_parameters(
             &metadata.endpoints.authorization_endpoint,
             &[
@@ -178,21 +198,9 @@ impl Aegis {
             .filter(|login_state| callback.state.as_ref() == Some(&login_state.state));
         let login_state = login_state
             .ok_or_else(|| sign_in_error("this sign-in has expired or was not started in this browser"))?;
-        // Check the `iss` parameter to prevent mix-up attacks (RFC 9207).
-        if callback
-            .iss
-            .as_ref()
-            .is_some_and(|issuer| *issuer != provider.issuer)
-        {
-            return Err(sign_in_error(format!(
-                "this response is not from `{}`",
-                provider.name
-            )));
-        }
-        let code = callback.code.as_deref().ok_or_else(|| {
-            let error = callback.error.as_deref().unwrap_or("no code");
-            sign_in_error(format!("`{}` did not sign you in ({error:.60})", provider.name))
-        })?;
+        let code = callback.authorization_code(&provider)?;
+
+        // Redeem the code at the provider.
         let failures = &self.inner.failure_limiter;
         let address = caller.origin.address;
         refuse_when_limited(failures.wait_time(address, RATE_LIMIT_KEY, Instant::now()))?;
@@ -201,6 +209,8 @@ impl Aegis {
             .await;
         let identity =
             identity.inspect_err(|_| failures.record_failure(address, RATE_LIMIT_KEY, Instant::now()))?;
+
+        // Find or create the local user, and update it from the claims.
         let linked_user = self.linked_user(&provider, &identity.sub).await?;
         let claims = self
             .fetch_claims(&provider, &identity, linked_user.is_none())
@@ -212,20 +222,16 @@ impl Aegis {
                     .await?
             }
         };
-        let epoch = self
-            .authorizer()
-            .snapshot()
-            .world()
-            .principal(principal)
-            .map(|principal_record| principal_record.epoch);
-        let person = self.active_principal(principal, epoch.unwrap_or_default())?;
-        let person = person.ok_or_else(|| sign_in_error("this account is disabled"))?;
+        let account = self.enabled_principal(principal)?;
+        let account = account.ok_or_else(|| sign_in_error("this account is disabled"))?;
         self.sync_user(&provider, principal, &claims, caller).await?;
+
+        // Start the session. Aegis applies its own MFA rules unless it trusts the provider's second factor.
         let audit_detail = format!("by the provider {}", provider.name);
         let signed_in = if provider.trust_mfa && claims.is_mfa(&provider.rules) {
             let user = AuthenticatedUser {
                 principal,
-                person: &person,
+                account: &account,
             };
             let audit_detail = format!("{audit_detail}, with its second factor");
             let started = self.start_session(
@@ -238,8 +244,15 @@ impl Aegis {
             );
             BrowserSignIn::Complete(started.await?)
         } else {
-            self.after_first_factor(principal, &person, "fed", &audit_detail, previous_session, caller)
-                .await?
+            self.after_first_factor(
+                principal,
+                &account,
+                "fed",
+                &audit_detail,
+                previous_session,
+                caller,
+            )
+            .await?
         };
         Ok((signed_in, login_state.return_to))
     }
@@ -257,7 +270,7 @@ impl Aegis {
             id_token: identity.id_token.clone(),
             ..Claims::default()
         };
-        let metadata = self.inner.upstream.metadata(provider).await?;
+        let metadata = self.inner.provider_cache.metadata(provider).await?;
         let Some((url, token)) = metadata
             .endpoints
             .userinfo_endpoint
@@ -267,9 +280,9 @@ impl Aegis {
             return Ok(claims);
         };
         let rules = &provider.rules;
-        let needs_userinfo = !rules.group_mappings.is_empty()
-            || is_new
-                && (provider.creates_users() || rules.link_by_email || rules.external_id_claim.is_some());
+        let links_by_claims =
+            provider.creates_users() || rules.link_by_email || rules.external_id_claim.is_some();
+        let needs_userinfo = !rules.group_mappings.is_empty() || (is_new && links_by_claims);
         match fetch::<Map<String, Value>>(metadata.http.get(url).bearer_auth(token)).await {
             // Section 5.3.2: the userinfo's `sub` must match the ID token's.
             Ok(userinfo) if userinfo.get("sub").is_none_or(|sub| *sub != identity.sub) => {
@@ -294,7 +307,7 @@ impl Aegis {
             .sealer
             .open_current(provider.id.as_bytes(), &URL_SAFE_NO_PAD.decode(cookie).ok()?)?;
         let login_state: FederationLoginState = serde_json::from_slice(&text).ok()?;
-        (now_ms() / 1000 < login_state.started_at_s + LOGIN_TIMEOUT_S).then_some(login_state)
+        (now_s() < login_state.started_at_s + LOGIN_TIMEOUT_S).then_some(login_state)
     }
 
     /// Exchanges the authorization code for tokens, and verifies that the ID token belongs to this sign-in.
@@ -314,7 +327,7 @@ impl Aegis {
             .secret
             .open(&self.inner.sealer, CLIENT_SECRET_PURPOSE)
             .map_err(|error| ApiError::internal("reading the secret", error))?;
-        let metadata = self.inner.upstream.metadata(provider).await?;
+        let metadata = self.inner.provider_cache.metadata(provider).await?;
         let secret = String::from_utf8_lossy(&secret);
         let redirect_uri = Self::redirect_uri(self.issuer(), provider);
         let mut form = vec![
@@ -336,9 +349,10 @@ impl Aegis {
             request = request.basic_auth(encode(&client.id), Some(encode(&secret)));
         }
         let tokens: Tokens = fetch(request.form(&form)).await?;
+
         let claims = self
             .inner
-            .upstream
+            .provider_cache
             .verify(provider, &tokens.id_token, &client.id)
             .await?;
         // Allow twice the maximum age, to tolerate clock skew.

@@ -17,7 +17,7 @@ use crate::seal::Sealed;
 use crate::state::provider_cache::discover;
 use crate::store::records::VERSION;
 use crate::store::trust_records::{ClaimRules, LINKS, PROVIDERS, ProviderRecord, RegistrationRecord};
-use crate::store::{Commit, StoreError, StoredEntry};
+use crate::store::{ABSENT_REVISION, Commit, StoreError, StoredEntry};
 
 const SET_PROVIDER_ACTION: &str = "iam.provider.set";
 const MAX_PROVIDERS: usize = 32;
@@ -63,13 +63,15 @@ impl Aegis {
     /// Reloads the list of providers that the sign-in page offers, and drops the cached metadata of deleted
     /// providers.
     pub async fn refresh_providers(&self) -> Result<(), StoreError> {
-        self.inner.upstream.set_providers(&self.provider_records().await?);
+        self.inner
+            .provider_cache
+            .set_providers(&self.provider_records().await?);
         Ok(())
     }
 
     /// Returns the names of the providers that the sign-in page offers.
     pub fn offered_providers(&self) -> Vec<Name> {
-        self.inner.upstream.sign_in_providers()
+        self.inner.provider_cache.sign_in_providers()
     }
 
     /// Lists the identity providers. Requires `iam.provider.list`.
@@ -113,6 +115,7 @@ impl Aegis {
                 "an issuer must be an https:// URL without a query, fragment or user name",
             ));
         }
+
         let mut others = self.provider_records().await?;
         others.retain(|other| other.name != name);
         let is_reserved = name.as_str() == VM_PROVIDER || self.accepted_issuers().contains(&spec.issuer);
@@ -127,42 +130,42 @@ impl Aegis {
                 "the limit of {MAX_PROVIDERS} identity providers is reached"
             )));
         }
+
         let key = format!("{PROVIDERS}{name}");
         let stored = self.store().get(&key).await?;
-        let (id, trust_mfa, rules) = match stored
-            .as_ref()
-            .map(StoredEntry::read::<ProviderRecord>)
-            .transpose()?
+        let existing: Option<ProviderRecord> = stored.as_ref().map(StoredEntry::read).transpose()?;
+        if let Some(existing) = &existing
+            && (existing.issuer != spec.issuer || existing.ca != spec.ca)
         {
-            None => (Uuid::now_v7(), true, ClaimRules::default()),
-            Some(existing) if existing.issuer == spec.issuer && existing.ca == spec.ca => {
-                (existing.id, existing.trust_mfa, existing.rules)
-            }
-            Some(_) => {
-                let message = format!("`{name}` already exists with a different issuer or CA");
-                return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
-                    .hint("delete it first, which also deletes its links"));
-            }
-        };
+            let message = format!("`{name}` already exists with a different issuer or CA");
+            return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+                .hint("delete it first, which also deletes its links"));
+        }
+
         let client = spec
             .client
             .map(|client| self.registration_record(context, client))
             .transpose()?;
         let mut record = ProviderRecord {
             v: VERSION,
-            id,
+            id: Uuid::now_v7(),
             name,
             issuer: spec.issuer,
             ca: spec.ca,
             client,
-            trust_mfa,
-            rules,
+            trust_mfa: true,
+            rules: ClaimRules::default(),
         };
+        if let Some(existing) = existing {
+            record.id = existing.id;
+            record.trust_mfa = existing.trust_mfa;
+            record.rules = existing.rules;
+        }
         record.apply(context, &self.authorizer().snapshot(), &spec.settings)?;
         discover(&record)
             .await
             .map_err(|error| ApiError::new(ErrorKind::FailedPrecondition, error.message))?;
-        let revision = stored.map_or(0, |stored| stored.mod_revision);
+        let revision = stored.map_or(ABSENT_REVISION, |stored| stored.mod_revision);
         self.save_provider(context, &record, revision, &spec.settings)
             .await
     }
@@ -201,14 +204,13 @@ impl Aegis {
         let commit = Commit::default().guard(&key, expected_revision).put(&key, record);
         let target = format!("provider/{}", record.name);
         let detail = format!("{} with {}", record.issuer, serde_json::json!(changed_settings));
-        let revision = self
-            .commit(commit.audit(
-                &AuditActor::from_context(context),
-                SET_PROVIDER_ACTION,
-                &target,
-                &detail,
-            ))
-            .await?;
+        let audited = commit.audit(
+            &AuditActor::from_context(context),
+            SET_PROVIDER_ACTION,
+            &target,
+            &detail,
+        );
+        let revision = self.commit(audited).await?;
         self.refresh_providers().await?;
         Ok(WithRevision {
             value: self.provider_view(record),

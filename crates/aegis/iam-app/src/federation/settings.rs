@@ -99,20 +99,20 @@ impl ProviderRecord {
             check_text(claim, "the groups claim")?;
             rules.groups_claim = Some(claim.clone()).filter(|claim| claim != DEFAULT_GROUPS_CLAIM);
         }
+
         // A different groups claim can select different members, so changing it rechecks the existing
         // mappings.
-        let existing = || {
-            settings
-                .groups_claim
-                .as_ref()
-                .map(|_| mappings(snapshot, &rules.group_mappings))
-        };
-        if let Some(mappings) = settings.group_mappings.clone().or_else(existing) {
+        let mut mappings_to_check = settings.group_mappings.clone();
+        if mappings_to_check.is_none() && settings.groups_claim.is_some() {
+            mappings_to_check = Some(mapping_views(snapshot, &rules.group_mappings));
+        }
+        if let Some(mappings) = mappings_to_check {
             if mappings.len() > MAX_MAPPINGS {
                 return Err(invalid(format!(
                     "a provider has at most {MAX_MAPPINGS} group mappings"
                 )));
             }
+
             let check = |mapping: GroupMapping| {
                 check_text(&mapping.external, "the provider's group")?;
                 Ok((mapping.external, mapped_group(context, snapshot, &mapping.group)?))
@@ -138,13 +138,13 @@ impl ProviderRecord {
                 .groups_claim
                 .unwrap_or_else(|| DEFAULT_GROUPS_CLAIM.to_owned()),
         );
-        settings.group_mappings = Some(mappings(snapshot, &rules.group_mappings));
+        settings.group_mappings = Some(mapping_views(snapshot, &rules.group_mappings));
         settings
     }
 }
 
 /// Converts stored mappings to their API form, skipping groups that have been deleted.
-fn mappings(snapshot: &Snapshot, stored: &[(String, PrincipalId)]) -> Vec<GroupMapping> {
+fn mapping_views(snapshot: &Snapshot, stored: &[(String, PrincipalId)]) -> Vec<GroupMapping> {
     let to_mapping = |(external, id): &(String, PrincipalId)| {
         Some(GroupMapping::new(
             external.clone(),

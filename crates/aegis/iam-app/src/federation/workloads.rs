@@ -1,7 +1,7 @@
 //! Workload identity: jobs and VMs exchange an identity token for a service account's access token (RFC
 //! 8693), so they need no stored secret.
 
-use hearth_service::clock::now_ms;
+use hearth_service::clock::now_s;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_authn::federation::{VmClaims, claimed_issuer, sign_for_vm, verify_vm_token};
 use iam_authn::token::Expectation;
@@ -34,7 +34,7 @@ impl Aegis {
             .hint("a guest gets its token from the metadata service"));
         }
         let settings = self.settings();
-        let iat = now_ms() / 1000;
+        let iat = now_s();
         let aud = request.audience.as_ref().unwrap_or(&settings.public_url);
         // No OAuth client ID contains a colon, so requiring one ensures that no client mistakes this token
         // for a user's ID token.
@@ -95,7 +95,7 @@ impl Aegis {
                     issuer: &issuer,
                     audience,
                 };
-                verify_vm_token(token, snapshot.keys(), expect, now_ms() / 1000).ok()
+                verify_vm_token(token, snapshot.keys(), expect, now_s()).ok()
             });
             return Ok(verified.map(|claims| (VM_PROVIDER_ID, claims.sub)));
         }
@@ -104,7 +104,12 @@ impl Aegis {
             return Ok(None);
         };
         for audience in &own_issuers {
-            if let Some(claims) = self.inner.upstream.verify(provider, token, audience).await? {
+            if let Some(claims) = self
+                .inner
+                .provider_cache
+                .verify(provider, token, audience)
+                .await?
+            {
                 return Ok(Some((provider.id, claims.sub)));
             }
         }

@@ -140,19 +140,23 @@ impl<'a> ForwardedRequest<'a> {
     /// Returns the 200 response with the identity headers, or `None` if the request has no valid session.
     /// Requests for the callback and sign-out paths are never admitted.
     async fn admit(&self) -> Result<Option<Response>, ApiError> {
-        let cookie = self
-            .cookie(SESSION_COOKIE)
-            .filter(|_| ![CALLBACK_PATH, SIGN_OUT_PATH].contains(&self.path));
-        let Some((user, roles)) = self.application.user(cookie.unwrap_or_default()).await? else {
+        if self.path == CALLBACK_PATH || self.path == SIGN_OUT_PATH {
+            return Ok(None);
+        }
+        let cookie = self.cookie(SESSION_COOKIE).unwrap_or_default();
+        let Some((user, roles)) = self.application.user(cookie).await? else {
             return Ok(None);
         };
+        let verified_email = match user.email_verified {
+            Some(true) => user.email,
+            _ => None,
+        };
+        // The order is that of `IDENTITY_HEADERS`.
         let values = [
             user.sub.to_string(),
             user.preferred_username.unwrap_or_default(),
             user.name.unwrap_or_default(),
-            user.email
-                .filter(|_| user.email_verified == Some(true))
-                .unwrap_or_default(),
+            verified_email.unwrap_or_default(),
             join_names(&user.groups.unwrap_or_default()),
             join_names(&roles),
         ];

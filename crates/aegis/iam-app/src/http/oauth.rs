@@ -126,6 +126,14 @@ pub(super) struct FormCredentials<'a> {
     pub(super) assertion_type: Option<&'a str>,
 }
 
+/// Decodes the client ID and secret of HTTP Basic authentication.
+fn decode_basic(encoded: &str) -> Option<(String, String)> {
+    let text = String::from_utf8(STANDARD.decode(encoded.trim()).ok()?).ok()?;
+    let (id, secret) = text.split_once(':')?;
+    // RFC 6749 section 2.3.1: the ID and the secret are each form-encoded before they are joined.
+    Some((decode(id)?, decode(secret)?))
+}
+
 impl Credentials {
     pub(super) fn read(headers: &HeaderMap, form: &FormCredentials<'_>) -> Result<Self, OAuthErrorResponse> {
         let multiple_methods_error =
@@ -138,6 +146,7 @@ impl Credentials {
                 let message = format!("the client_assertion_type must be {ASSERTION_TYPE}");
                 return Err(bad_request("invalid_request", message));
             }
+
             let claimed_id = claimed_client(assertion).ok_or(GrantError::Client)?;
             if secret.is_some()
                 || headers.contains_key(header::AUTHORIZATION)
@@ -151,6 +160,7 @@ impl Credentials {
                 assertion: Some(assertion.to_owned()),
             });
         }
+
         let mut authorization_headers = headers.get_all(header::AUTHORIZATION).iter();
         let basic = authorization_headers
             .next()
@@ -162,14 +172,7 @@ impl Credentials {
                 assertion: None,
             });
         };
-        let pair = STANDARD
-            .decode(encoded.trim())
-            .ok()
-            .and_then(|bytes| String::from_utf8(bytes).ok());
-        let pair = pair.as_deref().and_then(|text| text.split_once(':'));
-        // RFC 6749 section 2.3.1: the ID and the secret are each form-encoded before they are joined.
-        let pair = pair.and_then(|(user, password)| decode(user).zip(decode(password)));
-        let (user, password) = pair.ok_or(GrantError::Client)?;
+        let (user, password) = decode_basic(encoded).ok_or(GrantError::Client)?;
         // Some libraries repeat the same credentials in the form.
         if secret.is_some_and(|secret| secret != password)
             || id.is_some_and(|id| id != user)
@@ -463,18 +466,19 @@ async fn exchange(
 ) -> Result<TokenResponse, OAuthErrorResponse> {
     let is_access_token = |kind: &Option<String>| kind.as_deref() == Some(ACCESS_TOKEN_TYPE);
     let is_external_jwt = form.subject_token_type.as_deref() == Some(JWT_TOKEN_TYPE);
-    let (Some(subject_token), true) = (
-        &form.subject_token,
-        is_external_jwt || is_access_token(&form.subject_token_type),
-    ) else {
-        let message = format!(
-            "token exchange requires a subject_token of type {ACCESS_TOKEN_TYPE} or {JWT_TOKEN_TYPE}"
-        );
-        return Err(bad_request("invalid_request", message));
+    let is_supported_type = is_external_jwt || is_access_token(&form.subject_token_type);
+    let subject_token = match &form.subject_token {
+        Some(token) if is_supported_type => token,
+        _ => {
+            let message = format!(
+                "token exchange requires a subject_token of type {ACCESS_TOKEN_TYPE} or {JWT_TOKEN_TYPE}"
+            );
+            return Err(bad_request("invalid_request", message));
+        }
     };
-    if form.actor_token.is_some()
-        || form.requested_token_type.is_some() && !is_access_token(&form.requested_token_type)
-    {
+    let requests_other_type =
+        form.requested_token_type.is_some() && !is_access_token(&form.requested_token_type);
+    if form.actor_token.is_some() || requests_other_type {
         let message = "token exchange does not support actor_token and issues only access tokens";
         return Err(bad_request("invalid_request", message));
     }
@@ -488,6 +492,7 @@ async fn exchange(
                 "exchanging a JWT does not support scope or audience; exchange the resulting token to restrict it",
             ));
         }
+
         let account = form.client_id.as_deref().unwrap_or_default();
         return Ok(aegis.exchange_workload_token(subject_token, account).await?);
     }

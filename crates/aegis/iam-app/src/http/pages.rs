@@ -98,16 +98,30 @@ struct RedirectPage<'a> {
 /// The message above a form that reports the result of its last submission.
 #[derive(Template)]
 #[template(path = "notice.html")]
-pub enum Notice {
-    Empty,
-    Failure(String),
-    Success(&'static str),
+pub struct Notice {
+    text: Option<String>,
+    is_success: bool,
 }
 
 impl Notice {
+    pub const NONE: Self = Self {
+        text: None,
+        is_success: false,
+    };
+
+    pub fn success(text: &str) -> Self {
+        Self {
+            text: Some(text.to_owned()),
+            is_success: true,
+        }
+    }
+
     /// Shows a lower-case error message as a sentence.
     pub fn failure(message: impl fmt::Display) -> Self {
-        Self::Failure(to_sentence(&message.to_string()))
+        Self {
+            text: Some(to_sentence(&message.to_string())),
+            is_success: false,
+        }
     }
 }
 

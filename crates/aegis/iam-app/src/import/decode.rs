@@ -6,6 +6,27 @@ use hearth_service::error::ApiError;
 use crate::errors::invalid;
 
 const SAVE_AS_HINT: &str = "save it as \"CSV UTF-8\"";
+/// The first bytes of ZIP (which includes XLSX), XLS, gzip and PDF files.
+const BINARY_SIGNATURES: [&[u8]; 4] = [b"PK\x03\x04", b"\xd0\xcf\x11\xe0", b"\x1f\x8b", b"%PDF"];
+
+fn find_encoding(label: &str) -> Result<&'static Encoding, ApiError> {
+    Encoding::for_label(label.as_bytes()).ok_or_else(|| {
+        let label = label.escape_debug().to_string();
+        invalid(format!("unknown encoding `{label:.40}`"))
+            .hint("use a name such as windows-1250 or shift_jis")
+    })
+}
+
+fn unrecognised_encoding() -> ApiError {
+    invalid("the file's encoding is not recognised").hint(format!("{SAVE_AS_HINT}, or name the encoding"))
+}
+
+/// Returns whether some non-ASCII lines are valid UTF-8, as in a concatenation of files in different encodings.
+fn has_utf8_lines(bytes: &[u8]) -> bool {
+    bytes
+        .split(|byte| *byte == b'\n')
+        .any(|line| !line.is_ascii() && str::from_utf8(line).is_ok())
+}
 
 /// Returns whether text decoded as Windows-1252 looks Western European. Such text has few accented letters in
 /// a row, whereas other code pages decode to long non-ASCII runs or to symbols.
@@ -20,52 +41,39 @@ pub(super) fn decode(
     label: Option<&str>,
     warnings: &mut Vec<String>,
 ) -> Result<String, ApiError> {
-    if [&b"PK\x03\x04"[..], b"\xd0\xcf\x11\xe0", b"\x1f\x8b", b"%PDF"]
-        .iter()
-        .any(|magic| bytes.starts_with(magic))
-    {
+    if BINARY_SIGNATURES.iter().any(|magic| bytes.starts_with(magic)) {
         return Err(invalid("the file is a workbook, an archive or a PDF, not CSV").hint(SAVE_AS_HINT));
     }
-    let requested_encoding = label.map(|label| {
-        let unknown = || {
-            invalid(format!(
-                "unknown encoding `{:.40}`",
-                label.escape_debug().to_string()
-            ))
-            .hint("use a name such as windows-1250 or shift_jis")
-        };
-        Encoding::for_label(label.as_bytes()).ok_or_else(unknown)
-    });
-    // Fall back to Windows-1252, because spreadsheets still save in legacy code pages.
-    let (text, is_malformed, is_guess) =
-        match (requested_encoding.transpose()?, hearth_text::decode_text(bytes)) {
-            (None, Ok(text)) => (text.into(), false, false),
-            (requested_encoding, _) => {
-                let (text, used_encoding, is_malformed) =
-                    requested_encoding.unwrap_or(WINDOWS_1252).decode(bytes);
-                (
-                    text,
-                    is_malformed,
-                    requested_encoding.is_none() && used_encoding == WINDOWS_1252,
-                )
+    let requested_encoding = label.map(find_encoding).transpose()?;
+
+    let mut is_guess = false;
+    let text = match hearth_text::decode_text(bytes) {
+        Ok(text) if requested_encoding.is_none() => text.into(),
+        _ => {
+            // Fall back to Windows-1252, because spreadsheets still save in legacy code pages.
+            let (text, used_encoding, is_malformed) =
+                requested_encoding.unwrap_or(WINDOWS_1252).decode(bytes);
+            if is_malformed {
+                return Err(unrecognised_encoding());
             }
-        };
-    // If some lines are valid UTF-8, the file was concatenated from files in different encodings.
-    let is_mixed = || {
-        bytes
-            .split(|byte| *byte == b'\n')
-            .any(|line| !line.is_ascii() && str::from_utf8(line).is_ok())
+            is_guess = requested_encoding.is_none() && used_encoding == WINDOWS_1252;
+            text
+        }
     };
-    if is_malformed || text.contains('\0') || is_guess && (!is_western(&text) || is_mixed()) {
-        return Err(invalid("the file's encoding is not recognised")
-            .hint(format!("{SAVE_AS_HINT}, or name the encoding")));
+    if text.contains('\0') {
+        return Err(unrecognised_encoding());
     }
     if is_guess {
+        if !is_western(&text) || has_utf8_lines(bytes) {
+            return Err(unrecognised_encoding());
+        }
         warnings.push(
             "the file is not UTF-8 and was read as Windows-1252; if names look wrong, name the encoding"
                 .to_owned(),
         );
     }
+
+    // Also drop byte order marks and DOS's end-of-file character.
     Ok(text
         .replace("\r\n", "\n")
         .replace('\r', "\n")

@@ -15,6 +15,8 @@ use crate::errors::invalid;
 use crate::policy::checks::refuse_ordinary_token;
 use crate::policy::paths::find_user;
 
+const MAX_FAILED_INVITATIONS_IN_A_ROW: usize = 3;
+
 /// Imports users from a file in any supported format.
 pub struct UserImporter<'a> {
     aegis: &'a Aegis,
@@ -41,17 +43,17 @@ impl<'a> UserImporter<'a> {
         context.check("iam.user.list", &ResourceRef::Root)?;
         refuse_ordinary_token(context)?;
         let encoding = options.encoding.clone();
-        let mut report = ImportReport::default();
         let (text, mut report) = run_blocking(move || {
-            Ok((
-                decode::decode(&file, encoding.as_deref(), &mut report.warnings)?,
-                report,
-            ))
+            let mut report = ImportReport::default();
+            let text = decode::decode(&file, encoding.as_deref(), &mut report.warnings)?;
+            Ok((text, report))
         })
         .await?;
+
         let mut invitation = NewPasswordLink::default();
         invitation.send_email = options.send_email == Some(true);
         if invitation.send_email {
+            // Fail before anything is written if email is not configured.
             self.aegis.mailer().await?;
         }
         self.aegis.catch_up().await?;
@@ -119,13 +121,16 @@ impl<'a> UserImporter<'a> {
                         ErrorKind::FailedPrecondition | ErrorKind::PermissionDenied
                     ) =>
                 {
-                    failures_in_a_row += usize::from(user.email.is_some());
+                    if user.email.is_some() {
+                        failures_in_a_row += 1;
+                    }
                     warnings.push(format!("line {}: not invited: {}", user.line, error.message));
                 }
                 Err(error) => return Err(error),
             }
+
             // Give up early, because an unreachable SMTP server would cost a timeout for every user.
-            if failures_in_a_row == 3 {
+            if failures_in_a_row == MAX_FAILED_INVITATIONS_IN_A_ROW {
                 warnings.push(format!(
                     "nobody after line {} was invited; repeat the import",
                     user.line

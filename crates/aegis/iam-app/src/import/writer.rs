@@ -43,11 +43,12 @@ pub(crate) async fn write_users<T: Sync>(
     users: &[T],
     plan: UserPlanner<'_, T>,
 ) -> Result<(), ApiError> {
-    for batch in users.chunks(if users.len() > MAX_UNBATCHED {
+    let batch_size = if users.len() > MAX_UNBATCHED {
         USERS_PER_BATCH
     } else {
         1
-    }) {
+    };
+    for batch in users.chunks(batch_size) {
         aegis
             .mutate(context, |snapshot| {
                 if let [user] = batch {

@@ -31,6 +31,12 @@ const PAGE_SIZE: i32 = 500;
 const MAX_ENTRIES: usize = 100_000;
 /// `LDAP_CAP_ACTIVE_DIRECTORY_OID`.
 const ACTIVE_DIRECTORY_OID: &str = "1.2.840.113556.1.4.800";
+const MAX_ERROR_CHARS: usize = 500;
+/// The members of a group are no longer read beyond this number.
+const MAX_MEMBER_DNS: usize = 10 * MAX_MEMBERS;
+
+// Result codes (RFC 4511 appendix A).
+const SUCCESS: u32 = 0;
 const SIZE_LIMIT_EXCEEDED: u32 = 4;
 const STRONGER_AUTH_REQUIRED: u32 = 8;
 const CONFIDENTIALITY_REQUIRED: u32 = 13;
@@ -39,7 +45,11 @@ const BUSY: u32 = 51;
 const UNAVAILABLE: u32 = 52;
 
 fn directory_error(message: String) -> ApiError {
-    let message: String = message.chars().filter(|c| !c.is_control()).take(500).collect();
+    let message: String = message
+        .chars()
+        .filter(|c| !c.is_control())
+        .take(MAX_ERROR_CHARS)
+        .collect();
     ApiError::new(ErrorKind::FailedPrecondition, message)
 }
 
@@ -86,7 +96,7 @@ impl Connection {
         let mut fallback_urls = server.fallback_urls.iter();
         loop {
             let next = fallback_urls.next();
-            let timeout = next.map_or(TIMEOUT, |_| FAILOVER_TIMEOUT);
+            let timeout = if next.is_some() { FAILOVER_TIMEOUT } else { TIMEOUT };
             let dn = server.login.as_ref().map_or("", |(dn, _)| dn);
             let message = match (Self::open_at(server, url, timeout).await, next) {
                 (Ok((connection, BindResult::Accepted)), _) => return Ok(connection),
@@ -191,7 +201,7 @@ impl Connection {
         let bind = async move {
             let result = ldap.simple_bind(dn, password).await?;
             match result.rc {
-                0 => Ok(BindResult::Accepted),
+                SUCCESS => Ok(BindResult::Accepted),
                 BUSY | UNAVAILABLE | STRONGER_AUTH_REQUIRED | CONFIDENTIALITY_REQUIRED => {
                     Err(LdapError::LdapResult { result })
                 }
@@ -266,14 +276,12 @@ impl Connection {
             ([context], _) | (_, [context]) => Some(context.clone()),
             _ => None,
         };
-        Ok((
-            if is_active_directory {
-                DirectoryKind::ActiveDirectory
-            } else {
-                DirectoryKind::Ldap
-            },
-            context,
-        ))
+        let kind = if is_active_directory {
+            DirectoryKind::ActiveDirectory
+        } else {
+            DirectoryKind::Ldap
+        };
+        Ok((kind, context))
     }
 
     async fn users(
@@ -288,7 +296,9 @@ impl Connection {
             .await?;
         let to_user = |entry: SearchEntry| {
             let mut user = LdapUser::new(&entry, username);
-            user.primary_group.take_if(|_| !directory.primary_groups);
+            if !directory.primary_groups {
+                user.primary_group = None;
+            }
             user
         };
         Ok(entries.into_iter().map(to_user).collect())
@@ -321,9 +331,10 @@ impl Connection {
         let action = format!("read the members of `{}`", group.dn);
         while let Some((dns, next)) = member_range(&entry) {
             group.member_dns.extend(dns.iter().map(|dn| normalize_dn(dn)));
-            let Some(next) = next.filter(|_| group.member_dns.len() <= 10 * MAX_MEMBERS) else {
+            let Some(next) = next else { break };
+            if group.member_dns.len() > MAX_MEMBER_DNS {
                 break;
-            };
+            }
             let mut ldap = self.ldap.clone();
             let dn = group.dn.clone();
             let range = vec![format!("member;range={next}-*")];
@@ -332,7 +343,8 @@ impl Connection {
                     .await?
                     .success()
             };
-            let next_entry = self.run(&action, TIMEOUT, search).await?.0.into_iter().next();
+            let (entries, _) = self.run(&action, TIMEOUT, search).await?;
+            let next_entry = entries.into_iter().next();
             entry = SearchEntry::construct(
                 next_entry.ok_or_else(|| directory_error(format!("cannot {action}: it is gone")))?,
             );
@@ -371,10 +383,10 @@ impl Connection {
     ) -> Result<Option<LdapUser>, ApiError> {
         let is_active_directory = directory.kind == DirectoryKind::ActiveDirectory;
         // Active Directory users may sign in as `DOMAIN\user`.
-        let login_name = login_name
-            .split_once('\\')
-            .filter(|_| is_active_directory)
-            .map_or(login_name, |(_, name)| name);
+        let login_name = match login_name.split_once('\\') {
+            Some((_domain, name)) if is_active_directory => name,
+            _ => login_name,
+        };
         let name = ldap_escape(login_name.trim()).into_owned();
         let mut users = self
             .users(directory, &format!("({}={name})", directory.username_attribute))
@@ -384,7 +396,10 @@ impl Connection {
                 .users(directory, &format!("(|(mail={name})(userPrincipalName={name}))"))
                 .await?;
         }
-        Ok(<[LdapUser; 1]>::try_from(users).ok().map(|[user]| user))
+        if users.len() != 1 {
+            return Ok(None);
+        }
+        Ok(users.pop())
     }
 
     /// Returns the groups of which the user is a direct member.

@@ -13,7 +13,7 @@ use crate::audit_log::actor::AuditActor;
 use crate::errors::{invalid, no_such};
 use crate::policy::checks::require_administrator;
 use crate::store::user_records::{DIRECTORIES, DIRECTORY_SYNCS, DirectoryRecord, DirectorySyncRecord};
-use crate::store::{Commit, StoreError};
+use crate::store::{ABSENT_REVISION, Commit, StoreError};
 
 /// Must be shorter than the 8 seconds that the monitor waits for the health report.
 const PROBE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
@@ -77,7 +77,7 @@ impl<'a> Ldap<'a> {
             .await?
         {
             Some(stored) => Ok((stored.read()?, stored.mod_revision)),
-            None => Ok((DirectorySyncRecord::default(), 0)),
+            None => Ok((DirectorySyncRecord::default(), ABSENT_REVISION)),
         }
     }
 
@@ -115,13 +115,7 @@ impl<'a> Ldap<'a> {
         }
         // Fail fast if the cluster has no quorum.
         self.aegis.authorizer().can_decide("iam.provider.set")?;
-        if self
-            .aegis
-            .settings()
-            .incarnation
-            .as_ref()
-            .is_some_and(|incarnation| incarnation.is_drill())
-        {
+        if self.aegis.settings().is_drill() {
             return Ok(Vec::new());
         }
         let directories = self.stored_directories().await?;
@@ -150,20 +144,15 @@ impl<'a> Ldap<'a> {
                     Ok(connection) => connection.err().map(|error| error.message),
                 }
             });
-        let problem = match futures::future::join_all(probes)
-            .await
-            .into_iter()
-            .flatten()
-            .next()
-        {
-            Some(problem) => Some(problem),
-            None => self
-                .last_sync(&record.name)
-                .await?
-                .0
-                .error
-                .map(|error| format!("its last synchronization failed: {error}")),
-        };
+        let probe_errors = futures::future::join_all(probes).await;
+        if let Some(error) = probe_errors.into_iter().flatten().next() {
+            return Ok(Some((record.name, error)));
+        }
+
+        let (last, _) = self.last_sync(&record.name).await?;
+        let problem = last
+            .error
+            .map(|error| format!("its last synchronization failed: {error}"));
         Ok(problem.map(|problem| (record.name, problem)))
     }
 
@@ -250,8 +239,9 @@ impl<'a> Ldap<'a> {
         }
         // Detach users and groups even if the record is gone, because an earlier deletion may have been
         // interrupted.
-        match (directory, self.detach_all(name, &actor).await?) {
-            (Err(error), 0) => Err(error),
+        let detached_count = self.detach_all(name, &actor).await?;
+        match directory {
+            Err(error) if detached_count == 0 => Err(error),
             _ => Ok(()),
         }
     }

@@ -50,10 +50,10 @@ fn first_value(entry: &SearchEntry, attribute: &str) -> Option<String> {
 /// Normalizes a DN for comparison, because servers differ in case and in spaces around separators.
 pub(super) fn normalize_dn(dn: &str) -> String {
     // `uniqueMember` may end in a bit string (RFC 4517 section 3.3.21).
-    let dn = dn
-        .rsplit_once("#'")
-        .filter(|(_, bits)| bits.ends_with("'B"))
-        .map_or(dn, |(dn, _)| dn);
+    let dn = match dn.rsplit_once("#'") {
+        Some((name, bits)) if bits.ends_with("'B") => name,
+        _ => dn,
+    };
     let parts = dn
         .split(',')
         .map(|part| Vec::from_iter(part.split('=').map(str::trim)).join("="));
@@ -79,7 +79,9 @@ pub(super) fn member_range(entry: &SearchEntry) -> Option<(&[String], Option<u32
         .attrs
         .iter()
         .find(|(name, dns)| is_range(name) && !dns.is_empty())?;
-    let last = name.rsplit_once('-')?.1.parse::<u32>().ok();
+    let (_, range_end) = name.rsplit_once('-')?;
+    // The final range ends in `*` instead of a number.
+    let last = range_end.parse::<u32>().ok();
     Some((dns, last.and_then(|last| last.checked_add(1))))
 }
 
@@ -214,10 +216,9 @@ mod tests {
             bin_attrs: [("objectGUID".to_owned(), vec![vec![0xff, b'a']])].into(),
         };
         let user = LdapUser::new(&entry, "samaccountname");
-        assert_eq!(
-            (user.user.name.as_str(), user.id.as_str(), user.disabled),
-            ("JDoe", "\\xffa", true)
-        );
+        assert_eq!(user.user.name, "JDoe");
+        assert_eq!(user.id, "\\xffa");
+        assert!(user.disabled);
         assert_eq!(user.user.display_name.as_deref(), Some("Doe, Jane"));
         assert_eq!(
             normalize_dn(&user.dn),

@@ -15,6 +15,25 @@ const MAX_PINS: usize = 10;
 const SYNC_INTERVALS_S: std::ops::RangeInclusive<u64> = 60..=7 * 24 * 3600;
 const DEFAULT_SYNC_INTERVAL_S: u64 = 900;
 
+/// The defaults that find users and groups in one kind of directory.
+struct Schema {
+    user_filter: &'static str,
+    username_attribute: &'static str,
+    group_filter: &'static str,
+}
+
+const ACTIVE_DIRECTORY_SCHEMA: Schema = Schema {
+    user_filter: "(&(objectCategory=person)(objectClass=user)(!(isCriticalSystemObject=TRUE)))",
+    username_attribute: "sAMAccountName",
+    group_filter: "(objectClass=group)",
+};
+
+const LDAP_SCHEMA: Schema = Schema {
+    user_filter: "(|(objectClass=inetOrgPerson)(objectClass=posixAccount))",
+    username_attribute: "uid",
+    group_filter: "(|(objectClass=groupOfNames)(objectClass=groupOfUniqueNames)(objectClass=posixGroup))",
+};
+
 fn server_record(settings: &DirectorySettings) -> Result<LdapServerRecord, ApiError> {
     let is_server_url = |url: &url::Url| {
         let has_extra_parts = !matches!(url.path(), "" | "/")
@@ -138,31 +157,26 @@ pub(super) async fn build_directory_record(
             "the synchronization interval must be between 1 minute and 7 days",
         ));
     }
+
     // With fallback URLs, only new servers are probed: an existing server that is down must not prevent a
     // change of the bind password.
-    let known_servers = old
-        .filter(|_| !server.fallback_urls.is_empty())
-        .map(|old| split_servers(&old.server))
-        .unwrap_or_default();
+    let known_servers = match old {
+        Some(old) if !server.fallback_urls.is_empty() => split_servers(&old.server),
+        _ => Vec::new(),
+    };
     for candidate in split_servers(&server) {
         if known_servers.iter().all(|old| old.url != candidate.url) {
             try_server(&candidate).await?;
         }
     }
+
+    // Fill in the defaults.
     let mut connection = Connection::open(&server).await?;
     let (detected, naming_context) = connection.read_root_dse().await?;
     let kind = settings.kind.unwrap_or(detected);
-    let (default_user_filter, default_username_attribute, default_group_filter) = match kind {
-        DirectoryKind::ActiveDirectory => (
-            "(&(objectCategory=person)(objectClass=user)(!(isCriticalSystemObject=TRUE)))",
-            "sAMAccountName",
-            "(objectClass=group)",
-        ),
-        _ => (
-            "(|(objectClass=inetOrgPerson)(objectClass=posixAccount))",
-            "uid",
-            "(|(objectClass=groupOfNames)(objectClass=groupOfUniqueNames)(objectClass=posixGroup))",
-        ),
+    let defaults = match kind {
+        DirectoryKind::ActiveDirectory => ACTIVE_DIRECTORY_SCHEMA,
+        _ => LDAP_SCHEMA,
     };
     let base_dn = settings.base_dn.clone().or(naming_context);
     let base_dn = base_dn.ok_or_else(|| {
@@ -171,7 +185,7 @@ pub(super) async fn build_directory_record(
     let username_attribute = settings
         .username_attribute
         .as_deref()
-        .unwrap_or(default_username_attribute)
+        .unwrap_or(defaults.username_attribute)
         .to_owned();
     if username_attribute.is_empty()
         || !username_attribute
@@ -182,15 +196,16 @@ pub(super) async fn build_directory_record(
             "the username attribute must be an attribute's name, such as `uid`",
         ));
     }
+
     let record = DirectoryRecord {
         v: VERSION,
         name,
         server,
         kind,
-        user_filter: parse_search_filter(settings.user_filter.as_deref(), default_user_filter)?,
+        user_filter: parse_search_filter(settings.user_filter.as_deref(), defaults.user_filter)?,
         username_attribute,
         group_base_dn: settings.group_base_dn.clone().unwrap_or_else(|| base_dn.clone()),
-        group_filter: parse_search_filter(settings.group_filter.as_deref(), default_group_filter)?,
+        group_filter: parse_search_filter(settings.group_filter.as_deref(), defaults.group_filter)?,
         base_dn,
         sync_interval_s,
         primary_groups: settings

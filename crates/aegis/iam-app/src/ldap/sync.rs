@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use hearth_service::clock::now_ms;
+use hearth_service::clock::{now_ms, now_s};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::chain;
 use hearth_types::PrincipalId;
@@ -28,7 +28,7 @@ use crate::policy::provision::{GroupSpec, UserSpec};
 use crate::policy::reserved_names::refuse_reserved_name;
 use crate::store::records::VERSION;
 use crate::store::user_records::{DIRECTORIES, DIRECTORY_SYNCS, DirectorySyncRecord};
-use crate::store::{Commit, StoreError};
+use crate::store::{ABSENT_REVISION, Commit, StoreError};
 
 const MAX_REPORTED_SKIPS: usize = 100;
 
@@ -74,7 +74,9 @@ fn former_name(name: &str, id: PrincipalId) -> String {
 /// Applies the directory's disabled state. A user is re-enabled only if the directory disabled them, not if
 /// an administrator did.
 fn apply_disabled_state(spec: &mut UserSpec, disabled: bool) {
-    if disabled && !spec.disabled || !disabled && spec.profile.disabled_by_directory {
+    let should_disable = disabled && !spec.disabled;
+    let should_enable = !disabled && spec.profile.disabled_by_directory;
+    if should_disable || should_enable {
         spec.disabled = disabled;
         spec.profile.disabled_by_directory = disabled;
     }
@@ -91,13 +93,13 @@ fn plan_user(snapshot: &Snapshot, directory: &str, entry: &LdapUser) -> Result<(
     spec.revoke_tokens = update_password_stamp(
         &mut spec.profile.directory_password_stamp,
         entry.password_stamp,
-        now_ms() / 1000,
+        now_s(),
     );
     let renamed = UserSpec {
         name: entry.user.name.clone(),
         ..spec.clone()
     };
-    let (commit, _) = match Commit::default().put_user(snapshot, id, &renamed) {
+    let commit = match Commit::default().put_user(snapshot, id, &renamed) {
         // Fall back to the old name, so that an unusable new name does not prevent disabling the user.
         Err(_) if existing_id.is_some() => Commit::default().put_user(snapshot, id, &spec)?,
         planned => planned?,
@@ -119,10 +121,8 @@ fn plan_group_name(
     spec.profile.directory_id = Some(entry.id.clone());
     refuse_reserved_name(&entry.name)?;
     spec.name.clone_from(&entry.name);
-    Ok((
-        Subject::Group(id),
-        Commit::default().put_group(snapshot, id, &spec)?.0,
-    ))
+    let commit = Commit::default().put_group(snapshot, id, &spec)?;
+    Ok((Subject::Group(id), commit))
 }
 
 fn plan_members(
@@ -134,10 +134,8 @@ fn plan_members(
     // Members keep their order, so that an unchanged group is not written.
     spec.members.retain(|member| members.contains(member));
     spec.members.extend(members.iter().cloned());
-    Ok((
-        Subject::Group(id),
-        Commit::default().put_group(snapshot, id, &spec)?.0,
-    ))
+    let commit = Commit::default().put_group(snapshot, id, &spec)?;
+    Ok((Subject::Group(id), commit))
 }
 
 /// The state of one synchronization: a full one, or that of a single user at sign-in.
@@ -176,7 +174,9 @@ impl<'a> SyncRun<'a> {
             .await
         {
             Ok((subject, changed)) => {
-                self.report.changes += usize::from(changed);
+                if changed {
+                    self.report.changes += 1;
+                }
                 Ok(Some(subject))
             }
             Err(error)
@@ -194,8 +194,8 @@ impl<'a> SyncRun<'a> {
         }
     }
 
-    /// Disables the users who have left the directory, and then creates or updates the others.
-    async fn sync_users(&mut self, entries: &[LdapUser]) -> Result<(), ApiError> {
+    /// Disables the users who are no longer among the directory's `entries`.
+    async fn disable_departed_users(&mut self, entries: &[LdapUser]) -> Result<(), ApiError> {
         let name = self.directory_name();
         let snapshot = self.aegis.authorizer().snapshot();
         let entry_ids: BTreeSet<&str> = entries.iter().map(|entry| entry.id.as_str()).collect();
@@ -206,46 +206,59 @@ impl<'a> SyncRun<'a> {
             belongs_to(&snapshot, *id, name) && entry.is_none_or(|entry| !entry_ids.contains(entry))
         };
         let departed: Vec<_> = user_ids(&snapshot).filter(has_left).collect();
+        if departed.is_empty() {
+            return Ok(());
+        }
+
         // Users whose name or email address a current entry claims. Those who have left must release it.
         let mut name_holders = BTreeSet::new();
         let mut email_holders = BTreeSet::new();
-        for LdapUser { user, .. } in entries.iter().filter(|_| !departed.is_empty()) {
-            name_holders.extend(find_user(&snapshot, &user.name).map(|(id, _)| id));
-            email_holders.extend(
-                user.email
-                    .as_ref()
-                    .and_then(|email| Some(find_by_email(&snapshot, email)?.0)),
-            );
+        for LdapUser { user, .. } in entries {
+            if let Some((id, _)) = find_user(&snapshot, &user.name) {
+                name_holders.insert(id);
+            }
+            if let Some(email) = &user.email
+                && let Some((id, _)) = find_by_email(&snapshot, email)
+            {
+                email_holders.insert(id);
+            }
         }
+
         for id in departed {
             let step: SyncStep<'_> = &|snapshot| {
                 let mut spec = UserSpec::current(snapshot, id);
                 apply_disabled_state(&mut spec, true);
-                spec.profile.email_verified &= !email_holders.contains(&id);
+                if email_holders.contains(&id) {
+                    spec.profile.email_verified = false;
+                }
                 let renamed = UserSpec {
                     name: former_name(&spec.name, id),
                     ..spec.clone()
                 };
                 if name_holders.contains(&id)
                     && !spec.name.is_empty()
-                    && let Ok((commit, _)) = Commit::default().put_user(snapshot, id, &renamed)
+                    && let Ok(commit) = Commit::default().put_user(snapshot, id, &renamed)
                 {
                     return Ok((Subject::User(id), commit));
                 }
-                Ok((
-                    Subject::User(id),
-                    Commit::default().put_user(snapshot, id, &spec)?.0,
-                ))
+                let commit = Commit::default().put_user(snapshot, id, &spec)?;
+                Ok((Subject::User(id), commit))
             };
             self.apply(snapshot.name_of(id).unwrap_or_default(), step).await?;
         }
+        Ok(())
+    }
+
+    /// Disables the users who have left the directory, and then creates or updates the others.
+    async fn sync_users(&mut self, entries: &[LdapUser]) -> Result<(), ApiError> {
+        self.disable_departed_users(entries).await?;
+        let name = self.directory_name();
         for entry in entries {
-            if let Some(user) = self
-                .apply(&entry.dn, &|snapshot| plan_user(snapshot, name, entry))
-                .await?
-            {
-                self.by_uid
-                    .extend(entry.uid.clone().map(|uid| (uid, user.clone())));
+            let step: SyncStep<'_> = &|snapshot| plan_user(snapshot, name, entry);
+            if let Some(user) = self.apply(&entry.dn, step).await? {
+                if let Some(uid) = &entry.uid {
+                    self.by_uid.insert(uid.clone(), user.clone());
+                }
                 if let Some(group) = &entry.primary_group {
                     self.by_primary_group
                         .entry(group.clone())
@@ -302,10 +315,8 @@ impl<'a> SyncRun<'a> {
                 if !spec.name.is_empty() {
                     spec.name = former_name(&spec.name, id);
                 }
-                Ok((
-                    Subject::Group(id),
-                    Commit::default().put_group(snapshot, id, &spec)?.0,
-                ))
+                let commit = Commit::default().put_group(snapshot, id, &spec)?;
+                Ok((Subject::Group(id), commit))
             };
             self.apply(&entry.dn, step).await?;
         }
@@ -320,7 +331,11 @@ impl<'a> SyncRun<'a> {
         while let Some(entry) = pending.pop() {
             for dn in &entry.member_dns {
                 match skipped_groups.get(dn) {
-                    Some(nested) => pending.extend(seen.insert(dn).then_some(*nested)),
+                    Some(nested) => {
+                        if seen.insert(dn) {
+                            pending.push(nested);
+                        }
+                    }
                     None => members.extend(self.by_dn.get(dn).cloned()),
                 }
             }
@@ -360,23 +375,19 @@ impl<'a> SyncRun<'a> {
             let label = snapshot.name_of(id).unwrap_or_default();
             // If the change fails on a cycle or a limit, retry without new nested groups, and then without
             // any new members, so that removals from the group always take effect.
-            for keeps_new_users in [true, false, false] {
-                if self
-                    .apply(label, &|snapshot| plan_members(snapshot, id, &members))
-                    .await?
-                    .is_some()
-                {
+            for attempt in 1..=3 {
+                let step: SyncStep<'_> = &|snapshot| plan_members(snapshot, id, &members);
+                if self.apply(label, step).await?.is_some() {
                     break;
                 }
                 let latest_snapshot = self.aegis.authorizer().snapshot();
                 let old_members: BTreeSet<_> =
                     GroupSpec::current(&snapshot, id).members.into_iter().collect();
-                members.retain(|member| {
-                    old_members.contains(member)
-                        || keeps_new_users
-                            && matches!(member, Subject::User(_))
-                            && can_join_group(latest_snapshot.world(), member, id)
-                });
+                let keeps_new_users = attempt == 1;
+                let can_add = |member: &Subject| {
+                    matches!(member, Subject::User(_)) && can_join_group(latest_snapshot.world(), member, id)
+                };
+                members.retain(|member| old_members.contains(member) || (keeps_new_users && can_add(member)));
             }
         }
         Ok(())
@@ -397,43 +408,34 @@ impl<'a> SyncRun<'a> {
             return Ok(None);
         };
         let mut pending = groups.to_vec();
-        let mut groups = BTreeSet::new();
+        let mut desired_groups = BTreeSet::new();
         let mut seen = BTreeSet::new();
         // As in a full synchronization, the members of a skipped group are members of its parents.
         while let Some(group) = pending.pop() {
             if !seen.insert(group.id.clone()) {
                 continue;
             }
-            match self
-                .sync_group_names(std::slice::from_ref(&group))
-                .await?
-                .pop_first()
-            {
-                Some((id, _)) => {
-                    groups.insert(id);
-                }
-                None => {
-                    let record = &self.directory.record;
-                    pending.extend(
-                        Connection::open(&record.server)
-                            .await?
-                            .groups_with(record, &group.dn, "")
-                            .await?,
-                    );
-                }
+
+            let mut synced = self.sync_group_names(std::slice::from_ref(&group)).await?;
+            if let Some((id, _)) = synced.pop_first() {
+                desired_groups.insert(id);
+            } else {
+                let record = &self.directory.record;
+                let mut connection = Connection::open(&record.server).await?;
+                pending.extend(connection.groups_with(record, &group.dn, "").await?);
             }
         }
+
+        // Join the desired groups, and leave the directory's other groups.
         let snapshot = self.aegis.authorizer().snapshot();
         let mut affected_groups = direct_groups(snapshot.world(), &Subject::User(user));
-        affected_groups.extend(&groups);
+        affected_groups.extend(&desired_groups);
         affected_groups.retain(|id| belongs_to(&snapshot, *id, name));
         for id in affected_groups {
-            let memberships = BTreeMap::from([(id, groups.contains(&id))]);
+            let memberships = BTreeMap::from([(id, desired_groups.contains(&id))]);
             let step: SyncStep<'_> = &|snapshot| {
-                Ok((
-                    Subject::Group(id),
-                    Commit::default().set_memberships(snapshot, user, &memberships)?,
-                ))
+                let commit = Commit::default().set_memberships(snapshot, user, &memberships)?;
+                Ok((Subject::Group(id), commit))
             };
             self.apply(&entry.dn, step).await?;
         }
@@ -554,6 +556,7 @@ impl Ldap<'_> {
         if name.trim().is_empty() || name.len() > iam_authn::names::MAX_LENGTH {
             return Ok(None);
         }
+
         for directory in directories {
             let record = &directory.record;
             if existing_user.is_some_and(|id| !belongs_to(&snapshot, id, record.name.as_str())) {
@@ -616,12 +619,10 @@ impl Ldap<'_> {
                     ));
                 }
                 apply_disabled_state(&mut spec, true);
-                Ok((
-                    Subject::User(id),
-                    Commit::default().put_user(snapshot, id, &spec)?.0,
-                ))
+                let commit = Commit::default().put_user(snapshot, id, &spec)?;
+                Ok((Subject::User(id), commit))
             };
-            self.apply_step(directory, actor, 0, step).await?;
+            self.apply_step(directory, actor, ABSENT_REVISION, step).await?;
         }
         Ok(directory_principals.len())
     }

@@ -31,6 +31,7 @@ fn number_attribute(entry: &SearchEntry, attribute: &str) -> Option<u64> {
 /// Converts a textual UTC time to a stamp: the number `YYYYMMDDhhmmss`.
 fn parse_stamp(time: &str) -> Option<u64> {
     let digits: String = time.chars().filter(char::is_ascii_digit).collect();
+    // Pad missing seconds with zeros, and cut off fractions.
     format!("{digits:0<14.14}").parse().ok()
 }
 
@@ -51,15 +52,11 @@ pub(crate) fn is_past_filetime(time: u64, now_s: u64) -> bool {
 
 pub(super) fn is_expired(entry: &SearchEntry, now_s: u64) -> bool {
     let now = stamp_from_unix(now_s);
-    let expiries = [
-        (number_attribute(entry, "shadowExpire"), now_s / DAY_S),
-        (stamp_attribute(entry, "pwdEndTime"), now),
-        (stamp_attribute(entry, "krbPrincipalExpiration"), now),
-    ];
     // An expiry of zero means "never".
-    expiries
-        .into_iter()
-        .any(|(end, now)| end.is_some_and(|end| (1..=now).contains(&end)))
+    let has_passed = |end: Option<u64>, now: u64| end.is_some_and(|end| end != 0 && end <= now);
+    has_passed(number_attribute(entry, "shadowExpire"), now_s / DAY_S)
+        || has_passed(stamp_attribute(entry, "pwdEndTime"), now)
+        || has_passed(stamp_attribute(entry, "krbPrincipalExpiration"), now)
         || number_attribute(entry, "accountExpires").is_some_and(|end| is_past_filetime(end, now_s))
 }
 
@@ -89,8 +86,11 @@ pub(super) fn password_stamp(entry: &SearchEntry) -> Option<u64> {
 /// stored instead.
 pub(super) fn update_password_stamp(stored: &mut Option<u64>, observed: Option<u64>, now_s: u64) -> bool {
     let previous = *stored.get_or_insert_with(|| observed.unwrap_or_else(|| stamp_from_unix(now_s)));
-    let has_changed = observed
-        .is_some_and(|observed| observed > previous || observed == MUST_CHANGE && previous != MUST_CHANGE);
+    let has_changed = match observed {
+        Some(MUST_CHANGE) => previous != MUST_CHANGE,
+        Some(stamp) => stamp > previous,
+        None => false,
+    };
     if has_changed {
         *stored = observed;
     }

@@ -20,7 +20,7 @@ use crate::limiter::refuse_when_limited;
 use crate::mutate::{Plan, WithRevision};
 use crate::policy::paths::find_user;
 use crate::store::Commit;
-use crate::store::records::{BOOTSTRAP_KEY, BootstrapRecord, PasswordRecord, VERSION, password_key};
+use crate::store::records::{BOOTSTRAP_KEY, BootstrapRecord};
 
 pub(crate) fn user_record(name: &Name) -> PrincipalRecord {
     PrincipalRecord {
@@ -52,12 +52,9 @@ impl Aegis {
             .wait_time(origin.address, LIMITER_KEY, Instant::now());
         refuse_when_limited(wait)?;
         let stored = self.store().get(BOOTSTRAP_KEY).await?;
-        let (record, revision) = match stored {
-            Some(stored) => (stored.read::<BootstrapRecord>()?, stored.mod_revision),
-            None => {
-                return Err(ApiError::new(ErrorKind::Unavailable, "Aegis is still starting").hint("retry"));
-            }
-        };
+        let stored = stored
+            .ok_or_else(|| ApiError::new(ErrorKind::Unavailable, "Aegis is still starting").hint("retry"))?;
+        let record: BootstrapRecord = stored.read()?;
         if !record.token.matches_plaintext(request.token.trim()) {
             self.inner
                 .failure_limiter
@@ -67,6 +64,7 @@ impl Aegis {
                     .hint("it is in the file `pki/bootstrap.token` in the first node's data directory"),
             );
         }
+
         let already_bootstrapped = || {
             ApiError::new(
                 ErrorKind::FailedPrecondition,
@@ -77,6 +75,7 @@ impl Aegis {
         if record.used {
             return Err(already_bootstrapped());
         }
+
         let hash = self
             .hash_new_password(&request.password, request.username.as_str())
             .await?;
@@ -84,6 +83,21 @@ impl Aegis {
         let binding = BindingId::from_uuid(Uuid::now_v7());
         let actor = AuditActor::principal(&Subject::User(id), request.username.as_str(), caller);
         let used_record = BootstrapRecord { used: true, ..record };
+        let admin_binding = BindingRecord {
+            v: PUBLIC_VERSION,
+            subject: Subject::User(id),
+            role: Role::Admin.into(),
+            node: Node::Root,
+            condition: None,
+        };
+        // The guard lets only one of several concurrent requests use the token.
+        let commit = Commit::default()
+            .guard(BOOTSTRAP_KEY, stored.mod_revision)
+            .put(BOOTSTRAP_KEY, &used_record)
+            .put(principal_key(id), &user_record(&request.username))
+            .put_password(id, &hash)
+            .put(binding_key(binding), &admin_binding);
+
         let result = self
             .mutate_as(&actor, |snapshot| {
                 refuse_duplicate_user(snapshot, &request.username)?;
@@ -93,27 +107,7 @@ impl Aegis {
                         name: request.username.clone(),
                         disabled: false,
                     },
-                    commit: Commit::default()
-                        .guard(BOOTSTRAP_KEY, revision)
-                        .put(BOOTSTRAP_KEY, &used_record)
-                        .put(principal_key(id), &user_record(&request.username))
-                        .put(
-                            password_key(id),
-                            &PasswordRecord {
-                                v: VERSION,
-                                hash: hash.clone(),
-                            },
-                        )
-                        .put(
-                            binding_key(binding),
-                            &BindingRecord {
-                                v: PUBLIC_VERSION,
-                                subject: Subject::User(id),
-                                role: Role::Admin.into(),
-                                node: Node::Root,
-                                condition: None,
-                            },
-                        ),
+                    commit: commit.clone(),
                     action: "cluster.bootstrap",
                     target: format!("user/{id}"),
                     detail: format!("first administrator {}", request.username),
@@ -129,5 +123,8 @@ impl Aegis {
 }
 
 pub(crate) fn refuse_duplicate_user(snapshot: &Snapshot, name: &Name) -> Result<(), ApiError> {
-    find_user(snapshot, name.as_str()).map_or(Ok(()), |_| Err(already_exists("user", name)))
+    match find_user(snapshot, name.as_str()) {
+        Some(_) => Err(already_exists("user", name)),
+        None => Ok(()),
+    }
 }

@@ -13,7 +13,7 @@ use crate::aegis::Aegis;
 use crate::audit_log::actor::AuditActor;
 use crate::policy::checks::check_unless_service;
 use crate::store::trust_records::{CERTIFICATE_HOLDERS, CertificateHolderRecord};
-use crate::store::{Commit, Store, StoreError};
+use crate::store::{ABSENT_REVISION, Commit, Store, StoreError};
 use crate::trust::authorities::MAX_EVICTED_PROCESSES;
 
 const FINALIZE_ACTION: &str = "vmc.node.update";
@@ -31,7 +31,7 @@ impl StoredLevel {
         let record = stored.as_ref().map(|stored| stored.read()).transpose()?;
         Ok(Self {
             level: FeatureLevelRecord::level_of(record),
-            revision: stored.map_or(0, |stored| stored.mod_revision),
+            revision: stored.map_or(ABSENT_REVISION, |stored| stored.mod_revision),
         })
     }
 }
@@ -74,13 +74,13 @@ impl Aegis {
             commit = commit.delete(format!("{CERTIFICATE_HOLDERS}{process}"));
         }
         let detail = format!("level {}", FeatureLevel::NEWEST);
-        self.commit(commit.audit(
+        let audited = commit.audit(
             &AuditActor::from_context(context),
             FINALIZE_ACTION,
             "feature-level",
             &detail,
-        ))
-        .await?;
+        );
+        self.commit(audited).await?;
         self.feature_level_status().await
     }
 

@@ -39,7 +39,7 @@ use crate::store::trust_records::{
 use crate::store::user_records::{
     DELETED_PROJECTS, DIRECTORIES, LOGO_KEY, SMTP_KEY, SSH_KEYS, USER_DATA, USER_LINKS,
 };
-use crate::store::{Commit, FORMAT, StoreError};
+use crate::store::{ABSENT_REVISION, Commit, FORMAT, StoreError};
 use crate::trust::authorities::seal_authority;
 use crate::trust::certificate_grants::GRANTS;
 
@@ -157,8 +157,10 @@ impl Aegis {
         if recorded_id != Some(cluster_id) {
             snapshot_file.end_pause();
             let mut saved_snapshot = self.read_revocation_snapshot(&snapshot_file.file)?;
+
+            // If the operator trusts the backup, its own records serve as the snapshot.
             if saved_snapshot.is_none() && snapshot_file.file.with_file_name(KEEP_CREDENTIALS_FILE).exists() {
-                let generation = self.policy_version().await?.0;
+                let generation = self.policy_version().await?.generation;
                 let records = self.read_snapshot_records().await?;
                 saved_snapshot = Some(RevocationSnapshot {
                     cluster_id,
@@ -166,13 +168,17 @@ impl Aegis {
                     records,
                 });
             }
+
             let previous_id = recorded_id
                 .or(saved_snapshot.as_ref().map(|saved| saved.cluster_id))
                 .unwrap_or(cluster_id);
             // Claim the repair by rewriting the record with its old value. Every later step is guarded by
             // this write's revision, so only one replica repairs at a time.
             let claim = Commit::default()
-                .guard(CLUSTER_ID_KEY, stored.map_or(0, |stored| stored.mod_revision))
+                .guard(
+                    CLUSTER_ID_KEY,
+                    stored.map_or(ABSENT_REVISION, |stored| stored.mod_revision),
+                )
                 .put(
                     CLUSTER_ID_KEY,
                     &ClusterIdRecord {
@@ -180,7 +186,8 @@ impl Aegis {
                         cluster_id: previous_id,
                     },
                 );
-            let claim_guard = Commit::default().guard(CLUSTER_ID_KEY, self.store().commit(claim).await?);
+            let claim_revision = self.store().commit(claim).await?;
+            let claim_guard = Commit::default().guard(CLUSTER_ID_KEY, claim_revision);
             if previous_id != cluster_id {
                 self.repair_after_restore(
                     claim_guard,
@@ -222,13 +229,14 @@ impl Aegis {
             .store()
             .get(AUDIT_HEAD_KEY)
             .await?
-            .map_or(0, |head| head.mod_revision);
+            .map_or(ABSENT_REVISION, |head| head.mod_revision);
         if head_revision == snapshot_file.written_revision
             || snapshot_file.paused_until.is_some_and(|end| Instant::now() < end)
         {
             return Ok(());
         }
-        let (generation, _) = self.policy_version().await?;
+
+        let generation = self.policy_version().await?.generation;
         // Build the JSON of a `RevocationSnapshot` by concatenating the stored values. Parsing the records of many
         // users would take ten times the memory.
         let head = format!(r#"{{"v":{VERSION},"cluster_id":{cluster_id},"generation":{generation}"#);
@@ -285,7 +293,7 @@ impl Aegis {
         saved_snapshot: Option<RevocationSnapshot>,
         authority: Option<&Authority>,
     ) -> Result<(), ApiError> {
-        let (restored_generation, _) = self.policy_version().await?;
+        let restored_generation = self.policy_version().await?.generation;
         let present = self.read_snapshot_records().await?;
         let (generation, desired, summary) =
             match saved_snapshot.filter(|saved| saved.generation >= restored_generation) {
@@ -305,18 +313,21 @@ impl Aegis {
                     )
                 }
             };
+
+        // Write the differences in batches.
         let removed = present.keys().filter(|key| !desired.contains_key(*key));
         let modified = desired
             .keys()
             .filter(|key| present.get(*key) != desired.get(*key));
         let changed: Vec<&String> = removed.chain(modified).collect();
         for batch in changed.chunks(RECORDS_PER_TXN) {
-            let change =
-                |commit: Commit, key: &&String| commit.replace((*key).clone(), None, desired.get(*key));
-            self.store()
-                .commit(batch.iter().fold(claim_guard.clone(), change))
-                .await?;
+            let mut commit = claim_guard.clone();
+            for &key in batch {
+                commit = commit.replace(key.clone(), None, desired.get(key));
+            }
+            self.store().commit(commit).await?;
         }
+
         let last = Commit {
             delete_prefixes: SIGN_IN_PREFIXES.map(str::to_owned).into(),
             ..claim_guard
@@ -369,17 +380,19 @@ impl Aegis {
             };
             records.insert(stored.key, json!(used));
         }
+
         let signing = new_key(&self.inner.sealer).ok_or(SetupError::SigningKey)?;
         let public = SigningKeyRecord {
             v: VERSION,
             key: signing.public,
         };
         records.insert(signing_key_key(&signing.kid), json!(public));
+        let (_, old_root) = self.root_record().await?;
         let root = RootRecord {
             signing_kid: signing.kid,
             signing_key: signing.key,
             next: None,
-            ..self.root_record().await?.1
+            ..old_root
         };
         records.insert(ROOT_KEY.to_owned(), json!(root));
         if let Some(authority) = authority {

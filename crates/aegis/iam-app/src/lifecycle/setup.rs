@@ -68,12 +68,12 @@ impl Aegis {
         }
         let metrics = Metrics::default();
         let name = format!("{}/audit", settings.domain);
-        let trail = AuditLog::open(store.clone(), &secrets.sealer, &name, metrics.clone()).await?;
+        let audit_log = AuditLog::open(store.clone(), &secrets.sealer, &name, metrics.clone()).await?;
         let root = loop {
             if let Some(stored) = store.get(ROOT_KEY).await? {
                 break stored.read::<RootRecord>()?;
             }
-            match trail.commit(first_commit(&store, secrets).await?).await {
+            match audit_log.commit(first_commit(&store, secrets).await?).await {
                 Ok(revision) => tracing::info!(
                     revision,
                     "first start: created the keys and the default organisation and project"
@@ -101,7 +101,7 @@ impl Aegis {
                 settings,
                 signing: SigningKeyCache::read(&secrets.sealer, &root)?,
                 first_authority,
-                upstream: ProviderCache::default(),
+                provider_cache: ProviderCache::default(),
                 openid: OpenIdState::default(),
                 sealer: secrets.sealer.clone(),
                 key_files: std::sync::OnceLock::new(),
@@ -111,7 +111,7 @@ impl Aegis {
                 reset_queue: ResetQueue::default(),
                 self_service_limiter: Limiter::default(),
                 metrics,
-                trail,
+                audit_log,
                 policy_lock: tokio::sync::Mutex::default(),
                 polls: PollTracker::default(),
             }),
@@ -130,6 +130,7 @@ async fn first_commit(store: &Store, secrets: &Secrets) -> Result<Audited, Setup
     if token.len() < MIN_TOKEN_LENGTH {
         return Err(SetupError::ShortToken);
     }
+
     let signing = new_key(&secrets.sealer).ok_or(SetupError::SigningKey)?;
     let root = RootRecord {
         v: VERSION,
@@ -141,10 +142,10 @@ async fn first_commit(store: &Store, secrets: &Secrets) -> Result<Audited, Setup
     let name: Name = "default".parse().map_err(|_| SetupError::SigningKey)?;
     let organisation = OrganisationId::from_uuid(Uuid::now_v7());
     let project = ProjectId::from_uuid(Uuid::now_v7());
-    let (_, policy_revision) = read_policy_version(store).await?;
+    let policy_revision = read_policy_version(store).await?.revision;
     let v = PUBLIC_VERSION;
     Ok(Commit::default()
-        .guard(ROOT_KEY, 0)
+        .guard_absent(ROOT_KEY)
         .guard(POLICY_KEY, policy_revision)
         .put(ROOT_KEY, &root)
         .put(feature_level::KEY, &FeatureLevelRecord::NEWEST)

@@ -42,6 +42,7 @@ impl Aegis {
                 queue_deletion(&stored);
             }
         }
+
         for (stored, record) in self.readable_records::<ChainRecord>(CHAINS).await? {
             if now >= record.end_ms || now >= record.idle_end_ms {
                 queue_deletion(&stored);
@@ -52,6 +53,7 @@ impl Aegis {
                 queue_deletion(&stored);
             }
         }
+
         for (stored, record) in self
             .readable_records::<BrowserRecord>(PENDING_MFA_BROWSERS)
             .await?
@@ -60,6 +62,7 @@ impl Aegis {
                 queue_deletion(&stored);
             }
         }
+
         for (stored, record) in self.readable_records::<CodeRecord>(CODES).await? {
             if now >= record.end_ms + CODE_RETENTION_MS {
                 queue_deletion(&stored);
@@ -71,6 +74,7 @@ impl Aegis {
                 queue_deletion(&stored);
             }
         }
+
         for (stored, record) in self.readable_records::<GrantRecord>(GRANTS).await? {
             if now >= record.end_ms + MAX_CLOCK_SKEW_MS {
                 queue_deletion(&stored);
@@ -85,6 +89,7 @@ impl Aegis {
         for (stored, record) in self.readable_records::<DeviceRecord>(DEVICES).await? {
             queue_device_if_expired(&stored, &record.user_code, record.end_ms);
         }
+
         for (stored, record) in self
             .readable_records::<ClientDeviceRecord>(CLIENT_DEVICES)
             .await?

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use chainfire_client::Retry;
-use hearth_service::clock::now_ms;
+use hearth_service::clock::{now_ms, now_s};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_authn::assertion::claimed_client;
 use iam_authn::{Secret, SecretKind, pkce, redirect};
@@ -22,7 +22,7 @@ use crate::crypto::random_bytes;
 use crate::sessions::browser::Browser;
 use crate::store::openid_records::{ClientRecord, CodeRecord, ConsentsRecord, code_key, consents_key};
 use crate::store::records::VERSION;
-use crate::store::{Commit, StoreError};
+use crate::store::{ABSENT_REVISION, Commit, StoreError};
 use crate::time::duration_ms;
 
 /// RFC 6749 section 4.1.2 recommends at most ten minutes.
@@ -118,7 +118,16 @@ pub enum AuthorizationStage {
 }
 
 /// The `error` and `error_description` of an error response to the client (RFC 6749 section 4.1.2.1).
-struct AuthorizationError(&'static str, &'static str);
+struct AuthorizationError {
+    code: &'static str,
+    description: &'static str,
+}
+
+impl AuthorizationError {
+    const fn new(code: &'static str, description: &'static str) -> Self {
+        Self { code, description }
+    }
+}
 
 /// A request whose client and redirect URI are registered, so that it is safe to redirect to that URI.
 struct ResolvedRequest<'a> {
@@ -139,6 +148,17 @@ impl ResolvedRequest<'_> {
             && origin_of(&self.request.redirect_uri).is_some()
     }
 
+    /// Returns whether the client accepts the browser's existing sign-in, or demands a new one.
+    fn accepts_earlier_sign_in(&self, browser: &Browser) -> bool {
+        let max_age_s = self.request.max_age;
+        if self.has_prompt("login") || self.has_prompt("select_account") || max_age_s == Some(0) {
+            return false;
+        }
+        let age_s = now_s().saturating_sub(browser.proof.at_s);
+        max_age_s.is_none_or(|max_age_s| age_s <= max_age_s)
+    }
+
+    /// Returns whether the client demands two factors. An `acr` value is the number of factors.
     fn requests_mfa(&self) -> bool {
         let accepts = |acr: &str| {
             self.request
@@ -166,13 +186,13 @@ impl ResolvedRequest<'_> {
             return Ok("");
         }
         if method.as_deref() != Some(pkce::METHOD) {
-            return Err(AuthorizationError(
+            return Err(AuthorizationError::new(
                 "invalid_request",
                 "PKCE is required, with code_challenge_method=S256",
             ));
         }
         let challenge = challenge.as_deref().filter(|text| pkce::is_challenge(text));
-        challenge.ok_or(AuthorizationError(
+        challenge.ok_or(AuthorizationError::new(
             "invalid_request",
             "the code_challenge is not a valid S256 challenge",
         ))
@@ -182,19 +202,19 @@ impl ResolvedRequest<'_> {
     fn check(&self) -> Result<&str, AuthorizationError> {
         let request = self.request;
         if request.request.is_some() {
-            return Err(AuthorizationError(
+            return Err(AuthorizationError::new(
                 "request_not_supported",
                 "request objects are not supported",
             ));
         }
         if request.request_uri.is_some() {
-            return Err(AuthorizationError(
+            return Err(AuthorizationError::new(
                 "request_uri_not_supported",
                 "request objects are not supported",
             ));
         }
         if request.response_type != "code" {
-            return Err(AuthorizationError(
+            return Err(AuthorizationError::new(
                 "unsupported_response_type",
                 "the only response_type is `code`",
             ));
@@ -205,28 +225,32 @@ impl ResolvedRequest<'_> {
             .is_some_and(|mode| mode != "query")
             && !self.posts_response()
         {
-            return Err(AuthorizationError(
+            return Err(AuthorizationError::new(
                 "invalid_request",
                 "the response_mode must be `query`, or `form_post` with an http(s) redirect URI",
             ));
         }
+
         let is_too_long =
             |text: &Option<String>| text.as_ref().is_some_and(|text| text.len() > MAX_PARAMETER_BYTES);
         if is_too_long(&request.nonce) {
-            return Err(AuthorizationError("invalid_request", "the nonce is too long"));
+            return Err(AuthorizationError::new(
+                "invalid_request",
+                "the nonce is too long",
+            ));
         }
         if request
             .id_token_hint
             .as_deref()
             .is_some_and(|hint| claimed_client(hint).is_none())
         {
-            return Err(AuthorizationError(
+            return Err(AuthorizationError::new(
                 "invalid_request",
                 "the id_token_hint is not an ID token",
             ));
         }
         if self.has_prompt("none") && request.prompt.as_deref() != Some("none") {
-            return Err(AuthorizationError(
+            return Err(AuthorizationError::new(
                 "invalid_request",
                 "prompt=none cannot be combined with other values",
             ));
@@ -255,8 +279,8 @@ impl ResolvedRequest<'_> {
     }
 
     fn respond_with_error(&self, issuer: &str, failure: &AuthorizationError) -> AuthorizationOutcome {
-        let AuthorizationError(error, description) = failure;
-        self.respond(issuer, &[("error", error), ("error_description", description)])
+        let AuthorizationError { code, description } = failure;
+        self.respond(issuer, &[("error", code), ("error_description", description)])
     }
 }
 
@@ -316,13 +340,15 @@ impl Aegis {
         if stage == AuthorizationStage::ConsentDenied {
             return Ok(resolved.respond_with_error(
                 issuer,
-                &AuthorizationError("access_denied", "the user denied the request"),
+                &AuthorizationError::new("access_denied", "the user denied the request"),
             ));
         }
+
+        // The user must be signed in. With `prompt=none`, the client gets an error instead of any page.
         let client = &resolved.client;
         let silent = resolved.has_prompt("none");
         let login_required =
-            |reason| resolved.respond_with_error(issuer, &AuthorizationError("login_required", reason));
+            |reason| resolved.respond_with_error(issuer, &AuthorizationError::new("login_required", reason));
         let sign_in = |reason| {
             let client = client.id().to_owned();
             if silent {
@@ -331,13 +357,8 @@ impl Aegis {
                 AuthorizationOutcome::SignIn { client }
             }
         };
-        let forces_sign_in = resolved.has_prompt("login")
-            || resolved.has_prompt("select_account")
-            || request.max_age == Some(0);
         let is_recent = |browser: &&Browser| {
-            let age = (now_ms() / 1000).saturating_sub(browser.proof.at_s);
-            stage >= AuthorizationStage::SignedIn
-                || !forces_sign_in && request.max_age.is_none_or(|max_age| age <= max_age)
+            stage >= AuthorizationStage::SignedIn || resolved.accepts_earlier_sign_in(browser)
         };
         let Some(browser) = browser.filter(is_recent) else {
             return Ok(sign_in("the user is not signed in"));
@@ -350,18 +371,22 @@ impl Aegis {
                 login_required(reason)
             });
         }
+
+        // The user must be allowed to use the client.
         let access = client.check_access(&self.authorizer().snapshot(), browser.principal, &browser.proof);
         if access == Err(AccessError::NotInGroup) {
             tracing::info!(user = %browser.name(), client = %client.record.name, "the user is not in an allowed group");
             let reason = "the user is not in a group that may use this application";
-            return Ok(resolved.respond_with_error(issuer, &AuthorizationError("access_denied", reason)));
+            return Ok(resolved.respond_with_error(issuer, &AuthorizationError::new("access_denied", reason)));
         }
-        if access.is_err() || resolved.requests_mfa() && !browser.proof.is_mfa() {
+        if access.is_err() || (resolved.requests_mfa() && !browser.proof.is_mfa()) {
             return Ok(match stage {
                 AuthorizationStage::SignedIn => AuthorizationOutcome::SetUpFactor,
                 _ => sign_in("the application requires two-factor authentication"),
             });
         }
+
+        // The user must have consented to the scopes.
         let scopes = client.scopes(&request.scope);
         let has_consent =
             client.options.first_party || self.has_consented(browser, &client.record, scopes).await?;
@@ -372,7 +397,7 @@ impl Aegis {
             return Ok(if silent {
                 resolved.respond_with_error(
                     issuer,
-                    &AuthorizationError("consent_required", "the user has not given consent"),
+                    &AuthorizationError::new("consent_required", "the user has not given consent"),
                 )
             } else {
                 AuthorizationOutcome::Consent {
@@ -409,7 +434,7 @@ impl Aegis {
         };
         let key = code_key(&handle);
         self.store()
-            .commit(Commit::default().guard(&key, 0).put(&key, &record))
+            .commit(Commit::default().guard_absent(&key).put(&key, &record))
             .await?;
         Ok(code.reveal())
     }
@@ -439,7 +464,9 @@ impl Aegis {
         let mut retry = Retry::with_limit(MAX_CONSENT_ATTEMPTS);
         while retry.attempt().await.is_ok() {
             let stored = self.store().get(&key).await?;
-            let revision = stored.as_ref().map_or(0, |stored| stored.mod_revision);
+            let revision = stored
+                .as_ref()
+                .map_or(ABSENT_REVISION, |stored| stored.mod_revision);
             let mut record: ConsentsRecord = stored
                 .map(|stored| stored.read())
                 .transpose()?
@@ -456,8 +483,9 @@ impl Aegis {
             if record.scopes_by_client.len() > MAX_CONSENTS {
                 record.scopes_by_client.pop_first();
             }
+
             let commit = Commit::default().guard(&key, revision).put(&key, &record);
-            let commit = commit.audit(&browser.acting(caller), "client.consent", &target, &detail);
+            let commit = commit.audit(&browser.audit_actor(caller), "client.consent", &target, &detail);
             match self.commit(commit).await {
                 Ok(_) => return Ok(()),
                 Err(StoreError::Conflict) => {}

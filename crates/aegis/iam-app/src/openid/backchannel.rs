@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use hearth_service::clock::now_ms;
+use hearth_service::clock::{now_ms, now_s};
 use hearth_service::error::ApiError;
 use hearth_service::http_client;
 use hearth_service::tasks::chain;
@@ -86,6 +86,7 @@ impl Aegis {
                 .form(&[("logout_token", &delivery.token)]);
             requests.spawn(async move { (delivery, request.send().await) });
         }
+
         let mut confirmed = 0;
         for (Delivery { record, revision, .. }, response) in requests.join_all().await {
             let failure = match response {
@@ -103,8 +104,9 @@ impl Aegis {
                     error,
                     "back-channel logout failed"
                 );
+            } else {
+                confirmed += 1;
             }
-            confirmed += usize::from(failure.is_none());
             if failure.is_none() || record.attempts >= MAX_ATTEMPTS {
                 self.replace_logout(&record, revision, None).await?;
             }
@@ -140,20 +142,26 @@ impl Aegis {
             let end_ms = session
                 .as_ref()
                 .map_or(record.session_end_ms, |session| session.end_ms);
-            let client = clients
-                .get(&record.grant.client)
-                .filter(|_| record.ended || now < end_ms);
-            let Some((client, uri)) =
-                client.and_then(|client| Some((*client, client.options.backchannel_logout_uri.clone()?)))
-            else {
+
+            // The record is obsolete if the session has merely expired, or if no client is left to notify.
+            if !record.ended && now >= end_ms {
+                self.replace_logout(&record, revision, None).await?;
+                continue;
+            }
+            let client = clients.get(&record.grant.client).copied();
+            let uri = client.and_then(|client| client.options.backchannel_logout_uri.clone());
+            let Some((client, uri)) = client.zip(uri) else {
                 self.replace_logout(&record, revision, None).await?;
                 continue;
             };
             if !record.ended && session.is_some() && self.is_grant_valid(client, &record.grant)? {
-                if std::mem::replace(&mut record.session_end_ms, end_ms) != end_ms {
+                // The user is still signed in. A repeated sign-in may have extended the session.
+                if record.session_end_ms != end_ms {
+                    record.session_end_ms = end_ms;
                     self.replace_logout(&record, revision, Some(&record)).await?;
                 }
             } else if deliveries.len() == MAX_BATCH {
+                // Start the next scan at once.
                 self.notify_session_ended();
                 break;
             } else if now >= record.retry_ms {
@@ -176,7 +184,7 @@ impl Aegis {
     }
 
     async fn logout_token(&self, client: &Client, record: &LogoutRecord) -> Result<String, ApiError> {
-        let iat = now_ms() / 1000;
+        let iat = now_s();
         let claims = LogoutClaims {
             iss: &record.issuer,
             sub: record.grant.principal,
@@ -199,11 +207,8 @@ impl Aegis {
         new: Option<&LogoutRecord>,
     ) -> Result<Option<i64>, StoreError> {
         let key = logout_key(&record.grant);
-        match self
-            .store()
-            .commit(Commit::default().guard(&key, revision).replace(key, None, new))
-            .await
-        {
+        let commit = Commit::default().guard(&key, revision).replace(key, None, new);
+        match self.store().commit(commit).await {
             Ok(revision) => Ok(Some(revision)),
             Err(StoreError::Conflict) => Ok(None),
             Err(other) => Err(other),

@@ -39,28 +39,39 @@ pub struct UserInfo {
 
 impl UserInfo {
     pub(super) fn of(snapshot: &Snapshot, user: PrincipalId, scopes: Scopes) -> Self {
-        let profile = |scope| snapshot.profile(user).filter(|_| scopes.has(scope));
-        let names = profile("profile");
-        let contact = profile("email");
-        let username = snapshot
-            .name_of(user)
-            .filter(|_| scopes.has("profile"))
-            .map(str::to_owned);
-        let email = contact.and_then(|profile| profile.email.clone());
-        Self {
+        let mut info = Self {
             sub: user,
-            name: names
-                .and_then(|profile| profile.display_name.clone())
-                .or_else(|| username.clone()),
-            preferred_username: username,
-            given_name: names.and_then(|profile| profile.given_name.clone()),
-            family_name: names.and_then(|profile| profile.family_name.clone()),
-            email_verified: contact
-                .filter(|_| email.is_some())
-                .map(|profile| profile.email_verified),
-            email,
-            groups: scopes.has("groups").then(|| group_names(snapshot, user)),
+            preferred_username: None,
+            name: None,
+            given_name: None,
+            family_name: None,
+            email: None,
+            email_verified: None,
+            groups: None,
+        };
+        let profile = snapshot.profile(user);
+        if scopes.has("profile") {
+            info.preferred_username = snapshot.name_of(user).map(str::to_owned);
+            if let Some(profile) = profile {
+                info.name = profile.display_name.clone();
+                info.given_name = profile.given_name.clone();
+                info.family_name = profile.family_name.clone();
+            }
+            if info.name.is_none() {
+                info.name = info.preferred_username.clone();
+            }
         }
+        if scopes.has("email")
+            && let Some(profile) = profile
+            && let Some(email) = &profile.email
+        {
+            info.email = Some(email.clone());
+            info.email_verified = Some(profile.email_verified);
+        }
+        if scopes.has("groups") {
+            info.groups = Some(group_names(snapshot, user));
+        }
+        info
     }
 }
 

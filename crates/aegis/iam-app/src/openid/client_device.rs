@@ -91,6 +91,7 @@ impl Aegis {
             self.store().commit(delete_request).await?;
             return Err(DeviceError::Denied);
         }
+
         let grant = record.grant.ok_or(DeviceError::Pending)?;
         let handle = Uuid::now_v7().to_string();
         match self

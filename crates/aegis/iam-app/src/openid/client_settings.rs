@@ -40,11 +40,13 @@ fn check_count(count: usize, limit: usize, what: &str) -> Result<(), ApiError> {
 }
 
 fn checked_origin(text: &str) -> Result<String, ApiError> {
-    let is_bare = |text: &str| text.trim_end_matches('/').split('/').count() == 3 && !text.contains('?');
-    origin_of(text).filter(|_| is_bare(text)).ok_or_else(|| {
-        invalid(format!("`{text:.100}` is not an origin"))
-            .hint("use https://HOST or https://HOST:PORT, without a path")
-    })
+    // The only slashes of a bare origin are the two after its scheme.
+    let is_bare = text.trim_end_matches('/').matches('/').count() == 2 && !text.contains('?');
+    match origin_of(text) {
+        Some(origin) if is_bare => Ok(origin),
+        _ => Err(invalid(format!("`{text:.100}` is not an origin"))
+            .hint("use https://HOST or https://HOST:PORT, without a path")),
+    }
 }
 
 /// Resolves a group name. A deleted group is displayed as its ID, so an ID is accepted too if it is among the
@@ -115,8 +117,12 @@ impl Client {
             .clone()
             .or_else(|| tokens.forward_auth_url.clone())
         {
-            let check = || check_uri(&url, self.options.allow_http).and_then(|()| checked_origin(&url));
-            tokens.forward_auth_url = (!url.is_empty()).then(check).transpose()?;
+            if url.is_empty() {
+                tokens.forward_auth_url = None;
+            } else {
+                check_uri(&url, self.options.allow_http)?;
+                tokens.forward_auth_url = Some(checked_origin(&url)?);
+            }
         }
         if self.record.public && (tokens.client_credentials || tokens.forward_auth_url.is_some()) {
             return Err(invalid(
@@ -131,15 +137,11 @@ impl Client {
         let record = &mut self.record;
         let options = &mut self.options;
         options.algorithm = settings.id_token_algorithm.unwrap_or(options.algorithm);
-        for (setting, requested) in [
-            (&mut options.require_pkce, settings.require_pkce),
-            (&mut options.first_party, settings.first_party),
-            (&mut options.device_flow, settings.device_flow),
-            (&mut options.allow_http, settings.allow_http),
-            (&mut record.require_mfa, settings.require_mfa),
-        ] {
-            *setting = requested.unwrap_or(*setting);
-        }
+        options.require_pkce = settings.require_pkce.unwrap_or(options.require_pkce);
+        options.first_party = settings.first_party.unwrap_or(options.first_party);
+        options.device_flow = settings.device_flow.unwrap_or(options.device_flow);
+        options.allow_http = settings.allow_http.unwrap_or(options.allow_http);
+        record.require_mfa = settings.require_mfa.unwrap_or(record.require_mfa);
         if record.public && !options.require_pkce {
             return Err(invalid(
                 "a public client always requires PKCE, because it has no secret",

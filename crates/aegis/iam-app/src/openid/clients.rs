@@ -297,10 +297,9 @@ impl Aegis {
         )?;
         let name = client.record.name.clone();
         let secret = Secret::new(SecretKind::Client, name.as_str(), &random_bytes()?);
-        client
-            .record
-            .secrets
-            .extend((!request.public).then(|| secret.hash()));
+        if !request.public {
+            client.record.secrets.push(secret.hash());
+        }
         client.record.redirect_uris.clone_from(&request.redirect_uris);
         client.record.logout_uris.clone_from(&request.logout_uris);
         client.options.first_party = request
@@ -316,6 +315,7 @@ impl Aegis {
         if client.token_contents() != ClientTokensRecord::default() {
             require_administrator(context, &self.authorizer().snapshot())?;
         }
+
         let already_exists = || {
             let message = format!("client `{}` already exists", client.id());
             ApiError::new(ErrorKind::AlreadyExists, message)
@@ -327,6 +327,7 @@ impl Aegis {
             let message = format!("the limit of {MAX_CLIENTS} OAuth clients is reached");
             return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete some first"));
         }
+
         let settings = serde_json::json!(request.settings);
         let detail = format!(
             "{} to {} with {settings}",
@@ -454,8 +455,10 @@ impl Aegis {
             ClientProof::Nothing => record.public,
             ClientProof::Assertion(text) => self.accepts_assertion(name, &record.keys, text).await?,
             ClientProof::Secret(text) => {
-                let hash = Secret::parse(SecretKind::Client, text)
-                    .map_or_else(|_| imported_secret(text), |secret| secret.hash());
+                let hash = match Secret::parse(SecretKind::Client, text) {
+                    Ok(secret) => secret.hash(),
+                    Err(_) => imported_secret(text),
+                };
                 !record.public
                     && record
                         .secrets
@@ -463,6 +466,9 @@ impl Aegis {
                         .any(|stored_hash| stored_hash.matches(&hash))
             }
         };
-        is_authenticated.then_some(client).ok_or(GrantError::Client)
+        if !is_authenticated {
+            return Err(GrantError::Client);
+        }
+        Ok(client)
     }
 }

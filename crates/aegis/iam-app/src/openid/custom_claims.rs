@@ -77,6 +77,7 @@ fn claim_path(name: &str) -> Vec<String> {
     {
         return vec![name.replace("\\.", ".")];
     }
+    // NUL stands in for an escaped dot during the split. A valid name has no control characters.
     name.replace("\\.", "\0")
         .split('.')
         .map(|key| key.replace('\0', "."))
@@ -200,7 +201,8 @@ impl ClaimSubject<'_> {
             claims.remove(name);
             let keys = claim_path(name);
             let value = self.value(client, source);
-            if !value.is_null() && (keys.len() == 1 || value != json!([])) {
+            let is_empty_nested_list = keys.len() > 1 && value == json!([]);
+            if !value.is_null() && !is_empty_nested_list {
                 insert(&mut custom, &keys, value);
             }
         }

@@ -8,7 +8,7 @@
 
 use std::time::{Duration, Instant};
 
-use hearth_service::clock::now_ms;
+use hearth_service::clock::{now_ms, now_s};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_authn::device::{LIFETIME_S, POLL_INTERVAL_S, normalise, user_code};
 use iam_authn::{Secret, SecretKind};
@@ -107,7 +107,7 @@ pub(crate) fn unknown_code() -> ApiError {
 }
 
 pub(crate) fn check_session_age(browser: &Browser, max_age_s: Option<u64>) -> Result<(), ApiError> {
-    let age_s = (now_ms() / 1000).saturating_sub(browser.auth_at());
+    let age_s = now_s().saturating_sub(browser.auth_at());
     if max_age_s.is_some_and(|max| age_s > max) {
         let message = "this application requires you to sign in again";
         return Err(ApiError::new(ErrorKind::Unauthenticated, message));
@@ -147,15 +147,7 @@ impl Aegis {
         commit: Commit,
         origin: Origin,
     ) -> Result<DeviceAuthorization, DeviceError> {
-        let now = Instant::now();
-        refuse_when_limited(
-            self.inner
-                .self_service_limiter
-                .address_wait_time(origin.address, now),
-        )?;
-        self.inner
-            .self_service_limiter
-            .record_request(origin.address, now);
+        self.inner.self_service_limiter.admit_request(origin.address)?;
         let key = user_code_key(&new.user_code);
         let lookup = UserCodeRecord {
             v: VERSION,
@@ -164,7 +156,7 @@ impl Aegis {
         // Require that the user code is unused, so that a collision fails instead of pointing to the wrong
         // request.
         self.store()
-            .commit(commit.guard(&key, 0).put(&key, &lookup))
+            .commit(commit.guard_absent(&key).put(&key, &lookup))
             .await?;
         let verification_uri = format!("{}/device", self.base_url());
         Ok(DeviceAuthorization {
@@ -291,7 +283,7 @@ impl Aegis {
             Decision::Deny => "device.deny",
         };
         let target = format!("device/{}", stored.key.rsplit('/').next().unwrap_or_default());
-        self.commit(commit.audit(&browser.acting(caller), action, &target, &client))
+        self.commit(commit.audit(&browser.audit_actor(caller), action, &target, &client))
             .await?;
         tracing::info!(
             user = browser.name().as_str(),
@@ -306,7 +298,8 @@ impl Aegis {
     /// # Errors
     /// 404 for an unknown or expired code, 429 after too many of them from the same address.
     pub async fn device_summary(&self, typed_code: &str, caller: &Caller) -> Result<DeviceSummary, ApiError> {
-        Ok(match self.pending_device(typed_code, caller).await?.1 {
+        let (_, pending) = self.pending_device(typed_code, caller).await?;
+        Ok(match pending {
             PendingDevice::Cli(record) => DeviceSummary {
                 client: record.client_id,
                 scopes: None,

@@ -1,8 +1,10 @@
 //! Endpoints that operate on an issued token: userinfo, introspection (RFC 7662) and revocation (RFC 7009).
+//!
+//! A chain is the family of refresh and access tokens that descend from one sign-in.
 
 use std::time::SystemTime;
 
-use hearth_service::clock::now_ms;
+use hearth_service::clock::now_s;
 use hearth_service::error::ApiError;
 use hearth_types::PrincipalId;
 use iam_authn::openid::{ResourceClaims, verify_access};
@@ -77,7 +79,7 @@ impl Aegis {
     ) -> Result<Option<(ResourceClaims, Client)>, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let issuer = self.expected_issuer(token);
-        let now_s = now_ms() / 1000;
+        let now_s = now_s();
         let claims = match verify_access(token, snapshot.keys(), &issuer, now_s) {
             Ok(claims) => Some(claims.into()),
             Err(_) if ResourceClaims::looks_like_resource_token(token) => {
@@ -123,6 +125,7 @@ impl Aegis {
             if claims.aud.iter().all(|audience| audience != client.id()) && claims.client_id != client.id() {
                 claims.subject.clear();
             }
+            // The field `aud` holds only one audience, so a list goes with the other claims.
             if claims.aud.len() > 1 {
                 claims
                     .subject
@@ -145,6 +148,7 @@ impl Aegis {
         if let Ok(secret) = Secret::parse(SecretKind::AppRefresh, text) {
             return self.introspect_refresh(client, &secret).await;
         }
+
         // Otherwise it may be a cluster access token. The authorizer decides whether it is still valid.
         if self.authorizer().authenticate(text, SystemTime::now()).is_err() {
             return Ok(Introspection::default());
@@ -154,7 +158,7 @@ impl Aegis {
             audience: DEFAULT_AUDIENCE,
         };
         let snapshot = self.authorizer().snapshot();
-        let Ok(claims) = token::verify(text, snapshot.keys(), expect, now_ms() / 1000) else {
+        let Ok(claims) = token::verify(text, snapshot.keys(), expect, now_s()) else {
             return Ok(Introspection::default());
         };
         Ok(Introspection {

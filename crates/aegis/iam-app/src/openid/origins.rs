@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use url::Url;
 
 use crate::aegis::Aegis;
+use crate::state::openid::CachedOrigins;
 use crate::store::StoreError;
 
 /// Returns the origin of an http(s) URL, serialized as in a browser's `Origin` header.
@@ -17,13 +18,13 @@ impl Aegis {
     /// Returns whether any OAuth client has registered this origin.
     pub async fn is_client_origin(&self, origin: &str) -> Result<bool, StoreError> {
         let revision = self.authorizer().snapshot().revision();
-        let mut cached = self.inner.openid.origins.0.lock().await;
-        if let Some((_, origins)) = cached
-            .as_ref()
-            .filter(|(cached_revision, _)| *cached_revision >= revision)
+        let mut cache = self.inner.openid.origins.lock().await;
+        if let Some(cached) = &*cache
+            && cached.revision >= revision
         {
-            return Ok(origins.contains(origin));
+            return Ok(cached.origins.contains(origin));
         }
+
         let mut origins = HashSet::new();
         for client in self.all_clients().await? {
             origins.extend(
@@ -35,6 +36,8 @@ impl Aegis {
             );
             origins.extend(client.options.allowed_origins);
         }
-        Ok(cached.insert((revision, origins)).1.contains(origin))
+        let is_registered = origins.contains(origin);
+        *cache = Some(CachedOrigins { revision, origins });
+        Ok(is_registered)
     }
 }

@@ -81,11 +81,8 @@ impl Aegis {
                 .map_err(|_| creation_error())?,
         };
         let key = format!("{RSA_KEYS}{signing_kid}");
-        match self
-            .store()
-            .commit(Commit::default().guard(&key, 0).put(&key, &record))
-            .await
-        {
+        let commit = Commit::default().guard_absent(&key).put(&key, &record);
+        match self.store().commit(commit).await {
             // A conflict means that another server created the key first. Use whichever key is stored.
             Ok(_) | Err(StoreError::Conflict) => {
                 self.find_rsa_key(signing_kid).await?.ok_or_else(creation_error)

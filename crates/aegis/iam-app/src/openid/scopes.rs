@@ -13,11 +13,14 @@ impl Scopes {
     /// Parses a space-separated list of scopes.
     #[must_use]
     pub fn parse(text: &str) -> Self {
-        let bits = SCOPES.iter().enumerate().map(|(index, scope)| {
-            let is_requested = text.split(' ').any(|word| word == *scope);
-            u8::from(is_requested) << index
-        });
-        Self(bits.fold(0, |mask, bit| mask | bit))
+        // Bit `n` stands for `SCOPES[n]`.
+        let mut bits = 0;
+        for (index, scope) in SCOPES.iter().enumerate() {
+            if text.split(' ').any(|word| word == *scope) {
+                bits |= 1 << index;
+            }
+        }
+        Self(bits)
     }
 
     #[must_use]

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use chainfire_client::Retry;
-use hearth_service::clock::now_ms;
+use hearth_service::clock::{now_ms, now_s};
 use hearth_service::error::ApiError;
 use iam_authn::openid::{AppClaims, IdClaims, at_hash, sign_access, sign_id};
 use iam_authn::{Secret, SecretKind, pkce};
@@ -93,6 +93,7 @@ impl Aegis {
                 return Err(GrantError::Invalid);
             }
             check_verifier(&record.challenge, verifier)?;
+
             let handle = Uuid::now_v7().to_string();
             let used_code = CodeRecord {
                 chain: Some(handle.clone()),
@@ -132,6 +133,7 @@ impl Aegis {
         if !self.is_grant_valid(client, grant)? {
             return Err(GrantError::Invalid);
         }
+
         let refresh = Secret::new(SecretKind::AppRefresh, handle, &random_bytes()?);
         let now = now_ms();
         let chain = ChainRecord {
@@ -155,6 +157,7 @@ impl Aegis {
             };
             commit = commit.put(logout_key(grant), &logout);
         }
+
         let target = format!("chain/{handle}");
         let detail = format!("to {}", grant.client_name);
         let actor = self.user_actor(grant.principal, caller);
@@ -183,6 +186,7 @@ impl Aegis {
             if record.grant.client != client.record.id {
                 return Err(GrantError::Invalid);
             }
+
             let Some(RefreshOutcome { next, rotation }) =
                 record.family().refresh(&presented, now_ms(), random_bytes()?)
             else {
@@ -195,6 +199,7 @@ impl Aegis {
                     .await?;
                 return Err(GrantError::Invalid);
             }
+
             let tokens = self
                 .issue_client_tokens(client, &record.grant, &next, None)
                 .await?;
@@ -293,7 +298,7 @@ impl Aegis {
     ) -> Result<TokenResponse, ApiError> {
         let settings = self.settings();
         let lifetime = settings.access_token_lifetime_s;
-        let iat = now_ms() / 1000;
+        let iat = now_s();
         let access = AppClaims {
             iss: self.issuer().to_owned(),
             sub: grant.principal,
@@ -308,13 +313,14 @@ impl Aegis {
         };
         let scopes = Scopes::parse(&grant.scope);
         let user = self.user_claims(client, grant.principal, scopes).await?;
-        let access = if client.tokens.audiences.is_empty() {
+        let access_token = if client.tokens.audiences.is_empty() {
             self.sign_token(|key| sign_access(&access, key))?
         } else {
             let mut claims = self.resource_claims(client, access.sub, access.chain, user.clone());
             claims.scope = access.scope;
             self.sign_for_client(client, |signer| claims.sign(signer)).await?
         };
+
         let id = IdClaims {
             iss: self.issuer(),
             aud: client.id(),
@@ -325,7 +331,7 @@ impl Aegis {
             amr: &grant.proof.methods,
             sid: &grant.browser,
             nonce,
-            at_hash: at_hash(&access),
+            at_hash: at_hash(&access_token),
             user,
         };
         let id_token = if scopes.has("openid") {
@@ -337,7 +343,7 @@ impl Aegis {
             None
         };
         Ok(TokenResponse {
-            access_token: access,
+            access_token,
             token_type: "Bearer".to_owned(),
             expires_in: lifetime,
             refresh_token: Some(refresh.reveal()),

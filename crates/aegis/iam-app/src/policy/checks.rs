@@ -1,4 +1,4 @@
-//! Authorizes policy changes and converts them to store writes.
+//! Authorizes policy changes, and the operations that create credentials.
 //!
 //! A [`Change`] must pass two checks of `iam-authz`: the caller has the permissions that the change requires,
 //! and the change grants no permission that the caller lacks.

@@ -122,15 +122,17 @@ impl Commit {
         };
         let mut next_world = world.clone();
         let mut shards = Vec::new();
+
+        // Distribute the other members over the shards, and list the used shards in the group's own record.
         for shard in shard_ids(id) {
-            if world
+            let is_linked = world
                 .direct_groups(&Subject::Group(shard))
-                .all(|owner| owner != id)
-                && world.group(shard).is_some()
-            {
+                .any(|owner| owner == id);
+            if !is_linked && world.group(shard).is_some() {
                 // An interrupted change has orphaned this shard.
                 next_world.remove_group(shard);
             }
+
             let members = fill(stored_members(&next_world, shard));
             if members.is_empty() {
                 self = self.delete_shard(world, shard);
@@ -143,6 +145,8 @@ impl Commit {
             // Without shards, preserve the order that the caller gave.
             head.members.clone_from(&group.members);
         }
+
+        // Validate and write the records that change. Each shard is a stage with its own transaction.
         if world.group(id) != Some(&head) {
             next_world.check_group(id, &head).map_err(graph_error)?;
             next_world.put_group(id, head.clone());
@@ -152,6 +156,7 @@ impl Commit {
             if stored_members(&next_world, shard) == members {
                 continue;
             }
+
             // Validate under the group's name, so that errors do not mention the shard.
             let mut record = Group {
                 name: group.name.clone(),

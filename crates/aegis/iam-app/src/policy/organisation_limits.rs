@@ -19,46 +19,42 @@ pub(crate) fn check_limits(
     change: &Change,
 ) -> Result<(), ApiError> {
     let world = snapshot.world();
-    let owner = |scope: Node| organisation_of(snapshot, scope).filter(|_| !matches!(scope, Node::Project(_)));
+    // Objects inside a project count against its quota instead.
+    let owner = |scope: Node| match scope {
+        Node::Project(_) => None,
+        _ => organisation_of(snapshot, scope),
+    };
     let (noun, limit, count) = match change {
-        Change::PutProject(id, new)
+        Change::PutProject(id, new) => {
             if world
                 .project(*id)
-                .is_none_or(|old| old.organisation != new.organisation) =>
-        {
-            (
-                "projects",
-                MAX_PROJECTS,
-                world
-                    .projects()
-                    .filter(|(_, other)| other.organisation == new.organisation)
-                    .count(),
-            )
+                .is_some_and(|old| old.organisation == new.organisation)
+            {
+                return Ok(());
+            }
+            let existing = world
+                .projects()
+                .filter(|(_, other)| other.organisation == new.organisation);
+            ("projects", MAX_PROJECTS, existing.count())
         }
-        Change::PutFolder(id, new) if world.folder(*id).is_none() => (
-            "folders",
-            MAX_FOLDERS,
-            world
+        Change::PutFolder(id, new) if world.folder(*id).is_none() => {
+            let existing = world
                 .folders()
-                .filter(|(_, other)| owner(other.parent) == owner(new.parent))
-                .count(),
-        ),
-        Change::PutBinding(new) if owner(new.node).is_some() => (
-            "role bindings",
-            MAX_BINDINGS,
-            world
+                .filter(|(_, other)| owner(other.parent) == owner(new.parent));
+            ("folders", MAX_FOLDERS, existing.count())
+        }
+        Change::PutBinding(new) if owner(new.node).is_some() => {
+            let existing = world
                 .bindings()
-                .filter(|other| owner(other.node) == owner(new.node))
-                .count(),
-        ),
-        Change::PutDeny(new) if owner(new.node).is_some() => (
-            "deny policies",
-            MAX_DENY_POLICIES,
-            world
+                .filter(|other| owner(other.node) == owner(new.node));
+            ("role bindings", MAX_BINDINGS, existing.count())
+        }
+        Change::PutDeny(new) if owner(new.node).is_some() => {
+            let existing = world
                 .denies()
-                .filter(|other| owner(other.node) == owner(new.node))
-                .count(),
-        ),
+                .filter(|other| owner(other.node) == owner(new.node));
+            ("deny policies", MAX_DENY_POLICIES, existing.count())
+        }
         _ => return Ok(()),
     };
     if count < limit || context.check("vmc.quota.set", &ResourceRef::Root).is_ok() {
@@ -142,6 +138,7 @@ mod tests {
                 };
                 snapshot.world_mut().put_organisation(id, organisation);
             }
+
             for number in 1..limit {
                 snapshot.world_mut().apply(&create_change(kind, full, number));
             }

@@ -61,7 +61,7 @@ pub(crate) fn find_account<'a>(
     project: &str,
     name: &str,
 ) -> Option<(PrincipalId, &'a Principal)> {
-    let project = snapshot.world().project_by_name(&project.parse().ok()?)?.0;
+    let (project, _) = snapshot.world().project_by_name(&project.parse().ok()?)?;
     let is_match = |principal: &Principal| {
         principal.kind == PrincipalKind::ServiceAccount
             && principal.project == Some(project)

@@ -1,6 +1,9 @@
 //! Converts the desired state of a user or group into store writes. The API, imports, SCIM, LDAP and
 //! federation all use this module, so names and email addresses follow one set of rules. The caller is
 //! responsible for permission checks.
+//!
+//! A user or group has a name, such as `Jane.Doe@example.org`, and a label: a form of that name which is a
+//! valid resource name. The profile stores the name only if the two differ.
 
 use std::collections::BTreeMap;
 
@@ -34,10 +37,10 @@ pub(crate) struct UserSpec {
 
 /// The desired state of a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct GroupSpec {
-    pub name: String,
+pub(crate) struct GroupSpec {
+    pub(crate) name: String,
     pub(crate) members: Vec<Subject>,
-    pub profile: ProfileRecord,
+    pub(crate) profile: ProfileRecord,
 }
 
 /// A user as another identity provider describes it.
@@ -79,10 +82,8 @@ impl UserSpec {
         let profile = &mut self.profile;
         let is_confirmed = profile.email_verified || profile.shared_email == profile.email;
         profile.email_verified = is_confirmed && profile.email.as_deref().is_some_and(is_free);
-        profile.shared_email = profile
-            .email
-            .clone()
-            .filter(|_| is_confirmed && !profile.email_verified);
+        let is_shared = is_confirmed && !profile.email_verified;
+        profile.shared_email = if is_shared { profile.email.clone() } else { None };
     }
 
     /// Copies a provider's profile. Invalid values are dropped, because they must not prevent the user from
@@ -192,6 +193,7 @@ fn claim_name(
         let other = snapshot.name_of(other).unwrap_or_default();
         return conflict(format!("{noun} `{other}` already exists"));
     }
+
     let mut others = names::skeletons(&name)
         .into_iter()
         .flat_map(|skeleton| snapshot.candidates(IndexKey::Skeleton(&skeleton)))
@@ -227,11 +229,15 @@ impl Commit {
     }
 
     pub(crate) fn apply_to(&self, snapshot: &mut Snapshot) {
-        self.staged.iter().for_each(|stage| stage.apply_to(snapshot));
-        self.deletes.iter().for_each(|key| snapshot.apply(key, None));
-        self.puts
-            .iter()
-            .for_each(|(key, value)| snapshot.apply(key, Some(value)));
+        for stage in &self.staged {
+            stage.apply_to(snapshot);
+        }
+        for key in &self.deletes {
+            snapshot.apply(key, None);
+        }
+        for (key, value) in &self.puts {
+            snapshot.apply(key, Some(value));
+        }
     }
 
     /// Writes a profile if it differs, or deletes one that has become empty.
@@ -245,6 +251,7 @@ impl Commit {
         if old.is_some_and(|old| old.v > VERSION) {
             return Err(StoreError::Record(profile_key(id)).into());
         }
+        // The version must not affect the comparison with an empty profile.
         profile.v = 0;
         let is_empty = profile == ProfileRecord::default();
         profile.v = VERSION;
@@ -261,6 +268,17 @@ impl Commit {
 
     /// Creates a user, or writes the records that change.
     pub(crate) fn put_user(
+        self,
+        snapshot: &Snapshot,
+        id: PrincipalId,
+        spec: &UserSpec,
+    ) -> Result<Self, ApiError> {
+        let (commit, _) = self.put_and_return_user(snapshot, id, spec)?;
+        Ok(commit)
+    }
+
+    /// Like [`Self::put_user`], and also returns the user as written.
+    pub(crate) fn put_and_return_user(
         mut self,
         snapshot: &Snapshot,
         id: PrincipalId,
@@ -268,9 +286,9 @@ impl Commit {
     ) -> Result<(Self, Principal), ApiError> {
         let old = snapshot.world().principal(id);
         let mut profile = spec.profile.clone();
-        let name = match old.filter(|_| snapshot.name_of(id) == Some(spec.name.as_str())) {
-            Some(old) => old.name.clone(),
-            None => {
+        let name = match old {
+            Some(old) if snapshot.name_of(id) == Some(spec.name.as_str()) => old.name.clone(),
+            _ => {
                 let (name, label) = claim_name(snapshot, id, &spec.name, NameKind::User)?;
                 profile.name = (name != label.as_str()).then_some(name);
                 label
@@ -285,15 +303,21 @@ impl Commit {
             Some(email) if profile.email_verified => refuse_taken_email(snapshot, id, email)?,
             _ => profile.email_verified = false,
         }
-        // An imported ID starts above every epoch of its earlier holders, whose credentials must stay
-        // invalid.
-        let first_epoch = if spec.has_imported_id { now_ms() } else { 1 };
-        let revokes = |old: &Principal| spec.revoke_tokens || old.disabled != spec.disabled;
+
+        // Raising the epoch revokes the user's credentials.
+        let epoch = match old {
+            Some(old) if spec.revoke_tokens || old.disabled != spec.disabled => old.epoch + 1,
+            Some(old) => old.epoch,
+            // An imported ID starts above every epoch of its earlier holders, whose credentials must stay
+            // invalid.
+            None if spec.has_imported_id => now_ms(),
+            None => 1,
+        };
         let user = Principal {
             kind: PrincipalKind::User,
             name,
             disabled: spec.disabled,
-            epoch: old.map_or(first_epoch, |old| old.epoch + u64::from(revokes(old))),
+            epoch,
             project: None,
             boundary: old.and_then(|old| old.boundary),
         };
@@ -305,7 +329,18 @@ impl Commit {
     }
 
     /// Creates a group, or writes the records that change.
-    pub fn put_group(
+    pub(crate) fn put_group(
+        self,
+        snapshot: &Snapshot,
+        id: PrincipalId,
+        spec: &GroupSpec,
+    ) -> Result<Self, ApiError> {
+        let (commit, _) = self.put_and_return_group(snapshot, id, spec)?;
+        Ok(commit)
+    }
+
+    /// Like [`Self::put_group`], and also returns the group as written.
+    pub(crate) fn put_and_return_group(
         mut self,
         snapshot: &Snapshot,
         id: PrincipalId,
@@ -313,9 +348,9 @@ impl Commit {
     ) -> Result<(Self, Group), ApiError> {
         let old = snapshot.world().group(id);
         let mut profile = spec.profile.clone();
-        let name = match old.filter(|_| snapshot.name_of(id) == Some(spec.name.as_str())) {
-            Some(old) => old.name.clone(),
-            None => {
+        let name = match old {
+            Some(old) if snapshot.name_of(id) == Some(spec.name.as_str()) => old.name.clone(),
+            _ => {
                 let (name, label) = claim_name(snapshot, id, &spec.name, NameKind::Group)?;
                 profile.name = (name != label.as_str()).then_some(name);
                 label
@@ -337,6 +372,7 @@ impl Commit {
                 "workloads cannot be members of groups; bind roles to them",
             ));
         }
+
         let group = Group { name, members };
         let writes = Self::default().put_members(snapshot.world(), id, &group)?;
         if !writes.is_empty() {
@@ -352,7 +388,7 @@ impl Commit {
         snapshot: &Snapshot,
         id: PrincipalId,
         user: &ExternalUser,
-    ) -> Result<(Self, Principal), ApiError> {
+    ) -> Result<Self, ApiError> {
         let mut spec = UserSpec {
             name: user.name.clone(),
             ..UserSpec::default()
@@ -391,8 +427,10 @@ impl Commit {
             }
             let mut spec = GroupSpec::current(snapshot, id);
             spec.members.retain(|other| *other != member);
-            spec.members.extend(is_member.then(|| member.clone()));
-            self = self.put_group(snapshot, id, &spec)?.0;
+            if is_member {
+                spec.members.push(member.clone());
+            }
+            self = self.put_group(snapshot, id, &spec)?;
         }
         Ok(self)
     }

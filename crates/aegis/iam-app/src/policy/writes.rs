@@ -7,7 +7,7 @@ use iam_authz::{
 use iam_client::Snapshot;
 use iam_client::records::{
     APPLICATION_ACTION_PREFIX, BindingRecord, DenyRecord, FolderRecord, GroupRecord, OrganisationRecord,
-    PrincipalRecord, ProjectRecord, RoleRecord, VERSION as V, binding_key, conditional_binding_key, deny_key,
+    PrincipalRecord, ProjectRecord, RoleRecord, VERSION, binding_key, conditional_binding_key, deny_key,
     folder_key, group_key, organisation_key, principal_key, project_key, role_key,
 };
 use serde::Serialize;
@@ -24,7 +24,7 @@ fn principal_record(principal: &Principal) -> PrincipalRecord {
         boundary,
     } = principal.clone();
     PrincipalRecord {
-        v: V,
+        v: VERSION,
         kind,
         name,
         disabled,
@@ -47,7 +47,7 @@ fn role_record(role: &CustomRole) -> RoleRecord {
         .iter()
         .map(|action| format!("{APPLICATION_ACTION_PREFIX}{action}"));
     RoleRecord {
-        v: V,
+        v: VERSION,
         name: role.name.clone(),
         owner: role.owner,
         actions: role
@@ -61,7 +61,7 @@ fn role_record(role: &CustomRole) -> RoleRecord {
 
 fn deny_record(deny: &Deny) -> DenyRecord {
     DenyRecord {
-        v: V,
+        v: VERSION,
         node: deny.node,
         actions: deny.actions.clone(),
         subjects: deny.subjects.clone(),
@@ -78,23 +78,31 @@ fn deny_record(deny: &Deny) -> DenyRecord {
 fn group_record(group: &Group) -> GroupRecord {
     let name = group.name.clone();
     let members = group.members.clone();
-    GroupRecord { v: V, name, members }
+    GroupRecord {
+        v: VERSION,
+        name,
+        members,
+    }
 }
 
 fn organisation_record(organisation: &Organisation) -> OrganisationRecord {
     let name = organisation.name.clone();
-    OrganisationRecord { v: V, name }
+    OrganisationRecord { v: VERSION, name }
 }
 
 fn folder_record(folder: &Folder) -> FolderRecord {
     let name = folder.name.clone();
     let parent = folder.parent;
-    FolderRecord { v: V, name, parent }
+    FolderRecord {
+        v: VERSION,
+        name,
+        parent,
+    }
 }
 
 fn project_record(project: &Project) -> ProjectRecord {
     ProjectRecord {
-        v: V,
+        v: VERSION,
         name: project.name.clone(),
         organisation: project.organisation,
         folder: project.folder,
@@ -103,7 +111,7 @@ fn project_record(project: &Project) -> ProjectRecord {
 
 pub(crate) fn binding_record(binding: &Binding) -> BindingRecord {
     BindingRecord {
-        v: V,
+        v: VERSION,
         subject: binding.subject.clone(),
         role: binding.role,
         node: binding.node,
@@ -122,6 +130,14 @@ impl Commit {
         new: Option<&T>,
     ) -> Self {
         self.replace(key, old.map(to_record).as_ref(), new.map(to_record).as_ref())
+    }
+
+    /// Adds the writes for several changes to different records.
+    pub(crate) fn changes(mut self, world: &World, changes: &[Change]) -> Self {
+        for change in changes {
+            self = self.change(world, change);
+        }
+        self
     }
 
     /// Adds the writes for `change`. `world` is the state before the change.

@@ -1,4 +1,7 @@
 //! Lists, restores and purges deleted projects, and frees their names.
+//!
+//! A deleted project leaves a tombstone, from which it can be restored. Resources that it still owns in other
+//! services are called stranded.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, OrganisationId, ProjectId};
@@ -72,7 +75,7 @@ impl Tombstone {
     fn guarded_commit(&self) -> Commit {
         Commit::default()
             .guard(self.key(), self.revision)
-            .guard(project_key(self.record.id), 0)
+            .guard_absent(project_key(self.record.id))
     }
 }
 
@@ -104,34 +107,46 @@ fn restorable_bindings(
     restored: &Snapshot,
     record: &DeletedProjectRecord,
 ) -> Vec<Change> {
-    let may_bind = context.check("iam.binding.create", &ResourceRef::Root).is_ok();
-    let saved = record
-        .bindings
-        .iter()
-        .filter(|(_, binding)| may_bind && has_subject_and_role(restored.world(), binding));
-    let changes = saved.cloned().map(
-        |(
-            id,
-            BindingRecord {
-                subject,
-                role,
-                node,
-                condition,
-                ..
-            },
-        )| {
-            Change::PutBinding(Binding {
-                id,
-                subject,
-                role,
-                node,
-                condition,
-            })
-        },
-    );
+    let mut changes = Vec::new();
+    if context.check("iam.binding.create", &ResourceRef::Root).is_err() {
+        return changes;
+    }
+    for (id, saved) in &record.bindings {
+        if !has_subject_and_role(restored.world(), saved) {
+            continue;
+        }
+        let change = Change::PutBinding(Binding {
+            id: *id,
+            subject: saved.subject.clone(),
+            role: saved.role,
+            node: saved.node,
+            condition: saved.condition.clone(),
+        });
+        if refuse_escalation(context, restored, &change).is_ok() {
+            changes.push(change);
+        }
+    }
     changes
-        .filter(|change| refuse_escalation(context, restored, change).is_ok())
-        .collect()
+}
+
+/// Places a restored project where it was. A deleted organisation is replaced by the default one, and a
+/// deleted folder is left out.
+fn restored_project(
+    snapshot: &Snapshot,
+    record: &DeletedProjectRecord,
+    name: &Name,
+) -> Result<Project, ApiError> {
+    let world = snapshot.world();
+    let organisation = if world.organisation(record.organisation).is_some() {
+        record.organisation
+    } else {
+        find_organisation(snapshot, "default").ok_or_else(|| no_such("organisation", "default"))?
+    };
+    Ok(Project {
+        name: name.clone(),
+        organisation,
+        folder: record.folder.filter(|id| world.folder(*id).is_some()),
+    })
 }
 
 impl Aegis {
@@ -159,19 +174,16 @@ impl Aegis {
             .await?
             .into_iter()
             .rfind(|entry| Some(entry.record.id) == id || entry.name.as_str() == project);
-        match (latest, id) {
-            (Some(latest), _) => Ok(latest),
-            (None, Some(id))
-                if self
-                    .call_services(Call::Stranded)
-                    .await?
-                    .require_complete()?
-                    .contains_key(&id) =>
-            {
-                Ok(Tombstone::unrecorded(id))
-            }
-            (None, _) => Err(not_found(project)),
+        if let Some(latest) = latest {
+            return Ok(latest);
         }
+        if let Some(id) = id {
+            let stranded = self.call_services(Call::Stranded).await?.require_complete()?;
+            if stranded.contains_key(&id) {
+                return Ok(Tombstone::unrecorded(id));
+            }
+        }
+        Err(not_found(project))
     }
 
     /// Lists the deleted projects, each with its resources from `stranded`.
@@ -284,6 +296,7 @@ impl Aegis {
                     .hint(format!("finish that with `hearth project purge {id}`")),
             );
         }
+
         // Only the tombstone links data stored under the old name to this project, so the services must have
         // caught up before it is deleted.
         self.sync_project_names().await?;
@@ -298,13 +311,8 @@ impl Aegis {
                     "restore it under another name: `hearth project undelete {id} --name NAME`"
                 )));
             }
-            let organisation = Some(record.organisation).filter(|id| world.organisation(*id).is_some());
-            let organisation = organisation.or_else(|| find_organisation(snapshot, "default"));
-            let project = Project {
-                name: name.clone(),
-                organisation: organisation.ok_or_else(|| no_such("organisation", "default"))?,
-                folder: record.folder.filter(|id| world.folder(*id).is_some()),
-            };
+
+            let project = restored_project(snapshot, record, name)?;
             let change = Change::PutProject(id, project.clone());
             authorize_change(context, snapshot, &change, ApiError::from)?;
             let value = project_view(snapshot, id, &project);
@@ -324,9 +332,7 @@ impl Aegis {
             let (first, rest) = bindings.split_at(bindings.len().min(MAX_BINDINGS_PER_TXN));
             Ok(Plan {
                 value: (value, rest.to_vec()),
-                commit: first
-                    .iter()
-                    .fold(commit, |commit, binding| commit.change(world, binding)),
+                commit: commit.changes(world, first),
                 action: "iam.project.create",
                 target: format!("project/{id}"),
                 detail: format!(
@@ -345,9 +351,7 @@ impl Aegis {
             let plan = |snapshot: &Snapshot| {
                 Ok(Plan {
                     value: (),
-                    commit: bindings.iter().fold(Commit::default(), |commit, binding| {
-                        commit.change(snapshot.world(), binding)
-                    }),
+                    commit: Commit::default().changes(snapshot.world(), bindings),
                     action: "iam.binding.create",
                     target: format!("project/{id}"),
                     detail: "bindings of a restored project".to_owned(),
@@ -384,6 +388,7 @@ impl Aegis {
                 )),
             );
         }
+
         let backups = self
             .usage(id, &[ResourceKind::Backups])
             .await?
@@ -396,17 +401,19 @@ impl Aegis {
             .hint("find it with `hearth backup target check`, then repair or delete it"));
         }
         self.remove_dangling_bindings(context, id).await?;
+
+        // Mark the tombstone, let the services delete their data, and then remove the tombstone.
         let action = "iam.project.delete";
         let target = format!("project/{id}");
         tombstone.record.purging = true;
         let mark_purging = tombstone.guarded_commit().put(tombstone.key(), &tombstone.record);
-        self.commit(mark_purging.audit(
+        let audited = mark_purging.audit(
             &AuditActor::from_context(context),
             action,
             &target,
             &format!("{}, purge begun", tombstone.name),
-        ))
-        .await?;
+        );
+        self.commit(audited).await?;
         self.call_services(Call::Purge(id))
             .await?
             .require_complete()

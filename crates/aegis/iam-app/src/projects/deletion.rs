@@ -5,15 +5,15 @@
 //!     ^──not empty─┘                           │
 //!     └────────────────undelete────────────────┘
 //! ```
-//! A closed project accepts no new resources. Undelete and purge are in `deleted_projects`.
+//! A closed project accepts no new resources. Undelete and purge are in `deleted`.
 
 use hearth_service::clock::now_ms;
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::ProjectId;
+use hearth_types::{BindingId, ProjectId};
 use iam_authz::{Change, Node, ResourceRef, World};
 use iam_client::projects::wire::ResourceQuota;
 use iam_client::projects::{CLOSED_PROJECTS, closed_key};
-use iam_client::records::project_key;
+use iam_client::records::{BindingRecord, project_key};
 use iam_client::{Denied, OpContext, Snapshot};
 use serde::{Deserialize, Serialize};
 
@@ -52,13 +52,29 @@ fn close(commit: Commit, project: ProjectId) -> Commit {
 }
 
 /// Returns the removals of as many of a project's role bindings as fit into one transaction.
-fn binding_removals(world: &World, project: ProjectId) -> impl Iterator<Item = Change> {
-    let bindings = world
+fn binding_removals(world: &World, project: ProjectId) -> Vec<Change> {
+    world
         .bindings()
-        .filter(move |binding| binding.node == Node::Project(project));
-    bindings
+        .filter(|binding| binding.node == Node::Project(project))
         .take(MAX_BINDINGS_PER_TXN)
         .map(|binding| Change::RemoveBinding(binding.id))
+        .collect()
+}
+
+/// Returns a project's role bindings for its tombstone, up to [`MAX_SAVED_BYTES`].
+fn bindings_to_save(world: &World, project: ProjectId) -> Vec<(BindingId, BindingRecord)> {
+    let node = Node::Project(project);
+    let mut saved = Vec::new();
+    let mut saved_bytes = 0;
+    for binding in world.bindings().filter(|binding| binding.node == node) {
+        let entry = (binding.id, binding_record(binding));
+        saved_bytes += serde_json::json!(entry).to_string().len();
+        if saved_bytes > MAX_SAVED_BYTES {
+            break;
+        }
+        saved.push(entry);
+    }
+    saved
 }
 
 fn in_use(message: &str) -> ApiError {
@@ -133,10 +149,9 @@ impl Aegis {
         context: &OpContext,
         id: ProjectId,
     ) -> Result<(), ApiError> {
-        let dangling = |world: &World| -> Vec<Change> {
-            binding_removals(world, id)
-                .filter(|_| world.project(id).is_none())
-                .collect()
+        let dangling = |world: &World| match world.project(id) {
+            None => binding_removals(world, id),
+            Some(_) => Vec::new(),
         };
         self.catch_up().await?;
         while !dangling(self.authorizer().snapshot().world()).is_empty() {
@@ -144,9 +159,7 @@ impl Aegis {
                 let world = snapshot.world();
                 Ok(Plan {
                     value: (),
-                    commit: dangling(world)
-                        .iter()
-                        .fold(Commit::default(), |commit, removal| commit.change(world, removal)),
+                    commit: Commit::default().changes(world, &dangling(world)),
                     action: "iam.binding.delete",
                     target: format!("project/{id}"),
                     detail: "bindings of a deleted project".to_owned(),
@@ -208,10 +221,10 @@ impl Aegis {
         self.mutate(context, |snapshot| {
             let world = snapshot.world();
             let current_id = self.authorize_project_deletion(context, snapshot, name)?;
-            let project = world
-                .project(id)
-                .filter(|_| current_id == id)
-                .ok_or_else(|| no_such("project", name))?;
+            if current_id != id {
+                return Err(no_such("project", name));
+            }
+            let project = world.project(id).ok_or_else(|| no_such("project", name))?;
             if world
                 .principals()
                 .any(|(_, principal)| principal.project == Some(id))
@@ -219,23 +232,14 @@ impl Aegis {
             {
                 return Err(in_use("the project has service accounts or deny policies"));
             }
-            let bindings = world
-                .bindings()
-                .filter(|binding| binding.node == Node::Project(id));
-            let mut saved_bytes = 0;
-            let saved = bindings
-                .map(|binding| (binding.id, binding_record(binding)))
-                .take_while(|saved| {
-                    saved_bytes += serde_json::json!(saved).to_string().len();
-                    saved_bytes <= MAX_SAVED_BYTES
-                });
+
             let record = DeletedProjectRecord {
                 v: VERSION,
                 id,
                 organisation: project.organisation,
                 folder: project.folder,
                 deleted_ms: now_ms(),
-                bindings: saved.collect(),
+                bindings: bindings_to_save(world, id),
                 purging: false,
             };
             let commit = close(guards.clone(), id)
@@ -243,8 +247,7 @@ impl Aegis {
                 .put(tombstone_key(&project.name, id), &record);
             Ok(Plan {
                 value: (),
-                commit: binding_removals(world, id)
-                    .fold(commit, |commit, removal| commit.change(world, &removal)),
+                commit: commit.changes(world, &binding_removals(world, id)),
                 action: "iam.project.delete",
                 target: format!("project/{id}"),
                 detail: name.to_owned(),

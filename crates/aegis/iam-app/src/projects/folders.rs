@@ -255,6 +255,7 @@ impl Aegis {
             if !self.is_visible(context, snapshot, Node::Project(id)) {
                 return Err(missing());
             }
+
             let current_organisation = snapshot.world().organisation(old.organisation);
             let current_organisation =
                 current_organisation.map_or("", |organisation| organisation.name.as_str());

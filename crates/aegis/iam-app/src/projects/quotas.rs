@@ -19,7 +19,7 @@ use crate::audit_log::actor::AuditActor;
 use crate::errors::{invalid, no_such};
 use crate::policy::paths::parse_scope;
 use crate::store::records::VERSION;
-use crate::store::{Commit, StoreError};
+use crate::store::{ABSENT_REVISION, Commit, StoreError};
 
 const GET_ACTION: &str = "vmc.quota.get";
 const SET_ACTION: &str = "vmc.quota.set";
@@ -27,6 +27,9 @@ const SET_ACTION: &str = "vmc.quota.set";
 const MIGRATED_KEY: &str = "/aegis/v1/migrations/default-quota";
 /// A project that predates the default quota may grow to this multiple of its usage.
 const UPGRADE_HEADROOM: u64 = 2;
+
+/// When a default is lowered, a project keeps only what it already uses.
+const NO_HEADROOM: u64 = 1;
 
 /// Counts a project's resources of a kind that Aegis stores. Returns `None` for other kinds.
 fn count_resources(world: &World, project: ProjectId, kind: ResourceKind) -> Option<usize> {
@@ -108,14 +111,17 @@ impl Aegis {
     async fn quota_record(&self, key: &str) -> Result<(QuotaRecord, i64), ApiError> {
         let stored = self.store().get(key).await?;
         let record = QuotaRecord::parse(stored.as_ref().map(|stored| &stored.value[..]))?;
-        Ok((record, stored.map_or(0, |stored| stored.mod_revision)))
+        Ok((
+            record,
+            stored.map_or(ABSENT_REVISION, |stored| stored.mod_revision),
+        ))
     }
 
     async fn limits(&self, project: ProjectId) -> Result<Limits, ApiError> {
         let key = quota_key(project);
-        let (defaults, project_quota) =
+        let ((defaults, _), (project_quota, _)) =
             tokio::try_join!(self.quota_record(DEFAULT_QUOTA_KEY), self.quota_record(&key))?;
-        Ok(Limits::new(defaults.0, project_quota.0))
+        Ok(Limits::new(defaults, project_quota))
     }
 
     /// Returns the limits to pass to [`check_quota`] for the scope with this path.
@@ -138,10 +144,9 @@ impl Aegis {
         let snapshot = self.authorizer().snapshot();
         let resources = responses.inventory.entry(project).or_default();
         for &kind in kinds {
-            resources.extend(
-                count_resources(snapshot.world(), project, kind)
-                    .map(|used| ResourceQuota::new(kind, &limits, Some(used as u64))),
-            );
+            if let Some(used) = count_resources(snapshot.world(), project, kind) {
+                resources.push(ResourceQuota::new(kind, &limits, Some(used as u64)));
+            }
         }
         resources.sort_by_key(|resource| ResourceKind::named(&resource.kind));
         Ok(responses)
@@ -155,10 +160,8 @@ impl Aegis {
             view.resources = responses.inventory.remove(&project).unwrap_or_default();
             view.warnings = responses.errors.into_iter().map(|error| error.message).collect();
         } else {
-            let limits = Limits::new(
-                self.quota_record(DEFAULT_QUOTA_KEY).await?.0,
-                QuotaRecord::default(),
-            );
+            let (defaults, _) = self.quota_record(DEFAULT_QUOTA_KEY).await?;
+            let limits = Limits::new(defaults, QuotaRecord::default());
             view.resources = kinds
                 .into_iter()
                 .map(|kind| ResourceQuota::new(kind, &limits, None))
@@ -175,8 +178,14 @@ impl Aegis {
         project: Option<&str>,
     ) -> Result<ResourceQuotas, ApiError> {
         let id = match project {
-            Some(name) => Some(self.authorize_project(context, GET_ACTION, name)?.0.id),
-            None => context.check(GET_ACTION, &ResourceRef::Root).map(|_| None)?,
+            Some(name) => {
+                let (project, _) = self.authorize_project(context, GET_ACTION, name)?;
+                Some(project.id)
+            }
+            None => {
+                context.check(GET_ACTION, &ResourceRef::Root)?;
+                None
+            }
         };
         self.quotas_view(id).await
     }
@@ -213,7 +222,7 @@ impl Aegis {
             let new = Limits::new(record, QuotaRecord::default());
             // For each lowered default, first protect the projects that already use more.
             kinds.retain(|kind| new.get(*kind).unwrap_or(u64::MAX) < old.get(*kind).unwrap_or(u64::MAX));
-            self.set_floors(&actor, Some(&new), &kinds, 1).await?;
+            self.set_floors(&actor, Some(&new), &kinds, NO_HEADROOM).await?;
         }
         self.edit_quota(&actor, id, &|record| apply(update, record))
             .await?;
@@ -237,15 +246,13 @@ impl Aegis {
             let commit = Commit::default()
                 .guard(&key, revision)
                 .replace(key.clone(), Some(&old), non_empty);
-            match self
-                .commit(commit.audit(
-                    actor,
-                    SET_ACTION,
-                    &target,
-                    &serde_json::json!(new.limits).to_string(),
-                ))
-                .await
-            {
+            let audited = commit.audit(
+                actor,
+                SET_ACTION,
+                &target,
+                &serde_json::json!(new.limits).to_string(),
+            );
+            match self.commit(audited).await {
                 Err(StoreError::Conflict) => {}
                 outcome => return Ok(outcome.map(drop)?),
             }
@@ -275,16 +282,12 @@ impl Aegis {
         let mut uncounted = None;
         for project in projects {
             let mut floors = BTreeMap::new();
-            for resource in self
-                .usage(project, kinds)
-                .await?
-                .require_complete()?
-                .remove(&project)
-                .unwrap_or_default()
-            {
+            let mut inventory = self.usage(project, kinds).await?.require_complete()?;
+            for resource in inventory.remove(&project).unwrap_or_default() {
                 let default = ResourceKind::named(&resource.kind).and_then(|kind| match defaults {
                     Some(defaults) => defaults.get(kind),
-                    None => resource.limit.filter(|_| resource.is_default),
+                    None if resource.is_default => resource.limit,
+                    None => None,
                 });
                 match resource.used.map(|used| used.saturating_mul(headroom)) {
                     Some(floor) if default.is_some_and(|default| floor > default) => {
@@ -294,31 +297,30 @@ impl Aegis {
                     None => uncounted = Some(resource.description),
                 }
             }
+
+            // New defaults replace the earlier floors of their kinds.
             let is_replaced =
                 |name: &String| defaults.is_some() && kinds.iter().any(|kind| kind.info().name == name);
-            if !floors.is_empty()
-                || self
-                    .quota_record(&quota_key(project))
-                    .await?
-                    .0
-                    .floors
-                    .keys()
-                    .any(is_replaced)
-            {
-                let edit = |record: &mut QuotaRecord| {
-                    record.floors.retain(|name, _| !is_replaced(name));
-                    record.floors.extend(floors.clone());
-                };
-                self.edit_quota(actor, Some(project), &edit).await?;
+            if floors.is_empty() {
+                let (stored, _) = self.quota_record(&quota_key(project)).await?;
+                if !stored.floors.keys().any(is_replaced) {
+                    continue;
+                }
             }
+
+            let edit = |record: &mut QuotaRecord| {
+                record.floors.retain(|name, _| !is_replaced(name));
+                record.floors.extend(floors.clone());
+            };
+            self.edit_quota(actor, Some(project), &edit).await?;
         }
-        uncounted.map_or(Ok(()), |description| {
-            Err(ApiError::new(
-                ErrorKind::FailedPrecondition,
-                format!("cannot measure the projects' {description}"),
-            )
-            .hint("`hearth status` shows whether a backup target is unreachable"))
-        })
+
+        if let Some(description) = uncounted {
+            let message = format!("cannot measure the projects' {description}");
+            return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+                .hint("`hearth status` shows whether a backup target is unreachable"));
+        }
+        Ok(())
     }
 
     /// Sets floors for the projects that predate the default quota. Runs once per cluster.

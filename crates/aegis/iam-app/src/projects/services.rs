@@ -102,7 +102,7 @@ impl Aegis {
             return Ok(responses);
         };
         let request = Request {
-            revision: self.policy_version().await?.1,
+            revision: self.policy_version().await?.revision,
             call,
         };
         let mut calls = Vec::new();

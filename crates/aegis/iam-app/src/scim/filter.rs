@@ -45,13 +45,14 @@ struct Parser<'a> {
 
 impl<'a> Parser<'a> {
     fn eat_symbol(&mut self, symbol: char) -> bool {
-        self.rest
-            .trim_start()
-            .strip_prefix(symbol)
-            .map(|rest| self.rest = rest)
-            .is_some()
+        let Some(rest) = self.rest.trim_start().strip_prefix(symbol) else {
+            return false;
+        };
+        self.rest = rest;
+        true
     }
 
+    /// Returns the next word and the text after it, without consuming the word.
     fn peek(&self) -> (&'a str, &'a str) {
         let text = self.rest.trim_start();
         text.split_at(text.find([' ', '(', ')', '[', ']', '"']).unwrap_or(text.len()))
@@ -64,7 +65,12 @@ impl<'a> Parser<'a> {
     }
 
     fn eat_keyword(&mut self, keyword: &str) -> bool {
-        self.peek().0.eq_ignore_ascii_case(keyword) && !self.next_word().is_empty()
+        let (word, rest) = self.peek();
+        if !word.eq_ignore_ascii_case(keyword) {
+            return false;
+        }
+        self.rest = rest;
+        true
     }
 
     /// Parses terms joined by `and` and `or`; `and` binds more tightly.
@@ -83,7 +89,10 @@ impl<'a> Parser<'a> {
     }
 
     fn enclosed(&mut self, close: char) -> Option<Filter> {
-        self.depth = Some(self.depth + 1).filter(|depth| *depth <= MAX_DEPTH)?;
+        if self.depth >= MAX_DEPTH {
+            return None;
+        }
+        self.depth += 1;
         let filter = self.expression()?;
         self.depth -= 1;
         self.eat_symbol(close).then_some(filter)
@@ -91,38 +100,43 @@ impl<'a> Parser<'a> {
 
     fn term(&mut self) -> Option<Filter> {
         if self.eat_keyword("not") {
-            return self
-                .eat_symbol('(')
-                .then(|| self.enclosed(')'))?
-                .map(|inner| Filter::Not(Box::new(inner)));
+            if !self.eat_symbol('(') {
+                return None;
+            }
+            return Some(Filter::Not(Box::new(self.enclosed(')')?)));
         }
         if self.eat_symbol('(') {
             return self.enclosed(')');
         }
         let path = self.path()?;
-        if path.filter.is_some() && path.sub.is_none() || self.eat_keyword("pr") {
+        // `emails[type eq "work"]` is a complete term, which holds if any value matches.
+        let is_value_filter = path.filter.is_some() && path.sub.is_none();
+        if is_value_filter || self.eat_keyword("pr") {
             return Some(Filter::Present(path));
         }
         let operator = OPERATORS
             .into_iter()
             .find(|operator| self.eat_keyword(operator))?;
+        Some(Filter::Compare(path, operator, self.literal()?))
+    }
+
+    /// Parses a JSON string, number, boolean or null. The keywords may be in any case.
+    fn literal(&mut self) -> Option<Value> {
         let text = self.rest.trim_start();
         if !text.starts_with('"') {
-            return Some(Filter::Compare(
-                path,
-                operator,
-                self.next_word().to_lowercase().parse().ok()?,
-            ));
+            return self.next_word().to_lowercase().parse().ok();
         }
         let mut strings = serde_json::Deserializer::from_str(text).into_iter::<Value>();
         let value = strings.next()?.ok()?;
         self.rest = text.get(strings.byte_offset()..)?;
-        Some(Filter::Compare(path, operator, value))
+        Some(value)
     }
 
     fn path(&mut self) -> Option<Path> {
-        let word = Some(self.next_word())
-            .filter(|word| word.starts_with(|c: char| c.is_ascii_alphabetic() || c == '$'))?;
+        let word = self.next_word();
+        if !word.starts_with(|c: char| c.is_ascii_alphabetic() || c == '$') {
+            return None;
+        }
         let is_core = |urn: &str| [USER, GROUP].iter().any(|core| core.eq_ignore_ascii_case(urn));
         let (attribute, mut sub) = match word.rsplit_once(':') {
             // An attribute of a schema extension. Keep the full name, which matches nothing in any resource.
@@ -136,7 +150,9 @@ impl<'a> Parser<'a> {
         let mut filter = None;
         if sub.is_none() && self.eat_symbol('[') {
             filter = Some(Box::new(self.enclosed(']')?));
-            sub = self.eat_symbol('.').then(|| self.next_word());
+            if self.eat_symbol('.') {
+                sub = Some(self.next_word());
+            }
         }
         Some(Path {
             attribute: canonical(attribute),
@@ -147,10 +163,13 @@ impl<'a> Parser<'a> {
 }
 
 fn parse<'a, T>(text: &'a str, rule: fn(&mut Parser<'a>) -> Option<T>) -> Option<T> {
+    if text.len() > MAX_LENGTH {
+        return None;
+    }
     let mut parser = Parser { rest: text, depth: 0 };
-    (text.len() <= MAX_LENGTH)
-        .then(|| rule(&mut parser))?
-        .filter(|_| parser.rest.trim().is_empty())
+    let parsed = rule(&mut parser)?;
+    let is_at_end = parser.rest.trim().is_empty();
+    is_at_end.then_some(parsed)
 }
 
 impl Path {
@@ -260,6 +279,7 @@ mod tests {
                 "{filter}"
             );
         }
+
         let deep = format!("{}a pr{}", "(".repeat(1000), ")".repeat(1000));
         for filter in [
             "",

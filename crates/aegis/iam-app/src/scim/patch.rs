@@ -62,12 +62,12 @@ pub(super) fn apply(resource: &mut Value, request: &Value) -> Result<(), ApiErro
 /// Applies the valid operations of a request and skips the others.
 pub(super) fn apply_valid(resource: &mut Value, request: &Value) {
     for entry in items(&request["Operations"]).iter().take(MAX_OPERATIONS) {
-        let single_operations = match entry["value"].as_object().filter(|_| entry["path"].is_null()) {
-            Some(attributes) => attributes
+        let single_operations = match entry["value"].as_object() {
+            Some(attributes) if entry["path"].is_null() => attributes
                 .iter()
                 .map(|(path, value)| json!({"op": entry["op"], "value": {path: value}}))
                 .collect(),
-            None => vec![entry.clone()],
+            _ => vec![entry.clone()],
         };
         for single in single_operations {
             let _invalid = apply(resource, &json!({"Operations": [single]}));
@@ -96,6 +96,8 @@ fn apply_at(resource: &mut Value, operation: Operation, path: &Path, value: &Val
         set(target, sub, new);
         return Ok(());
     }
+
+    // The attribute is multi-valued.
     let mut list = match target.take() {
         Value::Array(list) => list,
         other => items(&other).to_vec(),
@@ -107,14 +109,22 @@ fn apply_at(resource: &mut Value, operation: Operation, path: &Path, value: &Val
         // Entra ID names the members to remove in `value`.
         (Operation::Remove, None, None) if !value.is_null() => list.retain(|item| !is_supplied(item)),
         (Operation::Remove, _, None) => list.retain(|item| !is_selected(item)),
+        // Add to the whole list, or replace it.
         (_, None, None) => {
-            list.retain(|item| operation == Operation::Add && !is_supplied(item));
+            if operation == Operation::Add {
+                list.retain(|item| !is_supplied(item));
+            } else {
+                list.clear();
+            }
+            // Only one value may be primary.
             if items(value).iter().any(|item| item["primary"] == true) {
                 list.iter_mut()
                     .for_each(|item| set(item, Some("primary"), &false.into()));
             }
             list.extend_from_slice(items(value));
         }
+
+        // Change the values that the path selects.
         _ => {
             if operation != Operation::Remove && !list.iter().any(is_selected) {
                 // Entra ID sets `emails[type eq "work"].value` whether or not there is such an address.

@@ -94,7 +94,7 @@ impl<'a> ScimProvider<'a> {
         let candidates = match filter.as_ref().and_then(Filter::equality) {
             Some(("externalId", Value::String(id))) => Some(snapshot.candidates(IndexKey::ExternalId(id))),
             Some((attribute, Value::String(name)))
-                if attribute == "userName" || attribute == "displayName" && kinds == [Kind::Group] =>
+                if attribute == "userName" || (attribute == "displayName" && kinds == [Kind::Group]) =>
             {
                 Some(snapshot.candidates(IndexKey::Name(FoldedName::new(name).as_str())))
             }
@@ -135,10 +135,11 @@ impl<'a> ScimProvider<'a> {
         self.aegis.catch_up().await?;
         let snapshot = self.aegis.authorizer().snapshot();
         let parsed = kind.parse_id(id)?;
-        let resource = kind
-            .exists(&snapshot, parsed)
-            .then(|| kind.render(&snapshot, &self.base_url(), parsed));
-        Ok(Projection::new(query)?.apply(resource.ok_or_else(|| no_such(kind.noun(), id))?))
+        let projection = Projection::new(query)?;
+        if !kind.exists(&snapshot, parsed) {
+            return Err(no_such(kind.noun(), id));
+        }
+        Ok(projection.apply(kind.render(&snapshot, &self.base_url(), parsed)))
     }
 
     /// Creates, replaces or patches a resource and returns it.

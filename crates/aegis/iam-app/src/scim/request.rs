@@ -1,7 +1,7 @@
 //! Parses the bodies and query parameters of SCIM requests.
 
 use hearth_service::error::ApiError;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use super::error::ScimType;
 use super::filter::{Path, items};
@@ -65,31 +65,36 @@ impl Projection {
     }
 
     pub(super) fn apply(&self, mut resource: Value) -> Value {
-        let keep = |name: &String, value: &mut Value| {
-            let sub_attributes: Vec<_> = self
-                .paths
-                .iter()
-                .filter(|path| path.attribute == *name)
-                .map(|path| path.sub.as_ref())
-                .collect();
-            if matches!(name.as_str(), "id" | "schemas") {
-                return true;
-            }
-            if sub_attributes.is_empty() || sub_attributes.contains(&None) {
-                return sub_attributes.is_empty() == self.excludes;
-            }
-            let narrow = |fields: &mut Map<String, Value>| {
-                fields.retain(|sub, _| sub_attributes.contains(&Some(sub)) != self.excludes)
-            };
-            match value {
-                Value::Array(list) => list.iter_mut().filter_map(Value::as_object_mut).for_each(narrow),
-                other => other.as_object_mut().into_iter().for_each(narrow),
-            }
-            true
-        };
         if let Some(fields) = resource.as_object_mut() {
-            fields.retain(keep);
+            fields.retain(|name, value| self.project_attribute(name, value));
         }
         resource
+    }
+
+    fn keeps(&self, is_listed: bool) -> bool {
+        if self.excludes { !is_listed } else { is_listed }
+    }
+
+    /// Returns whether the attribute stays, and removes its unwanted sub-attributes.
+    fn project_attribute(&self, name: &str, value: &mut Value) -> bool {
+        if matches!(name, "id" | "schemas") {
+            return true;
+        }
+        let paths: Vec<_> = self.paths.iter().filter(|path| path.attribute == name).collect();
+        let is_listed_whole = paths.iter().any(|path| path.sub.is_none());
+        if paths.is_empty() || is_listed_whole {
+            return self.keeps(is_listed_whole);
+        }
+
+        // Only sub-attributes are listed.
+        let is_listed = |sub: &str| paths.iter().any(|path| path.sub.as_deref() == Some(sub));
+        let values = match value {
+            Value::Array(list) => list.as_mut_slice(),
+            single => std::slice::from_mut(single),
+        };
+        for fields in values.iter_mut().filter_map(Value::as_object_mut) {
+            fields.retain(|sub, _| self.keeps(is_listed(sub)));
+        }
+        true
     }
 }

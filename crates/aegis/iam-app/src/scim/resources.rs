@@ -135,6 +135,7 @@ pub(super) fn read_user(resource: &Value, missing: ScimType, spec: &mut UserSpec
     spec.profile.family_name = optional_string(&resource["name"], "familyName")?;
     spec.profile.external_id =
         clean_text("external ID", optional_string(resource, "externalId")?.as_deref())?;
+    // Turn on the tracking of `lastModified`. The write replaces the 0 with the current time.
     spec.profile.modified_ms.get_or_insert(0);
     // Omitting `active` must not re-enable a disabled user.
     spec.disabled = boolean(resource, "active")?.map_or(spec.disabled, |active| !active);
@@ -174,6 +175,7 @@ pub(super) fn read_group(
     spec.name = name;
     spec.profile.external_id =
         clean_text("external ID", optional_string(resource, "externalId")?.as_deref())?;
+    // Turn on the tracking of `lastModified`. The write replaces the 0 with the current time.
     spec.profile.modified_ms.get_or_insert(0);
     spec.members
         .retain(|member| matches!(member, Subject::ServiceAccount(_)));

@@ -20,13 +20,19 @@ use crate::users::admin::{Edit, Target};
 
 /// Returns the member IDs that a group resource lists, or `None` if it is too malformed to tell.
 fn listed_members(group: &Value) -> Option<HashSet<PrincipalId>> {
-    group.get("members").or_else(|| group.get("displayName"))?;
+    if group.get("members").is_none() && group.get("displayName").is_none() {
+        return None;
+    }
     let values = items(&group["members"])
         .iter()
         .map(|member| member["value"].as_str())
         .collect::<Option<Vec<_>>>()?;
     let ids: HashSet<_> = values.iter().filter_map(|value| value.parse().ok()).collect();
-    (ids.is_empty() == values.is_empty()).then_some(ids)
+    // A list in which nothing is an ID must not be taken for an empty group.
+    if ids.is_empty() && !values.is_empty() {
+        return None;
+    }
+    Some(ids)
 }
 
 impl ScimProvider<'_> {
@@ -55,9 +61,10 @@ impl ScimProvider<'_> {
                 Subject::User(id) | Subject::Group(id) => listed.contains(id),
                 Subject::ServiceAccount(_) | Subject::Workload(_) => true,
             });
-            (spec.members.len() < old_count)
-                .then_some(())
-                .ok_or_else(nothing_to_revoke)
+            if spec.members.len() == old_count {
+                return Err(nothing_to_revoke());
+            }
+            Ok(())
         };
         let (result, message_suffix) = match kind {
             Kind::User => (

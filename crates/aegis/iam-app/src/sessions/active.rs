@@ -86,6 +86,7 @@ impl Aegis {
                 sessions.push(view(&stored.key, SignInKind::Browser, "", address, record.end_ms));
             }
         }
+
         for stored in self.store().list(SESSIONS).await? {
             let record: SessionRecord = stored.read()?;
             if record.principal == user_id {
@@ -99,6 +100,7 @@ impl Aegis {
                 ));
             }
         }
+
         for stored in self.store().list(CHAINS).await? {
             let record: ChainRecord = stored.read()?;
             if record.grant.principal == user_id {

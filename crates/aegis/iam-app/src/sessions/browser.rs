@@ -69,7 +69,7 @@ impl Browser {
     }
 
     /// Returns the user as the actor of an audit event.
-    pub(crate) fn acting(&self, caller: &Caller) -> AuditActor {
+    pub(crate) fn audit_actor(&self, caller: &Caller) -> AuditActor {
         AuditActor {
             credential: "browser".to_owned(),
             ..AuditActor::principal(&Subject::User(self.principal), self.name.as_str(), caller)

@@ -72,7 +72,13 @@ impl TokenFamily<'_> {
     fn retryable_rotation(&self, presented: &Secret, now_ms: u64) -> Option<&Rotation> {
         let last = self.rotation?;
         let may_retry = now_ms < last.retry_until_ms && last.late_retries < MAX_LATE_RETRIES;
-        (last.previous.matches(&presented.hash()) && (now_ms < last.until_ms || may_retry)).then_some(last)
+        let is_in_grace = now_ms < last.until_ms || may_retry;
+        let is_previous = last.previous.matches(&presented.hash());
+        if is_previous && is_in_grace {
+            Some(last)
+        } else {
+            None
+        }
     }
 
     /// Derives the next token. This requires both the previous token and the stored salt, so neither is

@@ -9,7 +9,7 @@
 use std::time::{Duration, SystemTime};
 
 use chainfire_client::Retry;
-use hearth_service::clock::now_ms;
+use hearth_service::clock::{now_ms, now_s};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
 use iam_authn::token::{AccessClaims, sign};
@@ -135,15 +135,13 @@ impl Aegis {
         let cap = match limit {
             Some(limit) => Some(self.validate_cap(context, &snapshot, limit)?),
             // A token derived from an API key always gets a cap, so that it cannot create new keys.
-            None => actor.cap().or_else(|| {
-                let role = Role::Admin.into();
-                actor.api_key().map(|_| Cap {
-                    role,
-                    node: Node::Root,
-                })
+            None if actor.cap().is_none() && actor.api_key().is_some() => Some(Cap {
+                role: Role::Admin.into(),
+                node: Node::Root,
             }),
+            None => actor.cap(),
         };
-        let now = now_ms() / 1000;
+        let now = now_s();
         let end = end.min(now + self.inner.settings.access_token_lifetime_s);
         let claims = AccessClaims {
             iss: self.issuer().to_owned(),
@@ -236,9 +234,10 @@ impl Aegis {
         };
         let now = now_ms();
         let is_recent = now / 1000 < browser.auth_at() + CREDENTIALS_WINDOW_S;
-        let audience = credentials_audience
-            .filter(|_| is_recent)
-            .unwrap_or(DEFAULT_AUDIENCE);
+        let audience = match credentials_audience {
+            Some(audience) if is_recent => audience,
+            _ => DEFAULT_AUDIENCE,
+        };
         self.access_token(
             holder,
             Some(browser.handle()),
@@ -301,7 +300,7 @@ impl Aegis {
             rotation: None,
         };
         let key = session_key(&handle);
-        let commit = commit.guard(&key, 0).put(&key, &record).audit(
+        let commit = commit.guard_absent(&key).put(&key, &record).audit(
             actor,
             "session.open",
             &format!("session/{handle}"),
@@ -352,6 +351,13 @@ impl Aegis {
             .cloned())
     }
 
+    /// Like [`Self::active_principal`], for a new sign-in, which accepts the principal's current epoch.
+    pub(crate) fn enabled_principal(&self, id: PrincipalId) -> Result<Option<Principal>, ApiError> {
+        let snapshot = self.authorizer().snapshot();
+        let epoch = snapshot.world().principal(id).map(|principal| principal.epoch);
+        self.active_principal(id, epoch.unwrap_or_default())
+    }
+
     /// Exchanges a refresh token for a new access token and refresh token. A request may be repeated for a
     /// short time; any other reuse of a token ends the session.
     ///
@@ -375,6 +381,7 @@ impl Aegis {
             if now >= record.idle_end_ms || now >= record.end_ms {
                 return Err(SessionError::Ended);
             }
+
             let Some(RefreshOutcome { next, rotation }) =
                 record.family().refresh(&presented, now, random_bytes()?)
             else {
@@ -388,6 +395,7 @@ impl Aegis {
                     .await?;
                 return Err(SessionError::Ended);
             }
+
             let is_recent = |auth_at_s: u64| now / 1000 < auth_at_s + CREDENTIALS_WINDOW_S;
             if audience != DEFAULT_AUDIENCE && !record.auth_at.is_some_and(is_recent) {
                 return Err(SessionError::TooOld);
@@ -409,6 +417,7 @@ impl Aegis {
             if rotation.is_none() {
                 return Ok(tokens);
             }
+
             let renewed = SessionRecord {
                 current: next.hash(),
                 rotation,

@@ -85,12 +85,7 @@ impl Aegis {
     }
 
     pub(crate) async fn mailer(&self) -> Result<Mailer, ApiError> {
-        if self
-            .settings()
-            .incarnation
-            .as_ref()
-            .is_some_and(|incarnation| incarnation.is_drill())
-        {
+        if self.settings().is_drill() {
             return Err(
                 ApiError::new(ErrorKind::FailedPrecondition, "a restore drill sends no mail")
                     .hint("use the original cluster"),

@@ -37,8 +37,10 @@ fn image_type(image: &[u8]) -> Option<&'static str> {
         [b'R', b'I', b'F', b'F', _, _, _, _, b'W', b'E', b'B', b'P', ..] => Some("image/webp"),
         _ => {
             let text = String::from_utf8_lossy(image);
-            (text.contains("<svg") && text.contains("http://www.w3.org/2000/svg") && !text.contains("<html"))
-                .then_some("image/svg+xml")
+            let is_svg = text.contains("<svg")
+                && text.contains("http://www.w3.org/2000/svg")
+                && !text.contains("<html");
+            is_svg.then_some("image/svg+xml")
         }
     }
 }

@@ -1,11 +1,14 @@
-//! Browser sessions: sign-in with one or two factors, session cookies, CSRF tokens and sign-out.
+//! Browser sessions: sign-in with one or two factors, session cookies and sign-out.
 //!
 //! Between the first and the second factor, a browser has a short-lived pending session. It is stored under a
 //! separate key, so its cookie is not accepted as a full session.
+//!
+//! Authentication methods are named by their `amr` values (RFC 8176): `pwd` is a password, `otp` a one-time
+//! code, `pop` a passkey, and `mfa` says that there were two factors.
 
 use std::time::Duration;
 
-use hearth_service::clock::now_ms;
+use hearth_service::clock::{now_ms, now_s};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
 use iam_authn::{Secret, SecretKind};
@@ -54,7 +57,7 @@ struct Authentication {
 #[derive(Clone, Copy)]
 pub(crate) struct AuthenticatedUser<'a> {
     pub(crate) principal: PrincipalId,
-    pub(crate) person: &'a Principal,
+    pub(crate) account: &'a Principal,
 }
 
 impl Aegis {
@@ -95,14 +98,14 @@ impl Aegis {
         previous: Option<&Browser>,
         mut commit: Commit,
     ) -> Result<Authentication, ApiError> {
-        let AuthenticatedUser { principal, person } = user;
+        let AuthenticatedUser { principal, account } = user;
         let mut handle = Uuid::now_v7().to_string();
         let mut continued = None;
         if let Some(previous) = previous
             && let Some(stored) = self.store().get(&browser_key(&previous.handle)).await?
         {
             let record: BrowserRecord = stored.read()?;
-            if record.principal == principal && record.epoch == person.epoch && now_ms() < record.end_ms {
+            if record.principal == principal && record.epoch == account.epoch && now_ms() < record.end_ms {
                 // The guard keeps a concurrent sign-out from being undone.
                 commit = commit.guard(stored.key, stored.mod_revision);
                 handle = previous.handle.clone();
@@ -117,16 +120,17 @@ impl Aegis {
                 .await?;
             }
         }
+
         let browser = Browser {
             cookie: Secret::new(SecretKind::Browser, &handle, &random_bytes()?),
             handle,
             principal,
-            epoch: person.epoch,
+            epoch: account.epoch,
             proof: AuthenticationEvent {
-                at_s: now_ms() / 1000,
+                at_s: now_s(),
                 methods: methods.iter().map(|&method| method.to_owned()).collect(),
             },
-            name: person.name.clone(),
+            name: account.name.clone(),
             username: self.username(principal),
         };
         Ok(Authentication {
@@ -153,8 +157,13 @@ impl Aegis {
             &browser.record(SESSION_LIFETIME, caller),
         );
         let target = format!("browser/{}", browser.handle);
-        self.commit(commit.audit(&browser.acting(caller), "browser.sign-in", &target, audit_detail))
-            .await?;
+        self.commit(commit.audit(
+            &browser.audit_actor(caller),
+            "browser.sign-in",
+            &target,
+            audit_detail,
+        ))
+        .await?;
         Ok(browser)
     }
 
@@ -173,14 +182,14 @@ impl Aegis {
         if !record.cookie.matches(&cookie.hash()) || now_ms() >= record.end_ms {
             return Ok(None);
         }
-        let person = self.active_principal(record.principal, record.epoch)?;
-        Ok(person.map(|person| Browser {
+        let account = self.active_principal(record.principal, record.epoch)?;
+        Ok(account.map(|account| Browser {
             handle: cookie.handle().to_owned(),
             principal: record.principal,
             epoch: record.epoch,
             proof: record.proof,
             username: self.username(record.principal),
-            name: person.name,
+            name: account.name,
             cookie,
         }))
     }
@@ -197,8 +206,8 @@ impl Aegis {
         previous: Option<&Browser>,
         caller: &Caller,
     ) -> Result<BrowserSignIn, ApiError> {
-        let (principal, person) = self.verify_password(username, password, caller).await?;
-        self.after_first_factor(principal, &person, "pwd", "by password", previous, caller)
+        let (principal, account) = self.verify_password(username, password, caller).await?;
+        self.after_first_factor(principal, &account, "pwd", "by password", previous, caller)
             .await
     }
 
@@ -207,13 +216,13 @@ impl Aegis {
     pub(crate) async fn after_first_factor(
         &self,
         principal: PrincipalId,
-        person: &Principal,
+        account: &Principal,
         method: &str,
         audit_detail: &str,
         previous: Option<&Browser>,
         caller: &Caller,
     ) -> Result<BrowserSignIn, ApiError> {
-        let user = AuthenticatedUser { principal, person };
+        let user = AuthenticatedUser { principal, account };
         let methods = [method];
         if !self.requires_mfa(principal) && !self.has_factor(principal).await? {
             let started =
@@ -259,14 +268,14 @@ impl Aegis {
         commit: Commit,
         caller: &Caller,
     ) -> Result<Browser, ApiError> {
-        let person = self.active_principal(pending.principal, pending.epoch)?;
-        let person = person.ok_or_else(|| ApiError::new(ErrorKind::FailedPrecondition, "sign in again"))?;
+        let account = self.active_principal(pending.principal, pending.epoch)?;
+        let account = account.ok_or_else(|| ApiError::new(ErrorKind::FailedPrecondition, "sign in again"))?;
         let methods = [pending.first_method(), method, "mfa"];
         let audit_detail = pending.describe_two_factors("code");
         let commit = commit.delete(pending_mfa_browser_key(&pending.handle));
         let user = AuthenticatedUser {
             principal: pending.principal,
-            person: &person,
+            account: &account,
         };
         self.start_session(user, &methods, &audit_detail, Some(pending), commit, caller)
             .await
@@ -313,14 +322,8 @@ impl Aegis {
             None => None,
         };
         let (principal, mut commit) = self.check_passkey(assertion, caller).await?;
-        let epoch = self
-            .authorizer()
-            .snapshot()
-            .world()
-            .principal(principal)
-            .map(|principal_record| principal_record.epoch);
-        let person = self
-            .active_principal(principal, epoch.unwrap_or_default())?
+        let account = self
+            .enabled_principal(principal)?
             .ok_or_else(|| ApiError::new(ErrorKind::Unauthenticated, "this passkey's account is disabled"))?;
         let mut methods = vec!["pop", "mfa"];
         let mut audit_detail = "by passkey".to_owned();
@@ -333,7 +336,7 @@ impl Aegis {
         }
         let user = AuthenticatedUser {
             principal,
-            person: &person,
+            account: &account,
         };
         let started = self.start_session(user, &methods, &audit_detail, previous, commit, caller);
         let browser = started.await?;
@@ -344,8 +347,13 @@ impl Aegis {
     /// Signs a browser out. This also ends the token chains that were started from its session, except
     /// offline ones.
     pub async fn sign_out_browser(&self, browser: &Browser, caller: &Caller) -> Result<(), ApiError> {
-        self.end_browser_session(browser.principal, &browser.handle, &browser.acting(caller), "")
-            .await
+        self.end_browser_session(
+            browser.principal,
+            &browser.handle,
+            &browser.audit_actor(caller),
+            "",
+        )
+        .await
     }
 
     pub(crate) async fn end_browser_session(

@@ -206,14 +206,16 @@ impl Aegis {
         authenticator_data: &str,
         caller: &Caller,
     ) -> Result<(), ApiError> {
-        let name = Some(name.trim())
-            .filter(|name| !name.is_empty())
-            .unwrap_or("passkey");
+        let name = match name.trim() {
+            "" => "passkey",
+            name => name,
+        };
         if name.chars().count() > MAX_NAME_CHARS || name.chars().any(char::is_control) {
             return Err(invalid(format!(
                 "a passkey's name must have at most {MAX_NAME_CHARS} printable characters"
             )));
         }
+
         let client_data = decode(client_data)?;
         let authenticator_data = decode(authenticator_data)?;
         let challenge = claimed_challenge(&client_data)?;
@@ -229,6 +231,7 @@ impl Aegis {
         if !self.use_once(&format!("passkey\n{challenge}"), end_ms).await? {
             return Err(passkey_error(PasskeyError::WrongContext));
         }
+
         let record = PasskeyRecord {
             v: VERSION,
             id: credential.id,
@@ -239,8 +242,8 @@ impl Aegis {
             used_ms: None,
         };
         let key = passkey_key(browser.principal(), &SecretHash::of(&record.id));
-        let commit = Commit::default().guard(&key, 0).put(&key, &record).audit(
-            &browser.acting(caller),
+        let commit = Commit::default().guard_absent(&key).put(&key, &record).audit(
+            &browser.audit_actor(caller),
             "passkey.add",
             &format!("user/{}", browser.principal()),
             name,
@@ -282,7 +285,7 @@ impl Aegis {
         let passkey = passkey.ok_or_else(|| ApiError::new(ErrorKind::NotFound, "passkey not found"))?;
         let key = format!("{}{}", passkeys_prefix(browser.principal()), passkey.handle);
         let commit = Commit::default().delete(key).audit(
-            &browser.acting(caller),
+            &browser.audit_actor(caller),
             "passkey.remove",
             &format!("user/{}", browser.principal()),
             &passkey.name,
@@ -321,23 +324,16 @@ impl Aegis {
         &self,
         assertion: &PasskeyAssertion<'_>,
     ) -> Result<(PrincipalId, Commit), ApiError> {
-        let [client_data, authenticator_data, signature, user] = [
-            assertion.client_data,
-            assertion.authenticator_data,
-            assertion.signature,
-            assertion.user,
-        ]
-        .map(decode);
-        let client_data = client_data?;
-        let authenticator_data = authenticator_data?;
-        let signature = signature?;
+        let client_data = decode(assertion.client_data)?;
+        let authenticator_data = decode(assertion.authenticator_data)?;
+        let signature = decode(assertion.signature)?;
         let challenge = claimed_challenge(&client_data)?;
         let end_ms = self.verify_challenge(&challenge, Purpose::SignIn)?;
         let unknown = || {
             ApiError::new(ErrorKind::Unauthenticated, "this passkey is not registered")
                 .hint("sign in with the password")
         };
-        let user_id = Uuid::from_slice(&user?).map_err(|_| unknown())?;
+        let user_id = Uuid::from_slice(&decode(assertion.user)?).map_err(|_| unknown())?;
         let user_id = PrincipalId::from_uuid(user_id);
         let key = passkey_key(user_id, &SecretHash::of(assertion.id));
         let stored = self.store().get(&key).await?.ok_or_else(unknown)?;
@@ -356,6 +352,7 @@ impl Aegis {
         if !self.use_once(&format!("passkey\n{challenge}"), end_ms).await? {
             return Err(passkey_error(PasskeyError::WrongContext));
         }
+
         let updated = PasskeyRecord {
             counter,
             used_ms: Some(now_ms()),

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use hearth_service::clock::now_ms;
+use hearth_service::clock::now_s;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
 use iam_authn::names::FoldedName;
@@ -19,8 +19,8 @@ use crate::ldap::Ldap;
 use crate::limiter::refuse_when_limited;
 use crate::policy::paths::{find_by_email, find_user};
 use crate::sessions::tokens::TokenHolder;
-use crate::store::Commit;
 use crate::store::records::{PasswordRecord, password_key};
+use crate::store::{ABSENT_REVISION, Commit};
 
 /// The single error for an unknown user, a wrong password and a disabled user, so that callers cannot tell
 /// them apart.
@@ -40,18 +40,19 @@ impl Aegis {
         // Rate-limit by the folded name, so that another spelling gets no extra attempts.
         let address = caller.origin.address;
         let folded_name = FoldedName::new(username);
-        refuse_when_limited(self.inner.failure_limiter.wait_time(
-            address,
-            folded_name.as_str(),
-            Instant::now(),
-        ))?;
+        let failures = &self.inner.failure_limiter;
+        refuse_when_limited(failures.wait_time(address, folded_name.as_str(), Instant::now()))?;
+        let count_failure = || failures.record_failure(address, folded_name.as_str(), Instant::now());
+
         let snapshot = self.inner.authorizer.snapshot();
         let user = find_user(&snapshot, username).or_else(|| find_by_email(&snapshot, username));
         let user_id = user.map(|(id, _)| id);
         // Do the same reads for an unknown name, so that timing does not reveal whether the user exists.
         let key = password_key(user_id.unwrap_or(PrincipalId::from_uuid(uuid::Uuid::nil())));
         let stored = self.store().get(&key).await?;
-        let revision = stored.as_ref().map_or(0, |stored| stored.mod_revision);
+        let revision = stored
+            .as_ref()
+            .map_or(ABSENT_REVISION, |stored| stored.mod_revision);
         let stored = stored.map(|stored| stored.read::<PasswordRecord>()).transpose()?;
         let is_imported = stored
             .as_ref()
@@ -63,31 +64,26 @@ impl Aegis {
             .hashing
             .verify(password, stored.map(|record| record.hash))
             .await?;
+
+        // A directory checks the password of its own users, and of names that Aegis does not know yet.
+        let is_local = |id| {
+            snapshot
+                .profile(id)
+                .is_none_or(|profile| profile.directory.is_none())
+        };
         let verified = match user {
-            Some((id, user))
-                if snapshot
-                    .profile(id)
-                    .is_none_or(|profile| profile.directory.is_none()) =>
-            {
-                password_matches.then(|| (id, user.clone()))
-            }
+            Some((id, user)) if is_local(id) => password_matches.then(|| (id, user.clone())),
             _ => {
-                let id = ldap
+                let verified_id = ldap
                     .verify_password(&directories, user_id, username, password)
-                    .await;
-                let id = id.inspect_err(|_| {
-                    self.inner
-                        .failure_limiter
-                        .record_failure(address, folded_name.as_str(), Instant::now())
-                })?;
-                id.and_then(|id| {
-                    Some((
-                        id,
-                        self.inner.authorizer.snapshot().world().principal(id)?.clone(),
-                    ))
-                })
+                    .await
+                    .inspect_err(|_| count_failure())?;
+                // The directory may have just created or updated the user.
+                let latest = self.inner.authorizer.snapshot();
+                verified_id.and_then(|id| Some((id, latest.world().principal(id)?.clone())))
             }
         };
+
         let (id, reason) = match verified {
             Some((id, user)) if !user.disabled => {
                 self.inner.metrics.record_sign_in(true);
@@ -103,9 +99,7 @@ impl Aegis {
             None if user_id.is_some() => (user_id, "incorrect password"),
             None => (None, "unknown username"),
         };
-        self.inner
-            .failure_limiter
-            .record_failure(address, folded_name.as_str(), Instant::now());
+        count_failure();
         self.inner.metrics.record_sign_in(false);
         self.record_failed_sign_in(id, reason, caller).await;
         Err(invalid_credentials())
@@ -141,7 +135,7 @@ impl Aegis {
             (false, _) => None,
             (true, Some(code)) => {
                 self.check_factor(id, code, caller).await?;
-                Some(now_ms() / 1000)
+                Some(now_s())
             }
             (true, None) => {
                 let message = "this account also requires a code from its authenticator app";
@@ -155,7 +149,7 @@ impl Aegis {
                 principal: id,
                 epoch: principal.epoch,
                 mfa_at,
-                auth_at: Some(now_ms() / 1000),
+                auth_at: Some(now_s()),
             },
             CLI_CLIENT,
             Commit::default(),

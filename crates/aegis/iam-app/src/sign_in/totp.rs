@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use chainfire_client::Retry;
-use hearth_service::clock::now_ms;
+use hearth_service::clock::{now_ms, now_s};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Backoff, PrincipalId};
 use iam_authn::{SecretHash, totp};
@@ -23,7 +23,7 @@ use crate::policy::checks::refuse_acting_as;
 use crate::policy::paths::find_user;
 use crate::sessions::browser::Browser;
 use crate::store::records::{FactorRecord, VERSION, factor_key};
-use crate::store::{Commit, StoreError, StoredEntry};
+use crate::store::{ABSENT_REVISION, Commit, StoreError, StoredEntry};
 use crate::time::duration_ms;
 
 /// Number of wrong codes after which the user must wait.
@@ -59,7 +59,7 @@ fn wrong_code() -> ApiError {
 /// Returns whether the TOTP or recovery code is valid, and if so marks it as used in `record`.
 fn consume_code(record: &mut FactorRecord, entered_code: &str) -> bool {
     let parameters = record.parameters.unwrap_or_default();
-    let now_s = now_ms() / 1000;
+    let now_s = now_s();
     let mut keys = std::iter::once(&record.key).chain(&record.other_keys);
     if let Some(step) = keys.find_map(|key| parameters.verify(key, entered_code, now_s, record.used_step)) {
         record.used_step = step;
@@ -107,6 +107,7 @@ impl Aegis {
                 return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
                     .hint(format!("wait {} s and try again", wait_ms.div_ceil(1000))));
             }
+
             let is_valid = consume_code(&mut record, entered_code);
             if is_valid {
                 record.failures = 0;
@@ -116,6 +117,7 @@ impl Aegis {
                     record.wait_until_ms = now_ms() + duration_ms(LOCKOUT.delay(excess_failures));
                 }
             }
+
             let commit = Commit::default()
                 .guard(&stored.key, stored.mod_revision)
                 .put(&stored.key, &record);
@@ -220,7 +222,7 @@ impl Aegis {
             key: key.to_vec(),
             ..FactorRecord::default()
         };
-        let revision = entry.map_or(0, |(stored, _)| stored.mod_revision);
+        let revision = entry.map_or(ABSENT_REVISION, |(stored, _)| stored.mod_revision);
         let store_key = factor_key(browser.principal);
         self.store()
             .commit(
@@ -248,7 +250,7 @@ impl Aegis {
             .await?
             .filter(|(_, record)| !record.confirmed);
         let (stored, mut record) = entry.ok_or_else(wrong_code)?;
-        let step = totp::verify(&record.key, entered_code, now_ms() / 1000, 0).ok_or_else(wrong_code)?;
+        let step = totp::verify(&record.key, entered_code, now_s(), 0).ok_or_else(wrong_code)?;
         let codes: Result<Vec<String>, ApiError> = (0..totp::RECOVERY_CODES)
             .map(|_| Ok(totp::recovery_code(&random_bytes()?)))
             .collect();
@@ -259,13 +261,13 @@ impl Aegis {
         let commit = Commit::default()
             .guard(&stored.key, stored.mod_revision)
             .put(&stored.key, &record);
-        self.commit(commit.audit(
-            &browser.acting(caller),
+        let audited = commit.audit(
+            &browser.audit_actor(caller),
             "factor.on",
             &user_audit_target(browser.principal),
             "",
-        ))
-        .await?;
+        );
+        self.commit(audited).await?;
         Ok(codes)
     }
 
@@ -283,13 +285,13 @@ impl Aegis {
         self.confirm_identity(browser, password, caller).await?;
         self.check_factor(browser.principal, entered_code, caller).await?;
         let commit = Commit::default().delete(factor_key(browser.principal));
-        self.commit(commit.audit(
-            &browser.acting(caller),
+        let audited = commit.audit(
+            &browser.audit_actor(caller),
             "factor.off",
             &user_audit_target(browser.principal),
             "",
-        ))
-        .await?;
+        );
+        self.commit(audited).await?;
         Ok(())
     }
 
@@ -303,13 +305,13 @@ impl Aegis {
         let (id, _) = find_user(&snapshot, name).ok_or_else(|| no_such("user", name))?;
         refuse_acting_as(context, &snapshot, &Subject::User(id))?;
         let commit = Commit::default().delete(factor_key(id)).delete_passkeys(id);
-        self.commit(commit.audit(
+        let audited = commit.audit(
             &AuditActor::from_context(context),
             "factor.reset",
             &user_audit_target(id),
             name,
-        ))
-        .await?;
+        );
+        self.commit(audited).await?;
         Ok(())
     }
 }

@@ -151,6 +151,7 @@ impl KeyFiles {
                     keyring = self.fetch(url).await.unwrap_or(keyring);
                 }
             }
+
             let is_active = rotation.phase != RotationPhase::DistributingSealKey;
             if let Some(key) = find_key(&keyring, id) {
                 if is_active {
@@ -166,6 +167,7 @@ impl KeyFiles {
                 return Err(ApiError::new(ErrorKind::Unavailable, message));
             }
         }
+
         // A single machine has nothing to report before its first rotation.
         if holders.get(&machine) != Some(&report) && (self.url.is_some() || rotation.seal_key.is_some()) {
             store

@@ -9,14 +9,14 @@ use iam_authn::openid::RsaKey;
 #[derive(Default)]
 pub(crate) struct OpenIdState {
     pub(crate) rsa_keys: RsaKeyCache,
-    pub(crate) origins: OriginCache,
+    pub(crate) origins: tokio::sync::Mutex<Option<CachedOrigins>>,
     /// Wakes the task that sends logout tokens.
     pub(crate) session_ended: tokio::sync::Notify,
 }
 
 /// Decrypted RSA keys, indexed by the ID of the paired signing key.
 #[derive(Default)]
-pub(super) struct RsaKeyCache(Mutex<HashMap<String, Arc<RsaKey>>>);
+pub(crate) struct RsaKeyCache(Mutex<HashMap<String, Arc<RsaKey>>>);
 
 impl RsaKeyCache {
     pub(crate) fn lock(&self) -> MutexGuard<'_, HashMap<String, Arc<RsaKey>>> {
@@ -25,6 +25,8 @@ impl RsaKeyCache {
 }
 
 /// The allowed origins, with the policy revision at which they were read. Every change to a client advances
-/// that revision, which invalidates the cache.
 #[derive(Default)]
-pub(super) struct OriginCache(pub(crate) tokio::sync::Mutex<Option<(i64, HashSet<String>)>>);
+pub(crate) struct CachedOrigins {
+    pub(crate) revision: i64,
+    pub(crate) origins: HashSet<String>,
+}

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use hearth_service::clock::now_ms;
+use hearth_service::clock::now_s;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::http_client;
 use hearth_service::tasks::chain;
@@ -53,9 +53,22 @@ pub(crate) struct ProviderMetadata {
     keys: Vec<ClientKey>,
 }
 
-/// The time and result of the last fetch from a provider. The lock is held during a fetch, so concurrent
-/// callers share its result.
-type MetadataCacheEntry = tokio::sync::Mutex<Option<(Instant, Result<Arc<ProviderMetadata>, String>)>>;
+/// The last fetch from a provider. The lock is held during a fetch, so concurrent callers share its result.
+type MetadataCacheEntry = tokio::sync::Mutex<Option<FetchOutcome>>;
+
+struct FetchOutcome {
+    fetched_at: Instant,
+    result: Result<Arc<ProviderMetadata>, String>,
+}
+
+impl FetchOutcome {
+    fn is_fresh(&self, max_age: Duration) -> bool {
+        match self.result {
+            Ok(_) => self.fetched_at.elapsed() < max_age,
+            Err(_) => self.fetched_at.elapsed() < MIN_REFETCH_INTERVAL,
+        }
+    }
+}
 
 /// This server's cache of provider names and metadata.
 #[derive(Default)]
@@ -104,22 +117,17 @@ impl ProviderCache {
         let entry = Arc::clone(self.lock().entries.entry(provider.id).or_default());
         let mut entry = entry.lock().await;
         let result = match &*entry {
-            Some((fetched_at, result))
-                if fetched_at.elapsed()
-                    < if result.is_ok() {
-                        max_age
-                    } else {
-                        MIN_REFETCH_INTERVAL
-                    } =>
-            {
-                result.clone()
-            }
+            Some(cached) if cached.is_fresh(max_age) => cached.result.clone(),
             _ => {
                 let result = discover(provider)
                     .await
                     .map(Arc::new)
                     .map_err(|error| error.message);
-                entry.insert((Instant::now(), result)).1.clone()
+                *entry = Some(FetchOutcome {
+                    fetched_at: Instant::now(),
+                    result: result.clone(),
+                });
+                result
             }
         };
         result.map_err(|reason| ApiError::new(ErrorKind::Unavailable, reason))
@@ -137,7 +145,7 @@ impl ProviderCache {
             issuer: &provider.issuer,
             audience,
         };
-        let check = |metadata: Arc<ProviderMetadata>| verify(token, &metadata.keys, expect, now_ms() / 1000);
+        let check = |metadata: Arc<ProviderMetadata>| verify(token, &metadata.keys, expect, now_s());
         let outcome = match check(self.metadata(provider).await?) {
             // The provider may have rotated its keys.
             Err(TokenError::Signature) => {

@@ -1,6 +1,6 @@
 //! Generates token signing keys, and caches them in decrypted form.
 
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, PoisonError, RwLock};
 
 use iam_authn::token::{PublicKey, SigningKey};
 use rcgen::PublicKeyData as _;
@@ -29,11 +29,19 @@ pub(crate) fn new_key(sealer: &Sealer) -> Option<NewKey> {
 }
 
 /// This server's cached copy of the signing keys.
-pub(crate) struct SigningKeyCache(pub(crate) RwLock<Arc<Keys>>);
+pub(crate) struct SigningKeyCache(RwLock<Arc<Keys>>);
 
 impl SigningKeyCache {
     pub(crate) fn read(sealer: &Sealer, root: &RootRecord) -> Result<Self, SealError> {
         Ok(Self(RwLock::new(Arc::new(unseal_keys(sealer, root)?))))
+    }
+
+    pub(crate) fn get(&self) -> Arc<Keys> {
+        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub(crate) fn set(&self, keys: Keys) {
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(keys);
     }
 }
 

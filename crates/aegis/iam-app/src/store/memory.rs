@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use iam_client::Authorizer;
 use iam_client::records::PUBLIC_PREFIX;
 
-use super::{Commit, Store, StoreError, StoredEntry};
+use super::{ABSENT_REVISION, Commit, Store, StoreError, StoredEntry};
 
 /// An in-memory key-value store with Chainfire-style revisions. Clones share the data. There is no watch, so
 /// each commit pushes its policy changes to the authorizer directly.
@@ -89,7 +89,11 @@ impl MemoryStore {
     pub(super) fn commit(&self, commit: Commit) -> Result<i64, StoreError> {
         let mut inner = self.lock();
         let guard_holds = |(key, revision): &(String, i64)| {
-            inner.values.get(key).map_or(0, |(_, mod_revision)| *mod_revision) == *revision
+            inner
+                .values
+                .get(key)
+                .map_or(ABSENT_REVISION, |(_, mod_revision)| *mod_revision)
+                == *revision
         };
         if !commit.guards.iter().all(guard_holds) {
             return Err(StoreError::Conflict);
@@ -99,6 +103,7 @@ impl MemoryStore {
         for key in &commit.deletes {
             inner.values.remove(key);
         }
+
         for prefix in &commit.delete_prefixes {
             inner.values.retain(|key, _| !key.starts_with(prefix));
         }

@@ -22,6 +22,9 @@ pub use memory::MemoryStore;
 /// Maximum number of records that `list_descending` and `list_from` return.
 pub const MAX_PAGE_RECORDS: usize = 1000;
 
+/// The revision of a key that does not exist.
+pub(crate) const ABSENT_REVISION: i64 = 0;
+
 /// The format version of OAuth client and identity provider records that have access restrictions. A build
 /// that reads only version 1 rejects such a record instead of ignoring the restrictions.
 pub const RESTRICTED_VERSION: u32 = 2;
@@ -237,6 +240,12 @@ impl Commit {
     pub fn guard(mut self, key: impl Into<String>, mod_revision: i64) -> Self {
         self.guards.push((key.into(), mod_revision));
         self
+    }
+
+    /// Requires that `key` does not exist.
+    #[must_use]
+    pub fn guard_absent(self, key: impl Into<String>) -> Self {
+        self.guard(key, ABSENT_REVISION)
     }
 
     /// Writes a record.

@@ -473,9 +473,12 @@ impl AuditRecord {
             .request
             .as_ref()
             .is_none_or(|request| !request.resource.is_empty());
-        let target = self.target.strip_prefix("project/").filter(|_| is_from_aegis);
-        target
-            .and_then(|id| id.parse().ok())
-            .or_else(|| self.request.as_ref()?.project_id)
+        if is_from_aegis
+            && let Some(id) = self.target.strip_prefix("project/")
+            && let Ok(id) = id.parse()
+        {
+            return Some(id);
+        }
+        self.request.as_ref()?.project_id
     }
 }

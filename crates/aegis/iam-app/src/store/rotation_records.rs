@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use iam_client::wire::rotation::RotationPhase;
 use serde::{Deserialize, Serialize};
 
-use super::{Store, StoreError};
+use super::{ABSENT_REVISION, Store, StoreError};
 
 /// The key is part of the policy, so a change wakes every server and survives a restore of Chainfire.
 pub(crate) const ROTATION_KEY: &str = "/aegis/v1/public/key-rotation";
@@ -48,7 +48,7 @@ impl RotationRecord {
     pub(crate) async fn read(store: &Store) -> Result<(Self, i64), StoreError> {
         match store.get(ROTATION_KEY).await? {
             Some(stored) => Ok((stored.read()?, stored.mod_revision)),
-            None => Ok((Self::default(), 0)),
+            None => Ok((Self::default(), ABSENT_REVISION)),
         }
     }
 

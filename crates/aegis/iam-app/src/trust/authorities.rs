@@ -22,11 +22,11 @@ use crate::errors::{SetupError, invalid};
 use crate::mutate::WithRevision;
 use crate::seal::{SealError, Sealed, Sealer};
 use crate::state::key_files::LOCAL_MACHINE;
-use crate::store::Commit;
 use crate::store::records::VERSION;
 use crate::store::trust_records::{
     AUTHORITIES_KEY, AuthoritiesRecord, AuthorityRecord, CERTIFICATE_HOLDERS, CertificateHolderRecord,
 };
+use crate::store::{ABSENT_REVISION, Commit};
 
 pub(crate) const ROTATE_ACTION: &str = "iam.authority.rotate";
 /// The purpose label with which CA private keys are sealed.
@@ -86,10 +86,12 @@ impl AuthoritiesRecord {
     /// Returns whether the next step would lock the process out: it does not trust the next CA yet, or its
     /// certificate is not from the signing CA.
     fn would_lock_out(&self, holder: &CertificateHolderRecord) -> bool {
-        self.next
+        let lacks_next_ca = self
+            .next
             .as_ref()
-            .is_some_and(|next| !holder.trusted.contains(&next.name))
-            || self.previous.is_some() && holder.issuer != self.signing.name
+            .is_some_and(|next| !holder.trusted.contains(&next.name));
+        let has_old_certificate = self.previous.is_some() && holder.issuer != self.signing.name;
+        lacks_next_ca || has_old_certificate
     }
 }
 
@@ -107,7 +109,7 @@ impl Aegis {
             )
             .hint("restore a backup that was made after the CA was rotated")
         })?;
-        Ok((AuthoritiesRecord::only(first), 0))
+        Ok((AuthoritiesRecord::only(first), ABSENT_REVISION))
     }
 
     /// Returns the CA that currently signs, and the bundle of all trusted CAs.
@@ -211,6 +213,7 @@ impl Aegis {
                 ),
             );
         }
+
         let mut commit = commit
             .guard(AUTHORITIES_KEY, record_revision)
             .put(AUTHORITIES_KEY, &record);
@@ -258,6 +261,7 @@ impl Aegis {
                 "a process trusts at most {MAX_TRUSTED_CAS} CAs, and names must have 1 to {MAX_NAME_BYTES} bytes"
             )));
         }
+
         let prefix = format!(
             "{CERTIFICATE_HOLDERS}{}/{workload}/",
             names.machine().unwrap_or(LOCAL_MACHINE)
@@ -276,6 +280,7 @@ impl Aegis {
         if should_write {
             self.store().commit(Commit::default().put(key, &record)).await?;
         }
-        Ok(self.authorities_record().await?.0.bundle())
+        let (authorities, _) = self.authorities_record().await?;
+        Ok(authorities.bundle())
     }
 }

@@ -73,7 +73,8 @@ impl Aegis {
                     self.check_grant_limits(&prefix, &record.owner).await?;
                     // Commit this as a policy change, which makes the servers recompute the revoked grants.
                     // The caller's credential may have been revoked since it was checked.
-                    self.with_policy_bump(Commit::default().guard(&key, 0)).await?
+                    self.with_policy_bump(Commit::default().guard_absent(&key))
+                        .await?
                 }
             };
             match self.store().commit(commit.put(&key, &record)).await {
@@ -137,7 +138,8 @@ impl Aegis {
         });
         Ok(grants
             .iter()
-            .filter_map(|stored| Some(stored.key.rsplit_once('/')?.1.to_owned()))
+            .filter_map(|stored| stored.key.rsplit_once('/'))
+            .map(|(_, id)| id.to_owned())
             .collect())
     }
 }

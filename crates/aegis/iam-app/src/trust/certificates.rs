@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, SystemTime};
 
 use flaredb_client::gateway::client_identity;
-use hearth_service::clock::now_ms;
+use hearth_service::clock::now_s;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::grants;
 use hearth_service::machines::{self, PeerNames};
@@ -90,6 +90,7 @@ impl Aegis {
             )
             .hint("create a join token with `hearth node token create`"));
         }
+
         let workload: WorkloadPath = request
             .path
             .parse()
@@ -112,10 +113,9 @@ impl Aegis {
             // This certificate lets the node fetch the seal key.
             self.record_key_holder(machine.as_str()).await?;
         }
-        let incarnation = self.settings().incarnation.as_ref();
-        names
-            .dns
-            .extend(incarnation.map(|current| current.dns_name(&self.settings().domain)));
+        if let Some(incarnation) = &self.settings().incarnation {
+            names.dns.push(incarnation.dns_name(&self.settings().domain));
+        }
         self.sign(
             context,
             "certificate.issue",
@@ -139,13 +139,13 @@ impl Aegis {
         request: &NewDatabaseCertificate,
     ) -> Result<WithRevision<RenewAnswer>, ApiError> {
         const ACTION: &str = "db.certificate.create";
-        let find = |name| self.authorizer().check_project(context.actor(), ACTION, name);
-        let project = request
-            .project
-            .as_ref()
-            .map(find)
-            .transpose()?
-            .map(|(project, _)| project.id);
+        let project = match &request.project {
+            Some(name) => {
+                let (project, _) = self.authorizer().check_project(context.actor(), ACTION, name)?;
+                Some(project.id)
+            }
+            None => None,
+        };
         context.check(ACTION, &project.map_or(ResourceRef::Root, ResourceRef::Project))?;
         let snapshot = self.authorizer().snapshot();
         let scope = project.map_or(Node::Root, Node::Project);
@@ -157,10 +157,13 @@ impl Aegis {
                 request.days
             )));
         }
+
         let mut lifetime_s = u64::from(request.days) * 24 * 3600;
         // A certificate must not outlive the API key that requested it.
-        if let Some(end_s) = context.actor().api_key().and(context.actor().expires_s()) {
-            lifetime_s = lifetime_s.min(end_s.saturating_sub(now_ms() / 1000));
+        if context.actor().api_key().is_some()
+            && let Some(end_s) = context.actor().expires_s()
+        {
+            lifetime_s = lifetime_s.min(end_s.saturating_sub(now_s()));
         }
         let lifetime = Duration::from_secs(lifetime_s);
         let mut names = PeerNames::default();
@@ -189,10 +192,13 @@ impl Aegis {
         }
         let detail = names.machine().unwrap_or_default().to_owned();
         // Every node's API proxy serves the cluster's public name.
-        let public_name = self
-            .public_name()
-            .filter(|name| path == API_PROXY && !names.dns.contains(name));
-        names.dns.extend(public_name);
+        if path == API_PROXY
+            && let Some(public_name) = self.public_name()
+            && !names.dns.contains(&public_name)
+        {
+            names.dns.push(public_name);
+        }
+
         let request = LeafRequest {
             trust_domain: self.settings().domain.clone(),
             path: path.clone(),

@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use hearth_service::clock::now_ms;
+use hearth_service::clock::now_s;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_authn::SecretHash;
 use iam_client::records::{ISSUERS, IssuerRecord, POLICY_KEY, PolicyRecord, VERSION};
@@ -21,7 +21,7 @@ use super::node_url::node_url;
 use crate::aegis::Aegis;
 use crate::audit_log::actor::AuditActor;
 use crate::errors::{invalid, no_such};
-use crate::mutate::{CATCH_UP_TIMEOUT, Plan, WithRevision};
+use crate::mutate::{CATCH_UP_TIMEOUT, Plan, PolicyVersion, WithRevision};
 use crate::policy::checks::refuse_ordinary_token;
 use crate::store::Commit;
 
@@ -49,7 +49,10 @@ fn renewed_record(url: &str, now_s: u64) -> IssuerRecord {
 
 /// Whether two URLs have the same scheme, host and port.
 pub(crate) fn is_same_origin(left: &str, right: &str) -> bool {
-    matches!((Url::parse(left), Url::parse(right)), (Ok(left), Ok(right)) if left.origin() == right.origin())
+    match (Url::parse(left), Url::parse(right)) {
+        (Ok(left), Ok(right)) => left.origin() == right.origin(),
+        _ => false,
+    }
 }
 
 /// Validates an issuer URL. Issuers are compared as strings, so only a trailing slash is normalised.
@@ -105,9 +108,7 @@ impl Aegis {
     pub(crate) fn accepted_issuers(&self) -> Vec<String> {
         let own_url = self.settings().public_url.as_str();
         let snapshot = self.authorizer().snapshot();
-        let published = snapshot
-            .issuers(now_ms() / 1000)
-            .map(|record| record.url.as_str());
+        let published = snapshot.issuers(now_s()).map(|record| record.url.as_str());
         let urls = std::iter::once(own_url).chain(published.filter(|url| *url != own_url));
         urls.map(str::to_owned).collect()
     }
@@ -117,9 +118,7 @@ impl Aegis {
     pub(crate) fn expected_issuer(&self, token: &str) -> String {
         let snapshot = self.authorizer().snapshot();
         let own_url = &self.settings().public_url;
-        snapshot
-            .expected_issuer(token, own_url, now_ms() / 1000)
-            .to_owned()
+        snapshot.expected_issuer(token, own_url, now_s()).to_owned()
     }
 
     /// Publishes or renews this server's issuer and removes expired ones. Every replica calls this before it
@@ -131,7 +130,10 @@ impl Aegis {
     pub async fn publish_issuer(&self, previous: Option<&str>, now_s: u64) -> Result<(), ApiError> {
         let own_record = renewed_record(&self.settings().public_url, now_s);
         let key = issuer_key(&own_record.url);
-        let (generation, policy_revision) = self.policy_version().await?;
+        let PolicyVersion {
+            generation,
+            revision: policy_revision,
+        } = self.policy_version().await?;
         let mut commit = Commit::default();
         let mut published = None;
         let mut has_others = false;
@@ -149,6 +151,8 @@ impl Aegis {
                 has_others = true;
             }
         }
+
+        // An additional issuer changes which tokens are valid, so it is an audited policy change.
         if published.is_none() && (has_others || previous.is_some()) {
             let mut commit = Commit::default().put(&key, &own_record);
             if let Some(url) = previous {
@@ -166,6 +170,8 @@ impl Aegis {
             self.mutate_as(&AuditActor::system(), plan).await?;
             return Ok(());
         }
+
+        // Renew at most once a day.
         if published.is_none_or(|record| record.expires_s + DAY_S <= own_record.expires_s) {
             commit = commit.put(&key, &own_record);
         }
@@ -196,7 +202,7 @@ impl Aegis {
     pub fn issuers(&self, context: &OpContext) -> Result<Vec<IssuerView>, ApiError> {
         context.check("iam.authority.get", &ResourceRef::Root)?;
         let snapshot = self.authorizer().snapshot();
-        let published = snapshot.issuers(now_ms() / 1000);
+        let published = snapshot.issuers(now_s());
         Ok(published.map(|record| self.issuer_view(record)).collect())
     }
 
@@ -211,7 +217,7 @@ impl Aegis {
     ) -> Result<WithRevision<IssuerView>, ApiError> {
         context.check(MANAGE_ACTION, &ResourceRef::Root)?;
         refuse_ordinary_token(context)?;
-        let now_s = now_ms() / 1000;
+        let now_s = now_s();
         let record = renewed_record(validate_issuer_url(url)?, now_s);
         if self
             .provider_records()
@@ -222,6 +228,7 @@ impl Aegis {
             let message = format!("`{}` is the issuer of an identity provider", record.url);
             return Err(ApiError::new(ErrorKind::AlreadyExists, message));
         }
+
         self.mutate(context, |snapshot| {
             context.check(MANAGE_ACTION, &ResourceRef::Root)?;
             if snapshot
@@ -257,7 +264,7 @@ impl Aegis {
                 return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
                     .hint("change the cluster's public name on every node first"));
             }
-            let published = snapshot.issuers(now_ms() / 1000).find(|record| record.url == url);
+            let published = snapshot.issuers(now_s()).find(|record| record.url == url);
             let record = published.ok_or_else(|| no_such("issuer", url))?;
             Ok(Plan {
                 value: (),

@@ -22,8 +22,14 @@ pub(crate) fn node_url(issuer: &str, own_address: Option<IpAddr>, host: &str) ->
     let own_address = own_address?;
     let requested = host.parse::<SocketAddr>().ok()?;
     let issuer = address_in(&Url::parse(issuer).ok()?)?;
-    (issuer != own_address && (requested.ip() == own_address || requested.ip().is_loopback()))
-        .then(|| format!("https://{}", SocketAddr::new(own_address, requested.port())))
+    let is_this_node = requested.ip() == own_address || requested.ip().is_loopback();
+    if issuer == own_address || !is_this_node {
+        return None;
+    }
+    Some(format!(
+        "https://{}",
+        SocketAddr::new(own_address, requested.port())
+    ))
 }
 
 impl Aegis {

@@ -8,7 +8,6 @@
 //! has a stale snapshot, and accepts no tokens at all. Every token of the old key has expired by the time
 //! that key is deleted.
 
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use hearth_service::clock::now_ms;
@@ -40,14 +39,7 @@ impl Aegis {
         &self,
         sign: impl FnOnce(&SigningKey) -> Result<String, TokenError>,
     ) -> Result<String, ApiError> {
-        let keys = Arc::clone(
-            &self
-                .inner
-                .signing
-                .0
-                .read()
-                .unwrap_or_else(PoisonError::into_inner),
-        );
+        let keys = self.inner.signing.get();
         let key = match &keys.next {
             Some((from_ms, next)) if now_ms() >= *from_ms => next,
             _ => &keys.current,
@@ -132,16 +124,14 @@ impl Aegis {
             v: PUBLIC_VERSION,
             key: new.public,
         };
-        let commit = Commit::default()
+        let mut commit = Commit::default()
             .guard(ROOT_KEY, root_revision)
             .put(ROOT_KEY, &root)
             .put(signing_key_key(&new.kid), &public);
-        Ok((
-            new.kid,
-            revoked_kids
-                .iter()
-                .fold(commit, |commit, kid| commit.delete(signing_key_key(kid))),
-        ))
+        for kid in &revoked_kids {
+            commit = commit.delete(signing_key_key(kid));
+        }
+        Ok((new.kid, commit))
     }
 
     /// Reloads the keys, and deletes the old key once all tokens that it signed have expired. Every replica
@@ -176,12 +166,7 @@ impl Aegis {
         }
         let keys = unseal_keys(&self.inner.sealer, &root)
             .map_err(|error| ApiError::internal("reading the signing key", error))?;
-        *self
-            .inner
-            .signing
-            .0
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = Arc::new(keys);
+        self.inner.signing.set(keys);
         self.reconcile_rsa_keys().await
     }
 }

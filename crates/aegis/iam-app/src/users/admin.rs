@@ -130,32 +130,22 @@ pub(crate) fn plan_user(
     context.check(action, &ResourceRef::Root)?;
     let old_profile = &old.profile;
     let new_profile = &spec.profile;
+    let has_verified_email = new_profile.email_verified && new_profile.email.is_some();
+    let changes_email =
+        old_profile.email != new_profile.email || old_profile.email_verified != has_verified_email;
     // Applications recognise a user by name or address, and the address receives reset links.
-    let changes_identity = password_hash.is_some()
-        || old.name != spec.name
-        || (&old_profile.email, old_profile.email_verified)
-            != (
-                &new_profile.email,
-                new_profile.email_verified && new_profile.email.is_some(),
-            );
-    let changes_names = (
-        &old_profile.display_name,
-        &old_profile.given_name,
-        &old_profile.family_name,
-    ) != (
-        &new_profile.display_name,
-        &new_profile.given_name,
-        &new_profile.family_name,
-    );
+    let changes_identity = password_hash.is_some() || old.name != spec.name || changes_email;
+    let changes_names = old_profile.display_name != new_profile.display_name
+        || old_profile.given_name != new_profile.given_name
+        || old_profile.family_name != new_profile.family_name;
+    let drops_mfa = old_profile.require_mfa && !new_profile.require_mfa;
+
     if changes_identity || changes_names {
         refuse_directory_entry(snapshot, id)?;
     }
     if is_new {
         refuse_ordinary_token(context)?;
-    } else if changes_identity
-        || old_profile.external_id != new_profile.external_id
-        || old_profile.require_mfa && !new_profile.require_mfa
-    {
+    } else if changes_identity || old_profile.external_id != new_profile.external_id || drops_mfa {
         refuse_acting_as(context, snapshot, &subject)?;
     }
     if spec.disabled && context.actor().subject() == &subject {
@@ -165,15 +155,19 @@ pub(crate) fn plan_user(
                 .hint("ask another administrator"),
         );
     }
+
     let sets_status = spec.revoke_tokens || old.disabled != spec.disabled;
-    spec.profile.disabled_by_directory &= !sets_status;
+    if sets_status {
+        spec.profile.disabled_by_directory = false;
+    }
     let mut commit = Commit::default();
     if let Some(hash) = password_hash {
         spec.revoke_tokens = true;
         spec.profile.directory_id = None;
         commit = commit.put_password(id, hash);
     }
-    let (commit, user) = commit.put_user(snapshot, id, &spec)?;
+
+    let (commit, user) = commit.put_and_return_user(snapshot, id, &spec)?;
     // Enabling a user restores the permissions that are bound to the user.
     refuse_escalation(context, snapshot, &Change::PutPrincipal(id, user))?;
     let detail = match (is_new, sets_status, password_hash) {
@@ -359,6 +353,7 @@ impl Aegis {
                         .hint("ask another administrator"),
                 );
             }
+
             let mut commit = Commit::default()
                 .change(world, &Change::RemovePrincipal(id))
                 .delete_credentials(snapshot, id)
@@ -370,6 +365,7 @@ impl Aegis {
             if let Some(profile) = snapshot.profile(id) {
                 commit = commit.replace(profile_key(id), Some(profile), None);
             }
+
             for stored in &identities {
                 if stored.read::<LinkRecord>()?.principal == id {
                     commit = commit.delete(&stored.key);
@@ -379,7 +375,7 @@ impl Aegis {
             for group in groups.take(MAX_GROUP_REMOVALS) {
                 let mut spec = GroupSpec::current(snapshot, group);
                 spec.members.retain(|member| *member != subject);
-                commit = commit.put_group(snapshot, group, &spec)?.0;
+                commit = commit.put_group(snapshot, group, &spec)?;
             }
             Ok(Plan {
                 value: (),

@@ -20,6 +20,9 @@ use crate::policy::provision::GroupSpec;
 use crate::policy::writes::delete_subject_bindings;
 use crate::store::Commit;
 
+/// Maximum number of members that the detail of an audit record names.
+const MAX_MEMBERS_IN_DETAIL: usize = 20;
+
 impl Target<'_> {
     fn group(self, snapshot: &Snapshot) -> Result<PrincipalId, ApiError> {
         match self {
@@ -27,12 +30,8 @@ impl Target<'_> {
             Self::Named(name) => find_group(snapshot, name)
                 .map(|(id, _)| id)
                 .ok_or_else(|| no_such("group", name)),
-            Self::Id(id) => snapshot
-                .world()
-                .group(id)
-                .filter(|_| !is_shard(id))
-                .map(|_| id)
-                .ok_or_else(|| no_such("group", &id.to_string())),
+            Self::Id(id) if snapshot.world().group(id).is_some() && !is_shard(id) => Ok(id),
+            Self::Id(id) => Err(no_such("group", &id.to_string())),
         }
     }
 }
@@ -95,8 +94,8 @@ pub(crate) fn plan_group(
 ) -> Result<Plan<()>, ApiError> {
     let action = check_permission(context, snapshot, id)?;
     let old = GroupSpec::current(snapshot, id);
-    let (commit, group) = Commit::default().put_group(snapshot, id, spec)?;
-    if (&old.name, &old.members) != (&spec.name, &group.members) {
+    let (commit, group) = Commit::default().put_and_return_group(snapshot, id, spec)?;
+    if old.name != spec.name || old.members != group.members {
         refuse_directory_entry(snapshot, id)?;
     }
     if old.profile.require_mfa && !spec.profile.require_mfa {
@@ -114,7 +113,7 @@ pub(crate) fn plan_group(
         action,
         target: format!("group/{id}"),
         // The audit record already lists the added and removed members, so a long list is only counted.
-        detail: if members.len() <= 20 {
+        detail: if members.len() <= MAX_MEMBERS_IN_DETAIL {
             members.join(" ")
         } else {
             format!("{} members", members.len())

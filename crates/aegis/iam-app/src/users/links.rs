@@ -4,8 +4,6 @@
 //! password link does not sign the user in, and does not affect the second factor. Requests for a forgotten
 //! password are queued, so that neither the response nor its timing depends on the account.
 
-use std::time::Instant;
-
 use hearth_service::clock::now_ms;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::chain;
@@ -21,7 +19,6 @@ use crate::audit_log::actor::AuditActor;
 use crate::caller::Caller;
 use crate::crypto::random_bytes;
 use crate::errors::{invalid, no_such};
-use crate::limiter::refuse_when_limited;
 use crate::mutate::Plan;
 use crate::policy::checks::refuse_acting_as;
 use crate::policy::paths::{find_by_email, find_user, user_by_id};
@@ -185,8 +182,10 @@ impl Aegis {
     /// Returns the origin that links point to. Without a public DNS name it is the console's, because the
     /// issuer is then Aegis's own port, which a firewall or tunnel may block.
     fn link_origin<'a>(&'a self, issuer: &'a str) -> &'a str {
-        let console = self.settings().console_url.as_deref();
-        console.filter(|_| self.public_name().is_none()).unwrap_or(issuer)
+        match &self.settings().console_url {
+            Some(console) if self.public_name().is_none() => console,
+            _ => issuer,
+        }
     }
 
     pub(crate) async fn has_password(&self, user: PrincipalId) -> Result<bool, ApiError> {
@@ -215,6 +214,7 @@ impl Aegis {
         if user.disabled {
             return Err(unusable("is disabled").hint("enable the user first"));
         }
+
         let is_invitation = !self.has_password(id).await?;
         let lifetime_s = new.expires_in_s.unwrap_or(if is_invitation {
             INVITATION_LIFETIME_S
@@ -224,11 +224,17 @@ impl Aegis {
         if !(1..=MAX_LIFETIME_S).contains(&lifetime_s) {
             return Err(invalid("a link's lifetime must be between 1 second and 30 days"));
         }
-        let email = verified_email(&snapshot, id).filter(|_| new.send_email);
+
+        let email = if new.send_email {
+            verified_email(&snapshot, id)
+        } else {
+            None
+        };
         if new.send_email && email.is_none() {
             return Err(unusable("has no verified email address")
                 .hint("set one with `hearth iam user update NAME --email ADDRESS`"));
         }
+
         let mut link = NewLink::new(id, user.epoch, Purpose::Administrator, email, lifetime_s)?;
         link.record.creator = self.authorizer().creator_of(context.actor());
         let (action, subject, reason) = if is_invitation {
@@ -272,9 +278,10 @@ impl Aegis {
             None => None,
         };
         let name = self.username(user);
-        let detail = recipient
-            .as_ref()
-            .map_or_else(|| name.clone(), |(to, _)| format!("{name}, sent to {to}"));
+        let detail = match &recipient {
+            Some((to, _)) => format!("{name}, sent to {to}"),
+            None => name.clone(),
+        };
         self.commit(
             link.store(commit)
                 .audit(actor, action, &format!("user/{user}"), &detail),
@@ -303,7 +310,7 @@ impl Aegis {
     async fn resend_guard(&self, user: PrincipalId, purpose: Purpose) -> Result<Option<Commit>, ApiError> {
         let key = format!("{USER_LINKS}{}", purpose.handle(user));
         let Some(stored) = self.store().get(&key).await? else {
-            return Ok(Some(Commit::default().guard(key, 0)));
+            return Ok(Some(Commit::default().guard_absent(key)));
         };
         let is_due = now_ms() >= stored.read::<UserLinkRecord>()?.created_ms + RESEND_AFTER_MS;
         Ok(is_due.then(|| Commit::default().guard(key, stored.mod_revision)))
@@ -315,9 +322,7 @@ impl Aegis {
     /// 429 after too many requests from one address.
     pub fn request_password_reset(&self, name: &str, caller: &Caller) -> Result<(), ApiError> {
         let address = caller.origin.address;
-        let now = Instant::now();
-        refuse_when_limited(self.inner.self_service_limiter.address_wait_time(address, now))?;
-        self.inner.self_service_limiter.record_request(address, now);
+        self.inner.self_service_limiter.admit_request(address)?;
         let name = hearth_text::format::truncate(name, iam_authn::names::MAX_LENGTH);
         if self
             .inner
@@ -349,7 +354,10 @@ impl Aegis {
         };
         // Require an existing password. Otherwise a federated user would get a credential that outlives the
         // account at the provider.
-        let (Some(email), true) = (verified_email(&snapshot, id), self.has_password(id).await?) else {
+        if !self.has_password(id).await? {
+            return Ok(());
+        }
+        let Some(email) = verified_email(&snapshot, id) else {
             return Ok(());
         };
         let Some(commit) = self.resend_guard(id, Purpose::ForgottenPassword).await? else {
@@ -416,6 +424,7 @@ impl Aegis {
         if !record.token.matches(&token.hash()) || now_ms() >= record.end_ms {
             return Err(invalid_link());
         }
+
         // Another replica may have created the user a moment ago.
         self.catch_up().await?;
         if let Some(creator) = &record.creator {
@@ -519,7 +528,7 @@ impl Aegis {
             let commit = edit(&mut spec);
             Ok(Plan {
                 value: (),
-                commit: commit.put_user(snapshot, link.user, &spec)?.0,
+                commit: commit.put_user(snapshot, link.user, &spec)?,
                 action,
                 target: subject.to_string(),
                 detail: spec.name,

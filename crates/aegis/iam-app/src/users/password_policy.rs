@@ -22,8 +22,8 @@ fn is_common(text: &str) -> bool {
     let stem = folded.trim_end_matches(|c: char| !c.is_alphabetic());
     let has_trivial_suffix = (1..=MAX_TRIVIAL_SUFFIX).contains(&(folded.len() - stem.len()));
     is_common_password(folded)
-        || text != folded && is_common_password(text)
-        || has_trivial_suffix && is_common_password(stem)
+        || (text != folded && is_common_password(text))
+        || (has_trivial_suffix && is_common_password(stem))
 }
 
 pub(crate) fn check_new_password(text: &str, username: &str) -> Result<(), ApiError> {

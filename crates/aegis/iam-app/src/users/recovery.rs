@@ -35,6 +35,7 @@ impl Aegis {
             return Err(ApiError::new(ErrorKind::PermissionDenied, message)
                 .hint("run `hearth iam recover-admin` as root on the cluster's first node"));
         }
+
         let new_id = PrincipalId::from_uuid(Uuid::now_v7());
         let binding = BindingId::from_uuid(Uuid::now_v7());
         self.mutate(context, |snapshot| {
@@ -62,9 +63,10 @@ impl Aegis {
                     },
                 );
             }
+
             let (mut commit, user) = Commit::default()
                 .delete_credentials(snapshot, id)
-                .put_user(&unbounded, id, &spec)?;
+                .put_and_return_user(&unbounded, id, &spec)?;
             let admin = Binding {
                 id: binding,
                 subject: subject.clone(),
@@ -72,15 +74,16 @@ impl Aegis {
                 node: Node::Root,
                 condition: None,
             };
-            if !world.bindings().any(|existing| {
-                *existing
-                    == Binding {
-                        id: existing.id,
-                        ..admin.clone()
-                    }
-            }) {
+            let is_admin = world.bindings().any(|existing| {
+                existing.subject == admin.subject
+                    && existing.role == admin.role
+                    && existing.node == admin.node
+                    && existing.condition.is_none()
+            });
+            if !is_admin {
                 commit = commit.change(world, &Change::PutBinding(admin));
             }
+
             let link = NewLink::new(id, user.epoch, Purpose::Administrator, None, RESET_LIFETIME_S)?;
             Ok(Plan {
                 value: link.view(self.issuer()),

@@ -18,7 +18,7 @@ use crate::policy::paths::find_user;
 use crate::policy::provision::clean_text;
 use crate::store::records::VERSION;
 use crate::store::user_records::{SshKeyRecord, SshKeysRecord, ssh_keys_key};
-use crate::store::{Commit, StoreError};
+use crate::store::{ABSENT_REVISION, Commit, StoreError};
 
 const MAX_KEYS: usize = 10;
 const MAX_COMMIT_ATTEMPTS: u32 = 8;
@@ -41,6 +41,7 @@ fn parse(text: &str) -> Result<SshKeyRecord, ApiError> {
         return Err(unreadable());
     };
     let key = PublicKey::from_openssh(&format!("{kind} {encoded}")).map_err(|_| unreadable())?;
+    // Refuse a second key. Every encoded key begins with `AAAA`.
     if text.contains(['\n', '\r']) || comment.iter().any(|word| word.starts_with("AAAA")) {
         return Err(unreadable());
     }
@@ -71,12 +72,8 @@ fn view(record: &SshKeyRecord) -> SshKey {
     let mut view = SshKey::default();
     view.id = id_of(&record.fingerprint);
     view.fingerprint = record.fingerprint.clone();
-    record
-        .line
-        .splitn(3, ' ')
-        .nth(2)
-        .unwrap_or_default()
-        .clone_into(&mut view.comment);
+    // The line is `TYPE KEY COMMENT`.
+    view.comment = record.line.splitn(3, ' ').nth(2).unwrap_or_default().to_owned();
     view.public_key = record.line.clone();
     view.created_ms = record.created_ms;
     view
@@ -147,19 +144,13 @@ impl Aegis {
     async fn ssh_keys_record(&self, user: PrincipalId) -> Result<(SshKeysRecord, i64), StoreError> {
         match self.store().get(&ssh_keys_key(user)).await? {
             Some(stored) => Ok((stored.read()?, stored.mod_revision)),
-            None => Ok((SshKeysRecord::default(), 0)),
+            None => Ok((SshKeysRecord::default(), ABSENT_REVISION)),
         }
     }
 
     pub(crate) async fn ssh_keys_of(&self, user: PrincipalId) -> Result<Vec<SshKey>, ApiError> {
-        Ok(self
-            .ssh_keys_record(user)
-            .await?
-            .0
-            .keys
-            .iter()
-            .map(view)
-            .collect())
+        let (record, _) = self.ssh_keys_record(user).await?;
+        Ok(record.keys.iter().map(view).collect())
     }
 
     /// Adds a key for the user. If the key already exists, its comment is replaced.

@@ -45,6 +45,12 @@ pub(super) fn complete(document: &mut Value) {
     extract_condition(document, &mut condition);
     condition["type"] = "object".into();
     document["components"]["schemas"]["Condition"] = condition;
+
+    add_discovery_schemas(document);
+    add_protocol_errors(document);
+}
+
+fn add_discovery_schemas(document: &mut Value) {
     let jwk = iam_authn::token::PublicKey {
         kid: String::new(),
         x: String::new(),
@@ -69,6 +75,9 @@ pub(super) fn complete(document: &mut Value) {
     for member in ["n", "e"] {
         key["properties"][member] = json!({"type": "string"});
     }
+}
+
+fn add_protocol_errors(document: &mut Value) {
     for (path, methods) in entries(&mut document["paths"]) {
         if let Some((_, error_format)) = PROTOCOLS.iter().find(|(prefix, _)| path.starts_with(prefix)) {
             entries(methods)
@@ -79,6 +88,7 @@ pub(super) fn complete(document: &mut Value) {
 
 /// Replaces each inline copy of a condition's schema with a reference: client generators need one named type.
 fn extract_condition(value: &mut Value, condition: &mut Value) {
+    // A condition is recognised by its field `not_tags`.
     if value.pointer("/properties/not_tags").is_some() {
         let reference = json!({"oneOf": [{"type": "null"}, {"$ref": "#/components/schemas/Condition"}]});
         *condition = std::mem::replace(value, reference);
@@ -108,9 +118,9 @@ fn add_errors(responses: &mut Value, error_format: ErrorFormat) {
         if is_error {
             response["content"]["application/json"]["schema"]["$ref"] = body.into();
         }
-        if is_error && matches!(error_format, ErrorFormat::Page)
-            || response.pointer("/content/text~1html").is_some()
-        {
+        let is_error_page = is_error && matches!(error_format, ErrorFormat::Page);
+        // In a JSON pointer, `~1` stands for a slash.
+        if is_error_page || response.pointer("/content/text~1html").is_some() {
             response["content"]["text/html"] = page.clone();
         }
     }

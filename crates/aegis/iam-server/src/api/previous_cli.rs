@@ -26,10 +26,7 @@ static QUOTA_READS: Mutex<BTreeMap<Subject, VecDeque<Instant>>> = Mutex::new(BTr
 fn recent_reads() -> MutexGuard<'static, BTreeMap<Subject, VecDeque<Instant>>> {
     let mut callers = QUOTA_READS.lock().unwrap_or_else(PoisonError::into_inner);
     callers.retain(|_, reads| {
-        while reads
-            .pop_front_if(|read_at| read_at.elapsed() >= MAX_DELAY)
-            .is_some()
-        {}
+        reads.retain(|read_at| read_at.elapsed() < MAX_DELAY);
         !reads.is_empty()
     });
     callers

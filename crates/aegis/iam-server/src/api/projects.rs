@@ -175,6 +175,10 @@ pub(super) async fn list_stranded_projects(
     aegis: Aegis,
     context: OpContext,
 ) -> Result<Json<Value>, ApiError> {
-    let projects = aegis.stranded_projects(&context).await?.into_iter();
-    Ok(Json(projects.map(|project| json!({ "id": project.id, "name": project.name, "resources": ResourceQuota::summary(&project.resources) })).collect()))
+    let mut views = Vec::new();
+    for project in aegis.stranded_projects(&context).await? {
+        let resources = ResourceQuota::summary(&project.resources);
+        views.push(json!({ "id": project.id, "name": project.name, "resources": resources }));
+    }
+    Ok(Json(Value::Array(views)))
 }

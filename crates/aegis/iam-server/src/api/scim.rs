@@ -85,15 +85,10 @@ async fn serve(
     body: Body,
 ) -> Response {
     let response = async {
-        route(
-            ScimProvider::new(&aegis),
-            &context?,
-            &path?.0,
-            &method,
-            &parse_query(uri.query().unwrap_or_default()),
-            body,
-        )
-        .await
+        let context = context?;
+        let Path(path) = path?;
+        let query = parse_query(uri.query().unwrap_or_default());
+        route(ScimProvider::new(&aegis), &context, &path, &method, &query, body).await
     };
     response.await.unwrap_or_else(error_response)
 }
@@ -167,6 +162,7 @@ async fn route(
     if !matches!(write, Write::Create) {
         return Ok(ok(resource));
     }
+
     let location = format!(
         "{}/{endpoint}/{}",
         scim.base_url(),

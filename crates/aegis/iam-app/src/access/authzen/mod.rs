@@ -98,18 +98,14 @@ fn evaluation_context(context: &OpContext, subject: &Subject, assumptions: &Give
 }
 
 /// Checks that the caller may query this subject: always for itself, and for others if it may list the
-/// scope's bindings. Returns `None` if the caller cannot see the scope.
-fn authorize_query(
-    context: &OpContext,
-    subject: Option<&Subject>,
-    node: Node,
-) -> Result<Option<()>, ApiError> {
+/// scope's bindings. Returns false if the caller cannot see the scope.
+fn may_query(context: &OpContext, subject: Option<&Subject>, node: Node) -> Result<bool, ApiError> {
     if subject == Some(context.actor().subject()) {
-        return Ok(Some(()));
+        return Ok(true);
     }
     match context.check("iam.binding.list", &node.as_resource()) {
-        Ok(_) => Ok(Some(())),
-        Err(Denied::Invisible) => Ok(None),
+        Ok(_) => Ok(true),
+        Err(Denied::Invisible) => Ok(false),
         Err(other) => Err(other.into()),
     }
 }
@@ -142,11 +138,12 @@ impl Aegis {
         target.add_properties("subject", &entity.properties);
         target.add_properties("action", &action.properties);
         let permission = target.permission(&action.name);
-        let Some(()) = authorize_query(context, subject.as_ref(), target.node)? else {
+        if !may_query(context, subject.as_ref(), target.node)? {
             return Ok(denial);
-        };
+        }
+
         let Some(subject) = subject else { return Ok(denial) };
-        let question = AuthzRequest {
+        let authz_request = AuthzRequest {
             attributes: target.attributes(),
             ..AuthzRequest::new(
                 &subject,
@@ -155,8 +152,8 @@ impl Aegis {
                 evaluation_context(context, &subject, &parse_assumptions(&request.context)),
             )
         };
-        self.authorizer().can_decide(question.action)?;
-        let decision = decide(snapshot.world(), &question);
+        self.authorizer().can_decide(authz_request.action)?;
+        let decision = decide(snapshot.world(), &authz_request);
         let because: Vec<String> = decision.determining.iter().map(policy_ref_path).collect();
         Ok(Decision {
             decision: decision.allowed,
@@ -232,9 +229,9 @@ impl Aegis {
             return Ok(Found::default());
         };
         target.add_properties("action", &action.properties);
-        let Some(()) = authorize_query(context, None, target.node)? else {
+        if !may_query(context, None, target.node)? {
             return Ok(Found::default());
-        };
+        }
         let auth_context = assumed_context(
             &parse_assumptions(&request.context),
             iam_authz::AuthenticatedBy::Token,
@@ -286,6 +283,7 @@ impl Aegis {
             }
             return Ok(allowed);
         }
+
         let Some(subject) = find_subject(&snapshot, entity) else {
             return Ok(Found::default());
         };
@@ -325,21 +323,22 @@ impl Aegis {
             return Ok(Found::default());
         };
         target.add_properties("subject", &entity.properties);
-        let Some(()) = authorize_query(context, subject.as_ref(), target.node)? else {
+        if !may_query(context, subject.as_ref(), target.node)? {
             return Ok(Found::default());
-        };
+        }
+
         let Some(subject) = subject else {
             return Ok(Found::default());
         };
         let auth_context = evaluation_context(context, &subject, &parse_assumptions(&request.context));
         let is_allowed = |verb: &&str| {
             let permission = target.permission(verb);
-            let question = AuthzRequest::new(&subject, &permission, &target.resource, auth_context);
+            let authz_request = AuthzRequest::new(&subject, &permission, &target.resource, auth_context);
             decide(
                 snapshot.world(),
                 &AuthzRequest {
                     attributes: target.attributes(),
-                    ..question
+                    ..authz_request
                 },
             )
             .allowed

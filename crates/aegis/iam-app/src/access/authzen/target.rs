@@ -25,16 +25,21 @@ pub(super) struct Target<'a> {
 }
 
 pub(super) fn find_subject(snapshot: &Snapshot, entity: &Entity) -> Option<Subject> {
-    let id = entity.id.as_deref().filter(|_| entity.kind != "group")?;
+    if entity.kind == "group" {
+        return None;
+    }
+    let id = entity.id.as_deref()?;
     // Applications identify users by `sub`. Try it first, so that a username cannot impersonate another
     // user's ID.
-    let by_sub = id
-        .parse()
-        .ok()
-        .filter(|_| entity.kind == "user")
-        .map(Subject::User);
-    let by_sub = by_sub.filter(|user| snapshot.world().subjects_of(user).is_some());
-    by_sub.or_else(|| parse_subject(snapshot, &format!("{}/{id}", entity.kind)).ok())
+    if entity.kind == "user"
+        && let Ok(user_id) = id.parse()
+    {
+        let user = Subject::User(user_id);
+        if snapshot.world().subjects_of(&user).is_some() {
+            return Some(user);
+        }
+    }
+    parse_subject(snapshot, &format!("{}/{id}", entity.kind)).ok()
 }
 
 /// Finds the application that defines a resource type. If several do, the type or the action must start with
@@ -56,7 +61,10 @@ pub(super) fn find_type<'a>(
         return Some((find_application(snapshot, name).filter(defines)?, kind));
     }
     let mut candidates = snapshot.applications().filter(defines);
-    Some((candidates.next().filter(|_| candidates.next().is_none())?, kind))
+    match (candidates.next(), candidates.next()) {
+        (Some(only), None) => Some((only, kind)),
+        _ => None,
+    }
 }
 
 fn is_scope(kind: &str) -> bool {
@@ -81,8 +89,14 @@ impl<'a> Target<'a> {
             "root" => Node::Root,
             kind if is_scope(kind) => parse_scope(snapshot, &format!("{kind}/{id}")).ok()?,
             _ => match text("project") {
-                Some(name) => Node::Project(snapshot.world().project_by_name(&name.parse().ok()?)?.0),
-                None => application?.0.node,
+                Some(name) => {
+                    let (project, _) = snapshot.world().project_by_name(&name.parse().ok()?)?;
+                    Node::Project(project)
+                }
+                None => {
+                    let (owner, _) = application?;
+                    owner.node
+                }
             },
         };
         let resource = match node {
@@ -93,6 +107,8 @@ impl<'a> Target<'a> {
             },
             scope => scope.as_resource(),
         };
+
+        // Collect the name and tags that conditions can test. The request's values override the listed ones.
         let mut name = text("name");
         let request_tags = entity.properties.get("tags").cloned();
         let mut tags: Option<BTreeMap<String, String>> =
@@ -122,7 +138,9 @@ impl<'a> Target<'a> {
 
     /// Lets conditions on an application's resource test other properties, as tags named `PREFIX.KEY`.
     pub(super) fn add_properties(&mut self, prefix: &str, properties: &Map<String, Value>) {
-        if let Some(tags) = self.tags.as_mut().filter(|_| self.application.is_some()) {
+        if let Some(tags) = self.tags.as_mut()
+            && self.application.is_some()
+        {
             tags.extend(scalars(properties).map(|(key, value)| (format!("{prefix}.{key}"), value)));
         }
     }

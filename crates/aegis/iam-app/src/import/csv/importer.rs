@@ -79,6 +79,7 @@ impl<'a> DryRun<'a> {
         if let (None, Some(Password::Plain(password))) = (existing_id, &row.password) {
             check_new_password(password, &row.username)?;
         }
+
         let id = existing_id.unwrap_or_else(|| PrincipalId::from_uuid(Uuid::now_v7()));
         self.lines.insert(id, row.line);
         let spec = desired_spec(&self.snapshot, id, row);
@@ -89,6 +90,8 @@ impl<'a> DryRun<'a> {
                 .commit
                 .apply_to(&mut self.snapshot);
         }
+
+        // Collect the new memberships, so that each group is written once.
         let mut is_changed = needs_write;
         let current = direct_groups(self.snapshot.world(), &Subject::User(id));
         for name in &row.groups {
@@ -107,6 +110,7 @@ impl<'a> DryRun<'a> {
                 is_changed = true;
             }
         }
+
         let outcome = match (existing_id, is_changed) {
             (None, _) => ImportOutcome::Created,
             (Some(_), true) => ImportOutcome::Updated,
@@ -144,6 +148,7 @@ impl<'a> DryRun<'a> {
                 group.name.clone_into(&mut spec.name);
                 warnings.push(format!("the group `{}` is new", group.name));
             }
+
             let group_and_ancestors = self
                 .snapshot
                 .world()
@@ -210,16 +215,15 @@ impl<'a> CsvImporter<'a> {
         let mut warnings = Vec::new();
         let mut problems = Vec::new();
         let read = move || {
-            Ok((
-                table::read(&text, &ignored, &mut warnings, &mut problems)?,
-                warnings,
-                problems,
-            ))
+            let rows = table::read(&text, &ignored, &mut warnings, &mut problems)?;
+            Ok((rows, warnings, problems))
         };
         let (rows, warnings, mut problems) = run_blocking(read).await?;
         report.warnings.extend(warnings);
         limit_plain_passwords(rows.iter().filter_map(|row| row.password.as_ref()))?;
         limit_invitations(options, rows.iter().filter(|row| row.password.is_none()).count())?;
+
+        // Run the import on a copy of the policy.
         let snapshot = Snapshot::clone(&self.aegis.authorizer().snapshot());
         let mut plan = DryRun {
             snapshot,
@@ -235,6 +239,8 @@ impl<'a> CsvImporter<'a> {
         }
         plan.plan_groups(context, &mut report.warnings, &mut problems);
         fail_on_problems(problems)?;
+
+        // Warn about values that do not take effect as written.
         for user in plan.users.iter().filter(|user| user.row.email.is_some()) {
             if plan
                 .snapshot
@@ -269,11 +275,9 @@ impl<'a> CsvImporter<'a> {
         let mut users = Vec::new();
         for user in plan.users.iter().filter(|user| user.needs_write) {
             let is_new = user.view.outcome == ImportOutcome::Created;
-            users.push((
-                user,
-                is_new,
-                stored_hash(self.aegis, user.row.password.as_ref().filter(|_| is_new)).await?,
-            ));
+            let password = if is_new { user.row.password.as_ref() } else { None };
+            let hash = stored_hash(self.aegis, password).await?;
+            users.push((user, is_new, hash));
         }
         write_users(self.aegis, context, &users, &|snapshot, (user, is_new, hash)| {
             if !is_new {

@@ -18,6 +18,12 @@ pub(super) enum StatusColumn {
     BlockedAt,
 }
 
+/// `ACCOUNTDISABLE` and `LOCKOUT` in `userAccountControl`.
+const BLOCKING_FLAGS: u32 = 0x02 | 0x10;
+/// A longer value in an unknown column is not taken for a status.
+const MAX_STATUS_BYTES: usize = 19;
+
+/// The normalized headers of each kind of column. Like the lists below, they are separated by spaces.
 const HEADERS: [(StatusColumn, &str); 5] = [
     (
         StatusColumn::Enabled,
@@ -65,14 +71,17 @@ fn contains_word(list: &str, word: &str) -> bool {
 pub(super) fn is_ambiguous<'a>(header: &str, mut values: impl Iterator<Item = &'a str>) -> bool {
     let has_part = |list: &str| list.split(' ').any(|part| header.contains(part));
     let is_suspect = has_part(STATUS_HEADER_PARTS) && !has_part(UNRELATED_HEADER_PARTS);
-    !has_part(FEATURE_HEADER_PARTS)
-        && values
-            .any(|value| is_suspect || value.len() < 20 && contains_word(BLOCKED_VALUES, &normalize(value)))
+    let means_blocked =
+        |value: &str| value.len() <= MAX_STATUS_BYTES && contains_word(BLOCKED_VALUES, &normalize(value));
+    if has_part(FEATURE_HEADER_PARTS) {
+        return false;
+    }
+    values.any(|value| is_suspect || means_blocked(value))
 }
 
 /// Returns whether a header defines the meaning of its values, as in `Status (1=disabled)`.
 pub(super) fn has_legend(header: &str) -> bool {
-    header.contains('=') || header.contains(':') && header.contains(['(', '['])
+    header.contains('=') || (header.contains(':') && header.contains(['(', '[']))
 }
 
 impl StatusColumn {
@@ -90,10 +99,17 @@ impl StatusColumn {
         let word = normalize(text);
         match self {
             Self::BlockedAt => Ok(Some(true)),
-            // `ACCOUNTDISABLE` and `LOCKOUT`.
-            Self::Flags => Ok(Some(text.parse::<u32>().map_err(|_| not_a_number())? & 0x12 != 0)),
+            Self::Flags => {
+                let flags: u32 = text.parse().map_err(|_| not_a_number())?;
+                Ok(Some(flags & BLOCKING_FLAGS != 0))
+            }
             Self::Expiry => {
-                Ok(is_past_filetime(text.parse().map_err(|_| not_a_number())?, now_s()).then_some(true))
+                let expiry = text.parse().map_err(|_| not_a_number())?;
+                if is_past_filetime(expiry, now_s()) {
+                    Ok(Some(true))
+                } else {
+                    Ok(None)
+                }
             }
             _ if contains_word(BLOCKED_VALUES, &word) => Ok(Some(true)),
             _ if contains_word(ACTIVE_VALUES, &word) => Ok(Some(false)),

@@ -160,19 +160,21 @@ fn recognize(header: &str) -> Option<(Column, usize)> {
 
 /// Returns the delimiter and the index of the record that has the most known headers.
 fn find_header(text: &str) -> Option<(u8, usize)> {
-    let mut best: Option<(usize, u8, usize)> = None;
+    let mut best = None;
+    let mut best_count = 0;
     for delimiter in *b",;\t|" {
         for (index, record) in read_records(text, delimiter, MAX_TITLE_ROWS).iter().enumerate() {
             let columns: Vec<_> = record.cells.iter().filter_map(|cell| recognize(cell)).collect();
             let identifies_users = columns
                 .iter()
                 .any(|(column, _)| matches!(column, Column::Username | Column::Name | Column::Email));
-            if identifies_users && best.is_none_or(|(count, ..)| columns.len() > count) {
-                best = Some((columns.len(), delimiter, index));
+            if identifies_users && columns.len() > best_count {
+                best = Some((delimiter, index));
+                best_count = columns.len();
             }
         }
     }
-    best.map(|(_, delimiter, index)| (delimiter, index))
+    best
 }
 
 /// Trims a cell, and removes the quoting that stops a spreadsheet from treating text as a number: `'0042` or
@@ -234,9 +236,12 @@ fn status_columns<'a>(
         if header.is_empty() || used.values().any(|used| *used == index) {
             continue;
         }
+
         // PowerShell repeats the expiry as a local date.
         let is_repeated = has_expiry && word == "accountexpirationdate";
-        if let Some(column) = StatusColumn::of(&word).filter(|_| !has_legend(header)) {
+        if let Some(column) = StatusColumn::of(&word)
+            && !has_legend(header)
+        {
             let has_marks = column == StatusColumn::Enabled
                 && values(rows, index).any(|text| text.eq_ignore_ascii_case("x"));
             statuses.push(Status {
@@ -276,7 +281,10 @@ fn map_columns(
 ) -> Result<BTreeMap<Column, usize>, ApiError> {
     let mut ranked = BTreeMap::new();
     for (index, cell) in header.cells.iter().enumerate() {
-        if recognize(cell).is_some_and(|ranked_column| ranked.insert(ranked_column, index).is_some()) {
+        let Some(column_and_rank) = recognize(cell) else {
+            continue;
+        };
+        if ranked.insert(column_and_rank, index).is_some() {
             return Err(invalid(format!(
                 "line {}: the column `{:.60}` appears twice",
                 header.line,
@@ -284,18 +292,30 @@ fn map_columns(
             )));
         }
     }
-    let mut columns: BTreeMap<_, _> = ranked
-        .into_iter()
-        .rev()
-        .map(|((column, _), index)| (column, index))
-        .collect();
+    // `ranked` is sorted, so the preferred spelling of each column comes first.
+    let mut columns = BTreeMap::new();
+    for ((column, _rank), index) in ranked {
+        columns.entry(column).or_insert(index);
+    }
+    resolve_username_column(&mut columns, header, rows, warnings)?;
+    resolve_password_column(&mut columns, rows)?;
+    Ok(columns)
+}
+
+/// Decides whether a column `name` has usernames or full names, and falls back to the email addresses.
+fn resolve_username_column(
+    columns: &mut BTreeMap<Column, usize>,
+    header: &Record,
+    rows: &[Record],
+    warnings: &mut Vec<String>,
+) -> Result<(), ApiError> {
     if let Some(index) = columns.remove(&Column::Name) {
         let has_spaces = rows
             .iter()
             .filter_map(|row| row.cells.get(index))
             .any(|cell| cell_text(cell).contains(char::is_whitespace));
         let is_full_name =
-            columns.contains_key(&Column::Username) || has_spaces && columns.contains_key(&Column::Email);
+            columns.contains_key(&Column::Username) || (has_spaces && columns.contains_key(&Column::Email));
         columns
             .entry(if is_full_name {
                 Column::DisplayName
@@ -328,6 +348,11 @@ fn map_columns(
                 .to_owned(),
         );
     }
+    Ok(())
+}
+
+/// Decides whether a column `password` has hashes or plain text.
+fn resolve_password_column(columns: &mut BTreeMap<Column, usize>, rows: &[Record]) -> Result<(), ApiError> {
     // If any value is a hash, treat all of them as hashes, because hashes of some schemes look like
     // passwords.
     if let Some(index) = columns.remove(&Column::Password) {
@@ -343,9 +368,10 @@ fn map_columns(
             );
         }
     }
-    Ok(columns)
+    Ok(())
 }
 
+/// Combines the status columns. Blocked wins over enabled, which wins over no status (`None`).
 fn is_blocked(record: &Record, statuses: &[Status<'_>]) -> Result<Option<bool>, String> {
     let mut blocked = None;
     for Status {
@@ -388,10 +414,13 @@ fn parse_row(
                 .to_owned(),
         );
     }
+
     let raw = |column| record.cells.get(*columns.get(&column)?);
     let text = |column| record.text(*columns.get(&column)?);
     let owned = |column| text(column).map(|text| cells::unhex(text).replace('\u{a0}', " "));
     let username = owned(Column::Username).ok_or("the username is missing")?;
+
+    // Refuse rows that a spreadsheet has damaged or added.
     let is_rounded = username.contains(['.', ',', '+']) && username.replace(',', ".").parse::<f64>().is_ok();
     if is_rounded {
         return Err(format!(
@@ -403,25 +432,26 @@ fn parse_row(
     {
         return Err(format!("`{username}` looks like a summary row; remove it"));
     }
+
     let is_only_cell = record.cells.iter().filter(|cell| !cell.trim().is_empty()).count() == 1;
     if username.starts_with('=')
         || username.contains([',', ':'])
-        || is_only_cell && width > 1 && username.contains([' ', '|'])
+        || (is_only_cell && width > 1 && username.contains([' ', '|']))
     {
         return Err(format!(
             "`{username:.40}` looks like a note or a formula; remove it"
         ));
     }
+
     let secret = |column| text(column).filter(|text| !cells::is_masked(text));
     let password = match (secret(Column::PasswordHash), secret(Column::PlainPassword)) {
         (Some(hash), _) => Some(cells::parse_hash(hash)?),
         (None, Some(hash)) if text(Column::HashFunction).is_some() || cells::parse_hash(hash).is_ok() => {
             Some(cells::parse_hash(hash)?)
         }
-        (None, plain) => plain
-            .and(raw(Column::PlainPassword))
-            .cloned()
-            .map(Password::Plain),
+        // Take the untrimmed cell, because spaces may be part of the password.
+        (None, Some(_)) => raw(Column::PlainPassword).cloned().map(Password::Plain),
+        (None, None) => None,
     };
     Ok(Row {
         line: record.line,
@@ -450,22 +480,28 @@ pub(super) fn read(
         invalid("the file has no header with a column `username` or `email`")
             .hint("begin it with a line such as username,display name,email,groups")
     })?;
+
+    // Read the header and one row more than the limit, to detect a file that is too long.
     let mut remaining = read_records(text, delimiter, index + MAX_USERS + 2)
         .into_iter()
         .skip(index);
     let header = remaining.next();
     let mut body = Vec::from_iter(remaining);
-    let Some(mut header) = header.filter(|_| !body.is_empty()) else {
-        return Err(invalid("the file has a header but no users"));
+    let mut header = match header {
+        Some(header) if !body.is_empty() => header,
+        _ => return Err(invalid("the file has a header but no users")),
     };
     if body.len() > MAX_USERS {
         return Err(invalid(format!("the file has more than {MAX_USERS} users")).hint("split it"));
     }
+
     let width = header
         .cells
         .iter()
         .rposition(|cell| !cell.trim().is_empty())
         .map_or(0, |last| last + 1);
+
+    // Drop repeated headers and comment lines.
     body.retain(|record| {
         record.cells != header.cells && !record.cells.first().is_some_and(|cell| cell.starts_with("# "))
     });
@@ -477,15 +513,19 @@ pub(super) fn read(
         cell.ok_or_else(|| invalid(format!("there is no column `{name:.60}` to ignore")))?
             .clear();
     }
+
     let columns = map_columns(&header, &body, warnings)?;
     if let Some(&index) = columns.get(&Column::ObjectClass) {
         let before = body.len();
         body.retain(|record| record.text(index).is_none_or(cells::is_user_class));
-        warnings.extend(
-            (body.len() < before)
-                .then(|| format!("ignored entries that are not users: {}", before - body.len())),
-        );
+        if body.len() < before {
+            warnings.push(format!(
+                "ignored entries that are not users: {}",
+                before - body.len()
+            ));
+        }
     }
+
     let statuses = status_columns(&header, &body, &columns, warnings)?;
     if let Some(&index) = columns.get(&Column::Groups) {
         cells::reject_duplicate_group_names(values(&body, index)).map_err(invalid)?;
@@ -540,8 +580,10 @@ mod tests {
         ] {
             let rows = parse(file).unwrap();
             let [row] = &rows[..] else { panic!("{} rows", rows.len()) };
-            assert_eq!((row.username.as_str(), row.display_name.as_deref()), ("0042", Some("Müller, Jörg")));
-            assert_eq!((row.email.as_deref(), row.groups.join("/").as_str()), (Some("j@example.org"), "Site Admins/ops"));
+            assert_eq!(row.username, "0042");
+            assert_eq!(row.display_name.as_deref(), Some("Müller, Jörg"));
+            assert_eq!(row.email.as_deref(), Some("j@example.org"));
+            assert_eq!(row.groups.join("/"), "Site Admins/ops");
         }
     }
 

@@ -19,6 +19,7 @@ use crate::openid::clients::{Client, MAX_CLIENTS, imported_secret};
 
 /// The client attribute in which an export stores a [`NativeClient`].
 pub(super) const NATIVE_CLIENT_ATTRIBUTE: &str = "hearth.client";
+const MAX_NATIVE_CLIENT_BYTES: usize = 256 << 10;
 
 /// The parts of a Hearth client that Keycloak has no fields for.
 #[derive(Serialize, Deserialize)]
@@ -26,6 +27,17 @@ pub(super) struct NativeClient {
     pub(super) settings: ClientSettings,
     pub(super) secrets: Vec<SecretHash>,
     pub(super) keys: Vec<String>,
+}
+
+impl NativeClient {
+    fn parse(json: &str) -> Result<Self, ApiError> {
+        match serde_json::from_str(json) {
+            Ok(client) if json.len() <= MAX_NATIVE_CLIENT_BYTES => Ok(client),
+            _ => Err(invalid(format!(
+                "the attribute `{NATIVE_CLIENT_ATTRIBUTE}` cannot be read"
+            ))),
+        }
+    }
 }
 
 impl file::Client {
@@ -37,6 +49,7 @@ impl file::Client {
     /// supported: `https://app/*` becomes `https://app/`.
     fn importable_uris(&self, what: &str, candidates: &[String], notes: &mut Vec<String>) -> Vec<String> {
         let mut usable = Vec::new();
+        // In Keycloak, `+` stands for the redirect URIs, and `-` for none.
         for uri in candidates
             .iter()
             .filter(|uri| !matches!(uri.as_str(), "" | "+" | "-"))
@@ -47,7 +60,8 @@ impl file::Client {
                 ""
             };
             let exact = format!("{root}{}", uri.trim_end_matches('*'));
-            let is_usable = check_uri(&exact, true).is_ok() && usable.len() < MAX_URIS;
+            let allow_http = true;
+            let is_usable = check_uri(&exact, allow_http).is_ok() && usable.len() < MAX_URIS;
             if uri.contains('*') {
                 notes.push(format!(
                     "the {what} `{uri:.200}` has a wildcard; register the exact ones"
@@ -81,6 +95,7 @@ impl file::Client {
         if has_custom_flow {
             client.record.redirect_uris.clear();
         }
+
         let mut origins = self.importable_uris("web origin", &self.web_origins, notes);
         origins.retain(|origin| {
             origin.starts_with("http") && origin.trim_end_matches('/').split('/').count() == 3
@@ -109,36 +124,29 @@ impl file::Client {
         settings.client_credentials =
             Some(self.service_accounts_enabled && !self.public_client && !self.bearer_only);
         settings.id_token_algorithm = (algorithm == "ES256").then_some(IdTokenAlgorithm::Es256);
-        let conditional_notes = [
-            (
-                secret.is_none() && !self.public_client,
-                "the file has no usable secret; run `hearth iam client secret` or `keys`",
-            ),
-            (
-                has_custom_flow,
-                "has its own sign-in flow; set its allowed groups, then its redirect URIs",
-            ),
-            (self.public_client && !has_pkce, "must use PKCE"),
-            (self.implicit_flow_enabled, "the implicit flow is not supported"),
-            (
-                self.direct_access_grants_enabled,
-                "the password grant is not supported",
-            ),
-            (
-                self.authorization_services_enabled,
-                "authorization services are not imported",
-            ),
-            (
-                !matches!(algorithm.as_str(), "" | "RS256" | "ES256"),
-                "its tokens are signed with RS256",
-            ),
-        ];
-        notes.extend(
-            conditional_notes
-                .iter()
-                .filter(|(applies, _)| *applies)
-                .map(|(_, note)| (*note).to_owned()),
-        );
+
+        let mut note = |text: &str| notes.push(text.to_owned());
+        if secret.is_none() && !self.public_client {
+            note("the file has no usable secret; run `hearth iam client secret` or `keys`");
+        }
+        if has_custom_flow {
+            note("has its own sign-in flow; set its allowed groups, then its redirect URIs");
+        }
+        if self.public_client && !has_pkce {
+            note("must use PKCE");
+        }
+        if self.implicit_flow_enabled {
+            note("the implicit flow is not supported");
+        }
+        if self.direct_access_grants_enabled {
+            note("the password grant is not supported");
+        }
+        if self.authorization_services_enabled {
+            note("authorization services are not imported");
+        }
+        if !matches!(algorithm.as_str(), "" | "RS256" | "ES256") {
+            note("its tokens are signed with RS256");
+        }
     }
 }
 
@@ -148,14 +156,7 @@ impl DryRun<'_> {
             mut settings,
             secrets,
             keys,
-        } = serde_json::from_str(json)
-            .ok()
-            .filter(|_| json.len() <= 256 << 10)
-            .ok_or_else(|| {
-                invalid(format!(
-                    "the attribute `{NATIVE_CLIENT_ATTRIBUTE}` cannot be read"
-                ))
-            })?;
+        } = NativeClient::parse(json)?;
         client.record.secrets = secrets;
         client.record.keys = keys;
         let role_groups = settings
@@ -196,9 +197,11 @@ impl DryRun<'_> {
         {
             return Err(invalid("only OpenID Connect is supported"));
         }
+
         // Hearth's own export marks clients with Hearth-only restrictions as disabled, so the flag is ignored
         // in such files.
-        if source.enabled == Some(false) && !self.realm.is_native() || self.realm.enabled == Some(false) {
+        let is_disabled = source.enabled == Some(false) && !self.realm.is_native();
+        if is_disabled || self.realm.enabled == Some(false) {
             return Err(invalid("it is disabled"));
         }
         let mut client = Client::new(&source.client_id, source.public_client)?;
@@ -207,6 +210,7 @@ impl DryRun<'_> {
             client.record.redirect_uris =
                 source.importable_uris("redirect URI", &source.redirect_uris, notes);
         }
+
         let mut logout: Vec<_> = source
             .attribute("post.logout.redirect.uris")
             .split("##")
@@ -216,9 +220,8 @@ impl DryRun<'_> {
             logout.extend(client.record.redirect_uris.clone());
         }
         client.record.logout_uris = source.importable_uris("logout URI", &logout, notes);
-        let mut settings = if let Some(json) = source.attributes[NATIVE_CLIENT_ATTRIBUTE]
-            .as_str()
-            .filter(|_| self.realm.is_native())
+        let mut settings = if let Some(json) = source.attributes[NATIVE_CLIENT_ATTRIBUTE].as_str()
+            && self.realm.is_native()
         {
             self.native_settings(json, &mut client)?
         } else {
@@ -226,6 +229,8 @@ impl DryRun<'_> {
             source.add_settings(&mut client, &mut settings, notes);
             settings
         };
+
+        // Keycloak represents the client's own identity as a user.
         if let Some(account) = self
             .realm
             .users
@@ -235,9 +240,9 @@ impl DryRun<'_> {
             let is_free = |id: &_| self.snapshot.name_of(*id).is_none() && !self.reserved_ids.contains(id);
             client.tokens.service_subject = preservable_id(account.id.as_deref()).filter(is_free);
             client.tokens.service_groups = self.groups.resolve(account.group_keys()).into_iter().collect();
-            settings.client_credentials = settings
-                .client_credentials
-                .filter(|_| account.enabled == Some(true));
+            if account.enabled != Some(true) {
+                settings.client_credentials = None;
+            }
         }
         client.apply(&self.snapshot, &settings)?;
         Ok(client)

@@ -32,14 +32,14 @@ impl Credential {
             }
             return hashed_password(plain);
         }
+
         let [secret, data] = self.data();
-        let [hash, salt, algorithm, cost] = [
-            &secret["value"],
-            &secret["salt"],
-            &data["algorithm"],
-            &data["hashIterations"],
-        ]
-        .map(setting_value);
+        let hash = setting_value(&secret["value"]);
+        let salt = setting_value(&secret["salt"]);
+        let algorithm = setting_value(&data["algorithm"]);
+        let cost = setting_value(&data["hashIterations"]);
+
+        // Assemble a PHC string, which `PasswordHash` then validates.
         match algorithm.as_str() {
             "bcrypt" => hashed_password(&hash),
             "pbkdf2" | "pbkdf2-sha256" | "pbkdf2-sha512" => {
@@ -79,11 +79,10 @@ impl Credential {
             digits: setting_value(&data["digits"]).parse().ok()?,
             period_s: setting_value(&data["period"]).parse().ok()?,
         };
-        matches!(
-            (key.len(), parameters.digits, parameters.period_s),
-            (10..=128, 6..=8, 1..=300)
-        )
-        .then_some((key, parameters))
+        let is_supported = (10..=128).contains(&key.len())
+            && (6..=8).contains(&parameters.digits)
+            && (1..=300).contains(&parameters.period_s);
+        is_supported.then_some((key, parameters))
     }
 }
 

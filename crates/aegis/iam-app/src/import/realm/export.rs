@@ -50,6 +50,7 @@ impl Export {
         self.snapshot.name_of(id).unwrap_or_default()
     }
 
+    /// Sorts every group into `roles` or `parents`.
     fn classify_groups(&mut self) {
         let owners = self.clients.iter().map(|client| Some(client.id())).chain([None]);
         let owners: HashMap<_, _> = owners
@@ -84,10 +85,11 @@ impl Export {
         let mut realm_roles = Vec::new();
         let mut client_roles = BTreeMap::<&str, Vec<Value>>::new();
         for (id, (client, name)) in ids.into_iter().filter_map(|id| self.roles.get_key_value(&id)) {
-            client
-                .as_deref()
-                .map_or(&mut realm_roles, |client| client_roles.entry(client).or_default())
-                .push(render(*id, name));
+            let role = render(*id, name);
+            match client {
+                Some(client) => client_roles.entry(client).or_default().push(role),
+                None => realm_roles.push(role),
+            }
         }
         json!({"realm": realm_roles, "client": client_roles})
     }
@@ -107,18 +109,25 @@ impl Export {
         let group = |&id: &PrincipalId| {
             let path = self.name(id);
             let roles = self.roles_of_group(id);
-            let name = parent.and(path.rsplit('/').next()).unwrap_or(path);
-            let mfa = self
+            let name = match path.rsplit_once('/') {
+                Some((_, leaf)) if parent.is_some() => leaf,
+                _ => path,
+            };
+            let mut attributes = BTreeMap::new();
+            if self
                 .snapshot
                 .profile(id)
-                .filter(|profile| profile.require_mfa)
-                .map(|_| (REQUIRE_MFA, ["true"]));
-            json!({"id": id, "name": name, "path": format!("/{path}"), "attributes": BTreeMap::from_iter(mfa),
+                .is_some_and(|profile| profile.require_mfa)
+            {
+                attributes.insert(REQUIRE_MFA, ["true"]);
+            }
+            json!({"id": id, "name": name, "path": format!("/{path}"), "attributes": attributes,
                 "realmRoles": roles["realm"], "clientRoles": roles["client"], "subGroups": self.tree(children, Some(id))})
         };
         children.get(&parent).into_iter().flatten().map(group).collect()
     }
 
+    /// Lists the user's groups and roles. An ancestor group is left out if Keycloak's tree implies it.
     fn add_memberships(&self, user: &mut Value, direct: &BTreeSet<PrincipalId>) {
         let ancestors = direct
             .iter()
@@ -152,9 +161,12 @@ impl Export {
         if matches!(hash, Some(PasswordHash::Bcrypt { .. })) {
             warnings.add("user", &name, "Keycloak needs an extension for a bcrypt hash");
         }
+
         let mut credentials = Vec::from_iter(hash.map(write_password));
         let factor = self.factors.get(&id).filter(|factor| factor.confirmed);
-        if let Some(factor) = factor.filter(|_| self.include_credentials) {
+        if let Some(factor) = factor
+            && self.include_credentials
+        {
             credentials.extend(
                 factor
                     .other_keys
@@ -163,6 +175,7 @@ impl Export {
                     .map(|key| write_totp(key, factor.parameters.unwrap_or_default())),
             );
         }
+
         let groups = all_groups(snapshot.world(), &Subject::User(id));
         let requires_mfa = profile.require_mfa
             || snapshot.sign_in_settings().require_mfa
@@ -170,7 +183,16 @@ impl Export {
                 .iter()
                 .filter_map(|id| snapshot.profile(*id))
                 .any(|group| group.require_mfa);
-        let must_enrol = factor.map_or(requires_mfa, |_| !self.include_credentials);
+        let must_enrol = if factor.is_some() {
+            !self.include_credentials
+        } else {
+            requires_mfa
+        };
+        let mut required_actions = Vec::new();
+        if must_enrol {
+            required_actions.push("CONFIGURE_TOTP");
+        }
+
         let mut attributes = self
             .attributes
             .get(&id)
@@ -182,12 +204,14 @@ impl Export {
             (REQUIRE_MFA, requires_mfa.then(|| "true".to_owned())),
         ] {
             attributes.remove(key);
-            attributes.extend(value.map(|value| (key.to_owned(), vec![value])));
+            if let Some(value) = value {
+                attributes.insert(key.to_owned(), vec![value]);
+            }
         }
         let mut user = json!({"id": id, "username": name, "enabled": !disabled, "email": profile.email,
             "emailVerified": profile.email_verified, "firstName": profile.given_name, "lastName": profile.family_name,
             "attributes": attributes, "credentials": credentials,
-            "requiredActions": Vec::from_iter(must_enrol.then_some("CONFIGURE_TOTP"))});
+            "requiredActions": required_actions});
         self.add_memberships(&mut user, &direct_groups(snapshot.world(), &Subject::User(id)));
         user
     }
@@ -205,32 +229,24 @@ impl Export {
         let tokens = &client.tokens;
         // Keycloak would ignore these restrictions and admit every user.
         let is_restricted = record.require_mfa || !record.allowed_groups.is_empty();
-        for (applies, warning) in [
-            (
-                !record.public,
-                "needs its secret set in Keycloak; only a hash is stored",
-            ),
-            (
-                is_restricted,
-                "is disabled for Keycloak, which ignores allowed groups and required MFA",
-            ),
-            (
-                tokens.claims.len() + tokens.roles.len() + tokens.audiences.len() > 0,
-                "needs mappers in Keycloak for its claims and audiences",
-            ),
-        ] {
-            if applies {
-                warnings.add("client", client.id(), warning);
-            }
+        let mut warn = |warning: &str| warnings.add("client", client.id(), warning);
+        if !record.public {
+            warn("needs its secret set in Keycloak; only a hash is stored");
         }
+        if is_restricted {
+            warn("is disabled for Keycloak, which ignores allowed groups and required MFA");
+        }
+        if !tokens.claims.is_empty() || !tokens.roles.is_empty() || !tokens.audiences.is_empty() {
+            warn("needs mappers in Keycloak for its claims and audiences");
+        }
+
         let native = NativeClient {
             settings: client.view(&self.snapshot).settings,
-            secrets: record
-                .secrets
-                .iter()
-                .filter(|_| self.include_credentials)
-                .cloned()
-                .collect(),
+            secrets: if self.include_credentials {
+                record.secrets.clone()
+            } else {
+                Vec::new()
+            },
             keys: record.keys.clone(),
         };
         let logout = if record.logout_uris.is_empty() {
@@ -337,6 +353,7 @@ impl<'a> RealmExporter<'a> {
         ] {
             context.check(action, &Node::Root.as_resource())?;
         }
+
         let mut passwords = HashMap::new();
         if include_credentials {
             // Reject API keys and service accounts: a provisioning client's key often has the role `admin`
@@ -348,6 +365,7 @@ impl<'a> RealmExporter<'a> {
                 )
                 .hint("sign in with `hearth login`"));
             }
+
             for action in ["iam.user.update", "iam.client.update"] {
                 context.check(action, &Node::Root.as_resource())?;
             }
@@ -359,6 +377,7 @@ impl<'a> RealmExporter<'a> {
             }
             passwords = self.aegis.store().records_by_user(PASSWORDS, "").await?;
         }
+
         let export = Export {
             snapshot,
             clients: self.aegis.all_clients().await?,

@@ -10,6 +10,9 @@ use serde_json::Value;
 use crate::errors::invalid;
 use crate::import::limits::MAX_USERS;
 
+/// Bounds the recursion through nested authentication flows.
+const MAX_VISITED_FLOWS: usize = 100;
+
 /// A map from client ID to a list of items.
 pub(super) type ByClient<T> = BTreeMap<String, Vec<T>>;
 
@@ -250,9 +253,11 @@ impl Realm {
             .authentication_flows
             .iter()
             .find(|flow| flow["alias"] == alias);
-        let steps = flow
-            .filter(|_| seen.len() < 100 && seen.insert(alias.to_owned()))
-            .and_then(|flow| flow["authenticationExecutions"].as_array());
+        let Some(flow) = flow else { return false };
+        if seen.len() >= MAX_VISITED_FLOWS || !seen.insert(alias.to_owned()) {
+            return false;
+        }
+        let steps = flow["authenticationExecutions"].as_array();
         steps.into_iter().flatten().any(|step| {
             let is_factor = matches!(
                 step["authenticator"].as_str(),
@@ -272,46 +277,43 @@ impl Realm {
             .user_federations()
             .map(|provider| provider["subComponents"].to_string())
             .collect::<String>();
-        let settings = [
-            (
-                mappers.contains("group-ldap-mapper") || mappers.contains("role-ldap-mapper"),
+        let mut warnings = Vec::new();
+        let mut warn = |text: &str| warnings.push(text.to_owned());
+        if mappers.contains("group-ldap-mapper") || mappers.contains("role-ldap-mapper") {
+            warn(
                 "groups and roles from LDAP arrive as copies, which the directory does not update; see the guide",
-            ),
-            (
-                self.enabled == Some(false),
-                "it is disabled, so its users and clients are too",
-            ),
-            (
-                self.users
-                    .iter()
-                    .all(|user| user.service_account_client_id.is_some()),
-                "the file has no users; only `kc.sh export` writes them",
-            ),
-            (
-                !self.federated_users.is_empty(),
-                "users that only a user federation stores are not imported",
-            ),
-            (
-                !self.default_groups.is_empty(),
-                "default groups do not apply to new users",
-            ),
-            (!self.organizations.is_empty(), "organizations are not imported"),
-            (
-                self.browser_flow.as_ref().is_some_and(|flow| flow != "browser"),
-                "of its sign-in flow, only a second factor for everybody is imported",
-            ),
-            (
-                self.password_policy
-                    .as_ref()
-                    .is_some_and(|policy| !policy.is_empty()),
-                "the password policy is not imported",
-            ),
-        ];
-        let mut warnings: Vec<_> = settings
+            );
+        }
+        if self.enabled == Some(false) {
+            warn("it is disabled, so its users and clients are too");
+        }
+        if self
+            .users
             .iter()
-            .filter(|(applies, _)| *applies)
-            .map(|(_, reason)| (*reason).to_owned())
-            .collect();
+            .all(|user| user.service_account_client_id.is_some())
+        {
+            warn("the file has no users; only `kc.sh export` writes them");
+        }
+        if !self.federated_users.is_empty() {
+            warn("users that only a user federation stores are not imported");
+        }
+        if !self.default_groups.is_empty() {
+            warn("default groups do not apply to new users");
+        }
+        if !self.organizations.is_empty() {
+            warn("organizations are not imported");
+        }
+        if self.browser_flow.as_ref().is_some_and(|flow| flow != "browser") {
+            warn("of its sign-in flow, only a second factor for everybody is imported");
+        }
+        if self
+            .password_policy
+            .as_ref()
+            .is_some_and(|policy| !policy.is_empty())
+        {
+            warn("the password policy is not imported");
+        }
+
         for name in self
             .identity_providers
             .iter()
@@ -321,6 +323,7 @@ impl Realm {
                 "add the identity provider `{name}` with `hearth iam provider set`"
             ));
         }
+
         for name in self
             .user_federations()
             .map(|provider| setting_value(&provider["name"]))
@@ -349,10 +352,11 @@ pub(super) fn read(text: &str, requested_realm: Option<&str>) -> Result<Realm, A
     if names.iter().any(|name| !(1..=255).contains(&name.len())) {
         return Err(not_an_export("it has no valid field `realm`"));
     }
-    let is_chosen = |name: &&String| {
-        requested_realm.map_or(names.len() == 1 || *name != "master", |requested_realm| {
-            requested_realm == *name
-        })
+
+    // Keycloak's administrative realm, `master`, is the default only if there is no other.
+    let is_chosen = |name: &&String| match requested_realm {
+        Some(requested) => requested == *name,
+        None => names.len() == 1 || *name != "master",
     };
     let [name] = names.iter().filter(is_chosen).collect::<Vec<_>>()[..] else {
         let names = Vec::from_iter(names).join("`, `");
@@ -370,13 +374,16 @@ pub(super) fn read(text: &str, requested_realm: Option<&str>) -> Result<Realm, A
     if users.len() > MAX_USERS {
         return Err(invalid(format!("the realm has more than {MAX_USERS} users")));
     }
+
     // Drop the files that held only users.
-    let count = files.len();
-    files.retain(|file| {
-        count == 1
-            || file.enabled.is_some()
-            || file.groups.len() + file.clients.len() + file.roles.realm.len() > 0
-    });
+    if files.len() > 1 {
+        files.retain(|file| {
+            file.enabled.is_some()
+                || !file.groups.is_empty()
+                || !file.clients.is_empty()
+                || !file.roles.realm.is_empty()
+        });
+    }
     if files.len() > 1 {
         return Err(not_an_export("it has the realm twice"));
     }

@@ -22,24 +22,23 @@ use crate::users::groups::plan_group;
 /// Returns the name prefix of the groups that represent a client's roles, or the realm's roles for `None`.
 pub(super) fn role_prefix(client_id: Option<&str>) -> String {
     let [realm_prefix, client_prefix] = ROLE_PREFIXES;
-    client_id.map_or_else(
-        || realm_prefix.to_owned(),
-        |id| {
-            format!(
-                "{client_prefix}{}:",
-                client_label(id).map(String::from).unwrap_or_default()
-            )
-        },
-    )
+    let Some(client_id) = client_id else {
+        return realm_prefix.to_owned();
+    };
+    let label = client_label(client_id).map(String::from).unwrap_or_default();
+    format!("{client_prefix}{label}:")
 }
 
 /// Returns a role's key, or `None` for Keycloak's built-in roles.
 fn role_key(client_id: Option<&str>, role: &str) -> Option<String> {
-    let is_keycloak_role = client_id.map_or(
-        matches!(role, "offline_access" | "uma_authorization"),
-        is_built_in,
-    );
-    (!is_keycloak_role).then(|| role_prefix(client_id) + role.trim())
+    let is_keycloak_role = match client_id {
+        Some(client_id) => is_built_in(client_id),
+        None => matches!(role, "offline_access" | "uma_authorization"),
+    };
+    if is_keycloak_role {
+        return None;
+    }
+    Some(role_prefix(client_id) + role.trim())
 }
 
 fn role_keys(realm_roles: &[String], client_roles: &ByClient<String>) -> Vec<String> {
@@ -78,11 +77,24 @@ struct GroupNode {
     require_mfa: bool,
 }
 
+struct NewGroup {
+    name: String,
+    require_mfa: bool,
+}
+
+/// The order in which membership changes are applied.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Phase {
+    RemoveMembers,
+    AddGroups,
+    AddUsers,
+}
+
 /// A change to one group, as a delta, so that concurrent changes to other members are preserved.
 pub(super) struct GroupChange {
     pub(super) id: PrincipalId,
-    /// For a new group: its name, and whether it requires a second factor.
-    new: Option<(String, bool)>,
+    /// Set if the change creates the group.
+    new: Option<NewGroup>,
     added: Vec<Subject>,
     removed: BTreeSet<Subject>,
 }
@@ -99,7 +111,8 @@ impl GroupChange {
 
     pub(super) fn apply(&self, mut spec: GroupSpec) -> GroupSpec {
         if let Some(new) = &self.new {
-            (spec.name, spec.profile.require_mfa) = new.clone();
+            spec.name.clone_from(&new.name);
+            spec.profile.require_mfa = new.require_mfa;
         }
         spec.members.retain(|member| !self.removed.contains(member));
         spec.members.extend(self.added.iter().cloned());
@@ -133,11 +146,13 @@ impl Groups {
                     parents: Some(role_keys(&role.composites.realm, &role.composites.client)),
                     ..GroupNode::default()
                 };
-                groups
-                    .nodes
-                    .extend(role_key(client, &role.name).map(|key| (key, node)));
+                if let Some(key) = role_key(client, &role.name) {
+                    groups.nodes.insert(key, node);
+                }
             }
         }
+
+        // Add the groups and roles that the file refers to without defining them.
         let parents: Vec<_> = groups
             .nodes
             .values()
@@ -224,7 +239,9 @@ impl DryRun<'_> {
             return Ok(id);
         }
         // The ID matches too, so the file was exported from this cluster.
-        if let Some(existing) = name_holder.filter(|_| name_holder == node.file_id) {
+        if let Some(existing) = name_holder
+            && node.file_id == Some(existing)
+        {
             return Ok(existing);
         }
         if self.reserved_ids.contains(&id) || self.snapshot.name_of(id).is_some() {
@@ -238,7 +255,10 @@ impl DryRun<'_> {
             self.change_group(GroupChange::of(parent))?;
         }
         self.change_group(GroupChange {
-            new: Some((name.to_owned(), node.require_mfa)),
+            new: Some(NewGroup {
+                name: name.to_owned(),
+                require_mfa: node.require_mfa,
+            }),
             ..GroupChange::of(id)
         })?;
         if name != short_name {
@@ -255,7 +275,9 @@ impl DryRun<'_> {
         let nodes = std::mem::take(&mut self.groups.nodes);
         for (key, node) in &nodes {
             match self.find_or_create_group(key, node) {
-                Ok(id) => self.groups.ids.extend([(key.clone(), id)]),
+                Ok(id) => {
+                    self.groups.ids.insert(key.clone(), id);
+                }
                 Err(error) => self
                     .skipped
                     .add("group", key, format!("not imported: {}", error.message)),
@@ -266,6 +288,8 @@ impl DryRun<'_> {
             tokio::task::coop::consume_budget().await;
         }
         self.groups.nodes = nodes;
+
+        // Note the role groups of other origin, which must not end up in this realm's claims.
         let is_foreign = |id, name: &str| {
             is_role(name)
                 && self.groups.id(name) != Some(id)
@@ -274,6 +298,8 @@ impl DryRun<'_> {
         let foreign =
             group_ids(before.world()).filter_map(|id| before.name_of(id).filter(|name| is_foreign(id, name)));
         self.groups.foreign_roles = foreign.map(str::to_owned).collect();
+
+        // Apply the memberships.
         let changes = self.membership_changes();
         let mut changed = HashSet::new();
         for mut change in changes {
@@ -292,7 +318,9 @@ impl DryRun<'_> {
                 continue;
             }
             match self.change_group(change) {
-                Ok(()) => changed.extend([id]),
+                Ok(()) => {
+                    changed.insert(id);
+                }
                 Err(error) => self.skipped.add(
                     "group",
                     self.snapshot.name_of(id).unwrap_or_default(),
@@ -301,6 +329,7 @@ impl DryRun<'_> {
             }
             tokio::task::yield_now().await;
         }
+
         let item = |id: &PrincipalId| {
             let outcome = match before.world().group(*id) {
                 None => ImportOutcome::Created,
@@ -344,15 +373,19 @@ impl DryRun<'_> {
                 .filter(|id| imported_ids.contains(*id) || is_of_realm(id))
             {
                 changes
-                    .entry((0, id))
+                    .entry((Phase::RemoveMembers, id))
                     .or_insert_with(|| GroupChange::of(id))
                     .removed
                     .insert(member.clone());
             }
-            let order = if matches!(member, Subject::Group(_)) { 1 } else { 2 };
+
+            let phase = match member {
+                Subject::Group(_) => Phase::AddGroups,
+                _ => Phase::AddUsers,
+            };
             for &id in desired.difference(&current) {
                 changes
-                    .entry((order, id))
+                    .entry((phase, id))
                     .or_insert_with(|| GroupChange::of(id))
                     .added
                     .push(member.clone());

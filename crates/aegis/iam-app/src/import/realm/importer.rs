@@ -92,6 +92,8 @@ impl<'a> RealmImporter<'a> {
         for reason in realm.unsupported_features() {
             run.skipped.add("realm", &realm.realm, reason);
         }
+
+        // Plan the users.
         for (position, user) in (1..).zip(&realm.users) {
             if user.service_account_client_id.is_none()
                 && let Err(error) = run.plan_account(position, user)
@@ -101,6 +103,8 @@ impl<'a> RealmImporter<'a> {
             }
             tokio::task::coop::consume_budget().await;
         }
+
+        // Planning has removed the file's users from `previous_imports`. Report the others.
         let absent = run
             .previous_imports
             .iter()
@@ -124,6 +128,8 @@ impl<'a> RealmImporter<'a> {
                 .filter(|account| account.needs_invitation())
                 .count(),
         )?;
+
+        // Plan the groups, and then the clients, which refer to them.
         report.groups = run.plan_groups().await;
         let clients = run.plan_clients(&existing, &mut report.clients);
         report.users = run
@@ -131,6 +137,7 @@ impl<'a> RealmImporter<'a> {
             .iter()
             .map(|account| account.view(&snapshot, &run.snapshot))
             .collect();
+
         if options.dry_run != Some(true) {
             self.write_realm(&run, &clients)
                 .await
@@ -187,6 +194,7 @@ impl<'a> RealmImporter<'a> {
                 })
                 .await?;
         }
+
         for client in clients {
             let detail = format!("{} from the realm {}", client.id(), run.realm.realm);
             self.aegis

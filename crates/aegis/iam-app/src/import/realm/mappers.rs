@@ -42,6 +42,9 @@ const OPTIONAL_SCOPES: [&str; 7] = [
     "email",
 ];
 
+/// A mapper or claim has no equivalent in Aegis, or exceeds a limit.
+struct Untranslatable;
+
 /// Collects the claims, audiences and warnings for one client.
 struct MapperTranslator<'a> {
     realm: &'a Realm,
@@ -61,11 +64,11 @@ impl MapperTranslator<'_> {
             .unwrap_or(!self.client.consent_required)
     }
 
-    /// Adds a custom claim. Returns `None` if it is invalid or the claim limit is reached.
-    fn add_claim(&mut self, name: &str, source: &str) -> Option<()> {
-        check_claim(name, source)
-            .ok()
-            .filter(|()| self.claims.len() < MAX_CLAIMS)?;
+    /// Adds a custom claim. Fails if it is invalid or the claim limit is reached.
+    fn add_claim(&mut self, name: &str, source: &str) -> Result<(), Untranslatable> {
+        if check_claim(name, source).is_err() || self.claims.len() >= MAX_CLAIMS {
+            return Err(Untranslatable);
+        }
         if let Some(prefix) = source.strip_prefix("groups:")
             && self
                 .groups
@@ -76,25 +79,29 @@ impl MapperTranslator<'_> {
             self.notes.push(format!(
                 "no claim `{name}`: groups named `{prefix}*` exist that are not this realm's"
             ));
-            return Some(());
+            return Ok(());
         }
         let claim = ClaimMapping::new(name.to_owned(), source.to_owned());
         if !self.claims.contains(&claim) {
             self.claims.push(claim);
         }
-        Some(())
+        Ok(())
     }
 
-    fn add_realm_roles_claim(&mut self, name: &str) -> Option<()> {
+    fn add_realm_roles_claim(&mut self, name: &str) -> Result<(), Untranslatable> {
         if !self.has_full_scope() {
-            return Some(());
+            return Ok(());
         }
         self.add_claim(name, &format!("groups:{}", role_prefix(None)))
     }
 
-    fn add_client_roles_claims(&mut self, name: &str, client_filter: &str) -> Option<()> {
-        let has_full_scope = self.has_full_scope();
-        let other_clients = self.realm.clients.iter().filter(|_| has_full_scope);
+    /// Adds a claim for each client that has roles, or only for `client_filter` if that is not empty.
+    fn add_client_roles_claims(&mut self, name: &str, client_filter: &str) -> Result<(), Untranslatable> {
+        let other_clients = if self.has_full_scope() {
+            self.realm.clients.as_slice()
+        } else {
+            &[]
+        };
         for id in std::iter::once(self.client)
             .chain(other_clients)
             .map(|client| &client.client_id)
@@ -106,35 +113,41 @@ impl MapperTranslator<'_> {
                 )?;
             }
         }
-        Some(())
+        Ok(())
     }
 
-    /// Translates one mapper. Returns `None` if Aegis has no equivalent.
-    fn add(&mut self, mapper: &Mapper) -> Option<()> {
+    /// Translates one mapper.
+    fn add(&mut self, mapper: &Mapper) -> Result<(), Untranslatable> {
         let get = |key: &str| setting_value(&mapper.config[key]);
         let name = get("claim.name");
         let kind = mapper.protocol_mapper.as_str();
         let is_enabled_for = |token_kind: &&str| get(&format!("{token_kind}.token.claim")) == "true";
         if IMPLIED_MAPPERS.contains(&kind) || kind.starts_with("saml-") {
-            return Some(());
+            return Ok(());
         }
         if kind.contains("pairwise") {
-            return None;
+            return Err(Untranslatable);
         }
         if !["id", "access", "userinfo"].iter().any(is_enabled_for) {
-            return (!name.is_empty() || kind == "oidc-audience-mapper").then_some(());
+            // A claim or audience that is in no token can be ignored. Other mappers may still have an effect.
+            if name.is_empty() && kind != "oidc-audience-mapper" {
+                return Err(Untranslatable);
+            }
+            return Ok(());
         }
+
         let is_text = matches!(get("jsonType.label").as_str(), "" | "String");
         match kind {
             "oidc-audience-mapper" => {
                 let audience = ["included.client.audience", "included.custom.audience"]
                     .map(get)
                     .into_iter()
-                    .find(|value| !value.is_empty())?;
+                    .find(|value| !value.is_empty())
+                    .ok_or(Untranslatable)?;
                 if is_enabled_for(&"access") && !self.audiences.contains(&audience) {
                     self.audiences.push(audience);
                 }
-                Some(())
+                Ok(())
             }
             "oidc-group-membership-mapper" => self.add_claim(
                 &name,
@@ -158,24 +171,24 @@ impl MapperTranslator<'_> {
             }
             "oidc-usermodel-property-mapper" | "oidc-usermodel-attribute-mapper" => {
                 match get("user.attribute").as_str() {
-                    key if STANDARD_CLAIMS.contains(&(name.as_str(), key)) => Some(()),
+                    key if STANDARD_CLAIMS.contains(&(name.as_str(), key)) => Ok(()),
                     key @ ("id" | "username" | "email") => self.add_claim(&name, key),
                     "firstName" => self.add_claim(&name, "given-name"),
                     "lastName" => self.add_claim(&name, "family-name"),
-                    _ if kind == "oidc-usermodel-property-mapper" => None,
+                    _ if kind == "oidc-usermodel-property-mapper" => Err(Untranslatable),
                     key if !self.attribute_keys.contains(key)
                         && PROFILE_CLAIMS.split(' ').any(|value| value == name) =>
                     {
-                        Some(())
+                        Ok(())
                     }
-                    _ if !is_text => None,
+                    _ if !is_text => Err(Untranslatable),
                     key if get("multivalued") == "true" => {
                         self.add_claim(&name, &format!("attributes:{key}"))
                     }
                     key => self.add_claim(&name, &format!("attribute:{key}")),
                 }
             }
-            _ => None,
+            _ => Err(Untranslatable),
         }
     }
 }
@@ -207,6 +220,7 @@ pub(super) fn settings(
     if realm.client_scopes.is_empty() && client.default_client_scopes.is_none() {
         scopes = ["profile", "email", "roles"].map(str::to_owned).into();
     }
+
     for scope in client
         .optional_client_scopes
         .iter()
@@ -218,6 +232,8 @@ pub(super) fn settings(
             notes.push(format!("the optional scope `{scope:.60}` is not imported"));
         }
     }
+
+    // Translate the client's own mappers and those of its scopes.
     let shared_scopes = realm
         .client_scopes
         .iter()
@@ -227,7 +243,7 @@ pub(super) fn settings(
         .iter()
         .chain(shared_scopes.flat_map(|scope| &scope.protocol_mappers))
     {
-        if translator.add(mapper).is_none() {
+        if translator.add(mapper).is_err() {
             notes.push(format!(
                 "the mapper `{:.60}` ({:.60}) is not imported",
                 mapper.name, mapper.protocol_mapper
@@ -235,18 +251,16 @@ pub(super) fn settings(
         }
     }
     if realm.client_scopes.is_empty() && scopes.iter().any(|scope| scope == "roles") {
-        let added = translator
-            .add_realm_roles_claim("realm_access.roles")
-            .and(translator.add_client_roles_claims("resource_access.${client_id}.roles", ""));
-        notes.extend(
-            added
-                .is_none()
-                .then(|| format!("only {MAX_CLAIMS} claims are imported")),
-        );
+        let realm_roles = translator.add_realm_roles_claim("realm_access.roles");
+        let client_roles = translator.add_client_roles_claims("resource_access.${client_id}.roles", "");
+        if realm_roles.is_err() || client_roles.is_err() {
+            notes.push(format!("only {MAX_CLAIMS} claims are imported"));
+        }
     }
     if !translator.has_full_scope() {
         notes.push("its tokens have only its own roles; scope mappings are not imported".to_owned());
     }
+
     let is_built_in = |scope: &&String| DEFAULT_SCOPES.split(' ').any(|built_in| built_in == *scope);
     for scope in scopes.iter().filter(|scope| !is_built_in(scope)) {
         notes.push(format!("the scope `{scope:.60}` is not named in tokens"));

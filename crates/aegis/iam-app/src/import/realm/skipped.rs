@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+const NAMES_PER_LINE: usize = 20;
+
 /// The names of skipped users, groups and clients, grouped by kind and reason.
 #[derive(Default)]
 pub(super) struct Skipped(BTreeMap<(&'static str, String), Vec<String>>);
@@ -20,7 +22,7 @@ impl Skipped {
             names.dedup();
             lines.extend(
                 names
-                    .chunks(20)
+                    .chunks(NAMES_PER_LINE)
                     .map(|chunk| format!("{kind} {}: {reason}", chunk.join(", "))),
             );
         }

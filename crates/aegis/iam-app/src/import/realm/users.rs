@@ -45,6 +45,7 @@ pub(super) fn preservable_id(id: Option<&str>) -> Option<PrincipalId> {
 
 /// Derives a deterministic ID, which is the same in every import of the realm.
 pub(super) fn derived_id(realm: &str, kind: &str, name: &str) -> PrincipalId {
+    // The shift makes the first byte zero, so that the ID cannot be that of a group's shard.
     let bytes = (digest(&[realm, kind, name]) >> 8).to_be_bytes();
     PrincipalId::from_uuid(uuid::Builder::from_custom_bytes(bytes).into_uuid())
 }
@@ -137,6 +138,7 @@ impl User {
             .filter(|credential| !matches!(credential.kind.as_str(), "password" | "password-history"))
         {
             has_second_factor |= !matches!(credential.kind.as_str(), "webauthn-passwordless" | "kerberos");
+            // A user's apps share one set of parameters, which the first app determines.
             match credential.totp() {
                 Some((key, parameters))
                     if *shared_parameters.get_or_insert(parameters) == parameters
@@ -193,8 +195,15 @@ impl<'a> ImportedAccount<'a> {
                 password.map_err(|reason| format!("no password, because {reason}; send an invitation"))
             }
         };
-        let password = password.map_err(|note| notes.push(note)).ok();
-        let (factor, has_factor) = user.factor(notes);
+        let mut password = match password {
+            Ok(password) => Some(password),
+            Err(note) => {
+                notes.push(note);
+                None
+            }
+        };
+
+        let (mut factor, has_factor) = user.factor(notes);
         let must_enrol = factor.is_none()
             && (has_factor
                 || user.has_required_action("CONFIGURE_TOTP")
@@ -210,25 +219,23 @@ impl<'a> ImportedAccount<'a> {
             notes.push(format!("no attributes: {}", error.message));
             attributes.clear();
         }
-        let conditional_notes = [
-            (must_enrol, "must set up a second factor at the next sign-in"),
-            (user.enabled.is_none(), "disabled, because `enabled` is missing"),
-            (
-                !user.federated_identities.is_empty(),
-                "links to identity providers are not imported",
-            ),
-            (
-                user.id.as_ref().is_some_and(|old| *old != id.to_string()),
-                "gets a new `sub`, because the ID is not a UUID in lower case",
-            ),
-        ];
-        notes.extend(
-            conditional_notes
-                .iter()
-                .filter(|(applies, _)| *applies)
-                .map(|(_, note)| (*note).to_owned()),
-        );
+
+        let mut note = |text: &str| notes.push(text.to_owned());
+        if must_enrol {
+            note("must set up a second factor at the next sign-in");
+        }
+        if user.enabled.is_none() {
+            note("disabled, because `enabled` is missing");
+        }
+        if !user.federated_identities.is_empty() {
+            note("links to identity providers are not imported");
+        }
+        if user.id.as_ref().is_some_and(|old| *old != id.to_string()) {
+            note("gets a new `sub`, because the ID is not a UUID in lower case");
+        }
+
         let old = previous_import.clone().unwrap_or_default();
+
         let flow = realm.browser_flow.as_deref().unwrap_or("browser");
         let record = ImportRecord {
             v: VERSION,
@@ -260,11 +267,21 @@ impl<'a> ImportedAccount<'a> {
                 }
                 None => old.password,
             },
-            factor: factor
-                .as_ref()
-                .and_then(|factor| short_digest(&(&factor.key, &factor.other_keys)))
-                .or(old.factor.filter(|_| user.credentials.is_empty())),
+            factor: match &factor {
+                Some(factor) => short_digest(&(&factor.key, &factor.other_keys)),
+                // A file without credentials says nothing about the factor.
+                None if user.credentials.is_empty() => old.factor,
+                None => None,
+            },
         };
+
+        // Credentials that the file has not changed must not overwrite local changes.
+        if record.password == old.password {
+            password = None;
+        }
+        if record.factor == old.factor {
+            factor = None;
+        }
         Self {
             user,
             position,
@@ -273,8 +290,8 @@ impl<'a> ImportedAccount<'a> {
             previous_import,
             directory_id,
             attributes,
-            password: password.filter(|_| record.password != old.password),
-            factor: factor.filter(|_| record.factor != old.factor),
+            password,
+            factor,
             record,
         }
     }
@@ -302,6 +319,7 @@ impl<'a> ImportedAccount<'a> {
                 "a user was created or deleted meanwhile",
             ));
         }
+
         let old = self.previous_import.clone().unwrap_or_default();
         let mut spec = UserSpec::current(snapshot, id);
         if is_new {
@@ -311,8 +329,10 @@ impl<'a> ImportedAccount<'a> {
         if is_new || old.enabled != new.enabled {
             spec.disabled = !new.enabled || self.was_deleted;
         }
-        spec.profile.require_mfa |= new.require_mfa && !old.require_mfa;
-        spec.revoke_tokens = (old.password, old.factor) != (new.password, new.factor);
+        if new.require_mfa && !old.require_mfa {
+            spec.profile.require_mfa = true;
+        }
+        spec.revoke_tokens = old.password != new.password || old.factor != new.factor;
         if !is_new && (spec.revoke_tokens || old.attributes != new.attributes) {
             refuse_acting_as(context, snapshot, &Subject::User(id))?;
         }
@@ -327,6 +347,8 @@ impl<'a> ImportedAccount<'a> {
                 spec = renamed;
             }
         }
+
+        // Add the credentials and attributes that have changed.
         let mut plan = plan_user(context, snapshot, id, spec, None)?;
         plan.commit = plan.commit.put(import_key(id), new);
         match hash {
@@ -376,6 +398,7 @@ impl<'a> DryRun<'a> {
         if !self.seen_ids.insert(id) {
             return Err(invalid("an earlier user in the file has the same ID"));
         }
+
         let was_deleted = self.snapshot.name_of(id).is_none() && self.previous_imports.contains_key(&id);
         let previous_import = match (self.snapshot.name_of(id), self.previous_imports.remove(&id)) {
             (None, _) if self.reserved_ids.contains(&id) => {
@@ -395,32 +418,33 @@ impl<'a> DryRun<'a> {
             was_deleted,
             ..ImportedAccount::read(self.realm, position, user, id, previous_import, &mut notes)
         };
-        notes.extend(was_deleted.then(|| "was deleted here, so it returns disabled".to_owned()));
+        if was_deleted {
+            notes.push("was deleted here, so it returns disabled".to_owned());
+        }
+
         if account.needs_write() {
             let was_disabled = UserSpec::current(&self.snapshot, id).disabled;
-            for group in direct_groups(self.snapshot.world(), &Subject::User(id))
-                .into_iter()
-                .filter(|_| account.previous_import.is_none())
-            {
-                // Rewrite the group as the real import will, which drops the ID of a deleted user.
-                let spec = GroupSpec::current(&self.snapshot, group);
-                Commit::default()
-                    .put_group(&self.snapshot, group, &spec)?
-                    .0
-                    .apply_to(&mut self.snapshot);
+            if account.previous_import.is_none() {
+                // Rewrite the groups as the real import will, which drops the ID of a deleted user.
+                for group in direct_groups(self.snapshot.world(), &Subject::User(id)) {
+                    let spec = GroupSpec::current(&self.snapshot, group);
+                    let commit = Commit::default().put_group(&self.snapshot, group, &spec)?;
+                    commit.apply_to(&mut self.snapshot);
+                }
             }
             account
                 .plan(self.context, &self.snapshot, None)?
                 .commit
                 .apply_to(&mut self.snapshot);
+
+            // Report where the result may surprise the administrator.
             let stored = UserSpec::current(&self.snapshot, id);
             if was_disabled && !stored.disabled {
                 notes.push("is enabled again, as in the file".to_owned());
             }
             let has_email = user.email.as_ref().is_some_and(|email| !email.is_empty());
-            if has_email
-                && (stored.profile.email.is_none() || user.email_verified && !stored.profile.email_verified)
-            {
+            let lost_verification = user.email_verified && !stored.profile.email_verified;
+            if has_email && (stored.profile.email.is_none() || lost_verification) {
                 notes.push("the email address is invalid, or another user's and not verified".to_owned());
             }
             if account.previous_import.is_some() && !name.matches(&stored.name) {

@@ -65,11 +65,8 @@ impl Aegis {
             v: VERSION,
             ..KeyHolderRecord::default()
         };
-        match self
-            .store()
-            .commit(Commit::default().guard(&key, 0).put(&key, &record))
-            .await
-        {
+        let commit = Commit::default().guard_absent(&key).put(&key, &record);
+        match self.store().commit(commit).await {
             Ok(_) | Err(StoreError::Conflict) => Ok(()),
             Err(other) => Err(other),
         }
@@ -135,8 +132,8 @@ impl Aegis {
     /// it for health checks.
     pub async fn key_rotation(&self, context: &OpContext) -> Result<RotationStatus, ApiError> {
         check_unless_service(context, "iam.authority.get")?;
-        self.rotation_status(&RotationRecord::read(self.store()).await?.0)
-            .await
+        let (rotation, _) = RotationRecord::read(self.store()).await?;
+        self.rotation_status(&rotation).await
     }
 
     /// Fails if a control-plane machine has not run this release yet. The rotation could not finish without
@@ -178,15 +175,13 @@ impl Aegis {
             }
             rotation.force |= request.force;
             let commit = self.with_rotation(Commit::default(), &rotation, revision).await?;
-            match self
-                .commit(commit.audit(
-                    &AuditActor::from_context(context),
-                    ROTATE_ACTION,
-                    "key-rotation",
-                    "requested",
-                ))
-                .await
-            {
+            let audited = commit.audit(
+                &AuditActor::from_context(context),
+                ROTATE_ACTION,
+                "key-rotation",
+                "requested",
+            );
+            match self.commit(audited).await {
                 Ok(_) => return self.rotation_status(&rotation).await,
                 Err(StoreError::Conflict) => {}
                 Err(other) => return Err(other.into()),
@@ -207,13 +202,13 @@ impl Aegis {
                 "only the Aegis of a control-plane machine may read the seal keys",
             ));
         }
-        self.commit(Commit::default().audit(
+        let audited = Commit::default().audit(
             &AuditActor::from_context(context),
             "sealkey.read",
             "key-rotation",
             machine,
-        ))
-        .await?;
+        );
+        self.commit(audited).await?;
         let mut response = SealKeyring::default();
         response.keyring = STANDARD.encode(self.inner.sealer.keyring().to_bytes());
         Ok(response)

@@ -28,11 +28,10 @@ fn next_ca_step(rotation: &RotationRecord, authorities: &AuthoritiesRecord) -> O
         Some(AuthorityStep::Activate)
     } else if authorities.previous.is_some() {
         Some(AuthorityStep::Retire)
+    } else if rotation.old_authorities.contains(&authorities.signing.name) {
+        Some(AuthorityStep::Prepare)
     } else {
-        rotation
-            .old_authorities
-            .contains(&authorities.signing.name)
-            .then_some(AuthorityStep::Prepare)
+        None
     }
 }
 
@@ -52,13 +51,13 @@ impl Aegis {
                 let must_be_active = rotation.phase == RotationPhase::ActivatingSealKey;
                 let mut members = self.member_reports().await?;
                 members.retain(|_, holder| {
-                    !rotation.is_stored_by(holder) || must_be_active && !holder.is_active
+                    !rotation.is_stored_by(holder) || (must_be_active && !holder.is_active)
                 });
                 Ok(members.into_keys().collect())
             }
             RotationPhase::ReplacingCa => {
-                self.blocking_processes(rotation, &self.authorities_record().await?.0)
-                    .await
+                let (authorities, _) = self.authorities_record().await?;
+                self.blocking_processes(rotation, &authorities).await
             }
             _ => Ok(Vec::new()),
         }
@@ -171,7 +170,8 @@ impl Aegis {
                     .map(|authority| authority.name.clone())
                     .collect();
                 let (stored, root) = self.root_record().await?;
-                let (_, commit) = self.plan_signing_key(stored.mod_revision, root, true)?;
+                let at_once = true;
+                let (_, commit) = self.plan_signing_key(stored.mod_revision, root, at_once)?;
                 (
                     RotationPhase::ReplacingCa,
                     commit,
@@ -208,27 +208,21 @@ impl Aegis {
     }
 
     async fn replace_ca(&self, mut rotation: RotationRecord, revision: i64) -> Result<(), ApiError> {
-        let authorities = self.authorities_record().await?;
+        let (authorities, authorities_revision) = self.authorities_record().await?;
         let waited_ms = now_ms().abs_diff(rotation.since_ms);
         let force = rotation.force && waited_ms >= FORCE_AFTER_MS;
-        if !force
-            && !self
-                .blocking_processes(&rotation, &authorities.0)
-                .await?
-                .is_empty()
-        {
+        if !force && !self.blocking_processes(&rotation, &authorities).await?.is_empty() {
             return Ok(());
         }
-        match next_ca_step(&rotation, &authorities.0) {
+        match next_ca_step(&rotation, &authorities) {
             // Wait for newly started processes to send their first report; until then Aegis does not know of
             // them.
             Some(AuthorityStep::Activate) if Duration::from_millis(waited_ms) < FIRST_REPORT => Ok(()),
             Some(step) => {
                 let commit = self.with_rotation(Commit::default(), &rotation, revision).await?;
-                let (record, record_revision) = authorities;
                 self.step_authority(
-                    record,
-                    record_revision,
+                    authorities,
+                    authorities_revision,
                     &AuthorityChange { step, force },
                     commit,
                     &AuditActor::system(),

@@ -99,7 +99,7 @@ async fn render_account_page(
     ))]
 pub(super) async fn show(aegis: Aegis, headers: HeaderMap) -> Response {
     match browser_session(&aegis, &headers).await {
-        Ok(Some(browser)) => render_account_page(&aegis, &browser, StatusCode::OK, Notice::Empty, None).await,
+        Ok(Some(browser)) => render_account_page(&aegis, &browser, StatusCode::OK, Notice::NONE, None).await,
         Ok(None) => SignInPage::new(&aegis, &ReturnTo::Account).respond(StatusCode::OK),
         Err(response) => *response,
     }
@@ -139,7 +139,7 @@ pub(super) async fn change(
     match outcome {
         Ok(Outcome::Page(response)) => response,
         Ok(Outcome::Done(text)) => {
-            render_account_page(&aegis, &browser, StatusCode::OK, Notice::Success(text), None).await
+            render_account_page(&aegis, &browser, StatusCode::OK, Notice::success(text), None).await
         }
         Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => error_page(error),
         Err(error) => {
@@ -164,26 +164,22 @@ async fn perform_action(
 ) -> Result<Outcome, ApiError> {
     let password = &input.password;
     let mut update = ProfileUpdate::default();
-    let (result, confirmation) = match input.act.as_str() {
+    let confirmation = match input.act.as_str() {
         "profile" => {
             update.display_name = Some(input.display_name.clone());
             update.given_name = Some(input.given_name.clone());
             update.family_name = Some(input.family_name.clone());
-            (
-                aegis
-                    .update_browser_profile(browser, &update, password, caller)
-                    .await,
-                "Your profile is saved.",
-            )
+            aegis
+                .update_browser_profile(browser, &update, password, caller)
+                .await?;
+            "Your profile is saved."
         }
         "email" => {
             update.email = Some(input.email.clone());
-            (
-                aegis
-                    .update_browser_profile(browser, &update, password, caller)
-                    .await,
-                "Open the link that was sent to the new address.",
-            )
+            aegis
+                .update_browser_profile(browser, &update, password, caller)
+                .await?;
+            "Open the link that was sent to the new address."
         }
         "password" => {
             check_passwords_match(&input.new_password, &input.repeated)?;
@@ -194,29 +190,31 @@ async fn perform_action(
             aegis.change_browser_password(browser, &change, caller).await?;
             return Ok(Outcome::Page(set_cookie(password_set_page(aegis), "")));
         }
-        "add-ssh-key" => (
+        "add-ssh-key" => {
             aegis
                 .add_browser_ssh_key(browser, &input.public_key, password, caller)
-                .await,
-            "The SSH key is added.",
-        ),
-        "delete-ssh-key" => (
-            aegis.delete_browser_ssh_key(browser, &input.id, caller).await,
-            "The SSH key is deleted. Existing VMs keep it.",
-        ),
-        "revoke-api-key" => (
-            aegis.revoke_browser_api_key(browser, &input.id, caller).await,
-            "The API key is revoked.",
-        ),
-        "end-session" => (
-            aegis.end_own_session(browser, &input.id, caller).await,
-            "The session has ended.",
-        ),
-        "remove" => (
-            aegis.remove_factor(browser, password, &input.code, caller).await,
-            "The authenticator app is removed.",
-        ),
-        "add-passkey" => (
+                .await?;
+            "The SSH key is added."
+        }
+        "delete-ssh-key" => {
+            aegis.delete_browser_ssh_key(browser, &input.id, caller).await?;
+            "The SSH key is deleted. Existing VMs keep it."
+        }
+        "revoke-api-key" => {
+            aegis.revoke_browser_api_key(browser, &input.id, caller).await?;
+            "The API key is revoked."
+        }
+        "end-session" => {
+            aegis.end_own_session(browser, &input.id, caller).await?;
+            "The session has ended."
+        }
+        "remove" => {
+            aegis
+                .remove_factor(browser, password, &input.code, caller)
+                .await?;
+            "The authenticator app is removed."
+        }
+        "add-passkey" => {
             aegis
                 .add_passkey(
                     browser,
@@ -225,18 +223,18 @@ async fn perform_action(
                     &input.device_data,
                     caller,
                 )
-                .await,
-            "The passkey is added.",
-        ),
-        "remove-passkey" => (
+                .await?;
+            "The passkey is added."
+        }
+        "remove-passkey" => {
             aegis
                 .remove_passkey(browser, password, &input.passkey, caller)
-                .await,
-            "The passkey is removed.",
-        ),
+                .await?;
+            "The passkey is removed."
+        }
         _ => return setup_step(aegis, browser, input, caller).await.map(Outcome::Page),
     };
-    result.map(|()| Outcome::Done(confirmation))
+    Ok(Outcome::Done(confirmation))
 }
 
 /// Handles the actions that set up a second factor, each of which responds with a separate page.

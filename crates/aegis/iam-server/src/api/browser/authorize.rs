@@ -5,7 +5,7 @@ use axum::extract::rejection::StringRejection;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 use hearth_service::error::{ApiError, ErrorKind};
-use iam_app::http::pages::{PageForm, error_page, meta_redirect, page, redirect};
+use iam_app::http::pages::{PageForm, error_page, page};
 use iam_app::http::return_to::ReturnTo;
 use iam_app::openid::{AuthorizationOutcome, AuthorizationRequest, AuthorizationStage, Scopes};
 use iam_app::{Aegis, Browser, Caller};
@@ -14,7 +14,7 @@ use utoipa::ToSchema;
 
 use super::factor::ask_second_factor;
 use super::prompts::SignInPage;
-use super::request::{browser_session, parse_query, raw_query, redirect_to_get};
+use super::request::{Navigation, browser_session, parse_query, raw_query, redirect_to_get};
 
 const CONSENT_FORM: &str = "consent";
 
@@ -23,15 +23,14 @@ pub(super) fn client_name(query_string: &str) -> Option<String> {
     parse_query::<AuthorizationRequest>(query_string).map(|request| request.client_id)
 }
 
-/// Advances an authorization request and returns the next page or redirect. With `after_form`, the browser is
-/// forwarded by a page instead of an HTTP redirect, which the form's `form-action` policy would block.
+/// Advances an authorization request and returns the next page or redirect.
 pub(super) async fn continue_authorization(
     aegis: &Aegis,
     query_string: &str,
     browser: Option<&Browser>,
     step: AuthorizationStage,
     caller: &Caller,
-    after_form: bool,
+    navigation: Navigation,
 ) -> Response {
     let Some(request) = parse_query::<AuthorizationRequest>(query_string) else {
         let message = "invalid request from the application: a parameter is repeated or malformed";
@@ -42,8 +41,7 @@ pub(super) async fn continue_authorization(
         Err(error) => return error_page(error),
     };
     match (next, browser) {
-        (AuthorizationOutcome::Redirect(url), _) if after_form => meta_redirect(&url),
-        (AuthorizationOutcome::Redirect(url), _) => redirect(&url),
+        (AuthorizationOutcome::Redirect(url), _) => navigation.redirect(&url),
         (AuthorizationOutcome::Post { action, fields }, _) => super::form_post::respond(&action, &fields),
         (AuthorizationOutcome::SetUpFactor, Some(browser)) => match aegis.step_up(browser, caller).await {
             Ok(()) => ask_second_factor(aegis, &ReturnTo::Authorize(query_string.to_owned()), browser).await,
@@ -122,7 +120,7 @@ pub(super) async fn authorize(aegis: Aegis, caller: Caller, headers: HeaderMap, 
                 browser.as_ref(),
                 AuthorizationStage::Started,
                 &caller,
-                false,
+                Navigation::Link,
             )
             .await
         }
@@ -181,5 +179,13 @@ pub(super) async fn consent(
         "agree" => AuthorizationStage::ConsentGiven,
         _ => AuthorizationStage::ConsentDenied,
     };
-    continue_authorization(&aegis, &input.request, browser.as_ref(), step, &caller, true).await
+    continue_authorization(
+        &aegis,
+        &input.request,
+        browser.as_ref(),
+        step,
+        &caller,
+        Navigation::Form,
+    )
+    .await
 }

@@ -93,7 +93,7 @@ pub(super) async fn show(
     let code = query.ok().and_then(|query| normalise(&query.0.user_code?));
     match browser_session(&aegis, &headers).await {
         Ok(Some(browser)) => match &code {
-            None => code_entry_page(StatusCode::OK, &browser, "", Notice::Empty),
+            None => code_entry_page(StatusCode::OK, &browser, "", Notice::NONE),
             Some(code) => match aegis.device_summary(code, &caller).await {
                 Ok(device) => review_page(&browser, code, &device),
                 Err(error) => code_entry_page(StatusCode::OK, &browser, code, Notice::failure(&error)),
@@ -139,6 +139,7 @@ pub(super) async fn decide(
     if !is_reviewed && !browser.verify_form_token(DEVICE_FORM, "", &input.token) {
         return retry_page(StatusCode::FORBIDDEN, "the page has expired; try again");
     }
+
     let decision = match input.decision.as_str() {
         "approve" => Some(Decision::Approve),
         "deny" => Some(Decision::Deny),
@@ -169,8 +170,9 @@ async fn submit(
     let device = aegis.device_summary(code, caller).await?;
     // Scripts written for the first release approve the CLI in one step. An OAuth client always needs the
     // review page first.
-    let Some(decision) = decision.filter(|_| is_reviewed || device.scopes.is_none()) else {
-        return Ok(review_page(browser, code, &device));
+    let decision = match decision {
+        Some(decision) if is_reviewed || device.scopes.is_none() => decision,
+        _ => return Ok(review_page(browser, code, &device)),
     };
     aegis.device_decide(code, browser, decision, caller).await?;
     Ok(match decision {

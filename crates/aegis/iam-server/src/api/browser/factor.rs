@@ -67,7 +67,7 @@ impl<'a> SetupPage<'a> {
             qr_code: QrImage::encode(&factor.uri),
             token,
             sign_in_target: None,
-            notice: Notice::Empty,
+            notice: Notice::NONE,
         }
     }
 
@@ -110,7 +110,7 @@ pub(super) async fn ask_second_factor(
 ) -> Response {
     match aegis.begin_enrolment(partial_session).await {
         Ok(Some(factor)) => SetupPage::during_sign_in(partial_session, &factor, return_to).show(),
-        Ok(None) => code_prompt_page(aegis, StatusCode::OK, return_to, Notice::Empty),
+        Ok(None) => code_prompt_page(aegis, StatusCode::OK, return_to, Notice::NONE),
         Err(error) => error_page(error),
     }
 }

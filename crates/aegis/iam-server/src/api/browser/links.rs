@@ -152,7 +152,7 @@ async fn password_form(aegis: &Aegis, status: StatusCode, token: &str, notice: N
         (status = 404, description = "The link is invalid, expired or used", content_type = "text/html"),
     ))]
 async fn show_set_password(aegis: Aegis, Query(link): Query<LinkToken>) -> Response {
-    password_form(&aegis, StatusCode::OK, &link.token, Notice::Empty).await
+    password_form(&aegis, StatusCode::OK, &link.token, Notice::NONE).await
 }
 
 /// Set password with link

@@ -101,7 +101,11 @@ pub(super) async fn by_passkey(
         authenticator_data: &input.device_data,
         signature: &input.signature,
     };
-    let partial_session_cookie = cookie(&headers).filter(|_| previous_session.is_none());
+    // A cookie without a full session may belong to a sign-in that awaits its second factor.
+    let partial_session_cookie = match previous_session {
+        None => cookie(&headers),
+        Some(_) => None,
+    };
     match aegis
         .sign_in_with_passkey(
             &assertion,

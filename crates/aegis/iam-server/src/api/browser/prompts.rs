@@ -30,7 +30,7 @@ impl<'a> SignInPage<'a> {
             return_to,
             client_name: None,
             username: "",
-            notice: Notice::Empty,
+            notice: Notice::NONE,
             passkey_challenge: aegis.sign_in_challenge(),
             providers: aegis.offered_providers(),
         }

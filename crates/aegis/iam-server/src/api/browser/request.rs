@@ -4,9 +4,26 @@ use axum::extract::rejection::StringRejection;
 use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
 use hearth_service::error::{ApiError, ErrorKind};
-use iam_app::http::pages::{cookie, error_page, redirect};
+use iam_app::http::pages::{cookie, error_page, meta_redirect, redirect};
 use iam_app::{Aegis, Browser};
 use serde::de::DeserializeOwned;
+
+/// How the browser sent the current request, which decides how it can be redirected to another origin.
+#[derive(Clone, Copy)]
+pub(super) enum Navigation {
+    Link,
+    /// The page's `form-action` policy would block an HTTP redirect, so a page forwards the browser.
+    Form,
+}
+
+impl Navigation {
+    pub(super) fn redirect(self, url: &str) -> Response {
+        match self {
+            Self::Link => redirect(url),
+            Self::Form => meta_redirect(url),
+        }
+    }
+}
 
 /// Returns the request's browser session, or `None` if it is not signed in.
 pub(super) async fn browser_session(

@@ -13,7 +13,7 @@ use utoipa::ToSchema;
 use super::authorize::{client_name, continue_authorization};
 use super::factor::ask_second_factor;
 use super::prompts::{SignInPage, code_prompt_page};
-use super::request::browser_session;
+use super::request::{Navigation, browser_session};
 
 /// The form of the sign-in page.
 #[derive(Deserialize, Serialize, ToSchema)]
@@ -107,7 +107,7 @@ pub(super) async fn finish_sign_in(
                 Some(browser),
                 AuthorizationStage::SignedIn,
                 caller,
-                true,
+                Navigation::Form,
             )
             .await
         }

@@ -5,15 +5,13 @@ use axum::extract::rejection::StringRejection;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 use hearth_service::error::{ApiError, ErrorKind};
-use iam_app::http::pages::{
-    PageForm, alert_page, error_page, message_page, meta_redirect, page, redirect, set_cookie,
-};
+use iam_app::http::pages::{PageForm, alert_page, error_page, message_page, page, set_cookie};
 use iam_app::openid::{LogoutRequest, ValidatedLogout};
 use iam_app::{Aegis, Browser, Caller};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::request::{browser_session, parse_query, raw_query, redirect_to_get};
+use super::request::{Navigation, browser_session, parse_query, raw_query, redirect_to_get};
 
 pub(super) const SIGN_OUT_FORM: &str = "sign-out";
 
@@ -45,10 +43,9 @@ pub(super) fn confirm_sign_out_page(browser: &Browser, request: &str) -> Respons
 
 /// Clears the session cookie, and either forwards the browser to the given URL or shows the "Signed out"
 /// page.
-pub(super) fn signed_out_response(return_to: Option<&str>, after_form: bool) -> Response {
+pub(super) fn signed_out_response(return_to: Option<&str>, navigation: Navigation) -> Response {
     let response = match return_to {
-        Some(url) if after_form => meta_redirect(url),
-        Some(url) => redirect(url),
+        Some(url) => navigation.redirect(url),
         None => message_page("Signed out", "You can close this page."),
     };
     set_cookie(response, "")
@@ -71,7 +68,7 @@ pub(super) async fn sign_out(
 ) -> Response {
     let browser = match browser_session(&aegis, &headers).await {
         Ok(Some(browser)) => browser,
-        Ok(None) => return signed_out_response(None, true),
+        Ok(None) => return signed_out_response(None, Navigation::Form),
         Err(response) => return *response,
     };
     if !browser.verify_form_token(SIGN_OUT_FORM, &input.request, &input.token) {
@@ -82,7 +79,7 @@ pub(super) async fn sign_out(
         );
     }
     let Some(request) = parse_query(&input.request) else {
-        return signed_out_response(None, true);
+        return signed_out_response(None, Navigation::Form);
     };
     let logout = match aegis.check_sign_out(&request, Some(&browser)).await {
         Ok(logout) => logout,
@@ -91,7 +88,7 @@ pub(super) async fn sign_out(
     if let Err(error) = aegis.sign_out_browser(&browser, &caller).await {
         return error_page(error);
     }
-    signed_out_response(logout.redirect_url.as_deref(), true)
+    signed_out_response(logout.redirect_url.as_deref(), Navigation::Form)
 }
 
 /// Start sign-out
@@ -138,7 +135,7 @@ pub(super) async fn logout(aegis: Aegis, caller: Caller, headers: HeaderMap, uri
         None if sign_out.hint.is_none() && sign_out.redirect_url.is_none() => {
             message_page("Not signed in", "Nobody is signed in in this browser.")
         }
-        _ => signed_out_response(sign_out.redirect_url.as_deref(), false),
+        _ => signed_out_response(sign_out.redirect_url.as_deref(), Navigation::Link),
     }
 }
 
