@@ -51,7 +51,7 @@ use hearth_types::Name;
 use iam_client::Authorizer;
 use plasmavmc_store::background::{BackgroundTask, Term};
 use plasmavmc_vms::App;
-use plasmavmc_vms::jobs::{contended, describe_error, precondition, size_text};
+use plasmavmc_vms::jobs::{contended, describe_error, precondition};
 use plasmavmc_vms::vm::invalid;
 
 pub use self::repositories::Repositories;

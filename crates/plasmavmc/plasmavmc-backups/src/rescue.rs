@@ -10,13 +10,14 @@ use std::time::Duration;
 use hearth_backup::Location;
 use hearth_service::error::ApiError;
 use hearth_service::volatile::resolve;
+use hearth_text::format::rounded_size;
 use plasmavmc_store::background::{BackgroundTask, Next, PassResult};
 use plasmavmc_store::backups::{TARGETS, TargetLocation, TargetRecord, target_key};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::{Stored, encode, unchanged};
 
 use crate::repositories::{api_error, run_blocking};
-use crate::{Backups, Repositories, contended, precondition, size_text};
+use crate::{Backups, Repositories, contended, precondition};
 
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Disk space that a copy must leave free for Chainfire and the guests.
@@ -138,7 +139,7 @@ async fn copy_repository(
     if hearth_disk::Space::of(&destination).is_none_or(|space| space.free_bytes < needed_bytes) {
         return Err(precondition(format!(
             "copying {from} to {to} needs {} of free space",
-            size_text(needed_bytes)
+            rounded_size(needed_bytes)
         )));
     }
     from.copy_to(&to).await.map_err(api_error)?;

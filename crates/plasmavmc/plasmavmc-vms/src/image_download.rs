@@ -193,9 +193,7 @@ async fn download_and_verify(
 
 /// Sends a GET request and fails on an error status. `https_only` also applies to redirects.
 async fn get(url: &str, https_only: bool) -> Result<reqwest::Response, ApiError> {
-    // This fails only if a provider is installed already.
-    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-    let client = reqwest::Client::builder()
+    let client = hearth_service::http_client::internet()
         .https_only(https_only)
         .connect_timeout(CONNECT_TIMEOUT)
         .read_timeout(UPLOAD_IDLE_TIMEOUT)

@@ -2,13 +2,14 @@
 //! the HTTP request waits for the job and then reads that response.
 
 use hearth_service::error::{ApiError, ErrorKind};
+use hearth_text::format::rounded_size;
 use plasmavmc_client::images::{ImageName, ProjectImage};
 use plasmavmc_store::jobs::{JobRecord, Task};
 use plasmavmc_store::{Store, retry};
 use uuid::Uuid;
 
 use crate::idempotency::{IdempotencyKey, IdempotentRequest};
-use crate::jobs::{MAX_JOBS, contended, size_text, wait};
+use crate::jobs::{MAX_JOBS, contended, wait};
 use crate::vm::invalid;
 
 /// Returns the client's idempotency key, or generates one if the client sent none.
@@ -23,7 +24,11 @@ pub(crate) fn parse_name(name: &str) -> Result<ImageName, ApiError> {
 }
 
 pub(crate) fn result_message(image: &ProjectImage) -> String {
-    format!("stored image `{}` ({})", image.name, size_text(image.size_bytes))
+    format!(
+        "stored image `{}` ({})",
+        image.name,
+        rounded_size(image.size_bytes)
+    )
 }
 
 /// Queues the job and waits for its image. If a job with the same request and key exists, waits for that job

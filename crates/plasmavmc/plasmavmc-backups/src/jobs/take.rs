@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use hearth_backup::{BackupError, BackupWriter, Manifest, Repository};
 use hearth_service::error::ApiError;
+use hearth_text::format::rounded_size;
 use hearth_types::VolumeId;
 use plasmavmc_core::backup::Retention;
 use plasmavmc_hub::transfer::{Checkpoint, Export, ExportOptions, Extent, Item};
@@ -18,7 +19,7 @@ use super::verify;
 use crate::metadata::{Metadata, ROOT_FILE, STATE_PREFIX, VOLUME_PREFIX};
 use crate::repositories::api_error;
 use crate::retention::{self, Candidate, RestoreHold};
-use crate::{cluster, contended, precondition, size_text};
+use crate::{cluster, contended, precondition};
 
 /// Runs a backup job. If an earlier attempt has already committed the backup, only the verification and
 /// pruning are repeated.
@@ -40,8 +41,8 @@ pub(super) async fn run(job: &Job, task: &BackupTask) -> Result<String, ApiError
         } else {
             "full"
         },
-        size_text(metadata.read_bytes),
-        size_text(backup.added_bytes),
+        rounded_size(metadata.read_bytes),
+        rounded_size(backup.added_bytes),
     );
     if let Some(schedule) = job.schedule(task).await? {
         if schedule.value.verify {

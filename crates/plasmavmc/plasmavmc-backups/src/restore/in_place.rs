@@ -1,6 +1,7 @@
 //! Plans a restore into an existing VM. The VM keeps its id, networks, security groups and labels.
 
 use hearth_service::error::{ApiError, ErrorKind};
+use hearth_text::format::rounded_size;
 use plasmavmc_client::backups::{BackupJob, BackupRestore};
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_core::admission::{Activity, Verdict};
@@ -23,7 +24,7 @@ use plasmavmc_vms::vm::invalid;
 use uuid::Uuid;
 
 use super::{RestorePlan, RestoreRequest, volumes};
-use crate::{precondition, size_text};
+use crate::precondition;
 
 /// Returns a backup's settings with the disk size set to the actual size of its root disk.
 pub(super) fn with_root_disk_size(mut config: VmConfig, root_bytes: u64) -> VmConfig {
@@ -180,7 +181,7 @@ impl RestoreRequest<'_> {
                 let message = format!(
                     "the boot volume `{}` is smaller than the backup's {}",
                     volume.name,
-                    size_text(self.root_bytes)
+                    rounded_size(self.root_bytes)
                 );
                 Err(precondition(message)
                     .hint(format!("grow it with `hearth volume resize`, or {rename_hint}")))

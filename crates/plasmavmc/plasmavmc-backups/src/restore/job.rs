@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use hearth_backup::{Manifest, Repository};
 use hearth_service::error::{ApiError, ErrorKind};
+use hearth_text::format::rounded_size;
 use plasmavmc_core::{Desired, OperationKind, Phase};
 use plasmavmc_hub::transfer::Item;
 use plasmavmc_store::backups::{Purpose, RestoreTask, Stage};
@@ -26,8 +27,8 @@ use super::{boot_test, in_place, volumes};
 use crate::jobs::attempt::Job;
 use crate::jobs::verify;
 use crate::metadata::{Metadata, ROOT_FILE, STATE_PREFIX, VOLUME_PREFIX};
+use crate::precondition;
 use crate::repositories::api_error;
-use crate::{precondition, size_text};
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -78,7 +79,7 @@ pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
         }
         None => "stopped".to_owned(),
     };
-    let size = size_text(backup.files.iter().map(|file| file.size_bytes).sum());
+    let size = rounded_size(backup.files.iter().map(|file| file.size_bytes).sum());
     let result = format!(
         "restored {size} from backup {}; VM `{}` is {state}",
         backup.id, vm.name

@@ -8,6 +8,7 @@ use axum::http::Uri;
 use axum::response::{IntoResponse, Redirect, Response};
 use hearth_api::{OpenStream, Path, Query};
 use hearth_service::error::{ApiError, ErrorKind};
+use hearth_text::format::rounded_size;
 use iam_client::OpContext;
 use plasmavmc_client::agent::open_console::Tunnel;
 use plasmavmc_client::agent::{Backup, Screen};
@@ -15,7 +16,7 @@ use plasmavmc_hub::console::ConsolePeer;
 use plasmavmc_hub::proxy_console;
 use plasmavmc_store::jobs::{Task, TransferKind};
 use plasmavmc_store::records::VmRecord;
-use plasmavmc_vms::jobs::{Transfer, new_job, size_text};
+use plasmavmc_vms::jobs::{Transfer, new_job};
 use plasmavmc_vms::{App, vm};
 use serde::Deserialize;
 
@@ -160,7 +161,7 @@ async fn send_backup(transfer: Transfer, socket: WebSocket, peer: ConsolePeer, s
         &mut count_bytes,
     )
     .await;
-    let result = (length == Some(sent_bytes)).then(|| format!("sent {}", size_text(sent_bytes)));
+    let result = (length == Some(sent_bytes)).then(|| format!("sent {}", rounded_size(sent_bytes)));
     transfer
         .end(result.ok_or_else(|| error.unwrap_or_else(|| "the connection was closed".to_owned())))
         .await;

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use chainfire_client::{Compare, Op};
 use hearth_service::error::ApiError;
+use hearth_text::format::rounded_size;
 use iam_client::ProjectRef;
 use plasmavmc_core::{Desired, OperationState};
 use plasmavmc_store::jobs::{JobRecord, Outcome, Task};
@@ -15,7 +16,7 @@ use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::{Store, Stored, encode, keys, unchanged};
 
-use super::{contended, precondition, size_text};
+use super::{contended, precondition};
 use crate::{App, Scope};
 
 const PROGRESS_PERIOD_MS: u64 = 2000;
@@ -172,8 +173,8 @@ impl Job {
     pub async fn progress(&self, step: &str, done_bytes: u64, total_bytes: u64) {
         if now_ms().abs_diff(self.reported_at_ms.load(Ordering::Relaxed)) >= PROGRESS_PERIOD_MS {
             let detail = match done_bytes.saturating_mul(100).checked_div(total_bytes) {
-                Some(percent) => format!("{percent}% of {}", size_text(total_bytes)),
-                None => size_text(done_bytes),
+                Some(percent) => format!("{percent}% of {}", rounded_size(total_bytes)),
+                None => rounded_size(done_bytes),
             };
             let _ = self.step(step, Some(detail)).await;
             self.reported_at_ms.store(now_ms(), Ordering::Relaxed);

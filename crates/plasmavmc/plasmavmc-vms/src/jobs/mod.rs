@@ -124,11 +124,3 @@ pub fn describe_error(error: &ApiError) -> String {
         None => error.message.clone(),
     }
 }
-
-pub fn size_text(bytes: u64) -> String {
-    match bytes {
-        0..0x10_0000 => format!("{} KiB", bytes.div_ceil(1 << 10)),
-        0x10_0000..0x2_8000_0000 => format!("{} MiB", bytes >> 20),
-        _ => format!("{} GiB", bytes >> 30),
-    }
-}

@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use hearth_service::error::ApiError;
 use hearth_service::tasks::Kind;
+use hearth_text::format::rounded_size;
 use iam_client::OpContext;
 use plasmavmc_client::sparse::Encoder;
 use plasmavmc_hub::transfer::{Export, ExportOptions, Extent, Item};
@@ -16,7 +17,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{Opener, begin_transfer, open};
 use crate::App;
-use crate::jobs::{Job, Transfer, precondition, size_text};
+use crate::jobs::{Job, Transfer, precondition};
 use crate::volume::find;
 
 /// How long a client may stop reading before its download fails. The limit is needed because other requests
@@ -109,7 +110,9 @@ pub(crate) fn stream_response(
     app.tasks().spawn("download", Kind::Background, async move {
         let last_chunk = transfer.run(work).await.map(|out| out.last.unwrap_or_default());
         if last_chunk.is_ok() {
-            transfer.end(Ok(format!("sent {}", size_text(size_bytes)))).await;
+            transfer
+                .end(Ok(format!("sent {}", rounded_size(size_bytes))))
+                .await;
         }
         // The client may have disconnected.
         let _ = last_chunk_tx.send(last_chunk);
