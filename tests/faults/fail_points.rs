@@ -2,8 +2,9 @@
 //! with the same idempotency keys. Each VM must exist exactly once, and nothing may be left after its
 //! deletion.
 //!
-//! Covers: plasmavmc-agent::vm, plasmavmc-agent::journal, plasmavmc-hypervisor::intent, plasmavmc-vms::create,
-//! plasmavmc-store::vm, plasmavmc-store::requests, plasmavmc-vms::idempotency, hearth-service
+//! Covers: plasmavmc-agent::vm, plasmavmc-agent::journal, plasmavmc-hypervisor::intent,
+//! plasmavmc-vms::vm::create, plasmavmc-store::vm, plasmavmc-store::idempotency, plasmavmc-store::retention,
+//! plasmavmc-vms::idempotency, hearth-service
 
 use std::fs;
 use std::path::PathBuf;

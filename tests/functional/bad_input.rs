@@ -2,7 +2,7 @@
 //! exit with a non-zero code, and must leave no partial state.
 //!
 //! Covers: hearth-types, hearth-text, hearth-api, plasmavmc-core, plasmavmc-client, plasmavmc-image,
-//! plasmavmc-vms::create, plasmavmc-vms::settings, hearth::values
+//! plasmavmc-vms::vm::create, plasmavmc-vms::settings, plasmavmc-vms::validate, hearth::values
 
 use std::fs::{self, File};
 use std::net::TcpListener;

@@ -1,8 +1,8 @@
 //! Takes one VM through its whole life cycle (resize, snapshot, rollback, clone, backup and restore) and
 //! checks that its data stays intact.
 //!
-//! Covers: plasmavmc-agent::vm, plasmavmc-agent::console, plasmavmc-hypervisor::kvm, plasmavmc-vms::power_actions,
-//! plasmavmc-store::power, hearth::vm
+//! Covers: plasmavmc-agent::vm, plasmavmc-agent::console, plasmavmc-hypervisor::kvm,
+//! plasmavmc-vms::vm::power, plasmavmc-store::power, hearth::vm
 
 use std::fs;
 

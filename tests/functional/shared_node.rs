@@ -1,10 +1,9 @@
 //! Small scenarios that inspect no guest from the inside. They run one after the other on the same node.
 //!
-//! Covers: hearth, hearth-service, hearth-types, plasmavmc-client, iam-client, plasmavmc-image, plasmavmc-hub::images,
-//! plasmavmc-agent::images, plasmavmc-vms::image, plasmavmc-vms::image_import, plasmavmc-vms::image_download,
-//! plasmavmc-vms::image_job, plasmavmc-store::image, hearth::image, plasmavmc-agent::transfer,
-//! plasmavmc-hypervisor::kvm, plasmavmc-agent::vm, plasmavmc-core::schedule, plasmavmc-agent::capacity,
-//! plasmavmc-store::node
+//! Covers: hearth, hearth-service, hearth-types, plasmavmc-client, iam-client, plasmavmc-image,
+//! plasmavmc-hub::images, plasmavmc-agent::images, plasmavmc-vms::image, plasmavmc-store::image,
+//! hearth::image, plasmavmc-agent::transfer, plasmavmc-hypervisor::kvm, plasmavmc-agent::vm,
+//! plasmavmc-core::schedule, plasmavmc-agent::capacity, plasmavmc-store::node
 
 use anyhow::{Context, Result};
 use hearth_tests::Platform;

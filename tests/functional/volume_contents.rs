@@ -1,7 +1,7 @@
 //! Uploads and downloads volumes and creates images from a VM, with a real guest and an agent that crashes at
 //! fail points.
 //!
-//! Covers: plasmavmc-agent::transfer, plasmavmc-vms::volume_contents, plasmavmc-vms::image_create,
+//! Covers: plasmavmc-agent::transfer, plasmavmc-vms::volume::contents, plasmavmc-vms::image::create,
 //! hearth::volume::contents
 
 use std::fs::{self, File};

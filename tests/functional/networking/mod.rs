@@ -1,10 +1,10 @@
 //! Tests networking, volumes and VM rescue on one node. All steps share two real guests.
 //!
-//! Covers: plasmavmc-networks, plasmavmc-dns, plasmavmc-agent::net, plasmavmc-vms::nic, plasmavmc-store::edge,
-//! plasmavmc-store::network, plasmavmc-store::port, plasmavmc-store::security, hearth::network, hearth::edge,
-//! hearth::nic, hearth::security_group, plasmavmc-agent::volumes,
-//! plasmavmc-agent::volume_reconciler, plasmavmc-vms::volume, plasmavmc-vms::volume_create, plasmavmc-store::volume,
-//! hearth::volume
+//! Covers: plasmavmc-networks, plasmavmc-dns, plasmavmc-agent::net, plasmavmc-vms::nic,
+//! plasmavmc-vms::network, plasmavmc-store::edge, plasmavmc-store::network, plasmavmc-store::port,
+//! plasmavmc-store::security, plasmavmc-agent::volumes, plasmavmc-agent::volume_reconciler,
+//! plasmavmc-vms::volume, plasmavmc-store::volume, hearth::network, hearth::edge, hearth::nic,
+//! hearth::security_group, hearth::volume
 
 pub(crate) mod edge;
 pub(crate) mod ipv6;

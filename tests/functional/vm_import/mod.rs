@@ -1,7 +1,7 @@
 //! Tests that VMs defined with libvirt's tools can be imported, boot with their original identity, and can be
 //! exported again.
 //!
-//! Covers: plasmavmc-image, plasmavmc-agent::transfer, plasmavmc-vms::vm_import, plasmavmc-vms::vm_export,
+//! Covers: plasmavmc-image, plasmavmc-agent::transfer, plasmavmc-vms::vm::import, plasmavmc-vms::vm::export,
 //! hearth::vm::import, hearth::vm::export, hearth::vm::transfer, hearth::vm::hardware
 
 use std::path::Path;

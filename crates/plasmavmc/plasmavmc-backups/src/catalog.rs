@@ -17,7 +17,7 @@ use plasmavmc_store::Stored;
 use plasmavmc_store::backups::TargetRecord;
 use plasmavmc_store::time::rfc3339;
 use plasmavmc_vms::Scope;
-use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
 use uuid::Uuid;
 
 use crate::metadata::{Metadata, ROOT_FILE};

@@ -15,11 +15,12 @@ use hearth_service::tls::Identity;
 use hearth_types::{Name, ProjectId};
 use iam_client::{Attributes, OpContext, ResourceRef};
 use plasmavmc_client::backups::{BackupCreate, BackupJob};
-use plasmavmc_store::backups::{BackupTask, SavedDatabase, TargetRecord};
+use plasmavmc_store::backups::TargetRecord;
+use plasmavmc_store::jobs::backup::{BackupTask, SavedDatabase};
 use plasmavmc_store::jobs::{JobRecord, Task};
 use plasmavmc_vms::Scope;
-use plasmavmc_vms::idempotency::IdempotentRequest;
-use plasmavmc_vms::vm::invalid;
+use plasmavmc_vms::app::idempotency::IdempotentRequest;
+use plasmavmc_vms::error::invalid;
 
 use crate::jobs::attempt::Job;
 use crate::metadata::{DATABASE_PREFIX, Metadata};

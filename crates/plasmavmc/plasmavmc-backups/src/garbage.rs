@@ -14,11 +14,10 @@ use plasmavmc_store::background::{BackgroundTask, Next, PassResult};
 use plasmavmc_store::backups::{
     CollectionRecord, GARBAGE, OTHER_SCHEDULES, SCHEDULES, collection_key, garbage_key, target_key,
 };
+use plasmavmc_store::db::codec::VERSION;
 use plasmavmc_store::jobs::{BACKUP_JOBS, JOBS, Task};
-use plasmavmc_store::records::VERSION;
-use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::{Store, Stored, encode, unchanged, while_doing};
+use plasmavmc_store::{Store, Stored, WriteSet, encode, unchanged, while_doing};
 
 use crate::repositories::api_error;
 use crate::{Backups, describe_error, targets};

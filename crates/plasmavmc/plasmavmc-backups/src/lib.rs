@@ -51,8 +51,7 @@ use hearth_types::Name;
 use iam_client::Authorizer;
 use plasmavmc_store::background::{BackgroundTask, Term};
 use plasmavmc_vms::App;
-use plasmavmc_vms::jobs::{contended, describe_error, precondition};
-use plasmavmc_vms::vm::invalid;
+use plasmavmc_vms::error::{contended, describe_error, invalid, precondition};
 
 pub use self::repositories::Repositories;
 

@@ -5,7 +5,7 @@ use hearth_service::error::ApiError;
 use hearth_service::volatile::{Volatility, resolve};
 use plasmavmc_store::backups::{BACKUPS_PREFIX, TargetLocation, TargetRecord};
 use plasmavmc_store::{Stored, while_doing};
-use plasmavmc_vms::vm::invalid;
+use plasmavmc_vms::error::invalid;
 use sha2::{Digest, Sha256};
 
 use crate::repositories::{Secrets, api_error, repository_location, run_blocking};

@@ -12,10 +12,10 @@ use plasmavmc_client::settings::VmConfig;
 use plasmavmc_core::{DEFAULT_GROUP, Hypervisor, SecurityRule};
 use plasmavmc_hub::transfer::Export;
 use plasmavmc_store::Store;
-use plasmavmc_store::backups::{BackupTask, SavedDatabase};
-use plasmavmc_store::identity::Identity;
+use plasmavmc_store::jobs::backup::{BackupTask, SavedDatabase};
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::time::now_ms;
+use plasmavmc_store::vm::identity::Identity;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

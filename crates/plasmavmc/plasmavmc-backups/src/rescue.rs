@@ -13,8 +13,7 @@ use hearth_service::volatile::resolve;
 use hearth_text::format::rounded_size;
 use plasmavmc_store::background::{BackgroundTask, Next, PassResult};
 use plasmavmc_store::backups::{TARGETS, TargetLocation, TargetRecord, target_key};
-use plasmavmc_store::requests::WriteSet;
-use plasmavmc_store::{Stored, encode, unchanged};
+use plasmavmc_store::{Stored, WriteSet, encode, unchanged};
 
 use crate::repositories::{api_error, run_blocking};
 use crate::{Backups, Repositories, contended, precondition};

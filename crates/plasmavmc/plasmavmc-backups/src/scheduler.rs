@@ -13,14 +13,13 @@ use plasmavmc_core::Desired;
 use plasmavmc_core::backup::Cron;
 use plasmavmc_store::background::{BackgroundTask, Next, PassResult, Term};
 use plasmavmc_store::backups::{
-    BackupTask, OTHER_SCHEDULES, Purpose, SCHEDULES, ScheduleRecord, ScheduleRun, Selection, TARGETS,
-    TargetRecord,
+    OTHER_SCHEDULES, SCHEDULES, ScheduleRecord, ScheduleRun, Selection, TARGETS, TargetRecord,
 };
+use plasmavmc_store::jobs::backup::{BackupTask, Purpose};
 use plasmavmc_store::jobs::{JobRecord, Task};
 use plasmavmc_store::records::VmRecord;
-use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::{Stored, encode, keys, unchanged};
+use plasmavmc_store::{Stored, WriteSet, encode, keys, unchanged};
 use plasmavmc_vms::Scope;
 
 use crate::database::{self, Databases};

@@ -14,12 +14,14 @@ use plasmavmc_client::backups::{
 };
 use plasmavmc_core::backup::{Cron, CronError, MAX_KEEP, Retention};
 use plasmavmc_store::backups::{ScheduleRecord, ScheduleRun, Selection, target_key};
-use plasmavmc_store::records::{VERSION, VmRecord};
+use plasmavmc_store::db::codec::VERSION;
+use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::time::{now_ms, rfc3339};
 use plasmavmc_store::{Stored, encode, unchanged};
 use plasmavmc_vms::Scope;
-use plasmavmc_vms::idempotency::{IdempotencyKey, IdempotentRequest};
-use plasmavmc_vms::vm::{self, invalid};
+use plasmavmc_vms::app::idempotency::{IdempotencyKey, IdempotentRequest};
+use plasmavmc_vms::error::invalid;
+use plasmavmc_vms::lookup::{find_vm, find_volume};
 
 use crate::database::{self, Databases};
 use crate::retention::RestoreHold;
@@ -87,7 +89,7 @@ async fn resolve_selection(
         (false, true, 1..=MAX_NAMES, 0) => {
             let mut vms = Vec::new();
             for name in BTreeSet::from_iter(&requested.vms) {
-                let vm = vm::find(scope, name).await?.record.value;
+                let vm = find_vm(scope, name).await?.record.value;
                 vms.push((vm.id, vm.name));
             }
             Ok(Selection::Vms(vms))
@@ -115,7 +117,7 @@ async fn validate_excluded_volumes(
         .map(|name| parse_name(name))
         .collect::<Result<BTreeSet<_>, _>>()?;
     for name in names.difference(already_excluded) {
-        let volume = plasmavmc_vms::volume::find(scope, name.as_str()).await?.value;
+        let volume = find_volume(scope, name.as_str()).await?.value;
         if let Some(vm) = volume.volume.vm()
             && let Some(view) = scope.store.vm(scope.project.id, vm).await?
             && view

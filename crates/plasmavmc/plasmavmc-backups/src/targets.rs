@@ -15,12 +15,12 @@ use plasmavmc_client::backups::{
 use plasmavmc_store::backups::{
     self, CollectionRecord, TargetLocation, TargetRecord, collection_key, garbage_key, target_key,
 };
-use plasmavmc_store::records::VERSION;
+use plasmavmc_store::db::codec::VERSION;
 use plasmavmc_store::time::{now_ms, rfc3339};
 use plasmavmc_store::{Store, Stored, encode, unchanged, while_doing};
 use plasmavmc_vms::Scope;
-use plasmavmc_vms::idempotency::{IdempotencyKey, IdempotentRequest};
-use plasmavmc_vms::vm::invalid;
+use plasmavmc_vms::app::idempotency::{IdempotencyKey, IdempotentRequest};
+use plasmavmc_vms::error::invalid;
 use uuid::Uuid;
 
 use crate::repositories::{Secrets, api_error, with_target_timeout};

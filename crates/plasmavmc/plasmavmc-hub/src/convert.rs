@@ -9,11 +9,12 @@ use plasmavmc_core::{
     Cell, CounterReading, Desired, InvalidRequest, MigrationReport, Phase, ReconcilerOutcome,
     ReconcilerReport, ReportedAttachment, Resources,
 };
+use plasmavmc_store::db::codec::VERSION;
 use plasmavmc_store::records::{
-    EvictedRecord, ImageReference, NodeRecord, ObservedRecord, VERSION, VmRecord, VmVolume, VolumeRecord,
+    EvictedRecord, ImageReference, NodeRecord, ObservedRecord, StateCause, VmRecord, VmVolume, VolumeRecord,
 };
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::volume::ReportedVolumes;
+use plasmavmc_store::volume::attached::ReportedVolumes;
 
 use crate::config::PlasmaConfig;
 use crate::firewall::groups_of;
@@ -113,7 +114,7 @@ pub(crate) fn observed_record(
         generation: observed.observed_generation,
         phase,
         reason: observed.reason.clone(),
-        cause: plasmavmc_store::state_cause::StateCause::from_report(observed),
+        cause: StateCause::from_report(observed),
         reporter: reporter.to_owned(),
         seq: observed.seq,
         pid: observed.pid,

@@ -15,8 +15,9 @@ use hearth_types::{Name, ProjectId};
 use plasmavmc_client::agent;
 use plasmavmc_core::{DEFAULT_GROUP, Direction, Network, Peer, SecurityRule, Subnet6, Traffic};
 use plasmavmc_store::background::{BackgroundTask, Cache, Next, PassResult};
-use plasmavmc_store::records::{ClaimRecord, Record, SecurityGroupRecord, VmRecord};
-use plasmavmc_store::security::initial_default_group;
+use plasmavmc_store::db::codec::Record;
+use plasmavmc_store::network::security::initial_default_group;
+use plasmavmc_store::records::{ClaimRecord, SecurityGroupRecord, VmRecord};
 use plasmavmc_store::{StoreError, decode, keys};
 use tokio::sync::{Notify, watch};
 

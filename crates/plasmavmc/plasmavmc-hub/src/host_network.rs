@@ -6,8 +6,8 @@ use std::net::Ipv4Addr;
 use hearth_types::Name;
 use plasmavmc_client::agent::{BridgedLease, HostNetworkStatus};
 use plasmavmc_core::nic::MacAddress;
-use plasmavmc_store::bridge::MAX_NETWORKS;
-use plasmavmc_store::overlay::{NodeBridge, NodeNetwork};
+use plasmavmc_store::network::bridge::MAX_NETWORKS;
+use plasmavmc_store::records::{NodeBridge, NodeNetwork};
 use plasmavmc_store::{Store, StoreError};
 
 /// Strings from an agent are truncated to this many characters before they are stored.

@@ -9,10 +9,10 @@ use hearth_types::{Name, ProjectId};
 use plasmavmc_client::agent::{BridgedDhcp, BridgedNetwork, HostNetworks, Overlay, OverlayPeer};
 use plasmavmc_core::Network;
 use plasmavmc_store::background::Cache;
-use plasmavmc_store::bridge::{BRIDGES, BridgeRecord, BridgesRecord, HOST_NETWORKS};
+use plasmavmc_store::network::bridge::{BRIDGES, BridgeRecord, BridgesRecord, HOST_NETWORKS};
+use plasmavmc_store::network::overlay::{OVERLAY, OverlayRecord};
 use plasmavmc_store::node::node_name_from_key;
-use plasmavmc_store::overlay::{NodeNetwork, OVERLAY, OverlayRecord};
-use plasmavmc_store::records::{ClaimRecord, NodeRecord};
+use plasmavmc_store::records::{ClaimRecord, NodeNetwork, NodeRecord};
 use plasmavmc_store::{StoreError, decode, keys};
 use tokio::sync::watch;
 

@@ -15,8 +15,9 @@ use hearth_service::tasks::chain;
 use hearth_types::{Name, VmId};
 use plasmavmc_core::{Cluster, Decision, NodeVerdict, Pick, Placement, PlacementError, Policy, Resources};
 use plasmavmc_store::background::Cache;
+use plasmavmc_store::db::codec::Record;
 use plasmavmc_store::node::{NodeSnapshot, empty_alloc_record, node_name_from_key};
-use plasmavmc_store::records::{AllocRecord, NodeRecord, Record};
+use plasmavmc_store::records::{AllocRecord, NodeRecord};
 use plasmavmc_store::{Store, StoreError, Stored, decode, keys};
 use tokio::sync::watch;
 

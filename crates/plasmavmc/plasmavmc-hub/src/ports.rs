@@ -2,8 +2,7 @@
 
 use plasmavmc_client::agent::{self, Nic};
 use plasmavmc_core::NetworkMode;
-use plasmavmc_store::port::Port;
-use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::records::{Port, VmRecord};
 
 use crate::config::PlasmaConfig;
 use crate::firewall::group_ids;

@@ -25,12 +25,12 @@ use plasmavmc_client::agent::{
     hub_message,
 };
 use plasmavmc_client::edge;
+use plasmavmc_store::network::security::SECURITY_GROUPS;
 use plasmavmc_store::node::{is_supported_agent, unsupported_agent_message};
-use plasmavmc_store::observe::ObservationOutcome;
 use plasmavmc_store::records::{AssignRecord, VolumeRecord};
-use plasmavmc_store::security::SECURITY_GROUPS;
 use plasmavmc_store::storage::tasks_of;
 use plasmavmc_store::time::now_ms;
+use plasmavmc_store::vm::observe::ObservationOutcome;
 use plasmavmc_store::{StoreError, decode, keys};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -508,7 +508,7 @@ impl Session {
             .0
             .store
             .client()
-            .watch(plasmavmc_store::trash::SYNC_SIGNAL, self.revision + 1);
+            .watch(keys::TRASH_SYNC_SIGNAL, self.revision + 1);
         let mut storage = self
             .hub
             .0

@@ -1,8 +1,8 @@
 //! Converts storage tasks, disk moves and replication settings to the agent protocol.
 
 use plasmavmc_client::agent::{self, storage_task::Kind};
-use plasmavmc_store::records::VmRecord;
-use plasmavmc_store::storage::{Task, TaskRecord, VolumeCopy};
+use plasmavmc_store::records::{VmRecord, VolumeCopy};
+use plasmavmc_store::storage::{Task, TaskRecord};
 
 pub(crate) fn volume_copy(copy: &VolumeCopy) -> agent::VolumeCopy {
     agent::VolumeCopy {

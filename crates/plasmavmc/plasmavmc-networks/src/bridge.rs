@@ -13,18 +13,18 @@ use plasmavmc_client::bridges::{
     BridgedAddresses, BridgedNetwork, BridgedNetworkConfig, BridgedNetworkCreate, BridgedNetworkNode,
 };
 use plasmavmc_core::bridge::{LanAddresses, VLAN_RANGE};
-use plasmavmc_store::bridge::{
-    BRIDGES, BridgeRecord, BridgeSettings, BridgesRecord, MAX_NETWORKS, NO_PROJECT, VmBridge, has_no_ports,
+use plasmavmc_store::db::codec::VERSION;
+use plasmavmc_store::keys::{self, NO_PROJECT};
+use plasmavmc_store::network::bridge::{
+    BRIDGES, BridgeRecord, BridgeSettings, BridgesRecord, MAX_NETWORKS, has_no_ports,
 };
 use plasmavmc_store::node::NodeSnapshot;
-use plasmavmc_store::records::{NetworkNumberRecord, VERSION, VmRecord};
-use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::records::{NetworkNumberRecord, VmBridge, VmRecord};
 use plasmavmc_store::time::{now_ms, rfc3339};
-use plasmavmc_store::{Store, Stored, encode, keys, unchanged};
+use plasmavmc_store::{Store, Stored, WriteSet, encode, unchanged};
 use plasmavmc_vms::App;
-use plasmavmc_vms::create::validation_error;
-use plasmavmc_vms::idempotency::{IdempotencyKey, IdempotentRequest};
-use plasmavmc_vms::vm::invalid;
+use plasmavmc_vms::app::idempotency::{IdempotencyKey, IdempotentRequest};
+use plasmavmc_vms::error::{invalid, validation_error};
 
 use crate::bridge_grants;
 

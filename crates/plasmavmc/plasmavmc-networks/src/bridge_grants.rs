@@ -5,11 +5,11 @@ use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_client::bridges::BridgedNetworkConfig;
 use plasmavmc_core::bridge::VLAN_RANGE;
 use plasmavmc_core::bridged_port::{Grants, Ipv6Prefix, MAX_RANGES, MAX_TRUNK_VLANS};
-use plasmavmc_store::bridge::BridgeRecord;
+use plasmavmc_store::network::bridge::BridgeRecord;
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::{Store, keys};
 use plasmavmc_vms::App;
-use plasmavmc_vms::vm::invalid;
+use plasmavmc_vms::error::invalid;
 
 use crate::edge::pool::parse_lan_range;
 

@@ -10,10 +10,11 @@ use plasmavmc_store::network::NetworkNumberChange;
 use plasmavmc_store::records::{NetworkOptions, NetworkRecord};
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::{keys, unchanged};
-use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::nic::lookup::network_not_found;
-use plasmavmc_vms::vm::invalid;
-use plasmavmc_vms::{App, nic, wire};
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
+use plasmavmc_vms::error::invalid;
+use plasmavmc_vms::network::draft;
+use plasmavmc_vms::network::lookup::network_not_found;
+use plasmavmc_vms::{App, wire};
 
 use crate::edge::overlap;
 use crate::{network_ipv6, network_update};
@@ -68,7 +69,7 @@ pub async fn create(
     let options = NetworkOptions {
         ipv6: network_ipv6::parse_subnet(app, requested_ipv6)?,
         bridge: None,
-        mtu: nic::draft::validate_mtu(request.mtu.unwrap_or(0))?,
+        mtu: draft::validate_mtu(request.mtu.unwrap_or(0))?,
         secondary_ranges: network_update::parse_secondary_ranges(app, subnet, &request.secondary_ranges)?,
     };
     let idempotent_request = scope.idempotent_request(key, "create_network", request)?;

@@ -8,7 +8,7 @@ use plasmavmc_core::Subnet6;
 use plasmavmc_core::trace::FOREIGN_METADATA;
 use plasmavmc_store::records::NetworkRecord;
 use plasmavmc_vms::App;
-use plasmavmc_vms::vm::invalid;
+use plasmavmc_vms::error::invalid;
 
 /// The request value that selects a random subnet.
 const AUTO: &str = "auto";

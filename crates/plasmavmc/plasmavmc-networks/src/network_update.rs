@@ -10,15 +10,15 @@ use iam_client::OpContext;
 use plasmavmc_client::networks::{NetworkDetails, NetworkUpdate};
 use plasmavmc_core::nic::MAX_SECONDARY_RANGES;
 use plasmavmc_core::{Desired, Network};
-use plasmavmc_store::port::Port;
-use plasmavmc_store::power::DesiredState;
-use plasmavmc_store::records::{NetworkRecord, VmRecord};
-use plasmavmc_store::requests::WriteSet;
-use plasmavmc_store::{keys, retry, unchanged};
-use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::nic::lookup::network_not_found;
-use plasmavmc_vms::vm::invalid;
-use plasmavmc_vms::{App, Scope, nic, wire};
+use plasmavmc_store::records::{NetworkRecord, Port, VmRecord};
+use plasmavmc_store::vm::power::DesiredState;
+use plasmavmc_store::{WriteSet, keys, retry, unchanged};
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
+use plasmavmc_vms::error::invalid;
+use plasmavmc_vms::network::draft;
+use plasmavmc_vms::network::lookup::network_not_found;
+use plasmavmc_vms::vm::nic;
+use plasmavmc_vms::{App, Scope, wire};
 
 use crate::network::check_unreserved;
 
@@ -69,7 +69,7 @@ pub async fn update(
             let mut networks = scope.store.networks(scope.project.id).await?;
             let record = networks.value.networks.get_mut(&name).ok_or_else(not_found)?;
             if let Some(mtu) = request.mtu {
-                record.options.mtu = nic::draft::validate_mtu(mtu)?;
+                record.options.mtu = draft::validate_mtu(mtu)?;
             }
             if let Some(ranges) = &request.secondary_ranges {
                 record.options.secondary_ranges = parse_secondary_ranges(app, record.subnet, ranges)?;
@@ -112,7 +112,7 @@ fn updated_port(vm: &VmRecord, name: &Name, network: &NetworkRecord) -> Option<P
 /// Checks that the VM's allowed addresses and its node are compatible with the updated port.
 async fn check_vm(app: &App, scope: &Scope<'_>, vm: &VmRecord, port: Option<Port>) -> Result<(), ApiError> {
     let Some(port) = port else { return Ok(()) };
-    nic::draft::check_addresses(app, &port).map_err(|_| {
+    draft::check_addresses(app, &port).map_err(|_| {
         let message = format!(
             "VM `{}` has allowed addresses in a range that would be removed",
             vm.name

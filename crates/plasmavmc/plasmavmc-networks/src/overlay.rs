@@ -3,11 +3,11 @@
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 use plasmavmc_client::overlay::{Overlay, OverlayNode, OverlayUpdate};
+use plasmavmc_store::network::overlay::{OVERLAY, OverlayRecord};
 use plasmavmc_store::node::NodeSnapshot;
-use plasmavmc_store::overlay::{OVERLAY, OverlayRecord};
 use plasmavmc_store::{encode, unchanged};
 use plasmavmc_vms::App;
-use plasmavmc_vms::idempotency::{IdempotencyKey, IdempotentRequest};
+use plasmavmc_vms::app::idempotency::{IdempotencyKey, IdempotentRequest};
 
 fn node_view(settings: OverlayRecord, node: &NodeSnapshot) -> OverlayNode {
     let mut view = OverlayNode::default();

@@ -15,15 +15,17 @@ use plasmavmc_core::{
     DEFAULT_GROUP, Desired, Direction, InvalidRule, MAX_RULES, NetworkMode, Peer, SecurityRule, Traffic,
     allow_all_egress, is_reserved,
 };
-use plasmavmc_store::power::DesiredState;
-use plasmavmc_store::records::{SecurityGroupRecord, VERSION, VmRecord};
-use plasmavmc_store::security::SECURITY_GROUPS;
+use plasmavmc_store::Stored;
+use plasmavmc_store::db::codec::VERSION;
+use plasmavmc_store::db::deferred;
+use plasmavmc_store::network::security::SECURITY_GROUPS;
+use plasmavmc_store::records::{SecurityGroupRecord, VmRecord};
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::{Stored, deferred};
-use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::jobs::precondition;
-use plasmavmc_vms::nic::lookup::{check_groups, group_names, security_group_not_found};
-use plasmavmc_vms::vm::{find as find_vm, invalid};
+use plasmavmc_store::vm::power::DesiredState;
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
+use plasmavmc_vms::error::{invalid, precondition, validation_error};
+use plasmavmc_vms::lookup::find_vm;
+use plasmavmc_vms::network::lookup::{check_groups, group_names, security_group_not_found};
 use plasmavmc_vms::{App, Scope, wire};
 
 use crate::security_deferred::{delete_unused, deletion_marker};
@@ -80,7 +82,7 @@ fn parse_rules(rules: &[ApiSecurityRule]) -> Result<BTreeSet<SecurityRule>, ApiE
         Ok(())
     };
     for rule in rules {
-        parse_rule(rule).map_err(|error| plasmavmc_vms::create::validation_error(&error))?;
+        parse_rule(rule).map_err(|error| validation_error(&error))?;
     }
     if let Some(rule) = parsed.iter().find(|rule| rule.mixes_families()) {
         let message = format!("`{}` never matches packets of {}", rule.traffic, rule.peer);

@@ -7,10 +7,9 @@ use chainfire_client::Op;
 use hearth_service::error::ApiError;
 use hearth_types::ProjectId;
 use plasmavmc_core::Peer;
-use plasmavmc_store::deferred::{self, DeferredDeletion, SECURITY_GROUPS};
+use plasmavmc_store::db::deferred::{self, DeferredDeletion, SECURITY_GROUPS};
 use plasmavmc_store::records::SecurityGroupRecord;
-use plasmavmc_store::requests::WriteSet;
-use plasmavmc_store::{Store, Stored, keys, unchanged};
+use plasmavmc_store::{Store, Stored, WriteSet, keys, unchanged};
 
 use crate::security::is_member;
 

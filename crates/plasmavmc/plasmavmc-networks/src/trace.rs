@@ -12,11 +12,10 @@ use plasmavmc_core::trace::{self, Endpoint, External, Forward, Packet, Segment, 
 use plasmavmc_core::{DEFAULT_GROUP, NetworkMode, Phase, Traffic};
 use plasmavmc_hub::config::PlasmaConfig;
 use plasmavmc_store::Stored;
-use plasmavmc_store::edge::{EdgeRecord, Target};
-use plasmavmc_store::port::Port;
+use plasmavmc_store::network::edge::{EdgeRecord, Target};
+use plasmavmc_store::records::Port;
 use plasmavmc_store::vm::VmView;
-use plasmavmc_vms::create::validation_error;
-use plasmavmc_vms::vm::invalid;
+use plasmavmc_vms::error::{invalid, validation_error};
 use plasmavmc_vms::{App, Scope};
 
 /// Maximum length of the `from`, `to` and `traffic` fields of a request.

@@ -6,12 +6,19 @@ use plasmavmc_backups::jobs::attempt::Job as BackupJob;
 use plasmavmc_backups::{Backups, cluster};
 use plasmavmc_hub::edge::placement;
 use plasmavmc_hub::image_replication::ImageReplicator;
+use plasmavmc_store::WriteSet;
 use plasmavmc_store::background::{BackgroundTask, Next, Term};
+use plasmavmc_store::db::deferred;
 use plasmavmc_store::jobs::{Outcome, Task};
-use plasmavmc_store::requests::WriteSet;
+use plasmavmc_vms::dispatch::queue;
+use plasmavmc_vms::error::precondition;
+use plasmavmc_vms::image::create;
+use plasmavmc_vms::image::download::{self, redact_urls};
 use plasmavmc_vms::jobs::runner::{self, Executor};
-use plasmavmc_vms::jobs::{Job, Success, precondition};
-use plasmavmc_vms::{drain, failover, image_create, image_download, reconcile};
+use plasmavmc_vms::jobs::{Job, Success};
+use plasmavmc_vms::node::drain;
+use plasmavmc_vms::reconcile;
+use plasmavmc_vms::vm::failover;
 
 /// Starts the tasks that run on every replica, including the election that starts the leader's tasks.
 pub(crate) fn spawn(app: &Backups, images: &ImageReplicator) {
@@ -58,7 +65,7 @@ fn deferred_deletions(app: &Backups) -> BackgroundTask {
     BackgroundTask::new("deferred deletions", app.clone(), |app| {
         Box::pin(async {
             let groups_result = plasmavmc_networks::security_deferred::delete_unused(app.store(), None).await;
-            plasmavmc_vms::image::delete_retired(app, plasmavmc_store::deferred::IMAGES)
+            plasmavmc_vms::image::delete_retired(app, deferred::IMAGES)
                 .await
                 .and(groups_result)?;
             Ok(Next::Idle)
@@ -77,12 +84,12 @@ impl Executor for JobDispatcher {
                 Task::Backup(_) | Task::Verify | Task::Restore(_) => {
                     return BackupJob::new(&self.0, job)?.attempt().await.map(Some);
                 }
-                Task::CreateImage { request, key } => image_create::run(job, request, key).await?,
-                Task::DownloadImage { request, key } => image_download::run(job, request, key).await?,
+                Task::CreateImage { request, key } => create::run(job, request, key).await?,
+                Task::DownloadImage { request, key } => download::run(job, request, key).await?,
                 Task::Drain { node } => drain::run(job, node).await?,
                 Task::ClusterBackup { .. } => cluster::job::run(&self.0, job).await?,
                 Task::ClusterRestore { item } => cluster::restore::import::run(&self.0, job, *item).await?,
-                Task::Request { .. } => return plasmavmc_vms::change::queue::run(job).await,
+                Task::Request { .. } => return queue::run(job).await,
                 Task::Transfer(_) => {
                     return Err(precondition("only its request can carry this job out"));
                 }
@@ -104,9 +111,7 @@ impl Executor for JobDispatcher {
                 (Task::ClusterBackup { .. }, outcome) => {
                     cluster::job::clean_up(&self.0, job, outcome).await?
                 }
-                (Task::DownloadImage { request, .. }, Err(error)) => {
-                    image_download::redact_urls(request, error)
-                }
+                (Task::DownloadImage { request, .. }, Err(error)) => redact_urls(request, error),
                 _ => {}
             }
             Ok(WriteSet::default())

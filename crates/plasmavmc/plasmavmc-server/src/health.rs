@@ -9,7 +9,7 @@ use iam_client::OpContext;
 use plasmavmc_backups::Backups;
 use plasmavmc_core::backup::Cron;
 use plasmavmc_core::{Desired, Phase, StorageClass};
-use plasmavmc_store::incidents::{INCIDENTS, Incident, IncidentRecord, RETENTION_S};
+use plasmavmc_store::jobs::incidents::{INCIDENTS, Incident, IncidentRecord, RETENTION_S};
 use plasmavmc_store::node::NodeSnapshot;
 use plasmavmc_store::records::{ObservedRecord, VmRecord, VolumeRecord};
 use plasmavmc_store::time::now_ms;

@@ -9,10 +9,10 @@
 //! A request to create a VM takes this path:
 //!
 //! 1. `http/vms.rs` parses it.
-//! 2. `plasmavmc_vms::create` checks permissions, validates it, and places the VM with `plasmavmc-core`.
+//! 2. `plasmavmc_vms::vm::create` checks permissions, validates it, and places the VM with `plasmavmc-core`.
 //! 3. `plasmavmc-store` writes the VM in one transaction, and the server responds with 202.
 //! 4. The hub's session with the node sends the VM to the agent.
-//! 5. `plasmavmc_store::observe` records the agent's reports and publishes the VM's DNS name.
+//! 5. `plasmavmc_store::vm::observe` records the agent's reports and publishes the VM's DNS name.
 //!
 //! Invariants:
 //!

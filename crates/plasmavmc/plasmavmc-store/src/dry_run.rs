@@ -5,10 +5,10 @@ use hearth_service::tasks::Tasks;
 use plasmavmc_client::agent::SnapshotReport;
 use plasmavmc_core::{Desired, Phase, ReconcilerOutcome, ReconcilerReport, ReportedAttachment};
 
-use crate::records::{ObservedRecord, VERSION, VmRecord, VolumeRecord};
+use crate::db::codec::VERSION;
+use crate::records::{ObservedRecord, RunningRecord, VmRecord, VolumeRecord};
 use crate::time::now_ms;
-use crate::update::RunningRecord;
-use crate::volume::ReportedVolumes;
+use crate::volume::attached::ReportedVolumes;
 use crate::{Store, StoreError, Stored, keys};
 
 /// Maximum number of simulation rounds. Several are needed because a report can cause further work, as when a

@@ -19,15 +19,16 @@ use plasmavmc_client::guard::{self, GuardRecord};
 use plasmavmc_client::snapshots::VmSnapshotState;
 use plasmavmc_core::fence::{Candidate, ObservedGuardRecord, Restart, Storage};
 
-use crate::disks::DiskState;
-use crate::node::NodeSnapshot;
-use crate::operation::OperationRef;
-use crate::records::{AllocRecord, AssignRecord, EvictedRecord, VERSION, VmRecord};
-use crate::requests::WriteSet;
+use crate::db::codec::{VERSION, response_kvs};
+use crate::jobs::incidents;
+use crate::node::{NodeSnapshot, alloc_op};
+use crate::records::{
+    AllocRecord, AssignRecord, DiskState, EvictedRecord, OperationRef, VmRecord, assignment_of,
+};
 use crate::time::now_ms;
 use crate::trash::TrashRecord;
-use crate::vm::{VmView, alloc_op};
-use crate::{Store, StoreError, Stored, decode, encode, keys, power, response_kvs, unchanged};
+use crate::vm::VmView;
+use crate::{Store, StoreError, Stored, WriteSet, decode, encode, keys, unchanged, while_doing};
 
 const GUARD_FORMAT: Format = Format::new("the guard record", guard::FORMAT);
 
@@ -213,7 +214,7 @@ impl Store {
             .client()
             .get(&key)
             .await
-            .map_err(crate::while_doing("reading a guard"))?;
+            .map_err(while_doing("reading a guard"))?;
         let Some(stored) = stored.filter(|kv| kv.mod_revision == revision) else {
             return Ok(false);
         };
@@ -239,7 +240,7 @@ impl Store {
     pub async fn vms_on(&self, node: &Name) -> Result<Vec<VmView>, StoreError> {
         let prefix = keys::assigned_to(node);
         let listing = self.client().list(&prefix).await;
-        let listing = listing.map_err(crate::while_doing("listing assignments"))?;
+        let listing = listing.map_err(while_doing("listing assignments"))?;
         let mut vms = Vec::new();
         for kv in &listing.kvs {
             let assign: Stored<AssignRecord> = decode(kv)?;
@@ -354,9 +355,9 @@ impl Store {
             encode(&vm_key, &after)?,
             encode(&target_alloc_key, claims)?,
             Op::delete(keys::assign(from, before.id)),
-            encode(&keys::assign(to, before.id), &power::assignment_of(&after))?,
+            encode(&keys::assign(to, before.id), &assignment_of(&after))?,
             encode(&keys::evicted(from, before.id), &evicted)?,
-            crate::incidents::ha_restart(before, to)?,
+            incidents::ha_restart(before, to)?,
             Op::delete(keys::evicted(to, before.id)),
             Op::delete(plasmavmc_client::names::key(&before.project, &before.name)),
         ];
@@ -401,7 +402,7 @@ impl Store {
     /// Returns all VMs evicted from `node` whose removal its agent has not confirmed yet.
     pub async fn all_evicted(&self, node: &Name) -> Result<Vec<(VmId, EvictedRecord)>, StoreError> {
         let listing = self.client().list(keys::evicted_from(node)).await;
-        let listing = listing.map_err(crate::while_doing("listing evicted VMs"))?;
+        let listing = listing.map_err(while_doing("listing evicted VMs"))?;
         let records = listing.kvs.iter().filter_map(|kv| {
             let vm = keys::parse_last_segment(&kv.key)?;
             Some(decode::<EvictedRecord>(kv).map(|record| (vm, record.value)))

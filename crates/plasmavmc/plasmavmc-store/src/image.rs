@@ -3,10 +3,10 @@
 use chainfire_client::{Compare, Op, Txn};
 use hearth_types::{ImageId, Name, ProjectId};
 
-use crate::records::{ImageRecord, Record, VERSION, VmRecord, VolumeRecord};
-use crate::requests::WriteSet;
-use crate::vm::is_outcome_unknown;
-use crate::{Store, StoreError, Stored, decode, encode, keys, unchanged, while_doing};
+use crate::db::codec::{Record, VERSION};
+use crate::db::error::is_outcome_unknown;
+use crate::records::{ImageRecord, VmRecord, VolumeRecord};
+use crate::{Store, StoreError, Stored, WriteSet, decode, encode, keys, unchanged, while_doing};
 
 /// Claims an image name and maps it to the image's ID.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]

@@ -48,6 +48,12 @@ pub(crate) const VOLUME_WORK: &str = "/plasmavmc/v1/volumework/";
 /// The running servers, each under its own lease.
 pub(crate) const SERVERS: &str = "/plasmavmc/v1/servers/";
 
+/// Placeholder owner of what belongs to no project: the number of a bridged network, and an orphaned VM or
+/// volume whose project is unknown or that is being deleted.
+pub const NO_PROJECT: ProjectId = ProjectId::from_uuid(Uuid::nil());
+/// Key that is written to make the nodes sync their trash. Every session watches it.
+pub const TRASH_SYNC_SIGNAL: &str = "/plasmavmc/v1/cluster/trashsync";
+
 pub fn vm(project: ProjectId, vm: VmId) -> String {
     format!("{VMS}{project}/{vm}")
 }
@@ -218,4 +224,15 @@ pub fn volume_work_of(node: &Name) -> String {
 /// Parses the last `/`-separated segment of a key.
 pub fn parse_last_segment<T: std::str::FromStr>(key: &[u8]) -> Option<T> {
     std::str::from_utf8(key).ok()?.rsplit('/').next()?.parse().ok()
+}
+
+/// Returns the project ID that follows one of `prefixes` in `key`.
+pub(crate) fn owning_project(key: &[u8], prefixes: &[&str]) -> Option<ProjectId> {
+    let key = std::str::from_utf8(key).ok()?;
+    let rest = prefixes.iter().find_map(|prefix| key.strip_prefix(prefix))?;
+    rest.split('/')
+        .next()?
+        .parse()
+        .ok()
+        .filter(|id| *id != NO_PROJECT)
 }

@@ -4,16 +4,18 @@
 //! therefore exact if it is taken after reading the quota and is written with a guard on the quota's
 //! revision.
 
+use std::collections::BTreeMap;
+
 use chainfire_client::{Compare, Op, Txn};
 use hearth_service::error::ApiError;
-use hearth_types::{Name, ProjectId};
+use hearth_types::{Name, ProjectId, VmId};
 use iam_client::projects::{self, DEFAULT_QUOTA_KEY, Limits, ResourceKind, quota_key};
 use plasmavmc_core::{Quota, Usage};
 
-use crate::project_locks::ProjectLock;
-use crate::records::{GroupRecord, QuotaRecord, VERSION, VmRecord, VolumeRecord};
-use crate::requests::WriteSet;
-use crate::{Store, StoreError, Stored, decode, encode, keys, response_kvs, unchanged, while_doing};
+use crate::db::codec::{VERSION, response_kvs};
+use crate::db::project_locks::ProjectLock;
+use crate::records::{GroupRecord, QuotaRecord, VmRecord, VolumeRecord};
+use crate::{Store, StoreError, Stored, WriteSet, decode, encode, keys, unchanged, while_doing};
 
 /// The quota and placement groups that a placement decision depends on, read at one revision.
 #[derive(Clone, Debug)]
@@ -255,4 +257,38 @@ pub fn quota_op(project: ProjectId, quota: &QuotaRecord) -> Result<Op, StoreErro
     } else {
         encode(&key, quota)
     }
+}
+
+/// Returns guards that require the quota and the placement groups to be unchanged.
+pub(super) fn placement_guards(project: ProjectId, inputs: &PlacementInputs) -> Vec<Compare> {
+    let groups = inputs.groups.iter().map(|(name, group)| {
+        let revision = group.as_ref().map_or(0, |group| group.revision);
+        unchanged(&keys::group(project, name), revision)
+    });
+    std::iter::once(unchanged(&keys::quota(project), inputs.quota.revision))
+        .chain(groups)
+        .collect()
+}
+
+/// Returns the writes that set the project's usage to `used` and apply `change` to the members of each
+/// placement group.
+pub(super) fn placement_writes(
+    project: ProjectId,
+    inputs: &PlacementInputs,
+    used: Usage,
+    change: impl Fn(&mut BTreeMap<VmId, Name>),
+) -> Result<Vec<Op>, StoreError> {
+    let quota = QuotaRecord {
+        used,
+        ..inputs.quota.value.clone()
+    };
+    let mut writes = vec![quota_op(project, &quota)?];
+    for (name, group) in &inputs.groups {
+        if let Some(group) = group {
+            let mut group = group.value.clone();
+            change(&mut group.members);
+            writes.push(encode(&keys::group(project, name), &group)?);
+        }
+    }
+    Ok(writes)
 }

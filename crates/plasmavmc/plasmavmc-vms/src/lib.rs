@@ -2,243 +2,45 @@
 //!
 //! This crate does not know about HTTP routes or backup repositories.
 //!
-//! Entry points: [`App`], and one module per resource.
+//! Entry points: [`App`], [`dispatch::request`], and one module per resource.
 //!
 //! Invariants: a request reaches the store only through a permission check ([`App::in_project`],
 //! [`App::in_cluster`]).
+//!
+//! # Layers
+//!
+//! A module imports only from modules that follow it in this table.
+//!
+//! | layer | modules |
+//! |---|---|
+//! | work across resources | [`orphan`], [`trash`], [`operation`], [`project`], [`metrics`], [`reconcile`] |
+//! | the path of a request that changes a VM or volume | [`dispatch`] |
+//! | resources: their requests and planners | [`adopt`], [`node`], [`vm`], [`volume`], [`image`], [`network`] |
+//! | long-running work; planned changes and their admission | [`jobs`], [`change`] |
+//! | API responses, node requirements, lookups by name | [`wire`], [`placement`], [`lookup`] |
+//! | shared state and errors | [`app`], [`error`] |
 
 #![allow(missing_debug_implementations, reason = "internal to plasmavmc-server")]
 
 pub mod adopt;
-pub mod cdrom;
+pub mod app;
 pub mod change;
-pub mod clone;
-pub mod create;
-pub mod create_batch;
-pub mod device_mappings;
-pub mod devices;
-pub mod disk_move;
-pub mod drain;
-pub mod event;
-pub mod explain;
-pub mod failover;
-pub mod group;
-pub mod guest;
-pub mod hardware;
-pub mod idempotency;
-pub mod identity;
+pub mod dispatch;
+pub mod error;
 pub mod image;
-pub mod image_contents;
-pub mod image_create;
-pub mod image_download;
-pub mod image_import;
-pub mod image_job;
 pub mod jobs;
-pub mod maintenance;
-pub mod media;
+pub mod lookup;
 pub mod metrics;
-pub mod migrate;
-pub mod nic;
+pub mod network;
 pub mod node;
 pub mod operation;
-pub mod operation_list;
 pub mod orphan;
-pub mod pending;
-pub mod platform;
-pub mod pools;
-pub mod power_actions;
-pub mod protection;
-pub mod quota;
+pub mod placement;
+pub mod project;
 pub mod reconcile;
-pub mod replication;
-pub mod resize;
-pub mod root;
-pub mod settings;
-pub mod snapshot;
 pub mod trash;
-pub mod trim;
-pub mod update;
-pub mod usage;
 pub mod vm;
-pub mod vm_export;
-pub mod vm_import;
 pub mod volume;
-pub mod volume_contents;
-pub mod volume_create;
 pub mod wire;
 
-use std::sync::Arc;
-
-use axum::extract::FromRef;
-use hearth_service::SyncArc;
-use hearth_service::error::{ApiError, ErrorKind};
-use hearth_service::tasks::Tasks;
-use hearth_types::Name;
-use iam_client::{Authorizer, OpContext, ProjectRef, ResourceRef};
-use plasmavmc_hub::Hub;
-use plasmavmc_hub::config::PlasmaConfig;
-use plasmavmc_hub::images::ImageFiles;
-use plasmavmc_hub::metrics::Metrics;
-use plasmavmc_hub::node_cache::NodeCache;
-use plasmavmc_store::background::Cache;
-use plasmavmc_store::project_locks::ProjectLocks;
-use plasmavmc_store::{Store, while_doing};
-use tokio::sync::Semaphore;
-
-/// The server's shared state. Clones refer to the same components.
-#[derive(Clone)]
-pub struct App(SyncArc<Inner>);
-
-struct Inner {
-    store: Store,
-    authorizer: Authorizer,
-    images: ImageFiles,
-    hub: Hub,
-    config: PlasmaConfig,
-    metrics: Metrics,
-    tasks: Tasks,
-    nodes: NodeCache,
-    project_locks: ProjectLocks,
-    creation_queues: create_batch::CreationQueues,
-    event_stream_permits: Arc<Semaphore>,
-}
-
-/// A project in which the caller is authorized for the requested action, with access to the store.
-pub struct Scope<'a> {
-    pub store: &'a Store,
-    pub project: ProjectRef,
-}
-
-impl FromRef<App> for Authorizer {
-    fn from_ref(app: &App) -> Self {
-        app.0.authorizer.clone()
-    }
-}
-
-impl App {
-    pub fn new(
-        store: Store,
-        authorizer: Authorizer,
-        images: ImageFiles,
-        hub: Hub,
-        nodes: NodeCache,
-        config: PlasmaConfig,
-        tasks: Tasks,
-    ) -> Self {
-        let metrics = hub.metrics().clone();
-        Self(SyncArc::new(Inner {
-            store,
-            authorizer,
-            images,
-            hub,
-            config,
-            metrics,
-            tasks,
-            nodes,
-            project_locks: ProjectLocks::default(),
-            creation_queues: create_batch::CreationQueues::default(),
-            event_stream_permits: Arc::new(Semaphore::new(event::MAX_EVENT_STREAMS)),
-        }))
-    }
-
-    /// Returns a copy whose writes stay in memory. It shares the hub and the image files with the original,
-    /// so requests that use those do not support dry runs.
-    pub async fn for_dry_run(&self) -> Result<Self, ApiError> {
-        let store = self.store().for_dry_run(self.tasks().clone());
-        let mut nodes = NodeCache::new(self.config().policy());
-        let mut listings = Vec::new();
-        for prefix in nodes.prefixes() {
-            listings.push(
-                store
-                    .client()
-                    .list(prefix)
-                    .await
-                    .map_err(while_doing("listing nodes"))?,
-            );
-        }
-        nodes.load(&listings)?;
-        Ok(Self(SyncArc::new(Inner {
-            store,
-            nodes,
-            authorizer: self.authorizer().clone(),
-            images: self.images().clone(),
-            hub: self.hub().clone(),
-            config: self.config().clone(),
-            metrics: Metrics::default(),
-            tasks: self.tasks().clone(),
-            project_locks: ProjectLocks::default(),
-            creation_queues: create_batch::CreationQueues::default(),
-            event_stream_permits: self.event_stream_permits().clone(),
-        })))
-    }
-
-    /// Checks that the caller may perform `action` in a project, and grants access to the store. A project
-    /// that does not exist and one that the caller may not see produce the same error.
-    pub fn in_project(
-        &self,
-        ctx: &OpContext,
-        action: &'static str,
-        project: &str,
-    ) -> Result<Scope<'_>, ApiError> {
-        let name: Name = project.parse().map_err(|_| {
-            ApiError::new(
-                ErrorKind::NotFound,
-                format!("there is no project `{project}` that you can access"),
-            )
-            .hint("list your projects with `hearth project list`")
-        })?;
-        let (project, _) = self.0.authorizer.check_project(ctx.actor(), action, &name)?;
-        Ok(Scope {
-            store: &self.0.store,
-            project,
-        })
-    }
-
-    /// Checks that the caller may perform a cluster-wide `action`, and returns the store.
-    pub fn in_cluster(&self, ctx: &OpContext, action: &'static str) -> Result<&Store, ApiError> {
-        ctx.check(action, &ResourceRef::Root)?;
-        Ok(&self.0.store)
-    }
-
-    /// Returns the store without a permission check, for background work.
-    pub fn store(&self) -> &Store {
-        &self.0.store
-    }
-
-    pub fn images(&self) -> &ImageFiles {
-        &self.0.images
-    }
-
-    pub fn hub(&self) -> &Hub {
-        &self.0.hub
-    }
-
-    pub fn config(&self) -> &PlasmaConfig {
-        &self.0.config
-    }
-
-    pub fn metrics(&self) -> &Metrics {
-        &self.0.metrics
-    }
-
-    pub fn tasks(&self) -> &Tasks {
-        &self.0.tasks
-    }
-
-    pub(crate) fn project_locks(&self) -> &ProjectLocks {
-        &self.0.project_locks
-    }
-
-    /// Limits the number of event streams. Each stream holds one permit.
-    pub(crate) fn event_stream_permits(&self) -> &Arc<Semaphore> {
-        &self.0.event_stream_permits
-    }
-
-    pub fn nodes(&self) -> &NodeCache {
-        &self.0.nodes
-    }
-
-    pub fn authorizer(&self) -> &Authorizer {
-        &self.0.authorizer
-    }
-}
+pub use self::app::{App, Scope};

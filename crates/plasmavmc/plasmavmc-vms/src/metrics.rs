@@ -16,8 +16,9 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use crate::vm::{self, invalid};
-use crate::{App, node};
+use crate::App;
+use crate::error::invalid;
+use crate::lookup::{find_node, find_vm};
 
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Well below Prometheus's default scrape timeout of 10 seconds.
@@ -33,7 +34,7 @@ pub async fn vm_history(
     since_s: u64,
 ) -> Result<MetricHistory, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.get", project)?;
-    let vm = vm::find(&scope, vm).await?.record.value;
+    let vm = find_vm(&scope, vm).await?.record.value;
     history(app, &vm.placement.node, Some(&vm), since_s).await
 }
 
@@ -43,7 +44,7 @@ pub async fn node_history(
     name: &str,
     since_s: u64,
 ) -> Result<MetricHistory, ApiError> {
-    let snapshot = node::find(app.in_cluster(ctx, "vmc.node.list")?, name).await?;
+    let snapshot = find_node(app.in_cluster(ctx, "vmc.node.list")?, name).await?;
     history(app, &snapshot.name, None, since_s).await
 }
 
@@ -89,7 +90,7 @@ pub async fn scrape_project(app: &App, ctx: &OpContext, project: &str) -> Result
 pub async fn scrape_cluster(app: &App, ctx: &OpContext, node_name: Option<&str>) -> Result<String, ApiError> {
     let store = app.in_cluster(ctx, "vmc.node.list")?;
     let nodes = match node_name {
-        Some(name) => vec![node::find(store, name).await?],
+        Some(name) => vec![find_node(store, name).await?],
         None => store.nodes().await?,
     };
     scrape(

@@ -11,8 +11,9 @@ use plasmavmc_store::time::now_ms;
 use plasmavmc_store::trash::TrashItemState;
 
 use crate::adopt::AdoptionPlan;
-use crate::idempotency::{IdempotencyKey, IdempotentRequest};
-use crate::vm::invalid;
+use crate::adopt::trash_item::restorable_part;
+use crate::app::idempotency::{IdempotencyKey, IdempotentRequest};
+use crate::error::invalid;
 use crate::{App, trash};
 
 const REQUIRED_PERMISSION: &str = "vmc.node.update";
@@ -64,7 +65,7 @@ pub async fn adopt(
         let mut adopted_id = id.to_owned();
         let name = match &orphan {
             OrphanEntry::Superseded(stored) => {
-                let item = trash::restorable_part(store, &stored.value).await?;
+                let item = restorable_part(store, &stored.value).await?;
                 let (vm, name) = Box::pin(plan.restore(&item, name.clone(), app.config())).await?;
                 plan.add(
                     store

@@ -1,37 +1,29 @@
 //! Lists, restores and purges the items in a project's trash. Each request needs the same permissions as it
 //! would for the VM or volumes themselves.
 
-use std::time::Duration;
-
-use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::error::ApiError;
 use hearth_types::Name;
 use iam_client::OpContext;
 use plasmavmc_client::trash::{TrashItem, TrashReason, TrashRestore};
 use plasmavmc_client::types::{Adoption, OrphanKind};
-use plasmavmc_core::OperationKind;
-use plasmavmc_core::admission::Activity;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::trash::{TrashItemState, TrashRecord};
 use plasmavmc_store::{Store, Stored};
-use serde_json::json;
-use tokio::time::{Instant, sleep};
 
 use crate::adopt::AdoptionPlan;
-use crate::change::{Change, Context, PlannedChange, SubjectIds};
-use crate::idempotency::{IdempotencyKey, IdempotentRequest};
-use crate::vm::invalid;
-use crate::{App, Scope};
+use crate::adopt::trash_item::{find_retained, item_not_found, restorable_part};
+use crate::app::idempotency::{IdempotencyKey, IdempotentRequest};
+use crate::change::{Change, SubjectIds};
+use crate::error::invalid;
+use crate::{App, Scope, dispatch};
 
-/// The required action for a VM, and the one for a volume.
-type Actions = [&'static str; 2];
 const LIST: Actions = ["vmc.vm.list", "vmc.volume.list"];
 const CREATE: Actions = ["vmc.vm.create", "vmc.volume.create"];
 const DELETE: Actions = ["vmc.vm.delete", "vmc.volume.delete"];
 const OVERWRITE: Actions = ["vmc.vm.update", "vmc.volume.upload"];
 
-/// How long a restore waits for the last disks of a deletion to reach the trash.
-const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(10);
-const ARRIVAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The required action for a VM, and the one for a volume.
+type Actions = [&'static str; 2];
 
 /// Checks a caller's permissions on the trash items of one project.
 struct TrashAccess<'a> {
@@ -116,20 +108,6 @@ impl<'a> TrashAccess<'a> {
     }
 }
 
-fn not_found(id: &str) -> ApiError {
-    ApiError::new(ErrorKind::NotFound, format!("trash item `{id}` not found"))
-        .hint("list the trash with `hearth trash list`")
-}
-
-/// Returns the error for purging a VM or volume that is already being moved to the trash.
-pub(crate) fn already_deleting(name: &Name) -> ApiError {
-    ApiError::new(
-        ErrorKind::FailedPrecondition,
-        format!("`{name}` is already being moved to the trash"),
-    )
-    .hint("destroy it with `hearth trash purge` when that has finished")
-}
-
 pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<TrashItem>, ApiError> {
     let access = TrashAccess::new(app, ctx, project, LIST)?;
     let items = access.scope.store.trash(Some(access.scope.project.id)).await?;
@@ -145,7 +123,7 @@ pub async fn get(app: &App, ctx: &OpContext, project: &str, id: &str) -> Result<
     let item = TrashAccess::new(app, ctx, project, LIST)?.find(id, LIST).await?;
     item.value
         .to_api(app.config().trash_retention_ms())
-        .ok_or_else(|| not_found(id))
+        .ok_or_else(|| item_not_found(id))
 }
 
 pub async fn purge(
@@ -216,7 +194,7 @@ pub async fn restore(
                     request: request.clone(),
                     ids,
                 };
-                return crate::change::request(app, ctx, project.name.as_str(), id, change, key)
+                return dispatch::request(app, ctx, project.name.as_str(), id, change, key)
                     .await
                     .map(Some);
             }
@@ -254,57 +232,6 @@ pub async fn restore(
         .await
 }
 
-/// Returns the part of an item that can be restored now, after waiting for its disks to reach the trash. If
-/// the item's node was removed, only its shared volumes remain.
-pub(crate) async fn restorable_part(store: &Store, item: &TrashRecord) -> Result<TrashRecord, ApiError> {
-    let mut item = item.clone();
-    if let Some(name) = item.node().cloned() {
-        let node_error = |reason: &str, hint: &'static str| {
-            ApiError::new(
-                ErrorKind::FailedPrecondition,
-                format!("node {name}, which has the data, {reason}"),
-            )
-            .hint(hint)
-        };
-        match store.node(&name).await? {
-            Some(node) if !node.alive => {
-                return Err(node_error(
-                    "is unreachable",
-                    "try again when `hearth node list` shows it as ready",
-                ));
-            }
-            Some(_) => {}
-            None => {
-                item.vm = None;
-                item.volumes.retain(|record| record.volume.class.is_shared());
-                if item.volumes.is_empty() {
-                    return Err(node_error(
-                        "was removed",
-                        "join it again with its data directory, or purge the item",
-                    ));
-                }
-            }
-        }
-    }
-    let deadline = Instant::now() + ARRIVAL_TIMEOUT;
-    while !store.is_in_trash(&item).await? {
-        if Instant::now() >= deadline {
-            return Err(ApiError::new(
-                ErrorKind::Unavailable,
-                "its disks are still being moved to the trash",
-            )
-            .hint("try again"));
-        }
-        sleep(ARRIVAL_POLL_INTERVAL).await;
-    }
-    if let Some(entry) = item.missing_entry() {
-        let message = format!("its node does not find the trash entry `{entry}`");
-        return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
-            .hint("check that its file system is mounted and try again; if it is lost, purge the item"));
-    }
-    Ok(item)
-}
-
 /// Returns the trash items of all projects that hold disks superseded by a failover.
 pub async fn superseded(store: &Store) -> Result<Vec<Stored<TrashRecord>>, ApiError> {
     let mut items = store.trash(None).await?;
@@ -319,67 +246,4 @@ pub async fn orphaned(app: &App, store: &Store) -> Result<Vec<Stored<TrashRecord
     let mut items = superseded(store).await?;
     items.retain(|item| app.authorizer().project_by_id(item.value.project_id).is_none());
     Ok(items)
-}
-
-/// Looks up a trash item that is not being restored or purged.
-async fn find_retained(scope: &Scope<'_>, id: &str) -> Result<Stored<TrashRecord>, ApiError> {
-    let stored = scope
-        .store
-        .trash_item(scope.project.id, id.parse().map_err(|_| not_found(id))?)
-        .await?;
-    stored
-        .filter(|item| item.value.state == TrashItemState::Retained)
-        .ok_or_else(|| not_found(id))
-}
-
-#[hearth_service::boxed]
-pub(crate) async fn plan_overwrite(
-    cx: &Context<'_>,
-    id: &str,
-    ids: SubjectIds,
-) -> Result<PlannedChange, ApiError> {
-    let Scope { store, project } = cx.scope;
-    let now = now_ms();
-    let stored = find_retained(cx.scope, id).await?;
-    let mut plan = AdoptionPlan::new(store, project.id, project.name.clone()).await?;
-    let (restored, name) = plan
-        .overwrite(&restorable_part(store, &stored.value).await?)
-        .await?;
-    plan.add(
-        store
-            .set_trash_state_writes(&stored, TrashItemState::Restoring { at_ms: now })
-            .await?,
-    );
-    let (write_set, notes) = plan.finish()?;
-    let mut operation = crate::operation::new_pending(
-        cx.id,
-        cx.actor,
-        OperationKind::Start,
-        project.id,
-        ids.vm,
-        &name,
-        now,
-    )
-    .with_display_kind("restore_trash_item");
-    operation.detail = Some(
-        "the node swaps the disks before their next use, and keeps the replaced ones in the trash".to_owned(),
-    );
-    let kind = if ids.vm.is_some() {
-        OrphanKind::Vm
-    } else {
-        OrphanKind::Volume
-    };
-    let response = json!(Adoption {
-        id: restored.to_string(),
-        kind,
-        project: project.name.clone(),
-        name,
-        notes
-    });
-    Ok(PlannedChange {
-        activity: Activity::Restore,
-        operation: Some(operation.end(None, now)),
-        write_set,
-        ..PlannedChange::no_op(response)
-    })
 }

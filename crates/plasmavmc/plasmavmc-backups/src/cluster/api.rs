@@ -12,7 +12,7 @@ use plasmavmc_client::backups::cluster::{
 use plasmavmc_core::backup::Retention;
 use plasmavmc_store::Store;
 use plasmavmc_store::time::now_ms;
-use plasmavmc_vms::vm::invalid;
+use plasmavmc_vms::error::invalid;
 
 use super::state::{self, Outcome, Run, Schedule, Task};
 use super::{node, restore};

@@ -11,12 +11,12 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{VmId, VolumeId};
 use plasmavmc_core::Desired;
 use plasmavmc_hub::transfer::{Export, ExportOptions, Extent, Item};
-use plasmavmc_store::backups::BackupTask;
+use plasmavmc_store::jobs::backup::BackupTask;
 use plasmavmc_store::keys;
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
 use plasmavmc_vms::Scope;
 use plasmavmc_vms::change::admission::check_transferable;
-use plasmavmc_vms::volume_contents::{Opener, open};
+use plasmavmc_vms::volume::contents::{Opener, open};
 use tokio::time::{Instant, sleep};
 
 use super::job::Attempt;

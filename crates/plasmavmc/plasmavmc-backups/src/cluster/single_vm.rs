@@ -6,7 +6,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_client::backups::BackupLocator;
 use plasmavmc_hub::transfer::Export;
 use plasmavmc_store::records::VmRecord;
-use plasmavmc_vms::vm::invalid;
+use plasmavmc_vms::error::invalid;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

@@ -6,10 +6,10 @@ use chainfire_client::Op;
 use hearth_backup::{Manifest, Repository};
 use hearth_service::error::ApiError;
 use hearth_types::Name;
-use plasmavmc_store::backups::{BackupTask, ScheduleRecord, garbage_key};
+use plasmavmc_store::backups::{ScheduleRecord, garbage_key};
+use plasmavmc_store::jobs::backup::BackupTask;
 use plasmavmc_store::jobs::{Outcome, Task};
-use plasmavmc_store::requests::WriteSet;
-use plasmavmc_store::{Stored, encode, unchanged};
+use plasmavmc_store::{Stored, WriteSet, encode, unchanged};
 use plasmavmc_vms::jobs::{self, Success};
 
 use super::{take, verify};

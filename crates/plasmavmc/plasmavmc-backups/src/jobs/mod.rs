@@ -13,16 +13,18 @@ use hearth_types::{Name, VmId};
 use iam_client::OpContext;
 use plasmavmc_client::backups::{BackupCreate, BackupJob};
 use plasmavmc_core::admission::{Activity, Verdict};
-use plasmavmc_store::backups::{BackupTask, TargetRecord, target_key};
+use plasmavmc_store::WriteSet;
+use plasmavmc_store::backups::{TargetRecord, target_key};
+use plasmavmc_store::jobs::backup::BackupTask;
 use plasmavmc_store::jobs::{JobRecord, Task};
 use plasmavmc_store::records::VmRecord;
-use plasmavmc_store::requests::WriteSet;
 use plasmavmc_vms::Scope;
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
 use plasmavmc_vms::change::Subject;
 use plasmavmc_vms::change::admission::Admission;
-use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::error::invalid;
 use plasmavmc_vms::jobs::{self, MAX_JOBS};
-use plasmavmc_vms::vm::{self, invalid};
+use plasmavmc_vms::lookup::find_vm;
 
 use crate::{Backups, targets};
 
@@ -124,7 +126,7 @@ pub async fn create_backup(
     idempotent
         .run(|| async {
             let jobs = scope.store.jobs(Some(scope.project.id)).await?;
-            let view = vm::find(&scope, &request.vm).await?;
+            let view = find_vm(&scope, &request.vm).await?;
             let existing_jobs: Vec<_> = jobs.records().collect();
             let admission = Admission::decide(
                 scope.store,

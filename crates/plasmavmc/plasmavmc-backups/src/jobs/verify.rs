@@ -6,8 +6,8 @@ use iam_client::OpContext;
 use plasmavmc_client::backups::{BackupJob, BackupLocator, BackupVerify};
 use plasmavmc_store::jobs::Task;
 use plasmavmc_store::time::now_ms;
-use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::vm::invalid;
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
+use plasmavmc_vms::error::invalid;
 
 use super::attempt::Job;
 use super::{accepted_response, check_queue_capacity, new_job, queue};

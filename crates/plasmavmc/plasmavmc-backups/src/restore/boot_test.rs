@@ -13,13 +13,12 @@ use plasmavmc_client::backups::BackupJob;
 use plasmavmc_client::guest::{BootState, GuestAgentState};
 use plasmavmc_client::types::RestartPolicy;
 use plasmavmc_core::{Desired, NetworkMode, Phase, StorageClass};
-use plasmavmc_store::Stored;
-use plasmavmc_store::backups::Purpose;
-use plasmavmc_store::disks::vm_rewrite;
-use plasmavmc_store::power::DesiredState;
-use plasmavmc_store::records::{SecurityGroupRecord, VERSION};
-use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::db::codec::VERSION;
+use plasmavmc_store::jobs::backup::Purpose;
+use plasmavmc_store::records::{SecurityGroupRecord, vm_rewrite};
 use plasmavmc_store::time::now_ms;
+use plasmavmc_store::vm::power::DesiredState;
+use plasmavmc_store::{Stored, WriteSet};
 use uuid::Uuid;
 
 use super::job::start;

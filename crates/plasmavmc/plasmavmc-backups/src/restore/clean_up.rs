@@ -2,9 +2,9 @@
 
 use hearth_service::error::ApiError;
 use plasmavmc_core::{Desired, OperationKind};
-use plasmavmc_store::backups::{Purpose, RestoreTask, Stage};
-use plasmavmc_store::disks::vm_rewrite;
-use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::WriteSet;
+use plasmavmc_store::jobs::backup::{Purpose, RestoreTask, Stage};
+use plasmavmc_store::records::vm_rewrite;
 
 use super::job::{POLL_INTERVAL, request_power, start};
 use super::{boot_test, volumes};

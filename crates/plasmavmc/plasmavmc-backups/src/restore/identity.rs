@@ -4,9 +4,9 @@
 use hearth_service::error::ApiError;
 use hearth_types::VmId;
 use plasmavmc_client::backups::BackupRestore;
-use plasmavmc_store::backups::RestoredVolume;
-use plasmavmc_store::identity::{Identity, is_in_use};
+use plasmavmc_store::jobs::backup::RestoredVolume;
 use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::vm::identity::{Identity, is_in_use};
 use uuid::Uuid;
 
 use super::{RestorePlan, RestoreRequest};

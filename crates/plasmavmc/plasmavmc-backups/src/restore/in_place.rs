@@ -6,21 +6,22 @@ use plasmavmc_client::backups::{BackupJob, BackupRestore};
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_core::admission::{Activity, Verdict};
 use plasmavmc_core::{Desired, OperationKind, StorageClass};
-use plasmavmc_store::Store;
-use plasmavmc_store::backups::Purpose;
-use plasmavmc_store::operation::OperationRecord;
-use plasmavmc_store::power::DesiredState;
-use plasmavmc_store::records::VmRecord;
-use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::jobs::backup::Purpose;
+use plasmavmc_store::records::{OperationRecord, VmRecord};
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
+use plasmavmc_store::vm::power::DesiredState;
+use plasmavmc_store::{Store, WriteSet};
 use plasmavmc_vms::change::Subject;
 use plasmavmc_vms::change::admission::Admission;
-use plasmavmc_vms::identity::restore_nics;
-use plasmavmc_vms::operation::begin_with_id;
-use plasmavmc_vms::settings::check_unprotected;
-use plasmavmc_vms::update::reconfigure;
-use plasmavmc_vms::vm::invalid;
+use plasmavmc_vms::change::operation::begin_with_id;
+use plasmavmc_vms::error::invalid;
+use plasmavmc_vms::network::draft;
+use plasmavmc_vms::network::saved_addresses::restore_nics;
+use plasmavmc_vms::vm::settings::check_unprotected;
+use plasmavmc_vms::vm::update::reconfigure;
+use plasmavmc_vms::volume::protection;
+use plasmavmc_vms::volume::replica::check_replica_not_last_copy;
 use uuid::Uuid;
 
 use super::{RestorePlan, RestoreRequest, volumes};
@@ -68,7 +69,7 @@ impl RestoreRequest<'_> {
             );
         }
         self.check_replaceable(vm)?;
-        plasmavmc_vms::replication::check_replica_not_last_copy(view)?;
+        check_replica_not_last_copy(view)?;
         let store = self.scope.store;
         let jobs = store.jobs(Some(vm.project_id)).await?;
         let existing_jobs: Vec<_> = jobs.records().collect();
@@ -91,7 +92,7 @@ impl RestoreRequest<'_> {
                 &mut warnings,
             )
             .await?;
-        plasmavmc_vms::protection::check_volumes_of(store, vm, |attached| {
+        protection::check_volumes_of(store, vm, |attached| {
             attached.boot || volumes.iter().any(|restored| restored.id == attached.id)
         })
         .await?;
@@ -103,10 +104,7 @@ impl RestoreRequest<'_> {
             &mut warnings,
         )
         .await?;
-        plasmavmc_vms::nic::draft::check_devices(
-            vm,
-            volumes.iter().filter(|volume| volume.created_by_job).count(),
-        )?;
+        draft::check_devices(vm, volumes.iter().filter(|volume| volume.created_by_job).count())?;
         if vm.ha
             && vm.disks.replication.is_none()
             && volumes.iter().any(|volume| volume.class == StorageClass::Local)

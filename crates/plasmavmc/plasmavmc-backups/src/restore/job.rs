@@ -8,20 +8,21 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_text::format::rounded_size;
 use plasmavmc_core::{Desired, OperationKind, Phase};
 use plasmavmc_hub::transfer::Item;
-use plasmavmc_store::backups::{Purpose, RestoreTask, Stage};
-use plasmavmc_store::disks::vm_rewrite;
+use plasmavmc_store::WriteSet;
 use plasmavmc_store::jobs::Task;
+use plasmavmc_store::jobs::backup::{Purpose, RestoreTask, Stage};
 use plasmavmc_store::operation::create_operation_writes;
-use plasmavmc_store::power::DesiredState;
-use plasmavmc_store::records::VmRecord;
-use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::records::{VmRecord, vm_rewrite};
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
+use plasmavmc_store::vm::power::DesiredState;
+use plasmavmc_vms::change::operation::begin;
 use plasmavmc_vms::jobs::Success;
-use plasmavmc_vms::operation::begin;
-use plasmavmc_vms::power_actions::claim_for_start;
-use plasmavmc_vms::update::reconfigure;
-use plasmavmc_vms::{identity, protection};
+use plasmavmc_vms::vm::identity;
+use plasmavmc_vms::vm::power::claim_for_start;
+use plasmavmc_vms::vm::update::reconfigure;
+use plasmavmc_vms::volume::protection;
+use plasmavmc_vms::volume::replica::check_replica_not_last_copy;
 
 use super::{boot_test, in_place, volumes};
 use crate::jobs::attempt::Job;
@@ -266,7 +267,7 @@ async fn import(
     // The VM may have lost a disk since the request. Skip this check if an interrupted commit must be
     // finished, or if the node is disconnected, in which case the job is retried.
     if view.node_alive && !matches!(task.stage, Stage::Committing) {
-        plasmavmc_vms::replication::check_replica_not_last_copy(&view)?;
+        check_replica_not_last_copy(&view)?;
     }
     protection::check_volumes_of(job.store(), &vm, |attached| {
         attached.boot || task.volumes.iter().any(|restored| restored.id == attached.id)

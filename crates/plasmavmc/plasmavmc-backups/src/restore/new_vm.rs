@@ -12,13 +12,13 @@ use plasmavmc_client::backups::{BackupJob, BackupRestore};
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_core::nic::MacAddress;
 use plasmavmc_core::{DEFAULT_GROUP, StorageClass};
-use plasmavmc_store::backups::Purpose;
+use plasmavmc_store::jobs::backup::Purpose;
 use plasmavmc_store::node::volume_feature;
 use plasmavmc_store::records::VmRecord;
-use plasmavmc_vms::create::{self, CreationExtension};
-use plasmavmc_vms::idempotency::{IdempotencyKey, IdempotentRequest};
-use plasmavmc_vms::nic::lookup;
-use plasmavmc_vms::vm::invalid;
+use plasmavmc_vms::app::idempotency::{IdempotencyKey, IdempotentRequest};
+use plasmavmc_vms::error::invalid;
+use plasmavmc_vms::network::{copy, lookup};
+use plasmavmc_vms::vm::create::{self, CreationExtension};
 
 use super::{RestorePlan, RestoreRequest, volumes};
 use crate::{contended, precondition};
@@ -48,7 +48,7 @@ impl RestoreRequest<'_> {
                 .take_if(|mac| options.new_identity || mac.parse().is_ok_and(MacAddress::is_reserved));
             nic.address.take_if(|_| options.new_identity);
         }
-        plasmavmc_vms::nic::copy::adapt_restored(self.app, self.scope, &mut config, &mut warnings).await?;
+        copy::adapt_restored(self.app, self.scope, &mut config, &mut warnings).await?;
         self.keep_existing_placement_groups(&mut config, &mut warnings)
             .await?;
         let mut volumes = self.plan_volumes(name, &[], class, &mut warnings).await?;

@@ -8,15 +8,17 @@ use hearth_types::Name;
 use plasmavmc_client::backups::BackupRestore;
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_core::{Desired, MAX_VOLUMES_OF_VM, StorageClass, Volume, VolumeRequestError};
-use plasmavmc_store::backups::RestoredVolume;
-use plasmavmc_store::records::{VERSION, VmRecord, VmVolume, VolumeRecord};
-use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::WriteSet;
+use plasmavmc_store::db::codec::VERSION;
+use plasmavmc_store::jobs::backup::RestoredVolume;
+use plasmavmc_store::records::{VmRecord, VmVolume, VolumeRecord};
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::volume::VolumeChange;
-use plasmavmc_vms::volume::{
-    charge_quota, check_attachable, choose_owning_node, claim_on_named_node, new_volume_id,
-    next_vm_generation, volume_error,
-};
+use plasmavmc_vms::error::volume_error;
+use plasmavmc_vms::placement::pools;
+use plasmavmc_vms::volume::actions::check_attachable;
+use plasmavmc_vms::volume::capacity::{charge_quota, choose_owning_node, claim_on_named_node};
+use plasmavmc_vms::volume::{new_volume_id, next_vm_generation};
 
 use super::RestoreRequest;
 use crate::jobs::attempt::Job;
@@ -179,7 +181,7 @@ impl RestoreRequest<'_> {
         let mut disks = Vec::from_iter(local.map(|volume| (volume.size_bytes, &mut volume.pool)));
         disks.extend(root.map(|config| (config.disk_bytes, &mut config.pool)));
         if requested.is_some() {
-            let requested = plasmavmc_vms::pools::parse(requested, StorageClass::Local)?;
+            let requested = pools::parse(requested, StorageClass::Local)?;
             disks.iter_mut().for_each(|(_, pool)| pool.clone_from(&requested));
         }
         disks.retain(|(_, pool)| pool.is_some());

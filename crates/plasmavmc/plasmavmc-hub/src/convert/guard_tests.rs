@@ -2,9 +2,7 @@
 
 use plasmavmc_client::agent;
 use plasmavmc_core::{Desired, Phase, ReconcilerOutcome};
-use plasmavmc_store::activity::StartHold;
-use plasmavmc_store::records::{EvictedRecord, VmRecord};
-use plasmavmc_store::storage::replication::Replication;
+use plasmavmc_store::records::{EvictedRecord, Replication, StartHold, VmRecord};
 use serde_json::json;
 use uuid::Uuid;
 

@@ -7,8 +7,9 @@ use hearth_service::tasks::chain;
 use hearth_types::{Name, ProjectId, VmId};
 use plasmavmc_client::agent::EdgePlan;
 use plasmavmc_store::background::Cache;
-use plasmavmc_store::edge::{EDGE, POOLS, PROJECTS, PoolsRecord, STATUSES};
-use plasmavmc_store::records::{Record, VmRecord};
+use plasmavmc_store::db::codec::Record;
+use plasmavmc_store::network::edge::{EDGE, POOLS, PROJECTS, PoolsRecord, STATUSES};
+use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::{StoreError, Stored, decode, keys};
 use tokio::sync::watch;
 

@@ -10,7 +10,7 @@ use hearth_types::{Name, ProjectId};
 use plasmavmc_client::edge::FEATURE;
 use plasmavmc_store::Store;
 use plasmavmc_store::background::{BackgroundTask, Next, PassResult, Term};
-use plasmavmc_store::edge::{EdgeRecord, LoadBalancer, Relay, project_write};
+use plasmavmc_store::network::edge::{EdgeRecord, LoadBalancer, Relay, project_write};
 
 use super::cache::EdgeCache;
 use super::state::EdgeState;

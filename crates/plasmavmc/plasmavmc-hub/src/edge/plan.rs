@@ -6,10 +6,10 @@ use plasmavmc_client::agent::{
     EdgePlan, EdgeRelay, EdgeStatus,
 };
 use plasmavmc_client::edge::{LoadBalancerHealthCheck, TransportProtocol};
-use plasmavmc_store::edge::{
+use plasmavmc_store::db::codec::VERSION;
+use plasmavmc_store::network::edge::{
     AddressStatus, Allocation, FloatingIp, Forward, LoadBalancer, Pool, Service, StatusRecord, Target,
 };
-use plasmavmc_store::records::VERSION;
 
 use super::state::{EdgeState, VmSummary};
 

@@ -5,9 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use hearth_types::{Labels, Name, ProjectId, VmId};
 use plasmavmc_core::{Desired, NetworkMode};
 use plasmavmc_store::Stored;
-use plasmavmc_store::edge::{EdgeRecord, PoolsRecord, StatusRecord, Target};
-use plasmavmc_store::port::Port;
-use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::network::edge::{EdgeRecord, PoolsRecord, StatusRecord, Target};
+use plasmavmc_store::records::{Port, VmRecord};
 
 /// The fields of a VM that affect external addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use hearth_types::{Labels, Name, ProjectId, VmId};
 use plasmavmc_client::edge::{LoadBalancerHealthCheck, LoadBalancerListener, TransportProtocol};
 use plasmavmc_store::Stored;
-use plasmavmc_store::edge::{
-    Allocation, BalancerSettings, EdgeRecord, FloatingIp, Forward, LoadBalancer, StatusRecord, Target,
+use plasmavmc_store::network::edge::{
+    Allocation, BalancerSettings, EdgeRecord, FloatingIp, Forward, LoadBalancer, Pool, StatusRecord, Target,
 };
 use uuid::Uuid;
 
@@ -220,7 +220,7 @@ fn node_address_forwards_only_granted_ports_on_the_owner_and_target_nodes() {
         .unwrap()
         .allocation
         .is_node_address = true;
-    let pool = plasmavmc_store::edge::Pool {
+    let pool = Pool {
         ranges: vec!["192.0.2.7".parse().unwrap()],
         node: Some(name("c")),
         ports: vec![(80, 80)],

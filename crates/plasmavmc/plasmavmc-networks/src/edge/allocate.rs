@@ -7,9 +7,9 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::projects::ResourceKind;
 use plasmavmc_client::edge::AddressKind;
-use plasmavmc_store::edge::{Allocation, Pool};
+use plasmavmc_store::network::edge::{Allocation, Pool};
 use plasmavmc_store::time::now_ms;
-use plasmavmc_vms::vm::invalid;
+use plasmavmc_vms::error::invalid;
 
 use super::project::{ProjectAddresses, precondition};
 

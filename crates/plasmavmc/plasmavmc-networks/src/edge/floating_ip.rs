@@ -7,11 +7,11 @@ use plasmavmc_client::edge::{
     AddressKind, FloatingIp as FloatingIpView, FloatingIpAttach, FloatingIpCreate, FloatingIpUpdate,
     PortForward,
 };
-use plasmavmc_store::edge::{FloatingIp, Forward};
+use plasmavmc_store::network::edge::{FloatingIp, Forward};
 use plasmavmc_store::time::rfc3339;
 use plasmavmc_vms::App;
-use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::vm::invalid;
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
+use plasmavmc_vms::error::invalid;
 
 use super::allocate::AddressRequest;
 use super::project::{AddressChange, ProjectAddresses, check_agents, parse_name, precondition};

@@ -4,10 +4,10 @@ use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 use iam_client::projects::ResourceKind;
 use plasmavmc_client::edge::{PortForward, PortForwardCreate, TransportProtocol};
-use plasmavmc_store::edge::Forward;
+use plasmavmc_store::network::edge::Forward;
 use plasmavmc_vms::App;
-use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::vm::invalid;
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
+use plasmavmc_vms::error::invalid;
 
 use super::project::{AddressChange, ProjectAddresses, check_agents, precondition};
 

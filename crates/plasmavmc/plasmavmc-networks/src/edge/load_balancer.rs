@@ -8,10 +8,10 @@ use plasmavmc_client::edge::{
     LoadBalancerUpdate,
 };
 use plasmavmc_hub::edge::VmSummary;
-use plasmavmc_store::edge::{AddressStatus, BalancerSettings, LoadBalancer};
+use plasmavmc_store::network::edge::{AddressStatus, BalancerSettings, LoadBalancer};
 use plasmavmc_store::time::rfc3339;
 use plasmavmc_vms::App;
-use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
 
 use super::allocate::AddressRequest;
 use super::load_balancer_settings as settings;

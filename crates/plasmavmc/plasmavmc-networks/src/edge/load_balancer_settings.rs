@@ -9,7 +9,7 @@ use plasmavmc_client::edge::{
 };
 use plasmavmc_core::edge::is_check_path;
 use plasmavmc_core::nic::AddressRange;
-use plasmavmc_vms::vm::invalid;
+use plasmavmc_vms::error::invalid;
 
 const MAX_LISTENERS: usize = 16;
 const MAX_ALLOWED_SOURCES: usize = 64;

@@ -5,8 +5,8 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use plasmavmc_client::edge::{NODE_ADDRESS_FEATURE, TransportProtocol};
 use plasmavmc_store::Store;
-use plasmavmc_store::edge::{Allocation, EdgeSnapshot, Forward, Pool};
-use plasmavmc_vms::vm::invalid;
+use plasmavmc_store::network::edge::{Allocation, EdgeSnapshot, Forward, Pool};
+use plasmavmc_vms::error::invalid;
 
 use super::project::{ProjectAddresses, precondition};
 

@@ -8,7 +8,7 @@
 use chainfire_client::Compare;
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_core::edge::PoolRange;
-use plasmavmc_store::edge::{POOLS, PoolsRecord};
+use plasmavmc_store::network::edge::{POOLS, PoolsRecord};
 use plasmavmc_store::records::NetworkRecord;
 use plasmavmc_store::{Store, keys, unchanged};
 use plasmavmc_vms::App;

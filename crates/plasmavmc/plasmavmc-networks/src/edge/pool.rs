@@ -9,13 +9,12 @@ use plasmavmc_client::edge::{
     AddressKind, AddressName, IpPool, IpPoolAllocation, IpPoolCreate, IpPoolUpdate,
 };
 use plasmavmc_core::edge::{PoolRange, is_interface_name};
-use plasmavmc_store::Store;
-use plasmavmc_store::edge::{Allocation, EdgeSnapshot, Pool, pools_write, project_write};
-use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::network::edge::{Allocation, EdgeSnapshot, Pool, pools_write, project_write};
 use plasmavmc_store::time::{now_ms, rfc3339};
+use plasmavmc_store::{Store, WriteSet};
 use plasmavmc_vms::App;
-use plasmavmc_vms::idempotency::{IdempotencyKey, IdempotentRequest};
-use plasmavmc_vms::vm::invalid;
+use plasmavmc_vms::app::idempotency::{IdempotencyKey, IdempotentRequest};
+use plasmavmc_vms::error::invalid;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -9,11 +9,13 @@ use iam_client::projects::{Limits, ResourceKind, is_open};
 use plasmavmc_client::edge::FEATURE;
 use plasmavmc_core::NetworkMode;
 use plasmavmc_hub::edge::VmSummary;
-use plasmavmc_store::edge::{AddressStatus, EdgeRecord, EdgeSnapshot, Target, pools_write, project_write};
+use plasmavmc_store::network::edge::{
+    AddressStatus, EdgeRecord, EdgeSnapshot, Target, pools_write, project_write,
+};
 use plasmavmc_store::{Store, Stored};
 use plasmavmc_vms::Scope;
-use plasmavmc_vms::idempotency::{IdempotencyKey, IdempotentRequest};
-use plasmavmc_vms::vm::invalid;
+use plasmavmc_vms::app::idempotency::{IdempotencyKey, IdempotentRequest};
+use plasmavmc_vms::error::invalid;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

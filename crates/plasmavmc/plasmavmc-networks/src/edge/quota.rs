@@ -4,8 +4,8 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
 use plasmavmc_client::edge::{NetworkQuota, NetworkQuotaLimits};
-use plasmavmc_store::edge::EdgeRecord;
-use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_store::network::edge::EdgeRecord;
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
 use plasmavmc_vms::{App, Scope};
 
 use super::project::{AddressChange, ProjectAddresses, saturating_u32};

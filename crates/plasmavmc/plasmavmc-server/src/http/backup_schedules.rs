@@ -9,7 +9,7 @@ use plasmavmc_backups::{Backups, schedules};
 use plasmavmc_client::backups::{
     BackupSchedule, BackupScheduleCreate, BackupScheduleList, BackupScheduleUpdate,
 };
-use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
 use utoipa_axum::router::OpenApiRouter;
 
 use super::idempotency::KeyHeader;

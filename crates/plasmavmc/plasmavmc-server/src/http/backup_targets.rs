@@ -9,7 +9,7 @@ use plasmavmc_backups::{Backups, targets};
 use plasmavmc_client::backups::{
     BackupTarget, BackupTargetCheck, BackupTargetCreate, BackupTargetList, BackupTargetUpdate,
 };
-use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
 use utoipa_axum::router::OpenApiRouter;
 
 use super::idempotency::KeyHeader;

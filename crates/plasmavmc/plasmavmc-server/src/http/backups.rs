@@ -14,7 +14,8 @@ use plasmavmc_client::backups::{
     BackupVerify,
 };
 use plasmavmc_client::types::Operation;
-use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
+use plasmavmc_vms::operation::cancel;
 use utoipa_axum::router::OpenApiRouter;
 
 use super::contents::DiskContents;
@@ -197,6 +198,6 @@ async fn cancel(
 ) -> Result<(StatusCode, Json<Operation>), ApiError> {
     Ok((
         StatusCode::ACCEPTED,
-        Json(plasmavmc_vms::jobs::cancel::cancel_job(&app, &ctx, &project, &operation).await?),
+        Json(cancel::cancel_job(&app, &ctx, &project, &operation).await?),
     ))
 }

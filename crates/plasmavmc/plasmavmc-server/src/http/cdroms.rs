@@ -8,9 +8,10 @@ use iam_client::OpContext;
 use plasmavmc_client::hardware::CdromInsert;
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::Vm;
-use plasmavmc_vms::change::{self, Change};
-use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::{App, cdrom};
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
+use plasmavmc_vms::change::Change;
+use plasmavmc_vms::vm::cdrom;
+use plasmavmc_vms::{App, dispatch};
 
 use super::idempotency::KeyHeader;
 
@@ -39,7 +40,7 @@ pub(super) async fn insert(
         drive: cdrom::parse_drive(&drive)?,
         image: Some(request.image),
     };
-    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
+    let vm = dispatch::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -66,6 +67,6 @@ pub(super) async fn eject(
         drive: cdrom::parse_drive(&drive)?,
         image: None,
     };
-    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
+    let vm = dispatch::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }

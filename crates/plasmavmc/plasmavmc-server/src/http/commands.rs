@@ -10,7 +10,7 @@ use std::time::Duration;
 use hearth_types::VmId;
 use iam_client::access::RequestAccess;
 use plasmavmc_vms::App;
-use plasmavmc_vms::guest::Guest;
+use plasmavmc_vms::vm::guest::Guest;
 use tokio::sync::oneshot;
 
 /// Equal to the number of commands that an agent runs in one guest. Beyond it, the oldest watch is dropped.

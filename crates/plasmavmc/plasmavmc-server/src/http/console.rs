@@ -16,8 +16,9 @@ use plasmavmc_hub::console::ConsolePeer;
 use plasmavmc_hub::proxy_console;
 use plasmavmc_store::jobs::{Task, TransferKind};
 use plasmavmc_store::records::VmRecord;
+use plasmavmc_vms::App;
 use plasmavmc_vms::jobs::{Transfer, new_job};
-use plasmavmc_vms::{App, vm};
+use plasmavmc_vms::lookup::find_running_vm;
 use serde::Deserialize;
 
 type Upgrade = Result<WebSocketUpgrade, WebSocketUpgradeRejection>;
@@ -44,7 +45,7 @@ pub(super) async fn open(
     upgrade: Upgrade,
 ) -> Result<Response, ApiError> {
     let scope = app.in_project(&ctx, CONSOLE_PERMISSION, &project)?;
-    let vm = vm::find_running(&scope, &vm).await?.record.value;
+    let vm = find_running_vm(&scope, &vm).await?.record.value;
     connect(&app, &vm, None, &uri, upgrade, stream).await
 }
 
@@ -65,7 +66,7 @@ pub(super) async fn vnc(
     upgrade: Upgrade,
 ) -> Result<Response, ApiError> {
     let scope = app.in_project(&ctx, CONSOLE_PERMISSION, &project)?;
-    let vm = vm::find_running(&scope, &vm).await?.record.value;
+    let vm = find_running_vm(&scope, &vm).await?.record.value;
     connect(&app, &vm, Some(Tunnel::Screen(Screen {})), &uri, upgrade, stream).await
 }
 
@@ -102,7 +103,7 @@ pub(super) async fn backup(
     upgrade: Upgrade,
 ) -> Result<Response, ApiError> {
     let scope = app.in_project(&ctx, "vmc.vm.backup", &project)?;
-    let vm = vm::find_running(&scope, &vm).await?.record.value;
+    let vm = find_running_vm(&scope, &vm).await?.record.value;
     let volume_id_of = |name: String| {
         let volume = vm.volumes.iter().find(|volume| volume.name.as_str() == name);
         volume.map(|volume| volume.id.to_string()).ok_or_else(|| {

@@ -10,8 +10,11 @@ use iam_client::OpContext;
 use plasmavmc_client::contents::{ImageCreate, VolumeDownloadQuery, VolumeUploadQuery};
 use plasmavmc_client::images::ProjectImage;
 use plasmavmc_client::types::Volume;
-use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::{App, image_create, volume_contents};
+use plasmavmc_vms::App;
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
+use plasmavmc_vms::image::create;
+use plasmavmc_vms::lookup::find_volume;
+use plasmavmc_vms::volume::contents;
 
 use super::idempotency::KeyHeader;
 
@@ -42,7 +45,7 @@ pub(super) async fn upload(
     let scope = app.in_project(&ctx, "vmc.volume.upload", &project)?;
     // Reject an upload whose declared length is too large before reading its body.
     if !query.sparse
-        && let Ok(stored) = plasmavmc_vms::volume::find(&scope, &volume).await
+        && let Ok(stored) = find_volume(&scope, &volume).await
     {
         // An image file can be larger than the disk that it contains, so it may be as large as the image
         // limit.
@@ -59,7 +62,7 @@ pub(super) async fn upload(
         }
     }
     let mut body = body.into_data_stream();
-    let outcome = volume_contents::upload(&app, &ctx, &project, &volume, &query, &key, &mut body).await;
+    let outcome = contents::upload(&app, &ctx, &project, &volume, &query, &key, &mut body).await;
     Ok(Json(outcome?).into_response())
 }
 
@@ -78,7 +81,7 @@ pub(super) async fn download(
     Path((project, volume)): Path<(String, String)>,
     Query(query): Query<VolumeDownloadQuery>,
 ) -> Result<Response, ApiError> {
-    let (size_bytes, body) = volume_contents::download(&app, &ctx, &project, &volume, query.sparse).await?;
+    let (size_bytes, body) = contents::download(&app, &ctx, &project, &volume, query.sparse).await?;
     let mut response = Response::new(body);
     let headers = response.headers_mut();
     headers.insert(
@@ -108,6 +111,6 @@ pub(super) async fn create_image(
     key: IdempotencyKey,
     Json(request): Json<ImageCreate>,
 ) -> Result<(StatusCode, Json<ProjectImage>), ApiError> {
-    let image = Box::pin(image_create::create(&app, &ctx, &project, &request, &key)).await?;
+    let image = Box::pin(create::create(&app, &ctx, &project, &request, &key)).await?;
     Ok((StatusCode::CREATED, Json(image)))
 }

@@ -7,8 +7,9 @@ use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_backups::Backups;
 use plasmavmc_client::devices::{DeviceMapping, DeviceMappingConfig, DeviceMappingCreate, DeviceMappingList};
-use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::{App, device_mappings};
+use plasmavmc_vms::App;
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
+use plasmavmc_vms::node::device_mappings;
 use utoipa_axum::router::OpenApiRouter;
 
 use super::idempotency::KeyHeader;

@@ -7,7 +7,7 @@ use plasmavmc_client::networks::{NetworkConfig, NetworkDetails};
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_core::nic::MAX_NICS;
 use plasmavmc_core::{Limits, MAX_RULES, MAX_SECURITY_GROUPS, MAX_VOLUME_BYTES, MIN_VOLUME_BYTES};
-use plasmavmc_vms::vm::MAX_STOP_TIMEOUT_S;
+use plasmavmc_vms::vm::settings::MAX_STOP_TIMEOUT_S;
 use serde_json::{Value, json};
 use utoipa::{PartialSchema, ToSchema};
 

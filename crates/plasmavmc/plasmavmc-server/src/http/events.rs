@@ -10,7 +10,8 @@ use hearth_api::{Path, Query};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::events::{Event, EventQuery, LAST_EVENT};
-use plasmavmc_vms::{App, event};
+use plasmavmc_vms::App;
+use plasmavmc_vms::project::event;
 
 /// Interval of the keep-alive messages that stop proxies from closing an idle stream.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);

@@ -16,8 +16,8 @@ use plasmavmc_client::guest::{
     DEFAULT_EXEC_TIMEOUT_S, Exec, ExecCreate, ExecState, FILE_CHUNK_BYTES, GuestInfo,
 };
 use plasmavmc_vms::App;
-use plasmavmc_vms::guest::{self, Guest};
-use plasmavmc_vms::vm::invalid;
+use plasmavmc_vms::error::invalid;
+use plasmavmc_vms::vm::guest::{self, Guest};
 use serde::Deserialize;
 
 use super::commands::CommandTracker;

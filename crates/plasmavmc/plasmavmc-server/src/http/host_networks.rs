@@ -13,7 +13,7 @@ use plasmavmc_client::bridges::{
 use plasmavmc_client::overlay::{Overlay, OverlayUpdate};
 use plasmavmc_networks::{bridge, overlay};
 use plasmavmc_vms::App;
-use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
 use utoipa_axum::router::OpenApiRouter;
 
 use super::idempotency::KeyHeader;

@@ -9,9 +9,10 @@ use iam_client::OpContext;
 use plasmavmc_client::image_catalog::{CatalogImage, CatalogImageList, ImageDownload};
 use plasmavmc_client::images::{ProjectImage, ProjectImageList};
 use plasmavmc_client::types::{Image, ImageList};
-use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::image_import::{self, Upload, UploadQuery};
-use plasmavmc_vms::{App, image, image_download};
+use plasmavmc_vms::App;
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
+use plasmavmc_vms::image::import::{Upload, UploadQuery, import_private, import_public};
+use plasmavmc_vms::image::{self, download};
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, page_of};
@@ -75,7 +76,7 @@ pub(super) async fn import(
     key: IdempotencyKey,
     body: Body,
 ) -> Result<Json<Image>, ApiError> {
-    image_import::import_public(&app, &ctx, Upload::new(name, query, key, body))
+    import_public(&app, &ctx, Upload::new(name, query, key, body))
         .await
         .map(Json)
 }
@@ -155,9 +156,7 @@ pub(super) async fn import_in_project(
     body: Body,
 ) -> Result<Json<ProjectImage>, ApiError> {
     let upload = Upload::new(name, query, key, body);
-    image_import::import_private(&app, &ctx, &project, upload)
-        .await
-        .map(Json)
+    import_private(&app, &ctx, &project, upload).await.map(Json)
 }
 
 /// List catalog images
@@ -173,7 +172,7 @@ pub(super) async fn catalog(
     State(app): State<App>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<Page<CatalogImage>>, ApiError> {
-    let images = image_download::catalog(&app, &ctx)?;
+    let images = download::catalog(&app, &ctx)?;
     Ok(page_of(&page, images.items, |image| image.name.clone()))
 }
 
@@ -194,7 +193,7 @@ pub(super) async fn download(
     key: IdempotencyKey,
     Json(request): Json<ImageDownload>,
 ) -> Result<(StatusCode, Json<ProjectImage>), ApiError> {
-    let image = Box::pin(image_download::download(&app, &ctx, &project, &request, &key)).await?;
+    let image = Box::pin(download::download(&app, &ctx, &project, &request, &key)).await?;
     Ok((StatusCode::CREATED, Json(image)))
 }
 

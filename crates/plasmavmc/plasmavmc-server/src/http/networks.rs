@@ -9,7 +9,7 @@ use plasmavmc_client::networks::{NetworkConfig, NetworkDetails, NetworkUpdate};
 use plasmavmc_client::types::{Network, NetworkCreate, NetworkList};
 use plasmavmc_networks::{network, network_update};
 use plasmavmc_vms::App;
-use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, WithEtag, etag, page_of};

@@ -8,10 +8,10 @@ use iam_client::OpContext;
 use plasmavmc_client::nics::{Nic, NicCreate, NicList, NicUpdate};
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::Vm;
-use plasmavmc_vms::App;
-use plasmavmc_vms::change::{self, Change};
-use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::nic::{self, NicChange};
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
+use plasmavmc_vms::change::{Change, NicChange};
+use plasmavmc_vms::vm::nic;
+use plasmavmc_vms::{App, dispatch};
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, page_of};
@@ -59,7 +59,7 @@ pub(super) async fn add(
     Json(request): Json<NicCreate>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Nic(Box::new(NicChange::Add(request)));
-    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
+    let vm = dispatch::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -103,7 +103,7 @@ pub(super) async fn update(
     Json(request): Json<NicUpdate>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Nic(Box::new(NicChange::Update(index, request)));
-    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
+    let vm = dispatch::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -127,6 +127,6 @@ pub(super) async fn remove(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Nic(Box::new(NicChange::Remove(index)));
-    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
+    let vm = dispatch::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }

@@ -8,8 +8,10 @@ use iam_client::OpContext;
 use plasmavmc_client::host::NodeHost;
 use plasmavmc_client::maintenance::{Maintenance, MaintenanceUpdate};
 use plasmavmc_client::types::{Node, NodeList, NodeUpdate, NodeVm, NodeVmList};
-use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::{App, maintenance, node, platform};
+use plasmavmc_vms::App;
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
+use plasmavmc_vms::node::host::node_host;
+use plasmavmc_vms::node::{self, NodeDetails, maintenance};
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, WithEtag, etag, page_of};
@@ -26,7 +28,7 @@ pub(super) async fn list(
     ctx: OpContext,
     State(app): State<App>,
     ListQuery { page, .. }: ListQuery,
-) -> Result<Json<Page<node::NodeDetails>>, ApiError> {
+) -> Result<Json<Page<NodeDetails>>, ApiError> {
     let nodes = node::list(&app, &ctx).await?;
     Ok(page_of(&page, nodes, |details| details.node.name.clone()))
 }
@@ -43,7 +45,7 @@ pub(super) async fn get(
     ctx: OpContext,
     State(app): State<App>,
     Path(node): Path<String>,
-) -> Result<WithEtag<node::NodeDetails>, ApiError> {
+) -> Result<WithEtag<NodeDetails>, ApiError> {
     let details = node::get(&app, &ctx, &node).await?;
     let node = &details.node;
     Ok((
@@ -66,7 +68,7 @@ pub(super) async fn host(
     State(app): State<App>,
     Path(node): Path<String>,
 ) -> Result<Json<NodeHost>, ApiError> {
-    platform::node_host(&app, &ctx, &node).await.map(Json)
+    node_host(&app, &ctx, &node).await.map(Json)
 }
 
 /// List VMs on node

@@ -7,7 +7,8 @@ use hearth_api::{Json, ListQuery, PageSizeAlias, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::types::{Operation, OperationList};
-use plasmavmc_vms::{App, jobs, operation_list};
+use plasmavmc_vms::App;
+use plasmavmc_vms::operation::{self, ListedOperation, cancel};
 
 use super::response::Page;
 
@@ -32,9 +33,9 @@ pub(super) async fn list(
     State(app): State<App>,
     Path(project): Path<String>,
     ListQuery { page, filter }: ListQuery<SortOrder>,
-) -> Result<Json<Page<operation_list::ListedOperation>>, ApiError> {
+) -> Result<Json<Page<ListedOperation>>, ApiError> {
     let (items, next_page_token) =
-        operation_list::list(&app, &ctx, Some(&project), &page, filter.newest_first).await?;
+        operation::list(&app, &ctx, Some(&project), &page, filter.newest_first).await?;
     Ok(Json(Page {
         items,
         next_page_token,
@@ -54,9 +55,7 @@ pub(super) async fn get(
     State(app): State<App>,
     Path((project, id)): Path<(String, String)>,
 ) -> Result<Json<Operation>, ApiError> {
-    operation_list::get(&app, &ctx, Some(&project), &id)
-        .await
-        .map(Json)
+    operation::get(&app, &ctx, Some(&project), &id).await.map(Json)
 }
 
 /// Cancel operation
@@ -73,7 +72,7 @@ pub(super) async fn cancel(
     State(app): State<App>,
     Path((project, id)): Path<(String, String)>,
 ) -> Result<(StatusCode, Json<Operation>), ApiError> {
-    let operation = jobs::cancel::cancel(&app, &ctx, Some(&project), &id).await?;
+    let operation = cancel::cancel(&app, &ctx, Some(&project), &id).await?;
     Ok((StatusCode::ACCEPTED, Json(operation)))
 }
 
@@ -89,8 +88,8 @@ pub(super) async fn list_in_cluster(
     ctx: OpContext,
     State(app): State<App>,
     ListQuery { page, filter }: ListQuery<SortOrder>,
-) -> Result<Json<Page<operation_list::ListedOperation>>, ApiError> {
-    let (items, next_page_token) = operation_list::list(&app, &ctx, None, &page, filter.newest_first).await?;
+) -> Result<Json<Page<ListedOperation>>, ApiError> {
+    let (items, next_page_token) = operation::list(&app, &ctx, None, &page, filter.newest_first).await?;
     Ok(Json(Page {
         items,
         next_page_token,
@@ -110,7 +109,7 @@ pub(super) async fn get_in_cluster(
     State(app): State<App>,
     Path(id): Path<String>,
 ) -> Result<Json<Operation>, ApiError> {
-    operation_list::get(&app, &ctx, None, &id).await.map(Json)
+    operation::get(&app, &ctx, None, &id).await.map(Json)
 }
 
 /// Cancel cluster operation
@@ -126,6 +125,6 @@ pub(super) async fn cancel_in_cluster(
     State(app): State<App>,
     Path(id): Path<String>,
 ) -> Result<(StatusCode, Json<Operation>), ApiError> {
-    let operation = jobs::cancel::cancel(&app, &ctx, None, &id).await?;
+    let operation = cancel::cancel(&app, &ctx, None, &id).await?;
     Ok((StatusCode::ACCEPTED, Json(operation)))
 }

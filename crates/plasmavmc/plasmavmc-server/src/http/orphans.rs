@@ -7,7 +7,7 @@ use hearth_service::error::ApiError;
 use hearth_types::{Name, PageToken};
 use iam_client::OpContext;
 use plasmavmc_client::types::{Adoption, Orphan, OrphanAdopt, OrphanKind, OrphanList};
-use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
 use plasmavmc_vms::{App, orphan};
 use serde::Serialize;
 

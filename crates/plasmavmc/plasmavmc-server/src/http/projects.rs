@@ -6,8 +6,11 @@ use hearth_api::{Json, ListQuery, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::types::{Explanation, Group, GroupCreate, GroupList, Quota, QuotaLimits, VmCreate};
-use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::{App, explain, group, hardware, quota};
+use plasmavmc_vms::App;
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
+use plasmavmc_vms::project::quota;
+use plasmavmc_vms::vm::create::defaults::with_defaults;
+use plasmavmc_vms::vm::{explain, group};
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, WithEtag, etag, page_of};
@@ -138,7 +141,7 @@ pub(super) async fn explain_creation(
     Path(project): Path<String>,
     VmCreateBody(request): VmCreateBody,
 ) -> Result<Json<Explanation>, ApiError> {
-    let request = hardware::with_defaults(&app, &ctx, &project, request).await?;
+    let request = with_defaults(&app, &ctx, &project, request).await?;
     explain::creation(&app, &ctx, &project, &request).await.map(Json)
 }
 

@@ -11,7 +11,7 @@ use plasmavmc_client::types::{
 };
 use plasmavmc_networks::security;
 use plasmavmc_vms::App;
-use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, WithEtag, etag, page_of};

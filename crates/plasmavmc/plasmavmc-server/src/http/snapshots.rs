@@ -8,9 +8,10 @@ use iam_client::OpContext;
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::snapshots::{VmClone, VmSnapshot, VmSnapshotCreate, VmSnapshotList};
 use plasmavmc_client::types::Vm;
-use plasmavmc_vms::change::{self, Change};
-use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::{App, snapshot};
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
+use plasmavmc_vms::change::Change;
+use plasmavmc_vms::vm::snapshot;
+use plasmavmc_vms::{App, dispatch};
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, WithEtag, etag, page_of};
@@ -33,7 +34,7 @@ pub(super) async fn create(
     Json(request): Json<VmSnapshotCreate>,
 ) -> Result<(StatusCode, Json<VmSnapshot>), ApiError> {
     let change = Change::CreateSnapshot(request);
-    let snapshot = change::request(&app, &ctx, &project, &vm, change, &key).await?;
+    let snapshot = dispatch::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(snapshot)))
 }
 
@@ -87,7 +88,7 @@ pub(super) async fn delete(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmSnapshot>), ApiError> {
     let change = Change::DeleteSnapshot(name);
-    let snapshot = change::request(&app, &ctx, &project, &vm, change, &key).await?;
+    let snapshot = dispatch::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(snapshot)))
 }
 
@@ -107,7 +108,7 @@ pub(super) async fn roll_back(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Rollback(name);
-    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
+    let vm = dispatch::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -129,6 +130,6 @@ pub(super) async fn clone(
     Json(request): Json<VmClone>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Clone(request);
-    let clone = change::request(&app, &ctx, &project, &vm, change, &key).await?;
+    let clone = dispatch::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(clone)))
 }

@@ -10,10 +10,11 @@ use plasmavmc_client::replication::{Replication, ReplicationSettings};
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::storage::{DiskMove, StoragePool, StoragePoolList, VolumeDetails};
 use plasmavmc_client::types::{Vm, Volume};
-use plasmavmc_vms::change::{self, Change};
-use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::replication::{self, ReplicationAction};
-use plasmavmc_vms::{App, pools};
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
+use plasmavmc_vms::change::{Change, ReplicationAction};
+use plasmavmc_vms::node::pools;
+use plasmavmc_vms::vm::replication;
+use plasmavmc_vms::{App, dispatch};
 use utoipa_axum::router::OpenApiRouter;
 
 use super::idempotency::KeyHeader;
@@ -83,7 +84,7 @@ async fn move_volume(
     Json(request): Json<DiskMove>,
 ) -> Result<(StatusCode, Json<VolumeDetails>), ApiError> {
     let change = Change::MoveVolume(request);
-    let volume = change::request(&app, &ctx, &project, &name, change, &key).await?;
+    let volume = dispatch::request(&app, &ctx, &project, &name, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))
 }
 
@@ -103,7 +104,7 @@ async fn move_root(
     Json(request): Json<DiskMove>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::MoveRoot(request);
-    let vm = change::request(&app, &ctx, &project, &name, change, &key).await?;
+    let vm = dispatch::request(&app, &ctx, &project, &name, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -123,7 +124,7 @@ async fn set_replication(
     Json(request): Json<ReplicationSettings>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Replication(ReplicationAction::Set(request));
-    let vm = change::request(&app, &ctx, &project, &name, change, &key).await?;
+    let vm = dispatch::request(&app, &ctx, &project, &name, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -142,7 +143,7 @@ async fn delete_replication(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Replication(ReplicationAction::Delete);
-    let vm = change::request(&app, &ctx, &project, &name, change, &key).await?;
+    let vm = dispatch::request(&app, &ctx, &project, &name, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -161,7 +162,7 @@ async fn run_replication(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Replication(ReplicationAction::Run);
-    let vm = change::request(&app, &ctx, &project, &name, change, &key).await?;
+    let vm = dispatch::request(&app, &ctx, &project, &name, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -180,6 +181,6 @@ async fn fail_over(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Replication(ReplicationAction::Failover);
-    let vm = change::request(&app, &ctx, &project, &name, change, &key).await?;
+    let vm = dispatch::request(&app, &ctx, &project, &name, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }

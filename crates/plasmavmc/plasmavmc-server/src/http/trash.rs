@@ -8,7 +8,7 @@ use iam_client::OpContext;
 use plasmavmc_backups::Backups;
 use plasmavmc_client::trash::{TrashItem, TrashList, TrashRestore};
 use plasmavmc_client::types::Adoption;
-use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
 use plasmavmc_vms::{App, trash};
 use utoipa_axum::router::OpenApiRouter;
 

@@ -13,8 +13,7 @@ use plasmavmc_client::settings::{VmConfig, VmSettings};
 use plasmavmc_client::types::VmCreate;
 use plasmavmc_core::{InvalidRequest, UserData};
 use plasmavmc_vms::App;
-use plasmavmc_vms::create::validation_error;
-use plasmavmc_vms::vm::invalid;
+use plasmavmc_vms::error::{invalid, validation_error};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 

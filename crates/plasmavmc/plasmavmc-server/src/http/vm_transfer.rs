@@ -9,8 +9,9 @@ use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_backups::Backups;
 use plasmavmc_client::vm_transfer::{VmExportQuery, VmImport, VmImportQuery};
-use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::{App, vm_export, vm_import};
+use plasmavmc_vms::App;
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
+use plasmavmc_vms::vm::{export, import};
 use utoipa_axum::router::OpenApiRouter;
 
 use super::contents::DiskContents;
@@ -49,7 +50,7 @@ async fn import(
         ));
     }
     Ok(
-        Json(vm_import::import(&app, &ctx, &project, &query, &key, &mut body.into_data_stream()).await?)
+        Json(import::import(&app, &ctx, &project, &query, &key, &mut body.into_data_stream()).await?)
             .into_response(),
     )
 }
@@ -69,7 +70,7 @@ async fn export(
     Path((project, vm)): Path<(String, String)>,
     Query(query): Query<VmExportQuery>,
 ) -> Result<Response, ApiError> {
-    let (length, body) = vm_export::export(&app, &ctx, &project, &vm, query.sparse).await?;
+    let (length, body) = export::export(&app, &ctx, &project, &vm, query.sparse).await?;
     let length = length.map(|bytes| [(header::CONTENT_LENGTH, bytes)]);
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], length, body).into_response())
 }

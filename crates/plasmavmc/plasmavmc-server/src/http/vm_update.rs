@@ -8,10 +8,9 @@ use iam_client::OpContext;
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::Vm;
 use plasmavmc_client::update::{VmReboot, VmUpdate};
-use plasmavmc_vms::App;
-use plasmavmc_vms::change::{self, Change};
-use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::power_actions::PowerAction;
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
+use plasmavmc_vms::change::{Change, PowerAction};
+use plasmavmc_vms::{App, dispatch};
 
 use super::idempotency::KeyHeader;
 use super::vm_create::decode_user_data;
@@ -44,7 +43,7 @@ pub(super) async fn update(
     let change = Change::Update(Box::new(request));
     let vm = chainfire_client::with_reserve(
         may_use_reserve,
-        change::request(&app, &ctx, &project, &vm, change, &key),
+        dispatch::request(&app, &ctx, &project, &vm, change, &key),
     )
     .await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
@@ -67,6 +66,6 @@ pub(super) async fn reboot(
     OptionalJson(options): OptionalJson<VmReboot>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Power(PowerAction::Reboot(options));
-    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
+    let vm = dispatch::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }

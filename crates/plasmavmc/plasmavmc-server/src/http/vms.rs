@@ -9,10 +9,12 @@ use iam_client::OpContext;
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::trash::DeleteQuery;
 use plasmavmc_client::types::{Vm, VmCreate, VmList, VmMigrate, VmRescue, VmStop, VmUsageList};
-use plasmavmc_vms::change::{self, Change};
-use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::power_actions::{self, PowerAction};
-use plasmavmc_vms::{App, create, hardware, usage, vm};
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
+use plasmavmc_vms::change::{Change, PowerAction};
+use plasmavmc_vms::project::usage;
+use plasmavmc_vms::vm::create::defaults::with_defaults;
+use plasmavmc_vms::vm::{self, create};
+use plasmavmc_vms::{App, dispatch};
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, WithEtag, etag};
@@ -37,7 +39,7 @@ pub(super) async fn create(
     key: IdempotencyKey,
     VmCreateBody(request): VmCreateBody,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    let request = hardware::with_defaults(&app, &ctx, &project, request).await?;
+    let request = with_defaults(&app, &ctx, &project, request).await?;
     let vm = create::create(&app, &ctx, &project, &request, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
@@ -99,7 +101,7 @@ pub(super) async fn delete(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Power(PowerAction::Delete { purge: query.purge });
-    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
+    let vm = dispatch::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -118,7 +120,7 @@ pub(super) async fn start(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Power(PowerAction::Start);
-    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
+    let vm = dispatch::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -139,7 +141,7 @@ pub(super) async fn stop(
     OptionalJson(options): OptionalJson<VmStop>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Power(PowerAction::Stop(options));
-    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
+    let vm = dispatch::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -159,7 +161,7 @@ pub(super) async fn reset(
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     Ok((
         StatusCode::ACCEPTED,
-        Json(power_actions::reset(&app, &ctx, &project, &vm, &key).await?),
+        Json(dispatch::reset(&app, &ctx, &project, &vm, &key).await?),
     ))
 }
 
@@ -180,7 +182,7 @@ pub(super) async fn migrate(
     OptionalJson(options): OptionalJson<VmMigrate>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Migrate(options);
-    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
+    let vm = dispatch::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -199,7 +201,7 @@ pub(super) async fn pause(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Power(PowerAction::Pause);
-    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
+    let vm = dispatch::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -218,7 +220,7 @@ pub(super) async fn resume(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Power(PowerAction::Resume);
-    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
+    let vm = dispatch::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -256,7 +258,7 @@ pub(super) async fn rescue(
     Json(options): Json<VmRescue>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Power(PowerAction::Rescue(Some(options)));
-    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
+    let vm = dispatch::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
@@ -275,6 +277,6 @@ pub(super) async fn unrescue(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Power(PowerAction::Rescue(None));
-    let vm = change::request(&app, &ctx, &project, &vm, change, &key).await?;
+    let vm = dispatch::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }

@@ -8,10 +8,10 @@ use iam_client::OpContext;
 use plasmavmc_client::storage::{VolumeConfig, VolumeDetails, VolumePage, VolumeUpdate};
 use plasmavmc_client::trash::DeleteQuery;
 use plasmavmc_client::types::{Volume, VolumeAttach, VolumeCreate, VolumeList, VolumeResize};
-use plasmavmc_vms::App;
-use plasmavmc_vms::change::{self, Change};
-use plasmavmc_vms::idempotency::IdempotencyKey;
-use plasmavmc_vms::volume::{self, VolumeAction};
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
+use plasmavmc_vms::change::{Change, VolumeAction};
+use plasmavmc_vms::volume::{self, protection};
+use plasmavmc_vms::{App, dispatch};
 use serde_json::{Map, Value};
 
 use super::idempotency::KeyHeader;
@@ -45,7 +45,7 @@ pub(super) async fn create(
     request.pool = pool;
     request.deletion_protection = protected.unwrap_or(false);
     let change = Change::CreateVolume(request.clone());
-    let volume = change::request(&app, &ctx, &project, &request.name, change, &key).await?;
+    let volume = dispatch::request(&app, &ctx, &project, &request.name, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))
 }
 
@@ -107,7 +107,7 @@ pub(super) async fn update(
     key: IdempotencyKey,
     Json(request): Json<VolumeUpdate>,
 ) -> Result<Json<VolumeDetails>, ApiError> {
-    plasmavmc_vms::protection::update(&app, &ctx, &project, &volume, &request, &key)
+    protection::update(&app, &ctx, &project, &volume, &request, &key)
         .await
         .map(Json)
 }
@@ -128,7 +128,7 @@ pub(super) async fn delete(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VolumeDetails>), ApiError> {
     let change = Change::Volume(VolumeAction::Delete { purge: query.purge });
-    let volume = change::request(&app, &ctx, &project, &volume, change, &key).await?;
+    let volume = dispatch::request(&app, &ctx, &project, &volume, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))
 }
 
@@ -150,7 +150,7 @@ pub(super) async fn attach(
     Json(request): Json<VolumeAttach>,
 ) -> Result<(StatusCode, Json<VolumeDetails>), ApiError> {
     let change = Change::Volume(VolumeAction::Attach(request.vm));
-    let volume = change::request(&app, &ctx, &project, &volume, change, &key).await?;
+    let volume = dispatch::request(&app, &ctx, &project, &volume, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))
 }
 
@@ -169,7 +169,7 @@ pub(super) async fn detach(
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VolumeDetails>), ApiError> {
     let change = Change::Volume(VolumeAction::Detach);
-    let volume = change::request(&app, &ctx, &project, &volume, change, &key).await?;
+    let volume = dispatch::request(&app, &ctx, &project, &volume, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))
 }
 
@@ -190,6 +190,6 @@ pub(super) async fn resize(
     Json(request): Json<VolumeResize>,
 ) -> Result<(StatusCode, Json<VolumeDetails>), ApiError> {
     let change = Change::Volume(VolumeAction::Resize(request.size_bytes));
-    let volume = change::request(&app, &ctx, &project, &volume, change, &key).await?;
+    let volume = dispatch::request(&app, &ctx, &project, &volume, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))
 }

@@ -7,6 +7,7 @@ use plasmavmc_client::agent::node_holdings_client::NodeHoldingsClient;
 use plasmavmc_client::agent::{Assignment, HeldVolume, Holdings};
 use plasmavmc_core::OperationKind;
 use plasmavmc_store::jobs::CLUSTER;
+use plasmavmc_vms::change::operation;
 
 use crate::agent::{MigrationBehavior, NodeProfile, SMALL, SimAgent};
 use crate::harness::{Cluster, Server};
@@ -64,15 +65,8 @@ async fn record_cluster_backup(cluster: &Cluster) -> uuid::Uuid {
     let id = uuid::Uuid::now_v7();
     let subject = crate::harness::name("cluster");
     let now_ms = hearth_service::clock::now_ms().try_into().unwrap();
-    let operation = plasmavmc_vms::operation::new_pending(
-        id,
-        "root",
-        OperationKind::Backup,
-        CLUSTER,
-        None,
-        &subject,
-        now_ms,
-    );
+    let operation =
+        operation::new_pending(id, "root", OperationKind::Backup, CLUSTER, None, &subject, now_ms);
     let record = serde_json::to_vec(&operation.with_display_kind("cluster_backup")).unwrap();
     cluster
         .store

@@ -21,10 +21,8 @@ use plasmavmc_client::agent::{
 use plasmavmc_client::types::VmCreate;
 use plasmavmc_hub::image_replication::delete_unreferenced_image_file;
 use plasmavmc_hub::images::ImageFiles;
-use plasmavmc_store::overlay::{OVERLAY, OverlayRecord};
-use plasmavmc_store::records::VmRecord;
-use plasmavmc_store::snapshot::Rollback;
-use plasmavmc_store::storage::replication::Replication;
+use plasmavmc_store::network::overlay::{OVERLAY, OverlayRecord};
+use plasmavmc_store::records::{Replication, Rollback, VmRecord};
 use plasmavmc_store::{Store, keys};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

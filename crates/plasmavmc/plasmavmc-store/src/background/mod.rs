@@ -41,6 +41,7 @@ pub enum Next {
 }
 
 pub type PassResult = Result<Next, ApiError>;
+
 type PassFn<S> = fn(&mut S) -> BoxFuture<'_, PassResult>;
 
 trait Pass: Send {

@@ -13,10 +13,9 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use serde::{Deserialize, Serialize};
 
-use crate::records::{Record, VERSION};
-use crate::requests::WriteSet;
+use crate::db::codec::{Record, VERSION};
 use crate::time::now_ms;
-use crate::{Store, StoreError, decode, encode, retry, unchanged, while_doing};
+use crate::{Store, StoreError, WriteSet, decode, encode, retry, unchanged, while_doing};
 
 const KEY: &str = "/plasmavmc/v1/cluster/info";
 

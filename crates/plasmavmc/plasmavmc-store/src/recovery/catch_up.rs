@@ -11,18 +11,15 @@ use chainfire_client::Op;
 use hearth_types::{Name, ProjectId};
 use plasmavmc_client::agent::{Assignment, HeldVolume, Power};
 use plasmavmc_client::trash::ROOT_FILE;
-use plasmavmc_core::StorageClass;
 use plasmavmc_core::storage::Location;
-use plasmavmc_core::{Desired, Holder, Resources, Volume};
+use plasmavmc_core::{Desired, Holder, Resources, StorageClass, Volume};
 
 use super::spec::{aborted_epoch, power_generation};
-use crate::migration::{group_membership_writes, migration_eviction_record};
-use crate::operation::OperationRef;
-use crate::records::{EvictedRecord, VmRecord, VolumeRecord};
-use crate::requests::WriteSet;
+use crate::records::{EvictedRecord, OperationRef, VmRecord, VolumeRecord};
 use crate::time::now_ms;
+use crate::vm::migration::{group_membership_writes, migration_eviction_record};
 use crate::volume::VolumeChange;
-use crate::{Store, StoreError, encode, keys, retry, unchanged};
+use crate::{Store, StoreError, WriteSet, encode, keys, retry, unchanged};
 
 const DOING: &str = "bringing a record up to date with its node";
 const INTERRUPTED: &str = "interrupted by a restore of Chainfire";

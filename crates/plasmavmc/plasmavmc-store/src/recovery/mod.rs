@@ -11,8 +11,8 @@
 //! - A node has not reported yet. No addresses or network numbers are allocated until it does ([`barrier`]).
 
 pub mod barrier;
-pub mod catch_up;
+mod catch_up;
 pub mod orphan;
 pub mod ports;
-pub mod report;
+mod report;
 pub mod spec;

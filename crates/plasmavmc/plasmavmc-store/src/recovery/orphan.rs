@@ -3,25 +3,22 @@
 
 use std::collections::BTreeSet;
 
-use chainfire_client::{Compare, Op};
+use chainfire_client::Op;
 use hearth_types::{Name, VmId, VolumeId};
 use plasmavmc_client::types::{Orphan, OrphanKind};
 use plasmavmc_core::{Alloc, StorageClass};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::spec::created_at_ms;
-use crate::bridge::NO_PROJECT;
-use crate::node::empty_alloc_record;
-use crate::port_claims::Claims;
-use crate::records::{
-    AllocRecord, ClaimRecord, NetworkNumberRecord, Record, VERSION, VmRecord, base_version, newest_version,
-};
-use crate::requests::WriteSet;
-use crate::security::claim_address;
-use crate::time::rfc3339;
-use crate::vm::alloc_op;
-use crate::{Store, StoreError, Stored, encode, keys, unchanged};
+use crate::db::codec::{Record, VERSION, base_version, newest_version};
+use crate::db::write_set::delete_record_writes;
+use crate::keys::{self, NO_PROJECT};
+use crate::network::port_claims::Claims;
+use crate::network::security::claim_address;
+use crate::records::{ClaimRecord, NetworkNumberRecord, VmRecord};
+use crate::time::{created_at_ms, rfc3339};
+use crate::trash::TrashRecord;
+use crate::{Store, StoreError, Stored, WriteSet, encode, unchanged};
 
 const VMS: &str = "/plasmavmc/v1/orphans/vms/";
 const VOLUMES: &str = "/plasmavmc/v1/orphans/volumes/";
@@ -95,7 +92,7 @@ impl OrphanVm {
     }
 }
 
-impl crate::trash::TrashRecord {
+impl TrashRecord {
     pub fn as_orphan(&self) -> Option<Orphan> {
         let orphan = OrphanVm {
             version: VERSION,
@@ -134,7 +131,7 @@ pub enum OrphanEntry {
     Vm(Box<Stored<OrphanVm>>),
     Volume(Stored<OrphanVolume>),
     /// The superseded disk of a deleted project.
-    Superseded(Stored<crate::trash::TrashRecord>),
+    Superseded(Stored<TrashRecord>),
 }
 
 impl Store {
@@ -152,26 +149,6 @@ impl Store {
         }
         let volume = self.get(&volume_key(VolumeId::from_uuid(id))).await?;
         Ok(volume.map(OrphanEntry::Volume))
-    }
-
-    /// Applies `change` to a node's current claims and returns the write, guarded by the revision that was
-    /// read.
-    pub async fn update_claims_writes(
-        &self,
-        node: &Name,
-        change: impl FnOnce(&mut Alloc),
-    ) -> Result<WriteSet, StoreError> {
-        let key = keys::node_alloc(node);
-        let stored = self.get::<AllocRecord>(&key).await?;
-        let (mut record, revision) = stored.map_or_else(
-            || (empty_alloc_record(), 0),
-            |stored| (stored.value, stored.revision),
-        );
-        change(&mut record.alloc);
-        Ok(WriteSet {
-            guards: vec![unchanged(&key, revision)],
-            writes: vec![alloc_op(&key, &record)?],
-        })
     }
 
     /// Returns the writes that record an orphaned VM with its claims, and whether it conflicts with another
@@ -264,25 +241,9 @@ impl Store {
         let vms = vms.map(|orphan| (vm_key(orphan.value.vm.id), orphan.revision));
         let volumes = volumes.map(|orphan| (volume_key(orphan.value.id), orphan.revision));
         for (key, revision) in vms.chain(volumes).collect::<Vec<_>>() {
-            self.commit("forgetting an orphan", delete_orphan_writes(&key, revision))
+            self.commit("forgetting an orphan", delete_record_writes(&key, revision))
                 .await?;
         }
         Ok(())
     }
-}
-
-/// Returns the write that deletes an orphan's record, guarded by `revision`.
-pub fn delete_orphan_writes(key: &str, revision: i64) -> WriteSet {
-    WriteSet {
-        guards: vec![unchanged(key, revision)],
-        writes: vec![Op::delete(key)],
-    }
-}
-
-/// Returns the write that creates a record, guarded by its absence.
-pub fn create_record_writes<T: Record>(key: &str, record: &T) -> Result<WriteSet, StoreError> {
-    Ok(WriteSet {
-        guards: vec![Compare::absent(key)],
-        writes: vec![encode(key, record)?],
-    })
 }

@@ -9,12 +9,10 @@ use plasmavmc_core::DEFAULT_GROUP;
 use plasmavmc_core::bridged_port::BridgedOptions;
 use plasmavmc_core::nic::{AllowedAddress, MacAddress};
 
-use crate::port::{Port, PortOptions};
-use crate::port_claims::{Claims, claims_of};
-use crate::records::{NetworkOptions, VmNetwork, VmRecord};
-use crate::requests::WriteSet;
-use crate::security::groups_exist_guards;
-use crate::{Store, StoreError, keys, unchanged};
+use crate::network::port_claims::{Claims, claims_of};
+use crate::network::security::groups_exist_guards;
+use crate::records::{NetworkOptions, Port, PortOptions, VmNetwork, VmRecord};
+use crate::{Store, StoreError, WriteSet, keys, unchanged};
 
 /// Rebuilds a port from an assignment's NIC; the inverse of `plasmavmc_hub::ports::nic`. `groups` are the IDs
 /// of its security groups.

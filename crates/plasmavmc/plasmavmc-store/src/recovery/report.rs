@@ -9,11 +9,11 @@ use plasmavmc_client::trash::TrashReason;
 
 use super::orphan::{OrphanVm, OrphanVolume, vm_key, volume_key};
 use super::spec::vm_record;
-use crate::migration::migration_eviction_record;
-use crate::records::{EvictedRecord, VERSION, VmRecord, VolumeRecord};
-use crate::requests::WriteSet;
+use crate::db::codec::VERSION;
+use crate::records::{EvictedRecord, VmRecord, VolumeRecord};
 use crate::trash::TrashItemState;
-use crate::{Store, StoreError, encode, keys, retry, unchanged};
+use crate::vm::migration::migration_eviction_record;
+use crate::{Store, StoreError, WriteSet, encode, keys, retry, unchanged};
 
 const DOING: &str = "recording what a node holds";
 

@@ -1,27 +1,21 @@
 //! Rebuilds a VM's record from the assignment in its node's journal; the inverse of
 //! `plasmavmc_hub::convert::assignment`.
 
-use hearth_types::{Labels, Name, ProjectId};
+use hearth_types::{Labels, Name};
 use plasmavmc_client::agent::{Assignment, ImageRef, Power, Restart, Volume};
 use plasmavmc_client::types::{ImageFormat, RestartPolicy};
 use plasmavmc_core::{Desired, Hypervisor, NetworkMode, Resources};
 use uuid::Uuid;
 
 use super::ports;
-use crate::disks::DiskState;
-use crate::port::Nics;
-use crate::records::{ImageReference, VERSION, VmNodeRequirements, VmPlacement, VmRecord, VmVolume};
-use crate::snapshot::Snapshots;
-use crate::update::UpdateState;
-
-/// Placeholder project ID for orphans whose project is unknown, and for orphans that are being deleted.
-pub const NO_PROJECT: ProjectId = ProjectId::from_uuid(Uuid::nil());
-
-/// Returns the Unix time in milliseconds embedded in a UUID, or 0 if it has none.
-pub fn created_at_ms(id: &Uuid) -> i64 {
-    let (seconds, nanos) = id.get_timestamp().map_or((0, 0), |time| time.to_unix());
-    i64::try_from(seconds * 1000 + u64::from(nanos / 1_000_000)).unwrap_or(0)
-}
+use crate::db::codec::VERSION;
+use crate::keys::NO_PROJECT;
+use crate::node::devices;
+use crate::records::{
+    DiskState, ImageReference, Nics, Snapshots, UpdateState, VmNodeRequirements, VmPlacement, VmRecord,
+    VmVolume,
+};
+use crate::time::created_at_ms;
 
 /// Generates a name for a resource whose name is lost, from its kind and the random last bits of its ID.
 #[expect(
@@ -137,7 +131,7 @@ pub fn vm_record(assignment: &Assignment, node: &Name) -> Option<VmRecord> {
             ..UpdateState::default()
         },
         settings: spec.settings().ok()?,
-        device_claims: crate::devices::claims_of(spec, node),
+        device_claims: devices::claims_of(spec, node),
     })
 }
 

@@ -2,19 +2,19 @@
 //! transaction as the change that requires it.
 
 pub mod moves;
-pub mod replication;
+mod replication;
 
 use chainfire_client::{Compare, Op};
 use hearth_types::{Name, ProjectId, VmId, VolumeId};
 use plasmavmc_client::agent::StorageReport;
-use plasmavmc_core::storage::Location;
 use plasmavmc_core::{Alloc, Policy, StorageClass};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::db::codec::{Record, VERSION};
+use crate::db::write_set::delete_record_writes;
 use crate::node::NodeSnapshot;
-use crate::records::{AssignRecord, Record, VERSION, VmRecord, VmVolume};
-use crate::recovery::orphan::delete_orphan_writes;
+use crate::records::{AssignRecord, DiskMove, VmRecord, VmVolume, VolumeCopy, vm_rewrite};
 use crate::{Store, StoreError, encode, keys, retry};
 
 const TASKS: &str = "/plasmavmc/v1/storagetasks/";
@@ -26,16 +26,6 @@ pub fn tasks_of(node: &str) -> String {
 
 fn key(node: &str, id: &str) -> String {
     format!("{TASKS}{node}/{id}")
-}
-
-/// See `VolumeCopy` in the agent protocol.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VolumeCopy {
-    pub volume: VolumeId,
-    #[serde(rename = "at")]
-    pub location: Location,
-    pub epoch: u64,
-    pub size_bytes: u64,
 }
 
 /// Storage work that a node performs outside any VM's assignment.
@@ -166,11 +156,11 @@ impl Store {
         match &vm.value.disks.current_move {
             Some(disk_move) if disk_move.id == report.id && report.request != 0 => {
                 let mut after = vm.value.clone();
-                after.disks.current_move = Some(Box::new(moves::DiskMove {
+                after.disks.current_move = Some(Box::new(DiskMove {
                     request: report.request,
                     ..*disk_move.clone()
                 }));
-                self.commit(DOING, crate::disks::vm_rewrite(&vm, &after)?).await
+                self.commit(DOING, vm_rewrite(&vm, &after)?).await
             }
             Some(disk_move) if disk_move.id == report.id => {
                 self.apply_move_report(node, project, disk_move.to.volume, report)
@@ -193,7 +183,7 @@ impl Store {
             },
             Task::Discard { .. } | Task::DeleteReplica => Ok(!report.done
                 || self
-                    .commit(DOING, delete_orphan_writes(&key, stored.revision))
+                    .commit(DOING, delete_record_writes(&key, stored.revision))
                     .await?),
         }
     }
@@ -211,7 +201,7 @@ impl Store {
             if !matches!(task.value.task, Task::KeepReplica { .. })
                 && nodes.iter().all(|node| node.name.as_str() != task.value.node)
             {
-                let mut change = delete_orphan_writes(&key(&task.value.node, &task.value.id), task.revision);
+                let mut change = delete_record_writes(&key(&task.value.node, &task.value.id), task.revision);
                 change.guards.push(leader.clone());
                 self.commit(DOING, change).await?;
             }

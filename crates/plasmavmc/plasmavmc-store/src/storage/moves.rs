@@ -11,28 +11,17 @@ use hearth_types::{Name, ProjectId, VolumeId};
 use plasmavmc_client::agent::StorageReport;
 use plasmavmc_core::OperationState;
 use plasmavmc_core::storage::{Location, Move};
-use serde::{Deserialize, Serialize};
 
-use super::{Task, VolumeCopy, key, put};
-use crate::operation::{OperationRecord, replace_operation_writes};
-use crate::power::DesiredState;
-use crate::records::{VmRecord, VmVolume, VolumeRecord};
-use crate::requests::WriteSet;
+use super::{Task, key, put};
+use crate::operation::replace_operation_writes;
+use crate::records::{OperationRecord, VmRecord, VmVolume, VolumeCopy, VolumeRecord};
 use crate::time::now_ms;
+use crate::vm::power::DesiredState;
 use crate::volume::VolumeChange;
-use crate::{Store, StoreError, Stored, keys, retry, unchanged};
+use crate::{Store, StoreError, Stored, WriteSet, keys, retry, unchanged};
 
 /// The operation kind that users see.
 pub const KIND: &str = "move_disk";
-
-/// A disk move as stored in the VM's record.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DiskMove {
-    pub id: String,
-    pub to: VolumeCopy,
-    /// See `MoveDisk` in the agent protocol.
-    pub request: u64,
-}
 
 impl VolumeRecord {
     pub fn copy_at(&self, location: Location, epoch: u64) -> VolumeCopy {

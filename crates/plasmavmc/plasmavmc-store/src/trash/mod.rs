@@ -11,7 +11,7 @@
 //!
 //! Restoring an item works like adopting an orphan; see `plasmavmc_vms::adopt::from_trash`.
 
-pub mod sync;
+mod sync;
 
 use chainfire_client::{Compare, Op, Txn};
 use hearth_service::error::ApiError;
@@ -23,14 +23,14 @@ use plasmavmc_core::StorageClass;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::records::{Record, VERSION, VmRecord, VolumeRecord};
-use crate::requests::WriteSet;
+use crate::db::codec::{Record, VERSION, response_kvs};
+use crate::keys::{self, TRASH_SYNC_SIGNAL};
+use crate::records::{VmRecord, VolumeRecord};
 use crate::time::{now_ms, rfc3339};
-use crate::{Store, StoreError, Stored, encode, keys, response_kvs, snapshot, unchanged};
+use crate::vm::snapshot;
+use crate::{Store, StoreError, Stored, WriteSet, encode, unchanged};
 
 const PREFIX: &str = "/plasmavmc/v1/trash/";
-/// Key that is written to make the nodes sync their trash. Every session watches it.
-pub const SYNC_SIGNAL: &str = "/plasmavmc/v1/cluster/trashsync";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -269,7 +269,7 @@ impl Store {
         let Some(id) = id.filter(|_| volume.reconciler().is_some()) else {
             return Ok(change);
         };
-        change.writes.push(Op::put(SYNC_SIGNAL, ""));
+        change.writes.push(Op::put(TRASH_SYNC_SIGNAL, ""));
         // A VM's root volume is already part of that VM's item.
         if volume.provisioned && self.trash_item(record.project_id, id).await?.is_none() {
             let mut item = TrashRecord::new(id, record.project_id, TrashReason::Deleted);
@@ -347,7 +347,7 @@ impl Store {
             after.state == TrashItemState::Purging && before.value.state != TrashItemState::Purging;
         change
             .writes
-            .extend(begins_purge.then(|| Op::put(SYNC_SIGNAL, "")));
+            .extend(begins_purge.then(|| Op::put(TRASH_SYNC_SIGNAL, "")));
         // A node that has not reported since a restore may still have the VM. In that case the snapshot
         // records are kept until the item itself is deleted.
         if (begins_purge && self.awaited_nodes().await?.is_empty()

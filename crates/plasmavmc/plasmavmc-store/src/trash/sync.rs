@@ -13,8 +13,7 @@ use uuid::Uuid;
 
 use super::{TrashItemState, TrashPart, TrashRecord};
 use crate::records::{VmRecord, VolumeRecord};
-use crate::recovery::spec::created_at_ms;
-use crate::time::now_ms;
+use crate::time::{created_at_ms, now_ms};
 use crate::{Store, StoreError, Stored, keys, retry};
 
 const DOING: &str = "recording a node's trash";

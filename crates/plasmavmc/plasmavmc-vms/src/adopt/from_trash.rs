@@ -1,5 +1,4 @@
-//! Restores a trash item in one transaction, either by recreating its VM and volumes as in an adoption, or by
-//! overwriting the disks of the VM and volumes that it came from.
+//! Restores a trash item in one transaction, by recreating its VM and volumes as in an adoption.
 //!
 //! The new records refer to the trash entries. The node moves those entries into place before it uses the
 //! disks.
@@ -11,73 +10,38 @@ use chainfire_client::Op;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId, VolumeId};
 use plasmavmc_client::snapshots::VmSnapshotState;
-use plasmavmc_client::trash::TrashReason;
 use plasmavmc_core::nic::MacAddress;
 use plasmavmc_core::{
     Desired, GroupRule, Holder, NetworkMode, Resources, StorageClass, Subnet6, TrashSource,
 };
 use plasmavmc_hub::config::PlasmaConfig;
-use plasmavmc_store::disks::vm_rewrite;
-use plasmavmc_store::migration::group_membership_writes;
-use plasmavmc_store::power::DesiredState;
-use plasmavmc_store::records::{ImageReference, VmRecord, VmVolume, VolumeRecord};
-use plasmavmc_store::recovery::spec::{created_at_ms, default_name};
-use plasmavmc_store::snapshot::Snapshots;
+use plasmavmc_store::records::{ImageReference, Snapshots, VmRecord, VmVolume, VolumeRecord};
+use plasmavmc_store::recovery::spec::default_name;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::trash::TrashRecord;
-use plasmavmc_store::volume::VolumeWrite;
-use plasmavmc_store::volume_sweep::keeper_for;
+use plasmavmc_store::vm::identity;
+use plasmavmc_store::vm::migration::group_membership_writes;
+use plasmavmc_store::vm::power::DesiredState;
+use plasmavmc_store::volume::reconciler::choose_reconciler;
 use plasmavmc_store::{Stored, keys, unchanged};
 use uuid::Uuid;
 
 use super::{AdoptionPlan, precondition_error, quota_exceeded_error};
-use crate::settings::check_unprotected;
 
 /// Returns the reference to a disk's trash entry. `replaced` is the id of the trash item that receives any
 /// disk that the restore replaces.
-fn trash_source(item: &TrashRecord, disk: &Uuid, replaced: Uuid) -> Box<TrashSource> {
+pub(crate) fn trash_source(item: &TrashRecord, disk: &Uuid, replaced: Uuid) -> Box<TrashSource> {
     Box::new(TrashSource {
         entry: item.entry(disk),
         replaced_item: replaced.to_string(),
     })
 }
 
-fn empty_item_error() -> ApiError {
+pub(crate) fn empty_item_error() -> ApiError {
     ApiError::new(
         ErrorKind::DataLoss,
         "the trash item has neither a VM nor a volume",
     )
-}
-
-/// Fails if overwriting the VM's disks with those of `item` would lose one of its snapshots.
-///
-/// Snapshots are stored in the disks, so they are swapped out with them. An item's disk files contain the
-/// snapshots that are older than the item, and its RBD images may contain none. After a failover, snapshots
-/// from before it exist only on the superseded disks, and later snapshots only on the promoted ones.
-fn check_snapshots_survive(item: &TrashRecord, vm: &VmRecord) -> Result<(), ApiError> {
-    let boot = vm.boot_volume().map(|volume| volume.id);
-    let lost = vm.snapshots.entries.iter().find(|snapshot| {
-        let mut swapped = item
-            .volumes
-            .iter()
-            .filter(|record| Some(record.id) == boot || snapshot.volumes.contains(&record.id));
-        let failover = vm.disks.promotion.as_ref().filter(|failover| {
-            failover.at_ms <= created_at_ms(&item.id) || item.reason == TrashReason::Superseded
-        });
-        let is_across_failover = snapshot.state == VmSnapshotState::Ready
-            && failover.is_some_and(|failover| {
-                (created_at_ms(&snapshot.id) < failover.at_ms) != (item.reason == TrashReason::Superseded)
-            });
-        let is_newer = snapshot.id > item.id || is_across_failover;
-        (is_newer && item.vm.as_ref().is_some_and(|old| old.id == vm.id))
-            || swapped.any(|record| is_newer || record.volume.class == StorageClass::Rbd)
-    });
-    lost.map_or(Ok(()), |snapshot| {
-        Err(precondition_error(
-            format!("VM `{}` would lose its snapshot `{}`", vm.name, snapshot.name),
-            "delete the snapshot first, or restore a copy with `--name`",
-        ))
-    })
 }
 
 impl AdoptionPlan<'_> {
@@ -176,7 +140,7 @@ impl AdoptionPlan<'_> {
                 );
             }
         }
-        if plasmavmc_store::identity::is_in_use(self.store, vm.guest_uuid()).await? {
+        if identity::is_in_use(self.store, vm.guest_uuid()).await? {
             self.notes
                 .push("a VM that was restored from its backup has the same UUID and instance id".to_owned());
         }
@@ -259,14 +223,14 @@ impl AdoptionPlan<'_> {
             volume.serial = item
                 .vm
                 .is_some()
-                .then(|| plasmavmc_store::identity::serial(old.id, old.volume.serial.as_deref()));
+                .then(|| identity::serial(old.id, old.volume.serial.as_deref()));
             record.id = VolumeId::from_uuid(Uuid::now_v7());
         }
         Ok(record)
     }
 
     /// Assigns a detached volume to a node, which then restores it.
-    async fn assign_to_node(&self, record: &mut VolumeRecord) -> Result<(), ApiError> {
+    pub(super) async fn assign_to_node(&self, record: &mut VolumeRecord) -> Result<(), ApiError> {
         let nodes = self.store.nodes().await?;
         let no_node = || {
             precondition_error(
@@ -274,7 +238,7 @@ impl AdoptionPlan<'_> {
                 "check `hearth node list`",
             )
         };
-        let node = keeper_for(record, &nodes).ok_or_else(no_node)?;
+        let node = choose_reconciler(record, &nodes).ok_or_else(no_node)?;
         record.volume = record.volume.assign_reconciler(&node);
         Ok(())
     }
@@ -502,126 +466,5 @@ impl AdoptionPlan<'_> {
         }
         self.add(claims);
         Ok(())
-    }
-
-    /// Swaps an item's disks with the current disks of its VM and volumes. Returns the id and name of the VM,
-    /// or of the first volume if the item has no VM.
-    pub async fn overwrite(&mut self, item: &TrashRecord) -> Result<(Uuid, Name), ApiError> {
-        let replaced = Uuid::now_v7();
-        let mut first = None;
-        let mut vms = BTreeMap::new();
-        if let Some(old) = &item.vm {
-            let (before, mut vm) = self.overwritable_vm(old.id).await?;
-            let name = vm.name.clone();
-            let node = &old.placement.node;
-            if vm.placement.node != *node {
-                return Err(precondition_error(
-                    format!("the data is on node {node}, and VM `{name}` is not"),
-                    &format!("move it with `hearth vm migrate {name} --to {node}`"),
-                ));
-            }
-            if vm.boot_volume().is_some() != old.boot_volume().is_some() {
-                return Err(precondition_error(
-                    format!("the root disk of VM `{name}` has moved to other storage since"),
-                    "restore a copy with `--name`",
-                ));
-            }
-            vm.disks.restore = Some(trash_source(item, old.id.as_uuid(), replaced));
-            // Restore the instance id with the disks, because a different one would make cloud-init run
-            // again.
-            vm.inherited = old.inherited.clone();
-            vm.updates.guest_data_revision = old.updates.guest_data_revision;
-            first = Some((*vm.id.as_uuid(), name));
-            vms.insert(vm.id, (before, vm));
-        }
-        for old in &item.volumes {
-            let before = self
-                .store
-                .volume(self.project_id, old.id)
-                .await?
-                .filter(|current| !current.value.volume.deleting);
-            let before = before.ok_or_else(|| {
-                precondition_error(
-                    format!("the volume `{}` no longer exists", old.name),
-                    "restore without `--overwrite`",
-                )
-            })?;
-            crate::protection::check_volume(&before.value)?;
-            let mut record = before.value.clone();
-            if record.volume.location() != old.volume.location() {
-                return Err(precondition_error(
-                    format!(
-                        "the data is in {}, and the volume `{}` is not",
-                        old.volume.location(),
-                        record.name
-                    ),
-                    "bring it back with `hearth volume move` or `hearth vm migrate`, or restore a copy with `--name`",
-                ));
-            }
-            record.volume.restore = Some(trash_source(item, old.id.as_uuid(), replaced));
-            match record.volume.holder {
-                Holder::Vm {
-                    vm: id,
-                    leaving: false,
-                    ..
-                } => {
-                    let (_, vm) = vms.entry(id).or_insert(self.overwritable_vm(id).await?);
-                    for attachment in vm
-                        .volumes
-                        .iter_mut()
-                        .filter(|attachment| attachment.id == record.id)
-                    {
-                        attachment.restore.clone_from(&record.volume.restore);
-                    }
-                }
-                Holder::Nobody => self.assign_to_node(&mut record).await?,
-                _ => {
-                    return Err(precondition_error(
-                        format!("the volume `{}` is busy", record.name),
-                        "try again when its operation has finished",
-                    ));
-                }
-            }
-            self.add(
-                VolumeWrite {
-                    before: Some(&before),
-                    after: &record,
-                }
-                .write_set()?,
-            );
-            first.get_or_insert((*record.id.as_uuid(), record.name));
-        }
-        for (before, vm) in vms.values() {
-            check_snapshots_survive(item, vm)?;
-            self.add(vm_rewrite(before, vm)?);
-        }
-        first.ok_or_else(empty_item_error)
-    }
-
-    /// Checks that a VM's disks may be overwritten. Returns its stored record and the record of its next
-    /// generation.
-    async fn overwritable_vm(&self, id: VmId) -> Result<(Stored<VmRecord>, VmRecord), ApiError> {
-        let view = self.store.vm(self.project_id, id).await?;
-        let view = view.ok_or_else(|| {
-            precondition_error(
-                "the VM no longer exists".to_owned(),
-                "restore without `--overwrite`",
-            )
-        })?;
-        let vm = &view.record.value;
-        check_unprotected(vm)?;
-        crate::replication::check_replica_not_last_copy(&view)?;
-        if !view.stays_off()
-            || view
-                .current_observation()
-                .is_none_or(|seen| seen.generation < vm.generation)
-        {
-            return Err(precondition_error(
-                format!("VM `{}` is not stopped, or has a change in progress", vm.name),
-                &format!("run `hearth vm stop {} --wait` and try again", vm.name),
-            ));
-        }
-        let next = DesiredState::current(vm).apply_to(vm);
-        Ok((view.record, next))
     }
 }

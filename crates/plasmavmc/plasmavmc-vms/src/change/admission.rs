@@ -6,26 +6,24 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::ProjectId;
 use plasmavmc_core::admission::{Activity, Verdict, admit, admit_behind};
 use plasmavmc_core::{Desired, Holder, Phase};
-use plasmavmc_store::activity::OngoingActivity;
-use plasmavmc_store::backups::Purpose;
+use plasmavmc_store::jobs::backup::Purpose;
 use plasmavmc_store::jobs::{JobRecord, Jobs, Task, TransferKind, stop_job_writes};
-use plasmavmc_store::operation::{OperationRecord, OperationRef};
-use plasmavmc_store::records::{VmRecord, VolumeRecord};
-use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::records::{OperationRecord, OperationRef, VmRecord, VolumeRecord};
 use plasmavmc_store::vm::VmView;
-use plasmavmc_store::{Store, keys};
+use plasmavmc_store::vm::activity::OngoingActivity;
+use plasmavmc_store::{Store, WriteSet, keys};
 use uuid::Uuid;
 
 use super::Subject;
-use super::queue::QueuedRequest;
-use super::subject::volume_guard;
+use super::queued::QueuedRequest;
+use super::subject::{required_destination, volume_guard};
 
 /// A requested activity, together with the activities already in progress on its subject.
 pub struct Admission {
-    pub(super) requested: Activity,
-    pub(super) current: Vec<OngoingActivity>,
+    pub(crate) requested: Activity,
+    pub(crate) current: Vec<OngoingActivity>,
     /// An operation on the subject that the node has not finished yet.
-    pub(super) open_operation: Option<Uuid>,
+    pub(crate) open_operation: Option<Uuid>,
     /// Guards that fail if a record behind this decision has changed.
     pub guards: Vec<Compare>,
 }
@@ -235,7 +233,7 @@ impl Admission {
     }
 
     /// Returns the current activities for which the admission table gives `verdict`.
-    pub(super) fn with_verdict(&self, verdict: Verdict) -> impl Iterator<Item = &OngoingActivity> {
+    pub(crate) fn with_verdict(&self, verdict: Verdict) -> impl Iterator<Item = &OngoingActivity> {
         self.current.iter().filter(move |busy| {
             let table = if busy.is_queued { admit_behind } else { admit };
             table(busy.activity, self.requested) == verdict
@@ -243,10 +241,8 @@ impl Admission {
     }
 
     /// Makes an attach request wait in the queue if its volume must first move to the VM's node.
-    pub(super) fn wait_for_move(&mut self, subject: &Subject) {
-        if let Some(node) =
-            crate::disk_move::required_destination(subject).filter(|_| self.requested == Activity::Attach)
-        {
+    pub(crate) fn wait_for_move(&mut self, subject: &Subject) {
+        if let Some(node) = required_destination(subject).filter(|_| self.requested == Activity::Attach) {
             self.current.push(OngoingActivity {
                 message: format!("the volume must first move to node {node}"),
                 ..OngoingActivity::new("", Activity::Move, None)
@@ -271,7 +267,7 @@ impl Admission {
             .any(|busy| busy.activity == activity)
     }
 
-    pub(super) fn supersedes(&self, activity: Activity) -> bool {
+    pub(crate) fn supersedes(&self, activity: Activity) -> bool {
         self.with_verdict(Verdict::Supersede)
             .any(|busy| busy.activity == activity)
     }

@@ -1,22 +1,19 @@
-//! The kinds of request that change an existing VM or a volume, with the permission, subject and planner of
-//! each.
+//! The kinds of request that change an existing VM or a volume, with the permission and subject of each.
 
 use hearth_service::error::ApiError;
+use plasmavmc_client::nics::{NicCreate, NicUpdate};
+use plasmavmc_client::replication::ReplicationSettings;
 use plasmavmc_client::snapshots::{VmClone, VmSnapshotCreate};
 use plasmavmc_client::storage::{DiskMove, VolumeConfig};
 use plasmavmc_client::trash::TrashRestore;
-use plasmavmc_client::types::VmMigrate;
-use plasmavmc_client::update::VmUpdate;
+use plasmavmc_client::types::{VmMigrate, VmRescue, VmStop};
+use plasmavmc_client::update::{VmReboot, VmUpdate};
 use serde::{Deserialize, Serialize};
 
-use super::{Context, PlannedChange, Subject, SubjectIds};
-use crate::disk_move;
-use crate::idempotency::{IdempotencyKey, IdempotentRequest};
-use crate::nic::{self, NicChange};
-use crate::power_actions::{self, PowerAction};
-use crate::replication::{self, ReplicationAction};
-use crate::volume::{self, VolumeAction};
-use crate::{Scope, cdrom, clone, migrate, snapshot, trash, update, vm, volume_create};
+use super::{Subject, SubjectIds};
+use crate::Scope;
+use crate::app::idempotency::{IdempotencyKey, IdempotentRequest};
+use crate::lookup::{find_vm, find_volume};
 
 /// A requested change. Queued requests are persisted in this form.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -50,7 +47,7 @@ pub enum Change {
 
 impl Change {
     /// Returns the permission that is needed to submit or cancel the request.
-    pub(super) const fn permission(&self) -> &'static str {
+    pub(crate) const fn permission(&self) -> &'static str {
         match self {
             Self::Power(PowerAction::Start | PowerAction::Resume) | Self::Migrate(_) => "vmc.vm.start",
             Self::Power(
@@ -80,7 +77,7 @@ impl Change {
 
     /// Returns the request's idempotency state. Digests of the call names and arguments are persisted, so
     /// both must stay the same across releases.
-    pub(super) fn idempotent_request<'a>(
+    pub(crate) fn idempotent_request<'a>(
         &self,
         scope: &Scope<'a>,
         key: &IdempotencyKey,
@@ -133,7 +130,7 @@ impl Change {
 
     /// Looks up the VM and volume that the change applies to. The returned ids cover only those that the
     /// request names.
-    pub(super) async fn find_subject(
+    pub(crate) async fn find_subject(
         &self,
         scope: &Scope<'_>,
         name: &str,
@@ -153,10 +150,10 @@ impl Change {
         };
         let mut subject = Subject::default();
         if let Some(name) = volume {
-            ids.volume = Some(subject.volume.insert(volume::find(scope, name).await?).value.id);
+            ids.volume = Some(subject.volume.insert(find_volume(scope, name).await?).value.id);
         }
         if let Some(name) = vm {
-            ids.vm = Some(subject.vm.insert(vm::find(scope, name).await?).record.value.id);
+            ids.vm = Some(subject.vm.insert(find_vm(scope, name).await?).record.value.id);
         } else if let Some(holder) = subject
             .volume
             .as_ref()
@@ -166,25 +163,50 @@ impl Change {
         }
         Ok((ids, subject))
     }
+}
 
-    #[hearth_service::boxed]
-    pub(super) async fn plan(&self, cx: &Context<'_>, subject: &Subject) -> Result<PlannedChange, ApiError> {
-        match self {
-            Self::Power(action) => power_actions::plan(cx, subject.vm()?, action).await,
-            Self::Update(request) => update::plan(cx, subject.vm()?, request).await,
-            Self::Cdrom { drive, image } => cdrom::plan(cx, subject.vm()?, *drive, image.as_deref()).await,
-            Self::Nic(change) => nic::plan(cx, subject.vm()?, change).await,
-            Self::Migrate(request) => migrate::plan(cx, subject.vm()?, request).await,
-            Self::CreateSnapshot(request) => snapshot::plan_create(cx, subject.vm()?, request).await,
-            Self::DeleteSnapshot(name) => snapshot::plan_delete(cx, subject.vm()?, name).await,
-            Self::Rollback(name) => snapshot::plan_rollback(cx, subject.vm()?, name).await,
-            Self::Clone(request) => clone::plan(cx, subject.vm()?, request).await,
-            Self::Volume(action) => volume::plan(cx, subject, action).await,
-            Self::MoveVolume(to) => disk_move::plan_volume(cx, subject, to).await,
-            Self::MoveRoot(to) => disk_move::plan_root(cx, subject.vm()?, to).await,
-            Self::Replication(action) => replication::plan(cx, subject.vm()?, action).await,
-            Self::CreateVolume(request) => volume_create::plan(cx, subject, request).await,
-            Self::Overwrite { item, ids, .. } => trash::plan_overwrite(cx, item, *ids).await,
-        }
-    }
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PowerAction {
+    Start,
+    Stop(VmStop),
+    Pause,
+    Resume,
+    Reset,
+    /// Restarts the guest in a new process, which applies its pending changes.
+    Reboot(VmReboot),
+    /// Boots from a rescue image, or from the root disk again if `None`.
+    Rescue(Option<VmRescue>),
+    Delete {
+        purge: bool,
+    },
+}
+
+/// A change to a VM's NICs. A `String` is the NIC's index, unparsed from the URL path.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum NicChange {
+    Add(NicCreate),
+    Update(String, NicUpdate),
+    Remove(String),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ReplicationAction {
+    Set(ReplicationSettings),
+    Run,
+    Delete,
+    Failover,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeAction {
+    /// Attaches the volume to the VM of this name.
+    Attach(String),
+    Detach,
+    Resize(u64),
+    Delete {
+        purge: bool,
+    },
 }

@@ -1,20 +1,19 @@
 //! A change that has been planned but not committed yet, and the context for planning it.
 
-use super::Subject;
-use crate::{App, Scope, operation, wire};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_core::OperationKind;
 use plasmavmc_core::admission::Activity;
-use plasmavmc_store::disks::vm_rewrite;
-use plasmavmc_store::operation::{OperationRecord, OperationRef, create_operation_writes};
-use plasmavmc_store::records::{VmRecord, VolumeRecord};
-use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::operation::create_operation_writes;
+use plasmavmc_store::records::{OperationRecord, OperationRef, VmRecord, VolumeRecord, vm_rewrite};
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::vm::VmView;
-use plasmavmc_store::{Store, power};
+use plasmavmc_store::vm::{VmView, power};
+use plasmavmc_store::{Store, WriteSet};
 use serde_json::{Value, json};
 use uuid::Uuid;
+
+use super::{Subject, operation};
+use crate::{App, Scope, wire};
 
 /// The request that a change is planned for.
 #[derive(Clone, Copy)]

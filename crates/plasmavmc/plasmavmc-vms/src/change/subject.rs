@@ -1,15 +1,16 @@
 //! The subject of a request or job: the VM, the volume, or both, that it acts on.
 
-use super::PlannedChange;
-use crate::jobs::precondition;
 use chainfire_client::Compare;
 use hearth_service::error::ApiError;
-use hearth_types::{ProjectId, VmId, VolumeId};
+use hearth_types::{Name, ProjectId, VmId, VolumeId};
 use plasmavmc_store::jobs::JobRecord;
 use plasmavmc_store::records::VolumeRecord;
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::{Store, Stored, keys, unchanged};
 use serde::{Deserialize, Serialize};
+
+use super::PlannedChange;
+use crate::error::precondition;
 
 /// Identifies a subject by id, so that a queued request never acts on a later resource of the same name.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -76,12 +77,12 @@ impl Subject {
             .ok_or_else(|| precondition("the volume was deleted"))
     }
 
-    pub(super) fn vm_id(&self) -> Option<VmId> {
+    pub(crate) fn vm_id(&self) -> Option<VmId> {
         self.vm.as_ref().map(|vm| vm.record.value.id)
     }
 
     /// Returns the ids of the subject's volume and of all volumes attached to its VM.
-    pub(super) fn volume_ids(&self) -> Vec<VolumeId> {
+    pub(crate) fn volume_ids(&self) -> Vec<VolumeId> {
         let attached = self
             .vm
             .iter()
@@ -92,7 +93,7 @@ impl Subject {
             .collect()
     }
 
-    pub(super) fn is_used_by(&self, job: &JobRecord) -> bool {
+    pub(crate) fn is_used_by(&self, job: &JobRecord) -> bool {
         (job.vm.is_some() && job.vm == self.vm_id())
             || self.volume_ids().iter().any(|id| job.volumes.contains(id))
     }
@@ -109,9 +110,17 @@ impl Subject {
     }
 }
 
-pub(super) fn volume_guard(volume: &Stored<VolumeRecord>) -> Compare {
+pub(crate) fn volume_guard(volume: &Stored<VolumeRecord>) -> Compare {
     unchanged(
         &keys::volume(volume.value.project_id, volume.value.id),
         volume.revision,
     )
+}
+
+/// Returns the node of the subject's VM if the subject's volume is detached and stored locally on another
+/// node.
+pub(crate) fn required_destination(subject: &Subject) -> Option<&Name> {
+    let volume = &subject.volume.as_ref()?.value.volume;
+    let node = &subject.vm.as_ref()?.record.value.placement.node;
+    (volume.vm().is_none() && volume.node.as_deref()? != node.as_str()).then_some(node)
 }

@@ -8,15 +8,15 @@ use hearth_service::error::ApiError;
 use hearth_text::format::rounded_size;
 use iam_client::ProjectRef;
 use plasmavmc_core::{Desired, OperationState};
-use plasmavmc_store::jobs::{JobRecord, Outcome, Task};
-use plasmavmc_store::operation::{OperationRecord, create_operation_writes, replace_operation_writes};
-use plasmavmc_store::records::VmRecord;
-use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::jobs::{JobRecord, Outcome, Task, incidents};
+use plasmavmc_store::operation::{create_operation_writes, replace_operation_writes};
+use plasmavmc_store::records::{OperationRecord, VmRecord};
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
-use plasmavmc_store::{Store, Stored, encode, keys, unchanged};
+use plasmavmc_store::{Store, Stored, WriteSet, encode, keys, unchanged};
 
-use super::{contended, precondition};
+use super::failed_import::discard_unfinished;
+use crate::error::{contended, precondition};
 use crate::{App, Scope};
 
 const PROGRESS_PERIOD_MS: u64 = 2000;
@@ -200,7 +200,7 @@ impl Job {
 
     /// Ends the job, commits `extra`, and deletes the VM of an unfinished import.
     pub(super) async fn finish(&self, outcome: Outcome, extra: WriteSet) -> Result<(), ApiError> {
-        let extra = extra.and(crate::vm_import::discard_unfinished(self).await?);
+        let extra = extra.and(discard_unfinished(self).await?);
         self.end(outcome, JobRecord::data_after_failure, extra).await
     }
 
@@ -225,11 +225,9 @@ impl Job {
             .writes
             .extend([Op::delete(job.key()), Op::delete(job.owner_key())]);
         if let Err(error) = &outcome {
-            change.writes.extend(plasmavmc_store::incidents::job_failed(
-                &job,
-                &ended.vm_name,
-                error,
-            )?);
+            change
+                .writes
+                .extend(incidents::job_failed(&job, &ended.vm_name, error)?);
         }
         if !self.store().commit("ending a job", change).await? {
             return Err(contended());

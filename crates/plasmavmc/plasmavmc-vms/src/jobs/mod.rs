@@ -9,20 +9,22 @@
 //! Every step is idempotent, and reads the progress of earlier attempts from the job's record. A [`Transfer`]
 //! is the exception: its HTTP request executes it, and it fails if that request ends early.
 
-pub mod cancel;
+pub(crate) mod failed_import;
 mod job;
 pub mod runner;
 mod stale;
 mod transfer;
 
 use chainfire_client::{WatchEvent, WatchOptions, WatchUpdate};
-use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::error::ApiError;
 use hearth_types::OrganisationId;
 use iam_client::ProjectRef;
+use plasmavmc_store::db::codec::VERSION;
 use plasmavmc_store::jobs::{CLUSTER, JobRecord, Task};
-use plasmavmc_store::records::VERSION;
 use plasmavmc_store::{Store, decode, while_doing};
 use uuid::Uuid;
+
+use crate::error::precondition;
 
 pub use self::job::{Job, Success};
 pub use self::transfer::Transfer;
@@ -106,21 +108,5 @@ pub async fn wait(
         }),
         (None, Some(Err(reason))) => Err(precondition(reason)),
         (None, _) => Ok(()),
-    }
-}
-
-pub fn precondition(message: impl Into<String>) -> ApiError {
-    ApiError::new(ErrorKind::FailedPrecondition, message)
-}
-
-pub fn contended() -> ApiError {
-    ApiError::new(ErrorKind::Unavailable, "too many concurrent changes").hint("try again")
-}
-
-/// Formats an error and its hint as one line.
-pub fn describe_error(error: &ApiError) -> String {
-    match &error.hint {
-        Some(hint) => format!("{}; {hint}", error.message),
-        None => error.message.clone(),
     }
 }

@@ -10,16 +10,16 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::{Kind, chain};
 use plasmavmc_store::background::{BackgroundTask, Next, PassResult, RESYNC_INTERVAL, Term};
 use plasmavmc_store::jobs::{BACKUP_JOBS, JOBS, JobRecord, Jobs, OWNERS, Outcome, Task};
-use plasmavmc_store::keys;
-use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::{WriteSet, keys};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use uuid::Uuid;
 
-use super::{Job, Success, describe_error, precondition, stale, transfer};
+use super::{Job, Success, stale, transfer};
 use crate::App;
-use crate::change::queue;
+use crate::change::blockers::wait_reason;
+use crate::error::{describe_error, precondition};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
@@ -140,7 +140,7 @@ impl Runner {
         }
         if job.record.outcome.is_none()
             && !record.has_started()
-            && let Some(reason) = queue::wait_reason(job.store(), record, &jobs.before(record)).await?
+            && let Some(reason) = wait_reason(job.store(), record, &jobs.before(record)).await?
         {
             return match job.report_waiting(&reason).await {
                 // The job was cancelled concurrently. That write wakes the runner again.

@@ -5,10 +5,10 @@
 //! without clean-up, and only its hold on the VM is released.
 
 use hearth_service::error::ApiError;
-use plasmavmc_store::backups::Purpose;
-use plasmavmc_store::disks::vm_rewrite;
+use plasmavmc_store::WriteSet;
+use plasmavmc_store::jobs::backup::Purpose;
 use plasmavmc_store::jobs::{JobRecord, Task, TransferKind};
-use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::records::vm_rewrite;
 
 use super::Job;
 

@@ -12,14 +12,14 @@ use hearth_service::tasks::{Kind, chain};
 use hearth_types::Name;
 use plasmavmc_core::OperationState;
 use plasmavmc_store::jobs::JobRecord;
-use plasmavmc_store::requests::WriteSet;
-use plasmavmc_store::while_doing;
+use plasmavmc_store::{WriteSet, while_doing};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{Job, contended, describe_error, wait};
+use super::{Job, wait};
 use crate::App;
-use crate::change::queue;
+use crate::change::blockers::wait_reason;
+use crate::error::{contended, describe_error};
 
 pub(super) const INTERRUPTED: &str = "interrupted: the client disconnected, or its server stopped";
 const LEASE_S: i64 = 15;
@@ -49,7 +49,7 @@ impl Transfer {
         let job = Job::new(app, Compare::exists(record.owner_key()), record);
         let revision = loop {
             let jobs = store.jobs(Some(job.record.project_id)).await?;
-            match queue::wait_reason(store, &job.record, &jobs.before(&job.record)).await? {
+            match wait_reason(store, &job.record, &jobs.before(&job.record)).await? {
                 Some(reason) => job.report_waiting(&reason).await?,
                 None => break jobs.revision,
             }

@@ -12,13 +12,12 @@ use plasmavmc_core::Desired;
 use plasmavmc_hub::transfer::{Import, Item};
 use plasmavmc_store::background::{BackgroundTask, Next, PassResult};
 use plasmavmc_store::jobs::{CLUSTER, Task};
-use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
-use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::vm::VmView;
-use plasmavmc_store::{Store, Stored, encode, keys, unchanged};
+use plasmavmc_store::vm::power::DesiredState;
+use plasmavmc_store::{Store, Stored, WriteSet, encode, keys, unchanged};
 use plasmavmc_vms::jobs::{Job, cluster_project, new_job};
-use plasmavmc_vms::volume_contents::Opener;
+use plasmavmc_vms::volume::contents::Opener;
 use uuid::Uuid;
 
 use super::{

@@ -17,7 +17,8 @@ use hearth_types::{Name, ProjectId, VmId, VolumeId};
 use iam_client::OpContext;
 use plasmavmc_client::backups::cluster::{ClusterRestore, PendingRestore};
 use plasmavmc_store::Store;
-use plasmavmc_store::records::{Record, VmRecord};
+use plasmavmc_store::db::codec::Record;
+use plasmavmc_store::records::VmRecord;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 

@@ -13,15 +13,14 @@ use hearth_types::{Name, ProjectId};
 use plasmavmc_client::backups::cluster::format::{FORMAT, HANDOVER_FILE, Handover};
 use plasmavmc_core::{Desired, Holder, StorageClass};
 use plasmavmc_hub::transfer::Item;
-use plasmavmc_store::activity::StartHold;
+use plasmavmc_store::db::codec::VERSION;
 use plasmavmc_store::jobs::stop_job_writes;
-use plasmavmc_store::migration::group_membership_writes;
-use plasmavmc_store::overlay::NodeNetwork;
-use plasmavmc_store::power::DesiredState;
-use plasmavmc_store::records::{NodeRecord, VERSION, VmRecord, VolumeRecord};
-use plasmavmc_store::requests::WriteSet;
-use plasmavmc_store::storage::replication::Replication;
-use plasmavmc_store::{Store, Stored, edge, encode, keys, snapshot};
+use plasmavmc_store::network::edge;
+use plasmavmc_store::records::{NodeNetwork, NodeRecord, Replication, StartHold, VmRecord, VolumeRecord};
+use plasmavmc_store::vm::migration::group_membership_writes;
+use plasmavmc_store::vm::power::DesiredState;
+use plasmavmc_store::vm::snapshot;
+use plasmavmc_store::{Store, Stored, WriteSet, encode, keys};
 use uuid::Uuid;
 
 use super::{

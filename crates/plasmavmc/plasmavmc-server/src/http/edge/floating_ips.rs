@@ -11,7 +11,7 @@ use plasmavmc_client::edge::{
 };
 use plasmavmc_networks::edge::{floating_ip, forward};
 use plasmavmc_vms::App;
-use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
 
 use crate::http::idempotency::KeyHeader;
 use crate::http::response::{Page, WithEtag, etag, page_of};

@@ -8,7 +8,7 @@ use iam_client::OpContext;
 use plasmavmc_client::edge::{LoadBalancer, LoadBalancerCreate, LoadBalancerList, LoadBalancerUpdate};
 use plasmavmc_networks::edge::load_balancer;
 use plasmavmc_vms::App;
-use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::app::idempotency::IdempotencyKey;
 
 use crate::http::idempotency::KeyHeader;
 use crate::http::response::{Page, WithEtag, etag, page_of};

@@ -3,7 +3,7 @@
 
 use plasmavmc_client::guard;
 use plasmavmc_client::snapshots::VmSnapshotCreate;
-use plasmavmc_store::storage::replication::Replication;
+use plasmavmc_store::records::Replication;
 use serde_json::json;
 use tokio::time::timeout;
 

@@ -5,9 +5,10 @@ use plasmavmc_core::StorageClass;
 use plasmavmc_core::admission::{Activity, Verdict};
 use plasmavmc_store::keys;
 use plasmavmc_store::records::SourceVolumeRef;
-use plasmavmc_store::volume::ReportedVolumes;
+use plasmavmc_store::volume::attached::ReportedVolumes;
 use plasmavmc_vms::change::Subject;
 use plasmavmc_vms::change::admission::{Admission, check_transferable};
+use plasmavmc_vms::vm::snapshot;
 use serde_json::json;
 use uuid::Uuid;
 
@@ -30,7 +31,7 @@ fn only_a_ready_snapshot_is_rolled_back_to_or_cloned() {
     for state in ["creating", "ready", "lost", "deleting"] {
         let vm = vm(&with_snapshot(state));
         assert_eq!(
-            plasmavmc_vms::snapshot::find_ready(&vm, "s").is_ok(),
+            snapshot::find_ready(&vm, "s").is_ok(),
             state == "ready",
             "{state}"
         );

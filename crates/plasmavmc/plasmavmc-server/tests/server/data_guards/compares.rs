@@ -4,15 +4,14 @@
 use chainfire_client::Op;
 use plasmavmc_client::guard;
 use plasmavmc_core::{StorageClass, Usage};
-use plasmavmc_store::disks::vm_rewrite;
+use plasmavmc_store::db::write_set::{create_record_writes, delete_record_writes};
 use plasmavmc_store::failover::FailoverMove;
-use plasmavmc_store::migration::MigrationStart;
-use plasmavmc_store::records::{ImageRecord, MigrationRecord, QuotaRecord, SecurityGroupRecord};
-use plasmavmc_store::recovery::orphan::{create_record_writes, delete_orphan_writes};
-use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::records::{ImageRecord, MigrationRecord, QuotaRecord, SecurityGroupRecord, vm_rewrite};
 use plasmavmc_store::trash::TrashItemState;
+use plasmavmc_store::vm::migration::MigrationStart;
 use plasmavmc_store::volume::{VolumeChange, VolumeWrite};
-use plasmavmc_store::{Stored, keys};
+use plasmavmc_store::{Stored, WriteSet, keys};
+use plasmavmc_vms::volume::protection;
 use serde_json::json;
 
 use super::{
@@ -317,9 +316,7 @@ async fn disk_changes_do_not_overwrite_concurrent_changes() {
             &[volume_changes()],
             async || {
                 let vm = records.vm().await.value;
-                plasmavmc_vms::protection::check_volumes_of(store, &vm, |_| true)
-                    .await
-                    .unwrap()
+                protection::check_volumes_of(store, &vm, |_| true).await.unwrap()
             },
         )
         .await;
@@ -344,7 +341,7 @@ async fn disk_changes_do_not_overwrite_concurrent_changes() {
 
     records
         .check_write_set("deleting a record", &[vm_changes()], async || {
-            delete_orphan_writes(&keys::vm(PROJECT, VM), records.vm().await.revision)
+            delete_record_writes(&keys::vm(PROJECT, VM), records.vm().await.revision)
         })
         .await;
     let key = "/plasmavmc/new";

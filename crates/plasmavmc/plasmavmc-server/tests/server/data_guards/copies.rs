@@ -7,13 +7,12 @@ use plasmavmc_client::guard;
 use plasmavmc_client::trash::TrashReason;
 use plasmavmc_core::storage::{Location, Move};
 use plasmavmc_core::{MigrationReport, StorageClass};
-use plasmavmc_store::records::{ObservedRecord, VmRecord};
-use plasmavmc_store::storage::replication::Replication;
+use plasmavmc_store::records::{ObservedRecord, Replication, VmRecord};
 use plasmavmc_store::storage::{Task, TaskRecord, tasks_of};
 use plasmavmc_store::vm::VmView;
-use plasmavmc_store::volume::ReportedVolumes;
+use plasmavmc_store::volume::attached::ReportedVolumes;
 use plasmavmc_store::{Stored, keys};
-use plasmavmc_vms::replication::check_replica_not_last_copy;
+use plasmavmc_vms::volume::replica::check_replica_not_last_copy;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -204,7 +203,7 @@ async fn a_failover_or_migration_keeps_the_old_disks_and_fences_their_holder() {
 
     let complete = replicated(&json!({"root": "", VOLUME.to_string(): ""}));
     records.put_vm_with_volume(StorageClass::Local, &complete).await;
-    let mut superseded = plasmavmc_store::migration::migration_eviction_record(&vm(&json!({})), 1);
+    let mut superseded = plasmavmc_store::vm::migration::migration_eviction_record(&vm(&json!({})), 1);
     superseded.trash_item = Some(Uuid::nil());
     records
         .put(&keys::evicted(&healthy_node(), VM), &superseded)

@@ -15,12 +15,12 @@ use hearth_service::fail_points::FailPoints;
 use hearth_types::{ImageId, Name, ProjectId, VmId, VolumeId};
 use plasmavmc_client::guard;
 use plasmavmc_core::{StorageClass, Volume};
+use plasmavmc_store::db::codec::Record;
 use plasmavmc_store::node::{NodeSnapshot, empty_alloc_record};
-use plasmavmc_store::records::{Record, VmRecord, VolumeRecord};
+use plasmavmc_store::records::{VmRecord, VolumeRecord, assignment_of};
 use plasmavmc_store::recovery::orphan::{OrphanVm, OrphanVolume, vm_key, volume_key};
-use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::trash::TrashRecord;
-use plasmavmc_store::{Store, Stored, encode, keys, power};
+use plasmavmc_store::{Store, Stored, WriteSet, encode, keys};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -160,7 +160,7 @@ impl StoreFixture {
 
     async fn put_vm(&self, vm: &VmRecord) {
         self.put(&keys::vm(PROJECT, VM), vm).await;
-        self.put(&keys::assign(&vm.placement.node, VM), &power::assignment_of(vm))
+        self.put(&keys::assign(&vm.placement.node, VM), &assignment_of(vm))
             .await;
     }
 

@@ -8,7 +8,7 @@ use plasmavmc_client::guard;
 use plasmavmc_client::images::ImageName;
 use plasmavmc_client::trash::TrashRestore;
 use plasmavmc_core::StorageClass;
-use plasmavmc_store::deferred::{self, DeferredDeletion};
+use plasmavmc_store::db::deferred::{self, DeferredDeletion};
 use plasmavmc_store::keys;
 use plasmavmc_store::records::ImageReference;
 use plasmavmc_store::time::now_ms;

@@ -7,11 +7,10 @@ use plasmavmc_client::{guard, names};
 use plasmavmc_core::storage::{Location, Move};
 use plasmavmc_core::{StorageClass, default_rules};
 use plasmavmc_networks::security_deferred::delete_unused;
-use plasmavmc_store::deferred::{DeferredDeletion, SECURITY_GROUPS};
-use plasmavmc_store::records::SecurityGroupRecord;
-use plasmavmc_store::security::address_claim;
-use plasmavmc_store::storage::replication::Replication;
-use plasmavmc_store::{keys, power};
+use plasmavmc_store::db::deferred::{DeferredDeletion, SECURITY_GROUPS};
+use plasmavmc_store::keys;
+use plasmavmc_store::network::security::address_claim;
+use plasmavmc_store::records::{Replication, SecurityGroupRecord, assignment_of};
 use serde_json::json;
 
 use super::compares::migration;
@@ -96,7 +95,7 @@ async fn sweep_frees_only_resources_known_to_have_no_owner() {
     records.put_vm(&vm(&json!({"migration": migration()}))).await;
     for (node, has_vm) in [(healthy_node(), true), (name("former"), false)] {
         let key = keys::assign(&node, VM);
-        records.put(&key, &power::assignment_of(&web)).await;
+        records.put(&key, &assignment_of(&web)).await;
         assert_eq!(
             store.assignments(&node).await.unwrap().vms.len(),
             usize::from(has_vm),

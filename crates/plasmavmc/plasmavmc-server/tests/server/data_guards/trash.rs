@@ -7,6 +7,7 @@ use plasmavmc_core::StorageClass;
 use plasmavmc_store::keys;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::trash::TrashItemState;
+use plasmavmc_store::vm::migration;
 use serde_json::json;
 use uuid::Uuid;
 
@@ -124,7 +125,7 @@ async fn only_items_that_have_expired_or_were_purged_are_destroyed() {
             .await
     );
 
-    let mut evicted = plasmavmc_store::migration::migration_eviction_record(&vm(&json!({})), 1);
+    let mut evicted = migration::migration_eviction_record(&vm(&json!({})), 1);
     evicted.trash_item = Some(item.id);
     records.put(&keys::evicted(&lost_node(), VM), &evicted).await;
     assert!(

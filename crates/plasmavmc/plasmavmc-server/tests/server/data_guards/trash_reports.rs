@@ -4,9 +4,10 @@ use chainfire_client::Op;
 use hearth_types::Name;
 use plasmavmc_client::agent::{Purge, TrashEntry, TrashReport};
 use plasmavmc_core::{StorageClass, TrashSource};
+use plasmavmc_store::keys;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::trash::TrashItemState;
-use plasmavmc_store::{keys, snapshot};
+use plasmavmc_store::vm::snapshot;
 use serde_json::json;
 use uuid::Uuid;
 

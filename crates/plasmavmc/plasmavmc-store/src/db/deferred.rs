@@ -1,0 +1,78 @@
+//! Deferred deletions: markers for security groups and images that are to be deleted once nothing uses them.
+//!
+//! An older server ignores the markers, so it leaves the resources in place.
+
+use chainfire_client::Op;
+use hearth_types::{Name, ProjectId};
+use serde::{Deserialize, Serialize};
+
+use super::codec::{Record, Stored, VERSION, encode};
+use super::error::StoreError;
+use super::store::Store;
+use super::write_set::{WriteSet, unchanged};
+
+pub const SECURITY_GROUPS: &str = "/plasmavmc/v1/deferred/securitygroups/";
+pub const IMAGES: &str = "/plasmavmc/v1/deferred/images/";
+
+/// Marks one resource for deletion.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeferredDeletion {
+    version: u32,
+    /// `None` for a public image.
+    pub project: Option<ProjectId>,
+    pub name: Name,
+    /// The resource's creation time, which distinguishes it from a later resource with the same name.
+    pub created_at_ms: i64,
+}
+
+impl Record for DeferredDeletion {}
+
+/// Returns the key prefix of a project's markers. `kind` is [`SECURITY_GROUPS`] or [`IMAGES`].
+pub fn prefix(kind: &str, project: Option<ProjectId>) -> String {
+    project.map_or_else(|| format!("{kind}public/"), |project| format!("{kind}{project}/"))
+}
+
+impl DeferredDeletion {
+    pub fn new(project: Option<ProjectId>, name: &Name, created_at_ms: i64) -> Self {
+        Self {
+            version: VERSION,
+            project,
+            name: name.clone(),
+            created_at_ms,
+        }
+    }
+
+    fn key(&self, kind: &str) -> String {
+        prefix(kind, self.project) + self.name.as_str()
+    }
+
+    pub fn write(&self, kind: &str) -> Result<Op, StoreError> {
+        encode(&self.key(kind), self)
+    }
+}
+
+impl Store {
+    pub async fn is_deferred(&self, kind: &str, marker: &DeferredDeletion) -> Result<bool, StoreError> {
+        Ok(self
+            .get::<DeferredDeletion>(&marker.key(kind))
+            .await?
+            .is_some_and(|stored| stored.value == *marker))
+    }
+
+    /// Removes a marker after its resource has been deleted. Does nothing if the marker has been rewritten
+    /// since it was read.
+    pub async fn remove_deferred(
+        &self,
+        kind: &str,
+        marker: &Stored<DeferredDeletion>,
+    ) -> Result<(), StoreError> {
+        let key = marker.value.key(kind);
+        let change = WriteSet {
+            guards: vec![unchanged(&key, marker.revision)],
+            writes: vec![Op::delete(key)],
+        };
+        self.commit("completing a deferred deletion", change)
+            .await
+            .map(drop)
+    }
+}

@@ -1,0 +1,165 @@
+//! Deletes old idempotency records, operations, incidents and usage records.
+
+use std::collections::BTreeMap;
+
+use chainfire_client::wire::etcdserverpb::RangeRequest;
+use chainfire_client::{Compare, KeyValue, Op, Txn, prefix_end};
+
+use super::codec::{Record, decode};
+use super::error::{StoreError, while_doing};
+use super::store::Store;
+
+/// Number of records read per range request.
+const PAGE_SIZE: i64 = 500;
+/// Records deleted in one transaction (etcd allows 128 operations).
+const DELETE_BATCH_SIZE: usize = 100;
+
+/// Retention policy for one kind of record.
+#[derive(Clone, Copy, Debug)]
+pub struct Retention {
+    /// Records of at least this age are deleted.
+    pub max_age_ms: i64,
+    /// Above this number of records, the oldest are deleted early.
+    pub max_count: usize,
+    /// Records younger than this are never deleted early.
+    pub min_age_ms: i64,
+}
+
+/// An incrementally updated cache of the end times of one kind of record. An open record has `None`.
+#[derive(Debug, Default)]
+pub struct EndTimes {
+    pub(crate) by_key: BTreeMap<Vec<u8>, Option<i64>>,
+    next_revision: i64,
+}
+
+impl Store {
+    /// Brings `times` up to date, reading only the records below `prefix` that have changed since the last call.
+    pub async fn read_end_times<T: Record>(
+        &self,
+        prefix: &str,
+        ended_at_ms: fn(&T) -> Option<i64>,
+        times: &mut EndTimes,
+    ) -> Result<(), StoreError> {
+        let mut start = prefix.as_bytes().to_vec();
+        let mut revision = None;
+        loop {
+            let range = RangeRequest {
+                key: start.clone().into(),
+                range_end: prefix_end(prefix.as_bytes()),
+                limit: PAGE_SIZE,
+                min_mod_revision: times.next_revision,
+                ..Default::default()
+            };
+            let page = self
+                .client()
+                .range(range)
+                .await
+                .map_err(while_doing("reading changed records"))?;
+            revision = revision.or_else(|| page.header.map(|header| header.revision));
+            for kv in page.kvs {
+                let kv = KeyValue::from(kv);
+                start = [&kv.key[..], &[0]].concat();
+                times
+                    .by_key
+                    .insert(kv.key.to_vec(), ended_at_ms(&decode(&kv)?.value));
+            }
+            if !page.more {
+                times.next_revision = revision.map_or(0, |revision| revision + 1);
+                return Ok(());
+            }
+        }
+    }
+
+    /// Deletes the records whose retention has expired and returns their number. Stops if the `leader` guard
+    /// fails.
+    pub async fn trim(
+        &self,
+        times: &mut EndTimes,
+        retention: Retention,
+        now_ms: i64,
+        leader: &Compare,
+    ) -> Result<u64, StoreError> {
+        let ended = times
+            .by_key
+            .iter()
+            .filter_map(|(key, ended_at_ms)| Some(((*ended_at_ms)?, key.clone())));
+        let expired = keys_to_delete(ended.collect(), retention, now_ms);
+        let mut trimmed = 0;
+        for batch in expired.chunks(DELETE_BATCH_SIZE) {
+            let txn = Txn::new()
+                .when([leader.clone()])
+                .then(batch.iter().map(Op::delete));
+            if !self.txn("trimming old records", txn).await?.succeeded {
+                break;
+            }
+            for key in batch {
+                trimmed += u64::from(times.by_key.remove(key).is_some());
+            }
+        }
+        Ok(trimmed)
+    }
+}
+
+/// Returns the keys of the ended records to delete: those past the maximum age and, while too many remain,
+/// the oldest of the project that has the most. This keeps a busy project from displacing other projects'
+/// records.
+fn keys_to_delete(mut ended: Vec<(i64, Vec<u8>)>, retention: Retention, now_ms: i64) -> Vec<Vec<u8>> {
+    ended.sort_unstable();
+    let (old, unexpired) = ended
+        .split_at(ended.partition_point(|(ended_at_ms, _)| now_ms - ended_at_ms >= retention.max_age_ms));
+    let mut counts: BTreeMap<&[u8], usize> = BTreeMap::new();
+    let mut ranked = Vec::new();
+    for (ended_at_ms, key) in unexpired.iter().rev() {
+        let project = key.rsplit(|byte| *byte == b'/').nth(1).unwrap_or_default();
+        let newer_count = counts.entry(project).or_default();
+        ranked.push((*newer_count, now_ms - ended_at_ms, key));
+        *newer_count += 1;
+    }
+    ranked.sort_unstable();
+    let surplus = ranked
+        .into_iter()
+        .skip(retention.max_count)
+        .rev()
+        .filter(|(_, age, _)| *age >= retention.min_age_ms);
+    old.iter()
+        .map(|(_, key)| key)
+        .chain(surplus.map(|(.., key)| key))
+        .cloned()
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn trimming_deletes_expired_and_surplus_records_but_not_recent_ones() {
+        let ended = |ages: &[i64]| ages.iter().map(|age| (1000 - age, vec![*age as u8])).collect();
+        let retention = Retention {
+            max_age_ms: 100,
+            max_count: 2,
+            min_age_ms: 10,
+        };
+        let check = |ages: &[i64], deleted: &[u8]| {
+            let deleted: Vec<_> = deleted.iter().map(|age| vec![*age]).collect();
+            assert_eq!(keys_to_delete(ended(ages), retention, 1000), deleted, "{ages:?}");
+        };
+        check(&[], &[]);
+        check(&[5, 99], &[]);
+        check(&[5, 100], &[100]);
+        check(&[20, 30, 40, 50], &[50, 40]);
+        check(&[1, 2, 3, 4], &[]);
+        check(&[1, 2, 3, 11], &[11]);
+        check(&[120, 110, 1], &[120, 110]);
+        let flooded = [
+            (910, "/quiet/a"),
+            (950, "/busy/a"),
+            (998, "/busy/b"),
+            (999, "/busy/c"),
+        ];
+        assert_eq!(
+            keys_to_delete(flooded.map(|(at, key)| (at, key.into())).into(), retention, 1000),
+            [b"/busy/a"]
+        );
+    }
+}

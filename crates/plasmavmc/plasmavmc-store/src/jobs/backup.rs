@@ -1,0 +1,84 @@
+//! The parameters and progress that backup and restore jobs store.
+
+use std::collections::BTreeSet;
+
+use hearth_types::{Name, VolumeId};
+use plasmavmc_core::StorageClass;
+use serde::{Deserialize, Serialize};
+
+use crate::vm::identity::Identity;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupTask {
+    pub description: String,
+    pub full: bool,
+    pub schedule: Option<Name>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub excluded_volumes: BTreeSet<Name>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub database: Option<SavedDatabase>,
+}
+
+/// Identifies the database of a backup. The keyspace distinguishes it from a later database with the same
+/// name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedDatabase {
+    pub name: String,
+    pub keyspace: u32,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreTask {
+    /// The guest identity that the VM inherits, with volumes under their new names. With `None` the VM uses
+    /// its own identity.
+    pub identity: Option<Box<Identity>>,
+    pub purpose: Purpose,
+    /// Whether the VM is started after a successful restore.
+    pub start: bool,
+    pub volumes: Vec<RestoredVolume>,
+    pub stage: Stage,
+    /// `PROJECT/NAME` of the VM in a cluster backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from_vm: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Purpose {
+    NewVm,
+    InPlace { was_running: bool },
+    BootTest { timeout_s: u32 },
+}
+
+/// How far a restore has got in replacing the VM's disks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Stage {
+    /// No disk has been replaced.
+    Importing,
+    /// Either all disks have been replaced or none.
+    Committing,
+    /// All disks have been replaced.
+    Committed,
+}
+
+/// The destination of one volume of a backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoredVolume {
+    /// The volume's file name in the backup.
+    pub file: String,
+    pub id: VolumeId,
+    pub name: Name,
+    pub class: StorageClass,
+    pub size_bytes: u64,
+    /// Whether the job creates the volume. If so, it deletes the volume again when the restore fails.
+    #[serde(rename = "new")]
+    pub created_by_job: bool,
+    /// The named storage pool of a local volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
+    /// Whether the volume is deleted together with its VM.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(rename = "own")]
+    pub delete_with_vm: bool,
+}

@@ -1,0 +1,372 @@
+//! Records of unfinished jobs. Each job has an operation with the same ID, which remains after the job has
+//! ended.
+//!
+//! VM backups, verifications and restores are stored under [`BACKUP_JOBS`], in a format that older servers
+//! can run too. All other jobs are stored under [`JOBS`], which older servers do not read.
+
+pub mod backup;
+pub mod incidents;
+
+use std::collections::BTreeSet;
+
+use chainfire_client::{Compare, Op, Txn};
+use hearth_service::error::ErrorKind;
+use hearth_types::{Name, OrganisationId, ProjectId, VmId, VolumeId};
+use plasmavmc_client::contents::ImageCreate;
+use plasmavmc_client::image_catalog::ImageDownload;
+use plasmavmc_core::{Desired, Goal, OperationKind, OperationState};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use self::backup::{BackupTask, Purpose, RestoreTask, Stage};
+use crate::db::codec::{NEWEST_VERSION, Record, response_kvs};
+use crate::operation::create_operation_writes;
+use crate::records::{OperationRecord, StepRecord};
+use crate::time::now_ms;
+use crate::{Store, StoreError, Stored, WriteSet, decode, encode, keys, unchanged};
+
+pub const BACKUP_JOBS: &str = "/plasmavmc/v1/backups/jobs/";
+pub const JOBS: &str = "/plasmavmc/v1/jobs/";
+/// Holds an empty, leased key for each transfer whose HTTP request is still running.
+pub const OWNERS: &str = "/plasmavmc/v1/jobowners/";
+
+/// Placeholder project ID for cluster-wide jobs and operations.
+pub const CLUSTER: ProjectId = ProjectId::from_uuid(Uuid::nil());
+
+/// A job's result or error as human-readable text.
+pub type Outcome = Result<String, String>;
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct JobRecord {
+    pub version: u32,
+    pub id: Uuid,
+    pub project_id: ProjectId,
+    pub project: Name,
+    pub organisation: OrganisationId,
+    /// The requester. Empty if an older server wrote the record; the job's operation always has it.
+    #[serde(default)]
+    #[serde(rename = "who")]
+    pub requested_by: String,
+    pub vm: Option<VmId>,
+    #[serde(default)]
+    pub volumes: Vec<VolumeId>,
+    /// `target`, `namespace` and `backup` identify the VM backup that the job creates or reads, if any.
+    pub target: Option<Name>,
+    pub namespace: String,
+    pub backup: String,
+    pub task: Task,
+    /// How often the job has been started; 0 while it is queued.
+    pub attempts: u32,
+    /// Whether the job has begun to make its result visible.
+    #[serde(default)]
+    pub committing: bool,
+    /// Once this is set, only the job's cleanup remains.
+    pub outcome: Option<Outcome>,
+    /// The kind, message and hint of the job's error, for a request that is waiting for the job.
+    pub error: Option<(ErrorKind, String, Option<String>)>,
+}
+
+/// The work that a job does.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Task {
+    Backup(BackupTask),
+    Verify,
+    Restore(RestoreTask),
+    /// A queued API request. `kind` is the kind of its operation.
+    Request {
+        kind: String,
+        permission: String,
+        request: serde_json::Value,
+    },
+    /// The created image is stored as the response for the idempotency key `key`.
+    CreateImage {
+        request: ImageCreate,
+        key: String,
+    },
+    DownloadImage {
+        request: ImageDownload,
+        key: String,
+    },
+    /// An upload or download, which its HTTP request carries out instead of the job runner.
+    Transfer(TransferKind),
+    Drain {
+        node: Name,
+    },
+    /// Executes the run that has the job's ID in the cluster backup record.
+    ClusterBackup {
+        verify_only: bool,
+    },
+    ClusterRestore {
+        item: Uuid,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TransferKind {
+    UploadImage,
+    UploadVolume,
+    DownloadVolume,
+    /// `hearth vm backup`.
+    DownloadDisk,
+    ImportVm,
+    ExportVm,
+}
+
+impl Task {
+    /// Returns the operation kind of a task that older servers can run, and `None` for all other tasks.
+    pub const fn backup_kind(&self) -> Option<OperationKind> {
+        match self {
+            Self::Restore(RestoreTask { from_vm: Some(_), .. }) => None,
+            Self::Backup(BackupTask { database: None, .. }) => Some(OperationKind::Backup),
+            Self::Verify
+            | Self::Restore(RestoreTask {
+                purpose: Purpose::BootTest { .. },
+                ..
+            }) => Some(OperationKind::VerifyBackup),
+            Self::Restore(_) => Some(OperationKind::Restore),
+            _ => None,
+        }
+    }
+}
+
+impl Record for JobRecord {}
+
+impl JobRecord {
+    pub fn key(&self) -> String {
+        let prefix = self.task.backup_kind().map_or(JOBS, |_| BACKUP_JOBS);
+        format!("{prefix}{}/{}", self.project_id, self.id)
+    }
+
+    pub fn owner_key(&self) -> String {
+        format!("{OWNERS}{}/{}", self.project_id, self.id)
+    }
+
+    pub const fn has_started(&self) -> bool {
+        self.attempts > 0
+    }
+
+    /// Returns the operation kind that users see, and the permission needed to start or cancel the job.
+    pub fn kind_and_permission(&self) -> (&str, &str) {
+        match &self.task {
+            Task::Backup(task) if task.database.is_some() => ("backup_database", "vmc.vm.backup"),
+            Task::Backup(_) => (OperationKind::Backup.as_str(), "vmc.vm.backup"),
+            Task::Verify
+            | Task::Restore(RestoreTask {
+                purpose: Purpose::BootTest { .. },
+                ..
+            }) => (OperationKind::VerifyBackup.as_str(), "vmc.backup.verify"),
+            Task::Restore(_) => (OperationKind::Restore.as_str(), "vmc.backup.restore"),
+            Task::Request { kind, permission, .. } => (kind, permission),
+            Task::CreateImage { .. } => ("create_image", "vmc.projectimage.import"),
+            Task::DownloadImage { .. } => ("download_image", "vmc.projectimage.import"),
+            Task::Transfer(TransferKind::UploadImage) if self.project_id == CLUSTER => {
+                ("upload_image", "vmc.image.import")
+            }
+            Task::Transfer(TransferKind::UploadImage) => ("upload_image", "vmc.projectimage.import"),
+            Task::Transfer(TransferKind::UploadVolume) => ("upload_volume", "vmc.volume.upload"),
+            Task::Transfer(TransferKind::DownloadVolume) => ("download_volume", "vmc.volume.download"),
+            Task::Transfer(TransferKind::ImportVm) => ("import_vm", "vmc.vm.create"),
+            Task::Transfer(TransferKind::ExportVm) => ("export_vm", "vmc.vm.backup"),
+            Task::Transfer(TransferKind::DownloadDisk) => ("download_disk", "vmc.vm.backup"),
+            Task::Drain { .. } => ("drain", "vmc.node.update"),
+            Task::ClusterBackup { verify_only: false } => ("cluster_backup", "cluster.backup.create"),
+            Task::ClusterBackup { verify_only: true } => ("cluster_verify", "cluster.backup.create"),
+            Task::ClusterRestore { .. } => ("cluster_restore", "cluster.backup.create"),
+        }
+    }
+
+    /// If the job cannot be cancelled now, returns the reason and a hint for the user.
+    pub fn cancel_blocker(&self) -> Option<(&'static str, &'static str)> {
+        let wait = "wait for it to finish";
+        match &self.task {
+            Task::Restore(task)
+                if matches!(task.purpose, Purpose::InPlace { .. }) && task.stage != Stage::Importing =>
+            {
+                Some(("the restore is already replacing the VM's disks", wait))
+            }
+            Task::ClusterRestore { .. } => Some((
+                "a cluster restore cannot be cancelled",
+                "delete the VMs and volumes whose data you do not need",
+            )),
+            // A backup stays cancellable because a long verification may follow its commit.
+            Task::Backup(_) => None,
+            _ => self
+                .committing
+                .then_some(("the operation is already storing its result", wait)),
+        }
+    }
+
+    /// Returns a message that tells the user what state the data is in if the job fails now.
+    pub fn data_after_failure(&self) -> Option<&'static str> {
+        let (before_commit, during_commit) = match &self.task {
+            Task::Backup(_) => (
+                "no backup was stored",
+                "the backup may have been stored; see `hearth backup list`",
+            ),
+            Task::CreateImage { .. }
+            | Task::DownloadImage { .. }
+            | Task::Transfer(TransferKind::UploadImage) => (
+                "no image was stored",
+                "the image may have been stored; see `hearth image list`",
+            ),
+            Task::Transfer(TransferKind::UploadVolume) => (
+                "the volume is unchanged",
+                "the volume has either its old contents or the whole upload",
+            ),
+            Task::Transfer(TransferKind::ImportVm) => (
+                "no VM was imported",
+                "the VM was imported whole or not at all; see `hearth vm list`",
+            ),
+            Task::Transfer(_) => return Some("the download is incomplete; the disk is unchanged"),
+            Task::Request { .. } => return Some("nothing was changed"),
+            Task::Drain { .. } => {
+                return Some("migrations that have begun continue; the other VMs stay on the node");
+            }
+            _ => return None,
+        };
+        Some(if self.committing {
+            during_commit
+        } else {
+            before_commit
+        })
+    }
+
+    /// Returns the job's operation in its initial, queued state. `subject` names the VM, volume, image, node
+    /// or backup target.
+    pub fn operation(&self, subject: &Name) -> OperationRecord {
+        let backup_kind = self.task.backup_kind();
+        OperationRecord {
+            version: NEWEST_VERSION,
+            id: self.id,
+            kind: backup_kind.unwrap_or(OperationKind::Create),
+            display_kind: backup_kind
+                .is_none()
+                .then(|| self.kind_and_permission().0.to_owned()),
+            project_id: self.project_id,
+            vm: self.vm.unwrap_or_else(|| VmId::from_uuid(Uuid::nil())),
+            vm_name: subject.clone(),
+            requested_by: self.requested_by.clone(),
+            // No VM reaches this goal, so an older server never reports the operation as done.
+            goal: Goal {
+                desired: Desired::Stopped,
+                paused: false,
+                resets: 0,
+                generation: u64::MAX,
+            },
+            volume: None,
+            migration: None,
+            concurrent: Vec::new(),
+            detail: None,
+            state: OperationState::Pending,
+            steps: vec![StepRecord {
+                name: "queued".to_owned(),
+                at_ms: now_ms(),
+            }],
+            error: None,
+            created_at_ms: now_ms(),
+            ended_at_ms: None,
+        }
+    }
+
+    /// Returns the writes that queue the job and begin its operation.
+    pub fn queue(&self, subject: &Name) -> Result<WriteSet, StoreError> {
+        self.queue_as(&self.operation(subject))
+    }
+
+    /// Like [`Self::queue`], but with an operation that the caller has customized.
+    pub fn queue_as(&self, operation: &OperationRecord) -> Result<WriteSet, StoreError> {
+        let mut change = create_operation_writes(operation)?;
+        change.guards.push(Compare::absent(self.key()));
+        change.writes.push(encode(&self.key(), self)?);
+        Ok(change)
+    }
+}
+
+/// Returns the writes that stop a job with `outcome`. An existing outcome is kept.
+pub fn stop_job_writes(job: &Stored<JobRecord>, outcome: Outcome) -> Result<WriteSet, StoreError> {
+    let mut after = job.value.clone();
+    after.outcome.get_or_insert(outcome);
+    Ok(WriteSet {
+        guards: vec![unchanged(&after.key(), job.revision)],
+        writes: vec![encode(&after.key(), &after)?],
+    })
+}
+
+/// The jobs as read at one revision.
+#[derive(Clone, Debug)]
+pub struct Jobs {
+    /// The jobs in the order in which they were accepted.
+    pub all: Vec<Stored<JobRecord>>,
+    /// Guards that fail if a job has been added since `revision`.
+    pub guards: Vec<Compare>,
+    /// The IDs of the transfers whose HTTP requests are still running.
+    pub live_transfers: BTreeSet<Uuid>,
+    pub revision: i64,
+    /// The revision at which each of `all` was accepted.
+    accepted_revisions: Vec<i64>,
+}
+
+impl Jobs {
+    pub fn records(&self) -> impl Iterator<Item = &JobRecord> {
+        self.all.iter().map(|job| &job.value)
+    }
+
+    /// Whether `job` already existed at `revision`.
+    pub fn existed_at(&self, job: &JobRecord, revision: i64) -> bool {
+        let count = self
+            .accepted_revisions
+            .partition_point(|accepted| *accepted <= revision);
+        self.records().take(count).any(|other| other.id == job.id)
+    }
+
+    /// Returns the jobs of the same project that were accepted before `job`.
+    pub fn before(&self, job: &JobRecord) -> Vec<&JobRecord> {
+        let earlier = self.records().take_while(|other| other.id != job.id);
+        earlier
+            .filter(|other| other.project_id == job.project_id)
+            .collect()
+    }
+}
+
+impl Store {
+    /// Returns the jobs of `project`, or of all projects for `None`.
+    pub async fn jobs(&self, project: Option<ProjectId>) -> Result<Jobs, StoreError> {
+        let project_suffix = project.map(|project| format!("{project}/")).unwrap_or_default();
+        let prefixes = [BACKUP_JOBS, JOBS, OWNERS].map(|prefix| format!("{prefix}{project_suffix}"));
+        let txn = Txn::new().then(prefixes.iter().map(Op::list));
+        let outcome = self.txn("listing jobs", txn).await?;
+        let mut records: Vec<_> = response_kvs(&outcome, 0)
+            .iter()
+            .chain(response_kvs(&outcome, 1))
+            .collect();
+        records.sort_by_key(|kv| kv.create_revision);
+        let none_added = |prefix| {
+            Compare::create_revision(prefix)
+                .of_prefix()
+                .less(outcome.revision + 1)
+        };
+        Ok(Jobs {
+            accepted_revisions: records.iter().map(|kv| kv.create_revision).collect(),
+            all: records.into_iter().map(decode).collect::<Result<_, _>>()?,
+            guards: prefixes.iter().take(2).map(none_added).collect(),
+            live_transfers: response_kvs(&outcome, 2)
+                .iter()
+                .filter_map(|kv| keys::parse_last_segment(&kv.key))
+                .collect(),
+            revision: outcome.revision,
+        })
+    }
+
+    /// Returns the job that belongs to `operation`, if it has not ended.
+    pub async fn job_of(&self, operation: &OperationRecord) -> Result<Option<Stored<JobRecord>>, StoreError> {
+        let prefix = if operation.kind.is_backup_job() {
+            BACKUP_JOBS
+        } else {
+            JOBS
+        };
+        self.get(&format!("{prefix}{}/{}", operation.project_id, operation.id))
+            .await
+    }
+}

@@ -1,0 +1,182 @@
+//! Records of bridged networks. All networks are stored in one record, and a transaction that adds a port is
+//! guarded on that record's revision.
+//!
+//! Like a private network, a bridged network has a number. Every port on it claims a MAC address under that
+//! number, so the MAC claims also serve as the list of its ports.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use chainfire_client::Compare;
+use hearth_types::{Name, ProjectId};
+use plasmavmc_core::bridge::InterfaceName;
+use plasmavmc_core::bridged_port::Grants;
+use plasmavmc_core::nic::MacAddress;
+use plasmavmc_core::{Desired, Network, Phase};
+use serde::{Deserialize, Serialize};
+
+use super::dns;
+use crate::db::codec::{Record, VERSION};
+use crate::records::{ClaimRecord, NetworkOptions, ObservedRecord, VmBridge, VmNetwork, VmRecord};
+use crate::{Store, StoreError, Stored, decode, encode, keys, unchanged, while_doing};
+
+/// The prefix of [`BRIDGES`] and of the overlay's settings.
+pub const HOST_NETWORKS: &str = "/plasmavmc/v1/hostnetworks/";
+pub const BRIDGES: &str = "/plasmavmc/v1/hostnetworks/bridges";
+
+/// Maximum number of bridged networks in a cluster.
+pub const MAX_NETWORKS: usize = 64;
+
+/// The cluster's bridged networks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BridgesRecord {
+    pub version: u32,
+    pub networks: BTreeMap<Name, BridgeRecord>,
+}
+
+impl Record for BridgesRecord {}
+
+/// One bridged network.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BridgeRecord {
+    pub number: u16,
+    /// Incremented by each update.
+    pub generation: u64,
+    pub created_at_ms: i64,
+    pub settings: BridgeSettings,
+}
+
+/// The settings that an administrator chooses for a bridged network.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BridgeSettings {
+    pub interface: InterfaceName,
+    /// Whether `interface` is an uplink rather than a bridge.
+    pub uplink: bool,
+    pub node_interfaces: BTreeMap<Name, InterfaceName>,
+    pub vlan: Option<u16>,
+    /// The projects that may use the network; `None` means all.
+    pub projects: Option<BTreeSet<ProjectId>>,
+    pub ports: VmBridge,
+    #[serde(default)]
+    pub grants: Grants,
+    /// The projects that may have unfiltered and trunk NICs.
+    #[serde(default)]
+    pub trusted_projects: BTreeSet<ProjectId>,
+}
+
+/// Returns the node feature that says that the bridged network `network` is ready on a node.
+pub fn node_feature(network: &str) -> String {
+    format!("bridge:{network}")
+}
+
+impl BridgeRecord {
+    pub fn is_offered_to(&self, project: ProjectId) -> bool {
+        let projects = self.settings.projects.as_ref();
+        projects.is_none_or(|projects| projects.contains(&project))
+    }
+
+    /// Returns the network in the form that a port's record stores.
+    pub fn to_vm_network(&self, name: &Name) -> VmNetwork {
+        let ports = &self.settings.ports;
+        VmNetwork {
+            name: name.clone(),
+            number: self.number,
+            subnet: ports
+                .addresses
+                .as_ref()
+                .map_or(Network::UNKNOWN, |addresses| addresses.subnet),
+            options: NetworkOptions {
+                bridge: Some(ports.clone()),
+                ..NetworkOptions::default()
+            },
+        }
+    }
+}
+
+fn mac_claims_prefix(number: u16) -> String {
+    format!("{}{number}/", keys::MACS)
+}
+
+/// Returns a guard that the network has no ports.
+pub fn has_no_ports(number: u16) -> Compare {
+    Compare::create_revision(mac_claims_prefix(number))
+        .of_prefix()
+        .equal(0)
+}
+
+impl Store {
+    pub async fn bridges(&self) -> Result<Stored<BridgesRecord>, StoreError> {
+        Ok(self.get(BRIDGES).await?.unwrap_or(Stored {
+            value: BridgesRecord {
+                version: VERSION,
+                networks: BTreeMap::new(),
+            },
+            revision: 0,
+        }))
+    }
+
+    /// Returns the MAC claims of a bridged network, one for each port.
+    pub async fn bridged_ports(&self, number: u16) -> Result<Vec<ClaimRecord>, StoreError> {
+        let claims = self.client().list(mac_claims_prefix(number)).await;
+        let claims = claims.map_err(while_doing("reading a bridged network's ports"))?;
+        claims.kvs.iter().map(|kv| Ok(decode(kv)?.value)).collect()
+    }
+
+    /// Records the address that the LAN's DHCP server leased to a port, together with its address claim and
+    /// DNS record.
+    ///
+    /// Returns false if the lease must be reported again: the VM is not on `node`, it changed concurrently,
+    /// or another VM still has the address.
+    pub async fn record_dhcp_lease(
+        &self,
+        node: &Name,
+        number: u16,
+        mac: MacAddress,
+        address: Ipv4Addr,
+    ) -> Result<bool, StoreError> {
+        let Some(owner) = self.get::<ClaimRecord>(&keys::mac(Some(number), mac)).await? else {
+            return Ok(false);
+        };
+        let key = keys::vm(owner.value.project_id, owner.value.vm);
+        let Some(vm) = self
+            .get::<VmRecord>(&key)
+            .await?
+            .filter(|vm| vm.value.placement.node == *node)
+        else {
+            return Ok(false);
+        };
+        let before = &vm.value;
+        let port = before.ports().into_iter().find(|port| {
+            (port.network_number(), port.mac()) == (Some(number), mac)
+                && port.bridge().is_some_and(|bridge| bridge.addresses.is_none())
+        });
+        let Some(mut port) = port.filter(|port| port.address != address && !port.options.bridged.static_ipv4)
+        else {
+            return Ok(true);
+        };
+        let mut after = before.clone();
+        port.address = address;
+        after.set_port(port);
+        let claims = self
+            .claim_changes(before.id, &before.port_claims(), &after.port_claims())
+            .await?;
+        let Ok(mut change) = claims else {
+            tracing::warn!(vm = %before.id, %address, "the LAN's DHCP server has leased an address that another VM still has");
+            return Ok(false);
+        };
+        let observed_key = keys::observed(before.id);
+        let observed = self.get::<ObservedRecord>(&observed_key).await?;
+        let is_running = observed.as_ref().is_some_and(|report| {
+            (report.value.phase, report.value.epoch) == (Phase::Running, before.placement.epoch)
+        });
+        if is_running && before.desired != Desired::Deleted {
+            change.writes.push(dns::publish(&after)?);
+        }
+        change.writes.push(encode(&key, &after)?);
+        change.guards.extend([
+            unchanged(&key, vm.revision),
+            unchanged(&observed_key, observed.map_or(0, |observed| observed.revision)),
+        ]);
+        self.commit("recording a DHCP lease", change).await
+    }
+}

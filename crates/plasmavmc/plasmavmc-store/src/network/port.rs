@@ -1,0 +1,99 @@
+//! The ports of a VM: one for each NIC.
+//!
+//! For compatibility with older builds, the network, address and security groups of NIC 0 are stored directly
+//! in the VM record. [`VmRecord::ports`] and [`VmRecord::set_port`] hide that difference.
+
+use std::collections::BTreeSet;
+
+use plasmavmc_client::nics::{self, NicCreate};
+use plasmavmc_core::bridged_port::BridgedOptions;
+
+use super::security::SECURITY_GROUPS;
+use super::{NETWORKS, bridge};
+use crate::records::{Port, VmRecord};
+
+impl Port {
+    /// Returns the features that a node needs to provide this port.
+    pub fn features(&self) -> BTreeSet<String> {
+        let network = self.network.as_ref().map(|network| &network.options);
+        let has_options =
+            network.is_some_and(|options| options.mtu.is_some() || !options.secondary_ranges.is_empty());
+        let needs = [
+            (!self.security_groups.is_empty(), SECURITY_GROUPS),
+            (self.network.is_some(), NETWORKS),
+            (!self.options.bridged.is_default(), nics::BRIDGED_FEATURE),
+            (self.options.ipv6.is_some(), "ipv6"),
+            (has_options || self.options_request().is_some(), nics::FEATURE),
+        ];
+        let needed = needs.into_iter().filter(|(needed, _)| *needed);
+        let bridged = self.network.as_ref().filter(|_| self.bridge().is_some());
+        let bridged = bridged.map(|network| bridge::node_feature(network.name.as_str()));
+        needed
+            .map(|(_, feature)| feature.to_owned())
+            .chain(bridged)
+            .collect()
+    }
+}
+
+impl VmRecord {
+    pub fn primary_port(&self) -> Port {
+        Port {
+            index: 0,
+            network: self.network.clone(),
+            address: self.placement.address,
+            security_groups: self.security_groups.clone(),
+            options: self.nics.primary.clone(),
+        }
+    }
+
+    /// All NICs, ordered by index.
+    pub fn ports(&self) -> Vec<Port> {
+        let secondary = self.nics.secondary.iter().cloned();
+        std::iter::once(self.primary_port()).chain(secondary).collect()
+    }
+
+    pub fn port(&self, index: u8) -> Option<Port> {
+        self.ports().into_iter().find(|port| port.index == index)
+    }
+
+    /// Whether the VM has an address in the given private network, including one still claimed by a retired
+    /// port.
+    pub fn is_in_network(&self, number: u16) -> bool {
+        let mut others = self.nics.secondary.iter().chain(&self.nics.retired);
+        self.network_number() == Some(number) || others.any(|port| port.network_number() == Some(number))
+    }
+
+    /// Returns the `nics` field of a request that would create this VM.
+    pub(crate) fn nic_requests(&self) -> Vec<NicCreate> {
+        let secondary = self.nics.secondary.iter().filter_map(|port| {
+            let mut request = port.options_request()?;
+            request.network = port.network.as_ref().map(|network| network.name.to_string());
+            request.security_groups = port.security_groups.iter().map(ToString::to_string).collect();
+            Some(request)
+        });
+        let primary = self.primary_port().options_request();
+        primary.into_iter().chain(secondary).collect()
+    }
+
+    /// Adds a port, or replaces the one with its index.
+    pub fn set_port(&mut self, mut port: Port) {
+        // A restored NIC may have lost its bridged network, or its static address to another VM.
+        if port.bridge().is_none() {
+            port.options.bridged = BridgedOptions::default();
+        } else if port.address.is_unspecified() {
+            port.options.bridged.static_ipv4 = false;
+            port.options.fixed_address = false;
+        }
+
+        if port.index == 0 {
+            self.network = port.network;
+            self.placement.address = port.address;
+            self.security_groups = port.security_groups;
+            self.nics.primary = port.options;
+        } else {
+            self.nics.secondary.retain(|other| other.index != port.index);
+            self.nics.secondary.push(port);
+            self.nics.secondary.sort_by_key(|port| port.index);
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! Passthrough device mappings, and the claims that VMs hold on their devices.
+//!
+//! A claim is stored in its VM's record and is only valid on the nodes that the VM is on, so it never needs
+//! an explicit release. Every transaction that adds a claim also rewrites the mappings record. That record's
+//! revision therefore guards all claims and the quota, and two VMs cannot claim the same device concurrently.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hearth_types::{Name, ProjectId};
+use plasmavmc_client::agent::{PassthroughDevice, VmSpec};
+use plasmavmc_core::device::{self, HostDevice};
+use serde::{Deserialize, Serialize};
+
+use crate::db::codec::{Record, VERSION};
+use crate::records::{Device, DeviceClaim, VmRecord};
+use crate::{Store, StoreError, WriteSet, encode, keys, unchanged};
+
+const MAPPINGS: &str = "/plasmavmc/v1/devicemappings";
+
+#[derive(Serialize, Deserialize)]
+struct MappingsRecord {
+    version: u32,
+    mappings: BTreeMap<String, Mapping>,
+}
+
+impl Record for MappingsRecord {}
+
+/// A named set of devices; a VM requests one of them by the mapping's name.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Mapping {
+    pub devices: Vec<Device>,
+    /// The projects that may use the mapping; `None` means all.
+    pub projects: Option<BTreeSet<ProjectId>>,
+}
+
+impl Mapping {
+    pub fn is_offered_to(&self, project: ProjectId) -> bool {
+        self.projects
+            .as_ref()
+            .is_none_or(|projects| projects.contains(&project))
+    }
+}
+
+/// Reconstructs a VM's claims from the spec that is assigned to `node`.
+pub(crate) fn claims_of(spec: &VmSpec, node: &Name) -> Vec<DeviceClaim> {
+    let claim = |passthrough: &PassthroughDevice| DeviceClaim {
+        mapping: passthrough.name.clone(),
+        device: Device {
+            node: node.clone(),
+            functions: passthrough.functions.clone().into_iter().collect(),
+            controller: None,
+        },
+        released_after: None,
+    };
+    spec.devices.iter().map(claim).collect()
+}
+
+impl VmRecord {
+    /// Returns the devices to pass through to the guest on `node`.
+    pub fn devices_on(&self, node: &Name) -> Vec<PassthroughDevice> {
+        let claims = self
+            .device_claims
+            .iter()
+            .filter(|claim| claim.device.node == *node && claim.released_after.is_none());
+        let to_wire = |claim: &DeviceClaim| PassthroughDevice {
+            name: claim.mapping.clone(),
+            functions: claim.device.functions.clone().into_iter().collect(),
+        };
+        claims.map(to_wire).collect()
+    }
+}
+
+/// A snapshot of all mappings, host devices and claims. The empty default is sufficient for VMs without
+/// devices.
+#[derive(Debug, Default)]
+pub struct Inventory {
+    pub mappings: BTreeMap<String, Mapping>,
+    pub hosts: BTreeMap<Name, Vec<HostDevice>>,
+    /// The VMs that hold or request devices, each with only the claims that are still in force.
+    pub vms: Vec<VmRecord>,
+    /// The revision of the mappings record.
+    revision: i64,
+}
+
+impl Store {
+    #[hearth_service::boxed]
+    pub async fn device_inventory(&self) -> Result<Inventory, StoreError> {
+        // Read the mappings first. A claim that is added during the later reads then changes their revision,
+        // which fails the guard in `Inventory::write_set`.
+        let (mappings, revision) = self
+            .get::<MappingsRecord>(MAPPINGS)
+            .await?
+            .map(|stored| (stored.value.mappings, stored.revision))
+            .unwrap_or_default();
+        let hosts = self
+            .nodes()
+            .await?
+            .into_iter()
+            .map(|node| (node.name, node.info.value.host.unwrap_or_default().devices))
+            .collect();
+        let mut inventory = Inventory {
+            mappings,
+            hosts,
+            vms: Vec::new(),
+            revision,
+        };
+        if inventory.mappings.is_empty() {
+            return Ok(inventory);
+        }
+        for stored in self.list_all::<VmRecord>(keys::VMS).await? {
+            let mut vm = stored.value;
+            for claim in std::mem::take(&mut vm.device_claims) {
+                if vm.side_of(&claim.device.node).is_some() && self.is_claim_in_force(&vm, &claim).await? {
+                    vm.device_claims.push(claim);
+                }
+            }
+            if !vm.device_claims.is_empty() || !vm.settings.devices.is_empty() {
+                inventory.vms.push(vm);
+            }
+        }
+        Ok(inventory)
+    }
+
+    /// Returns [`Self::devices`], or an empty inventory without any reads if `names` is empty.
+    pub async fn device_inventory_for(&self, names: &[String]) -> Result<Inventory, StoreError> {
+        if names.is_empty() {
+            Ok(Inventory::default())
+        } else {
+            self.device_inventory().await
+        }
+    }
+
+    /// Whether a claim is still in force. A released claim stays in force until the node has reported a later
+    /// generation and the guest no longer runs with the device.
+    async fn is_claim_in_force(&self, vm: &VmRecord, claim: &DeviceClaim) -> Result<bool, StoreError> {
+        let Some(generation) = claim.released_after else {
+            return Ok(true);
+        };
+        let count = |names: &[String]| names.iter().filter(|name| **name == claim.mapping).count();
+        Ok(self.vm(vm.project_id, vm.id).await?.is_some_and(|view| {
+            view.current_observation()
+                .is_none_or(|observed| observed.generation <= generation)
+                || count(&view.effective_settings().devices) > count(&vm.settings.devices)
+        }))
+    }
+}
+
+impl Inventory {
+    /// Returns the VM whose claim overlaps `device`, if any.
+    pub fn holder(&self, device: &Device) -> Option<&VmRecord> {
+        self.vms
+            .iter()
+            .find(|vm| vm.device_claims.iter().any(|claim| claim.device.overlaps(device)))
+    }
+
+    /// Checks that the device's node can currently pass it through. The error is the reason why it cannot.
+    pub fn verify(&self, device: &Device) -> Result<(), String> {
+        device::verify(
+            self.hosts.get(&device.node).ok_or("its node is gone")?,
+            &device.functions,
+        )
+    }
+
+    /// Chooses one device on `node` for each mapping name, preferring those that the VM has already claimed.
+    fn choose(
+        &self,
+        names: &[String],
+        node: &Name,
+        existing_claims: &[DeviceClaim],
+    ) -> Result<Vec<DeviceClaim>, String> {
+        let mut chosen: Vec<DeviceClaim> = Vec::new();
+        for name in names {
+            let claimed = existing_claims
+                .iter()
+                .filter(|claim| claim.mapping == *name)
+                .map(|claim| &claim.device);
+            let offered = self
+                .mappings
+                .get(name)
+                .into_iter()
+                .flat_map(|mapping| &mapping.devices);
+            let free = offered.filter(|device| {
+                device.node == *node && self.holder(device).is_none() && self.verify(device).is_ok()
+            });
+            let device = claimed.chain(free).find(|device| {
+                device.node == *node && chosen.iter().all(|claim| !claim.device.overlaps(device))
+            });
+            let device = device
+                .ok_or_else(|| format!("it has no free device `{name}`"))?
+                .clone();
+            chosen.push(DeviceClaim {
+                mapping: name.clone(),
+                device,
+                released_after: None,
+            });
+        }
+        Ok(chosen)
+    }
+
+    /// Returns the nodes that lack free devices for these mapping names, each with the reason.
+    pub fn excluded_nodes(&self, names: &[String]) -> BTreeMap<String, String> {
+        self.hosts
+            .keys()
+            .filter_map(|node| Some((node.to_string(), self.choose(names, node, &[]).err()?)))
+            .collect()
+    }
+
+    /// Claims the VM's requested devices on `node`, its current or future node. Returns the writes that must
+    /// be committed together with the VM's record, or a message that says what the node lacks.
+    pub fn claim(&self, vm: &mut VmRecord, node: &Name) -> Result<WriteSet, String> {
+        let stored_vm = self.vms.iter().find(|stored_vm| stored_vm.id == vm.id);
+        let existing_claims = stored_vm
+            .map(|stored_vm| stored_vm.device_claims.clone())
+            .unwrap_or_default();
+        vm.device_claims = self.choose(&vm.settings.devices, node, &existing_claims)?;
+        // Keep the claims that were not chosen again, because the guest may still be using those devices.
+        // Those on `node` are marked as released.
+        for mut claim in existing_claims {
+            if vm
+                .device_claims
+                .iter()
+                .all(|chosen| !chosen.device.overlaps(&claim.device))
+            {
+                if claim.device.node == *node {
+                    claim.released_after.get_or_insert(vm.generation);
+                }
+                vm.device_claims.push(claim);
+            }
+        }
+        if vm.settings.devices.is_empty() {
+            return Ok(WriteSet::default());
+        }
+        self.write_set().map_err(|error| error.to_string())
+    }
+
+    /// Returns the write of the mappings record, guarded so that it fails if the mappings or any claim
+    /// changed since they were read.
+    pub fn write_set(&self) -> Result<WriteSet, StoreError> {
+        let record = MappingsRecord {
+            version: VERSION,
+            mappings: self.mappings.clone(),
+        };
+        Ok(WriteSet {
+            guards: vec![unchanged(MAPPINGS, self.revision)],
+            writes: vec![encode(MAPPINGS, &record)?],
+        })
+    }
+}

@@ -1,0 +1,297 @@
+//! Reading, registering, updating and deleting node records.
+
+pub mod devices;
+mod hubs;
+pub mod maintenance;
+mod shutdown;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use chainfire_client::{KeyValue, Op, Txn};
+use hearth_types::Name;
+use plasmavmc_core::{Alloc, Hypervisor, NodeView, StorageClass};
+
+use crate::db::codec::{VERSION, response_kvs};
+use crate::db::reads::READ_BATCH;
+use crate::network::{bridge, edge};
+use crate::records::{AllocRecord, NodeRecord};
+use crate::{Store, StoreError, Stored, WriteSet, decode, encode, keys, retry, unchanged};
+
+/// A node's record, resource claims and liveness, all read at one revision.
+#[derive(Clone, Debug)]
+pub struct NodeSnapshot {
+    pub name: Name,
+    pub alive: bool,
+    pub info: Stored<NodeRecord>,
+    pub alloc: Stored<AllocRecord>,
+}
+
+impl NodeSnapshot {
+    /// Whether the node can be assigned work. An unsupported agent keeps its lease, but gets no session.
+    pub fn takes_work(&self) -> bool {
+        self.alive && is_supported_agent(&self.info.value.features)
+    }
+
+    /// Returns the scheduler's view of the node.
+    pub fn view(&self) -> NodeView {
+        NodeView {
+            name: self.name.to_string(),
+            alive: self.takes_work(),
+            schedulable: self.info.value.schedulable,
+            capacity: self.info.value.capacity,
+            claimed: self.alloc.value.alloc.total(),
+            pools: self
+                .info
+                .value
+                .pools
+                .iter()
+                .map(|(name, size)| {
+                    (
+                        name.clone(),
+                        (*size, self.alloc.value.alloc.pool_bytes(Some(name))),
+                    )
+                })
+                .collect(),
+            cells: self.info.value.cells.clone(),
+            claimed_in_cells: self.alloc.value.alloc.in_cells(),
+            labels: self.info.value.all_labels(),
+            network_mode: self.info.value.network_mode,
+            architecture: self.info.value.architecture.clone(),
+            hypervisors: if self.info.value.hypervisors.is_empty() {
+                BTreeSet::from([Hypervisor::KVM])
+            } else {
+                self.info.value.hypervisors.clone()
+            },
+            features: self.features(),
+            images: self.info.value.images.clone(),
+            host: self.info.value.host.clone().map(std::sync::Arc::new),
+        }
+    }
+
+    /// Returns the features that placement can require: those of the agent, the accelerator, `volumes:CLASS`
+    /// and `bridge:NETWORK`.
+    fn features(&self) -> BTreeSet<String> {
+        let info = &self.info.value;
+        let classes = info.storage_classes.iter();
+        let bridges = info.network.iter().flat_map(|network| &network.bridges);
+        let bridges = bridges.filter(|bridge| bridge.error.is_none());
+        classes
+            .map(|class| volume_feature(*class))
+            .chain(info.features.iter().cloned())
+            .chain(bridges.map(|bridge| bridge::node_feature(&bridge.name)))
+            .chain([info.accelerator.clone()])
+            .collect()
+    }
+}
+
+/// Whether an agent with these features is of release 42771329 or later.
+///
+/// Every agent since that release reports the trash feature, and no earlier one does. Servers assume that
+/// such an agent also has all other features that do not depend on the host.
+pub fn is_supported_agent<'a>(features: impl IntoIterator<Item = &'a String>) -> bool {
+    features
+        .into_iter()
+        .any(|feature| feature == plasmavmc_client::trash::FEATURE)
+}
+
+/// Returns the message that explains why an unsupported agent gets no work and how to upgrade it.
+pub fn unsupported_agent_message(node: &Name) -> String {
+    format!(
+        "the agent of node `{node}` is older than release 42771329, and cannot run beside this build; run `hearth down` on every \
+         machine, then the new build's `hearth up`"
+    )
+}
+
+/// Returns the node feature required by a VM with volumes of `class`.
+pub fn volume_feature(class: StorageClass) -> String {
+    format!("volumes:{}", class.as_str())
+}
+
+impl Store {
+    /// Returns all nodes, read at one revision and ordered by name.
+    pub async fn nodes(&self) -> Result<Vec<NodeSnapshot>, StoreError> {
+        let reads = [Op::list(keys::NODES), Op::list(keys::SESSIONS)];
+        let outcome = self.txn("reading nodes", Txn::new().then(reads)).await?;
+        let alive: BTreeSet<Name> = response_kvs(&outcome, 1)
+            .iter()
+            .filter_map(|kv| keys::parse_last_segment(&kv.key))
+            .collect();
+        let node_kvs = response_kvs(&outcome, 0);
+        let mut nodes = Vec::new();
+        for kv in node_kvs {
+            let Some(name) = node_name_from_key(&kv.key, "/info") else {
+                continue;
+            };
+            let alloc_key = keys::node_alloc(&name);
+            // Chainfire returns the pairs sorted by key.
+            let index = node_kvs.binary_search_by(|kv| kv.key.as_ref().cmp(alloc_key.as_bytes()));
+            let alloc = index
+                .ok()
+                .and_then(|index| node_kvs.get(index))
+                .map(decode)
+                .transpose()?;
+            nodes.push(NodeSnapshot {
+                alive: alive.contains(&name),
+                info: decode(kv)?,
+                alloc: alloc.unwrap_or(Stored {
+                    value: empty_alloc_record(),
+                    revision: 0,
+                }),
+                name,
+            });
+        }
+        Ok(nodes)
+    }
+
+    /// Returns the revision of the read and the modification revision of every node key and session key.
+    pub async fn node_revisions(&self) -> Result<(i64, BTreeMap<Vec<u8>, i64>), StoreError> {
+        let reads = [Op::list_keys(keys::NODES), Op::list_keys(keys::SESSIONS)];
+        let outcome = self
+            .txn("reading the nodes' revisions", Txn::new().then(reads))
+            .await?;
+        let kvs = response_kvs(&outcome, 0).iter().chain(response_kvs(&outcome, 1));
+        let revisions = kvs.map(|kv| (kv.key.to_vec(), kv.mod_revision)).collect();
+        Ok((outcome.revision, revisions))
+    }
+
+    /// Reads `keys` in batches and returns the key-value pairs that exist.
+    pub async fn read_keys(&self, keys: &[Vec<u8>]) -> Result<Vec<KeyValue>, StoreError> {
+        let mut kvs = Vec::with_capacity(keys.len());
+        for batch in keys.chunks(READ_BATCH) {
+            let txn = Txn::new().then(batch.iter().map(Op::get));
+            let outcome = self.txn("reading nodes", txn).await?;
+            kvs.extend((0..batch.len()).filter_map(|index| outcome.get(index).cloned()));
+        }
+        Ok(kvs)
+    }
+
+    pub async fn node(&self, name: &Name) -> Result<Option<NodeSnapshot>, StoreError> {
+        let reads = [
+            Op::get(keys::node_info(name)),
+            Op::get(keys::node_alloc(name)),
+            Op::get(keys::session(name)),
+        ];
+        let outcome = self.txn("reading a node", Txn::new().then(reads)).await?;
+        let Some(info) = outcome.get(0) else {
+            return Ok(None);
+        };
+        let alloc = outcome.get(1).map(decode).transpose()?;
+        Ok(Some(NodeSnapshot {
+            name: name.clone(),
+            alive: outcome.get(2).is_some(),
+            info: decode(info)?,
+            alloc: alloc.unwrap_or(Stored {
+                value: empty_alloc_record(),
+                revision: 0,
+            }),
+        }))
+    }
+
+    /// Writes a node's record after an administrator has edited it. Returns false if the record changed since
+    /// it was read or a guard of `write_set` fails.
+    pub async fn change_node(
+        &self,
+        node: &NodeSnapshot,
+        updated: &NodeRecord,
+        write_set: WriteSet,
+    ) -> Result<bool, StoreError> {
+        let key = keys::node_info(&node.name);
+        let txn = Txn::new()
+            .when([unchanged(&key, node.info.revision)])
+            .when(write_set.guards)
+            .then([encode(&key, updated)?])
+            .then(write_set.writes);
+        Ok(self.txn("changing a node", txn).await?.succeeded)
+    }
+
+    /// Deletes a node. The caller must have checked that `node` has no claims.
+    ///
+    /// Returns false if the node has a session, or if its record or claims changed since they were read. This
+    /// keeps a concurrent placement or reconnect from racing with the deletion.
+    pub async fn delete_node(&self, node: &NodeSnapshot, write_set: WriteSet) -> Result<bool, StoreError> {
+        let info = keys::node_info(&node.name);
+        let alloc = keys::node_alloc(&node.name);
+        let txn = Txn::new()
+            .when([
+                unchanged(&info, node.info.revision),
+                unchanged(&alloc, node.alloc.revision),
+                unchanged(&keys::session(&node.name), 0),
+            ])
+            .when(write_set.guards)
+            .then([info, alloc, keys::hub(&node.name)].map(Op::delete))
+            .then([Op::delete(edge::status_key(&node.name))])
+            .then(write_set.writes);
+        Ok(self.txn("deleting a node", txn).await?.succeeded)
+    }
+
+    /// Stores the node record that an agent reported, if it differs from the stored one. Fields set by
+    /// administrators are preserved.
+    pub async fn register_node(&self, name: &Name, reported: &NodeRecord) -> Result<(), StoreError> {
+        let key = keys::node_info(name);
+        retry("registering a node", || async {
+            let stored = self.get::<NodeRecord>(&key).await?;
+            let mut merged = reported.clone();
+            if let Some(stored) = &stored {
+                merged.schedulable = stored.value.schedulable;
+                merged.draining = stored.value.draining;
+                merged.admin_labels = stored.value.admin_labels.clone();
+            }
+            if stored.as_ref().is_some_and(|stored| stored.value == merged) {
+                return Ok(Some(()));
+            }
+            let revision = stored.map_or(0, |stored| stored.revision);
+            let txn = Txn::new()
+                .when([unchanged(&key, revision)])
+                .then([encode(&key, &merged)?]);
+            Ok(self.txn("registering a node", txn).await?.succeeded.then_some(()))
+        })
+        .await
+    }
+
+    /// Applies `change` to a node's current claims and returns the write, guarded by the revision that was
+    /// read.
+    pub async fn update_claims_writes(
+        &self,
+        node: &Name,
+        change: impl FnOnce(&mut Alloc),
+    ) -> Result<WriteSet, StoreError> {
+        let key = keys::node_alloc(node);
+        let stored = self.get::<AllocRecord>(&key).await?;
+        let (mut record, revision) = stored.map_or_else(
+            || (empty_alloc_record(), 0),
+            |stored| (stored.value, stored.revision),
+        );
+        change(&mut record.alloc);
+        Ok(WriteSet {
+            guards: vec![unchanged(&key, revision)],
+            writes: vec![alloc_op(&key, &record)?],
+        })
+    }
+}
+
+pub fn empty_alloc_record() -> AllocRecord {
+    AllocRecord {
+        version: VERSION,
+        ..AllocRecord::default()
+    }
+}
+
+/// Extracts `NAME` from a key of the form `/plasmavmc/v1/nodes/NAME` followed by `suffix`.
+pub fn node_name_from_key(key: &[u8], suffix: &str) -> Option<Name> {
+    std::str::from_utf8(key)
+        .ok()?
+        .strip_prefix(keys::NODES)?
+        .strip_suffix(suffix)?
+        .parse()
+        .ok()
+}
+
+/// Returns the operation that stores a node's claims. An empty record is deleted instead, so that none
+/// remains after the last VM.
+pub(crate) fn alloc_op(key: &str, alloc: &AllocRecord) -> Result<Op, StoreError> {
+    if alloc.alloc.is_empty() {
+        Ok(Op::delete(key))
+    } else {
+        encode(key, alloc)
+    }
+}

@@ -1,0 +1,143 @@
+//! Marks for planned node shutdowns. HA does not reimage the VMs of a marked node.
+//!
+//! When a whole cluster is shut down, the last nodes have no quorum with which to announce their shutdown. A
+//! stopping node therefore also marks all other live nodes as bystanders. A bystander's mark is removed if
+//! the node stays connected.
+
+use std::collections::BTreeMap;
+
+use chainfire_client::Op;
+use hearth_types::Name;
+use serde::{Deserialize, Serialize};
+
+use crate::db::codec::{Record, VERSION};
+use crate::{Store, StoreError, WriteSet, encode, retry, unchanged};
+
+const KEY: &str = "/plasmavmc/v1/cluster/shutdowns";
+/// How long a connected bystander stays marked. A cluster that still has a quorum this long after a node
+/// stopped can record further shutdowns.
+const BYSTANDER_GRACE_MS: i64 = 30_000;
+/// A bystander that reports within this time of being marked cannot have rebooted in between. Agents report
+/// every 10 s.
+const NO_REBOOT_WINDOW_MS: i64 = BYSTANDER_GRACE_MS + 12_000;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Mark {
+    /// This incarnation of the node's agent announced the shutdown.
+    Announced { incarnation: String },
+    /// Another node announced its shutdown at `at_ms`, and this node may follow.
+    Bystander { at_ms: i64 },
+}
+
+type Marks = BTreeMap<Name, Mark>;
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Shutdowns {
+    version: u32,
+    nodes: Marks,
+}
+
+impl Record for Shutdowns {}
+
+impl Store {
+    pub async fn is_shut_down(&self, node: &Name) -> Result<bool, StoreError> {
+        Ok(self
+            .get::<Shutdowns>(KEY)
+            .await?
+            .is_some_and(|stored| stored.value.nodes.contains_key(node)))
+    }
+
+    /// Marks `node` as shutting down. If `whole_node` is set, the other live nodes are marked as bystanders.
+    pub async fn announce_shutdown(
+        &self,
+        node: &Name,
+        incarnation: &str,
+        whole_node: bool,
+        now_ms: i64,
+    ) -> Result<(), StoreError> {
+        let nodes = self.nodes().await?;
+        self.change_marks(&|marks| {
+            marks.retain(|name, _| nodes.iter().any(|existing| existing.name == *name));
+            for other in nodes.iter().filter(|other| whole_node && other.alive) {
+                if !matches!(marks.get(&other.name), Some(Mark::Announced { .. })) {
+                    marks.insert(other.name.clone(), Mark::Bystander { at_ms: now_ms });
+                }
+            }
+            marks.insert(
+                node.clone(),
+                Mark::Announced {
+                    incarnation: incarnation.to_owned(),
+                },
+            );
+        })
+        .await
+    }
+
+    /// Removes the mark of a node whose agent is connected, unless its shutdown may still follow.
+    pub async fn clear_shutdown_mark(
+        &self,
+        node: &Name,
+        agent_incarnation: &str,
+        now_ms: i64,
+    ) -> Result<(), StoreError> {
+        self.change_marks(&|marks| {
+            let is_obsolete = marks.get(node).is_some_and(|mark| match mark {
+                Mark::Announced { incarnation } => incarnation != agent_incarnation,
+                Mark::Bystander { at_ms } => {
+                    now_ms - at_ms > BYSTANDER_GRACE_MS
+                        || marks.values().all(|mark| matches!(mark, Mark::Bystander { .. }))
+                }
+            });
+            if is_obsolete
+                && let Some(Mark::Bystander { at_ms }) = marks.remove(node)
+                && (BYSTANDER_GRACE_MS..NO_REBOOT_WINDOW_MS).contains(&(now_ms - at_ms))
+            {
+                // The cluster has stayed up, so a bystander that stopped reporting in the meantime has
+                // failed.
+                marks.retain(|_, mark| *mark != Mark::Bystander { at_ms });
+            }
+        })
+        .await
+    }
+
+    async fn change_marks(&self, change: &(dyn Fn(&mut Marks) + Sync)) -> Result<(), StoreError> {
+        const DOING: &str = "recording a planned shutdown";
+        retry(DOING, || async {
+            let stored = self.get::<Shutdowns>(KEY).await?;
+            let (before, revision) = stored
+                .map(|stored| (stored.value.nodes, stored.revision))
+                .unwrap_or_default();
+            let mut nodes = before.clone();
+            change(&mut nodes);
+            if nodes == before {
+                return Ok(Some(()));
+            }
+            let write = if nodes.is_empty() {
+                Op::delete(KEY)
+            } else {
+                encode(
+                    KEY,
+                    &Shutdowns {
+                        version: VERSION,
+                        nodes,
+                    },
+                )?
+            };
+            if self
+                .commit(
+                    DOING,
+                    WriteSet {
+                        guards: vec![unchanged(KEY, revision)],
+                        writes: vec![write],
+                    },
+                )
+                .await?
+            {
+                return Ok(Some(()));
+            }
+            Ok(None)
+        })
+        .await
+    }
+}

@@ -1,0 +1,102 @@
+//! Derives the next state of an operation from the state of its VM or volume.
+
+use plasmavmc_core::{
+    Desired, OperationState, Phase, Progress, VmObservation, Volume, VolumeGoal, progress, volume_progress,
+};
+
+use crate::records::{MigrationGoal, ObservedRecord, OperationRecord, VmRecord};
+
+impl OperationRecord {
+    /// Returns the operation as updated by an observation from the VM's current epoch.
+    pub fn after_observation(&self, vm: &VmRecord, observation: &ObservedRecord, now_ms: i64) -> Self {
+        if self
+            .migration
+            .as_ref()
+            .is_some_and(|target| observation.epoch < target.epoch)
+        {
+            // The observation comes from the source node, so it says nothing about the migration's goal.
+            return self.clone();
+        }
+        let vm_state = VmObservation {
+            generation: observation.generation,
+            phase: observation.phase,
+            paused: observation.paused,
+            resets: observation.resets,
+            reason: &observation.reason,
+        };
+        let mut next = self.clone();
+        match progress(&self.goal, &vm_state) {
+            Progress::Pending => {}
+            // Only the report on the disks tells whether a rollback has happened.
+            Progress::Done | Progress::Failed(_) if vm.is_rolling_back(self.id) => {}
+            Progress::Running(phase, error) => {
+                next.state = OperationState::Running;
+                next.record_step(step_name(phase), now_ms);
+                next.error = error;
+            }
+            Progress::Done => {
+                if let Some(target) = &self.migration {
+                    next.detail = Some(target.completion_detail(self.goal.desired, observation.downtime_ms));
+                }
+                next = next.end(None, now_ms);
+            }
+            Progress::Failed(reason) => next = next.end(Some(reason), now_ms),
+        }
+        next
+    }
+
+    /// Returns the operation as updated by a change to its volume.
+    pub(crate) fn after_volume(&self, volume: &Volume, now_ms: i64) -> Self {
+        let Some(target) = self.volume.as_ref().filter(|_| volume.moving.is_none()) else {
+            return self.clone();
+        };
+        let mut next = self.clone();
+        match volume_progress(target.goal, volume) {
+            Ok(None) => next = next.end(None, now_ms),
+            Err(_)
+                if matches!(target.goal, VolumeGoal::Attached(_))
+                    && self.error.is_none()
+                    && volume.last_error.is_none() =>
+            {
+                next.detail = Some("a later request is detaching it again".to_owned());
+                next = next.end(None, now_ms);
+            }
+            Err(reason) => next = next.end(Some(reason), now_ms),
+            Ok(Some(reason)) if reason.is_empty() => next.error = None,
+            Ok(Some(reason)) => {
+                next.state = OperationState::Running;
+                next.record_step("trouble", now_ms);
+                next.error = Some(reason);
+            }
+        }
+        next
+    }
+}
+
+impl MigrationGoal {
+    /// Describes the completed migration. The reported downtime is the sum of the guest's pauses on both
+    /// nodes.
+    fn completion_detail(&self, desired: Desired, target_downtime_ms: u64) -> String {
+        if desired == Desired::Stopped {
+            return format!("moved from {} to {}", self.from, self.to);
+        }
+        let downtime_ms = self.source_downtime_ms + target_downtime_ms;
+        format!(
+            "migrated from {} to {} with {downtime_ms} ms of downtime",
+            self.from, self.to
+        )
+    }
+}
+
+const fn step_name(phase: Phase) -> &'static str {
+    match phase {
+        Phase::Scheduled => "scheduled",
+        Phase::Preparing => "preparing",
+        Phase::Starting => "starting",
+        Phase::Running => "running",
+        Phase::Stopping => "stopping",
+        Phase::Stopped => "stopped",
+        Phase::Failed => "trouble",
+        Phase::Gone => "gone",
+    }
+}

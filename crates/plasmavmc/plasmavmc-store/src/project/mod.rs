@@ -1,0 +1,238 @@
+//! Counts a project's resources, and purges the records that an empty deleted project leaves behind.
+
+mod names;
+pub mod watch;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use chainfire_client::{Op, Txn};
+use hearth_service::error::ApiError;
+use hearth_types::ProjectId;
+use iam_client::projects::{Limits, ResourceKind as Kind};
+use plasmavmc_core::DEFAULT_GROUP;
+
+use crate::db::codec::response_kvs;
+use crate::jobs::incidents;
+use crate::keys::{self, owning_project};
+use crate::network::bridge;
+use crate::network::edge::{self, EdgeRecord};
+use crate::records::ImageRecord;
+use crate::trash::TrashItemState;
+use crate::vm::snapshot;
+use crate::{Store, StoreError, WriteSet, backups, encode, retry, unchanged};
+
+/// Key prefixes of the resources that block a project's deletion. The project's ID follows each prefix.
+const RESOURCE_PREFIXES: [&str; 7] = [
+    keys::VMS,
+    keys::VOLUMES,
+    keys::PROJECT_IMAGES,
+    keys::NETWORKS,
+    edge::PROJECTS,
+    backups::SCHEDULES,
+    backups::OTHER_SCHEDULES,
+];
+/// Key prefixes of the records that an empty project may still have.
+const LEFTOVER_PREFIXES: [&str; 11] = [
+    keys::QUOTAS,
+    keys::GROUPS,
+    keys::SECURITY_GROUPS,
+    keys::OPERATIONS,
+    incidents::INCIDENTS,
+    keys::REQUESTS,
+    keys::IDEMPOTENCY,
+    keys::USAGE,
+    keys::CHANGES,
+    edge::PROJECTS,
+    snapshot::PREFIX,
+];
+
+impl Store {
+    /// Returns the projects that own resources.
+    #[hearth_service::boxed]
+    pub async fn owners(&self) -> Result<BTreeSet<ProjectId>, StoreError> {
+        let outcome = self
+            .txn(
+                "listing projects",
+                Txn::new().then(RESOURCE_PREFIXES.map(Op::list_keys)),
+            )
+            .await?;
+        let kvs = (0..RESOURCE_PREFIXES.len()).flat_map(|index| response_kvs(&outcome, index));
+        Ok(kvs
+            .filter_map(|kv| owning_project(&kv.key, &RESOURCE_PREFIXES))
+            .collect())
+    }
+
+    pub async fn images_of(&self, project: ProjectId) -> Result<Vec<ImageRecord>, StoreError> {
+        let images = self
+            .list_all(&format!("{}{project}/", keys::PROJECT_IMAGES))
+            .await?;
+        Ok(images.into_iter().map(|image| image.value).collect())
+    }
+
+    pub async fn count_snapshots(&self, project: ProjectId) -> Result<usize, StoreError> {
+        Ok(self
+            .vms_of(project)
+            .await?
+            .1
+            .iter()
+            .map(|vm| vm.snapshots.entries.len())
+            .sum())
+    }
+
+    /// Returns a project's limits and its usage of every resource kind except backups.
+    #[hearth_service::boxed]
+    pub async fn inventory(&self, project: ProjectId) -> Result<(Limits, BTreeMap<Kind, u64>), ApiError> {
+        let mut limits = self.limits(project).await?;
+        let project_limits = self.quota(project).await?.limits;
+        let used = self.count_usage(project).await?;
+        let edge = self.get::<EdgeRecord>(&edge::project_key(project)).await?;
+        let (edge_limits, ips, balancers) = edge
+            .map(|edge| {
+                (
+                    edge.value.limits,
+                    edge.value.floating_ips,
+                    edge.value.load_balancers,
+                )
+            })
+            .unwrap_or_default();
+        let images = self.images_of(project).await?;
+        let mut usage = BTreeMap::new();
+        for (kind, used, limit) in [
+            (Kind::Vms, u64::from(used.vms), project_limits.vms.map(u64::from)),
+            (
+                Kind::Vcpus,
+                used.vcpus.into(),
+                project_limits.vcpus.map(u64::from),
+            ),
+            (Kind::MemoryBytes, used.memory_bytes, project_limits.memory_bytes),
+            (Kind::DiskBytes, used.disk_bytes, project_limits.disk_bytes),
+            (
+                Kind::Volumes,
+                used.volumes.into(),
+                project_limits.volumes.map(u64::from),
+            ),
+            (Kind::VolumeBytes, used.volume_bytes, project_limits.volume_bytes),
+            (
+                Kind::FloatingIps,
+                ips.len() as u64,
+                edge_limits.floating_ips.map(u64::from),
+            ),
+            (
+                Kind::LoadBalancers,
+                balancers.len() as u64,
+                edge_limits.load_balancers.map(u64::from),
+            ),
+            (
+                Kind::ImageBytes,
+                images.iter().map(|image| image.size_bytes).sum(),
+                None,
+            ),
+        ] {
+            limits.set_own(kind, limit);
+            usage.insert(kind, used);
+        }
+        let groups = self.security_groups(project).await?;
+        let trash = self.trash(Some(project)).await?;
+        let counts = [
+            (Kind::Images, images.len()),
+            (
+                Kind::Devices,
+                self.vms_of(project)
+                    .await?
+                    .1
+                    .iter()
+                    .map(|vm| vm.settings.devices.len())
+                    .sum(),
+            ),
+            (Kind::PortForwards, ips.values().map(|ip| ip.forwards.len()).sum()),
+            (Kind::Networks, self.networks(project).await?.value.networks.len()),
+            (
+                Kind::SecurityGroups,
+                groups
+                    .iter()
+                    .filter(|group| group.name.as_str() != DEFAULT_GROUP)
+                    .count(),
+            ),
+            (Kind::PlacementGroups, self.groups(project).await?.len()),
+            (Kind::Snapshots, self.count_snapshots(project).await?),
+            (
+                Kind::BackupSchedules,
+                self.backup_schedules(Some(project)).await?.len(),
+            ),
+            (
+                Kind::TrashItems,
+                trash
+                    .iter()
+                    .filter(|item| item.value.state == TrashItemState::Retained)
+                    .count(),
+            ),
+        ];
+        usage.extend(counts.map(|(kind, count)| (kind, count as u64)));
+        Ok((limits, usage))
+    }
+
+    /// Deletes the records of an empty deleted project. Its trash items are only marked for purging; their
+    /// records are deleted once the nodes have removed the data.
+    #[hearth_service::boxed]
+    pub async fn purge_project(&self, project: ProjectId) -> Result<(), StoreError> {
+        const DOING: &str = "purging a project";
+        retry(DOING, || async {
+            for item in self.trash(Some(project)).await? {
+                if item.value.state == TrashItemState::Retained
+                    && !self
+                        .commit(
+                            DOING,
+                            self.set_trash_state_writes(&item, TrashItemState::Purging)
+                                .await?,
+                        )
+                        .await?
+                {
+                    return Ok(None);
+                }
+            }
+            let mut change = self.revoke_access_writes(project).await?;
+            change
+                .writes
+                .extend(LEFTOVER_PREFIXES.map(|prefix| Op::delete_prefix(format!("{prefix}{project}"))));
+            Ok(self.commit(DOING, change).await?.then_some(()))
+        })
+        .await
+    }
+
+    /// Returns the writes that remove a project from the IP pools, bridged networks and backup targets that
+    /// list it.
+    async fn revoke_access_writes(&self, project: ProjectId) -> Result<WriteSet, StoreError> {
+        let remove = |projects: &mut Option<BTreeSet<ProjectId>>| {
+            projects
+                .as_mut()
+                .is_some_and(|projects| projects.remove(&project))
+        };
+        let mut pools = self.edge(Some(project)).await?.pools;
+        let mut bridges = self.bridges().await?;
+        let old_pools = pools.value.clone();
+        let old_bridges = bridges.value.clone();
+        for pool in pools.value.pools.values_mut() {
+            pool.projects.remove(&project);
+        }
+        for network in bridges.value.networks.values_mut() {
+            remove(&mut network.settings.projects);
+        }
+        let mut change = if pools.value == old_pools {
+            WriteSet::default()
+        } else {
+            edge::pools_write(&pools)?
+        };
+        if bridges.value != old_bridges {
+            change.guards.push(unchanged(bridge::BRIDGES, bridges.revision));
+            change.writes.push(encode(bridge::BRIDGES, &bridges.value)?);
+        }
+        for mut target in self.backup_targets().await? {
+            if remove(&mut target.value.projects) {
+                let key = backups::target_key(&target.value.name);
+                change.guards.push(unchanged(&key, target.revision));
+                change.writes.push(encode(&key, &target.value)?);
+            }
+        }
+        Ok(change)
+    }
+}

@@ -1,0 +1,123 @@
+//! Observations: the status of a VM as the agent on its node last reported it.
+
+use plasmavmc_client::{agent, startup};
+use plasmavmc_core::{CounterReading, Phase, Resources};
+use serde::{Deserialize, Serialize};
+
+use super::disks::DisksSeen;
+use crate::db::codec::Record;
+
+/// The last accepted status report for a VM.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ObservedRecord {
+    pub version: u32,
+    pub epoch: u64,
+    pub generation: u64,
+    pub phase: Phase,
+    pub reason: String,
+    /// Read it with [`Self::state_cause`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<StateCause>,
+    /// The agent's incarnation.
+    pub reporter: String,
+    pub seq: u64,
+    pub pid: u32,
+    pub started_at_ms: i64,
+    pub accelerator: String,
+    /// The guest is running with its vCPUs paused.
+    #[serde(default)]
+    pub paused: bool,
+    /// Number of resets performed.
+    #[serde(default)]
+    pub resets: u64,
+    /// How long the guest was paused on this node after migrating here.
+    #[serde(default)]
+    #[serde(rename = "stood_ms")]
+    pub downtime_ms: u64,
+    /// The usage counters of the VM's latest hypervisor process.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub meter: Option<CounterReading>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub running: Option<RunningRecord>,
+    /// `None` from an older agent, or before the disks were inspected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disks: Option<DisksSeen>,
+    /// When the report was accepted, by the server's clock. Used for display and to detect stuck VMs.
+    pub accepted_at_ms: i64,
+    /// The CPU model, machine type and QEMU of the running guest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub platform: Option<plasmavmc_core::platform::GuestPlatform>,
+}
+
+impl Record for ObservedRecord {}
+
+/// The configuration of a running guest; see `RunningConfig` in the agent protocol.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunningRecord {
+    pub resources: Resources,
+    pub settings_json: String,
+    pub name: String,
+    pub guest_data_revision: u32,
+    pub movable: bool,
+    pub hotplug: bool,
+    pub error: String,
+}
+
+impl From<&agent::RunningConfig> for RunningRecord {
+    fn from(running: &agent::RunningConfig) -> Self {
+        Self {
+            resources: Resources {
+                vcpus: running.vcpus,
+                memory_bytes: running.memory_bytes,
+                disk_bytes: running.disk_bytes,
+            },
+            settings_json: running.settings_json.clone(),
+            name: running.name.clone(),
+            guest_data_revision: running.guest_data_revision,
+            movable: running.movable,
+            hotplug: running.hotplug,
+            error: running.error.clone(),
+        }
+    }
+}
+
+/// See `StateCause` in the agent protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum StateCause {
+    StartOrder,
+    Crashed,
+    #[serde(other)]
+    Other,
+}
+
+impl StateCause {
+    /// Returns the cause in a report, or `None` if an older agent sent it.
+    pub fn from_report(report: &agent::Observed) -> Option<Self> {
+        match report.cause() {
+            agent::StateCause::Unspecified => None,
+            agent::StateCause::Other => Some(Self::Other),
+            agent::StateCause::StartOrder => Some(Self::StartOrder),
+            agent::StateCause::Crashed => Some(Self::Crashed),
+        }
+    }
+
+    /// Infers the cause from the reason text. Agents up to release 42771329 send only that text, and servers
+    /// up to that release store nothing else.
+    fn from_reason(reason: &str) -> Self {
+        if reason.starts_with(startup::WAITING) {
+            Self::StartOrder
+        } else if reason.ends_with("the restart policy is `never`") {
+            Self::Crashed
+        } else {
+            Self::Other
+        }
+    }
+}
+
+impl ObservedRecord {
+    pub fn state_cause(&self) -> StateCause {
+        self.cause
+            .unwrap_or_else(|| StateCause::from_reason(&self.reason))
+    }
+}

@@ -1,0 +1,165 @@
+//! Ports. A port is one NIC of a VM, with its network, addresses and options.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use hearth_types::Name;
+use plasmavmc_client::nics::{self, NicCreate};
+use plasmavmc_core::bridged_port::BridgedOptions;
+use plasmavmc_core::nic::{AllowedAddress, MacAddress};
+use serde::{Deserialize, Serialize};
+
+use super::network::{VmBridge, VmNetwork};
+
+/// One NIC of a VM and its attachment to a network.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Port {
+    pub index: u8,
+    /// `None`: the shared network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<VmNetwork>,
+    /// Unspecified if Hearth assigns none; then no address is claimed.
+    pub address: Ipv4Addr,
+    /// Empty: the project's default group.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub security_groups: BTreeSet<Name>,
+    #[serde(default)]
+    pub options: PortOptions,
+}
+
+/// A port's settings other than its network, address and security groups.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PortOptions {
+    /// The VM's generation in which the NIC was added. It distinguishes NICs that reuse an index.
+    pub serial: u64,
+    /// `None`: derived from the address.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mac: Option<MacAddress>,
+    /// The user chose the address, so a restore from a backup tries to keep it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub fixed_address: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ipv6: Option<Ipv6Addr>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub allowed: Vec<AllowedAddress>,
+    /// `None`: the network's MTU.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mtu: Option<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ingress_bits_per_second: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub egress_bits_per_second: Option<u64>,
+    #[serde(skip_serializing_if = "BridgedOptions::is_default")]
+    pub bridged: BridgedOptions,
+}
+
+/// The NIC data of a VM record that the first release's fields cannot hold.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Nics {
+    pub primary: PortOptions,
+    /// Ordered by index.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub secondary: Vec<Port>,
+    /// Ports as they were before a change or removal. Their addresses stay claimed until the node has applied it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub retired: Vec<Port>,
+}
+
+impl Nics {
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+impl Port {
+    pub fn mac(&self) -> MacAddress {
+        let derived = MacAddress::derived(self.address);
+        self.options.mac.unwrap_or(derived)
+    }
+
+    /// Returns the number of the port's network, or `None` for the shared network.
+    pub fn network_number(&self) -> Option<u16> {
+        self.network.as_ref().map(|network| network.number)
+    }
+
+    /// Returns the bridge settings if the port is in a bridged network.
+    pub fn bridge(&self) -> Option<&VmBridge> {
+        self.network.as_ref()?.options.bridge.as_ref()
+    }
+
+    /// Returns the number of the network in which the port's DNS records are visible, or 0 if they are
+    /// visible everywhere.
+    pub(crate) fn dns_network(&self) -> u16 {
+        let private = self.network_number().filter(|_| self.bridge().is_none());
+        private.unwrap_or(0)
+    }
+
+    /// Derives the port's IPv6 address from its IPv4 address and its network. `shared` is the IPv6 subnet of
+    /// the shared network.
+    pub fn derive_ipv6(&mut self, shared: Option<plasmavmc_core::Subnet6>) {
+        let subnet = self
+            .network
+            .as_ref()
+            .map_or(shared, |network| network.options.ipv6);
+        self.options.ipv6 = subnet.map(|subnet| subnet.address_for(self.address));
+    }
+
+    pub fn ipv6(&self) -> Option<Ipv6Addr> {
+        self.options.ipv6.or(self.options.bridged.static_ipv6)
+    }
+
+    /// Returns the addresses that the port holds from the static ranges of its bridged network.
+    pub fn static_addresses(&self) -> Vec<IpAddr> {
+        let has_lan_dhcp = self.bridge().is_some_and(|bridge| bridge.addresses.is_none());
+        let static_ipv4 = Some(self.address).filter(|_| self.options.bridged.static_ipv4);
+        let ipv4 = self
+            .virtual_ips()
+            .filter(|_| has_lan_dhcp)
+            .chain(static_ipv4)
+            .map(IpAddr::V4);
+        ipv4.chain(self.options.bridged.static_ipv6.map(IpAddr::V6))
+            .collect()
+    }
+
+    /// Returns the addresses to publish in the port's DNS records.
+    pub fn addresses(&self) -> Vec<IpAddr> {
+        let ipv4 = Some(self.address).filter(|address| !address.is_unspecified());
+        let ipv4 = ipv4.map(IpAddr::V4).into_iter();
+        ipv4.chain(self.ipv6().map(IpAddr::V6)).collect()
+    }
+
+    /// Returns the port's allowed addresses that are single addresses rather than ranges.
+    pub fn virtual_ips(&self) -> impl Iterator<Item = Ipv4Addr> {
+        self.options
+            .allowed
+            .iter()
+            .filter_map(|allowed| allowed.range.single())
+    }
+
+    /// Returns the request that would create this NIC, without its network and security groups. Returns
+    /// `None` for a NIC 0 with default options.
+    pub(crate) fn options_request(&self) -> Option<NicCreate> {
+        let options = &self.options;
+        let mut request = NicCreate::default();
+        request.address = options.fixed_address.then_some(self.address);
+        request.mac = options.mac.map(String::from);
+        request.allowed_addresses = (options.allowed.iter())
+            .map(|allowed| {
+                nics::AllowedAddress::new(allowed.range.to_string(), allowed.mac.map(String::from))
+            })
+            .collect();
+        request.mtu = options.mtu;
+        request.ipv6_address = options.bridged.static_ipv6;
+        request.trunk_vlans = options.bridged.trunk_vlans.iter().copied().collect();
+        request.unfiltered = options.bridged.unfiltered;
+        request.ingress_bits_per_second = options.ingress_bits_per_second;
+        request.egress_bits_per_second = options.egress_bits_per_second;
+        if self.index == 0 && request == NicCreate::default() {
+            return None;
+        }
+        request.index = Some(self.index);
+        Some(request)
+    }
+}

@@ -1,0 +1,492 @@
+//! The background sweep, which finds and repairs inconsistencies between records.
+//!
+//! To find leftover keys safely, the sweep reads them first and the VMs afterwards. A VM's records are
+//! created in one transaction and its ID is never reused, so a key whose VM is missing from the later read
+//! will never have one. Each deletion is guarded by the revision that was read and by the sweeping server's
+//! leadership.
+
+mod operations;
+pub mod volumes;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use chainfire_client::{Compare, KeyValue, Op, Txn};
+use hearth_types::{Name, ProjectId, VmId, VolumeId};
+use plasmavmc_core::{Desired, Phase, Step, Usage, next_step};
+
+use self::volumes::VolumeSnapshot;
+use crate::node::{self, alloc_op};
+use crate::records::{
+    AllocRecord, AssignRecord, ClaimRecord, GroupRecord, ObservedRecord, QuotaRecord, VmRecord,
+    assignment_of, claimed_nodes,
+};
+use crate::{Store, StoreError, Stored, decode, encode, keys, retry, unchanged, while_doing};
+
+/// The wait before an assignment is resent doubles each time, up to 64 times the initial wait.
+const MAX_DOUBLINGS: u64 = 6;
+/// A migration without progress for this long is aborted. Agents time out earlier.
+const MIGRATION_STALL_MS: i64 = 40 * 60_000;
+
+/// The records that a sweep examines. They are read one prefix after another, not at a single revision.
+#[derive(Debug)]
+pub struct SweepSnapshot {
+    /// Keys that belong to a VM, each with that VM's ID.
+    vm_keys: Vec<(KeyValue, VmId)>,
+    allocs: Vec<(String, Stored<AllocRecord>)>,
+    groups: Vec<(String, Stored<GroupRecord>)>,
+    /// The stored usage of each project that has a quota record.
+    projects: BTreeMap<ProjectId, Usage>,
+    assigned: BTreeMap<String, Stored<AssignRecord>>,
+    observed: BTreeMap<VmId, Stored<ObservedRecord>>,
+    pub vms: Vec<Stored<VmRecord>>,
+    /// Orphaned VMs, which keep their claims although they belong to no project.
+    orphans: Vec<VmRecord>,
+    session_keys: BTreeSet<String>,
+    volumes: VolumeSnapshot,
+}
+
+/// Counts of the repairs that a sweep made.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SweepStats {
+    /// VMs released.
+    pub released: u64,
+    /// Leftover records and claims deleted.
+    pub leftovers: u64,
+    /// Assignments recreated or resent.
+    pub assigned: u64,
+    /// Projects whose usage was corrected, for example because they have VMs that predate quotas.
+    pub recounted: u64,
+    /// Migrations and volume moves aborted because they could not finish.
+    pub aborted: u64,
+}
+
+impl Store {
+    /// Corrects a node's volume claims immediately. Replica claims are otherwise updated only by the next
+    /// sweep, which is too late for deciding whether the node can be removed.
+    #[hearth_service::boxed]
+    pub async fn reconcile_volume_claims(&self, node: &Name) -> Result<(), StoreError> {
+        let key = keys::node_alloc(node);
+        retry("correcting volume claims", || async {
+            let snapshot = self.sweep_snapshot().await?;
+            let Some((_, alloc)) = snapshot.allocs.iter().find(|(other, _)| *other == key) else {
+                return Ok(Some(()));
+            };
+            let trimmed = self.trim_volume_claims(
+                &key,
+                alloc,
+                &snapshot.volumes,
+                snapshot.incoming_claims(&key),
+                None,
+            );
+            Ok(trimmed.await?.map(drop))
+        })
+        .await
+    }
+
+    /// Reads the input of a sweep. VMs are read last; the module documentation explains why.
+    pub async fn sweep_snapshot(&self) -> Result<SweepSnapshot, StoreError> {
+        let list = async |prefix: &str| {
+            self.client()
+                .list(prefix)
+                .await
+                .map(|listing| listing.kvs)
+                .map_err(while_doing("reading for a sweep"))
+        };
+        let mut vm_keys = Vec::new();
+        for prefix in [
+            keys::VM_NAMES,
+            keys::ADDRESSES,
+            keys::NETWORK_ADDRESSES,
+            keys::MACS,
+            keys::STATIC_IPV6,
+            keys::IDEMPOTENCY,
+        ] {
+            for kv in list(prefix).await? {
+                let vm = decode::<ClaimRecord>(&kv)?.value.vm;
+                vm_keys.push((kv, vm));
+            }
+        }
+        for kv in list(plasmavmc_client::names::PREFIX).await? {
+            // Skip entries that cannot be parsed. They may belong to another writer, so they must not be
+            // deleted.
+            if let Ok(name) = plasmavmc_client::names::parse(&kv.key, &kv.value) {
+                vm_keys.push((kv, name.vm));
+            }
+        }
+        let mut assigned = BTreeMap::new();
+        for kv in list(keys::ASSIGN).await? {
+            let Some(vm) = keys::parse_last_segment(&kv.key) else {
+                continue;
+            };
+            assigned.insert(kv.key_text().into_owned(), decode(&kv)?);
+            vm_keys.push((kv, vm));
+        }
+        let mut observed = BTreeMap::new();
+        for kv in list(keys::OBSERVED).await? {
+            let Some(vm) = keys::parse_last_segment(&kv.key) else {
+                continue;
+            };
+            observed.insert(vm, decode(&kv)?);
+            vm_keys.push((kv, vm));
+        }
+        let mut allocs = Vec::new();
+        for kv in list(keys::NODES).await? {
+            if node::node_name_from_key(&kv.key, "/alloc").is_some() {
+                allocs.push((kv.key_text().into_owned(), decode(&kv)?));
+            } else if let Some(key) =
+                node::node_name_from_key(&kv.key, "/info").map(|name| keys::node_alloc(&name))
+                && allocs.last().is_none_or(|(last, _)| *last != key)
+            {
+                // Include nodes without an alloc record, because they may be missing replica claims.
+                allocs.push((
+                    key,
+                    Stored {
+                        value: node::empty_alloc_record(),
+                        revision: 0,
+                    },
+                ));
+            }
+        }
+        let mut groups = Vec::new();
+        for kv in list(keys::GROUPS).await? {
+            groups.push((kv.key_text().into_owned(), decode(&kv)?));
+        }
+        let mut projects = BTreeMap::new();
+        for kv in list(keys::QUOTAS).await? {
+            let Some(project) = keys::parse_last_segment(&kv.key) else {
+                continue;
+            };
+            projects.insert(project, decode::<QuotaRecord>(&kv)?.value.used);
+        }
+        let sessions = list(keys::SESSIONS).await?;
+        let session_keys = sessions.iter().map(|kv| kv.key_text().into_owned()).collect();
+        // Read orphans before VMs and volumes, so that an orphan that is adopted meanwhile appears in at
+        // least one of the reads.
+        let orphans = self.orphan_vms().await?;
+        let orphans = orphans.into_iter().map(|orphan| orphan.value.vm).collect();
+        let volumes = self.volume_snapshot().await?;
+        let vms = list(keys::VMS)
+            .await?
+            .iter()
+            .map(decode)
+            .collect::<Result<Vec<_>, _>>()?;
+        Ok(SweepSnapshot {
+            vm_keys,
+            allocs,
+            groups,
+            projects,
+            assigned,
+            observed,
+            vms,
+            orphans,
+            session_keys,
+            volumes,
+        })
+    }
+
+    /// Runs one sweep. This is idempotent and safe to interrupt at any point.
+    pub async fn sweep(
+        &self,
+        leader: &Compare,
+        now_ms: i64,
+        stuck_ms: i64,
+    ) -> Result<SweepStats, StoreError> {
+        // Check for a restore of Chainfire first, while the sessions from the backup still exist.
+        self.cluster(None).await?;
+        let snapshot = self.sweep_snapshot().await?;
+        let mut stats = SweepStats::default();
+        for vm in &snapshot.vms {
+            if let Some(reason) = snapshot.migration_abort_reason(&vm.value, now_ms) {
+                let aborted = self
+                    .abort_migration(vm, &reason, Some(leader.clone()), now_ms)
+                    .await?;
+                stats.aborted += u64::from(aborted);
+                continue;
+            }
+            match next_step(vm.value.desired, snapshot.phase_of(&vm.value)) {
+                Step::Release => {
+                    let released = self.release_vm(vm, Some(leader.clone()), None, now_ms).await?;
+                    stats.released += u64::from(released);
+                }
+                step @ (Step::AwaitNode | Step::Settled | Step::Lost) => {
+                    let needs_node_action =
+                        step == Step::AwaitNode || (step == Step::Settled && snapshot.is_behind(&vm.value));
+                    let is_overdue =
+                        needs_node_action && snapshot.is_report_overdue(&vm.value, now_ms, stuck_ms);
+                    let committed = self
+                        .repair_assignment(&snapshot, vm, leader, is_overdue.then_some(now_ms))
+                        .await?;
+                    stats.assigned += u64::from(committed);
+                }
+            }
+        }
+        let vms_by_id = snapshot
+            .orphans
+            .iter()
+            .chain(snapshot.vms.iter().map(|vm| &vm.value));
+        let vms_by_id: BTreeMap<VmId, &VmRecord> = vms_by_id.map(|vm| (vm.id, vm)).collect();
+        for (kv, vm) in &snapshot.vm_keys {
+            let misplaced = vms_by_id.get(vm).is_some_and(|record| {
+                kv.key.starts_with(keys::ASSIGN.as_bytes())
+                    && claimed_nodes(record).all(|node| kv.key != keys::assign(node, *vm).as_bytes())
+            });
+            if !vms_by_id.contains_key(vm) || misplaced {
+                let guards = [unchanged(&kv.key_text(), kv.mod_revision), leader.clone()];
+                let txn = Txn::new().when(guards).then([Op::delete(&kv.key)]);
+                stats.leftovers += u64::from(self.txn("deleting a leftover", txn).await?.succeeded);
+            }
+        }
+        for (key, alloc) in &snapshot.allocs {
+            let trimmed = self.trim_alloc(key, alloc, &vms_by_id, leader).await?;
+            stats.leftovers += trimmed;
+            if trimmed == 0 {
+                let volumes = &snapshot.volumes;
+                stats.leftovers += self
+                    .trim_volume_claims(key, alloc, volumes, snapshot.incoming_claims(key), Some(leader))
+                    .await?
+                    .unwrap_or(0);
+            }
+        }
+        self.sweep_idle(&snapshot).await?;
+        for (key, group) in &snapshot.groups {
+            stats.leftovers += self.trim_group(key, group, &vms_by_id, leader).await?;
+        }
+        for volume in &snapshot.volumes.volumes {
+            if let Some(volume_move) = &volume.value.volume.moving
+                && let Some(lost) = [&volume_move.sender, volume_move.receiver()]
+                    .into_iter()
+                    .find(|node| !snapshot.is_alive(node))
+            {
+                stats.aborted += u64::from(
+                    self.abort_move(volume, &format!("node {lost} became unreachable"))
+                        .await?,
+                );
+            }
+        }
+        self.sweep_storage_tasks(leader).await?;
+        let (leftovers, reassigned) = self.sweep_volumes(&snapshot.volumes, leader).await?;
+        stats.leftovers += leftovers;
+        stats.assigned += reassigned;
+        for project in snapshot.miscounted_projects() {
+            stats.recounted += u64::from(self.recount_quota(project, leader).await?);
+        }
+        Ok(stats)
+    }
+
+    /// Recreates a missing assignment. If `nudge_at_ms` is set, also rewrites an existing one, so that the
+    /// node's session sends it again. Returns true if it wrote anything.
+    async fn repair_assignment(
+        &self,
+        snapshot: &SweepSnapshot,
+        vm: &Stored<VmRecord>,
+        leader: &Compare,
+        nudge_at_ms: Option<i64>,
+    ) -> Result<bool, StoreError> {
+        let record = &vm.value;
+        let key = keys::assign(&record.placement.node, record.id);
+        let existing = snapshot.assigned.get(&key);
+        let assign = match (existing, nudge_at_ms) {
+            (None, _) => assignment_of(record),
+            (Some(_), None) => return Ok(false),
+            (Some(existing), Some(now_ms)) => AssignRecord {
+                nudges: existing.value.nudges + 1,
+                nudged_at_ms: now_ms,
+                ..assignment_of(record)
+            },
+        };
+        let guards = [
+            unchanged(&keys::vm(record.project_id, record.id), vm.revision),
+            unchanged(&key, existing.map_or(0, |assign| assign.revision)),
+            leader.clone(),
+        ];
+        let txn = Txn::new().when(guards).then([encode(&key, &assign)?]);
+        Ok(self.txn("assigning a VM again", txn).await?.succeeded)
+    }
+
+    /// Applies a change of `release_stopped_vms` to the existing VMs.
+    async fn sweep_idle(&self, snapshot: &SweepSnapshot) -> Result<(), StoreError> {
+        let mut allocs = BTreeMap::from_iter(snapshot.allocs.iter().cloned());
+        for vm in &snapshot.vms {
+            let observed = snapshot
+                .observed
+                .get(&vm.value.id)
+                .map(|observed| &observed.value);
+            if let Some(idle) = self.should_idle(&vm.value, observed)
+                && let Some(claims) = allocs.get_mut(&keys::node_alloc(&vm.value.placement.node))
+                && claims.value.alloc.set_idle(vm.value.id, idle)
+            {
+                self.commit(
+                    "updating a VM's claim",
+                    self.idle_claim_writes(vm, observed).await?,
+                )
+                .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes a node's claims for VMs that no longer exist or are no longer on that node. Returns the number
+    /// removed.
+    async fn trim_alloc(
+        &self,
+        key: &str,
+        alloc: &Stored<AllocRecord>,
+        vms_by_id: &BTreeMap<VmId, &VmRecord>,
+        leader: &Compare,
+    ) -> Result<u64, StoreError> {
+        let mut trimmed = alloc.value.clone();
+        let stale: Vec<VmId> = trimmed
+            .alloc
+            .vms()
+            .filter(|vm| {
+                vms_by_id
+                    .get(vm)
+                    .is_none_or(|record| claimed_nodes(record).all(|node| keys::node_alloc(node) != key))
+            })
+            .collect();
+        if stale.is_empty() {
+            return Ok(0);
+        }
+        for vm in &stale {
+            trimmed.alloc.release(*vm);
+        }
+        let guards = [unchanged(key, alloc.revision), leader.clone()];
+        let txn = Txn::new().when(guards).then([alloc_op(key, &trimmed)?]);
+        let committed = self.txn("trimming claims", txn).await?.succeeded;
+        Ok(if committed { stale.len() as u64 } else { 0 })
+    }
+
+    /// Removes the members that no longer exist from a placement group. Returns the number removed.
+    async fn trim_group(
+        &self,
+        key: &str,
+        group: &Stored<GroupRecord>,
+        vms_by_id: &BTreeMap<VmId, &VmRecord>,
+        leader: &Compare,
+    ) -> Result<u64, StoreError> {
+        let mut trimmed = group.value.clone();
+        trimmed.members.retain(|vm, _| vms_by_id.contains_key(vm));
+        let stale = group.value.members.len() - trimmed.members.len();
+        if stale == 0 {
+            return Ok(0);
+        }
+        let guards = [unchanged(key, group.revision), leader.clone()];
+        let txn = Txn::new().when(guards).then([encode(key, &trimmed)?]);
+        let committed = self.txn("trimming a group", txn).await?.succeeded;
+        Ok(if committed { stale as u64 } else { 0 })
+    }
+}
+
+impl SweepSnapshot {
+    /// Returns the reason to abort a VM's migration if it cannot finish. The agents report all other failures
+    /// themselves.
+    fn migration_abort_reason(&self, vm: &VmRecord, now_ms: i64) -> Option<String> {
+        let migration = vm.migration.as_ref()?;
+        let lost = claimed_nodes(vm).find(|node| !self.session_keys.contains(&keys::session(node)));
+        if let Some(node) = lost {
+            return Some(format!("node {node} became unreachable"));
+        }
+        // A live migration needs a running guest. Until it is aborted, it reserves capacity on the target.
+        if !migration.offline && matches!(self.phase_of(vm), Phase::Stopped | Phase::Failed | Phase::Gone) {
+            return Some("the guest is no longer running".to_owned());
+        }
+        if matches!(self.phase_of(vm), Phase::Failed | Phase::Gone) {
+            return Some("the VM has failed on its node".to_owned());
+        }
+        let has_stalled =
+            now_ms - migration.progress_at_ms.unwrap_or(migration.state.begun_at_ms) > MIGRATION_STALL_MS;
+        has_stalled.then(|| {
+            format!(
+                "timed out after {} minutes without progress",
+                MIGRATION_STALL_MS / 60_000
+            )
+        })
+    }
+
+    fn is_alive(&self, node: &str) -> bool {
+        self.session_keys.contains(&format!("{}{node}", keys::SESSIONS))
+    }
+
+    /// Returns the claims of migrations and replicas on a node's pools. A replica blocks the removal of an
+    /// unreachable node only if it may be the last copy.
+    fn incoming_claims(&self, alloc_key: &str) -> Vec<(Option<&str>, VolumeId, u64)> {
+        let mut claims = Vec::new();
+        for vm in self.vms.iter().map(|vm| &vm.value) {
+            if let Some(migration) = vm
+                .migration
+                .as_ref()
+                .filter(|migration| keys::node_alloc(&migration.to) == alloc_key)
+            {
+                claims.extend(
+                    migration
+                        .volumes
+                        .iter()
+                        .map(|copy| (copy.location.pool.as_deref(), copy.volume, copy.size_bytes)),
+                );
+            }
+            if vm.disks.replication.as_ref().is_some_and(|replica| {
+                keys::node_alloc(&replica.node) == alloc_key
+                    && (self.is_alive(replica.node.as_str()) || !self.is_alive(vm.placement.node.as_str()))
+            }) {
+                claims.extend(vm.replica_claims());
+            }
+        }
+        claims
+    }
+
+    /// Returns the projects whose stored usage seems wrong. The records were read at different revisions, so
+    /// the caller must recount these projects exactly.
+    fn miscounted_projects(&self) -> Vec<ProjectId> {
+        let mut counted: BTreeMap<ProjectId, Usage> = self
+            .projects
+            .keys()
+            .map(|project| (*project, Usage::default()))
+            .collect();
+        for vm in &self.vms {
+            let used = counted.entry(vm.value.project_id).or_default();
+            *used = used.with(vm.value.claim());
+        }
+        for volume in &self.volumes.volumes {
+            let used = counted.entry(volume.value.project_id).or_default();
+            *used = used.with_volume(volume.value.volume.size_bytes);
+        }
+        counted
+            .into_iter()
+            .filter(|(project, used)| self.projects.get(project).copied().unwrap_or_default() != *used)
+            .map(|(project, _)| project)
+            .collect()
+    }
+
+    /// Whether a live node has not reported on a VM for too long. Each nudge doubles the wait, because a
+    /// guest that has powered itself off legitimately stays in that state forever.
+    fn is_report_overdue(&self, vm: &VmRecord, now_ms: i64, stuck_ms: i64) -> bool {
+        let last_report_ms = self
+            .observed
+            .get(&vm.id)
+            .map_or(vm.created_at_ms, |observed| observed.value.accepted_at_ms);
+        let (nudges, nudged_at_ms) = self
+            .assigned
+            .get(&keys::assign(&vm.placement.node, vm.id))
+            .map_or((0, 0), |assign| (assign.value.nudges, assign.value.nudged_at_ms));
+        let wait_ms = stuck_ms << nudges.min(MAX_DOUBLINGS);
+        let alive = self.session_keys.contains(&keys::session(&vm.placement.node));
+        alive && now_ms - last_report_ms.max(nudged_at_ms) >= wait_ms
+    }
+
+    /// Whether the node has not yet confirmed the VM's latest generation, pause state or resets.
+    fn is_behind(&self, vm: &VmRecord) -> bool {
+        self.observed.get(&vm.id).is_none_or(|observed| {
+            let observed = &observed.value;
+            let should_run = vm.desired == Desired::Running;
+            observed.generation < vm.generation
+                || (should_run && (observed.paused != vm.paused || observed.resets < vm.resets))
+        })
+    }
+
+    fn phase_of(&self, vm: &VmRecord) -> Phase {
+        self.observed
+            .get(&vm.id)
+            .filter(|observed| observed.value.epoch == vm.placement.epoch)
+            .map_or(Phase::Scheduled, |observed| observed.value.phase)
+    }
+}

@@ -1,0 +1,236 @@
+//! The volume part of the background sweep. It assigns a keeper (the node that works on a detached volume)
+//! where one is missing or unreachable, and deletes keys that belong to no volume.
+//!
+//! A shared volume's keeper may be replaced without proof that it is powered off. The old keeper then has a
+//! lower epoch, and the epoch recorded next to the volume's file locks it out. If it still holds the file's
+//! lock, the new keeper waits.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use chainfire_client::{Compare, KeyValue, Op, Txn};
+use hearth_types::VolumeId;
+use plasmavmc_core::StorageClass;
+
+use crate::node::{self, NodeSnapshot, alloc_op};
+use crate::records::{AllocRecord, ClaimRecord, VolumeRecord};
+use crate::recovery::orphan::OrphanVolume;
+use crate::volume::reconciler::{can_work_on_class, choose_reconciler};
+use crate::volume::{VolumeChange, volume_work_record};
+use crate::{Store, StoreError, Stored, WriteSet, decode, encode, keys, unchanged, while_doing};
+
+/// Maximum number of volume guards in one transaction (etcd allows 128 comparisons).
+const MAX_COMPARES: usize = 100;
+
+/// The volume records that a sweep examines. Name claims and work entries are read before the volumes.
+#[derive(Debug, Default)]
+pub struct VolumeSnapshot {
+    names: Vec<(KeyValue, VolumeId)>,
+    work: BTreeMap<String, (KeyValue, VolumeId)>,
+    orphans: Vec<Stored<OrphanVolume>>,
+    pub volumes: Vec<Stored<VolumeRecord>>,
+}
+
+impl Store {
+    /// Reads the volumes last, so that a name claim or work entry without a volume is certainly a leftover.
+    pub(crate) async fn volume_snapshot(&self) -> Result<VolumeSnapshot, StoreError> {
+        let list = async |prefix: &str| {
+            let listing = self.client().list(prefix).await;
+            listing
+                .map(|listing| listing.kvs)
+                .map_err(while_doing("reading volumes for a sweep"))
+        };
+        let mut snapshot = VolumeSnapshot::default();
+        for kv in list(keys::VOLUME_NAMES).await? {
+            let id = VolumeId::from_uuid(*decode::<ClaimRecord>(&kv)?.value.vm.as_uuid());
+            snapshot.names.push((kv, id));
+        }
+        for kv in list(keys::VOLUME_WORK).await? {
+            if let Some(id) = keys::parse_last_segment(&kv.key) {
+                snapshot.work.insert(kv.key_text().into_owned(), (kv, id));
+            }
+        }
+        snapshot.orphans = self.orphan_volumes().await?;
+        for kv in list(keys::VOLUMES).await? {
+            snapshot.volumes.push(decode(&kv)?);
+        }
+        Ok(snapshot)
+    }
+
+    /// Repairs volume records. Returns the number of leftover keys deleted and the number of work assignments
+    /// written.
+    pub(crate) async fn sweep_volumes(
+        &self,
+        snapshot: &VolumeSnapshot,
+        leader: &Compare,
+    ) -> Result<(u64, u64), StoreError> {
+        let mut leftovers = 0;
+        let mut assigned = 0;
+        let volumes_by_id: BTreeMap<VolumeId, &VolumeRecord> = snapshot
+            .volumes
+            .iter()
+            .map(|stored| (stored.value.id, &stored.value))
+            .collect();
+        for (kv, id) in snapshot.names.iter().chain(snapshot.work.values()) {
+            let is_work = kv.key.starts_with(keys::VOLUME_WORK.as_bytes());
+            let is_valid = volumes_by_id.get(id).is_some_and(|record| {
+                let keeper = record.volume.reconciler();
+                !is_work || keeper.is_some_and(|node| kv.key == keys::volume_work(node, *id).as_bytes())
+            });
+            if !is_valid {
+                let guards = [unchanged(&kv.key_text(), kv.mod_revision), leader.clone()];
+                let txn = Txn::new().when(guards).then([Op::delete(&kv.key)]);
+                leftovers += u64::from(self.txn("deleting a leftover", txn).await?.succeeded);
+            }
+        }
+        let mut nodes = None;
+        for stored in &snapshot.volumes {
+            if !(stored.value.volume.needs_reconciler() || stored.value.volume.reconciler().is_some()) {
+                continue;
+            }
+            let nodes = match &mut nodes {
+                Some(nodes) => nodes,
+                none => none.insert(self.nodes().await?),
+            };
+            assigned += u64::from(self.ensure_keeper(stored, snapshot, nodes, leader).await?);
+        }
+        Ok((leftovers, assigned))
+    }
+
+    /// Assigns or replaces a volume's keeper, or recreates a missing work entry. Returns true if it wrote
+    /// anything.
+    async fn ensure_keeper(
+        &self,
+        stored: &Stored<VolumeRecord>,
+        snapshot: &VolumeSnapshot,
+        nodes: &[NodeSnapshot],
+        leader: &Compare,
+    ) -> Result<bool, StoreError> {
+        let record = &stored.value;
+        let is_keeper_lost = record.volume.reconciler().is_some_and(|keeper| {
+            let keeper = nodes.iter().find(|node| node.name.as_str() == keeper);
+            record.volume.class.is_shared()
+                && keeper.is_none_or(|node| !can_work_on_class(node, record.volume.class))
+        });
+        // A copy that has not been created yet must be handled by the node that holds its source.
+        let source_node = match record
+            .source
+            .as_ref()
+            .filter(|_| !record.volume.provisioned && !record.volume.deleting)
+        {
+            Some(source) => {
+                let source = snapshot.volumes.iter().find(|other| other.value.id == source.id);
+                source.and_then(|source| source.value.volume.holder_node())
+            }
+            None => None,
+        };
+        let is_on_wrong_node = source_node.is_some_and(|node| record.volume.reconciler() != Some(node));
+        if record.volume.needs_reconciler()
+            || is_keeper_lost
+            || (is_on_wrong_node && record.volume.node.is_none())
+        {
+            let source_node = source_node
+                .filter(|_| record.volume.node.is_none())
+                .map(str::to_owned);
+            let Some(node) = source_node.or_else(|| choose_reconciler(record, nodes)) else {
+                return Ok(false);
+            };
+            if record.volume.reconciler() == Some(&node) {
+                return Ok(false);
+            }
+            let after = VolumeRecord {
+                volume: record.volume.assign_reconciler(&node),
+                ..record.clone()
+            };
+            let change = VolumeChange {
+                before: Some(stored),
+                after: Some(&after),
+                vm: None,
+                quota: None,
+                alloc: None,
+                write_set: WriteSet {
+                    guards: vec![leader.clone()],
+                    writes: Vec::new(),
+                },
+            };
+            return self.change_volume(change).await;
+        }
+        let Some(node) = record.volume.reconciler() else {
+            return Ok(false);
+        };
+        let key = keys::volume_work(node, record.id);
+        if snapshot.work.contains_key(&key) {
+            return Ok(false);
+        }
+        let guards = [
+            unchanged(&keys::volume(record.project_id, record.id), stored.revision),
+            Compare::absent(&key),
+            leader.clone(),
+        ];
+        let txn = Txn::new()
+            .when(guards)
+            .then([encode(&key, &volume_work_record(record))?]);
+        Ok(self.txn("giving out work on a volume", txn).await?.succeeded)
+    }
+
+    /// Corrects a node's volume claims and returns the number of records rewritten. Returns `None` if the
+    /// snapshot is outdated.
+    pub(crate) async fn trim_volume_claims(
+        &self,
+        key: &str,
+        alloc: &Stored<AllocRecord>,
+        snapshot: &VolumeSnapshot,
+        incoming: Vec<(Option<&str>, VolumeId, u64)>,
+        leader: Option<&Compare>,
+    ) -> Result<Option<u64>, StoreError> {
+        let volumes = &snapshot.volumes;
+        let orphans = snapshot.orphans.iter().map(|orphan| &orphan.value);
+        let orphans = orphans
+            .filter(|orphan| orphan.class == StorageClass::Local && keys::node_alloc(&orphan.node) == key);
+        let name = node::node_name_from_key(key.as_bytes(), "/alloc").map(String::from);
+        let mut expected = BTreeSet::from_iter(incoming);
+        expected.extend(orphans.map(|orphan| (orphan.pool.as_deref(), orphan.id, orphan.size_bytes)));
+        for VolumeRecord { id, volume, .. } in volumes.iter().map(|stored| &stored.value) {
+            let target = volume
+                .moving
+                .iter()
+                .map(|moving| (&moving.to.node, &moving.to.pool));
+            let on_node = target
+                .chain([(&volume.node, &volume.pool)])
+                .filter(|(node, _)| **node == name);
+            expected.extend(on_node.map(|(_, pool)| (pool.as_deref(), *id, volume.size_bytes)));
+        }
+        let actual: BTreeSet<_> = alloc.value.alloc.volumes().collect();
+        if expected == actual {
+            return Ok(Some(0));
+        }
+        let mut corrected = alloc.value.clone();
+        for (_, id, _) in actual.difference(&expected) {
+            corrected.alloc.release_volume(*id);
+        }
+        for (pool, id, bytes) in &expected {
+            corrected.alloc.set_volume(*pool, *id, *bytes);
+        }
+        // A volume's claim and record change in one transaction, which may have committed after the sweep
+        // read them. Guard on the volume records as well as on the claims.
+        let volume_ids = expected.iter().map(|(_, id, _)| *id).collect::<BTreeSet<_>>();
+        let mut compares: Vec<Compare> = volumes
+            .iter()
+            .filter(|stored| volume_ids.contains(&stored.value.id))
+            .map(|stored| {
+                unchanged(
+                    &keys::volume(stored.value.project_id, stored.value.id),
+                    stored.revision,
+                )
+            })
+            .take(MAX_COMPARES)
+            .collect();
+        compares.push(unchanged(key, alloc.revision));
+        compares.extend(leader.cloned());
+        let txn = Txn::new().when(compares).then([alloc_op(key, &corrected)?]);
+        Ok(self
+            .txn("correcting volume claims", txn)
+            .await?
+            .succeeded
+            .then_some(1))
+    }
+}

@@ -1,0 +1,147 @@
+//! Tracks which of a VM's disk files have been created.
+//!
+//! The list is sent to the VM's node. If a listed file is absent there, the node reports it as missing
+//! instead of creating a new one.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use plasmavmc_client::agent::Holdings;
+use plasmavmc_client::trash::ROOT_FILE;
+use plasmavmc_core::{Desired, Phase};
+
+use super::{VmView, snapshot};
+use crate::records::{Disk, ObservedRecord, VmRecord, vm_rewrite};
+use crate::{Store, StoreError, Stored, retry};
+
+impl VmView {
+    /// Returns the disks that the VM's node last reported as missing.
+    pub fn lost_disks(&self) -> Vec<Disk> {
+        let volumes = Vec::from_iter(self.record.value.volumes.iter().map(|volume| volume.id));
+        let observed = self
+            .current_observation()
+            .and_then(|observed| observed.disks.as_ref());
+        observed
+            .map(|disks| disks.resolve_missing(&volumes))
+            .unwrap_or_default()
+    }
+
+    /// The node's messages about [`Self::lost_disks`].
+    pub fn missing_disk_messages(&self) -> &[String] {
+        self.current_observation()
+            .and_then(|observed| observed.disks.as_ref())
+            .map_or(&[], |disks| &disks.missing)
+    }
+
+    pub fn check_disks_present(&self) -> Result<(), ApiError> {
+        let Some(missing) = self.missing_disk_messages().first() else {
+            return Ok(());
+        };
+        let message = format!("VM `{}` lacks a disk: {missing}", self.record.value.name);
+        Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+            .hint("`hearth status` lists all missing disks"))
+    }
+}
+
+impl Store {
+    /// Records the files that a report lists; called before the report itself is stored. Returns true if a
+    /// write was attempted, in which case the caller must read the VM's record again.
+    pub(crate) async fn record_reported_disks(
+        &self,
+        vm: &Stored<VmRecord>,
+        observed: &ObservedRecord,
+    ) -> Result<bool, StoreError> {
+        let Some(observed) = observed
+            .disks
+            .as_ref()
+            .filter(|_| vm.value.desired != Desired::Deleted)
+        else {
+            return Ok(false);
+        };
+        let recorded = &vm.value.disks;
+        let mut files = observed.files.clone();
+        // A recorded root disk stays recorded even if the report lacks it, so that it counts as missing and
+        // is not created anew.
+        files.extend(recorded.has_root().then(|| ROOT_FILE.to_owned()));
+        if recorded.files.as_ref() == Some(&files) {
+            return Ok(false);
+        }
+        let mut after = vm.value.clone();
+        after.disks.files = Some(files);
+        self.commit("recording a VM's disks", vm_rewrite(vm, &after)?)
+            .await?;
+        Ok(true)
+    }
+
+    /// Fills in the disk state of VMs whose disks an older release created. Runs before the node receives its
+    /// assignments.
+    pub(crate) async fn infer_disks(&self, node: &Name, holdings: &Holdings) -> Result<(), StoreError> {
+        const ACTION: &str = "recording the disks of an older VM";
+        for vm in self.assignments(node).await?.vms {
+            let is_recorded = (vm.disks.has_root() || vm.boot_volume().is_some())
+                && vm.volumes.iter().all(|volume| volume.exists);
+            if is_recorded || vm.placement.node != *node {
+                continue;
+            }
+            let id = vm.id.to_string();
+            let is_journaled = holdings.vms.iter().any(|entry| entry.vm_id == id);
+            retry(ACTION, || async {
+                let Some(view) = self.vm(vm.project_id, vm.id).await? else {
+                    return Ok::<_, StoreError>(Some(()));
+                };
+                let mut after = view.record.value.clone();
+                if self.had_root_disk(&view, is_journaled).await? {
+                    after
+                        .disks
+                        .files
+                        .get_or_insert_default()
+                        .insert(ROOT_FILE.to_owned());
+                }
+                for volume in &mut after.volumes {
+                    volume.exists |= self
+                        .volume(vm.project_id, volume.id)
+                        .await?
+                        .is_some_and(|stored| stored.value.volume.provisioned);
+                }
+                let is_done = after == view.record.value
+                    || self.commit(ACTION, vm_rewrite(&view.record, &after)?).await?;
+                Ok(is_done.then_some(()))
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Infers whether the local root disk of a VM from an older release has been created. `is_journaled` says
+    /// whether the node's agent has an entry for the VM.
+    async fn had_root_disk(&self, view: &VmView, is_journaled: bool) -> Result<bool, StoreError> {
+        let vm = &view.record.value;
+        if vm.boot_volume().is_some() || vm.snapshots.clone_source.is_some() {
+            return Ok(false);
+        }
+        let Some(observed) = view.current_observation() else {
+            // There is no report, for example because a cluster restore dropped them.
+            return Ok(view.observed.is_none() && vm.disks.files.is_none() && self.has_run(vm).await?);
+        };
+        if let Some(disks) = &observed.disks {
+            return Ok(disks.files.contains(ROOT_FILE));
+        }
+        // An HA restart onto this node may not have recreated the disk from its image yet.
+        let is_reimaging = vm.ha
+            && matches!(observed.phase, Phase::Preparing | Phase::Starting | Phase::Failed)
+            && is_journaled
+            && vm.placement.epoch > 1;
+        // Snapshots, clones and restores create a disk without starting the VM. Snapshots and clones leave a
+        // required node feature as evidence. A restore leaves only a higher generation, which counts as
+        // evidence if the node has no entry for the VM or the VM has nothing else to boot from.
+        let is_layered = vm
+            .node_requirements
+            .features
+            .contains(snapshot::SNAPSHOTS_FEATURE);
+        let was_filled = !vm.snapshots.entries.is_empty()
+            || ((is_layered || !is_journaled || (vm.image.is_none() && vm.cdroms.is_empty()))
+                && vm.hold.is_none()
+                && vm.generation > 1
+                && observed.phase == Phase::Stopped);
+        Ok(observed.meter.is_some() || was_filled || (!is_reimaging && self.has_run(vm).await?))
+    }
+}

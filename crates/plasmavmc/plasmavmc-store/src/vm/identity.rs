@@ -1,0 +1,160 @@
+//! The identity that a guest sees: its UUID, instance ID, disk serial numbers and NIC addresses.
+//!
+//! The UUID and serial numbers are derived from the IDs of the VM and its volumes, unless a restored VM has
+//! inherited them from the original.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use hearth_service::error::ApiError;
+use hearth_types::{Name, VmId, VolumeId};
+use plasmavmc_client::settings::VmConfig;
+use plasmavmc_core::Desired;
+use plasmavmc_core::nic::MacAddress;
+use serde::{Deserialize, Serialize};
+
+use crate::records::{InheritedIdentity, Port, VmRecord, VmVolume};
+use crate::{Store, keys};
+
+/// Number of leading ID characters to drop, because a disk serial number holds only the last 20.
+const SERIAL_SKIPPED_CHARS: usize = 16;
+
+/// Returns a volume's serial number: the inherited one, or else the end of its ID.
+pub fn serial(id: VolumeId, inherited: Option<&str>) -> String {
+    inherited.map_or_else(
+        || id.to_string().chars().skip(SERIAL_SKIPPED_CHARS).collect(),
+        str::to_owned,
+    )
+}
+
+/// A guest's identity as saved in a backup or snapshot. Every later release must be able to read this format.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    pub uuid: VmId,
+    /// The instance ID is `UUID-REVISION`, or just the UUID when the revision is 0.
+    pub revision: u32,
+    pub root_serial: Option<String>,
+    /// The serial numbers of the other volumes, by name.
+    pub serials: BTreeMap<Name, String>,
+    pub nics: Vec<SavedNic>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedNic {
+    pub index: u8,
+    pub network: Option<Name>,
+    /// `None` if the LAN's DHCP server assigns the address. The IPv6 address is derived from this one.
+    pub address: Option<Ipv4Addr>,
+    pub mac: MacAddress,
+}
+
+impl SavedNic {
+    pub fn is_in_network_of(&self, port: &Port) -> bool {
+        self.network.as_ref() == port.network.as_ref().map(|network| &network.name)
+    }
+
+    /// Whether `port` corresponds to this saved NIC. Primary NICs match each other; other NICs match by
+    /// network.
+    pub fn matches(&self, port: &Port) -> bool {
+        match (self.index, port.index) {
+            (0, 0) => true,
+            (0, _) | (_, 0) => false,
+            _ => self.is_in_network_of(port),
+        }
+    }
+}
+
+impl Identity {
+    /// Returns an identity of which only the UUID is known.
+    pub const fn from_uuid(uuid: VmId) -> Self {
+        Self {
+            uuid,
+            revision: 0,
+            root_serial: None,
+            serials: BTreeMap::new(),
+            nics: Vec::new(),
+        }
+    }
+}
+
+impl VmVolume {
+    pub fn guest_serial(&self) -> String {
+        serial(self.id, self.serial.as_deref())
+    }
+}
+
+impl VmRecord {
+    pub fn guest_uuid(&self) -> VmId {
+        self.inherited.uuid.unwrap_or(self.id)
+    }
+
+    pub fn identity(&self) -> Identity {
+        let volumes = self.volumes.iter().filter(|volume| !volume.boot);
+        let nics = self.ports().into_iter().map(|port| SavedNic {
+            index: port.index,
+            address: port
+                .bridge()
+                .is_none_or(|bridge| bridge.addresses.is_some())
+                .then_some(port.address),
+            mac: port.mac(),
+            network: port.network.map(|network| network.name),
+        });
+        Identity {
+            uuid: self.guest_uuid(),
+            revision: self.updates.guest_data_revision,
+            root_serial: self
+                .boot_volume()
+                .map(VmVolume::guest_serial)
+                .or_else(|| self.inherited.root_serial.clone()),
+            serials: volumes
+                .map(|volume| (volume.name.clone(), volume.guest_serial()))
+                .collect(),
+            nics: nics.collect(),
+        }
+    }
+
+    /// Returns the identity that the VM had with `config`, for a backup or snapshot from an older release.
+    ///
+    /// If the SSH keys or user data have changed since, the first instance ID is used. This works because
+    /// cloud-init remembers every instance ID that it has run for.
+    pub fn identity_with(&self, config: &VmConfig) -> Identity {
+        let mut identity = self.identity();
+        if (&self.ssh_keys, &self.user_data) != (&config.ssh_keys, &config.user_data) {
+            identity.revision = 0;
+        }
+        identity
+    }
+
+    /// Applies the parts of `identity` that involve no record other than the VM's.
+    pub fn inherit(&mut self, identity: &Identity) {
+        self.updates.guest_data_revision = identity.revision;
+        self.inherited = InheritedIdentity {
+            uuid: Some(identity.uuid).filter(|uuid| *uuid != self.id),
+            root_serial: identity
+                .root_serial
+                .clone()
+                .filter(|_| self.boot_volume().is_none()),
+        };
+    }
+
+    /// Whether one of the VM's disks has this serial number.
+    pub fn has_serial(&self, serial: &str) -> bool {
+        self.inherited.root_serial.as_deref() == Some(serial)
+            || self.volumes.iter().any(|volume| volume.guest_serial() == serial)
+    }
+
+    /// Whether the VM has an inherited UUID or disk serial number.
+    pub fn has_inherited_identity(&self) -> bool {
+        !self.inherited.is_empty() || self.volumes.iter().any(|volume| volume.serial.is_some())
+    }
+}
+
+/// Whether a VM in any project presents this UUID to its guest, either as the original or as an earlier
+/// restore of it.
+pub async fn is_in_use(store: &Store, uuid: VmId) -> Result<bool, ApiError> {
+    let vms = store.list_all::<VmRecord>(keys::VMS).await?;
+    Ok(vms
+        .iter()
+        .map(|vm| &vm.value)
+        .any(|vm| vm.guest_uuid() == uuid && vm.desired != Desired::Deleted))
+}

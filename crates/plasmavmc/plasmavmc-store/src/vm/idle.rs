@@ -1,0 +1,57 @@
+//! Releases the node resources of stopped VMs.
+//!
+//! With `release_stopped_vms`, a stopped VM is "idle": it claims only disk space on its node. It still counts
+//! against its project's quota.
+
+use plasmavmc_core::{Desired, Phase};
+
+use crate::records::{AllocRecord, ObservedRecord, VmRecord};
+use crate::{Store, StoreError, Stored, WriteSet, encode, keys, unchanged};
+
+impl Store {
+    #[must_use]
+    pub fn with_release_stopped_vms(self, release_stopped_vms: bool) -> Self {
+        Self {
+            release_stopped_vms,
+            ..self
+        }
+    }
+
+    /// Returns whether the VM should claim only its disk space, or `None` to leave the claim unchanged. The
+    /// claim is left until the stop is confirmed, and during a hold, because a restore may start the VM
+    /// again.
+    pub(crate) fn should_idle(&self, vm: &VmRecord, observed: Option<&ObservedRecord>) -> Option<bool> {
+        if !self.release_stopped_vms || vm.desired == Desired::Running {
+            return Some(false);
+        }
+        let is_stopped = observed.is_some_and(|observed| {
+            observed.phase == Phase::Stopped
+                && observed.epoch == vm.placement.epoch
+                && observed.generation >= vm.generation
+        });
+        (is_stopped && vm.hold.is_none()).then_some(true)
+    }
+
+    /// Returns the writes that update the VM's claim on its node to match its last report.
+    pub(crate) async fn idle_claim_writes(
+        &self,
+        vm: &Stored<VmRecord>,
+        observed: Option<&ObservedRecord>,
+    ) -> Result<WriteSet, StoreError> {
+        let record = &vm.value;
+        let key = keys::node_alloc(&vm.value.placement.node);
+        if let Some(idle) = self.should_idle(record, observed)
+            && let Some(mut claims) = self.get::<AllocRecord>(&key).await?
+            && claims.value.alloc.set_idle(record.id, idle)
+        {
+            return Ok(WriteSet {
+                guards: vec![
+                    unchanged(&key, claims.revision),
+                    unchanged(&keys::vm(record.project_id, record.id), vm.revision),
+                ],
+                writes: vec![encode(&key, &claims.value)?],
+            });
+        }
+        Ok(WriteSet::default())
+    }
+}

@@ -1,0 +1,192 @@
+//! Reads VMs together with their last reported status. The submodules hold the transactions that change them.
+
+pub mod activity;
+pub mod config;
+pub mod create;
+pub mod create_batch;
+mod disks;
+pub mod identity;
+mod idle;
+pub mod migration;
+pub mod observe;
+pub mod power;
+mod release;
+pub mod snapshot;
+mod snapshot_plan;
+pub mod update;
+pub mod usage;
+
+use std::collections::BTreeMap;
+
+use chainfire_client::{Op, Txn};
+use hearth_types::{Name, ProjectId, VmId};
+use plasmavmc_client::settings::VmSettings;
+use plasmavmc_core::{Desired, Phase};
+
+use crate::db::reads::READ_BATCH;
+use crate::records::{ClaimRecord, ObservedRecord, QuotaRecord, RunningRecord, VmRecord};
+use crate::{Store, StoreError, Stored, decode, keys, while_doing};
+
+/// A VM's record, its last observation and the liveness of its node.
+#[derive(Clone, Debug)]
+pub struct VmView {
+    pub record: Stored<VmRecord>,
+    pub observed: Option<Stored<ObservedRecord>>,
+    pub node_alive: bool,
+}
+
+impl Store {
+    /// Looks up a VM by its name in a project.
+    pub async fn vm_by_name(&self, project: ProjectId, name: &Name) -> Result<Option<VmView>, StoreError> {
+        match self.get::<ClaimRecord>(&keys::vm_name(project, name)).await? {
+            Some(claim) => self.vm(project, claim.value.vm).await,
+            None => Ok(None),
+        }
+    }
+
+    pub async fn vm(&self, project: ProjectId, vm: VmId) -> Result<Option<VmView>, StoreError> {
+        let key = keys::vm(project, vm);
+        let Some(record) = self.get::<VmRecord>(&key).await? else {
+            return Ok(None);
+        };
+        Ok(self.with_observations(vec![record]).await?.pop())
+    }
+
+    /// Returns up to `limit` VMs of a project, and the cursor for the next page if there is one.
+    pub async fn vms_page(
+        &self,
+        project: ProjectId,
+        after: Option<&str>,
+        limit: u32,
+    ) -> Result<(Vec<VmView>, Option<VmId>), StoreError> {
+        let prefix = keys::vms_of(project);
+        let (records, more) = self
+            .page::<VmRecord>("listing VMs", &prefix, after, limit)
+            .await?;
+        let next = records.last().filter(|_| more).map(|last| last.value.id);
+        Ok((self.with_observations(records).await?, next))
+    }
+
+    /// Adds to each VM record its last observation and whether its node has a session.
+    pub async fn with_observations(&self, records: Vec<Stored<VmRecord>>) -> Result<Vec<VmView>, StoreError> {
+        let mut views = Vec::with_capacity(records.len());
+        let mut alive: BTreeMap<Name, bool> = BTreeMap::new();
+        for batch in records.chunks(READ_BATCH / 2) {
+            let nodes: Vec<Name> = {
+                let mut nodes: Vec<_> = batch.iter().map(|vm| vm.value.placement.node.clone()).collect();
+                nodes.sort();
+                nodes.dedup();
+                nodes
+            };
+            let reads = batch
+                .iter()
+                .map(|vm| Op::get(keys::observed(vm.value.id)))
+                .chain(nodes.iter().map(|node| Op::get(keys::session(node))));
+            let outcome = self.txn("reading VMs", Txn::new().then(reads)).await?;
+            for (index, node) in nodes.into_iter().enumerate() {
+                alive.insert(node, outcome.get(batch.len() + index).is_some());
+            }
+            for (index, record) in batch.iter().enumerate() {
+                let observed = outcome.get(index).map(decode).transpose()?;
+                let node_alive = alive.get(&record.value.placement.node).copied().unwrap_or(false);
+                views.push(VmView {
+                    record: record.clone(),
+                    observed,
+                    node_alive,
+                });
+            }
+        }
+        Ok(views)
+    }
+
+    /// Returns the revision of a project's quota and the project's VMs. The VMs are read second, so a guard
+    /// on that revision fails if the list misses a newly created VM.
+    pub async fn vms_of(&self, project: ProjectId) -> Result<(i64, Vec<VmRecord>), StoreError> {
+        let quota = self.get::<QuotaRecord>(&keys::quota(project)).await?;
+        let vms = self
+            .client()
+            .list(keys::vms_of(project))
+            .await
+            .map_err(while_doing("reading a project's VMs"))?;
+        let vms = vms.kvs.iter().map(|kv| Ok(decode::<VmRecord>(kv)?.value));
+        let vms = vms.collect::<Result<_, StoreError>>()?;
+        Ok((quota.map_or(0, |quota| quota.revision), vms))
+    }
+
+    pub async fn vm_names(
+        &self,
+        project: ProjectId,
+        vms: &[VmId],
+    ) -> Result<BTreeMap<VmId, Name>, StoreError> {
+        let mut names = BTreeMap::new();
+        for batch in vms.chunks(READ_BATCH) {
+            let reads = batch.iter().map(|vm| Op::get(keys::vm(project, *vm)));
+            let outcome = self.txn("reading VMs' names", Txn::new().then(reads)).await?;
+            for index in 0..batch.len() {
+                if let Some(kv) = outcome.get(index) {
+                    let vm: Stored<VmRecord> = decode(kv)?;
+                    names.insert(vm.value.id, vm.value.name);
+                }
+            }
+        }
+        Ok(names)
+    }
+}
+
+impl VmView {
+    /// Returns the view of a VM that was just placed: it has no observation yet, and its node was alive.
+    pub const fn unobserved(record: Stored<VmRecord>) -> Self {
+        Self {
+            record,
+            observed: None,
+            node_alive: true,
+        }
+    }
+
+    /// Returns the phase reported in the VM's current epoch.
+    pub fn phase(&self) -> Phase {
+        self.observed
+            .as_ref()
+            .filter(|observed| observed.value.epoch == self.record.value.placement.epoch)
+            .map(|observed| observed.value.phase)
+            .unwrap_or_default()
+    }
+
+    /// Returns the last report from the VM's current epoch.
+    pub fn current_observation(&self) -> Option<&ObservedRecord> {
+        let observation = self.observed.as_ref().map(|observation| &observation.value);
+        observation.filter(|observation| observation.epoch == self.record.value.placement.epoch)
+    }
+
+    /// Returns the running guest's configuration, if a guest is running and its agent reports it.
+    pub fn running(&self) -> Option<&RunningRecord> {
+        self.current_observation()?.running.as_ref()
+    }
+
+    /// Returns the settings in effect: those that the guest was started with, or else the desired ones.
+    pub fn effective_settings(&self) -> VmSettings {
+        let running = self
+            .running()
+            .and_then(|running| VmSettings::from_wire(&running.settings_json).ok());
+        let desired = &self.record.value.settings;
+        running.map_or_else(|| desired.clone(), |running| running.with_startup_of(desired))
+    }
+
+    /// Whether the node has reported, since the last request to start or stop the VM, that no guest runs.
+    pub fn is_off(&self) -> bool {
+        let vm = &self.record.value;
+        let generation = if vm.power_generation == 0 {
+            vm.generation
+        } else {
+            vm.power_generation
+        };
+        self.current_observation().is_some_and(|observation| {
+            observation.phase == Phase::Stopped && observation.generation >= generation
+        })
+    }
+
+    /// Whether no guest runs and none will start without a further request.
+    pub fn stays_off(&self) -> bool {
+        self.is_off() && self.record.value.desired == Desired::Stopped
+    }
+}

@@ -1,0 +1,262 @@
+//! Storage of VM snapshots. Each has a short entry in the VM's record, which is sent to the VM's node, and a
+//! separate record with the VM's configuration.
+//!
+//! ```text
+//!   Creating ──taken──> Ready <──found / not found──> Lost
+//!      └──failed, or deleted──> Deleting <──deleted──┘ ──reclaimed──> (gone)
+//! ```
+
+use chainfire_client::Op;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, ProjectId, VmId, VolumeId};
+use plasmavmc_client::agent::{SnapshotReport, SnapshotStatus};
+use plasmavmc_client::settings::VmConfig;
+use plasmavmc_client::snapshots::VmSnapshotState as State;
+use plasmavmc_core::Desired;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::identity::Identity;
+use super::power::DesiredState;
+use crate::db::codec::{Record, base_version, newest_version};
+use crate::operation::replace_operation_writes;
+use crate::quota::quota_op;
+use crate::records::{AssignRecord, Snapshots, VmRecord};
+use crate::{Store, StoreError, WriteSet, encode, keys, retry, unchanged};
+
+/// Feature in a VM's `wishes.features` that marks its disks as possibly layered. Every agent reports this
+/// feature.
+pub const SNAPSHOTS_FEATURE: &str = "snapshots";
+pub(crate) const PREFIX: &str = "/plasmavmc/v1/snapshots/";
+/// Maximum stored length of an error message from a node.
+const MAX_REASON_CHARS: usize = 1000;
+
+/// The snapshot metadata that only the control plane needs. A snapshot that was recovered from its node has
+/// no such record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotRecord {
+    #[serde(
+        skip_deserializing,
+        default = "base_version",
+        serialize_with = "newest_version"
+    )]
+    pub version: u32,
+    pub id: Uuid,
+    pub description: String,
+    pub config: VmConfig,
+    /// Absent in the snapshots of older builds.
+    pub identity: Option<Identity>,
+    /// The requester. A schedule deletes only the snapshots that it created.
+    #[serde(default)]
+    pub created_by: String,
+}
+
+impl Record for SnapshotRecord {}
+
+pub fn keys_of(project: ProjectId, vm: VmId) -> String {
+    format!("{PREFIX}{project}/{vm}/")
+}
+
+pub fn key(vm: &VmRecord, snapshot: Uuid) -> String {
+    format!("{}{snapshot}", keys_of(vm.project_id, vm.id))
+}
+
+impl Snapshots {
+    /// Applies a node's report. Returns the operations that the report ends, each with its error if it
+    /// failed.
+    fn apply_report(&mut self, report: &SnapshotReport) -> Vec<(Uuid, Option<String>)> {
+        let mut ended = Vec::new();
+        let truncate_error =
+            |error: &str| (!error.is_empty()).then(|| error.chars().take(MAX_REASON_CHARS).collect());
+        self.entries.retain_mut(|entry| {
+            let id = entry.id.to_string();
+            let Some(reported) = report.snapshots.iter().find(|reported| reported.id == id) else {
+                return true;
+            };
+            let error: Option<String> = truncate_error(&reported.error);
+            let mut end = |error| ended.extend(entry.operation.take().map(|operation| (operation, error)));
+            match (entry.state, reported.status()) {
+                (State::Creating, SnapshotStatus::Ready) => {
+                    end(None);
+                    entry.state = State::Ready;
+                    entry.consistent = reported.consistent;
+                }
+                (State::Creating, SnapshotStatus::Failed) => {
+                    end(Some(error.unwrap_or_default()));
+                    entry.state = State::Deleting;
+                }
+                (State::Ready, SnapshotStatus::Failed) => {
+                    entry.state = State::Lost;
+                    entry.reason = error;
+                }
+                (State::Lost, SnapshotStatus::Ready) => {
+                    entry.state = State::Ready;
+                    entry.reason = None;
+                }
+                (State::Deleting, SnapshotStatus::Pending) => entry.reason = error,
+                (State::Deleting, SnapshotStatus::Deleted) => {
+                    end(None);
+                    return false;
+                }
+                _ => {}
+            }
+            true
+        });
+        if let Some(rollback) = self
+            .rollback
+            .take_if(|rollback| rollback.operation.to_string() == report.rollback_id)
+        {
+            // Only a failed rollback ends the operation here. After a successful one, it ends when the VM
+            // runs again.
+            ended.extend(
+                truncate_error(&report.rollback_error).map(|error| (rollback.operation, Some(error))),
+            );
+        }
+        ended
+    }
+}
+
+impl VmRecord {
+    /// Refuses to detach a volume that a snapshot needs.
+    pub fn check_detachable(&self, volume: VolumeId) -> Result<(), ApiError> {
+        let holders = self
+            .snapshots
+            .entries
+            .iter()
+            .filter(|entry| entry.volumes.contains(&volume));
+        let names: Vec<String> = holders.map(|entry| format!("`{}`", entry.name)).collect();
+        if names.is_empty() {
+            return Ok(());
+        }
+        let message = format!(
+            "the volume is part of snapshots of VM `{}`: {}",
+            self.name,
+            names.join(", ")
+        );
+        Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+            .hint("delete them with `hearth vm snapshot delete`, or copy the volume"))
+    }
+}
+
+impl Store {
+    pub async fn snapshot(&self, vm: &VmRecord, id: Uuid) -> Result<Option<SnapshotRecord>, StoreError> {
+        Ok(self.get(&key(vm, id)).await?.map(|stored| stored.value))
+    }
+
+    /// Applies a node's report on a VM's snapshots, and updates the quota and the operations in the same
+    /// transaction. A report from another node or epoch than the VM's current one is ignored.
+    pub async fn apply_snapshot_report(
+        &self,
+        node: &Name,
+        vm: VmId,
+        epoch: u64,
+        report: &SnapshotReport,
+        now_ms: i64,
+    ) -> Result<(), StoreError> {
+        retry("accepting a report on snapshots", || async {
+            let Some(assign) = self.get::<AssignRecord>(&keys::assign(node, vm)).await? else {
+                return Ok(Some(()));
+            };
+            let project = assign.value.project_id;
+            let before = self.get::<VmRecord>(&keys::vm(project, vm)).await?;
+            let is_current = |vm: &VmRecord| vm.placement.node == *node && vm.placement.epoch == epoch;
+            let Some(before) = before.filter(|before| is_current(&before.value)) else {
+                return Ok(Some(()));
+            };
+            let old = &before.value;
+            let mut write_set = WriteSet::default();
+            let mut after = DesiredState::current(old).apply_to(old);
+            for (id, error) in after.snapshots.apply_report(report) {
+                if let Some(open) = self
+                    .operation(project, id)
+                    .await?
+                    .filter(|open| open.value.is_open())
+                {
+                    write_set = write_set.and(replace_operation_writes(
+                        &open,
+                        &open.value.clone().end(error, now_ms),
+                    )?);
+                }
+            }
+            if let Some(rollback) = old.snapshots.rollback
+                && after.snapshots.rollback.is_none()
+                && report.rollback_error.is_empty()
+                && let Some(operation) = self.operation(project, rollback.operation).await?
+            {
+                let mut next = operation.value.clone();
+                next.detail = Some("the disks were rolled back".to_owned());
+                // If the operation has already timed out, mark it as done: a failure would suggest that the
+                // disks are unchanged.
+                let next = if next.is_open() {
+                    next
+                } else {
+                    next.end(None, now_ms)
+                };
+                write_set = write_set.and(replace_operation_writes(&operation, &next)?);
+            }
+            let is_clone_finished = report.cloned || old.desired == Desired::Deleted;
+            if let Some(source) = after.snapshots.clone_source.take_if(|_| is_clone_finished) {
+                write_set = write_set.and(self.finish_clone_writes(project, source.vm, vm).await?);
+            }
+            if after.snapshots == old.snapshots {
+                return Ok(Some(()));
+            }
+            write_set = write_set.and(self.release_snapshots_writes(old, &after).await?);
+            self.fail_points().reach("snapshot.heard").await;
+            Ok(self
+                .change_desired(&before, &after, write_set)
+                .await?
+                .then_some(()))
+        })
+        .await
+    }
+
+    /// Returns the write that removes `clone` from its source VM's pending clones.
+    async fn finish_clone_writes(
+        &self,
+        project: ProjectId,
+        source: VmId,
+        clone: VmId,
+    ) -> Result<WriteSet, StoreError> {
+        let key = keys::vm(project, source);
+        let Some(mut source) = self.get::<VmRecord>(&key).await? else {
+            return Ok(WriteSet::default());
+        };
+        source.value.snapshots.clones.retain(|id| *id != clone);
+        Ok(WriteSet {
+            guards: vec![unchanged(&key, source.revision)],
+            writes: vec![encode(&key, &source.value)?],
+        })
+    }
+
+    /// Returns the writes that delete the records of the snapshots that `after` no longer has, and release
+    /// their quota.
+    async fn release_snapshots_writes(
+        &self,
+        before: &VmRecord,
+        after: &VmRecord,
+    ) -> Result<WriteSet, StoreError> {
+        let remains = |id| after.snapshots.entries.iter().any(|entry| entry.id == id);
+        let removed: Vec<_> = before
+            .snapshots
+            .entries
+            .iter()
+            .filter(|entry| !remains(entry.id))
+            .collect();
+        if removed.is_empty() {
+            return Ok(WriteSet::default());
+        }
+        let mut quota = self.placement_inputs(before.project_id, []).await?.quota;
+        let used = &mut quota.value.used.volume_bytes;
+        *used = used.saturating_sub(removed.iter().map(|entry| entry.size_bytes).sum());
+        let mut writes: Vec<Op> = removed
+            .iter()
+            .map(|entry| Op::delete(key(before, entry.id)))
+            .collect();
+        writes.push(quota_op(before.project_id, &quota.value)?);
+        Ok(WriteSet {
+            guards: vec![unchanged(&keys::quota(before.project_id), quota.revision)],
+            writes,
+        })
+    }
+}

@@ -1,0 +1,157 @@
+//! Changes to a VM that take effect later than they are requested.
+//!
+//! A VM is charged for added resources immediately, and stays charged for removed ones until its node reports
+//! that the guest no longer uses them. Likewise, a VM that was made highly available is not restarted
+//! elsewhere until its node reports that the guard (the fencing agent) covers it.
+
+use chainfire_client::{Compare, Op, Txn};
+use plasmavmc_core::{Phase, Resources};
+
+use super::VmView;
+use crate::db::codec::VERSION;
+use crate::network::dns::publish;
+use crate::node::{NodeSnapshot, alloc_op};
+use crate::quota::quota_op;
+use crate::records::{ClaimRecord, ObservedRecord, QuotaRecord, VmRecord, claimed_nodes};
+use crate::{Store, StoreError, Stored, WriteSet, encode, keys, unchanged};
+
+impl VmRecord {
+    /// Returns the resources that the VM claims on its node and in the quota.
+    pub fn claim(&self) -> Resources {
+        self.updates.charged.unwrap_or(self.resources)
+    }
+
+    /// Keeps the VM charged for the vCPUs and memory of `in_use`.
+    pub fn keep_charged(&mut self, in_use: Resources) {
+        let claim = self.resources.each_max(Resources {
+            disk_bytes: 0,
+            ..in_use
+        });
+        self.updates.charged = (claim != self.resources).then_some(claim);
+    }
+
+    /// Whether the VM may be restarted on another node once its node is fenced.
+    pub const fn is_movable(&self) -> bool {
+        self.ha && !self.updates.ha_unconfirmed
+    }
+
+    /// Clears the pending changes that an observation confirms and returns the updated record, or `None` if
+    /// it confirms none.
+    fn after_report(&self, observation: &ObservedRecord) -> Option<Self> {
+        let is_pending = self.updates.charged.is_some() || self.updates.ha_unconfirmed;
+        if !is_pending || observation.generation < self.generation {
+            return None;
+        }
+        // In other phases the agent may not know yet whether there is a guest.
+        let (in_use, guarded) = match &observation.running {
+            Some(running) => (running.resources, running.movable),
+            None if observation.phase == Phase::Stopped => (Resources::default(), true),
+            None => return None,
+        };
+        let mut after = self.clone();
+        // Cap the usage at the current claim. A report that raised the claim would bypass the quota check.
+        after.keep_charged(in_use.saturating_sub(in_use.saturating_sub(self.claim())));
+        after.updates.ha_unconfirmed &= !guarded;
+        (after != *self).then_some(after)
+    }
+}
+
+/// The quota and node claims that a VM is charged to, with the revisions at which they were read.
+#[derive(Debug)]
+pub struct Charges {
+    pub quota: Stored<QuotaRecord>,
+    pub nodes: Vec<NodeSnapshot>,
+}
+
+impl Charges {
+    /// Returns the writes for the quota and the claims, guarded against concurrent changes.
+    pub fn write_set(&self, vm: &VmRecord) -> Result<WriteSet, StoreError> {
+        let mut write_set = WriteSet {
+            guards: vec![unchanged(&keys::quota(vm.project_id), self.quota.revision)],
+            writes: vec![quota_op(vm.project_id, &self.quota.value)?],
+        };
+        for node in &self.nodes {
+            let key = keys::node_alloc(&node.name);
+            write_set.guards.push(unchanged(&key, node.alloc.revision));
+            write_set.writes.push(alloc_op(&key, &node.alloc.value)?);
+        }
+        Ok(write_set)
+    }
+}
+
+impl Store {
+    pub async fn charges(&self, vm: &VmRecord) -> Result<Charges, StoreError> {
+        let mut nodes = Vec::new();
+        for name in claimed_nodes(vm) {
+            nodes.extend(self.node(name).await?);
+        }
+        let quota = self.placement_inputs(vm.project_id, &[]).await?.quota;
+        Ok(Charges { quota, nodes })
+    }
+
+    /// Releases the resources that a report shows the guest no longer uses, and confirms high availability.
+    /// Returns true if the caller must read the VM record again.
+    pub(crate) async fn settle_update(
+        &self,
+        vm: &Stored<VmRecord>,
+        observation: &ObservedRecord,
+    ) -> Result<bool, StoreError> {
+        let before = &vm.value;
+        let Some(after) = before.after_report(observation) else {
+            return Ok(false);
+        };
+        let mut charges = self.charges(before).await?;
+        let used = &mut charges.quota.value.used;
+        *used = used.resized(before.claim(), after.claim());
+        for node in &mut charges.nodes {
+            node.alloc.value.alloc.resize(before.id, after.claim());
+        }
+        let usage = self
+            .meter_change(before, &after, observation.accepted_at_ms)
+            .await?;
+        let write_set = charges.write_set(before)?.and(usage);
+        let key = keys::vm(before.project_id, before.id);
+        let txn = Txn::new()
+            .when([unchanged(&key, vm.revision)])
+            .when(write_set.guards)
+            .then([encode(&key, &after)?])
+            .then(write_set.writes);
+        self.fail_points().reach("update.applied").await;
+        self.txn("completing a change of a VM", txn).await?;
+        Ok(true)
+    }
+}
+
+/// Returns the writes that move a VM's name claim and DNS record to its new name.
+pub fn rename_vm_writes(before: &VmView, after: &VmRecord) -> Result<WriteSet, StoreError> {
+    let old = &before.record.value;
+    let key = keys::vm_name(after.project_id, &after.name);
+    let claim = ClaimRecord {
+        version: VERSION,
+        project_id: after.project_id,
+        vm: after.id,
+        request_sha256: None,
+        security_groups: Default::default(),
+        holders: Default::default(),
+        ipv6: None,
+    };
+    let mut writes = vec![
+        Op::delete(keys::vm_name(old.project_id, &old.name)),
+        encode(&key, &claim)?,
+        Op::delete(old.published_name().key()),
+    ];
+    if before.phase() == Phase::Running {
+        writes.push(publish(after)?);
+    }
+    let observed_revision = before
+        .observed
+        .as_ref()
+        .map_or(0, |observation| observation.revision);
+    Ok(WriteSet {
+        guards: vec![
+            Compare::absent(&key),
+            unchanged(&keys::observed(old.id), observed_revision),
+        ],
+        writes,
+    })
+}

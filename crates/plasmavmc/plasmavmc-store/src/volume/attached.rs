@@ -1,0 +1,179 @@
+//! Updates a VM's volumes in the transactions that store the VM's status, move it or release it.
+
+use std::collections::BTreeMap;
+
+use hearth_types::VolumeId;
+use plasmavmc_core::storage::Location;
+use plasmavmc_core::{AttachmentObservation, Holder, Phase, ReportedAttachment, VolumeTransition};
+
+use crate::records::{ObservedRecord, VmRecord, VolumeRecord, assignment_of};
+use crate::{Store, StoreError, WriteSet, encode, keys, unchanged};
+
+/// The volume states in a VM's status report.
+#[derive(Clone, Debug, Default)]
+pub struct ReportedVolumes {
+    /// Whether `listed` contains every volume that is open.
+    pub is_complete: bool,
+    pub listed: BTreeMap<VolumeId, ReportedAttachment>,
+}
+
+impl Store {
+    /// Returns the writes that apply an accepted VM report to the VM's volumes and to its list of volumes.
+    pub(crate) async fn observe_volumes_writes(
+        &self,
+        vm: &VmRecord,
+        observation: &ObservedRecord,
+        volumes: &ReportedVolumes,
+    ) -> Result<WriteSet, StoreError> {
+        let mut write_set = WriteSet::default();
+        let mut after = vm.clone();
+        let mut needs_new_generation = false;
+        for stored in self.volumes_of_vm(vm).await? {
+            let record = &stored.value;
+            let Some(attachment) = vm.volumes.iter().find(|attachment| attachment.id == record.id) else {
+                continue;
+            };
+            let vm_state = AttachmentObservation {
+                vm: vm.id,
+                up_to_date: observation.generation >= attachment.since_generation,
+                is_complete: volumes.is_complete,
+                vm_stopped: matches!(observation.phase, Phase::Stopped),
+                entry: volumes.listed.get(&record.id).cloned(),
+            };
+            let VolumeTransition::Changed(volume) = record.volume.apply_vm_report(&vm_state) else {
+                continue;
+            };
+            let next = VolumeRecord {
+                volume,
+                ..record.clone()
+            };
+            match &next.volume.holder {
+                Holder::Vm { leaving, .. } => {
+                    if attachment.detaching && !leaving {
+                        // The guest did not release the volume, so it stays attached.
+                        needs_new_generation = true;
+                    }
+                    for attachment in after
+                        .volumes
+                        .iter_mut()
+                        .filter(|attachment| attachment.id == next.id)
+                    {
+                        let boot = attachment.boot;
+                        let is_root_disk = attachment.is_root_disk;
+                        *attachment = next.to_vm_volume(attachment.since_generation, *leaving);
+                        attachment.boot = boot;
+                        attachment.is_root_disk = is_root_disk;
+                    }
+                }
+                Holder::Nobody | Holder::Keeper { .. } => {
+                    let index = after
+                        .volumes
+                        .iter()
+                        .filter(|attachment| !attachment.boot)
+                        .position(|attachment| attachment.id == next.id);
+                    needs_new_generation |=
+                        index.is_some_and(|index| after.settings.remove_volume_bus(index));
+                    after.volumes.retain(|attachment| attachment.id != next.id);
+                }
+            }
+            write_set = write_set.and(
+                self.replace_volume_writes(&stored, &next, observation.accepted_at_ms)
+                    .await?,
+            );
+        }
+        if after != *vm {
+            after.generation += u64::from(needs_new_generation);
+            write_set
+                .writes
+                .push(encode(&keys::vm(vm.project_id, vm.id), &after)?);
+            let created = |vm: &VmRecord| vm.volumes.iter().filter(|volume| volume.exists).count();
+            if needs_new_generation || created(&after) > created(vm) {
+                let key = keys::assign(&after.placement.node, after.id);
+                write_set.writes.push(encode(&key, &assignment_of(&after))?);
+            }
+        }
+        Ok(write_set)
+    }
+
+    /// Returns the volume writes for the transaction that releases a VM. Its volumes are detached, and its
+    /// root volume is deleted unless it is protected.
+    pub(crate) async fn release_volumes_writes(
+        &self,
+        vm: &VmRecord,
+        now_ms: i64,
+    ) -> Result<WriteSet, StoreError> {
+        let mut write_set = WriteSet::default();
+        for stored in self.volumes_of_vm(vm).await? {
+            if stored.value.volume.vm() == Some(vm.id) {
+                let mut volume = stored.value.volume.freed();
+                let is_root_disk = vm
+                    .volumes
+                    .iter()
+                    .any(|entry| entry.id == stored.value.id && entry.is_root_disk);
+                if is_root_disk
+                    && !volume.protected
+                    && let Ok(deleting) = volume.delete()
+                {
+                    // The VM's node has just reported, so it is alive and can also remove the file.
+                    volume = deleting.assign_reconciler(vm.placement.node.as_str());
+                    volume.trash_item = vm.disks.trash_item.map(|item| item.to_string());
+                } else if volume.needs_reconciler() {
+                    volume = volume.assign_reconciler(vm.placement.node.as_str());
+                }
+                let next = VolumeRecord {
+                    volume,
+                    ..stored.value.clone()
+                };
+                write_set = write_set.and(self.replace_volume_writes(&stored, &next, now_ms).await?);
+            }
+        }
+        Ok(write_set)
+    }
+
+    /// Returns the volume writes for the transaction that moves a VM to another node. Each volume gets a
+    /// higher epoch, which fences the old node. Returns `None` if a volume cannot move.
+    ///
+    /// `copies` lists the local volumes that were copied to the new node. Their originals are destroyed or
+    /// moved into `trash_item`.
+    pub(crate) async fn move_volumes_writes(
+        &self,
+        vm: &mut VmRecord,
+        copies: &[VolumeId],
+        trash_item: Option<uuid::Uuid>,
+    ) -> Result<Option<WriteSet>, StoreError> {
+        let mut write_set = WriteSet::default();
+        for stored in self.volumes_of_vm(vm).await? {
+            let before = &stored.value.volume;
+            let to = vm.placement.node.as_str();
+            let volume = match (before.moved(to), &before.node) {
+                (Some(shared), _) => shared,
+                (None, Some(from)) if copies.contains(&stored.value.id) => {
+                    let (local, epoch) = before.relocated(
+                        Location {
+                            node: Some(to.to_owned()),
+                            ..before.location()
+                        },
+                        to,
+                    );
+                    write_set.writes.push(
+                        stored
+                            .value
+                            .copy_at(before.location(), epoch)
+                            .discard(from, trash_item)?,
+                    );
+                    local
+                }
+                (None, _) => return Ok(None),
+            };
+            let next = VolumeRecord {
+                volume,
+                ..stored.value.clone()
+            };
+            let key = keys::volume(next.project_id, next.id);
+            write_set.guards.push(unchanged(&key, stored.revision));
+            write_set.writes.push(encode(&key, &next)?);
+            vm.refresh_volume(&next);
+        }
+        Ok(Some(write_set))
+    }
+}

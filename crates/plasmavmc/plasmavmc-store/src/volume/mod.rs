@@ -1,0 +1,257 @@
+//! Storage of volumes.
+//!
+//! A volume's holder, the record and epoch of its VM, and the project's usage always change in one
+//! transaction. Work on a detached volume, such as creating or deleting its file, is assigned to one node,
+//! called the volume's keeper.
+
+pub mod attached;
+pub mod reconciler;
+
+use chainfire_client::{Compare, Op, Txn};
+use hearth_types::{Name, ProjectId, VmId, VolumeId};
+use plasmavmc_core::Usage;
+
+use crate::db::codec::VERSION;
+use crate::node::alloc_op;
+use crate::quota::quota_op;
+use crate::records::{
+    AllocRecord, ClaimRecord, QuotaRecord, VmRecord, VolumeRecord, VolumeWorkRecord, assignment_of,
+};
+use crate::{Store, StoreError, Stored, WriteSet, decode, encode, keys, unchanged};
+
+pub const FAIL_POINTS: [&str; 2] = ["volume.decided", "volume.written"];
+
+/// A change to a volume, with the related records that change in the same transaction.
+#[derive(Debug)]
+pub struct VolumeChange<'a> {
+    /// The record as it was read. `None` for a new volume.
+    pub before: Option<&'a Stored<VolumeRecord>>,
+    /// The new record. `None` deletes the volume.
+    pub after: Option<&'a VolumeRecord>,
+    /// The record of the volume's VM, as it was read and after the change.
+    pub vm: Option<(&'a Stored<VmRecord>, &'a VmRecord)>,
+    /// The project's quota as it was read, and its usage after the change.
+    pub quota: Option<(&'a Stored<QuotaRecord>, Usage)>,
+    /// A node and its claims, as they were read and after the change.
+    pub alloc: Option<(&'a Name, &'a Stored<AllocRecord>, &'a AllocRecord)>,
+    pub write_set: WriteSet,
+}
+
+/// The write that attaches a new or existing volume to a VM that is being created.
+#[derive(Debug)]
+pub struct VolumeWrite<'a> {
+    pub before: Option<&'a Stored<VolumeRecord>>,
+    pub after: &'a VolumeRecord,
+}
+
+impl VolumeWrite<'_> {
+    /// Returns the guards and writes for the transaction that creates the VM.
+    pub fn write_set(self) -> Result<WriteSet, StoreError> {
+        let project = self.after.project_id;
+        let id = self.after.id;
+        let key = keys::volume(project, id);
+        let mut write_set = WriteSet {
+            guards: vec![unchanged(&key, self.before.map_or(0, |before| before.revision))],
+            writes: vec![encode(&key, self.after)?],
+        };
+        if self.before.is_none() {
+            let name = keys::volume_name(project, &self.after.name);
+            write_set.guards.push(Compare::absent(&name));
+            write_set
+                .writes
+                .push(encode(&name, &volume_name_claim(self.after))?);
+        }
+        write_set.writes.extend(work_writes(
+            self.before.map(|before| &before.value),
+            Some(self.after),
+        )?);
+        Ok(write_set)
+    }
+}
+
+impl VolumeChange<'_> {
+    pub fn into_write_set(self) -> Result<WriteSet, StoreError> {
+        let Some(record) = self.after.or_else(|| self.before.map(|before| &before.value)) else {
+            return Ok(WriteSet::default());
+        };
+        let project = record.project_id;
+        let id = record.id;
+        let key = keys::volume(project, id);
+        let mut guards = vec![unchanged(&key, self.before.map_or(0, |before| before.revision))];
+        let mut writes = Vec::new();
+        match self.after {
+            Some(after) => writes.push(encode(&key, after)?),
+            None => writes.extend([
+                Op::delete(&key),
+                Op::delete(keys::volume_name(project, &record.name)),
+            ]),
+        }
+        if let (None, Some(after)) = (self.before, self.after) {
+            let name = keys::volume_name(project, &after.name);
+            guards.push(Compare::absent(&name));
+            writes.push(encode(&name, &volume_name_claim(after))?);
+        }
+        writes.extend(work_writes(self.before.map(|before| &before.value), self.after)?);
+        if let Some((before, after)) = self.vm {
+            let key = keys::vm(project, after.id);
+            guards.push(unchanged(&key, before.revision));
+            writes.extend([
+                encode(&key, after)?,
+                encode(
+                    &keys::assign(&after.placement.node, after.id),
+                    &assignment_of(after),
+                )?,
+            ]);
+        }
+        if let Some((before, used)) = self.quota {
+            guards.push(unchanged(&keys::quota(project), before.revision));
+            let quota = QuotaRecord {
+                used,
+                ..before.value.clone()
+            };
+            writes.push(quota_op(project, &quota)?);
+        }
+        if let Some((node, before, after)) = self.alloc {
+            let key = keys::node_alloc(node);
+            guards.push(unchanged(&key, before.revision));
+            writes.push(alloc_op(&key, after)?);
+        }
+        Ok(WriteSet { guards, writes }.and(self.write_set))
+    }
+}
+
+/// Returns the claim for a volume's name. Its `vm` field holds the volume's ID.
+fn volume_name_claim(record: &VolumeRecord) -> ClaimRecord {
+    ClaimRecord {
+        version: VERSION,
+        project_id: record.project_id,
+        vm: VmId::from_uuid(*record.id.as_uuid()),
+        request_sha256: None,
+        holders: Default::default(),
+        ipv6: None,
+        security_groups: Default::default(),
+    }
+}
+
+/// Returns the writes that remove the previous keeper's work entry and, if the epoch or generation changed,
+/// notify the current keeper.
+fn work_writes(before: Option<&VolumeRecord>, after: Option<&VolumeRecord>) -> Result<Vec<Op>, StoreError> {
+    let mut writes = Vec::new();
+    let keeper = |record: Option<&VolumeRecord>| {
+        record.and_then(|record| Some((record.volume.reconciler()?.to_owned(), record.id)))
+    };
+    let old = keeper(before);
+    let new = keeper(after);
+    if let Some((node, id)) = old.as_ref().filter(|old| new.as_ref() != Some(old)) {
+        writes.push(Op::delete(keys::volume_work(node, *id)));
+    }
+    let has_changed = |current: &VolumeRecord| {
+        before.is_none_or(|before| {
+            (before.volume.epoch, before.volume.generation)
+                != (current.volume.epoch, current.volume.generation)
+        })
+    };
+    if let (Some((node, id)), Some(after)) = (new, after.filter(|after| has_changed(after))) {
+        writes.push(encode(&keys::volume_work(&node, id), &volume_work_record(after))?);
+    }
+    Ok(writes)
+}
+
+pub(crate) fn volume_work_record(record: &VolumeRecord) -> VolumeWorkRecord {
+    VolumeWorkRecord {
+        version: VERSION,
+        project_id: record.project_id,
+        epoch: record.volume.epoch,
+        generation: record.volume.generation,
+    }
+}
+
+impl Store {
+    /// Commits a change. Returns false if a record changed since it was read; the caller must then read
+    /// again.
+    pub async fn change_volume(&self, change: VolumeChange<'_>) -> Result<bool, StoreError> {
+        self.commit_with_fail_points(FAIL_POINTS, "changing a volume", change.into_write_set()?)
+            .await
+    }
+
+    pub async fn volume(
+        &self,
+        project: ProjectId,
+        volume: VolumeId,
+    ) -> Result<Option<Stored<VolumeRecord>>, StoreError> {
+        self.get(&keys::volume(project, volume)).await
+    }
+
+    /// Looks up a volume by its name in a project.
+    pub async fn volume_by_name(
+        &self,
+        project: ProjectId,
+        name: &Name,
+    ) -> Result<Option<Stored<VolumeRecord>>, StoreError> {
+        match self.get::<ClaimRecord>(&keys::volume_name(project, name)).await? {
+            Some(claim) => {
+                self.volume(project, VolumeId::from_uuid(*claim.value.vm.as_uuid()))
+                    .await
+            }
+            None => Ok(None),
+        }
+    }
+
+    /// Returns up to `limit` volumes of a project, and the cursor for the next page if there is one.
+    pub async fn volumes_page(
+        &self,
+        project: ProjectId,
+        after: Option<&str>,
+        limit: u32,
+    ) -> Result<(Vec<Stored<VolumeRecord>>, Option<VolumeId>), StoreError> {
+        let prefix = keys::volumes_of(project);
+        let (records, more) = self
+            .page::<VolumeRecord>("listing volumes", &prefix, after, limit)
+            .await?;
+        let next = records.last().filter(|_| more).map(|last| last.value.id);
+        Ok((records, next))
+    }
+
+    /// Reads the records of the volumes attached to a VM.
+    pub async fn volumes_of_vm(&self, vm: &VmRecord) -> Result<Vec<Stored<VolumeRecord>>, StoreError> {
+        if vm.volumes.is_empty() {
+            return Ok(Vec::new());
+        }
+        let reads = vm
+            .volumes
+            .iter()
+            .map(|volume| Op::get(keys::volume(vm.project_id, volume.id)));
+        let outcome = self.txn("reading a VM's volumes", Txn::new().then(reads)).await?;
+        let records = (0..vm.volumes.len()).filter_map(|index| outcome.get(index).map(decode));
+        records.collect()
+    }
+
+    /// Returns the guarded writes that replace a volume's record, notify its keeper and advance its
+    /// operations.
+    pub(crate) async fn replace_volume_writes(
+        &self,
+        before: &Stored<VolumeRecord>,
+        after: &VolumeRecord,
+        now_ms: i64,
+    ) -> Result<WriteSet, StoreError> {
+        let key = keys::volume(after.project_id, after.id);
+        let write_set = WriteSet {
+            guards: vec![unchanged(&key, before.revision)],
+            writes: std::iter::once(encode(&key, after)?)
+                .chain(work_writes(Some(&before.value), Some(after))?)
+                .collect(),
+        };
+        Ok(write_set.and(self.advance_volume_operations(after, now_ms).await?))
+    }
+
+    async fn advance_volume_operations(
+        &self,
+        after: &VolumeRecord,
+        now_ms: i64,
+    ) -> Result<WriteSet, StoreError> {
+        self.open_operation_updates(after.project_id, after.operation, |open| {
+            open.after_volume(&after.volume, now_ms)
+        })
+        .await
+    }
+}

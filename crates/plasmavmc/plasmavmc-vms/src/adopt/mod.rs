@@ -1,0 +1,573 @@
+//! Adopts orphans: turns each into an ordinary VM or volume record in one transaction.
+//!
+//! An orphan keeps its ID, epoch and claims, so its node sees an ordinary update and does not restart a
+//! running guest. To delete an orphan, it is adopted into a placeholder project and marked for deletion. It
+//! then follows the normal deletion path, even if its node is down.
+
+pub(crate) mod from_trash;
+pub(crate) mod overwrite;
+pub(crate) mod trash_item;
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+use chainfire_client::Op;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, ProjectId};
+use plasmavmc_core::{Desired, Holder, Network, NetworkMode, OverQuota, Volume};
+use plasmavmc_hub::config::PlasmaConfig;
+use plasmavmc_hub::images::ImageFiles;
+use plasmavmc_store::db::codec::VERSION;
+use plasmavmc_store::db::write_set::{create_record_writes, delete_record_writes};
+use plasmavmc_store::keys::{self, NO_PROJECT};
+use plasmavmc_store::network::bridge::BRIDGES;
+use plasmavmc_store::network::security::{address_claim, claim_address};
+use plasmavmc_store::quota::{PlacementInputs, quota_op};
+use plasmavmc_store::records::{
+    ClaimRecord, ImageRecord, ImageReference, NetworkNumberRecord, NetworkRecord, QuotaRecord,
+    SecurityGroupRecord, VmNetwork, VmRecord, VmVolume, VolumeRecord, assignment_of,
+};
+use plasmavmc_store::recovery::orphan::{OrphanVm, OrphanVolume, vm_key, volume_key};
+use plasmavmc_store::recovery::spec::default_name;
+use plasmavmc_store::time::{created_at_ms, now_ms};
+use plasmavmc_store::volume::VolumeWrite;
+use plasmavmc_store::{Store, Stored, WriteSet, encode, unchanged};
+
+/// Builds the transaction for an adoption.
+pub struct AdoptionPlan<'a> {
+    pub store: &'a Store,
+    pub project_id: ProjectId,
+    pub project: Name,
+    placement_inputs: PlacementInputs,
+    /// The project's quota, including everything adopted so far.
+    pub quota: QuotaRecord,
+    pub change: WriteSet,
+    pub notes: Vec<String>,
+}
+
+pub(crate) fn quota_exceeded_error(excess: &OverQuota) -> ApiError {
+    ApiError::new(ErrorKind::ResourceExhausted, excess.to_string())
+        .hint("delete unused resources, or raise the quota with `hearth quota set`")
+}
+
+pub fn precondition_error(message: String, hint: &str) -> ApiError {
+    ApiError::new(ErrorKind::FailedPrecondition, message).hint(hint.to_owned())
+}
+
+impl<'a> AdoptionPlan<'a> {
+    pub async fn new(store: &'a Store, project_id: ProjectId, project: Name) -> Result<Self, ApiError> {
+        let inputs = store.placement_inputs(project_id, &BTreeSet::new()).await?;
+        Ok(Self {
+            store,
+            project_id,
+            project,
+            quota: inputs.quota.value.clone(),
+            placement_inputs: inputs,
+            change: WriteSet::default(),
+            notes: Vec::new(),
+        })
+    }
+
+    /// Creates a plan for deleting orphans.
+    pub(crate) async fn for_deletion(store: &'a Store) -> Result<Self, ApiError> {
+        Self::new(store, NO_PROJECT, default_name("orphans", NO_PROJECT.as_uuid())).await
+    }
+
+    /// Returns the transaction's guards and writes, and the notes to show to the user.
+    pub fn finish(mut self) -> Result<(WriteSet, Vec<String>), ApiError> {
+        let guard = unchanged(
+            &keys::quota(self.project_id),
+            self.placement_inputs.quota.revision,
+        );
+        self.change.guards.push(guard);
+        self.change.writes.push(quota_op(self.project_id, &self.quota)?);
+        Ok((self.change, self.notes))
+    }
+
+    pub fn add(&mut self, write_set: WriteSet) {
+        self.change = std::mem::take(&mut self.change).and(write_set);
+    }
+
+    pub(crate) fn name_taken(&self, kind: &str, name: &Name) -> ApiError {
+        let message = format!("project `{}` already has a {kind} named `{name}`", self.project);
+        ApiError::new(ErrorKind::AlreadyExists, message).hint("give it another name with `--name`")
+    }
+
+    /// Adopts a detached volume and returns its name.
+    pub(crate) async fn adopt_volume(
+        &mut self,
+        orphan: &Stored<OrphanVolume>,
+        name: Option<Name>,
+    ) -> Result<Name, ApiError> {
+        let mut record = self.volume_record(&orphan.value);
+        record.name = name.unwrap_or(record.name);
+        self.create_volume(orphan, &record).await?;
+        Ok(record.name)
+    }
+
+    pub async fn delete_volume(&mut self, orphan: &Stored<OrphanVolume>) -> Result<(), ApiError> {
+        let mut record = self.volume_record(&orphan.value);
+        record.volume.deleting = true;
+        record.volume = record.volume.assign_reconciler(orphan.value.node.as_str());
+        self.create_volume(orphan, &record).await
+    }
+
+    fn volume_record(&self, orphan: &OrphanVolume) -> VolumeRecord {
+        let volume = Volume {
+            epoch: orphan.epoch,
+            holder: Holder::Nobody,
+            provisioned: true,
+            observed_bytes: orphan.size_bytes,
+            pool: orphan.pool.clone(),
+            ..Volume::new(orphan.class, orphan.node.as_str(), orphan.size_bytes)
+        };
+        VolumeRecord {
+            version: VERSION,
+            id: orphan.id,
+            project_id: self.project_id,
+            project: self.project.clone(),
+            name: default_name("volume", orphan.id.as_uuid()),
+            volume,
+            image: None,
+            source: None,
+            created_at_ms: created_at_ms(orphan.id.as_uuid()),
+            operation: None,
+        }
+    }
+
+    async fn create_volume(
+        &mut self,
+        orphan: &Stored<OrphanVolume>,
+        record: &VolumeRecord,
+    ) -> Result<(), ApiError> {
+        self.add(delete_record_writes(&volume_key(record.id), orphan.revision));
+        self.add_volume(record).await
+    }
+
+    pub(crate) async fn add_volume(&mut self, record: &VolumeRecord) -> Result<(), ApiError> {
+        if self
+            .store
+            .volume_by_name(self.project_id, &record.name)
+            .await?
+            .is_some()
+        {
+            return Err(self.name_taken("volume", &record.name));
+        }
+        let used = self
+            .placement_inputs
+            .limits
+            .admit_volume(self.quota.used, 1, record.volume.size_bytes);
+        self.quota.used = used.map_err(|excess| quota_exceeded_error(&excess))?;
+        let volume_write = VolumeWrite {
+            before: None,
+            after: record,
+        };
+        self.add(volume_write.write_set()?);
+        Ok(())
+    }
+
+    /// Adopts a VM with its volumes and returns its name.
+    pub(crate) async fn adopt_vm(
+        &mut self,
+        orphan: &Stored<OrphanVm>,
+        name: Option<Name>,
+        config: &PlasmaConfig,
+        files: &ImageFiles,
+    ) -> Result<Name, ApiError> {
+        let mut vm = self.vm_record(&orphan.value);
+        vm.name = name.unwrap_or(vm.name);
+        self.admit_vm(&vm).await?;
+        if orphan.value.conflict {
+            vm.desired = Desired::Stopped;
+            vm.forced = true;
+            vm.power_generation = vm.generation;
+        }
+        self.recover_image(&mut vm, files).await?;
+        self.join_network(&mut vm, orphan.value.conflict).await?;
+        self.join_security_groups(&vm).await?;
+        self.claim_address(&mut vm, config).await?;
+        let ports = self
+            .store
+            .adopt_ports(&orphan.value.vm, &mut vm, &mut self.notes)
+            .await?;
+        self.add(ports);
+        for reported in std::mem::take(&mut vm.volumes) {
+            let attached = self.attach(&vm, &reported).await?;
+            vm.volumes.extend(attached);
+        }
+        self.create_vm(orphan, &vm).await?;
+        Ok(vm.name)
+    }
+
+    /// Claims the VM's name and quota.
+    pub(crate) async fn admit_vm(&mut self, vm: &VmRecord) -> Result<(), ApiError> {
+        if self.store.vm_by_name(self.project_id, &vm.name).await?.is_some() {
+            return Err(self.name_taken("VM", &vm.name));
+        }
+        let used = self.placement_inputs.limits.admit(self.quota.used, vm.resources);
+        self.quota.used = used.map_err(|excess| quota_exceeded_error(&excess))?;
+        let claim = ClaimRecord {
+            security_groups: BTreeSet::new(),
+            ipv6: None,
+            ..address_claim(vm)
+        };
+        self.add(create_record_writes(
+            &keys::vm_name(self.project_id, &vm.name),
+            &claim,
+        )?);
+        Ok(())
+    }
+
+    /// Marks an orphaned VM for deletion. As with any deleted VM, its volumes are kept.
+    pub async fn delete_vm(&mut self, orphan: &Stored<OrphanVm>) -> Result<(), ApiError> {
+        let mut vm = self.vm_record(&orphan.value);
+        vm.desired = Desired::Deleted;
+        vm.ha = false;
+        vm.power_generation = vm.generation;
+        vm.volumes.clear();
+        vm.security_groups.clear();
+        if orphan.value.conflict {
+            // Releasing this VM must not free the address that now belongs to another VM.
+            vm.placement.address = Ipv4Addr::UNSPECIFIED;
+        }
+        self.quota.used = self.quota.used.with(vm.resources);
+        self.create_vm(orphan, &vm).await
+    }
+
+    fn vm_record(&self, orphan: &OrphanVm) -> VmRecord {
+        VmRecord {
+            project_id: self.project_id,
+            project: self.project.clone(),
+            generation: orphan.vm.generation + 1,
+            ..orphan.vm.clone()
+        }
+    }
+
+    async fn create_vm(&mut self, orphan: &Stored<OrphanVm>, vm: &VmRecord) -> Result<(), ApiError> {
+        let claim = self
+            .store
+            .update_claims_writes(&vm.placement.node, |alloc| alloc.restore(vm.id, vm.resources));
+        self.add(claim.await?);
+        self.add(delete_record_writes(&vm_key(vm.id), orphan.revision));
+        self.add_vm(vm)
+    }
+
+    pub(crate) fn add_vm(&mut self, vm: &VmRecord) -> Result<(), ApiError> {
+        self.add(create_record_writes(&keys::vm(vm.project_id, vm.id), vm)?);
+        let assign = encode(&keys::assign(&vm.placement.node, vm.id), &assignment_of(vm))?;
+        self.change.writes.push(assign);
+        Ok(())
+    }
+
+    /// If the VM's image is newer than the backup, registers it as a private image of the project, so that
+    /// every server keeps a copy again.
+    async fn recover_image(&mut self, vm: &mut VmRecord, files: &ImageFiles) -> Result<(), ApiError> {
+        let Some(image) = vm.image.clone() else {
+            return Ok(());
+        };
+        let images = self.store.images().await?;
+        if let Some(registered) = images.iter().find(|registered| registered.value.id == image.id) {
+            vm.image = Some(ImageReference::from(&registered.value));
+            return Ok(());
+        }
+        let project = Some(self.project_id);
+        let name_is_free = self.store.image_by_name(project, &image.name).await?.is_none();
+        // A boot volume is a full copy and needs no image. If the image cannot be registered, the node's
+        // cache still keeps its file for as long as the VM is on that node.
+        if vm.boot_volume().is_some() || !name_is_free || !files.path(&image.sha256).exists() {
+            return Ok(());
+        }
+        let record = ImageRecord {
+            version: VERSION,
+            id: image.id,
+            name: image.name.clone(),
+            format: image.format,
+            sha256: image.sha256.clone(),
+            size_bytes: image.size_bytes,
+            // An upper bound: the VM's disk is at least as large as its image.
+            virtual_size_bytes: vm.resources.disk_bytes,
+            created_at_ms: created_at_ms(image.id.as_uuid()),
+            deleting: false,
+            project,
+            dotted_name: None,
+            source: None,
+            warnings: Vec::new(),
+            kind: Default::default(),
+            defaults: Default::default(),
+        };
+        self.add(WriteSet {
+            guards: vec![unchanged(&keys::image_name(project, &record.name), 0)],
+            writes: record.writes()?.into(),
+        });
+        self.notes
+            .push(format!("registered its image as `{}`", record.name));
+        Ok(())
+    }
+
+    /// Finds the VM's private network in the project, or creates it there.
+    pub(crate) async fn join_network(&mut self, vm: &mut VmRecord, conflict: bool) -> Result<(), ApiError> {
+        let Some(reported) = vm.network.clone() else {
+            return Ok(());
+        };
+        if reported.options.bridge.is_some() {
+            return self.join_bridge(vm, &reported).await;
+        }
+        let key = keys::networks(self.project_id);
+        let mut networks = self.store.networks(self.project_id).await?;
+        self.change.guards.push(unchanged(&key, networks.revision));
+        let project_networks = &mut networks.value.networks;
+        if let Some((name, network)) = project_networks
+            .iter()
+            .find(|(_, network)| network.subnet.overlaps(reported.subnet))
+        {
+            if network.subnet != reported.subnet {
+                let message = format!(
+                    "its network {} overlaps network `{name}` of project `{}`",
+                    reported.subnet, self.project
+                );
+                return Err(precondition_error(
+                    message,
+                    "delete that network, or adopt it into another project",
+                ));
+            }
+            vm.network = Some(network.to_vm_network(name));
+        } else {
+            let is_number_in_use = self.store.network_numbers().await?.contains(&reported.number);
+            let number =
+                if is_number_in_use || conflict || self.shares_network_with_other_projects(vm).await? {
+                    self.store.check_all_reported().await?;
+                    let free_number = self.store.free_network_number().await?;
+                    free_number.ok_or_else(|| {
+                        precondition_error("no network number is free".to_owned(), "delete a network")
+                    })?
+                } else {
+                    reported.number
+                };
+            let record = NetworkRecord {
+                number,
+                subnet: reported.subnet,
+                created_at_ms: now_ms(),
+                options: reported.options.clone(),
+            };
+            if project_networks.insert(reported.name.clone(), record).is_some() {
+                let message = format!(
+                    "project `{}` has a different network named `{}`",
+                    self.project, reported.name
+                );
+                return Err(precondition_error(
+                    message,
+                    "delete that network, or adopt it into another project",
+                ));
+            }
+            let claim = NetworkNumberRecord {
+                version: VERSION,
+                project_id: self.project_id,
+            };
+            self.add(create_record_writes(&keys::network_number(number), &claim)?);
+            self.change.writes.push(encode(&key, &networks.value)?);
+            self.notes.push(format!(
+                "created the network `{}` ({})",
+                reported.name, reported.subnet
+            ));
+            vm.network = Some(VmNetwork {
+                number,
+                ..reported.clone()
+            });
+        }
+        if vm.network_number() != Some(reported.number) {
+            if !conflict {
+                self.change.writes.push(Op::delete(keys::address(
+                    Some(reported.number),
+                    vm.placement.address,
+                )));
+            }
+            self.restart(vm, "it has joined another network");
+        }
+        Ok(())
+    }
+
+    /// Finds the VM's bridged network, which only an administrator can create.
+    async fn join_bridge(&mut self, vm: &mut VmRecord, reported: &VmNetwork) -> Result<(), ApiError> {
+        let bridges = self.store.bridges().await?;
+        self.change.guards.push(unchanged(BRIDGES, bridges.revision));
+        let bridge = bridges.value.networks.get(&reported.name);
+        let bridge = bridge
+            .filter(|bridge| bridge.is_offered_to(self.project_id))
+            .ok_or_else(|| {
+                let message = format!(
+                    "its bridged network `{}` is not offered to project `{}`",
+                    reported.name, self.project
+                );
+                precondition_error(
+                    message,
+                    "offer it with `hearth bridge create` or `hearth bridge update`",
+                )
+            })?;
+        if bridge.number != reported.number {
+            let key = keys::address(Some(reported.number), vm.placement.address);
+            let holder = self.store.get::<ClaimRecord>(&key).await?;
+            let own_claim = holder.filter(|holder| holder.value.vm == vm.id);
+            self.change.writes.extend(own_claim.map(|_| Op::delete(key)));
+            self.restart(vm, "its bridged network was created anew");
+        }
+        vm.network = Some(bridge.to_vm_network(&reported.name));
+        Ok(())
+    }
+
+    /// Whether the VM's network contains other orphans that belong to a different project than the adopting
+    /// one.
+    async fn shares_network_with_other_projects(&self, vm: &VmRecord) -> Result<bool, ApiError> {
+        let orphans = self.store.orphan_vms().await?;
+        let mut others = orphans.iter().map(|orphan| &orphan.value.vm);
+        Ok(others.any(|other| {
+            other.id != vm.id
+                && vm
+                    .network_number()
+                    .is_some_and(|number| other.is_in_network(number))
+                && other.project_id != vm.project_id
+        }))
+    }
+
+    /// Schedules a restart of the VM, because NICs are configured only when the guest starts.
+    fn restart(&mut self, vm: &mut VmRecord, reason: &str) {
+        if vm.desired == Desired::Running && vm.boot_generation != vm.generation {
+            self.notes.push(format!("it is restarted because {reason}"));
+        }
+        vm.boot_generation = vm.generation;
+    }
+
+    /// Recreates missing security groups without rules, so that the VM is never more exposed than it was.
+    pub(crate) async fn join_security_groups(&mut self, vm: &VmRecord) -> Result<(), ApiError> {
+        for name in &vm.security_groups {
+            let key = keys::security_group(self.project_id, name);
+            if let Some(group) = self.store.security_group(self.project_id, name).await? {
+                self.change.guards.push(unchanged(&key, group.revision));
+                continue;
+            }
+            let group = SecurityGroupRecord {
+                version: VERSION,
+                name: name.clone(),
+                rules: BTreeSet::new(),
+                created_at_ms: now_ms(),
+            };
+            self.add(create_record_writes(&key, &group)?);
+            self.notes.push(format!(
+                "created the security group `{name}` without rules; add them again"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Claims the VM's address, or a new one if another VM now holds it.
+    pub(crate) async fn claim_address(
+        &mut self,
+        vm: &mut VmRecord,
+        config: &PlasmaConfig,
+    ) -> Result<(), ApiError> {
+        let number = vm.network_number();
+        let holder = self
+            .store
+            .get::<ClaimRecord>(&keys::address(number, vm.placement.address))
+            .await?;
+        let mut revision = holder.as_ref().map_or(0, |holder| holder.revision);
+        if holder.is_some_and(|holder| holder.value.vm != vm.id) {
+            self.store.check_all_reported().await?;
+            let subnet = subnet_of(vm, config);
+            let taken = self.store.taken_addresses(number).await?;
+            let free = match vm.primary_port().bridge().map(|bridge| &bridge.addresses) {
+                None => subnet.choose(&taken, rand::random()),
+                Some(Some(range)) => range.choose(&taken, rand::random()),
+                Some(None) => Some(Ipv4Addr::UNSPECIFIED),
+            };
+            let exhausted_error = || {
+                precondition_error(
+                    format!("its address and all others in {subnet} are in use"),
+                    "delete a VM in that network",
+                )
+            };
+            let old = vm.placement.address;
+            let new = free.ok_or_else(exhausted_error)?;
+            self.notes.push(format!(
+                "its address {old} is used by another VM; its new address is {new}"
+            ));
+            vm.placement.address = new;
+            revision = 0;
+            self.restart(vm, "its address has changed");
+        }
+        let mut port = vm.primary_port();
+        port.derive_ipv6(port.options.ipv6.map(plasmavmc_core::Subnet6::of));
+        vm.set_port(port);
+        let key = keys::address(number, vm.placement.address);
+        self.change.guards.push(unchanged(&key, revision));
+        self.change.writes.extend(claim_address(vm)?);
+        Ok(())
+    }
+
+    /// Attaches a volume that the node reported for the VM. It must be an orphan too, or a detached volume of
+    /// the project. Otherwise this returns `None` and the VM loses the volume, or fails if it is the boot
+    /// volume.
+    pub async fn attach(&mut self, vm: &VmRecord, reported: &VmVolume) -> Result<Option<VmVolume>, ApiError> {
+        let attached = |mut record: VolumeRecord| {
+            // Keep the epoch in which the node has the volume open. If the record's epoch is later, go one
+            // higher, above any epoch that another node can have used.
+            record.volume.epoch = reported
+                .epoch
+                .max(record.volume.epoch + u64::from(record.volume.epoch > reported.epoch));
+            record.volume.holder = Holder::Vm {
+                vm: vm.id,
+                node: vm.placement.node.to_string(),
+                leaving: false,
+                plugged: false,
+            };
+            record.image = record
+                .image
+                .or_else(|| vm.image.clone().filter(|_| reported.boot));
+            record
+        };
+        let stored = self.store.volume(self.project_id, reported.id).await?;
+        let detached = stored
+            .filter(|stored| stored.value.volume.holder == Holder::Nobody && !stored.value.volume.deleting);
+        let record = if let Some(orphan) = self.store.get::<OrphanVolume>(&volume_key(reported.id)).await? {
+            let record = attached(self.volume_record(&orphan.value));
+            self.create_volume(&orphan, &record).await?;
+            self.notes
+                .push(format!("adopted its volume as `{}`", record.name));
+            record
+        } else if let Some(detached) = detached {
+            let record = attached(detached.value.clone());
+            let volume_write = VolumeWrite {
+                before: Some(&detached),
+                after: &record,
+            };
+            self.add(volume_write.write_set()?);
+            record
+        } else if reported.boot {
+            let message = format!(
+                "it boots from volume {}, which is not a free volume of project `{}`",
+                reported.id, self.project
+            );
+            return Err(precondition_error(
+                message,
+                "adopt it into the volume's project, after deleting any VM that has the volume there",
+            ));
+        } else {
+            self.notes.push(format!(
+                "volume {} is not a free volume of the project, and is detached",
+                reported.id
+            ));
+            return Ok(None);
+        };
+        Ok(Some(VmVolume {
+            boot: reported.boot,
+            ..record.to_vm_volume(vm.generation, false)
+        }))
+    }
+}
+
+fn subnet_of(vm: &VmRecord, config: &PlasmaConfig) -> Network {
+    match (&vm.network, vm.placement.network_mode) {
+        (Some(network), _) => network.subnet,
+        (None, NetworkMode::Routed) => config.routed_network,
+        (None, NetworkMode::User) => config.user_network,
+    }
+}

@@ -1,0 +1,235 @@
+//! Puts the disks of a trash item back into the VM and volumes that they came from. The replaced disks become
+//! a new trash item, so no data is destroyed.
+
+use std::collections::BTreeMap;
+
+use hearth_service::error::ApiError;
+use hearth_types::{Name, VmId};
+use plasmavmc_client::snapshots::VmSnapshotState;
+use plasmavmc_client::trash::TrashReason;
+use plasmavmc_client::types::{Adoption, OrphanKind};
+use plasmavmc_core::admission::Activity;
+use plasmavmc_core::{Holder, OperationKind, StorageClass};
+use plasmavmc_store::Stored;
+use plasmavmc_store::records::{VmRecord, vm_rewrite};
+use plasmavmc_store::time::{created_at_ms, now_ms};
+use plasmavmc_store::trash::{TrashItemState, TrashRecord};
+use plasmavmc_store::vm::power::DesiredState;
+use plasmavmc_store::volume::VolumeWrite;
+use serde_json::json;
+use uuid::Uuid;
+
+use super::from_trash::{empty_item_error, trash_source};
+use super::trash_item::{find_retained, restorable_part};
+use super::{AdoptionPlan, precondition_error};
+use crate::Scope;
+use crate::change::{Context, PlannedChange, SubjectIds, operation};
+use crate::vm::settings::check_unprotected;
+use crate::volume::protection;
+use crate::volume::replica::check_replica_not_last_copy;
+
+#[hearth_service::boxed]
+pub(crate) async fn plan_overwrite(
+    cx: &Context<'_>,
+    id: &str,
+    ids: SubjectIds,
+) -> Result<PlannedChange, ApiError> {
+    let Scope { store, project } = cx.scope;
+    let now = now_ms();
+    let stored = find_retained(cx.scope, id).await?;
+    let mut plan = AdoptionPlan::new(store, project.id, project.name.clone()).await?;
+    let (restored, name) = plan
+        .overwrite(&restorable_part(store, &stored.value).await?)
+        .await?;
+    plan.add(
+        store
+            .set_trash_state_writes(&stored, TrashItemState::Restoring { at_ms: now })
+            .await?,
+    );
+    let (write_set, notes) = plan.finish()?;
+    let mut operation = operation::new_pending(
+        cx.id,
+        cx.actor,
+        OperationKind::Start,
+        project.id,
+        ids.vm,
+        &name,
+        now,
+    )
+    .with_display_kind("restore_trash_item");
+    operation.detail = Some(
+        "the node swaps the disks before their next use, and keeps the replaced ones in the trash".to_owned(),
+    );
+    let kind = if ids.vm.is_some() {
+        OrphanKind::Vm
+    } else {
+        OrphanKind::Volume
+    };
+    let response = json!(Adoption {
+        id: restored.to_string(),
+        kind,
+        project: project.name.clone(),
+        name,
+        notes
+    });
+    Ok(PlannedChange {
+        activity: Activity::Restore,
+        operation: Some(operation.end(None, now)),
+        write_set,
+        ..PlannedChange::no_op(response)
+    })
+}
+
+/// Fails if overwriting the VM's disks with those of `item` would lose one of its snapshots.
+///
+/// Snapshots are stored in the disks, so they are swapped out with them. An item's disk files contain the
+/// snapshots that are older than the item, and its RBD images may contain none. After a failover, snapshots
+/// from before it exist only on the superseded disks, and later snapshots only on the promoted ones.
+fn check_snapshots_survive(item: &TrashRecord, vm: &VmRecord) -> Result<(), ApiError> {
+    let boot = vm.boot_volume().map(|volume| volume.id);
+    let lost = vm.snapshots.entries.iter().find(|snapshot| {
+        let mut swapped = item
+            .volumes
+            .iter()
+            .filter(|record| Some(record.id) == boot || snapshot.volumes.contains(&record.id));
+        let failover = vm.disks.promotion.as_ref().filter(|failover| {
+            failover.at_ms <= created_at_ms(&item.id) || item.reason == TrashReason::Superseded
+        });
+        let is_across_failover = snapshot.state == VmSnapshotState::Ready
+            && failover.is_some_and(|failover| {
+                (created_at_ms(&snapshot.id) < failover.at_ms) != (item.reason == TrashReason::Superseded)
+            });
+        let is_newer = snapshot.id > item.id || is_across_failover;
+        (is_newer && item.vm.as_ref().is_some_and(|old| old.id == vm.id))
+            || swapped.any(|record| is_newer || record.volume.class == StorageClass::Rbd)
+    });
+    lost.map_or(Ok(()), |snapshot| {
+        Err(precondition_error(
+            format!("VM `{}` would lose its snapshot `{}`", vm.name, snapshot.name),
+            "delete the snapshot first, or restore a copy with `--name`",
+        ))
+    })
+}
+
+impl AdoptionPlan<'_> {
+    /// Swaps an item's disks with the current disks of its VM and volumes. Returns the id and name of the VM,
+    /// or of the first volume if the item has no VM.
+    pub async fn overwrite(&mut self, item: &TrashRecord) -> Result<(Uuid, Name), ApiError> {
+        let replaced = Uuid::now_v7();
+        let mut first = None;
+        let mut vms = BTreeMap::new();
+        if let Some(old) = &item.vm {
+            let (before, mut vm) = self.overwritable_vm(old.id).await?;
+            let name = vm.name.clone();
+            let node = &old.placement.node;
+            if vm.placement.node != *node {
+                return Err(precondition_error(
+                    format!("the data is on node {node}, and VM `{name}` is not"),
+                    &format!("move it with `hearth vm migrate {name} --to {node}`"),
+                ));
+            }
+            if vm.boot_volume().is_some() != old.boot_volume().is_some() {
+                return Err(precondition_error(
+                    format!("the root disk of VM `{name}` has moved to other storage since"),
+                    "restore a copy with `--name`",
+                ));
+            }
+            vm.disks.restore = Some(trash_source(item, old.id.as_uuid(), replaced));
+            // Restore the instance id with the disks, because a different one would make cloud-init run
+            // again.
+            vm.inherited = old.inherited.clone();
+            vm.updates.guest_data_revision = old.updates.guest_data_revision;
+            first = Some((*vm.id.as_uuid(), name));
+            vms.insert(vm.id, (before, vm));
+        }
+        for old in &item.volumes {
+            let before = self
+                .store
+                .volume(self.project_id, old.id)
+                .await?
+                .filter(|current| !current.value.volume.deleting);
+            let before = before.ok_or_else(|| {
+                precondition_error(
+                    format!("the volume `{}` no longer exists", old.name),
+                    "restore without `--overwrite`",
+                )
+            })?;
+            protection::check_volume(&before.value)?;
+            let mut record = before.value.clone();
+            if record.volume.location() != old.volume.location() {
+                return Err(precondition_error(
+                    format!(
+                        "the data is in {}, and the volume `{}` is not",
+                        old.volume.location(),
+                        record.name
+                    ),
+                    "bring it back with `hearth volume move` or `hearth vm migrate`, or restore a copy with `--name`",
+                ));
+            }
+            record.volume.restore = Some(trash_source(item, old.id.as_uuid(), replaced));
+            match record.volume.holder {
+                Holder::Vm {
+                    vm: id,
+                    leaving: false,
+                    ..
+                } => {
+                    let (_, vm) = vms.entry(id).or_insert(self.overwritable_vm(id).await?);
+                    for attachment in vm
+                        .volumes
+                        .iter_mut()
+                        .filter(|attachment| attachment.id == record.id)
+                    {
+                        attachment.restore.clone_from(&record.volume.restore);
+                    }
+                }
+                Holder::Nobody => self.assign_to_node(&mut record).await?,
+                _ => {
+                    return Err(precondition_error(
+                        format!("the volume `{}` is busy", record.name),
+                        "try again when its operation has finished",
+                    ));
+                }
+            }
+            self.add(
+                VolumeWrite {
+                    before: Some(&before),
+                    after: &record,
+                }
+                .write_set()?,
+            );
+            first.get_or_insert((*record.id.as_uuid(), record.name));
+        }
+        for (before, vm) in vms.values() {
+            check_snapshots_survive(item, vm)?;
+            self.add(vm_rewrite(before, vm)?);
+        }
+        first.ok_or_else(empty_item_error)
+    }
+
+    /// Checks that a VM's disks may be overwritten. Returns its stored record and the record of its next
+    /// generation.
+    async fn overwritable_vm(&self, id: VmId) -> Result<(Stored<VmRecord>, VmRecord), ApiError> {
+        let view = self.store.vm(self.project_id, id).await?;
+        let view = view.ok_or_else(|| {
+            precondition_error(
+                "the VM no longer exists".to_owned(),
+                "restore without `--overwrite`",
+            )
+        })?;
+        let vm = &view.record.value;
+        check_unprotected(vm)?;
+        check_replica_not_last_copy(&view)?;
+        if !view.stays_off()
+            || view
+                .current_observation()
+                .is_none_or(|seen| seen.generation < vm.generation)
+        {
+            return Err(precondition_error(
+                format!("VM `{}` is not stopped, or has a change in progress", vm.name),
+                &format!("run `hearth vm stop {} --wait` and try again", vm.name),
+            ));
+        }
+        let next = DesiredState::current(vm).apply_to(vm);
+        Ok((view.record, next))
+    }
+}

@@ -1,0 +1,37 @@
+//! Commits a change that admission has allowed to run.
+
+use hearth_service::error::ApiError;
+use plasmavmc_core::admission::Activity;
+use plasmavmc_store::WriteSet;
+use plasmavmc_store::time::now_ms;
+
+use super::admission::Admission;
+use super::{PlannedChange, Subject};
+use crate::App;
+
+/// Commits an admitted change together with `extra`. Returns `false` if the caller must plan again, because a
+/// record has changed or because a superseded migration or disk move had to be aborted first.
+pub(crate) async fn apply(
+    app: &App,
+    subject: &Subject,
+    planned: PlannedChange,
+    admission: Admission,
+    mut extra: WriteSet,
+) -> Result<bool, ApiError> {
+    if let (Some(vm), Some(operation)) = (&subject.vm, &planned.operation)
+        && ((vm.record.value.migration.is_some() && admission.supersedes(Activity::Migrate))
+            || (vm.record.value.disks.current_move.is_some() && admission.supersedes(Activity::Move)))
+    {
+        let reason = format!("superseded by `{}`", operation.kind.as_str());
+        app.store()
+            .abort_migration(&vm.record, &reason, None, now_ms())
+            .await?;
+        app.store().abort_move_of(&vm.record.value, &reason).await?;
+        return Ok(false);
+    }
+    extra.guards.extend(admission.guards);
+    let creates_vm = planned.activity == Activity::Clone;
+    let committed = planned.commit(app.store(), subject, extra).await?;
+    app.metrics().vms_created.inc_by((committed && creates_vm).into());
+    Ok(committed)
+}

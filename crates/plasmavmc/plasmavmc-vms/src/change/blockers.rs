@@ -1,0 +1,65 @@
+//! Decides whether a queued job may start, and describes what it is waiting for.
+
+use hearth_service::error::ApiError;
+use plasmavmc_core::admission::{Activity, Verdict};
+use plasmavmc_store::Store;
+use plasmavmc_store::jobs::JobRecord;
+use plasmavmc_store::vm::activity::OngoingActivity;
+
+use super::admission::{Admission, activity_of};
+use super::queued::QueuedRequest;
+use super::{Subject, SubjectIds};
+
+/// Describes a blocking activity, as text that follows "waiting for".
+pub(crate) fn describe_blocker(busy: &OngoingActivity) -> String {
+    let blocker = busy
+        .operation
+        .map_or_else(|| "other work".to_owned(), |id| format!("operation {id}"));
+    format!("{blocker}: {}", busy.message)
+}
+
+/// Describes what a job of any kind is waiting for, as text that follows "waiting for". Returns `None` if the
+/// job may start.
+///
+/// A job waits only for earlier jobs and for work that is already on the node, so jobs cannot deadlock.
+#[hearth_service::boxed]
+pub(crate) async fn wait_reason(
+    store: &Store,
+    job: &JobRecord,
+    earlier_jobs: &[&JobRecord],
+) -> Result<Option<String>, ApiError> {
+    let Some(activity) = activity_of(job).filter(|activity| *activity != Activity::Provision) else {
+        return Ok(None);
+    };
+    let request = QueuedRequest::from_job(job);
+    let ids = request.as_ref().map_or(
+        SubjectIds {
+            vm: job.vm,
+            volume: job.volumes.first().copied(),
+        },
+        |request| request.ids,
+    );
+    let subject = Subject::read(store, job.project_id, ids, &[]).await?;
+    let admission = Admission::decide(store, &subject, earlier_jobs, activity).await?;
+    // Waiting for these activities would not help, so let the job start and fail with the reason.
+    let is_permanent = |busy: &&OngoingActivity| {
+        !busy.is_queued
+            && matches!(
+                busy.activity,
+                Activity::Delete | Activity::DeleteVolume | Activity::Hold | Activity::Stalled
+            )
+    };
+    let blocker = admission.first_with_verdict(Verdict::Queue).or_else(|| {
+        admission
+            .with_verdict(Verdict::Refuse)
+            .find(|busy| !is_permanent(busy))
+    });
+    // A queued request waits for the previous operation instead of superseding it, unless it is a stop or a
+    // deletion.
+    let open_operation = admission
+        .open_operation
+        .filter(|_| request.is_some() && !matches!(activity, Activity::Stop | Activity::Delete));
+    Ok(blocker
+        .map(describe_blocker)
+        .or(open_operation.map(|id| format!("operation {id}"))))
+}

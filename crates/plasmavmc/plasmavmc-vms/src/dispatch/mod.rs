@@ -1,0 +1,159 @@
+//! The common path of all requests that change an existing VM or a volume.
+//!
+//! ```text
+//!   permission --> idempotency --> plan --> admission --run, supersede--> one transaction
+//!                                   ^          |--refuse--> error
+//!                                   |          '--queue--> a job --its turn--.
+//!                                   '----------------------------------------'
+//! ```
+//!
+//! Planning only reads. A request is validated against the state that the requests queued before it will
+//! produce, and is validated again when it leaves the queue.
+
+mod planners;
+pub mod queue;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::OpContext;
+use plasmavmc_client::settings::VmDetails;
+use plasmavmc_core::admission::Verdict;
+use plasmavmc_store::node::unsupported_agent_message;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use uuid::Uuid;
+
+use crate::app::idempotency::{IdempotencyKey, IdempotentRequest};
+use crate::change::admission::Admission;
+use crate::change::apply::apply;
+use crate::change::{Change, Context, PowerAction, Subject};
+use crate::{App, Scope};
+
+/// Submits a change of the VM or volume `name`. The response shows the resource as it will be after the
+/// change.
+pub async fn request<T: DeserializeOwned>(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    name: &str,
+    change: Change,
+    key: &IdempotencyKey,
+) -> Result<T, ApiError> {
+    let scope = app.in_project(ctx, change.permission(), project)?;
+    let idempotent = change.idempotent_request(&scope, key, name)?;
+    let response = submit(app, ctx, &scope, name, &change, &idempotent).await?;
+    serde_json::from_value(response).map_err(|error| ApiError::internal("reading a response", error))
+}
+
+/// Plans the change, and then commits or queues it according to the admission table. Starts over if a record
+/// changed concurrently.
+#[hearth_service::boxed]
+async fn submit(
+    app: &App,
+    ctx: &OpContext,
+    scope: &Scope<'_>,
+    name: &str,
+    change: &Change,
+    idempotent: &IdempotentRequest<'_>,
+) -> Result<Value, ApiError> {
+    let store = scope.store;
+    let project = scope.project.id;
+    let _lock = match change {
+        Change::Clone(_) => app.project_locks().acquire(project).await.ok(),
+        _ => None,
+    };
+    idempotent
+        .run(|| async {
+            let cx = Context {
+                app,
+                scope,
+                actor: ctx.actor().name(),
+                caller: Some(ctx),
+                id: Uuid::now_v7(),
+            };
+            // Read the jobs before the records. If a job leaves the queue in between, its change is then visible
+            // in the records instead of being missed.
+            let jobs = store.jobs(Some(project)).await?;
+            let earlier_jobs: Vec<_> = jobs.records().collect();
+            let (ids, current) = change.find_subject(scope, name).await?;
+            let projected = queue::projected_subject(&cx, ids, &current, &earlier_jobs).await?;
+            let subject = projected.as_ref().unwrap_or(&current);
+            let mut planned = change.plan(&cx, subject).await?;
+            let Some(operation) = &planned.operation else {
+                let stored = idempotent
+                    .store_response(&planned.response, current.guards())
+                    .await?;
+                return Ok(stored.then_some(planned.response));
+            };
+            refuse_unsupported_agent(scope, &current).await?;
+            let mut admission = Admission::decide(store, &current, &earlier_jobs, planned.activity).await?;
+            admission.wait_for_move(&current);
+            admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
+            // Jobs do not run in a dry run, so the request is applied immediately instead of being queued.
+            let blocker = admission
+                .first_with_verdict(Verdict::Queue)
+                .filter(|_| !store.is_dry_run());
+            let (mut write_set, is_queued) = match blocker {
+                Some(blocker) => (
+                    queue::enqueue(&cx, change, ids, subject, &earlier_jobs, &mut planned, blocker).await?,
+                    true,
+                ),
+                None => (admission.cancel_superseded(&jobs, operation)?, false),
+            };
+            // The request runs now, ahead of the queued ones, so plan it again against the current state.
+            if !is_queued && projected.is_some() {
+                planned = match change.plan(&cx, &current).await {
+                    Err(_) if store.is_dry_run() => {
+                        return Err(ApiError::new(
+                            ErrorKind::Unimplemented,
+                            "a request that depends on queued ones has no dry run",
+                        ));
+                    }
+                    planned => planned?,
+                };
+            }
+            // These guards fail if another job was queued after the admission decision.
+            write_set.guards.extend(jobs.guards.iter().cloned());
+            let write_set = write_set.and(idempotent.write_set(&planned.response)?);
+            let response = planned.response.take();
+            let committed = if is_queued {
+                store.commit("queueing a request", write_set).await?
+            } else {
+                apply(app, &current, planned, admission, write_set).await?
+            };
+            Ok(committed.then_some(response))
+        })
+        .await
+}
+
+/// Rejects the change if the subject's node runs an agent of an unsupported release. During a live upgrade
+/// from such a release, an old server would forward the change, and the agent would ignore parts of it or
+/// destroy a disk that belongs in the trash.
+async fn refuse_unsupported_agent(scope: &Scope<'_>, subject: &Subject) -> Result<(), ApiError> {
+    let vm_node = subject
+        .vm
+        .as_ref()
+        .map(|vm| vm.record.value.placement.node.clone());
+    let volume_node = || subject.volume.as_ref()?.value.volume.holder_node()?.parse().ok();
+    let Some(name) = vm_node.or_else(volume_node) else {
+        return Ok(());
+    };
+    let node = scope.store.node(&name).await?;
+    if node.is_some_and(|node| node.alive && !node.takes_work()) {
+        return Err(ApiError::new(
+            ErrorKind::FailedPrecondition,
+            unsupported_agent_message(&name),
+        ));
+    }
+    Ok(())
+}
+
+/// Hard-resets the VM, like the reset button of a physical machine.
+pub async fn reset(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    vm: &str,
+    key: &IdempotencyKey,
+) -> Result<VmDetails, ApiError> {
+    request(app, ctx, project, vm, Change::Power(PowerAction::Reset), key).await
+}

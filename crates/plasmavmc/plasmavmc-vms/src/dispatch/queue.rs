@@ -1,0 +1,239 @@
+//! Queued requests. Each is a job that plans and commits its change once nothing blocks it.
+
+use chainfire_client::Op;
+use hearth_service::error::{ApiError, ErrorKind};
+use plasmavmc_core::OperationState;
+use plasmavmc_core::admission::{Activity, Verdict};
+use plasmavmc_store::jobs::{JobRecord, Task};
+use plasmavmc_store::vm::activity::OngoingActivity;
+use plasmavmc_store::{WriteSet, retry};
+use serde_json::json;
+
+use crate::Scope;
+use crate::change::admission::{Admission, activity_of};
+use crate::change::apply::apply;
+use crate::change::blockers::describe_blocker;
+use crate::change::queued::QueuedRequest;
+use crate::change::{Change, Context, PlannedChange, Subject, SubjectIds};
+use crate::error::precondition;
+use crate::jobs::{Job, Success, new_job};
+use crate::volume::disk_move;
+
+/// Maximum number of queued requests per VM or volume.
+const MAX_QUEUED: usize = 32;
+
+/// Returns the subject as it will be after its queued requests have run, or `None` if there are none that can
+/// be planned.
+pub(crate) async fn projected_subject(
+    cx: &Context<'_>,
+    ids: SubjectIds,
+    current: &Subject,
+    jobs: &[&JobRecord],
+) -> Result<Option<Subject>, ApiError> {
+    let store = cx.scope.store;
+    let project = cx.scope.project.id;
+    let mut planned = Vec::new();
+    for job in jobs.iter().filter(|job| current.is_used_by(job)) {
+        let Some(request) = QueuedRequest::from_job(job) else {
+            continue;
+        };
+        let subject = Subject::read(store, project, request.ids, &planned).await?;
+        let cx = Context {
+            actor: &job.requested_by,
+            caller: None,
+            id: job.id,
+            ..*cx
+        };
+        // A request that cannot be planned will fail, and so changes nothing.
+        planned.extend(request.change.plan(&cx, &subject).await.ok());
+    }
+    if planned.is_empty() {
+        return Ok(None);
+    }
+    Subject::read(store, project, ids, &planned).await.map(Some)
+}
+
+/// Returns whether the change discards data without keeping it in the trash.
+fn destroys_data(planned: &PlannedChange) -> bool {
+    match planned.activity {
+        Activity::Delete => planned
+            .vm
+            .as_ref()
+            .is_some_and(|vm| vm.disks.trash_item.is_none()),
+        Activity::DeleteVolume => planned
+            .volume
+            .as_ref()
+            .is_some_and(|record| record.volume.trash_item.is_none()),
+        other => other == Activity::Rollback,
+    }
+}
+
+/// Returns the writes that queue a request. Also adds a warning to the planned response if that is a JSON
+/// object.
+pub(crate) async fn enqueue(
+    cx: &Context<'_>,
+    change: &Change,
+    ids: SubjectIds,
+    subject: &Subject,
+    jobs: &[&JobRecord],
+    planned: &mut PlannedChange,
+    blocker: &OngoingActivity,
+) -> Result<WriteSet, ApiError> {
+    let Some(planned_operation) = &planned.operation else {
+        return Ok(WriteSet::default());
+    };
+    let cluster_id = cx.scope.store.cluster(None).await?.chainfire_cluster_id;
+    let earlier_jobs = || jobs.iter().filter(|job| subject.is_used_by(job));
+    if earlier_jobs()
+        .filter(|job| matches!(job.task, Task::Request { .. }))
+        .count()
+        >= MAX_QUEUED
+    {
+        let message = format!(
+            "`{}` already has {MAX_QUEUED} queued requests",
+            planned_operation.vm_name
+        );
+        return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
+            .hint("wait for them, or cancel some with `hearth op cancel`"));
+    }
+    let exports = earlier_jobs().filter(|job| {
+        activity_of(job) == Some(Activity::Export)
+            && (job.outcome.is_none() || job.error.is_some())
+            && destroys_data(planned)
+    });
+    let request = QueuedRequest {
+        activity: planned.activity,
+        change: change.clone(),
+        chainfire_cluster_id: cluster_id,
+        ids,
+        exports: exports.map(|job| job.id).collect(),
+    };
+    let task = Task::Request {
+        kind: planned_operation.kind_name().to_owned(),
+        permission: change.permission().to_owned(),
+        request: json!(request),
+    };
+    let job = JobRecord {
+        id: cx.id,
+        vm: subject.vm_id(),
+        volumes: ids.volume.into_iter().collect(),
+        ..new_job(&cx.scope.project, cx.actor, task)
+    };
+    let mut operation = job.operation(&planned_operation.vm_name);
+    operation.volume.clone_from(&planned_operation.volume);
+    operation.detail = Some(format!("waiting for {}", describe_blocker(blocker)));
+    let field = if matches!(change, Change::Overwrite { .. }) {
+        "notes"
+    } else {
+        "warnings"
+    };
+    let warning = format!("queued as operation {}, because {}", cx.id, blocker.message);
+    if let Some(list) = planned
+        .response
+        .as_object_mut()
+        .and_then(|fields| fields.entry(field).or_insert(json!([])).as_array_mut())
+    {
+        list.push(warning.into());
+    }
+    Ok(job.queue_as(&operation)?)
+}
+
+/// Builds the job for a VM change that the cluster itself requests. The change is planned and validated only
+/// when the job runs.
+pub async fn system_job(
+    scope: &Scope<'_>,
+    actor: &str,
+    vm: hearth_types::VmId,
+    kind: &str,
+    activity: Activity,
+    change: Change,
+) -> Result<JobRecord, ApiError> {
+    let task = Task::Request {
+        kind: kind.to_owned(),
+        permission: change.permission().to_owned(),
+        request: json!(QueuedRequest {
+            activity,
+            change,
+            chainfire_cluster_id: scope.store.cluster(None).await?.chainfire_cluster_id,
+            ids: SubjectIds {
+                vm: Some(vm),
+                volume: None
+            },
+            exports: Vec::new(),
+        }),
+    };
+    Ok(JobRecord {
+        vm: Some(vm),
+        ..new_job(&scope.project, actor, task)
+    })
+}
+
+/// Commits a queued request and deletes its job in one transaction, so the change is applied at most once.
+/// The operation then continues like that of a request that was never queued.
+#[hearth_service::boxed]
+pub async fn run(job: &Job) -> Result<Option<Success>, ApiError> {
+    let store = job.store();
+    let scope = job.scope();
+    let record = &job.record;
+    let request = QueuedRequest::from_job(record)
+        .ok_or_else(|| precondition("a newer release queued this request").hint("repeat it"))?;
+    if store.cluster(None).await?.chainfire_cluster_id != request.chainfire_cluster_id {
+        // The request may already have run or been cancelled after Chainfire's backup was taken.
+        return Err(
+            precondition("Chainfire was restored after the request was queued")
+                .hint("repeat it if it is still needed"),
+        );
+    }
+    for id in &request.exports {
+        let backup = store.operation(record.project_id, *id).await?;
+        if backup.is_none_or(|backup| backup.value.state != OperationState::Done) {
+            return Err(precondition(format!(
+                "the backup or export that it waited for has failed (operation {id})"
+            ))
+            .hint("repeat that first, or repeat this request to discard the data without a copy"));
+        }
+    }
+    let cx = Context {
+        app: &job.app,
+        scope: &scope,
+        actor: &record.requested_by,
+        caller: None,
+        id: record.id,
+    };
+    if request.activity == Activity::Attach {
+        disk_move::move_to_vm_node(job, &cx, request.ids).await?;
+    }
+    retry("starting a queued request", || async {
+        let extra = WriteSet {
+            guards: job.guards().await?,
+            writes: vec![Op::delete(record.key())],
+        };
+        let subject = Subject::read(store, record.project_id, request.ids, &[]).await?;
+        let mut planned = request.change.plan(&cx, &subject).await?;
+        let Some(operation) = &mut planned.operation else {
+            return Ok(Some(Some((
+                "nothing was left to do".to_owned(),
+                WriteSet::default(),
+            ))));
+        };
+        if let Some(queued) = store.operation(record.project_id, record.id).await? {
+            operation.created_at_ms = queued.value.created_at_ms;
+            operation
+                .steps
+                .splice(..0, queued.value.steps.into_iter().take(1));
+        }
+        let mut admission = Admission::decide(store, &subject, &[], planned.activity).await?;
+        admission.wait_for_move(&subject);
+        // A hold that did not exist when the request was admitted belongs to a later restore, which is
+        // waiting for this request. It blocks only a start.
+        admission
+            .current
+            .retain(|busy| busy.activity != Activity::Hold || planned.activity == Activity::Start);
+        admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
+        admission.check(Verdict::Queue, ErrorKind::Unavailable)?;
+        Ok(apply(&job.app, &subject, planned, admission, extra)
+            .await?
+            .then_some(None))
+    })
+    .await
+}

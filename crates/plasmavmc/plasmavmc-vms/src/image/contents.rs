@@ -1,0 +1,141 @@
+//! Fills in an image's record from the inspection of its file: the image kind, the default VM settings and an
+//! appliance's data disks.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::ImageId;
+use plasmavmc_client::hardware::{DataDisk, Firmware, GuestOs, ImageDefaults, ImageKind};
+use plasmavmc_client::images::ImageName;
+use plasmavmc_client::settings::VmSettings;
+use plasmavmc_hub::images::{InspectedDisk, InspectedImage};
+use plasmavmc_image::{Kind, Requirements};
+use plasmavmc_store::Store;
+use plasmavmc_store::records::ImageRecord;
+
+use crate::error::invalid;
+
+fn defaults_from_requirements(requirements: &Requirements) -> ImageDefaults {
+    let mut defaults = ImageDefaults::default();
+    defaults.vcpus = requirements.vcpus;
+    defaults.memory_bytes = requirements
+        .memory_bytes
+        .map(|bytes| bytes.next_multiple_of(1 << 20));
+    let settings = &mut defaults.settings;
+    // For Windows, record disabled features explicitly. An installed system must keep the hardware it was
+    // installed on, and must not inherit the preset for new Windows VMs.
+    let explicit_setting = |enabled: bool| (enabled || requirements.windows).then_some(enabled);
+    settings.firmware =
+        explicit_setting(requirements.uefi).map(|uefi| if uefi { Firmware::Uefi } else { Firmware::Bios });
+    settings.secure_boot = explicit_setting(requirements.secure_boot);
+    settings.tpm = explicit_setting(requirements.tpm);
+    settings.os = requirements.windows.then_some(GuestOs::Windows);
+    defaults
+}
+
+/// Returns the defaults for an image of a VM's root disk: the firmware and devices that its operating system
+/// was installed on.
+pub(crate) fn defaults_of_vm(settings: &VmSettings) -> ImageDefaults {
+    let mut image_defaults = defaults_from_requirements(&Requirements {
+        uefi: settings.has_uefi(),
+        secure_boot: settings.has_secure_boot(),
+        tpm: settings.tpm == Some(true),
+        windows: settings.os == Some(GuestOs::Windows),
+        ..Requirements::default()
+    });
+    image_defaults.settings.inherit_hardware(settings);
+    image_defaults
+}
+
+/// Completes the record of a new image. Returns the records of its data disks, which are separate images.
+pub fn complete_record(
+    record: &mut ImageRecord,
+    inspected: &InspectedImage,
+) -> Result<Vec<ImageRecord>, ApiError> {
+    record.kind = match inspected.kind {
+        Kind::Disk => ImageKind::Disk,
+        Kind::Iso => ImageKind::Iso,
+        Kind::HybridIso => ImageKind::HybridIso,
+    };
+    let mut image_defaults = defaults_from_requirements(&inspected.requirements);
+    let owner = record
+        .dotted_name
+        .clone()
+        .unwrap_or_else(|| record.name.clone().into());
+    let mut images = Vec::new();
+    for (index, InspectedDisk { file, size_bytes }) in inspected.data_disks.iter().enumerate() {
+        let name = data_disk_name(owner.as_str(), index);
+        image_defaults
+            .data_disks
+            .push(DataDisk::new(file.as_ref().map(|_| name.clone()), *size_bytes));
+        let Some(file) = file else { continue };
+        let name: ImageName = name.parse().map_err(|_| {
+            invalid(format!(
+                "the appliance's data disk would be named `{name}`, which is too long"
+            ))
+            .hint("choose a shorter name with --name")
+        })?;
+        images.push(ImageRecord {
+            id: ImageId::from_uuid(uuid::Uuid::now_v7()),
+            name: name.label().clone(),
+            format: file.format,
+            sha256: file.sha256.clone(),
+            size_bytes: file.size_bytes,
+            virtual_size_bytes: *size_bytes,
+            dotted_name: name.as_str().contains('.').then_some(name),
+            warnings: Vec::new(),
+            kind: ImageKind::Disk,
+            ..record.clone()
+        });
+    }
+    if record.defaults.is_empty() {
+        record.defaults = image_defaults;
+    }
+    Ok(images)
+}
+
+/// Returns an error if an existing image has the name of one of the data disks.
+pub(crate) async fn name_conflict(
+    store: &Store,
+    data_disks: &[ImageRecord],
+) -> Result<Option<ApiError>, ApiError> {
+    for disk in data_disks {
+        if store.image_by_name(disk.project, &disk.name).await?.is_some() {
+            let message = format!(
+                "the appliance's data disk needs the name `{}`, but an image has it",
+                disk.name
+            );
+            let hint = "choose another name, or delete that image first";
+            return Ok(Some(ApiError::new(ErrorKind::AlreadyExists, message).hint(hint)));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns an error if the image is a data disk of an appliance, which must be deleted first.
+pub(crate) async fn appliance_conflict(
+    store: &Store,
+    image: &ImageRecord,
+) -> Result<Option<ApiError>, ApiError> {
+    let refers_to_image = |disk: &DataDisk| {
+        disk.image
+            .as_ref()
+            .is_some_and(|name| name.replace('.', "-") == image.name.as_str())
+    };
+    let images = store.images().await?;
+    let mut siblings = images
+        .iter()
+        .map(|other| &other.value)
+        .filter(|other| other.project == image.project);
+    let appliance = siblings.find(|other| other.defaults.data_disks.iter().any(refers_to_image));
+    Ok(appliance.map(|appliance| {
+        let message = format!(
+            "image `{}` is a data disk of image `{}`",
+            image.name, appliance.name
+        );
+        ApiError::new(ErrorKind::FailedPrecondition, message).hint("delete that image first")
+    }))
+}
+
+/// Returns the name of a data disk's volume or image. Numbering starts at 2, because the root disk is disk 1.
+pub(crate) fn data_disk_name(owner: &str, index: usize) -> String {
+    format!("{owner}-disk{}", index + 2)
+}

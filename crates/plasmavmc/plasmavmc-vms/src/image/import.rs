@@ -1,0 +1,352 @@
+//! Imports an uploaded file as a public or project image.
+
+use axum::body::{Body, BodyDataStream};
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use futures::{FutureExt, Stream, StreamExt};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{ImageId, Name, ProjectId};
+use iam_client::projects::ResourceKind;
+use iam_client::{OpContext, ProjectRef};
+use plasmavmc_client::images::{ImageName, ProjectImage};
+use plasmavmc_client::types::{Image, ImageFormat};
+use plasmavmc_hub::image_replication::delete_unreferenced_image_file;
+use plasmavmc_hub::images::{ImageError, InspectedImage, is_sha256};
+use plasmavmc_image::ImportError;
+use plasmavmc_store::db::codec::VERSION;
+use plasmavmc_store::jobs::{CLUSTER, Task, TransferKind};
+use plasmavmc_store::records::{ImageRecord, ImageSourceRecord};
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::{keys, unchanged};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use utoipa::IntoParams;
+
+use super::contents::{complete_record, name_conflict};
+use super::job::parse_name;
+use super::{project_image, project_scope};
+use crate::app::idempotency::{IdempotencyKey, IdempotentRequest};
+use crate::error::invalid;
+use crate::jobs::{Job, Transfer, cluster_project, new_job};
+use crate::{App, wire};
+
+/// Maximum number of bytes that are read and discarded from a rejected upload, so that a client that is still
+/// sending receives the response.
+const MAX_DRAIN_BYTES: u64 = 64 << 20;
+const DRAIN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
+
+/// The parameters of an upload. Unlike the Rust client, a browser may omit the digest.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct UploadQuery {
+    /// Expected format; by default it is detected from the content. `qcow2` rejects any other disk format; `raw` also
+    /// accepts unrecognized data.
+    #[param(inline)]
+    format: Option<ImageFormat>,
+    /// SHA-256 of the uploaded bytes, 64 hexadecimal digits; an upload that does not match is refused.
+    sha256: Option<String>,
+}
+
+/// A request to import the request body as an image. Uploading the same content under the same name again
+/// succeeds; different content under an existing name is an error.
+pub struct Upload {
+    name: String,
+    query: UploadQuery,
+    key: IdempotencyKey,
+    body: BodyDataStream,
+}
+
+/// Converts an error from receiving, converting or storing an image file into an API error.
+pub fn import_error(error: ImageError) -> ApiError {
+    let (kind, hint) = match &error {
+        ImageError::TooLarge { .. } => (
+            ErrorKind::InvalidArgument,
+            "shrink it, for example with `qemu-img convert -c`, or raise max_image_bytes",
+        ),
+        ImageError::Checksum { .. } => (
+            ErrorKind::InvalidArgument,
+            "check the file and the checksum, then import it again",
+        ),
+        ImageError::Interrupted { .. } => (ErrorKind::InvalidArgument, "import it again"),
+        ImageError::Content(content) => match content {
+            ImportError::MissingProgram { .. } => (ErrorKind::FailedPrecondition, content.hint()),
+            ImportError::TimedOut { .. } => (ErrorKind::ResourceExhausted, content.hint()),
+            _ => (ErrorKind::InvalidArgument, content.hint()),
+        },
+        ImageError::Disk(source) => {
+            if matches!(
+                source.kind(),
+                std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded
+            ) {
+                let message = "the disk for images is full";
+                return ApiError::new(ErrorKind::ResourceExhausted, message)
+                    .hint("delete images that are not needed, or add space to the server's data directory")
+                    .source(error);
+            }
+            return ApiError::internal("storing the image", error);
+        }
+    };
+    ApiError::new(kind, error.to_string()).hint(hint).source(error)
+}
+
+pub async fn import_public(app: &App, ctx: &OpContext, mut upload: Upload) -> Result<Image, ApiError> {
+    let outcome = match app.in_cluster(ctx, "vmc.image.import") {
+        Ok(_) => upload.import(app, ctx, &cluster_project(), wire::image).await,
+        Err(denied) => Err(denied),
+    };
+    drain(upload.body).await;
+    outcome
+}
+
+pub async fn import_private(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    mut upload: Upload,
+) -> Result<ProjectImage, ApiError> {
+    let outcome = match project_scope(app, ctx, project, "vmc.projectimage.import", "vmc.image.import") {
+        Ok(scope) => upload.import(app, ctx, &scope.project, project_image).await,
+        Err(denied) => Err(denied),
+    };
+    drain(upload.body).await;
+    outcome
+}
+
+impl Upload {
+    pub fn new(name: String, query: UploadQuery, key: IdempotencyKey, body: Body) -> Self {
+        let body = body.into_data_stream();
+        Self {
+            name,
+            query,
+            key,
+            body,
+        }
+    }
+
+    /// Receives, converts and registers the image. `view` builds the response, which is also stored for
+    /// retries with the same idempotency key.
+    async fn import<T: Serialize + DeserializeOwned + Send + Sync>(
+        &mut self,
+        app: &App,
+        ctx: &OpContext,
+        owner: &ProjectRef,
+        view: fn(&ImageRecord) -> T,
+    ) -> Result<T, ApiError> {
+        let name = parse_name(&self.name)?;
+        let files = app.images();
+        let format = self.query.format;
+        let project = Some(owner.id).filter(|id| *id != CLUSTER);
+        let idempotent = |sha256: &str| {
+            IdempotentRequest::new(
+                app.store(),
+                project,
+                &self.key,
+                "import_image",
+                &(&name, format, sha256),
+            )
+        };
+        // The digest is part of the request's identity. Without one, the body must be read before a retry can
+        // be recognized.
+        let expected = self.query.sha256.as_deref().map(str::to_ascii_lowercase);
+        if let Some(sha256) = &expected {
+            if !is_sha256(sha256) {
+                return Err(invalid(format!("`{sha256}` is not a SHA-256 digest"))
+                    .hint("pass 64 hexadecimal digits, as printed by `sha256sum FILE`"));
+            }
+            if let Some(response) = idempotent(sha256)?.stored_response().await? {
+                return Ok(response);
+            }
+        }
+        // The final size is known only after conversion, so this early check assumes one byte.
+        check_quota(app, project, name.label(), &[1]).await?;
+        let job = new_job(
+            owner,
+            ctx.actor().name(),
+            Task::Transfer(TransferKind::UploadImage),
+        );
+        let transfer = Transfer::begin(app, job, name.label()).await?;
+        let body = with_progress(&transfer.job, "uploading", 0, &mut self.body);
+        let work = async {
+            let received = match &expected {
+                Some(sha256) => files.receive(body, sha256).await.map_err(import_error)?,
+                None => files.receive_unverified(body).await.map_err(import_error)?,
+            };
+            let idempotent = idempotent(&received.sha256)?;
+            let sha256 = received.sha256.clone();
+            if let Some(response) = idempotent.stored_response().await? {
+                return Ok(response);
+            }
+            transfer.job.step("converting", None).await?;
+            let inspected = files.inspect(received, format).await.map_err(import_error)?;
+            let record = new_record(&name, project, &sha256, &inspected);
+            register(&transfer.job, &idempotent, &name, record, inspected, view).await
+        };
+        let image = transfer.run(Box::pin(work)).await?;
+        transfer.end(Ok(format!("stored image `{name}`"))).await;
+        Ok(image)
+    }
+}
+
+/// Wraps `body` so that the number of bytes read is reported as the job's progress.
+pub(crate) fn with_progress<'a, E: Send + 'a>(
+    job: &'a Job,
+    step: &'a str,
+    total_bytes: u64,
+    body: impl Stream<Item = Result<Bytes, E>> + Send + 'a,
+) -> BoxStream<'a, Result<Bytes, E>> {
+    let mut done_bytes = 0;
+    Box::pin(body.then(move |chunk| {
+        done_bytes += chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
+        job.progress(step, done_bytes, total_bytes).map(|()| chunk)
+    }))
+}
+
+/// Reads and discards the rest of a request body, up to a limit. The body is left unread when a request is
+/// rejected or is a retry.
+pub async fn drain(mut body: BodyDataStream) {
+    let mut drained = 0;
+    let drain = async {
+        while let Some(Ok(chunk)) = body.next().await {
+            drained += chunk.len() as u64;
+            if drained > MAX_DRAIN_BYTES {
+                break;
+            }
+        }
+    };
+    // The response is the same whether or not the sender finishes.
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, drain).await;
+}
+
+/// Stores an image's files and creates its record, together with the records of its data disks.
+///
+/// The files are stored first, so a record never refers to a missing file. The lock keeps a concurrent
+/// deletion from removing the files before the record exists.
+pub async fn register<T: Serialize + DeserializeOwned>(
+    job: &Job,
+    idempotent: &IdempotentRequest<'_>,
+    name: &ImageName,
+    mut record: ImageRecord,
+    inspected: InspectedImage,
+    view: fn(&ImageRecord) -> T,
+) -> Result<T, ApiError> {
+    let app = &job.app;
+    let store = job.store();
+    let files = app.images();
+    let project = record.project;
+    let data_disks = complete_record(&mut record, &inspected)?;
+    job.begin_commit().await?;
+    let _files_lock = files.change_lock.lock().await;
+    let sizes: Vec<u64> = data_disks
+        .iter()
+        .chain([&record])
+        .map(|image| image.size_bytes)
+        .collect();
+    if let Err(error) = check_quota(app, project, &record.name, &sizes).await {
+        return job.abandon_commit().await.and(Err(error));
+    }
+    files
+        .commit_with_data_disks(inspected)
+        .await
+        .map_err(|error| import_error(error.into()))?;
+    let response = view(&record);
+    let mut write_set = idempotent.write_set(&response)?;
+    for disk in &data_disks {
+        write_set
+            .guards
+            .push(unchanged(&keys::image_name(project, &disk.name), 0));
+        write_set.writes.extend(disk.writes()?);
+    }
+    if store.create_image(&record, write_set).await? {
+        tracing::info!(image = %name, ?project, sha256 = record.sha256, bytes = record.size_bytes, "image imported");
+        return Ok(response);
+    }
+    // The transaction failed. Remove the files unless another image uses them, and find out what conflicted.
+    for image in data_disks.iter().chain([&record]) {
+        delete_unreferenced_image_file(files, store, &image.sha256).await?;
+    }
+    if let Some(stored_response) = idempotent.stored_response().await? {
+        return Ok(stored_response);
+    }
+    let existing = store.image_by_name(project, name.label()).await?;
+    job.abandon_commit().await?;
+    if existing.is_none()
+        && let Some(conflict) = name_conflict(store, &data_disks).await?
+    {
+        return Err(conflict);
+    }
+    if let Some(existing) = existing.filter(|existing| is_same_import(&existing.value, &record)) {
+        let response = view(&existing.value);
+        // A failed guard is ignored: if the image has just changed, the response was still correct when it
+        // was read.
+        idempotent
+            .store_response(
+                &response,
+                vec![unchanged(&existing.value.key(), existing.revision)],
+            )
+            .await?;
+        return Ok(response);
+    }
+    let message = format!("a different image named `{name}` already exists");
+    Err(ApiError::new(ErrorKind::AlreadyExists, message)
+        .hint("choose another name, or delete that image first"))
+}
+
+pub(crate) fn new_record(
+    name: &ImageName,
+    project: Option<ProjectId>,
+    upload_sha256: &str,
+    inspected: &InspectedImage,
+) -> ImageRecord {
+    let source = (inspected.file.sha256 != upload_sha256).then(|| ImageSourceRecord {
+        formats: inspected.layers.iter().map(ToString::to_string).collect(),
+        sha256: upload_sha256.to_owned(),
+    });
+    ImageRecord {
+        version: VERSION,
+        id: ImageId::from_uuid(uuid::Uuid::now_v7()),
+        name: name.label().clone(),
+        format: inspected.format,
+        sha256: inspected.file.sha256.clone(),
+        size_bytes: inspected.file.size_bytes,
+        virtual_size_bytes: inspected.virtual_size_bytes,
+        created_at_ms: now_ms(),
+        deleting: false,
+        project,
+        dotted_name: name.as_str().contains('.').then(|| name.clone()),
+        source,
+        warnings: inspected.warnings.clone(),
+        kind: Default::default(),
+        defaults: Default::default(),
+    }
+}
+
+/// Returns whether `new` repeats the import that created `existing`. The uploads are compared too, because
+/// another version of `qemu-img` may convert the same upload to different bytes.
+fn is_same_import(existing: &ImageRecord, new: &ImageRecord) -> bool {
+    let same_file = existing.sha256 == new.sha256 && existing.format == new.format;
+    let same_upload = new.source.is_some() && existing.source == new.source;
+    !existing.deleting && (same_file || same_upload)
+}
+
+/// Checks that the project's quota allows new images of these sizes. Each server can exceed the quota by at
+/// most one import.
+async fn check_quota(
+    app: &App,
+    project: Option<ProjectId>,
+    name: &Name,
+    sizes: &[u64],
+) -> Result<(), ApiError> {
+    let Some(project) = project else { return Ok(()) };
+    let images = app.store().images_of(project).await?;
+    // If the name is taken, the import adds no image and needs no quota.
+    if images.iter().any(|image| image.name == *name) {
+        return Ok(());
+    }
+    let mut limits = app.store().limits(project).await?;
+    limits.set_fallback(ResourceKind::ImageBytes, app.config().max_project_image_bytes);
+    limits.check_open()?;
+    limits.admit(ResourceKind::Images, images.len() as u64, sizes.len() as u64)?;
+    let used: u64 = images.iter().map(|image| image.size_bytes).sum();
+    let added: u64 = sizes.iter().sum();
+    limits.admit(ResourceKind::ImageBytes, used, added)
+}

@@ -1,0 +1,386 @@
+//! Image visibility, publishing and deletion.
+//!
+//! An image is either public or owned by one project. A name resolves to the project's own image first, and
+//! otherwise to the public one.
+
+pub mod contents;
+pub mod create;
+pub mod download;
+pub mod import;
+pub(crate) mod job;
+pub(crate) mod usable;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, ProjectId};
+use iam_client::OpContext;
+use plasmavmc_client::images::{ImageName, ImageSource, ProjectImage, ProjectImageList};
+use plasmavmc_client::types::{Image, ImageList};
+use plasmavmc_hub::image_replication::delete_unreferenced_image_file;
+use plasmavmc_store::db::deferred::{self, DeferredDeletion};
+use plasmavmc_store::records::{ImageRecord, VmRecord};
+use plasmavmc_store::{Store, Stored, keys, unchanged};
+
+use self::contents::appliance_conflict;
+use crate::app::idempotency::{IdempotencyKey, IdempotentRequest};
+use crate::{App, Scope, wire};
+
+fn image_not_found(name: &str) -> ApiError {
+    ApiError::new(ErrorKind::NotFound, format!("image `{name}` not found"))
+        .hint("list images with `hearth image list`")
+}
+
+pub(crate) fn project_image(record: &ImageRecord) -> ProjectImage {
+    ProjectImage {
+        name: record
+            .dotted_name
+            .clone()
+            .unwrap_or_else(|| record.name.clone().into()),
+        public: record.project.is_none(),
+        source: record.source.clone().map(|source| ImageSource {
+            formats: source.formats,
+            sha256: source.sha256,
+        }),
+        warnings: record.warnings.clone(),
+        kind: record.kind,
+        defaults: record.defaults.clone(),
+        ..wire::image(record).into()
+    }
+}
+
+/// Returns the project's scope if the caller has `action` on the project or `cluster_action` on the root. The
+/// second check supports custom roles that manage images with cluster-wide permissions only.
+pub(crate) fn project_scope<'a>(
+    app: &'a App,
+    ctx: &OpContext,
+    project: &str,
+    action: &'static str,
+    cluster_action: &'static str,
+) -> Result<Scope<'a>, ApiError> {
+    app.in_project(ctx, action, project).or_else(|denied| {
+        let project_ref = project
+            .parse()
+            .ok()
+            .and_then(|name| app.authorizer().project(&name));
+        match (project_ref, app.in_cluster(ctx, cluster_action)) {
+            (Some(project), Ok(store)) => Ok(Scope { store, project }),
+            _ => Err(denied),
+        }
+    })
+}
+
+/// Looks up an image by name in `project`, or among the public images if `project` is `None`.
+async fn find(
+    store: &Store,
+    project: Option<ProjectId>,
+    name: &str,
+) -> Result<Option<Stored<ImageRecord>>, ApiError> {
+    match name.parse::<ImageName>() {
+        Ok(name) => Ok(store.image_by_name(project, name.label()).await?),
+        Err(_) => Ok(None),
+    }
+}
+
+/// Resolves an image name in a project, falling back to the public images. All uses of an image by name go
+/// through this function.
+pub async fn resolve(scope: &Scope<'_>, name: &str) -> Result<Option<Stored<ImageRecord>>, ApiError> {
+    match find(scope.store, Some(scope.project.id), name).await? {
+        Some(own) => Ok(Some(own)),
+        None => find(scope.store, None, name).await,
+    }
+}
+
+async fn visible_images<T>(
+    store: &Store,
+    project: Option<ProjectId>,
+    view: fn(&ImageRecord) -> T,
+) -> Result<Vec<T>, ApiError> {
+    let images = store.images().await?;
+    let is_visible =
+        |image: &&ImageRecord| !image.deleting && (image.project.is_none() || image.project == project);
+    Ok(images
+        .iter()
+        .map(|image| &image.value)
+        .filter(is_visible)
+        .map(view)
+        .collect())
+}
+
+pub async fn list(app: &App, ctx: &OpContext) -> Result<ImageList, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.image.list")?;
+    let items = visible_images(store, None, wire::image).await?;
+    Ok(ImageList { items })
+}
+
+pub async fn list_in_project(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+) -> Result<ProjectImageList, ApiError> {
+    let scope = project_scope(app, ctx, project, "vmc.projectimage.list", "vmc.image.import")?;
+    let items = visible_images(scope.store, Some(scope.project.id), project_image).await?;
+    Ok(ProjectImageList { items })
+}
+
+pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<Image, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.image.list")?;
+    let image = find(store, None, name)
+        .await?
+        .ok_or_else(|| image_not_found(name))?;
+    Ok(wire::image(&image.value))
+}
+
+pub async fn get_in_project(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    name: &str,
+) -> Result<ProjectImage, ApiError> {
+    let scope = project_scope(app, ctx, project, "vmc.projectimage.list", "vmc.image.import")?;
+    let image = resolve(&scope, name)
+        .await?
+        .ok_or_else(|| image_not_found(name))?;
+    Ok(project_image(&image.value))
+}
+
+/// Publishes a project's image, or moves a public image into the project. VMs and volumes created from the
+/// image are not affected.
+pub async fn set_public(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    name: &str,
+    public: bool,
+    key: &IdempotencyKey,
+) -> Result<ProjectImage, ApiError> {
+    let project_id = Some(app.in_project(ctx, "vmc.projectimage.list", project)?.project.id);
+    let store = app.in_cluster(ctx, "vmc.image.publish")?;
+    let (from, to, call) = if public {
+        (project_id, None, "publish_image")
+    } else {
+        (None, project_id, "unpublish_image")
+    };
+    let idempotent = IdempotentRequest::new(store, project_id, key, call, &name)?;
+    idempotent
+        .run(|| async {
+            let source = find(store, from, name)
+                .await?
+                .filter(|image| !image.value.deleting);
+            match (source, find(store, to, name).await?) {
+                (None, None) => return Err(image_not_found(name)),
+                (None, Some(existing)) => {
+                    let response = project_image(&existing.value);
+                    if idempotent
+                        .store_response(
+                            &response,
+                            vec![unchanged(&existing.value.key(), existing.revision)],
+                        )
+                        .await?
+                    {
+                        return Ok(Some(response));
+                    }
+                }
+                // The image moved between the two reads, so retry.
+                (Some(image), Some(other)) if image.value.id == other.value.id => {}
+                (Some(_), Some(_)) => {
+                    let message =
+                        format!("image `{name}` exists both as a public image and in project `{project}`");
+                    return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+                        .hint("delete one of them, or import the file under another name"));
+                }
+                (Some(image), None) => {
+                    // Servers of releases without private images delete their copy of the file when the public
+                    // record is removed, so this server must have its own copy first.
+                    if !public && !app.images().path(&image.value.sha256).exists() {
+                        let message = format!("this server has no copy of image `{name}` yet");
+                        return Err(
+                            ApiError::new(ErrorKind::Unavailable, message).hint("try again in a moment")
+                        );
+                    }
+                    let moved = ImageRecord {
+                        project: to,
+                        ..image.value.clone()
+                    };
+                    let response = project_image(&moved);
+                    if store
+                        .move_image(&image, &moved, idempotent.write_set(&response)?)
+                        .await?
+                    {
+                        tracing::info!(image = name, project, public, "image visibility changed");
+                        return Ok(Some(response));
+                    }
+                }
+            }
+            Ok(None)
+        })
+        .await
+}
+
+pub async fn delete(
+    app: &App,
+    ctx: &OpContext,
+    name: &str,
+    when_unused: bool,
+    key: &IdempotencyKey,
+) -> Result<(), ApiError> {
+    let store = app.in_cluster(ctx, "vmc.image.delete")?;
+    delete_from(app, store, None, name, when_unused, key).await?;
+    after_deletion(app, None).await;
+    Ok(())
+}
+
+pub async fn delete_in_project(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    name: &str,
+    when_unused: bool,
+    key: &IdempotencyKey,
+) -> Result<(), ApiError> {
+    let scope = project_scope(app, ctx, project, "vmc.projectimage.delete", "vmc.image.delete")?;
+    let project = Some(scope.project.id);
+    delete_from(app, scope.store, project, name, when_unused, key).await?;
+    after_deletion(app, project).await;
+    Ok(())
+}
+
+/// Deletes an image that is not in use. With `when_unused`, an image that is in use is retired instead, and
+/// deleted later.
+///
+/// The image is marked as deleting before the search for its users. VM creation compares the image's
+/// revision, so no new user can appear during the search.
+async fn delete_from(
+    app: &App,
+    store: &Store,
+    project: Option<ProjectId>,
+    name: &str,
+    when_unused: bool,
+    key: &IdempotencyKey,
+) -> Result<(), ApiError> {
+    let idempotent = IdempotentRequest::new(store, project, key, "delete_image", &name)?;
+    idempotent
+        .run(|| async {
+            let image = find(store, project, name)
+                .await?
+                .ok_or_else(|| image_not_found(name))?;
+            let Some(marked) = store.set_image_deleting(&image, true).await? else {
+                return Ok(None);
+            };
+            if let Some(in_use_error) = find_usage_conflict(store, &marked.value, name).await? {
+                // A data disk of an appliance cannot be retired, because the appliance refers to it by name.
+                if when_unused && appliance_conflict(store, &marked.value).await?.is_none() {
+                    return Ok(retire(store, &marked, &idempotent).await?.then_some(()));
+                }
+                store.set_image_deleting(&marked, false).await?;
+                return Err(in_use_error);
+            }
+            // Hold the lock until the file is removed, so that a concurrent import of the same file cannot lose
+            // it.
+            let _files_lock = app.images().change_lock.lock().await;
+            if store.remove_image(&marked, idempotent.write_set(&())?).await? {
+                return delete_unreferenced_image_file(app.images(), store, &marked.value.sha256)
+                    .await
+                    .map(Some);
+            }
+            Ok(None)
+        })
+        .await
+}
+
+/// Renames an image that is in use, which frees its name, and marks it for deletion by [`delete_retired`].
+async fn retire(
+    store: &Store,
+    image: &Stored<ImageRecord>,
+    idempotent: &IdempotentRequest<'_>,
+) -> Result<bool, ApiError> {
+    let name = format!(
+        "{:.46}-retired-{:08x}",
+        image.value.name.as_str(),
+        rand::random::<u32>()
+    );
+    let retired = ImageRecord {
+        name: name
+            .parse()
+            .map_err(|error| ApiError::internal("naming an image", error))?,
+        dotted_name: None,
+        deleting: false,
+        ..image.value.clone()
+    };
+    let mut change = idempotent.write_set(&())?;
+    change.writes.push(
+        DeferredDeletion::new(retired.project, &retired.name, retired.created_at_ms)
+            .write(deferred::IMAGES)?,
+    );
+    Ok(store.rename_image(image, &retired, change).await?)
+}
+
+async fn after_deletion(app: &App, project: Option<ProjectId>) {
+    if let Err(error) = delete_retired(app, &deferred::prefix(deferred::IMAGES, project)).await {
+        tracing::warn!(%error, "cannot delete retired images");
+    }
+}
+
+/// Deletes the retired images that are no longer in use. Only the markers under `prefix` are considered.
+#[hearth_service::boxed]
+pub async fn delete_retired(app: &App, prefix: &str) -> Result<(), ApiError> {
+    let store = app.store();
+    let markers = store.list_all::<DeferredDeletion>(prefix).await?;
+    if markers.is_empty() {
+        return Ok(());
+    }
+    let vms = store.list_all::<VmRecord>(keys::VMS).await?;
+    let used: std::collections::BTreeSet<_> = vms.iter().flat_map(|vm| vm.value.image_ids()).collect();
+    for marker in markers {
+        let project = marker.value.project;
+        let name = marker.value.name.as_str();
+        let stored = find(store, project, name).await?;
+        if let Some(image) = stored.filter(|image| image.value.created_at_ms == marker.value.created_at_ms) {
+            if used.contains(&image.value.id) {
+                continue;
+            }
+            match delete_from(app, store, project, name, false, &IdempotencyKey(None)).await {
+                Err(error) if matches!(error.kind, ErrorKind::FailedPrecondition | ErrorKind::NotFound) => {
+                    continue;
+                }
+                result => result?,
+            }
+        }
+        store.remove_deferred(deferred::IMAGES, &marker).await?;
+    }
+    Ok(())
+}
+
+/// Returns the error that prevents deletion if a VM, a volume or an appliance uses the image.
+async fn find_usage_conflict(
+    store: &Store,
+    image: &ImageRecord,
+    name: &str,
+) -> Result<Option<ApiError>, ApiError> {
+    // A formerly public image may be in use in other projects. Its owner must not learn the names of those
+    // projects or their resources.
+    let describe = |kind: &str, user: &Name, project: &Name, id: ProjectId| match image.project {
+        Some(owner) if owner != id => format!("a {kind} of another project"),
+        _ => format!("{kind} `{user}` of project `{project}`"),
+    };
+    let conflict =
+        |message: String, hint: &str| Some(ApiError::new(ErrorKind::FailedPrecondition, message).hint(hint));
+    if let Some(vm) = store.find_vm_using_image(image.id).await? {
+        let user = describe("VM", &vm.name, &vm.project, vm.project_id);
+        let in_drive = vm.cdroms.values().any(|cd| cd.id == image.id);
+        return Ok(conflict(
+            format!("image `{name}` is in use by {user}"),
+            if in_drive {
+                "eject it with `hearth vm cdrom eject`"
+            } else {
+                "delete that VM first"
+            },
+        ));
+    }
+    if let Some(volume) = store.find_volume_awaiting_image(image.id).await? {
+        let user = describe("volume", &volume.name, &volume.project, volume.project_id);
+        return Ok(conflict(
+            format!("{user} is being created from image `{name}`"),
+            "try again when it has been created",
+        ));
+    }
+    appliance_conflict(store, image).await
+}

@@ -1,0 +1,170 @@
+//! Validation and address assignment for ports on bridged networks. A project must never be able to take the
+//! address of another host on the LAN.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use plasmavmc_core::bridged_port::Grants;
+use plasmavmc_core::nic::MacAddress;
+use plasmavmc_store::network::bridge::BRIDGES;
+use plasmavmc_store::records::{Port, VmBridge, VmNetwork};
+use plasmavmc_store::{WriteSet, unchanged};
+
+use super::lookup;
+use crate::Scope;
+use crate::error::invalid;
+
+/// Looks up a bridged network that is offered to the project. Also returns a guard that fails if the bridges
+/// change.
+pub async fn find_offered(scope: &Scope<'_>, name: &str) -> Result<Option<(VmNetwork, WriteSet)>, ApiError> {
+    let bridges = scope.store.bridges().await?;
+    let mut networks = bridges.value.networks.iter();
+    let matching = networks
+        .find(|(candidate, bridge)| candidate.as_str() == name && bridge.is_offered_to(scope.project.id));
+    let guard = WriteSet {
+        guards: vec![unchanged(BRIDGES, bridges.revision)],
+        writes: Vec::new(),
+    };
+    Ok(matching.map(|(name, bridge)| (bridge.to_vm_network(name), guard)))
+}
+
+fn dhcp_assigned_error() -> ApiError {
+    invalid("the LAN's DHCP server assigns the addresses of this bridged network")
+        .hint("reserve one on that server, or choose single addresses from a static range")
+}
+
+fn not_static_error(address: std::net::IpAddr, grants: &Grants, network: &str) -> ApiError {
+    let ranges = grants
+        .static_ranges
+        .iter()
+        .filter(|range| range.is_ipv4() == address.is_ipv4());
+    let ranges = Vec::from_iter(ranges.map(ToString::to_string)).join(", ");
+    let error = if ranges.is_empty() && address.is_ipv4() {
+        dhcp_assigned_error()
+    } else {
+        invalid(format!(
+            "{address} is not a static address of bridged network `{network}`"
+        ))
+    };
+    error.hint(if ranges.is_empty() {
+        format!("ask an administrator for `hearth bridge update {network} --static-range RANGE`")
+    } else {
+        format!("choose one from {ranges}; an IPv6 address must not have the form of EUI-64")
+    })
+}
+
+/// Checks a port's static addresses, trunk VLANs and unfiltered mode against its network's current grants.
+/// Returns a guard that fails if the grants change.
+///
+/// Only settings that are new since `before` are checked. The node enforces the grants too, so a withdrawn
+/// grant does not need to block unrelated changes.
+pub(crate) async fn check_grants(
+    scope: &Scope<'_>,
+    port: &Port,
+    before: Option<&Port>,
+) -> Result<WriteSet, ApiError> {
+    let requested = &port.options.bridged;
+    let previous = before
+        .map(|port| port.options.bridged.clone())
+        .unwrap_or_default();
+    let mut addresses = port.static_addresses();
+    addresses.retain(|address| before.is_none_or(|port| !port.static_addresses().contains(address)));
+    let vlans = &requested.trunk_vlans - &previous.trunk_vlans;
+    let needs_trust = (requested.unfiltered && !previous.unfiltered) || !vlans.is_empty();
+    if addresses.is_empty() && !needs_trust {
+        return Ok(WriteSet::default());
+    }
+    let bridges = scope.store.bridges().await?;
+    let network = port.network.as_ref().filter(|_| port.bridge().is_some());
+    let Some((name, bridge)) =
+        network.and_then(|network| bridges.value.networks.get_key_value(&network.name))
+    else {
+        return Err(invalid(
+            "only a bridged NIC can have a chosen IPv6 address or a trunk, or be unfiltered",
+        )
+        .hint("name a network from `hearth bridge list`"));
+    };
+    let grants = &bridge.settings.grants;
+    let project = &scope.project;
+    if !bridge.is_offered_to(project.id) {
+        return Err(lookup::network_not_found(name.as_str(), &project.name));
+    }
+    if let Some(address) = addresses.into_iter().find(|address| !grants.is_static(*address)) {
+        return Err(not_static_error(address, grants, name.as_str()));
+    }
+    if needs_trust && !bridge.settings.trusted_projects.contains(&project.id) {
+        let message = format!(
+            "project `{}` may not have unfiltered or trunk NICs on `{name}`",
+            project.name
+        );
+        return Err(ApiError::new(ErrorKind::PermissionDenied, message).hint(format!(
+            "a cluster administrator can allow them with `hearth bridge update {name} --trust-project {}`",
+            project.name
+        )));
+    }
+    if let Some(vlan) = vlans.difference(&grants.trunk_vlans).next() {
+        return Err(invalid(format!(
+            "bridged network `{name}` does not offer VLAN {vlan} to trunks"
+        ))
+        .hint(format!(
+            "a cluster administrator can offer it with `hearth bridge update {name} --trunk-vlan IDS`"
+        )));
+    }
+    Ok(WriteSet {
+        guards: vec![unchanged(BRIDGES, bridges.revision)],
+        writes: Vec::new(),
+    })
+}
+
+/// Checks the port's user-specified IP and MAC addresses against the bridge.
+pub(crate) fn check_addresses(port: &Port, bridge: &VmBridge) -> Result<(), ApiError> {
+    let options = &port.options;
+    let has_custom_mac = options.mac.is_some_and(|mac| !mac.is_bridged())
+        || options.allowed.iter().any(|allowed| allowed.mac.is_some());
+    if has_custom_mac && !bridge.custom_macs {
+        return Err(
+            invalid("this bridged network does not allow chosen MAC addresses").hint(
+                "a cluster administrator can allow them with `hearth bridge update NAME --custom-macs true`",
+            ),
+        );
+    }
+    let allowed = options.allowed.iter().map(|allowed| allowed.range.single());
+    let mut chosen = allowed.chain(options.fixed_address.then_some(Some(port.address)));
+    match &bridge.addresses {
+        None if (options.fixed_address && !options.bridged.static_ipv4)
+            || port.virtual_ips().count() < options.allowed.len() =>
+        {
+            Err(dhcp_assigned_error())
+        }
+        Some(range) if !chosen.all(|address| address.is_some_and(|address| range.contains(address))) => Err(
+            invalid("an address of the NIC is outside the range of its bridged network")
+                .hint(format!("choose single addresses from {}", range.range())),
+        ),
+        _ if port.virtual_ips().any(|address| address == port.address) => {
+            Err(invalid(format!("{} is the NIC's own address", port.address))
+                .hint("omit it from the allowed addresses"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Assigns a MAC address to a port that has none, and an IP address unless the LAN's DHCP server assigns it.
+pub(crate) async fn assign(scope: &Scope<'_>, port: &mut Port, bridge: &VmBridge) -> Result<(), ApiError> {
+    port.options
+        .mac
+        .get_or_insert_with(|| MacAddress::bridged(rand::random()));
+    if let Some(range) = bridge
+        .addresses
+        .as_ref()
+        .filter(|_| port.address.is_unspecified())
+    {
+        let mut taken = scope.store.taken_addresses(port.network_number()).await?;
+        taken.extend(port.virtual_ips());
+        port.address = range.choose(&taken, rand::random()).ok_or_else(|| {
+            ApiError::new(
+                ErrorKind::ResourceExhausted,
+                format!("no free address is left in {}", range.range()),
+            )
+            .hint("delete unused VMs, or ask a cluster administrator to extend the range")
+        })?;
+    }
+    Ok(())
+}

@@ -1,0 +1,116 @@
+//! Derives the NICs of a cloned VM, or of a VM restored from a backup, from those of the original.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::VmId;
+use plasmavmc_client::nics::NicCreate;
+use plasmavmc_client::settings::VmConfig;
+use plasmavmc_store::network::port_claims::{Claims, claims_of};
+use plasmavmc_store::records::VmRecord;
+
+use super::draft::{self, PortsDraft};
+use crate::{App, Scope};
+
+/// Returns the NICs of a clone: the same as the source's and in the same networks, but with new IP and MAC
+/// addresses and no allowed addresses.
+pub(crate) async fn for_clone(
+    app: &App,
+    scope: &Scope<'_>,
+    source: &VmRecord,
+) -> Result<PortsDraft, ApiError> {
+    let mut config = source.config();
+    config.nics = config.nics.iter().map(without_identity).collect();
+    PortsDraft::from_config(app, scope, &config).await
+}
+
+fn without_identity(nic: &NicCreate) -> NicCreate {
+    let mut stripped = nic.clone();
+    stripped.address = None;
+    stripped.mac = None;
+    stripped.allowed_addresses = Vec::new();
+    stripped.ipv6_address = None;
+    stripped
+}
+
+/// Adapts a backup's NICs to this project. Drops each NIC or setting that a new VM could not have, and adds a
+/// warning for it.
+pub async fn adapt_restored(
+    app: &App,
+    scope: &Scope<'_>,
+    config: &mut VmConfig,
+    warnings: &mut Vec<String>,
+) -> Result<(), ApiError> {
+    for saved in std::mem::take(&mut config.nics) {
+        let index = saved.index.unwrap_or(1);
+        let network = if index == 0 {
+            &config.vm.network
+        } else {
+            &saved.network
+        };
+        let mut restored = without_identity(&saved);
+        restored.network.clone_from(network);
+        restored.trunk_vlans = Vec::new();
+        restored.unfiltered = false;
+        let rejection = if index > 0 && restored.network == config.vm.network {
+            Some("NIC 0 is in its network now".to_owned())
+        } else {
+            rejection_reason(app, scope, &restored).await?
+        };
+        if let Some(reason) = rejection {
+            warnings.push(format!(
+                "NIC {index} is not restored: {reason}; add it with `hearth vm nic add`"
+            ));
+            continue;
+        }
+        // Restore the settings one at a time, so that an unavailable one does not affect the others.
+        for setting in [
+            "address",
+            "IPv6 address",
+            "MAC address",
+            "trunk",
+            "exemption from filtering",
+            "allowed addresses",
+        ] {
+            let mut next = restored.clone();
+            match setting {
+                "address" => next.address = saved.address,
+                "IPv6 address" => next.ipv6_address = saved.ipv6_address,
+                "trunk" => next.trunk_vlans.clone_from(&saved.trunk_vlans),
+                "exemption from filtering" => next.unfiltered = saved.unfiltered,
+                "MAC address" => next.mac.clone_from(&saved.mac),
+                _ => next.allowed_addresses.clone_from(&saved.allowed_addresses),
+            }
+            if next == restored && setting != "address" {
+                continue;
+            }
+            match rejection_reason(app, scope, &next).await? {
+                None => restored = next,
+                Some(reason) => warnings.push(format!("NIC {index} does not keep its {setting}: {reason}")),
+            }
+        }
+        restored.network.clone_from(&saved.network);
+        config.nics.push(restored);
+    }
+    Ok(())
+}
+
+/// Returns the reason why a new VM could not have this NIC, or `None` if it could.
+async fn rejection_reason(app: &App, scope: &Scope<'_>, nic: &NicCreate) -> Result<Option<String>, ApiError> {
+    let check = async {
+        let mut draft = PortsDraft::default();
+        let vm = VmId::from_uuid(uuid::Uuid::nil());
+        draft.add(app, scope, 0, nic).await?;
+        draft::check_ranges_free(scope, vm, &draft.ports).await?;
+        let claims = claims_of(scope.project.id, vm, &draft.ports);
+        draft::claim(scope, vm, &Claims::new(), &claims).await
+    };
+    match check.await {
+        Ok(_) => Ok(None),
+        Err(error) => match error.kind {
+            ErrorKind::NotFound
+            | ErrorKind::AlreadyExists
+            | ErrorKind::InvalidArgument
+            | ErrorKind::PermissionDenied => Ok(Some(error.message)),
+            _ => Err(error),
+        },
+    }
+}

@@ -1,0 +1,284 @@
+//! Device mappings. Cluster administrators manage them. A project sees those that are offered to it, without
+//! host details.
+
+use std::collections::BTreeSet;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, NameError};
+use iam_client::OpContext;
+use plasmavmc_client::devices::{DeviceMapping, DeviceMappingConfig, MappedDevice};
+use plasmavmc_core::device;
+use plasmavmc_store::node::devices::{Inventory, Mapping};
+use plasmavmc_store::records::{Device, VmRecord};
+
+use crate::App;
+use crate::app::idempotency::{IdempotencyKey, IdempotentRequest};
+use crate::error::{invalid, precondition};
+
+/// All mappings are stored in one record and listed in one page.
+const MAX_MAPPINGS: usize = 100;
+const MAX_DEVICES: usize = 1024;
+const MAX_PROJECTS: usize = 128;
+const FREE: &str = "free";
+
+fn not_found(name: &str) -> ApiError {
+    ApiError::new(ErrorKind::NotFound, format!("device mapping `{name}` not found"))
+        .hint("list them with `hearth device list`")
+}
+
+fn parse_name(text: &str) -> Result<Name, ApiError> {
+    text.parse()
+        .map_err(|error: NameError| invalid(error.to_string()))
+}
+
+fn mapping_response(app: &App, inventory: &Inventory, name: &str, mapping: &Mapping) -> DeviceMapping {
+    let mut response = DeviceMapping::default();
+    response.name = name.to_owned();
+    let first = mapping.devices.iter().find_map(|device| {
+        inventory
+            .hosts
+            .get(&device.node)?
+            .iter()
+            .find(|host_device| device.functions.get(&host_device.address) == Some(&host_device.id))
+    });
+    response.description = first
+        .map(|host_device| format!("{} [{}]", host_device.description, host_device.id))
+        .unwrap_or_default();
+    for device in &mapping.devices {
+        let state = match inventory.holder(device) {
+            Some(vm) => format!("used by {}/{}", vm.project, vm.name),
+            None => inventory.verify(device).err().unwrap_or_else(|| FREE.to_owned()),
+        };
+        response.total += 1;
+        response.free += u32::from(state == FREE);
+        let mut entry = MappedDevice::default();
+        entry.node = device.node.to_string();
+        entry.addresses = device.functions.keys().cloned().collect();
+        response.config.devices.push(entry);
+        response.states.push(state);
+    }
+    let projects = mapping
+        .projects
+        .iter()
+        .flatten()
+        .filter_map(|id| app.authorizer().project_by_id(*id));
+    response.config.projects = projects.map(|project| project.name.to_string()).collect();
+    response.config.projects.sort();
+    response.config.all_projects = mapping.projects.is_none();
+    response
+}
+
+pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<DeviceMapping>, ApiError> {
+    let inventory = app.in_cluster(ctx, "vmc.node.list")?.device_inventory().await?;
+    Ok(inventory
+        .mappings
+        .iter()
+        .map(|(name, mapping)| mapping_response(app, &inventory, name, mapping))
+        .collect())
+}
+
+pub async fn list_in_project(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+) -> Result<Vec<DeviceMapping>, ApiError> {
+    let scope = app.in_project(ctx, "vmc.vm.list", project)?;
+    let inventory = scope.store.device_inventory().await?;
+    let offered = inventory
+        .mappings
+        .iter()
+        .filter(|(_, mapping)| mapping.is_offered_to(scope.project.id));
+    let summary = |(name, mapping): (&String, _)| {
+        let mut response = mapping_response(app, &inventory, name, mapping);
+        response.config = Default::default();
+        response.states = Default::default();
+        response
+    };
+    Ok(offered.map(summary).collect())
+}
+
+pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<DeviceMapping, ApiError> {
+    list(app, ctx)
+        .await?
+        .into_iter()
+        .find(|mapping| mapping.name == name)
+        .ok_or_else(|| not_found(name))
+}
+
+/// Creates a mapping, or replaces the settings of an existing one.
+#[hearth_service::boxed]
+pub async fn set(
+    app: &App,
+    ctx: &OpContext,
+    name: &str,
+    config: &DeviceMappingConfig,
+    is_new: bool,
+    key: &IdempotencyKey,
+) -> Result<DeviceMapping, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.node.update")?;
+    let call = if is_new {
+        "create_device_mapping"
+    } else {
+        "update_device_mapping"
+    };
+    let idempotent = IdempotentRequest::new(store, None, key, call, &(name, config))?;
+    idempotent
+        .run(|| async {
+            let mut inventory = store.device_inventory().await?;
+            let before = match inventory.mappings.remove(name) {
+                Some(_) if is_new => {
+                    return Err(ApiError::new(
+                        ErrorKind::AlreadyExists,
+                        format!("device mapping `{name}` already exists"),
+                    )
+                    .hint("change it with `hearth device update`"));
+                }
+                None if !is_new => return Err(not_found(name)),
+                before => before.map(|mapping| mapping.devices).unwrap_or_default(),
+            };
+            parse_name(name)?;
+            let mapping = validate_mapping(app, &inventory, config, &before)?;
+            check_claims_remain_valid(&inventory, name, Some(&mapping))?;
+            let response = mapping_response(app, &inventory, name, &mapping);
+            inventory.mappings.insert(name.to_owned(), mapping);
+            let change = inventory.write_set()?.and(idempotent.write_set(&response)?);
+            Ok(store
+                .commit("writing a device mapping", change)
+                .await?
+                .then_some(response))
+        })
+        .await
+}
+
+#[hearth_service::boxed]
+pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
+    let store = app.in_cluster(ctx, "vmc.node.update")?;
+    let idempotent = IdempotentRequest::new(store, None, key, "delete_device_mapping", &name)?;
+    idempotent
+        .run(|| async {
+            let mut inventory = store.device_inventory().await?;
+            inventory.mappings.remove(name).ok_or_else(|| not_found(name))?;
+            check_claims_remain_valid(&inventory, name, None)?;
+            let change = inventory.write_set()?.and(idempotent.write_set(&())?);
+            Ok(store
+                .commit("deleting a device mapping", change)
+                .await?
+                .then_some(()))
+        })
+        .await
+}
+
+/// Validates `config` and builds the mapping. `inventory` must contain only the other mappings; `before`
+/// holds this mapping's previous devices.
+fn validate_mapping(
+    app: &App,
+    inventory: &Inventory,
+    config: &DeviceMappingConfig,
+    before: &[Device],
+) -> Result<Mapping, ApiError> {
+    let others = inventory.mappings.values().flat_map(|mapping| &mapping.devices);
+    if inventory.mappings.len() >= MAX_MAPPINGS
+        || others.clone().count() + config.devices.len() > MAX_DEVICES
+        || config.projects.len() > MAX_PROJECTS
+    {
+        return Err(invalid(format!(
+            "a cluster has at most {MAX_MAPPINGS} mappings with {MAX_DEVICES} devices, and each names at most {MAX_PROJECTS} projects"
+        )));
+    }
+    if config.all_projects && !config.projects.is_empty() {
+        return Err(invalid("give either `all_projects` or `projects`"));
+    }
+    let mut projects = BTreeSet::new();
+    let mut devices = Vec::new();
+    for name in &config.projects {
+        let project = app.authorizer().project(&parse_name(name)?);
+        projects.insert(
+            project
+                .ok_or_else(|| {
+                    invalid(format!("project `{name}` not found"))
+                        .hint("list projects with `hearth project list`")
+                })?
+                .id,
+        );
+    }
+    for entry in &config.devices {
+        let node = parse_name(&entry.node)?;
+        // A device that is already in the mapping is not checked again. It may be unplugged, and another
+        // device at its address must not replace it.
+        let existing = before
+            .iter()
+            .find(|old| old.node == node && old.functions.keys().eq(BTreeSet::from_iter(&entry.addresses)));
+        let functions = match (existing, inventory.hosts.get(&node)) {
+            (Some(existing), _) => existing.functions.clone(),
+            (None, None) => {
+                return Err(
+                    invalid(format!("node `{node}` not found")).hint("list nodes with `hearth node list`")
+                );
+            }
+            (None, Some(host)) => device::select(host, &entry.addresses).map_err(|reason| {
+                invalid(format!("on node {node}, {reason}"))
+                    .hint(format!("`hearth device scan {node}` lists its devices"))
+            })?,
+        };
+        let current_controller = || {
+            inventory
+                .hosts
+                .get(&node)?
+                .iter()
+                .find(|device| functions.contains_key(&device.address))?
+                .controller
+                .clone()
+        };
+        let controller = existing.map_or_else(current_controller, |existing| existing.controller.clone());
+        let device = Device {
+            node,
+            functions,
+            controller,
+        };
+        if others.clone().any(|other| other.overlaps(&device))
+            || devices.iter().any(|other: &Device| other.overlaps(&device))
+        {
+            let message = format!(
+                "{} of node {} is already in a mapping",
+                entry.addresses.join(","),
+                device.node
+            );
+            return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+                .hint("a device can be offered only once, and a USB controller includes its ports"));
+        }
+        devices.push(device);
+    }
+    Ok(Mapping {
+        devices,
+        projects: (!config.all_projects).then_some(projects),
+    })
+}
+
+/// Rejects a change that would leave a VM with a device that the mapping no longer offers to it.
+fn check_claims_remain_valid(
+    inventory: &Inventory,
+    name: &str,
+    after: Option<&Mapping>,
+) -> Result<(), ApiError> {
+    let is_affected = |vm: &&VmRecord| {
+        let is_still_offered = |device: &Device| {
+            after.is_some_and(|after| {
+                after.is_offered_to(vm.project_id)
+                    && after
+                        .devices
+                        .iter()
+                        .any(|mapped| (&mapped.node, &mapped.functions) == (&device.node, &device.functions))
+            })
+        };
+        vm.device_claims
+            .iter()
+            .any(|claim| claim.mapping == name && !is_still_offered(&claim.device))
+    };
+    inventory.vms.iter().find(is_affected).map_or(Ok(()), |vm| {
+        Err(precondition(format!(
+            "VM `{}` of project `{}` has a device `{name}`",
+            vm.name, vm.project
+        ))
+        .hint("remove it with `hearth vm update --no-devices`, and reboot that VM"))
+    })
+}

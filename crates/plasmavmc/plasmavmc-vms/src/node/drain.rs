@@ -1,0 +1,246 @@
+//! Node drains. A job migrates the VMs off a draining node, a few at a time. After the node's maintenance, a
+//! task on the leader migrates them back. A VM that cannot move yet is retried, so capacity that becomes
+//! available later is used.
+
+use std::time::Duration;
+
+use chainfire_client::Compare;
+use hearth_service::clock::next_tick;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use plasmavmc_core::{Desired, Phase};
+use plasmavmc_store::background::{BackgroundTask, Next, PassResult, RESYNC_INTERVAL, Term};
+use plasmavmc_store::jobs::{CLUSTER, JOBS, Task};
+use plasmavmc_store::node::NodeSnapshot;
+use plasmavmc_store::node::maintenance::{MaintenanceRecord, maintenance_write};
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::vm::VmView;
+use plasmavmc_store::{Store, Stored, WriteSet, encode, keys, unchanged};
+
+use crate::App;
+use crate::error::precondition;
+use crate::jobs::{Job, cluster_project, new_job};
+use crate::vm::migrate::Migrator;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of concurrent migrations per node. They share the node's network bandwidth.
+const MAX_CONCURRENT_MIGRATIONS: usize = 2;
+/// Delay before a VM's failed migration is retried.
+const RETRY_DELAY_MS: i64 = 30_000;
+
+/// The name recorded as the requester of these migrations.
+pub(crate) const ACTOR: &str = "drain";
+
+fn migrator(app: &App) -> Migrator<'_> {
+    Migrator {
+        store: app.store(),
+        nodes: app.nodes(),
+        actor: ACTOR,
+    }
+}
+
+pub fn task(app: &App, term: &Term) -> BackgroundTask {
+    BackgroundTask::new(
+        "node maintenance",
+        (app.clone(), term.guard.clone()),
+        |(app, leader)| Box::pin(pass(app, leader)),
+    )
+    .on_keys(&[keys::MAINTENANCE, JOBS])
+    .on_signal(app.nodes().subscribe())
+    .every(RESYNC_INTERVAL)
+    .at_most_every(POLL_INTERVAL)
+}
+
+async fn pass(app: &App, leader: &Compare) -> PassResult {
+    let store = app.store();
+    // Queue a job for a draining node that has VMs but no job. This happens if an older server started the
+    // drain, or a VM arrived after the node was emptied.
+    for node in app.nodes().draining() {
+        let mut change = begin(store, &node.name, ACTOR).await?;
+        if !change.writes.is_empty() && !store.vms_on(&node.name).await?.is_empty() {
+            change
+                .guards
+                .push(unchanged(&keys::node_info(&node.name), node.info.revision));
+            store.commit("queueing a drain", change).await?;
+        }
+    }
+    let mut result = Ok(Next::Idle);
+    for (node, record) in store.maintenances().await? {
+        let outcome = end_maintenance(&migrator(app), &node, &record, leader).await;
+        result = result.and(outcome).map(|()| Next::Again);
+    }
+    result
+}
+
+/// Returns the writes that queue a drain job for a node. They are empty if it already has one.
+pub async fn begin(store: &Store, node: &Name, requested_by: &str) -> Result<WriteSet, ApiError> {
+    let task = Task::Drain { node: node.clone() };
+    let jobs = store.jobs(Some(CLUSTER)).await?;
+    if jobs
+        .records()
+        .any(|job| job.task == task && job.outcome.is_none())
+    {
+        return Ok(WriteSet::default());
+    }
+    let mut change = new_job(&cluster_project(), requested_by, task).queue(node)?;
+    change.guards.extend(jobs.guards);
+    Ok(change)
+}
+
+/// Returns the writes that stop draining a node. The node stays cordoned.
+pub async fn stop(store: &Store, node: &Name) -> Result<WriteSet, ApiError> {
+    let key = keys::node_info(node);
+    let mut change = WriteSet::default();
+    if let Some(NodeSnapshot { mut info, .. }) = store.node(node).await? {
+        info.value.draining = false;
+        change.guards.push(unchanged(&key, info.revision));
+        change.writes.push(encode(&key, &info.value)?);
+    }
+    Ok(change)
+}
+
+/// Runs a drain job until the node is empty.
+#[hearth_service::boxed]
+pub async fn run(job: &Job, name: &Name) -> Result<String, ApiError> {
+    let mover = migrator(&job.app);
+    loop {
+        let vms = mover.store.vms_on(name).await?;
+        if vms.is_empty() {
+            return Ok(format!("node {name} has no VMs"));
+        }
+        let node = mover
+            .store
+            .node(name)
+            .await?
+            .filter(|node| node.info.value.draining);
+        let node = node.ok_or_else(|| precondition(format!("node {name} is no longer being drained")))?;
+        let mut in_progress = vms
+            .iter()
+            .filter(|view| view.record.value.migration.is_some())
+            .count();
+        let mut detail = format!("VMs left: {}", vms.len());
+        for view in &vms {
+            if in_progress >= MAX_CONCURRENT_MIGRATIONS
+                || !is_settled(mover.store, view).await?
+                || migration_failed_recently(mover.store, view).await?
+            {
+                continue;
+            }
+            let started = match mover.blocking_reason(view, &node).await? {
+                Some(reason) => Err(precondition(reason)),
+                None => mover.begin(view, &node, None, job.guards().await?).await,
+            };
+            match started {
+                Ok(started) => in_progress += usize::from(started),
+                Err(reason) => {
+                    let vm = &view.record.value;
+                    detail = format!(
+                        "VMs left: {}; {}/{} cannot move: {}",
+                        vms.len(),
+                        vm.project,
+                        vm.name,
+                        reason.message
+                    );
+                }
+            }
+        }
+        job.step("migrating", Some(detail)).await?;
+        next_tick(POLL_INTERVAL).await;
+    }
+}
+
+/// Migrates VMs back to a node whose maintenance is over. VMs that have returned or cannot return are removed
+/// from the maintenance record.
+async fn end_maintenance(
+    mover: &Migrator<'_>,
+    name: &Name,
+    record: &Stored<MaintenanceRecord>,
+    leader: &Compare,
+) -> Result<(), ApiError> {
+    let store = mover.store;
+    let mut remaining = record.value.clone();
+    // An uncordon during maintenance cancels the return, and so does a cordon during the return.
+    let node = store.node(name).await?;
+    match node.filter(|node| node.info.value.schedulable == remaining.returning) {
+        None => remaining.vms.clear(),
+        Some(node) if !(remaining.returning && node.alive) => return Ok(()),
+        Some(_) => {
+            let mut free_slots = MAX_CONCURRENT_MIGRATIONS;
+            for (vm, project) in &record.value.vms {
+                if free_slots == 0 {
+                    break;
+                }
+                match store.vm(*project, *vm).await? {
+                    Some(view) if migrate_back(mover, &view, name, leader).await? => free_slots -= 1,
+                    _ => drop(remaining.vms.remove(vm)),
+                }
+            }
+        }
+    }
+    if remaining != record.value || remaining.vms.is_empty() {
+        let change = maintenance_write(
+            name,
+            record.revision,
+            Some(&remaining).filter(|remaining| !remaining.vms.is_empty()),
+        )?;
+        store.advance_maintenance(change, leader.clone()).await?;
+    }
+    Ok(())
+}
+
+/// Starts migrating a VM back to `home` if it can. Returns whether its return is still pending.
+async fn migrate_back(
+    mover: &Migrator<'_>,
+    view: &VmView,
+    home: &Name,
+    leader: &Compare,
+) -> Result<bool, ApiError> {
+    let vm = &view.record.value;
+    if vm.migration.is_some() {
+        return Ok(true);
+    }
+    let source = mover.store.node(&vm.placement.node).await?;
+    let Some(source) = source.filter(|source| source.name != *home) else {
+        return Ok(false);
+    };
+    let reason = match mover.blocking_reason(view, &source).await? {
+        Some(obstacle) => obstacle,
+        None if migration_failed_recently(mover.store, view).await? => "its migration failed".to_owned(),
+        None if !is_settled(mover.store, view).await? => return Ok(true),
+        None => match mover.begin(view, &source, Some(home), vec![leader.clone()]).await {
+            Err(error) if error.kind == ErrorKind::ResourceExhausted => error.message,
+            result => return result.map(|_| true),
+        },
+    };
+    tracing::warn!(vm = %vm.id, node = %home, why = reason, "the VM does not return after maintenance");
+    Ok(false)
+}
+
+/// Whether a VM is steadily running or stopped, with no open operation. A VM that is starting or stopping is
+/// moved afterwards, so that the migration does not interrupt a user's request.
+async fn is_settled(store: &Store, view: &VmView) -> Result<bool, ApiError> {
+    let vm = &view.record.value;
+    let is_running = view.phase() == Phase::Running && vm.desired == Desired::Running;
+    Ok((is_running || view.is_off())
+        && vm.migration.is_none()
+        && store
+            .open_operations(vm.project_id, vm.operation)
+            .await?
+            .is_empty())
+}
+
+async fn migration_failed_recently(store: &Store, view: &VmView) -> Result<bool, ApiError> {
+    let vm = &view.record.value;
+    let Some(last) = vm.operation else {
+        return Ok(false);
+    };
+    let last = store.operation(vm.project_id, last.id).await?;
+    Ok(last.is_some_and(|last| {
+        let failed = last.value.migration.is_some() && last.value.error.is_some();
+        failed
+            && last
+                .value
+                .ended_at_ms
+                .is_some_and(|at_ms| now_ms() - at_ms < RETRY_DELAY_MS)
+    }))
+}

@@ -1,0 +1,90 @@
+//! Node maintenance mode. Enabling it drains the node and records its VMs, so that `drain` can migrate them
+//! back when it is disabled.
+
+use hearth_service::error::ApiError;
+use iam_client::OpContext;
+use plasmavmc_client::maintenance::{Maintenance, MaintenanceState};
+use plasmavmc_store::db::codec::VERSION;
+use plasmavmc_store::keys;
+use plasmavmc_store::node::maintenance::{MaintenanceRecord, maintenance_write};
+
+use super::drain;
+use crate::App;
+use crate::app::idempotency::{IdempotencyKey, IdempotentRequest};
+use crate::lookup::find_node;
+
+fn maintenance_response(record: Option<&MaintenanceRecord>) -> Maintenance {
+    record.map_or_else(Maintenance::default, |record| {
+        let state = if record.returning {
+            MaintenanceState::Returning
+        } else {
+            MaintenanceState::On
+        };
+        Maintenance::new(state, record.vms.len())
+    })
+}
+
+pub async fn get(app: &App, ctx: &OpContext, node: &str) -> Result<Maintenance, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.node.list")?;
+    let stored = store
+        .get(&keys::maintenance(&find_node(store, node).await?.name))
+        .await?;
+    Ok(maintenance_response(stored.as_ref().map(|stored| &stored.value)))
+}
+
+pub async fn set(
+    app: &App,
+    ctx: &OpContext,
+    node: &str,
+    enabled: bool,
+    key: &IdempotencyKey,
+) -> Result<Maintenance, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.node.update")?;
+    let idempotent = IdempotentRequest::new(store, None, key, "set_node_maintenance", &(node, enabled))?;
+    idempotent
+        .run(|| async {
+            let snapshot = find_node(store, node).await?;
+            let before = store
+                .get::<MaintenanceRecord>(&keys::maintenance(&snapshot.name))
+                .await?;
+            let revision = before.as_ref().map_or(0, |before| before.revision);
+            let mut info = snapshot.info.value.clone();
+            // If maintenance mode is already off, disabling it must not uncordon a node that was cordoned for
+            // another reason.
+            let record = if enabled || before.is_some() {
+                let mut vms = before.map(|before| before.value.vms).unwrap_or_default();
+                if enabled {
+                    let node_vms = store.vms_on(&snapshot.name).await?;
+                    vms.extend(
+                        node_vms
+                            .iter()
+                            .map(|view| (view.record.value.id, view.record.value.project_id)),
+                    );
+                }
+                info.draining = enabled;
+                info.schedulable = !enabled;
+                Some(MaintenanceRecord {
+                    version: VERSION,
+                    returning: !enabled,
+                    vms,
+                })
+            } else {
+                None
+            };
+            let response = maintenance_response(record.as_ref());
+            let mut write_set = idempotent.write_set(&response)?.and(maintenance_write(
+                &snapshot.name,
+                revision,
+                record.as_ref(),
+            )?);
+            if enabled {
+                write_set = write_set.and(drain::begin(store, &snapshot.name, ctx.actor().name()).await?);
+            }
+            if store.change_node(&snapshot, &info, write_set).await? {
+                tracing::info!(%node, enabled, "maintenance mode changed");
+                return Ok(Some(response));
+            }
+            Ok(None)
+        })
+        .await
+}

@@ -1,0 +1,182 @@
+//! API requests on nodes: listing, cordoning, labelling and deletion.
+
+pub mod device_mappings;
+pub mod drain;
+pub mod host;
+pub mod maintenance;
+pub mod pools;
+
+use std::collections::BTreeMap;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Labels;
+use iam_client::OpContext;
+use plasmavmc_client::types::{Node, NodeUpdate, NodeVm, NodeVmList};
+use plasmavmc_store::node::NodeSnapshot;
+use plasmavmc_store::{Store, keys, unchanged};
+
+use crate::app::idempotency::{IdempotencyKey, IdempotentRequest};
+use crate::error::invalid;
+use crate::lookup::find_node;
+use crate::vm::migrate::Migrator;
+use crate::{App, wire};
+
+/// A node, together with the capacity that the scheduler may allocate on it.
+#[derive(serde::Serialize)]
+pub struct NodeDetails {
+    #[serde(flatten)]
+    pub node: Node,
+    vcpus_allocatable: u32,
+    memory_bytes_allocatable: u64,
+}
+
+fn details(app: &App, node: &NodeSnapshot) -> NodeDetails {
+    let allocatable = app.config().policy().allocatable(node.info.value.capacity);
+    NodeDetails {
+        node: wire::node(node),
+        vcpus_allocatable: allocatable.vcpus,
+        memory_bytes_allocatable: allocatable.memory_bytes,
+    }
+}
+
+pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<NodeDetails>, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.node.list")?;
+    Ok(store
+        .nodes()
+        .await?
+        .iter()
+        .map(|node| details(app, node))
+        .collect())
+}
+
+pub async fn get(app: &App, ctx: &OpContext, node: &str) -> Result<NodeDetails, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.node.list")?;
+    Ok(details(app, &find_node(store, node).await?))
+}
+
+/// Cordons, uncordons or drains a node, and sets labels that override those reported by its agent.
+pub async fn update(
+    app: &App,
+    ctx: &OpContext,
+    node: &str,
+    change: &NodeUpdate,
+    key: &IdempotencyKey,
+) -> Result<Node, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.node.update")?;
+    let idempotent = IdempotentRequest::new(store, None, key, "update_node", &(node, change))?;
+    idempotent
+        .run(|| async {
+            // `hearth node remove` cordons the node and then fails if the response shows claims, so correct stale
+            // claims first.
+            let mut snapshot = match change.schedulable {
+                Some(false) => find_reconciled(store, node).await?,
+                _ => find_node(store, node).await?,
+            };
+            let mut desired = snapshot.info.value.clone();
+            desired.schedulable = change.schedulable.unwrap_or(desired.schedulable);
+            desired.draining = change.draining.unwrap_or(desired.draining);
+            if desired.draining && change.draining.is_some() {
+                desired.schedulable = false;
+            } else if desired.schedulable {
+                // A schedulable node must not drain, or newly placed VMs would be migrated away again.
+                desired.draining = false;
+            }
+            let mut labels: BTreeMap<String, String> = desired.admin_labels.clone().into();
+            for (key, value) in &change.labels {
+                let key = key.to_ascii_lowercase();
+                match value {
+                    Some(value) => drop(labels.insert(key, value.clone())),
+                    None => drop(labels.remove(&key)),
+                }
+            }
+            desired.admin_labels = Labels::try_from(labels).map_err(|error| invalid(error.to_string()))?;
+            let before = snapshot.clone();
+            snapshot.info.value = desired;
+            let response = wire::node(&snapshot);
+            let committed = if snapshot.info.value == before.info.value {
+                let guard = unchanged(&keys::node_info(&snapshot.name), before.info.revision);
+                idempotent.store_response(&response, vec![guard]).await?
+            } else {
+                let mut write_set = idempotent.write_set(&response)?;
+                if snapshot.info.value.draining && !before.info.value.draining {
+                    write_set = write_set.and(drain::begin(store, &snapshot.name, ctx.actor().name()).await?);
+                }
+                store
+                    .change_node(&before, &snapshot.info.value, write_set)
+                    .await?
+            };
+            if committed {
+                let now = &snapshot.info.value;
+                tracing::info!(%node, now.schedulable, now.draining, "node updated");
+                return Ok(Some(response));
+            }
+            Ok(None)
+        })
+        .await
+}
+
+/// Deletes a node that is down and empty, including its cordon and labels. An agent that later joins under
+/// the same name is a new node.
+pub async fn delete(app: &App, ctx: &OpContext, node: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
+    let store = app.in_cluster(ctx, "vmc.node.update")?;
+    let idempotent = IdempotentRequest::new(store, None, key, "delete_node", &node)?;
+    let precondition_error =
+        |reason: &str| ApiError::new(ErrorKind::FailedPrecondition, format!("node `{node}` {reason}"));
+    idempotent
+        .run(|| async {
+            let snapshot = find_reconciled(store, node).await?;
+            let claims = &snapshot.alloc.value.alloc;
+            if claims.vms().next().is_some() || claims.volumes().next().is_some() {
+                return Err(precondition_error("still has VMs or volumes")
+                    .hint("delete them, or join a node under the same name to take them over"));
+            }
+            if snapshot.alive {
+                return Err(precondition_error("is up").hint("stop its agent first"));
+            }
+            if store.delete_node(&snapshot, idempotent.write_set(&())?).await? {
+                tracing::info!(%node, "node deleted");
+                return Ok(Some(()));
+            }
+            Ok(None)
+        })
+        .await
+}
+
+/// Lists the VMs on a node. For each VM that cannot be migrated away, the response gives the reason.
+pub async fn vms(app: &App, ctx: &OpContext, node: &str) -> Result<NodeVmList, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.node.list")?;
+    let source = find_node(store, node).await?;
+    let migrator = Migrator {
+        store,
+        nodes: app.nodes(),
+        actor: ctx.actor().name(),
+    };
+    app.nodes().refresh(store).await?;
+    let mut items = Vec::new();
+    for view in store.vms_on(&source.name).await? {
+        let vm = wire::vm(&view, &app.config().domain).vm;
+        let blocking_reason = match &vm.moving_to {
+            Some(_) => None,
+            None => migrator.blocking_reason(&view, &source).await?,
+        };
+        items.push(NodeVm {
+            project: vm.project,
+            name: vm.name,
+            id: vm.id,
+            state: vm.state,
+            moving_to: vm.moving_to,
+            stays: blocking_reason,
+        });
+    }
+    Ok(NodeVmList { items })
+}
+
+/// Looks up a node after correcting its volume claims.
+async fn find_reconciled(store: &Store, node: &str) -> Result<NodeSnapshot, ApiError> {
+    let name = find_node(store, node).await?.name;
+    // Only log the error: one unreadable VM record must not prevent cordoning the node.
+    if let Err(error) = store.reconcile_volume_claims(&name).await {
+        tracing::warn!(%node, %error, "cannot correct the node's volume claims");
+    }
+    find_node(store, node).await
+}

@@ -1,0 +1,66 @@
+//! Lists a node's storage pools with their capacity and usage.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use hearth_service::error::ApiError;
+use iam_client::OpContext;
+use plasmavmc_client::agent::guest_call::Request;
+use plasmavmc_client::storage::{DEFAULT_POOL, StoragePool, StoragePoolList};
+
+use crate::App;
+use crate::lookup::find_node;
+
+const USAGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Lists a node's pools. Actual usage is requested from the agent, so only the allocation is shown for a node
+/// that is down.
+pub async fn list(app: &App, ctx: &OpContext, name: &str) -> Result<StoragePoolList, ApiError> {
+    let node = find_node(app.in_cluster(ctx, "vmc.node.list")?, name).await?;
+    let info = &node.info.value;
+    let alloc = &node.alloc.value.alloc;
+    let usage_request = async {
+        app.hub()
+            .node_calls(&node.name)
+            .await?
+            .call(None, Request::Pools(true), USAGE_TIMEOUT)
+            .await
+    };
+    let (usage, missing_reason) = match usage_request.await {
+        Ok(reply) => (reply.pools, "it is no longer configured".to_owned()),
+        Err(error) => (Vec::new(), error.message),
+    };
+    let mut sizes: BTreeMap<_, _> = alloc.volumes().map(|(pool, ..)| (pool, 0)).collect();
+    sizes.insert(None, info.capacity.disk_bytes);
+    sizes.extend(info.pools.iter().map(|(name, size)| (Some(name.as_str()), *size)));
+    sizes.extend(usage.iter().map(|pool| {
+        (
+            Some(pool.name.as_str()).filter(|name| *name != DEFAULT_POOL),
+            pool.total_bytes,
+        )
+    }));
+    let mut list = StoragePoolList::default();
+    for (name, total_bytes) in sizes {
+        let mut pool = StoragePool::default();
+        pool.name = name.unwrap_or(DEFAULT_POOL).to_owned();
+        pool.node = node.name.to_string();
+        pool.total_bytes = total_bytes;
+        pool.allocated_bytes = alloc.pool_bytes(name);
+        let reported = usage.iter().find(|reported| reported.name == pool.name);
+        pool.path = reported.map(|reported| reported.path.clone());
+        pool.error = Some(
+            reported
+                .map_or(&missing_reason, |reported| &reported.error)
+                .clone(),
+        )
+        .filter(|error| !error.is_empty());
+        pool.used_bytes = reported
+            .filter(|_| pool.error.is_none())
+            .map(|reported| total_bytes.saturating_sub(reported.free_bytes));
+        pool.file_system = reported
+            .filter(|reported| reported.device != 0)
+            .map(|reported| format!("{}:{}", info.boot_id, reported.device));
+        list.items.push(pool);
+    }
+    Ok(list)
+}

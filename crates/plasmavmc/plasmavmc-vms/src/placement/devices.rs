@@ -1,0 +1,101 @@
+//! Checks a VM's request for passthrough devices against its project's access and quota, and claims the
+//! devices.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use iam_client::projects::ResourceKind;
+use plasmavmc_store::WriteSet;
+use plasmavmc_store::node::devices::Inventory;
+use plasmavmc_store::records::VmRecord;
+
+use crate::Scope;
+use crate::error::invalid;
+
+/// Checks that all device mappings in `after` are offered to the project. Returns the inventory for the
+/// mappings in `before` and `after`.
+pub(crate) async fn admit(
+    scope: &Scope<'_>,
+    before: &[String],
+    after: &[String],
+) -> Result<Inventory, ApiError> {
+    let project = &scope.project;
+    let inventory = scope
+        .store
+        .device_inventory_for(&[before, after].concat())
+        .await?;
+    let is_offered = |name: &String| {
+        inventory
+            .mappings
+            .get(name)
+            .is_some_and(|mapping| mapping.is_offered_to(project.id))
+    };
+    if let Some(name) = after.iter().find(|name| !is_offered(name)) {
+        return Err(invalid(format!(
+            "no device `{name:.63}` is offered to project `{}`",
+            project.name
+        ))
+        .hint("`hearth device list` shows those that are"));
+    }
+    Ok(inventory)
+}
+
+/// Claims the VM's devices on its current node. A device that a guest has not released yet counts against the
+/// quota.
+pub(crate) async fn claim_on_current_node(
+    scope: &Scope<'_>,
+    inventory: &Inventory,
+    vm: &mut VmRecord,
+) -> Result<WriteSet, ApiError> {
+    let write_set = claim(inventory, vm, &vm.placement.node.clone())?;
+    let claimed_count = |vm: &VmRecord| {
+        vm.device_claims
+            .iter()
+            .filter(|claim| claim.device.node == vm.placement.node)
+            .count() as u64
+    };
+    let additional = claimed_count(vm).saturating_sub(
+        inventory
+            .vms
+            .iter()
+            .find(|stored| stored.id == vm.id)
+            .map_or(0, claimed_count),
+    );
+    if additional > 0 {
+        let used = inventory
+            .vms
+            .iter()
+            .filter(|other| other.project_id == vm.project_id)
+            .map(claimed_count)
+            .sum();
+        scope
+            .store
+            .limits(vm.project_id)
+            .await?
+            .admit(ResourceKind::Devices, used, additional)?;
+    }
+    Ok(write_set)
+}
+
+pub(crate) fn claim(inventory: &Inventory, vm: &mut VmRecord, node: &Name) -> Result<WriteSet, ApiError> {
+    inventory.claim(vm, node).map_err(|reason| {
+        ApiError::new(ErrorKind::ResourceExhausted, format!("node {node} cannot run the VM: {reason}"))
+            .hint("take it from another VM, or first move this one with `hearth vm migrate`; see `hearth device list`")
+    })
+}
+
+/// Updates the device claims of a changed VM. Missing claims are renewed too, for example after a restore
+/// onto other nodes.
+#[hearth_service::boxed]
+pub(crate) async fn update(
+    scope: &Scope<'_>,
+    before: &VmRecord,
+    after: &mut VmRecord,
+) -> Result<WriteSet, ApiError> {
+    let old_devices = &before.settings.devices;
+    let new_devices = &after.settings.devices;
+    if old_devices == new_devices && after.devices_on(&after.placement.node).len() == new_devices.len() {
+        return Ok(WriteSet::default());
+    }
+    let inventory = admit(scope, old_devices, new_devices).await?;
+    claim_on_current_node(scope, &inventory, after).await
+}

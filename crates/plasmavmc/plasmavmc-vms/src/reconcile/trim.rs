@@ -1,0 +1,150 @@
+//! Periodic housekeeping on the leader: ends finished operations, expires trash items, and deletes records
+//! whose retention has passed.
+
+use std::time::{Duration, Instant};
+
+use chainfire_client::Compare;
+use hearth_service::tasks::chain;
+use plasmavmc_hub::config::PlasmaConfig;
+use plasmavmc_hub::metrics::Metrics;
+use plasmavmc_store::db::retention::{EndTimes, Retention};
+use plasmavmc_store::jobs::incidents::{self, INCIDENTS, IncidentRecord};
+use plasmavmc_store::operation::idempotency::RequestRecord;
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::vm::usage::UsageRecord;
+use plasmavmc_store::{Store, StoreError, keys};
+
+/// Maximum interval between two trims.
+const MAX_TRIM_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum number of idempotency records. Above it, the oldest are deleted before they expire.
+const MAX_REQUESTS: usize = 20_000;
+/// Maximum number of ended operations. Above it, the oldest are deleted before they expire.
+const MAX_OPERATIONS: usize = 10_000;
+const MAX_INCIDENTS: usize = 1000;
+/// How long the usage record of a deleted VM is retained: one year, plus time for the final invoice.
+const USAGE_RETENTION_S: u64 = 400 * 24 * 3600;
+/// Maximum number of usage records of deleted VMs. Above it, the oldest are deleted before they expire.
+const MAX_USAGE_RECORDS: usize = 100_000;
+/// Usage records are numerous and rarely expire, so they and the incidents are scanned only once in this many
+/// trims.
+const TRIMS_PER_USAGE_SCAN: u32 = 60;
+/// Records younger than this are never deleted because of a count limit. This covers the time in which
+/// clients retry a request automatically.
+const MIN_RETENTION_S: u64 = 900;
+
+/// The retention settings, and the state carried from one trim to the next.
+#[derive(Debug)]
+pub struct Trimmer {
+    requests: Retention,
+    operations: Retention,
+    operation_times: EndTimes,
+    operation_timeout_ms: i64,
+    trash_retention_ms: i64,
+    period: Duration,
+    last_trim: Option<Instant>,
+    trim_count: u32,
+}
+
+fn seconds_to_ms(seconds: u64) -> i64 {
+    i64::try_from(seconds.saturating_mul(1000)).unwrap_or(i64::MAX)
+}
+
+fn retention(seconds: u64, max_records: usize) -> Retention {
+    Retention {
+        max_age_ms: seconds_to_ms(seconds),
+        max_count: max_records,
+        min_age_ms: seconds_to_ms(MIN_RETENTION_S.min(seconds)),
+    }
+}
+
+impl Trimmer {
+    pub fn new(config: &PlasmaConfig) -> Self {
+        Self {
+            requests: retention(config.request_memory_s, MAX_REQUESTS),
+            operations: retention(config.operation_memory_s, MAX_OPERATIONS),
+            operation_timeout_ms: seconds_to_ms(config.operation_limit_s),
+            trash_retention_ms: config.trash_retention_ms(),
+            period: MAX_TRIM_INTERVAL.min(Duration::from_secs(
+                config.request_memory_s.min(config.operation_memory_s) / 2,
+            )),
+            operation_times: EndTimes::default(),
+            last_trim: None,
+            trim_count: 0,
+        }
+    }
+
+    /// Ends finished operations and expires trash items. Also deletes old records, at most once per `period`.
+    pub async fn run(&mut self, store: &Store, leader: &Compare, metrics: &Metrics) {
+        match store
+            .settle_operations(
+                &mut self.operation_times,
+                leader,
+                now_ms(),
+                self.operation_timeout_ms,
+            )
+            .await
+        {
+            Ok(settled) => drop(metrics.operations_settled.inc_by(settled)),
+            Err(error) => tracing::warn!(error = %chain(&error), "cannot update operations"),
+        }
+        if let Err(error) = store.expire_trash(self.trash_retention_ms, leader).await {
+            tracing::warn!(error = %chain(&error), "cannot expire the trash");
+        }
+        if self.last_trim.is_some_and(|last| last.elapsed() < self.period) {
+            return;
+        }
+        self.last_trim = Some(Instant::now());
+        match self.trim(store, leader).await {
+            Ok(trimmed) => drop(metrics.records_trimmed.inc_by(trimmed)),
+            Err(error) => tracing::warn!(error = %chain(&error), "cannot delete expired records"),
+        }
+    }
+
+    async fn trim(&mut self, store: &Store, leader: &Compare) -> Result<u64, StoreError> {
+        let mut times = EndTimes::default();
+        store
+            .read_end_times(
+                keys::REQUESTS,
+                |request: &RequestRecord| Some(request.at_ms),
+                &mut times,
+            )
+            .await?;
+        let requests = store.trim(&mut times, self.requests, now_ms(), leader).await?;
+        let operations = store
+            .trim(&mut self.operation_times, self.operations, now_ms(), leader)
+            .await?;
+        self.trim_count = self.trim_count.wrapping_add(1);
+        if self.trim_count % TRIMS_PER_USAGE_SCAN != 1 {
+            return Ok(requests + operations);
+        }
+        let mut times = EndTimes::default();
+        store
+            .read_end_times(keys::USAGE, |usage: &UsageRecord| usage.deleted_at_ms, &mut times)
+            .await?;
+        let usage = store
+            .trim(
+                &mut times,
+                retention(USAGE_RETENTION_S, MAX_USAGE_RECORDS),
+                now_ms(),
+                leader,
+            )
+            .await?;
+        let mut times = EndTimes::default();
+        store
+            .read_end_times(
+                INCIDENTS,
+                |incident: &IncidentRecord| Some(incident.at_ms),
+                &mut times,
+            )
+            .await?;
+        let incidents = store
+            .trim(
+                &mut times,
+                retention(incidents::RETENTION_S, MAX_INCIDENTS),
+                now_ms(),
+                leader,
+            )
+            .await?;
+        Ok(requests + operations + usage + incidents)
+    }
+}

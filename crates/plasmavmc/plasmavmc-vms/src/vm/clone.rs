@@ -1,0 +1,269 @@
+//! Linked clones. One transaction creates the clone and its volumes on the source VM's node, and marks the
+//! source as being cloned.
+
+use std::collections::BTreeMap;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, VmId};
+use plasmavmc_client::snapshots::VmClone;
+use plasmavmc_core::admission::Activity;
+use plasmavmc_core::{OperationKind, Pick, StorageClass, Volume};
+use plasmavmc_store::db::codec::VERSION;
+use plasmavmc_store::records::{CloneSource, VmPlacement, VmRecord, VmVolume, VolumeRecord};
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::vm::VmView;
+use plasmavmc_store::vm::create::{VmCreation, create_vm_writes};
+use plasmavmc_store::vm::snapshot::SNAPSHOTS_FEATURE;
+use plasmavmc_store::volume::VolumeWrite;
+use plasmavmc_store::{Stored, WriteSet, encode, keys, unchanged};
+use serde_json::json;
+
+use super::create::record::new_record;
+use super::{snapshot, validate};
+use crate::change::{Context, PlannedChange};
+use crate::error::{invalid, validation_error, vm_name_taken};
+use crate::network::copy;
+use crate::placement::placement_of;
+use crate::volume::new_volume_id;
+use crate::{Scope, wire};
+
+pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmClone) -> Result<PlannedChange, ApiError> {
+    let (clone, volumes) = build_clone_records(cx, before, request).await?;
+    // A volume that is being detached may still be attached when a queued clone runs.
+    let has_volumes =
+        !volumes.is_empty() || before.record.value.volumes.iter().any(|volume| volume.detaching);
+    if let Some(caller) = cx.caller.filter(|_| has_volumes) {
+        cx.app
+            .in_project(caller, "vmc.volume.create", cx.scope.project.name.as_str())?;
+    }
+    Box::pin(place(cx, &before.record, clone, volumes)).await
+}
+
+/// Builds the records of the clone and its volumes. The clone still has its source's address.
+async fn build_clone_records(
+    cx: &Context<'_>,
+    view: &VmView,
+    request: &VmClone,
+) -> Result<(VmRecord, Vec<VolumeRecord>), ApiError> {
+    let app = cx.app;
+    let scope = cx.scope;
+    let source = &view.record.value;
+    let entry = request
+        .snapshot
+        .as_deref()
+        .map(|name| snapshot::find_ready(source, name))
+        .transpose()?;
+    snapshot::check_can_snapshot(view)?;
+    view.check_disks_present()?;
+    let record = match entry {
+        Some(entry) => scope.store.snapshot(source, entry.id).await?,
+        None => None,
+    };
+    let mut config = record.map_or_else(|| source.config(), |record| record.config);
+    config.name.clone_from(&request.name);
+    config.start = request.start;
+    config.ha = source.ha;
+    config.restart = Some(source.restart);
+    config.settings.deletion_protection = false;
+    // The clone starts on its source's node, which anti-affinity would forbid.
+    config.groups.clear();
+    // The passthrough devices stay with the source.
+    config.settings.devices.clear();
+    // Stored SSH keys and user data are not validated again, because older servers were more permissive.
+    let mut raw = validate::raw_request(&config, 0);
+    raw.ssh_keys = Default::default();
+    raw.user_data = Default::default();
+    let valid =
+        plasmavmc_core::validate(&raw, &app.config().limits()).map_err(|error| validation_error(&error))?;
+    let placement = VmPlacement {
+        epoch: 1,
+        ..source.placement.clone()
+    };
+    let id = VmId::from_uuid(cx.id);
+    let mut clone = new_record(scope, id, &config, &valid, source.image.as_ref(), placement);
+    clone.ssh_keys.clone_from(&config.ssh_keys);
+    clone.user_data.clone_from(&config.user_data);
+    clone.resources.disk_bytes = source.resources.disk_bytes;
+    clone.node_requirements.clone_from(&source.node_requirements);
+    clone
+        .node_requirements
+        .features
+        .insert(SNAPSHOTS_FEATURE.to_owned());
+    if let Some(holder) = scope.store.vm_by_name(source.project_id, &clone.name).await? {
+        return Err(vm_name_taken(
+            &clone.name,
+            &source.project,
+            holder.record.value.id,
+        ));
+    }
+    let included = |volume: &&VmVolume| {
+        volume.boot || entry.map_or(!volume.detaching, |entry| entry.volumes.contains(&volume.id))
+    };
+    let mut volumes = Vec::new();
+    let mut sources = BTreeMap::new();
+    for original in source.volumes.iter().filter(included) {
+        let volume = cloned_volume(scope, &clone, original).await?;
+        let mut attached = volume.to_vm_volume(clone.generation, false);
+        // Clear the image, so that the node never creates the volume from it. A fresh disk would hide a
+        // failed clone.
+        attached.boot = original.boot;
+        attached.is_root_disk = original.boot;
+        attached.image = None;
+        clone.volumes.push(attached);
+        sources.extend((!original.boot).then_some((volume.id, original.id)));
+        volumes.push(volume);
+    }
+    clone.snapshots.clone_source = Some(CloneSource {
+        vm: source.id,
+        snapshot: entry.map(|entry| entry.id),
+        volumes: sources,
+    });
+    Ok((clone, volumes))
+}
+
+async fn cloned_volume(
+    scope: &Scope<'_>,
+    clone: &VmRecord,
+    original: &VmVolume,
+) -> Result<VolumeRecord, ApiError> {
+    let name = if original.boot {
+        clone.name.to_string()
+    } else {
+        format!("{}-{}", clone.name, original.name)
+    };
+    let name: Name = name.parse().map_err(|error| {
+        invalid(format!("the clone's volume would be named `{name}`: {error}"))
+            .hint("give the clone a shorter name")
+    })?;
+    if scope
+        .store
+        .volume_by_name(clone.project_id, &name)
+        .await?
+        .is_some()
+    {
+        let message = format!(
+            "project `{}` already has a volume `{name}`, and the clone's volume needs that name",
+            clone.project
+        );
+        return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+            .hint("choose another name, or delete that volume first"));
+    }
+    let node = clone.placement.node.as_str();
+    Ok(VolumeRecord {
+        version: VERSION,
+        id: new_volume_id(),
+        project_id: clone.project_id,
+        project: clone.project.clone(),
+        name,
+        volume: Volume {
+            class: original.class,
+            pool: original.pool.clone(),
+            node: (original.class == StorageClass::Local).then(|| node.to_owned()),
+            ..Volume::new_attached(clone.id, node, original.size_bytes)
+        },
+        image: None,
+        source: None,
+        created_at_ms: now_ms(),
+        operation: None,
+    })
+}
+
+/// Claims quota, node capacity and addresses for the clone.
+async fn place(
+    cx: &Context<'_>,
+    source: &Stored<VmRecord>,
+    mut clone: VmRecord,
+    volumes: Vec<VolumeRecord>,
+) -> Result<PlannedChange, ApiError> {
+    let app = cx.app;
+    let scope = cx.scope;
+
+    let store = scope.store;
+    store.check_all_reported().await?;
+    let nics = copy::for_clone(app, scope, &source.value).await?;
+    let inputs = store.placement_inputs(clone.project_id, []).await?;
+    let quota = &inputs.quota.value;
+    let used = volumes.iter().fold(
+        inputs.limits.admit(quota.used, clone.resources),
+        |used, record| used.and_then(|used| inputs.limits.admit_volume(used, 1, record.volume.size_bytes)),
+    );
+    let exhausted = |reason: String| ApiError::new(ErrorKind::ResourceExhausted, reason);
+    let used = used.map_err(|excess| {
+        exhausted(excess.to_string())
+            .hint("delete unused resources or ask for a higher quota; see `hearth quota show`")
+    })?;
+    let no_capacity = |reason: String| {
+        exhausted(format!(
+            "a clone starts on node {}, with its source: {reason}",
+            source.value.placement.node
+        ))
+        .hint("make room there, or move the source with `hearth vm migrate`")
+    };
+    let mut placement = placement_of(&clone);
+    placement.features.extend(nics.features());
+    placement.node = Some(clone.placement.node.to_string());
+    app.nodes().refresh(store).await?;
+    let (decision, node) = app
+        .nodes()
+        .decide(&placement, Pick::AnyCandidate, rand::random())
+        .map_err(|error| no_capacity(error.to_string()))?;
+    let mut alloc = node.alloc.value.clone();
+
+    let mut local = volumes
+        .iter()
+        .filter(|record| record.volume.class == StorageClass::Local);
+    if alloc
+        .alloc
+        .claim(clone.id, clone.resources, decision.limits)
+        .is_err()
+        || !local.all(|record| {
+            node.claim_disk(
+                &app.config().policy(),
+                &mut alloc.alloc,
+                record.volume.pool.as_deref(),
+                record.id,
+                record.volume.size_bytes,
+            )
+        })
+    {
+        return Err(no_capacity("it does not have enough free disk space".to_owned()));
+    }
+    let nics = nics.attach_to(app, scope, &mut clone).await?;
+
+    let mut updated_source = source.value.clone();
+    updated_source.snapshots.clones.push(clone.id);
+    let source_key = keys::vm(updated_source.project_id, updated_source.id);
+    let mut write_set = WriteSet {
+        guards: vec![unchanged(&source_key, source.revision)],
+        writes: vec![encode(&source_key, &updated_source)?],
+    };
+    for after in &volumes {
+        write_set = write_set.and(VolumeWrite { before: None, after }.write_set()?);
+    }
+    let operation = cx
+        .begin_operation(OperationKind::Create, &mut clone)
+        .with_display_kind("clone");
+    let view = VmView::unobserved(Stored {
+        value: clone,
+        revision: 0,
+    });
+    let response = wire::vm(&view, &app.config().domain);
+
+    let creation = VmCreation {
+        vm: &view.record.value,
+        node: &node,
+        alloc: &alloc,
+        placement_inputs: &inputs,
+        used,
+        request_key: None,
+        write_set: &write_set.and(nics),
+    };
+    Ok(PlannedChange {
+        activity: Activity::Clone,
+        operation: Some(operation),
+        vm: Some(updated_source),
+        write_set: create_vm_writes(&creation)?,
+        fail_points: ["create.decided", "create.written"],
+        ..PlannedChange::no_op(json!(response))
+    })
+}

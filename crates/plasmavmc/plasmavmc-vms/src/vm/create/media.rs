@@ -1,0 +1,215 @@
+//! The CDs and data disks that a VM is created with.
+
+use std::collections::BTreeMap;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use plasmavmc_client::hardware::{DataDisk, MAX_DATA_DISKS};
+use plasmavmc_client::settings::VmConfig;
+use plasmavmc_core::{
+    Alloc, Hypervisor, OverQuota, Placement, Resources, StorageClass, Usage, VmRequest, Volume,
+    check_volume_size,
+};
+use plasmavmc_store::db::codec::VERSION;
+use plasmavmc_store::node::volume_feature;
+use plasmavmc_store::quota::PlacementInputs;
+use plasmavmc_store::records::{ImageRecord, ImageReference, VmRecord, VolumeRecord};
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::volume::VolumeWrite;
+use plasmavmc_store::{Stored, WriteSet, unchanged};
+
+use crate::error::{invalid, volume_error};
+use crate::image::contents::data_disk_name;
+use crate::image::usable::{usable_image, usable_iso};
+use crate::placement::pools;
+use crate::volume::new_volume_id;
+use crate::{App, Scope};
+
+/// The validated CDs and data disks of a VM that is being created.
+#[derive(Debug)]
+pub struct Media {
+    cdroms: BTreeMap<u8, ImageReference>,
+    disks: Vec<Disk>,
+    class: StorageClass,
+    pool: Option<String>,
+    /// Guards that fail the transaction if one of the images has changed since it was read.
+    image_guards: WriteSet,
+}
+
+#[derive(Debug)]
+struct Disk {
+    name: Name,
+    image: Option<ImageReference>,
+    size_bytes: u64,
+}
+
+impl Media {
+    /// Validates the request's CDs and data disks and looks up their images.
+    pub async fn from_request(
+        app: &App,
+        scope: &Scope<'_>,
+        request: &VmConfig,
+        validated: &VmRequest,
+    ) -> Result<Self, ApiError> {
+        let class = match request.volume_class.as_deref() {
+            Some(class) => class.parse().map_err(|error| volume_error(&error))?,
+            None if request.ha && request.pool.is_none() => StorageClass::Shared,
+            None => StorageClass::Local,
+        };
+        let pool = pools::parse(request.pool.as_deref(), class)?;
+        if request.pool.is_some() && request.boot_volume.is_some() {
+            return Err(invalid("a boot volume cannot be combined with a pool")
+                .hint("move the volume with `hearth volume move`"));
+        }
+        let mut media = Self {
+            pool,
+            cdroms: BTreeMap::new(),
+            disks: Vec::new(),
+            class,
+            image_guards: WriteSet::default(),
+        };
+        let drives = request.settings.cdrom_drives.unwrap_or(0);
+        if request.cdroms.len() > drives.into() {
+            let message = format!(
+                "{} CDs do not fit into {drives} CD-ROM drives",
+                request.cdroms.len()
+            );
+            return Err(invalid(message).hint("insert the others later with `hearth vm cdrom insert`"));
+        }
+        for (name, drive) in request.cdroms.iter().zip(1..) {
+            let image = media.use_image(&usable_iso(app, scope, name).await?);
+            media.cdroms.insert(drive, image);
+        }
+        let disks = request.data_disks.as_deref().unwrap_or_default();
+        if disks.len() > MAX_DATA_DISKS || (!disks.is_empty() && validated.hypervisor != Hypervisor::KVM) {
+            return Err(invalid(format!(
+                "a VM is created with at most {MAX_DATA_DISKS} data disks, and only on the hypervisor `kvm`"
+            )));
+        }
+        for (index, disk) in disks.iter().enumerate() {
+            media
+                .add_disk(scope, &data_disk_name(validated.name.as_str(), index), disk)
+                .await?;
+        }
+        Ok(media)
+    }
+
+    fn use_image(&mut self, image: &Stored<ImageRecord>) -> ImageReference {
+        self.image_guards
+            .guards
+            .push(unchanged(&image.value.key(), image.revision));
+        ImageReference::from(&image.value)
+    }
+
+    async fn add_disk(&mut self, scope: &Scope<'_>, name: &str, disk: &DataDisk) -> Result<(), ApiError> {
+        let name: Name = name.parse().map_err(|_| {
+            invalid(format!(
+                "the VM's data disk would be named `{name}`, which is too long"
+            ))
+            .hint("choose a shorter name for the VM")
+        })?;
+        if scope
+            .store
+            .volume_by_name(scope.project.id, &name)
+            .await?
+            .is_some()
+        {
+            let message =
+                format!("the VM's data disk needs the name `{name}`, but a volume of that name exists");
+            return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+                .hint("choose another name for the VM, or delete that volume first"));
+        }
+        let mut image = None;
+        let mut size_bytes = disk.size_bytes;
+        if let Some(source) = &disk.image {
+            let source = usable_image(scope, source)
+                .await
+                .map_err(|error| match error.kind {
+                    ErrorKind::InvalidArgument => error.hint(
+                        "it is a data disk of this VM; an appliance's images must all be published together",
+                    ),
+                    _ => error,
+                })?;
+            size_bytes = size_bytes.max(source.value.virtual_size_bytes);
+            image = Some(self.use_image(&source));
+        }
+        let size_bytes = size_bytes.checked_next_multiple_of(1 << 20).unwrap_or(size_bytes);
+        check_volume_size(size_bytes).map_err(|size_error| volume_error(&size_error))?;
+        self.disks.push(Disk {
+            name,
+            image,
+            size_bytes,
+        });
+        Ok(())
+    }
+
+    /// Returns the quota usage after adding the data disks to `used`, or an error if that exceeds the quota.
+    pub fn admit(&self, inputs: &PlacementInputs, used: Usage) -> Result<Usage, OverQuota> {
+        let limits = &inputs.limits;
+        self.disks
+            .iter()
+            .try_fold(used, |used, disk| limits.admit_volume(used, 1, disk.size_bytes))
+    }
+
+    /// Adds the data disks' requirements to the scheduler's placement request.
+    pub fn extend_placement(&self, mut placement: Placement) -> Placement {
+        for disk in &self.disks {
+            placement.features.insert(volume_feature(self.class));
+            if self.class == StorageClass::Local {
+                pools::require(&mut placement, self.pool.as_deref(), disk.size_bytes);
+            }
+        }
+        placement
+    }
+
+    /// Adds the CDs and data disks to the VM and claims their space on its node. Returns the writes for the
+    /// transaction that creates the VM, or `None` if the node lacks the capacity.
+    pub fn attach_to(
+        &self,
+        vm: &mut VmRecord,
+        alloc: &mut Alloc,
+        capacity: Resources,
+    ) -> Result<Option<WriteSet>, ApiError> {
+        vm.cdroms.clone_from(&self.cdroms);
+        let mut write_set = self.image_guards.clone();
+        for disk in &self.disks {
+            let node = vm.placement.node.as_str();
+            let record = VolumeRecord {
+                version: VERSION,
+                id: new_volume_id(),
+                project_id: vm.project_id,
+                project: vm.project.clone(),
+                name: disk.name.clone(),
+                volume: Volume {
+                    holder: Volume::new_attached(vm.id, node, disk.size_bytes).holder,
+                    pool: self.pool.clone(),
+                    ..Volume::new(self.class, node, disk.size_bytes)
+                },
+                image: disk.image.clone(),
+                source: None,
+                created_at_ms: now_ms(),
+                operation: None,
+            };
+            if self.class == StorageClass::Local
+                && self.pool.is_none()
+                && !alloc.claim_volume(record.id, disk.size_bytes, capacity)
+            {
+                return Ok(None);
+            }
+            let mut attached = record.to_vm_volume(vm.generation, false);
+            attached.is_root_disk = true;
+            vm.volumes.push(attached);
+            let volume_write = VolumeWrite {
+                before: None,
+                after: &record,
+            };
+            write_set = write_set.and(volume_write.write_set()?);
+        }
+        // The scheduler has already checked the capacity of the named pools. This loop also covers the root
+        // volume.
+        for volume in vm.volumes.iter().filter(|volume| volume.pool.is_some()) {
+            alloc.set_volume(volume.pool.as_deref(), volume.id, volume.size_bytes);
+        }
+        Ok(Some(write_set))
+    }
+}

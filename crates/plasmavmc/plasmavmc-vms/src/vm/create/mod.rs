@@ -1,0 +1,423 @@
+//! Creates a VM: validates the request, chooses a node, and commits everything in one transaction.
+
+pub mod batch;
+pub mod defaults;
+pub mod media;
+pub(crate) mod record;
+pub(crate) mod scheduling;
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+use chainfire_client::Retry;
+use hearth_api::audit::PendingRecord;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, VmId};
+use iam_client::OpContext;
+use plasmavmc_client::settings::{VmConfig, VmDetails};
+use plasmavmc_core::{Decision, NetworkMode, OperationKind, Pick, Placement, VmRequest};
+use plasmavmc_store::node::NodeSnapshot;
+use plasmavmc_store::operation::create_operation_writes;
+use plasmavmc_store::records::{ImageReference, VmPlacement, VmRecord};
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::vm::VmView;
+use plasmavmc_store::vm::create::{CreateVmOutcome, VmCreation};
+use plasmavmc_store::vm::identity::{self, Identity};
+use plasmavmc_store::{Stored, WriteSet};
+
+use self::media::Media;
+use self::record::{new_record, report_vm_created};
+use self::scheduling::{applies_to_empty_node, placement_request, placement_without_groups};
+use super::root_disk::RootDisk;
+use super::validate;
+use crate::app::creation_queue::PreparedVm;
+use crate::app::idempotency::{IdempotencyKey, IdempotentRequest, key_reused_error, sha256_of};
+use crate::change::operation;
+use crate::error::vm_name_taken;
+use crate::network::draft::{PortsDraft, check_devices};
+use crate::placement::{devices, platform, pools};
+use crate::{App, Scope, wire};
+
+/// Creates a VM. Everything that it needs is claimed in one transaction, after which its node receives the
+/// assignment.
+pub async fn create(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    request: &VmConfig,
+    key: &IdempotencyKey,
+) -> Result<VmDetails, ApiError> {
+    let scope = app.in_project(ctx, "vmc.vm.create", project)?;
+    let idempotent = scope.idempotent_request(key, "create_vm", request)?;
+    if let Some(replayed) = idempotent.stored_response().await? {
+        return Ok(replayed);
+    }
+    if let Some(replayed) = created_by_an_older_server(app, &scope, key, request).await? {
+        return Ok(replayed);
+    }
+    place(
+        app,
+        ctx,
+        &scope,
+        request,
+        &idempotent,
+        &CreationExtension::default(),
+    )
+    .await
+}
+
+/// Returns the request's audit record. Writing it in the creation's transaction saves a separate write.
+fn audit_record() -> Option<PendingRecord> {
+    hearth_api::audit::in_transaction("create_vm", axum::http::StatusCode::ACCEPTED)
+}
+
+/// A hook that edits a new VM's record and returns additional writes for its transaction.
+pub type CreationHook<'a> = &'a (dyn Fn(&mut VmRecord) -> Result<WriteSet, ApiError> + Sync);
+
+/// Additional requirements and writes that a caller contributes to the creation of a VM.
+#[derive(Default)]
+pub struct CreationExtension<'a> {
+    /// Node features that only this placement needs.
+    pub features: BTreeSet<String>,
+    /// Disk space that the node must have free beyond the VM's own, by pool.
+    pub spare_disks: Vec<(Option<&'a str>, u64)>,
+    /// The identity of the VM that this one replaces. No other VM may have it.
+    pub identity: Option<&'a Identity>,
+    pub hook: Option<CreationHook<'a>>,
+}
+
+impl CreationExtension<'_> {
+    fn is_empty(&self) -> bool {
+        self.features.is_empty() && self.spare_disks.is_empty() && self.hook.is_none()
+    }
+}
+
+/// Validates and places a VM. The caller has already checked the permission to create it.
+pub async fn place(
+    app: &App,
+    ctx: &OpContext,
+    scope: &Scope<'_>,
+    request: &VmConfig,
+    idempotent: &IdempotentRequest<'_>,
+    extension: &CreationExtension<'_>,
+) -> Result<VmDetails, ApiError> {
+    let request = &platform::resolve_request(app, scope.store, request).await?;
+    let root = RootDisk::from_request(scope, request).await?;
+    let valid = validate::creation(app, request, &root)?;
+    validate::description(&request.description)?;
+    scope.store.check_all_reported().await?;
+    let attempt = async {
+        let attempt = PendingCreation {
+            app,
+            scope,
+            request,
+            valid: &valid,
+            idempotent,
+            extension,
+            ctx,
+            id: VmId::from_uuid(uuid::Uuid::now_v7()),
+        };
+        // Without contention, create the VM directly. Otherwise join a batch, or wait for the lock if that is
+        // not possible.
+        if let Some(_lock) = app.project_locks().try_acquire(scope.project.id) {
+            return attempt.run(root).await;
+        }
+        if let Some(prepared) = attempt.prepare(&root).await
+            && let Some(created) = batch::create(app, scope.store, prepared).await?
+        {
+            return Ok(created);
+        }
+        let lock = app.project_locks().acquire(scope.project.id).await;
+        let _lock = lock.map_err(|error| ApiError::internal("placing a VM", error))?;
+        attempt.run(root).await
+    };
+    let rejection = match with_deadline(ctx, attempt).await {
+        Err(error)
+            if matches!(
+                error.kind,
+                ErrorKind::ResourceExhausted | ErrorKind::AlreadyExists | ErrorKind::FailedPrecondition
+            ) =>
+        {
+            error
+        }
+        result => return result,
+    };
+    // An earlier copy of this request, whose connection broke, may have taken the last capacity, the name or
+    // the volume while this one waited. Replay its response in that case.
+    idempotent.stored_response().await?.ok_or(rejection)
+}
+
+/// A validated creation request that is being placed.
+struct PendingCreation<'a> {
+    app: &'a App,
+    scope: &'a Scope<'a>,
+    request: &'a VmConfig,
+    valid: &'a VmRequest,
+    idempotent: &'a IdempotentRequest<'a>,
+    extension: &'a CreationExtension<'a>,
+    ctx: &'a OpContext,
+    id: VmId,
+}
+
+impl PendingCreation<'_> {
+    /// Prepares the VM for a batch. Returns `None` if it needs more than a node and an address, or if
+    /// [`Self::run`] would reject it.
+    async fn prepare(&self, root: &RootDisk) -> Option<PreparedVm> {
+        let app = self.app;
+        let scope = self.scope;
+        let request = self.request;
+        let is_plain = self.extension.is_empty()
+            && self.valid.groups.is_empty()
+            && request.volume_class.is_none()
+            && request.pool.is_none()
+            && request.boot_volume.is_none()
+            && request.cdroms.is_empty()
+            && request.settings.devices.is_empty()
+            && request.data_disks.as_deref().unwrap_or_default().is_empty()
+            && request.nics.is_empty();
+        if !is_plain {
+            return None;
+        }
+        let nics = PortsDraft::from_config(app, scope, request).await.ok()?;
+        let mut placement =
+            root.extend_placement(placement_without_groups(request, self.valid, root.image.as_ref()));
+        placement.features.extend(nics.features());
+        // The address depends on the node's network mode, so the batch must choose a node with the same mode.
+        let (decision, node) = app
+            .nodes()
+            .decide(&placement, Pick::NearBest, rand::random())
+            .ok()?;
+        placement.network_mode = Some(decision.network_mode);
+        let mut vm = self.record(root.image.as_ref(), &node.name, decision.network_mode);
+        let nics = nics.attach_to(app, scope, &mut vm).await.ok()?;
+        let image = root.attach_to(&mut vm, self.valid.resources.disk_bytes).ok()?;
+        let new_operation =
+            operation::begin(self.ctx.actor().name(), OperationKind::Create, &mut vm, now_ms());
+        Some(PreparedVm {
+            write_set: create_operation_writes(&new_operation).ok()?.and(image).and(nics),
+            audit: audit_record(),
+            request: self.idempotent.keyed(),
+            vm,
+            placement,
+        })
+    }
+
+    /// Chooses a node and commits the creation, retrying when a concurrent change causes a conflict.
+    async fn run(&self, mut root: RootDisk) -> Result<VmDetails, ApiError> {
+        let app = self.app;
+        let scope = self.scope;
+        let mut retry = Retry::new();
+        for attempt in 0_u32.. {
+            if retry.attempt().await.is_err() {
+                break;
+            }
+            let inputs = scope
+                .store
+                .placement_inputs(scope.project.id, &self.valid.groups)
+                .await?;
+            let quota = &inputs.quota.value;
+            let disk_bytes = self.valid.resources.disk_bytes;
+            let resources = root.resources(self.valid.resources);
+            root.validate(scope, self.valid).await?;
+            let media = Media::from_request(app, scope, self.request, self.valid).await?;
+            let used = inputs.limits.admit(quota.used, resources);
+            let used = used.and_then(|used| root.admit(&inputs, used, disk_bytes));
+            let used = used.and_then(|used| media.admit(&inputs, used));
+            let used = used.map_err(|excess| {
+                app.metrics().placements_refused.inc();
+                ApiError::new(ErrorKind::ResourceExhausted, excess.to_string()).hint(
+                    "request less, delete unused resources or ask for a higher quota; see `hearth quota show`",
+                )
+            })?;
+            let mut nics = PortsDraft::from_config(app, scope, self.request).await?;
+            if let Some(identity) = self.extension.identity {
+                // Check this after reading the quota, whose guard then excludes a concurrent restore in the
+                // same project.
+                if identity::is_in_use(scope.store, identity.uuid).await? {
+                    return Err(ApiError::new(
+                        ErrorKind::Unavailable,
+                        "another request is restoring the same VM",
+                    )
+                    .hint("try again"));
+                }
+                nics.saved.clone_from(&identity.nics);
+            }
+            let placement = root.extend_placement(placement_request(
+                scope,
+                self.request,
+                self.valid,
+                root.image.as_ref(),
+                &inputs,
+            )?);
+            let mut placement = media.extend_placement(placement);
+            placement.features.extend(nics.features());
+            placement.features.extend(self.extension.features.iter().cloned());
+            for &(pool, bytes) in &self.extension.spare_disks {
+                pools::require(&mut placement, pool, bytes);
+            }
+            let inventory = devices::admit(scope, &[], &self.request.settings.devices).await?;
+            placement.excluded = inventory.excluded_nodes(&self.request.settings.devices);
+            // After a conflict, choose among more nodes, so that competing requests are less likely to
+            // collide again.
+            let pick = if attempt == 0 {
+                Pick::NearBest
+            } else {
+                Pick::AnyCandidate
+            };
+            let (decision, node) = self.decide(&placement, pick).await?;
+            let mut vm = self.record(root.image.as_ref(), &node.name, decision.network_mode);
+            vm.resources = resources;
+            let nics = nics.attach_to(app, scope, &mut vm).await?;
+            let volume = root.attach_to(&mut vm, disk_bytes)?;
+            let hook_writes = self
+                .extension
+                .hook
+                .map(|complete| complete(&mut vm))
+                .transpose()?;
+            let new_operation =
+                operation::begin(self.ctx.actor().name(), OperationKind::Create, &mut vm, now_ms());
+            let mut alloc = node.alloc.value.clone();
+            if alloc.alloc.claim(self.id, resources, decision.limits).is_err() {
+                continue;
+            }
+            let Some(media) = media.attach_to(&mut vm, &mut alloc.alloc, decision.limits.node)? else {
+                continue;
+            };
+            check_devices(&vm, 0)?;
+            let passthrough = devices::claim_on_current_node(scope, &inventory, &mut vm).await?;
+            let view = VmView::unobserved(Stored {
+                value: vm,
+                revision: 0,
+            });
+            let response = wire::vm(&view, &app.config().domain);
+            let vm = &view.record.value;
+            let write_set = self
+                .idempotent
+                .write_set(&response)?
+                .and(create_operation_writes(&new_operation)?)
+                .and(volume);
+            let mut write_set = write_set.and(media).and(nics).and(passthrough);
+            write_set.writes.extend(PendingRecord::writes(&audit_record()));
+            let write_set = write_set.and(hook_writes.unwrap_or_default());
+            let creation = VmCreation {
+                vm,
+                node: &node,
+                alloc: &alloc,
+                placement_inputs: &inputs,
+                used,
+                request_key: self.idempotent.record_key(),
+                write_set: &write_set,
+            };
+            match scope.store.create_vm(&creation).await? {
+                CreateVmOutcome::Done(revision) => {
+                    app.nodes().observe_claims(
+                        &node.name,
+                        Stored {
+                            value: alloc,
+                            revision,
+                        },
+                    );
+                    report_vm_created(app, vm);
+                    return Ok(response);
+                }
+                CreateVmOutcome::NameTaken(holder) => {
+                    return Err(vm_name_taken(&self.valid.name, &scope.project.name, holder));
+                }
+                CreateVmOutcome::Replay => {
+                    if let Some(replayed) = self.idempotent.stored_response().await? {
+                        return Ok(replayed);
+                    }
+                }
+                CreateVmOutcome::AddressTaken => {}
+                CreateVmOutcome::Changed {
+                    node,
+                    absent,
+                    revision,
+                } => {
+                    app.nodes().observe(&node);
+                    absent
+                        .iter()
+                        .for_each(|key| app.nodes().observe_absent(key, revision));
+                    root = RootDisk::from_request(scope, self.request).await?;
+                }
+            }
+            app.metrics().placements_retried.inc();
+        }
+        Err(ApiError::new(ErrorKind::Unavailable, "too many VMs are being placed at once").hint("try again"))
+    }
+
+    /// Chooses a node. The node cache is refreshed before a request is rejected, so that stale data cannot
+    /// cause a rejection.
+    async fn decide(&self, placement: &Placement, pick: Pick) -> Result<(Decision, NodeSnapshot), ApiError> {
+        let nodes = self.app.nodes();
+        if let Ok(choice) = nodes.decide(placement, pick, rand::random()) {
+            return Ok(choice);
+        }
+        nodes.refresh(self.scope.store).await?;
+        nodes.decide(placement, pick, rand::random()).map_err(|failure| {
+            self.app.metrics().placements_refused.inc();
+            let exceeds_every_node = failure.rejected.iter().all(|(_, reasons)| reasons.iter().any(applies_to_empty_node));
+            let mut error = ApiError::new(ErrorKind::ResourceExhausted, failure.to_string());
+            let remedy = if exceeds_every_node && !failure.rejected.is_empty() {
+                error.reason = Some(hearth_types::ErrorReason::ExceedsEveryNode);
+                // The Terraform provider of release 42771329 matches on the end of this text.
+                "change the VM or add a node, because no deletion would help"
+            } else {
+                "request less, delete unused resources or add a node"
+            };
+            error.hint(format!(
+                "{remedy}; `hearth node list` shows free capacity and `hearth vm create --explain` the reasons for each node"
+            ))
+        })
+    }
+
+    fn record(&self, image: Option<&ImageReference>, node: &Name, network_mode: NetworkMode) -> VmRecord {
+        let placement = VmPlacement {
+            node: node.clone(),
+            epoch: 1,
+            network_mode,
+            address: Ipv4Addr::UNSPECIFIED,
+        };
+        new_record(self.scope, self.id, self.request, self.valid, image, placement)
+    }
+}
+
+/// Returns the VM that an older server created for this idempotency key and request. Those servers predate
+/// the general idempotency records, and their keys live as long as the VM.
+async fn created_by_an_older_server(
+    app: &App,
+    scope: &Scope<'_>,
+    key: &IdempotencyKey,
+    request: &VmConfig,
+) -> Result<Option<VmDetails>, ApiError> {
+    let Some(key) = key.0.as_deref() else {
+        return Ok(None);
+    };
+    let Some(claim) = scope
+        .store
+        .legacy_idempotency_claim(scope.project.id, key)
+        .await?
+    else {
+        return Ok(None);
+    };
+    if claim.request_sha256.as_deref() != Some(sha256_of(request)?.as_str()) {
+        return Err(key_reused_error("create_vm"));
+    }
+    let view = scope.store.vm(scope.project.id, claim.vm).await?;
+    Ok(view.map(|view| wire::vm(&view, &app.config().domain)))
+}
+
+/// Cancels `work` at the request's deadline. This leaves no partial state, because every change is one
+/// transaction.
+async fn with_deadline<T>(
+    ctx: &OpContext,
+    work: impl Future<Output = Result<T, ApiError>>,
+) -> Result<T, ApiError> {
+    tokio::time::timeout_at(ctx.deadline().into(), work)
+        .await
+        .unwrap_or_else(|_| {
+            let message = "the request timed out and may or may not have taken effect";
+            Err(ApiError::new(ErrorKind::DeadlineExceeded, message)
+                .hint("retry it with the same idempotency key"))
+        })
+}

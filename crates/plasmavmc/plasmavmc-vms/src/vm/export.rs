@@ -1,0 +1,241 @@
+//! Exports a VM with all its disks at one point in time, as an OVA or as a sparse VM stream.
+
+use std::io::{self, Seek};
+
+use axum::body::Body;
+use bytes::Bytes;
+use futures::StreamExt;
+use hearth_service::error::ApiError;
+use iam_client::OpContext;
+use plasmavmc_client::hardware::GuestOs;
+use plasmavmc_client::sparse::Encoder;
+use plasmavmc_hub::images::{StagedUpload, run_blocking};
+use plasmavmc_hub::transfer::{Export, ExportOptions, Extent, Item};
+use plasmavmc_image::vm::{Bus, Description, Disk, Model, Nic, OvaWriter};
+use plasmavmc_store::jobs::{Task, TransferKind};
+use plasmavmc_store::records::VmRecord;
+use tokio_util::io::ReaderStream;
+
+use super::import::plan::{BUSES, MODELS, SHARED_NETWORK};
+use super::import::uefi_variables;
+use crate::App;
+use crate::change::admission::check_transferable;
+use crate::image::import::import_error;
+use crate::jobs::{Job, Transfer, new_job};
+use crate::lookup::find_vm;
+use crate::volume::contents::download::{BodyWriter, stream_response};
+
+/// An open export of a VM's disks, with the VM's description.
+struct VmExport {
+    job: Job,
+    export: Export,
+    vm: Description,
+    /// For each item of the export, its offset in the stream, or `None` if it is left out.
+    item_offsets: Vec<Option<u64>>,
+}
+
+/// Returns the content length, which is known only for an OVA, and the response body. An OVA starts with the
+/// compressed sizes of its disks, so it is written to a temporary file on this server first.
+#[hearth_service::boxed]
+pub async fn export(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    name: &str,
+    sparse: bool,
+) -> Result<(Option<u64>, Body), ApiError> {
+    let scope = app.in_project(ctx, "vmc.vm.backup", project)?;
+    let vm = find_vm(&scope, name).await?.record.value;
+    let mut job = new_job(
+        &scope.project,
+        ctx.actor().name(),
+        Task::Transfer(TransferKind::ExportVm),
+    );
+    job.vm = Some(vm.id);
+    let transfer = Transfer::begin(app, job, &vm.name).await?;
+    let vm_export = transfer.run(Box::pin(VmExport::open(&transfer.job, ctx))).await?;
+    if sparse {
+        let size_bytes = vm_export.vm.disks.iter().map(|disk| disk.size_bytes).sum();
+        return Ok((
+            None,
+            stream_response(app, transfer, size_bytes, |out| {
+                Box::pin(vm_export.send_stream(out))
+            }),
+        ));
+    }
+    let (directory, file, length) = transfer.run(Box::pin(vm_export.write_ova())).await?;
+    Ok((
+        Some(length),
+        stream_response(app, transfer, length, |out| {
+            Box::pin(send_file(directory, file, out))
+        }),
+    ))
+}
+
+async fn send_file(
+    _directory: StagedUpload,
+    file: std::fs::File,
+    mut out: BodyWriter,
+) -> Result<BodyWriter, ApiError> {
+    let mut chunks = ReaderStream::with_capacity(tokio::fs::File::from_std(file), 1 << 20);
+    while let Some(chunk) = chunks.next().await {
+        out.write(chunk.map_err(|error| ApiError::internal("reading the OVA", error))?)
+            .await?;
+    }
+    Ok(out)
+}
+
+impl VmExport {
+    async fn open(job: &Job, ctx: &OpContext) -> Result<Self, ApiError> {
+        let view = job.vm().await?;
+        let record = &view.record.value;
+        check_transferable(job.store(), record).await?;
+        view.check_disks_present()?;
+        if record
+            .volumes
+            .iter()
+            .any(|volume| !(volume.boot && volume.is_root_disk))
+        {
+            job.app
+                .in_project(ctx, "vmc.volume.download", record.project.as_str())?;
+        }
+        let export = job.app.hub().export_vm(record, ExportOptions::default()).await?;
+        let vm = describe(record, &export);
+        let mut parts = vm.parts().into_iter();
+        let variables = uefi_variables(vm.secure_boot);
+        let is_included = |item: &Item| !matches!(item, Item::State(_)) || (vm.uefi && *item == variables);
+        let starts = export
+            .items
+            .iter()
+            .map(|info| {
+                is_included(&info.item)
+                    .then(|| parts.next())?
+                    .map(|part| part.start)
+            })
+            .collect();
+        Ok(Self {
+            job: job.clone(),
+            export,
+            vm,
+            item_offsets: starts,
+        })
+    }
+
+    /// Returns the next chunk of data and its offset in the stream. Holes are skipped.
+    async fn next(&mut self) -> Result<Option<(u64, Bytes)>, ApiError> {
+        while let Some((index, offset, extent)) = self.export.next().await? {
+            if let (Some(Some(start)), Extent::Data(data)) = (self.item_offsets.get(index), extent) {
+                self.job
+                    .progress("exporting", start + offset, self.vm.stream_bytes())
+                    .await;
+                return Ok(Some((start + offset, data)));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn send_stream(mut self, mut out: BodyWriter) -> Result<BodyWriter, ApiError> {
+        let mut encoder = Encoder::new(self.vm.stream_bytes());
+        out.write(encoder.extent(0, &self.vm.header())).await?;
+        while let Some((offset, data)) = self.next().await? {
+            out.write(encoder.extent(offset, &data)).await?;
+        }
+        out.write(encoder.finish()).await.map(|()| out)
+    }
+
+    /// Writes the OVA to a temporary file. Returns the owner of the temporary directory, the rewound file and
+    /// its length.
+    async fn write_ova(mut self) -> Result<(StagedUpload, std::fs::File, u64), ApiError> {
+        let files = self.job.app.images().clone();
+        let (directory, file) = files.begin_upload().map_err(|error| import_error(error.into()))?;
+        let mut writer = OvaWriter::new(file, self.vm.clone());
+        while let Some((offset, data)) = self.next().await? {
+            files.check_size(writer.file_bytes()).map_err(|error| {
+                import_error(error).hint("use `hearth vm export`, which needs no space on the server")
+            })?;
+            writer = run_blocking(move || writer.write(offset, &data).map(|()| writer))
+                .await
+                .map_err(import_error)?;
+        }
+        let finish_task = run_blocking(move || {
+            let mut file = writer.finish()?;
+            let length = file.seek(io::SeekFrom::End(0))?;
+            file.rewind().map(|()| (directory, file, length))
+        });
+        finish_task.await.map_err(import_error)
+    }
+}
+
+fn describe(record: &VmRecord, export: &Export) -> Description {
+    let settings = &record.settings;
+    let model = MODELS
+        .iter()
+        .find(|(_, model)| Some(*model) == settings.nic_model)
+        .map_or(Model::Virtio, |pair| pair.0);
+    let nics = record.ports().into_iter().map(|port| Nic {
+        name: format!("nic{}", port.index + 1),
+        model,
+        mac: Some(port.mac().to_string()),
+        network: port
+            .network
+            .map_or_else(|| SHARED_NETWORK.to_owned(), |network| network.name.to_string()),
+    });
+    let mut vm = Description {
+        name: record.name.to_string(),
+        vcpus: Some(record.resources.vcpus),
+        memory_bytes: Some(record.resources.memory_bytes),
+        uefi: settings.has_uefi(),
+        secure_boot: settings.has_secure_boot(),
+        tpm: settings.tpm == Some(true),
+        windows: settings.os == Some(GuestOs::Windows),
+        uuid: Some(record.guest_uuid().to_string()),
+        nics: nics.collect(),
+        ..Description::default()
+    };
+    let mut buses = settings.volume_buses.iter();
+    for info in &export.items {
+        let (bus, serial) = match &info.item {
+            Item::Root => (settings.disk_bus, record.identity().root_serial),
+            Item::Volume(id) => (
+                buses.next().or(settings.volume_buses.last()).copied(),
+                record
+                    .volumes
+                    .iter()
+                    .find(|volume| volume.id == *id)
+                    .map(|volume| volume.guest_serial()),
+            ),
+            state => {
+                if vm.uefi && *state == uefi_variables(vm.secure_boot) {
+                    vm.uefi_variables_bytes = info.size_bytes;
+                }
+                continue;
+            }
+        };
+        let bus = BUSES
+            .iter()
+            .find(|(_, candidate)| Some(*candidate) == bus)
+            .map_or(Bus::Virtio, |pair| pair.0);
+        vm.disks.push(Disk {
+            name: format!("disk{}", vm.disks.len() + 1),
+            bus,
+            serial,
+            size_bytes: info.size_bytes,
+        });
+    }
+    let warnings = [
+        (
+            vm.tpm,
+            "the contents of the TPM are not exported; an encrypted disk needs its recovery key",
+        ),
+        (
+            export.running && !export.frozen,
+            "the VM was running without a guest agent, so its disks are as after a power cut",
+        ),
+    ];
+    vm.warnings = warnings
+        .iter()
+        .filter(|(applies, _)| *applies)
+        .map(|(_, text)| (*text).to_owned())
+        .collect();
+    vm
+}

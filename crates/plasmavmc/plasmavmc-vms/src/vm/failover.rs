@@ -1,0 +1,320 @@
+//! HA failover. The leader polls the leases of the nodes' guards (fencing agents), fences a node once it is
+//! certain that the node no longer runs its HA guests, and restarts those guests elsewhere if their policy
+//! allows it.
+//!
+//! `plasmavmc_core::fence` makes the decision; this module supplies the clock and the access to Chainfire. No
+//! state carries over between leadership terms, so a leader relies only on lease absences that it has
+//! observed itself.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use chainfire_client::Compare;
+use hearth_types::Name;
+use plasmavmc_core::fence::{
+    DEFAULT_TIMINGS, FencingState, FencingTracker, LeaseObservation, may_restart_elsewhere,
+};
+use plasmavmc_core::{Pick, Placement};
+use plasmavmc_hub::node_cache::NodeCache;
+use plasmavmc_store::background::{BackgroundTask, Next, PassResult, RESYNC_INTERVAL, Term};
+use plasmavmc_store::failover::{FailoverMove, GuardView, failover_candidate};
+use plasmavmc_store::records::{VmRecord, vm_rewrite};
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::vm::VmView;
+use plasmavmc_store::{Store, StoreError, Stored};
+
+use super::replication;
+use crate::placement::{devices, placement_of};
+
+/// Must be well below the gap between reads after which the fencing countdown restarts.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How often the guests of a node without a lease are checked.
+const GUEST_SCAN_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum number of placement attempts for one guest per scan.
+const MAX_PLACEMENT_ATTEMPTS: u32 = 8;
+/// Time allowed for a guard to record its new lease locally. An assignment that arrives earlier does not
+/// start the guest.
+const LEASE_SETTLE_TIME: Duration = Duration::from_secs(1);
+
+pub fn task(store: &Store, nodes: &NodeCache, term: &Term) -> BackgroundTask {
+    let monitor = FailoverMonitor {
+        store: store.clone(),
+        nodes: nodes.clone(),
+        leader: term.guard.clone(),
+        started_at: Instant::now(),
+        fencing_trackers: BTreeMap::new(),
+        last_guest_scan: BTreeMap::new(),
+        leases: BTreeMap::new(),
+    };
+    BackgroundTask::new("failover", monitor, |monitor| Box::pin(monitor.pass()))
+        .on_keys(&[plasmavmc_client::guard::LEASES])
+        .on_signal(nodes.subscribe())
+        .every(RESYNC_INTERVAL)
+        .at_most_every(POLL_INTERVAL)
+        .max_backoff(POLL_INTERVAL)
+}
+
+/// The failover state of one leadership term.
+struct FailoverMonitor {
+    store: Store,
+    nodes: NodeCache,
+    leader: Compare,
+    started_at: Instant,
+    fencing_trackers: BTreeMap<Name, FencingTracker>,
+    /// When each node's guests were last checked.
+    last_guest_scan: BTreeMap<Name, Instant>,
+    /// The revision of each guard's record and, while its VMs wait to be reassigned, when that revision was
+    /// first seen.
+    leases: BTreeMap<Name, (i64, Option<Instant>)>,
+}
+
+impl FailoverMonitor {
+    async fn pass(&mut self) -> PassResult {
+        // Fencing needs an uninterrupted series of reads, so polling pauses only when no other node could
+        // take a guest.
+        let can_idle = self.poll_leases().await? && self.nodes.count() == 1;
+        Ok(if can_idle { Next::Idle } else { Next::Again })
+    }
+
+    fn clock_ms(&self) -> u64 {
+        u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Reads all leases once and acts on them. Returns whether every guard holds its lease and no VM is
+    /// waiting to be reassigned.
+    async fn poll_leases(&mut self) -> Result<bool, StoreError> {
+        let sent_at_ms = self.clock_ms();
+        let guards = match self.store.guards().await {
+            Ok(guards) => guards,
+            Err(error) => {
+                self.fencing_trackers
+                    .values_mut()
+                    .for_each(FencingTracker::record_failed_read);
+                return Err(error);
+            }
+        };
+        let received_at_ms = self.clock_ms();
+        let mut lost = Vec::new();
+        for (node, guard) in guards.clone() {
+            let observation = LeaseObservation {
+                sent_at_ms,
+                received_at_ms,
+                // A node whose agent has a session is not lost, even if its guard has no lease.
+                lease_exists: guard.has_lease || guard.has_session,
+                record: guard.record,
+            };
+            let tracker = self
+                .fencing_trackers
+                .entry(node.clone())
+                .or_insert_with(|| FencingTracker::new(DEFAULT_TIMINGS));
+            match tracker.observe(&observation) {
+                state @ (FencingState::MayFence { .. } | FencingState::Fenced { .. }) => {
+                    lost.push((node, state))
+                }
+                FencingState::Held | FencingState::Gone { .. } | FencingState::Unguarded => {
+                    self.last_guest_scan.remove(&node);
+                }
+            }
+        }
+        for (node, state) in lost {
+            let is_scan_due = self
+                .last_guest_scan
+                .get(&node)
+                .is_none_or(|at| at.elapsed() >= GUEST_SCAN_INTERVAL);
+            if is_scan_due {
+                self.last_guest_scan.insert(node.clone(), Instant::now());
+                self.fail_over(&node, state).await?;
+            }
+        }
+        self.reassign_to_recovered_nodes(&guards).await?;
+        Ok(guards.values().all(|guard| guard.has_lease)
+            && self.leases.values().all(|(_, since)| since.is_none()))
+    }
+
+    /// Reassigns the HA guests of nodes that have regained their lease. A node that lost its lease starts
+    /// such a guest only when it is assigned again.
+    async fn reassign_to_recovered_nodes(
+        &mut self,
+        guards: &BTreeMap<Name, GuardView>,
+    ) -> Result<(), StoreError> {
+        for (node, guard) in guards {
+            let Some(record) = guard.record else { continue };
+            let (revision, since) = self.leases.entry(node.clone()).or_insert((record.revision, None));
+            if *revision != record.revision {
+                *revision = record.revision;
+                *since = Some(Instant::now());
+            }
+            if guard.has_lease
+                && !record.fenced
+                && since.is_some_and(|since| since.elapsed() >= LEASE_SETTLE_TIME)
+            {
+                for VmView { record: vm, .. } in self.store.movable_on(node).await? {
+                    self.store
+                        .commit("assigning a VM again", vm_rewrite(&vm, &vm.value)?)
+                        .await?;
+                }
+                // Clear this last, so that a store error leads to another attempt.
+                *since = None;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fences a lost node or, if it is already fenced, restarts its HA guests elsewhere.
+    async fn fail_over(&mut self, node: &Name, state: FencingState) -> Result<(), StoreError> {
+        let mut guests = self.store.movable_on(node).await?;
+        let is_planned_shutdown = self.store.is_shut_down(node).await?;
+        guests.retain(|guest| guest.record.value.failover_blocker(is_planned_shutdown).is_none());
+        if guests.is_empty() {
+            return Ok(());
+        }
+        let leader = self.leader.clone();
+        if let FencingState::MayFence { revision } = state {
+            if self.store.fence(node, revision, now_ms(), &leader).await? {
+                tracing::warn!(%node, guests = guests.len(), "node lost and fenced; restarting its highly available VMs elsewhere");
+            }
+            // The next poll sees the fence and restarts the guests.
+            self.last_guest_scan.remove(node);
+            return Ok(());
+        }
+        for guest in guests {
+            let vm = &guest.record;
+            match may_restart_elsewhere(&failover_candidate(&vm.value), state) {
+                Ok(fence) => self.restart(vm, fence).await?,
+                Err(reason) => {
+                    tracing::debug!(vm = %vm.value.id, %node, why = %reason, "not restarted elsewhere")
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Chooses a node and moves the guest to it. `fence` is the revision of the old node's fence.
+    async fn restart(&self, vm: &Stored<VmRecord>, fence: i64) -> Result<(), StoreError> {
+        let record = &vm.value;
+        if record.migration.is_some() {
+            // The source node is fenced, so the migration cannot finish. Abort it; the next scan restarts the
+            // VM.
+            let reason = format!("node {} is lost", record.placement.node);
+            let guard = Some(self.leader.clone());
+            self.store.abort_migration(vm, &reason, guard, now_ms()).await?;
+            return Ok(());
+        }
+        if record.disks.current_move.is_some() {
+            return self
+                .store
+                .abort_move_of(record, &format!("node {} is lost", record.placement.node))
+                .await;
+        }
+        let mut placement = failover_placement(record);
+        self.nodes.refresh(&self.store).await?;
+        if let Some(replica) = record.complete_replica() {
+            let mut vm = vm.clone();
+            let inventory = self.store.device_inventory_for(&record.settings.devices).await?;
+            let target = replication::failover_target(&self.nodes, record, replica);
+            match target
+                .and_then(|target| Ok((target, devices::claim(&inventory, &mut vm.value, &replica.node)?)))
+            {
+                Ok(((to, alloc), devices)) => {
+                    if self
+                        .store
+                        .move_vm(&FailoverMove {
+                            vm: &vm,
+                            devices,
+                            fence_revision: fence,
+                            to: &to,
+                            alloc: &alloc,
+                            leader: &self.leader,
+                        })
+                        .await?
+                    {
+                        tracing::warn!(vm = %record.id, to = %to.name, age_ms = replica.age_ms(now_ms()), "restarted from its replica");
+                    }
+                }
+                Err(error) => {
+                    tracing::warn!(vm = %record.id, %error, "the replica's node cannot take the VM")
+                }
+            }
+            return Ok(());
+        }
+        for _ in 0..MAX_PLACEMENT_ATTEMPTS {
+            let inventory = self.store.device_inventory_for(&record.settings.devices).await?;
+            placement.excluded = inventory.excluded_nodes(&record.settings.devices);
+            let (decision, to) = match self.nodes.decide(&placement, Pick::NearBest, rand::random()) {
+                Ok(choice) => choice,
+                Err(error) => {
+                    tracing::warn!(vm = %record.id, why = %error, "no other node can take a VM of the lost node");
+                    return Ok(());
+                }
+            };
+            let mut alloc = to.alloc.value.clone();
+            if alloc
+                .alloc
+                .claim(record.id, record.claim(), decision.limits)
+                .is_err()
+            {
+                continue;
+            }
+            let mut vm = vm.clone();
+            let Ok(devices) = inventory.claim(&mut vm.value, &to.name) else {
+                continue;
+            };
+            let vm_move = FailoverMove {
+                vm: &vm,
+                devices,
+                fence_revision: fence,
+                to: &to,
+                alloc: &alloc,
+                leader: &self.leader,
+            };
+            if self.store.move_vm(&vm_move).await? {
+                tracing::warn!(vm = %record.id, from = %record.placement.node, to = %to.name,
+                    epoch = record.next_epoch(), "restarted elsewhere");
+                return Ok(());
+            }
+            self.nodes.refresh(&self.store).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Builds the placement request for a failover. The VM keeps its address, so the new node must have the same
+/// network mode.
+fn failover_placement(record: &VmRecord) -> Placement {
+    Placement {
+        network_mode: Some(record.placement.network_mode),
+        ..placement_of(record)
+    }
+}
+
+/// Describes for the user what currently prevents the VM from being restarted on another node.
+pub(crate) fn describe_failover_status(
+    record: &VmRecord,
+    guard: Option<&GuardView>,
+    planned_shutdown: bool,
+) -> String {
+    if let Some(reason) = record.failover_blocker(planned_shutdown).filter(|_| record.ha) {
+        return format!("it waits for its node: {reason}");
+    }
+    let state = match guard {
+        None => FencingState::Unguarded,
+        Some(guard) if guard.has_lease || guard.has_session => FencingState::Held,
+        Some(GuardView { record: None, .. }) => FencingState::Unguarded,
+        Some(GuardView {
+            record: Some(guard_record),
+            ..
+        }) if guard_record.fenced => FencingState::Fenced {
+            revision: guard_record.revision,
+        },
+        Some(_) => FencingState::Gone {
+            left_ms: DEFAULT_TIMINGS.margin_ms,
+        },
+    };
+    match may_restart_elsewhere(&failover_candidate(record), state) {
+        Ok(_) if record.disks.replication.is_some() => {
+            "its node is fenced; it will restart when the node of its replica can take it".to_owned()
+        }
+        Ok(_) => "its node is fenced; it will restart on the first node that can take it".to_owned(),
+        Err(reason) => format!("not now: {reason}"),
+    }
+}

@@ -1,0 +1,165 @@
+//! Placement groups: sets of VMs that the scheduler keeps together on one node or apart on different nodes.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use iam_client::OpContext;
+use iam_client::projects::ResourceKind;
+use plasmavmc_client::types::{Group, GroupCreate, GroupList, GroupMember, GroupRule as WireGroupRule};
+use plasmavmc_core::GroupRule;
+use plasmavmc_store::Stored;
+use plasmavmc_store::db::codec::VERSION;
+use plasmavmc_store::records::GroupRecord;
+use plasmavmc_store::time::now_ms;
+
+use crate::app::idempotency::IdempotencyKey;
+use crate::error::invalid;
+use crate::{App, Scope, wire};
+
+/// Creates a placement group. Succeeds without a change if an identical group already exists.
+pub async fn create(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    request: &GroupCreate,
+    key: &IdempotencyKey,
+) -> Result<Group, ApiError> {
+    let scope = app.in_project(ctx, "vmc.group.create", project)?;
+    let name: Name = request
+        .name
+        .parse()
+        .map_err(|error: hearth_types::NameError| invalid(error.to_string()))?;
+    let idempotent = scope.idempotent_request(key, "create_group", request)?;
+    if let Some(stored_response) = idempotent.stored_response().await? {
+        return Ok(stored_response);
+    }
+    let _quota_lock = scope.store.lock_counts(scope.project.id).await?;
+    let groups = scope.store.groups(scope.project.id).await?;
+    if groups.iter().all(|group| group.name != name) {
+        scope
+            .store
+            .limits(scope.project.id)
+            .await?
+            .admit_one(ResourceKind::PlacementGroups, groups.len())?;
+    }
+    let record = GroupRecord {
+        version: VERSION,
+        name: name.clone(),
+        rule: match request.rule {
+            WireGroupRule::Apart => GroupRule::Apart,
+            WireGroupRule::Together => GroupRule::Together,
+        },
+        strict: request.strict,
+        members: Default::default(),
+        created_at_ms: now_ms(),
+    };
+    let response = wire::group(&record, Vec::new());
+    let write_set = idempotent.write_set(&response)?;
+    if scope
+        .store
+        .create_group(scope.project.id, &record, write_set)
+        .await?
+    {
+        return Ok(response);
+    }
+    if let Some(stored_response) = idempotent.stored_response().await? {
+        return Ok(stored_response);
+    }
+    // The name is taken. An existing group with the same settings satisfies the request.
+    let existing = find(&scope, name.as_str()).await?;
+    if (existing.value.rule, existing.value.strict) == (record.rule, record.strict) {
+        let response = group_response(&scope, existing.value).await?;
+        return if idempotent.store_response(&response, Vec::new()).await? {
+            Ok(response)
+        } else {
+            Ok(idempotent.stored_response().await?.unwrap_or(response))
+        };
+    }
+    let message = format!(
+        "project `{}` already has a placement group `{name}` with a different rule",
+        scope.project.name
+    );
+    Err(ApiError::new(ErrorKind::AlreadyExists, message)
+        .hint("choose another name, or delete that group first"))
+}
+
+pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<GroupList, ApiError> {
+    let scope = app.in_project(ctx, "vmc.group.list", project)?;
+    let groups = scope.store.groups(scope.project.id).await?;
+    let items = groups
+        .iter()
+        .map(|group| wire::group(group, Vec::new()))
+        .collect();
+    Ok(GroupList { items })
+}
+
+pub async fn get(app: &App, ctx: &OpContext, project: &str, group: &str) -> Result<Group, ApiError> {
+    let scope = app.in_project(ctx, "vmc.group.list", project)?;
+    let group = find(&scope, group).await?;
+    group_response(&scope, group.value).await
+}
+
+/// Deletes a placement group. Fails if the group still has members.
+pub async fn delete(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    group: &str,
+    key: &IdempotencyKey,
+) -> Result<(), ApiError> {
+    let scope = app.in_project(ctx, "vmc.group.delete", project)?;
+    let idempotent = scope.idempotent_request(key, "delete_group", &group)?;
+    idempotent
+        .run(|| async {
+            let stored = find(&scope, group).await?;
+            if !stored.value.members.is_empty() {
+                let message = format!(
+                    "placement group `{group}` still has {} VMs",
+                    stored.value.members.len()
+                );
+                return Err(
+                    ApiError::new(ErrorKind::FailedPrecondition, message).hint(format!(
+                        "delete them first; `hearth group show {group}` lists them"
+                    )),
+                );
+            }
+            let write_set = idempotent.write_set(&())?;
+            Ok(scope
+                .store
+                .delete_group(scope.project.id, &stored, write_set)
+                .await?
+                .then_some(()))
+        })
+        .await
+}
+
+async fn find(scope: &Scope<'_>, group: &str) -> Result<Stored<GroupRecord>, ApiError> {
+    let name: Name = group
+        .parse()
+        .map_err(|_| group_not_found(group, &scope.project.name))?;
+    let stored = scope.store.group(scope.project.id, &name).await?;
+    stored.ok_or_else(|| group_not_found(group, &scope.project.name))
+}
+
+pub fn group_not_found(group: &str, project: &Name) -> ApiError {
+    ApiError::new(
+        ErrorKind::NotFound,
+        format!("placement group `{group}` not found in project `{project}`"),
+    )
+    .hint("list placement groups with `hearth group list`, or create one with `hearth group create`")
+}
+
+/// Builds the API response for a group, including the names of its members.
+async fn group_response(scope: &Scope<'_>, group: GroupRecord) -> Result<Group, ApiError> {
+    let mut members = Vec::new();
+    for (vm, node) in &group.members {
+        // Skip a VM that was deleted after the group was read.
+        if let Some(view) = scope.store.vm(scope.project.id, *vm).await? {
+            members.push(GroupMember {
+                id: *vm,
+                name: view.record.value.name.clone(),
+                node: node.to_string(),
+            });
+        }
+    }
+    Ok(wire::group(&group, members))
+}

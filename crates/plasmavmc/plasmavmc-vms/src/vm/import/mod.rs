@@ -1,0 +1,242 @@
+//! Creates a VM from an upload.
+//!
+//! ```text
+//! description -> plan -> a held VM with empty disks -> all contents, committed at once -> hold released
+//! ```
+//!
+//! While the job has a hold on the VM, the VM cannot be started. The transaction that ends the job deletes a
+//! VM that is still on hold, so a failed import leaves nothing behind.
+
+pub(crate) mod plan;
+mod upload;
+
+use std::time::{Duration, Instant};
+
+use axum::body::BodyDataStream;
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::OpContext;
+use plasmavmc_client::vm_transfer::{VmImport, VmImportQuery};
+use plasmavmc_core::Phase;
+use plasmavmc_hub::transfer::Item;
+use plasmavmc_image::vm::Description;
+use plasmavmc_store::WriteSet;
+use plasmavmc_store::jobs::{Task, TransferKind};
+use plasmavmc_store::records::{StartHold, VmRecord, vm_rewrite};
+use plasmavmc_store::vm::identity::Identity;
+use plasmavmc_store::vm::power::DesiredState;
+
+use self::plan::ImportPlan;
+use self::upload::Upload;
+use super::create::{self, CreationExtension};
+use super::identity;
+use crate::App;
+use crate::app::idempotency::{IdempotencyKey, IdempotentRequest};
+use crate::error::{invalid, precondition};
+use crate::jobs::{Job, Transfer, new_job};
+
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long to wait for the node to report the new VM, and how long to retry a contended write.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(crate) fn uefi_variables(secure_boot: bool) -> Item {
+    Item::State(
+        if secure_boot {
+            "efivars-secure.fd"
+        } else {
+            "efivars.fd"
+        }
+        .to_owned(),
+    )
+}
+
+#[hearth_service::boxed]
+pub async fn import(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    query: &VmImportQuery,
+    key: &IdempotencyKey,
+    body: &mut BodyDataStream,
+) -> Result<VmImport, ApiError> {
+    let scope = app.in_project(ctx, "vmc.vm.create", project)?;
+    // Importing a VM brings in arbitrary disk contents, so it needs the same permission as importing an
+    // image.
+    app.in_project(ctx, "vmc.projectimage.import", project)?;
+    let (source, upload) = Upload::open(app, body, query.sparse).await?;
+    // The CLI first sends a dry run with the same idempotency key. Ignore that flag here, so that the dry run
+    // finds an import that an earlier attempt completed.
+    let mut request = query.clone();
+    request.dry_run = false;
+    let idempotent = scope.idempotent_request(
+        key,
+        "import_vm",
+        &(request, &source.name, &source.uuid, &source.disks),
+    )?;
+    if let Some(response) = idempotent.stored_response().await? {
+        return Ok(response);
+    }
+    if source.disks.len() > 1 {
+        app.in_project(ctx, "vmc.volume.create", project)?;
+    }
+    let plan = ImportPlan::new(&scope, &source, query).await?;
+    if query.dry_run {
+        return plan.check(app, ctx, &scope).await.map(|()| plan.report);
+    }
+    let record = new_job(
+        &scope.project,
+        ctx.actor().name(),
+        Task::Transfer(TransferKind::ImportVm),
+    );
+    let transfer = Transfer::begin(app, record, &plan.name).await?;
+    let work = async {
+        let job = create_held_vm(&transfer.job, ctx, &plan).await?;
+        write_disks(&job, &source, upload).await?;
+        release_hold(&job, &plan, &idempotent).await
+    };
+    let report = transfer.run(Box::pin(work)).await?;
+    transfer
+        .end(Ok(format!("imported VM `{}`, which is stopped", plan.name)))
+        .await;
+    Ok(report)
+}
+
+/// Creates the VM with empty disks and a hold by this job. Returns the job, updated to refer to the VM.
+async fn create_held_vm(job: &Job, ctx: &OpContext, plan: &ImportPlan) -> Result<Job, ApiError> {
+    let scope = job.scope();
+    let guards = job.guards().await?;
+    let complete = |vm: &mut VmRecord| {
+        let uuid = if plan.report.uuid.is_some() {
+            plan.identity.uuid
+        } else {
+            vm.id
+        };
+        vm.inherit(&Identity {
+            uuid,
+            ..plan.identity.clone()
+        });
+        vm.hold = Some(StartHold {
+            id: job.record.id,
+            reason: "being imported".to_owned(),
+            keep_stopped: false,
+        });
+        Ok(WriteSet {
+            guards: guards.clone(),
+            writes: Vec::new(),
+        })
+    };
+    let extension = CreationExtension {
+        identity: Some(&plan.identity),
+        hook: Some(&complete),
+        ..CreationExtension::default()
+    };
+    // Use a fresh deadline, because receiving the upload may have used up the request's own.
+    let ctx = OpContext::new(
+        ctx.actor().clone(),
+        ctx.request_id(),
+        Instant::now() + PLACEMENT_TIMEOUT,
+        ctx.authorizer().clone(),
+    );
+    let unkeyed = scope.idempotent_request(&IdempotencyKey::default(), "create_vm", &())?;
+    let id = Box::pin(create::place(
+        &job.app,
+        &ctx,
+        &scope,
+        &plan.config,
+        &unkeyed,
+        &extension,
+    ))
+    .await?
+    .id;
+    let mut job = job.clone();
+    job.record = job
+        .update(WriteSet::default(), &|job, operation| {
+            job.vm = Some(id);
+            operation.vm = id;
+        })
+        .await?;
+    Ok(job)
+}
+
+/// Waits for the node to prepare the VM, then writes the upload to its disks and firmware state and commits
+/// them all at once.
+async fn write_disks(job: &Job, source: &Description, mut upload: Upload<'_>) -> Result<(), ApiError> {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    let vm = loop {
+        let view = job.vm().await?;
+        if view.phase() == Phase::Stopped {
+            break view.record.value;
+        }
+        if Instant::now() > deadline {
+            return Err(precondition(format!(
+                "node {} has not prepared the VM",
+                view.record.value.placement.node
+            ))
+            .hint("see `hearth status`"));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    let volumes = vm
+        .volumes
+        .iter()
+        .filter(|volume| !volume.boot)
+        .map(|volume| Item::Volume(volume.id));
+    let state = [
+        uefi_variables(source.secure_boot),
+        Item::State("tpm2-00.permall".to_owned()),
+    ];
+    let items_with_parts = [Item::Root]
+        .into_iter()
+        .chain(volumes)
+        .chain(state)
+        .zip(source.parts());
+    let (items, parts): (Vec<_>, Vec<_>) = items_with_parts
+        .filter(|(_, part)| part.size_bytes > 0)
+        .map(|(item, part)| ((item, part.size_bytes), part))
+        .unzip();
+    let mut import = job.app.hub().import_vm(&vm, &items).await?;
+    while let Some((offset, mut data)) = upload.next().await? {
+        let target = parts
+            .iter()
+            .enumerate()
+            .find(|(_, part)| (part.start..part.start + part.size_bytes).contains(&offset));
+        let (index, part) = target.ok_or_else(|| {
+            invalid(format!(
+                "the data at byte {offset} of the stream belongs to no disk"
+            ))
+        })?;
+        data.truncate(usize::try_from(part.start + part.size_bytes - offset).unwrap_or(usize::MAX));
+        job.progress("importing", offset, source.stream_bytes()).await;
+        import.write(index, offset - part.start, data).await?;
+    }
+    job.begin_commit().await?;
+    import.commit().await
+}
+
+/// Removes the hold from the VM and stores the request's response in the same transaction.
+async fn release_hold(
+    job: &Job,
+    plan: &ImportPlan,
+    idempotent: &IdempotentRequest<'_>,
+) -> Result<VmImport, ApiError> {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    loop {
+        let view = job.vm().await?;
+        let mut vm = DesiredState::current(&view.record.value).apply_to(&view.record.value);
+        let report = plan.final_report(&vm);
+        if vm.hold.take().is_none() {
+            // An earlier iteration committed, but Chainfire's response was lost.
+            return Ok(report);
+        }
+        let serials = identity::restore_serials(job.store(), &mut vm, &plan.identity).await?;
+        let change = serials
+            .and(vm_rewrite(&view.record, &vm)?)
+            .and(idempotent.write_set(&report)?);
+        match job.update(change, &|_, _| {}).await {
+            Err(error) if error.kind == ErrorKind::Unavailable && Instant::now() < deadline => {
+                tokio::time::sleep(POLL_INTERVAL).await
+            }
+            result => return result.map(|_| report),
+        }
+    }
+}

@@ -1,0 +1,369 @@
+//! Translates the description of an imported VM and the user's options into a VM creation request.
+
+use std::collections::BTreeMap;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, VmId};
+use iam_client::OpContext;
+use plasmavmc_client::hardware::{
+    DataDisk, DiskBus, Firmware, GuestOs, MAX_CDROM_DRIVES, MAX_DATA_DISKS, NicModel,
+};
+use plasmavmc_client::nics::{self, NicCreate};
+use plasmavmc_client::settings::VmConfig;
+use plasmavmc_client::types::VmCreate;
+use plasmavmc_client::vm_transfer::{ImportedDisk, ImportedNic, VmImport, VmImportQuery};
+use plasmavmc_core::nic::MacAddress;
+use plasmavmc_image::vm::{Bus, Description, Model, Nic};
+use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::vm::identity::{Identity, SavedNic, is_in_use};
+
+use crate::error::{invalid, vm_name_taken};
+use crate::image::contents::data_disk_name;
+use crate::network::lookup;
+use crate::vm::explain;
+use crate::{App, Scope};
+
+pub(crate) const BUSES: [(Bus, DiskBus); 4] = [
+    (Bus::Virtio, DiskBus::Virtio),
+    (Bus::Sata, DiskBus::Sata),
+    (Bus::Scsi, DiskBus::Scsi),
+    (Bus::Pvscsi, DiskBus::Pvscsi),
+];
+pub(crate) const MODELS: [(Model, NicModel); 4] = [
+    (Model::Virtio, NicModel::Virtio),
+    (Model::E1000, NicModel::E1000),
+    (Model::E1000e, NicModel::E1000e),
+    (Model::Vmxnet3, NicModel::Vmxnet3),
+];
+/// The network name that selects the shared network.
+pub(crate) const SHARED_NETWORK: &str = "shared";
+/// The network name that drops a NIC from the import.
+const NO_NETWORK: &str = "none";
+const MIB: u64 = 1 << 20;
+/// Maximum length of a disk serial number on virtio and SATA.
+const MAX_SERIAL_BYTES: usize = 20;
+/// Maximum length of a derived name. It leaves room for a data disk's suffix, such as `-disk2`.
+const MAX_DERIVED_NAME: usize = 54;
+
+/// The VM that an import will create, and the report for the user.
+pub(super) struct ImportPlan {
+    pub(super) name: Name,
+    pub(super) config: VmConfig,
+    pub(super) identity: Identity,
+    pub(super) report: VmImport,
+}
+
+/// Converts arbitrary text into a valid name, such as `Windows Server 2022` into `windows-server-2022`.
+fn derived_name(text: &str) -> String {
+    let words = text
+        .split(|c: char| !c.is_ascii_alphanumeric())
+        .filter(|word| !word.is_empty());
+    let name = Vec::from_iter(words).join("-").to_ascii_lowercase();
+    let prefix = if name.starts_with(|c: char| c.is_ascii_lowercase()) {
+        ""
+    } else {
+        "vm-"
+    };
+    format!("{prefix}{name:.MAX_DERIVED_NAME$}")
+        .trim_end_matches('-')
+        .to_owned()
+}
+
+impl ImportPlan {
+    pub(super) async fn new(
+        scope: &Scope<'_>,
+        source: &Description,
+        query: &VmImportQuery,
+    ) -> Result<Self, ApiError> {
+        let name = query.name.clone().unwrap_or_else(|| derived_name(&source.name));
+        let mut plan = Self {
+            name: name
+                .parse()
+                .map_err(|error| invalid(format!("invalid VM name: {error}")))?,
+            config: VmCreate::new(name, String::new()).into(),
+            identity: Identity::from_uuid(VmId::from_uuid(uuid::Uuid::now_v7())),
+            report: VmImport::default(),
+        };
+        plan.report.warnings.clone_from(&source.warnings);
+        plan.set_machine(source, query)?;
+        plan.add_disks(source, query)?;
+        let keeps_identity = !query.new_identity && plan.keep_uuid(scope, source).await?;
+        plan.add_nics(scope, source, query, keeps_identity).await?;
+        let report = &mut plan.report;
+        let config = &plan.config;
+        report.name = config.name.clone();
+        report.settings = config.settings.clone();
+        report.vcpus = config.vcpus;
+        report.memory_bytes = config.memory_bytes;
+        Ok(plan)
+    }
+
+    fn warn(&mut self, warning: impl Into<String>) {
+        self.report.warnings.push(warning.into());
+    }
+
+    fn set_machine(&mut self, source: &Description, query: &VmImportQuery) -> Result<(), ApiError> {
+        let config = &mut self.config;
+        let memory = query.memory_bytes.or(source
+            .memory_bytes
+            .and_then(|bytes| bytes.checked_next_multiple_of(MIB)));
+        config.memory_bytes = memory.ok_or_else(|| {
+            invalid("the source does not say how much memory the VM has").hint("give --memory")
+        })?;
+        config.vcpus = query.vcpus.or(source.vcpus).unwrap_or(1);
+        config.pool.clone_from(&query.pool);
+        config.volume_class = query.volume_class.clone().filter(|class| class != "local");
+        config.start = false;
+        let settings = &mut config.settings;
+        settings.firmware = source.uefi.then_some(Firmware::Uefi);
+        settings.secure_boot = source.secure_boot.then_some(true);
+        settings.tpm = source.tpm.then_some(true);
+        settings.os = source.windows.then_some(GuestOs::Windows);
+        settings.cdrom_drives = Some(source.cdrom_drives.min(MAX_CDROM_DRIVES)).filter(|drives| *drives > 0);
+        // With a new instance id, cloud-init would set the guest up again. Its drive could also take the
+        // device name of one of the disks.
+        settings.no_cloud_init = true;
+        Ok(())
+    }
+
+    fn add_disks(&mut self, source: &Description, query: &VmImportQuery) -> Result<(), ApiError> {
+        if source.disks.len() > MAX_DATA_DISKS + 1 {
+            return Err(invalid(format!(
+                "the VM has {} disks, and at most {} can be imported at once",
+                source.disks.len(),
+                MAX_DATA_DISKS + 1
+            ))
+            .hint("leave some out with --skip-disk, and add them with `hearth volume upload`"));
+        }
+        for (index, disk) in source.disks.iter().enumerate() {
+            let mut bus = query
+                .disk_bus
+                .or(BUSES.iter().find(|pair| pair.0 == disk.bus).map(|pair| pair.1));
+            let is_valid = |serial: &String| {
+                (1..=MAX_SERIAL_BYTES).contains(&serial.len())
+                    && serial.bytes().all(|byte| matches!(byte, b' '..=b'~'))
+            };
+            let serial = disk.serial.clone().filter(is_valid);
+            if serial != disk.serial {
+                self.warn(format!("not kept: the serial number of disk {}, which is not 1 to {MAX_SERIAL_BYTES} ASCII characters", disk.name));
+            }
+            let mut imported_disk = ImportedDisk::default();
+            imported_disk.source = disk.name.clone();
+            imported_disk.size_bytes = disk.size_bytes.next_multiple_of(MIB);
+            imported_disk.volume = index
+                .checked_sub(1)
+                .map(|index| data_disk_name(self.name.as_str(), index));
+            if let Some(volume) = &imported_disk.volume {
+                self.config
+                    .data_disks
+                    .get_or_insert_default()
+                    .push(DataDisk::new(None, imported_disk.size_bytes));
+                self.config.settings.volume_buses.extend(bus);
+                self.identity.serials.extend(volume.parse().ok().zip(serial));
+            } else {
+                if source.uefi && disk.bus == Bus::Pvscsi && query.disk_bus.is_none() {
+                    self.warn(format!(
+                        "disk {} moves from pvscsi to sata, because most builds of OVMF cannot boot from it",
+                        disk.name
+                    ));
+                    bus = Some(DiskBus::Sata);
+                }
+                self.config.disk_bytes = imported_disk.size_bytes;
+                self.config.settings.disk_bus = bus;
+                self.identity.root_serial = serial;
+            }
+            self.report.disks.push(imported_disk);
+        }
+        Ok(())
+    }
+
+    /// Keeps the source's UUID. Returns `false` if another VM in the cluster already has it.
+    async fn keep_uuid(&mut self, scope: &Scope<'_>, source: &Description) -> Result<bool, ApiError> {
+        let Some(text) = &source.uuid else { return Ok(true) };
+        let uuid = VmId::from_uuid(
+            text.parse()
+                .map_err(|_| invalid(format!("`{text:.40}` is not a UUID")))?,
+        );
+        if is_in_use(scope.store, uuid).await? {
+            self.warn("not kept: the UUID and the MAC addresses, because a VM of this cluster has that UUID");
+            return Ok(false);
+        }
+        self.identity.uuid = uuid;
+        self.report.uuid = Some(uuid.to_string());
+        Ok(true)
+    }
+
+    async fn add_nics(
+        &mut self,
+        scope: &Scope<'_>,
+        source: &Description,
+        query: &VmImportQuery,
+        keeps_macs: bool,
+    ) -> Result<(), ApiError> {
+        let map = network_map(query.networks.as_deref().unwrap_or_default(), &source.nics)?;
+        let is_routed = scope
+            .store
+            .nodes()
+            .await?
+            .iter()
+            .any(|node| node.info.value.features.contains(nics::FEATURE));
+        self.config.settings.nic_model = query.nic_model;
+        for nic in &source.nics {
+            let target = [nic.name.as_str(), &nic.network, ""]
+                .into_iter()
+                .find_map(|key| map.get(key))
+                .copied();
+            if target == Some(NO_NETWORK) {
+                self.warn(format!("not kept: NIC {}, as requested", nic.name));
+                continue;
+            }
+            let mut request = NicCreate::default();
+            let index = *request.index.insert(self.config.nics.len() as u8);
+            request.network = self
+                .choose_network(scope, nic, target, source.nics.len() == 1)
+                .await?;
+            let source_mac = nic.mac.as_ref().filter(|_| keeps_macs);
+            let mac: Option<MacAddress> = source_mac.and_then(|mac| mac.parse().ok()).filter(|_| is_routed);
+            match (source_mac, mac) {
+                // A MAC address in the generated range cannot be requested, so pass it as part of the
+                // inherited identity.
+                (_, Some(mac)) if mac.is_reserved() => {
+                    let network = request.network.as_ref().and_then(|name| name.parse().ok());
+                    self.identity.nics.push(SavedNic { index, network, address: None, mac });
+                }
+                (Some(text), None) => self.warn(format!("not kept: the MAC address {text:.20}, which needs to be unicast and needs routed networking")),
+                _ => request.mac = mac.map(|mac| mac.to_string()),
+            }
+            if query.nic_model.is_none() {
+                self.keep_model(nic);
+            }
+            let mut imported_nic = ImportedNic::default();
+            imported_nic.source = nic.name.clone();
+            imported_nic.source_network = nic.network.clone();
+            imported_nic.network = request.network.clone();
+            imported_nic.mac = mac.map(|mac| mac.to_string());
+            self.report.nics.push(imported_nic);
+            self.config.nics.push(request);
+        }
+        self.warn(if self.config.nics.is_empty() {
+            "the VM gets a NIC in the shared network, because every VM has one"
+        } else {
+            "not kept: PCI addresses, so the guest may give its NICs other names; see docs/guides/moving-from-proxmox.md"
+        });
+        Ok(())
+    }
+
+    fn keep_model(&mut self, nic: &Nic) {
+        let model = MODELS.iter().find(|pair| pair.0 == nic.model).map(|pair| pair.1);
+        match self.config.settings.nic_model {
+            None => self.config.settings.nic_model = model,
+            Some(NicModel::E1000) if nic.model == Model::E1000e => {}
+            Some(NicModel::E1000) => self.warn(format!("NIC {} becomes an e1000e", nic.name)),
+            first if first != model => self.warn(format!("NIC {} gets the model of the first NIC", nic.name)),
+            _ => {}
+        }
+    }
+
+    /// Chooses a NIC's network; `None` is the shared network. Without an explicit `target`, uses the network
+    /// named like the source's, or else the shared network if this is the VM's only NIC.
+    async fn choose_network(
+        &mut self,
+        scope: &Scope<'_>,
+        nic: &Nic,
+        target: Option<&str>,
+        is_only_nic: bool,
+    ) -> Result<Option<String>, ApiError> {
+        let name = target.map_or_else(|| derived_name(&nic.network), str::to_owned);
+        match lookup::network(scope, Some(&name)).await {
+            Ok(_) => Ok(Some(name)),
+            Err(error) if error.kind != ErrorKind::NotFound => Err(error),
+            Err(_) if name == SHARED_NETWORK => Ok(None),
+            Err(error) if target.is_some() => Err(error),
+            Err(_) if is_only_nic => {
+                self.warn(format!(
+                    "NIC {} moves from `{}` to the shared network; choose another with --network",
+                    nic.name, nic.network
+                ));
+                Ok(None)
+            }
+            Err(_) => Err(invalid(format!(
+                "NIC {} was in `{}`, and the project has no network `{name}`",
+                nic.name, nic.network
+            ))
+            .hint(format!(
+                "map it with --network {}=NETWORK, where `shared` and `none` are networks too",
+                nic.name
+            ))),
+        }
+    }
+
+    /// Checks, for a dry run, that the VM's name is free and that it fits the quota and a node.
+    pub(super) async fn check(&self, app: &App, ctx: &OpContext, scope: &Scope<'_>) -> Result<(), ApiError> {
+        if let Some(existing) = scope.store.vm_by_name(scope.project.id, &self.name).await? {
+            return Err(vm_name_taken(
+                &self.name,
+                &scope.project.name,
+                existing.record.value.id,
+            ));
+        }
+        let explanation = Box::pin(explain::creation(
+            app,
+            ctx,
+            scope.project.name.as_str(),
+            &self.config,
+        ))
+        .await?;
+        if explanation.placeable {
+            return Ok(());
+        }
+        let nodes = explanation
+            .nodes
+            .iter()
+            .take(8)
+            .map(|node| format!("{}: {}", node.node, node.reasons.join(", ")));
+        let reason = explanation
+            .quota
+            .unwrap_or_else(|| format!("no node can take the VM: {}", Vec::from_iter(nodes).join("; ")));
+        Err(ApiError::new(ErrorKind::ResourceExhausted, reason)
+            .hint("make room, or ask for less with --cpus and --memory"))
+    }
+
+    /// Returns the report for the created VM. Inherited MAC addresses that were not free are replaced with
+    /// warnings.
+    pub(super) fn final_report(&self, vm: &VmRecord) -> VmImport {
+        let mut report = self.report.clone();
+        for (nic, port) in report.nics.iter_mut().zip(vm.ports()) {
+            let lost = nic.mac.take_if(|mac| *mac != port.mac().to_string());
+            report.warnings.extend(
+                lost.map(|mac| format!("not kept: the MAC address {mac}, which is not free in that network")),
+            );
+        }
+        report
+    }
+}
+
+/// Parses a list of `SOURCE=TARGET` entries into a map from source NIC or network to target network. An entry
+/// without a source is the default, and has the empty key.
+fn network_map<'a>(text: &'a str, nics: &[Nic]) -> Result<BTreeMap<&'a str, &'a str>, ApiError> {
+    let mut map = BTreeMap::new();
+    for entry in text.split(',').filter(|entry| !entry.trim().is_empty()) {
+        let (source, target) = entry
+            .rsplit_once('=')
+            .map_or(("", entry), |(source, target)| (source.trim(), target));
+        if !source.is_empty() && !nics.iter().any(|nic| nic.name == source || nic.network == source) {
+            let source_nics = Vec::from_iter(
+                nics.iter()
+                    .map(|nic| format!("{} in `{}`", nic.name, nic.network)),
+            );
+            return Err(invalid(format!("the VM has no NIC or network `{source}`"))
+                .hint(format!("its NICs are: {}", source_nics.join(", "))));
+        }
+        if map.insert(source, target.trim()).is_some() {
+            return Err(
+                invalid(format!("`{entry}` maps the same NICs as an earlier entry"))
+                    .hint("write each entry as SOURCE=TARGET"),
+            );
+        }
+    }
+    Ok(map)
+}

@@ -1,0 +1,196 @@
+//! Lists, adds, changes and removes the NICs of a VM. The node applies changes of the record even while the
+//! guest is running.
+
+use std::collections::BTreeSet;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::OpContext;
+use plasmavmc_client::nics::{FEATURE, Nic, NicList, NicUpdate};
+use plasmavmc_store::network::security::groups_exist_guards;
+use plasmavmc_store::quota::quota_op;
+use plasmavmc_store::records::{Port, VmRecord};
+use plasmavmc_store::vm::VmView;
+use plasmavmc_store::vm::power::DesiredState;
+use plasmavmc_store::{WriteSet, keys, unchanged};
+
+use super::update;
+use crate::change::{Context, NicChange, PlannedChange};
+use crate::error::{invalid, precondition};
+use crate::lookup::find_vm;
+use crate::network::draft::{self, PortsDraft};
+use crate::network::{bridged, lookup};
+use crate::{App, Scope, wire};
+
+/// Limits on a VM's retired ports, and on its claims including those of retired ports. One transaction must
+/// be able to release them all.
+const MAX_RETIRED_PORTS: usize = 16;
+const MAX_CLAIMS: usize = 48;
+
+fn find_port(vm: &VmRecord, index: &str) -> Result<Port, ApiError> {
+    index
+        .parse()
+        .ok()
+        .and_then(|index| vm.port(index))
+        .ok_or_else(|| {
+            let name = &vm.name;
+            let index = index.escape_debug().to_string();
+            ApiError::new(
+                ErrorKind::NotFound,
+                format!("VM `{name}` has no NIC `{index:.20}`"),
+            )
+            .hint(format!("list its NICs with `hearth vm nic list {name}`"))
+        })
+}
+
+pub async fn list(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<NicList, ApiError> {
+    let scope = app.in_project(ctx, "vmc.vm.get", project)?;
+    let vm = find_vm(&scope, vm).await?.record.value;
+    let items = vm.ports().iter().map(|port| wire::nic(&vm, port)).collect();
+    Ok(NicList { items })
+}
+
+pub async fn get(app: &App, ctx: &OpContext, project: &str, vm: &str, index: &str) -> Result<Nic, ApiError> {
+    let scope = app.in_project(ctx, "vmc.vm.get", project)?;
+    let vm = find_vm(&scope, vm).await?.record.value;
+    Ok(wire::nic(&vm, &find_port(&vm, index)?))
+}
+
+pub async fn plan(cx: &Context<'_>, before: &VmView, change: &NicChange) -> Result<PlannedChange, ApiError> {
+    let app = cx.app;
+    let scope = cx.scope;
+    let old = &before.record.value;
+
+    // A transaction that relies on a security group, network or range being unused guards the quota record.
+    // Reading that record first and rewriting it here makes such a transaction conflict with this one.
+    let quota = scope.store.placement_inputs(old.project_id, []).await?.quota;
+    let mut write_set = WriteSet {
+        guards: vec![unchanged(&keys::quota(old.project_id), quota.revision)],
+        writes: vec![quota_op(old.project_id, &quota.value)?],
+    };
+    let mut after = DesiredState::current(old).apply_to(old);
+    let (index, replaced) = match change {
+        NicChange::Add(request) => {
+            let used = old.ports().iter().map(|port| port.index).collect();
+            let index = draft::free_index(request.index, &used)?;
+            let mut draft = PortsDraft::default();
+            draft.add(app, scope, index, request).await?;
+            draft
+                .ports
+                .iter_mut()
+                .for_each(|port| port.options.serial = after.generation);
+            scope.store.check_all_reported().await?;
+            write_set = write_set.and(draft.assign(app, scope, &mut after).await?);
+            (index, None)
+        }
+        NicChange::Update(index, request) => {
+            let port = find_port(old, index)?;
+            let next = apply_update(app, scope, port.clone(), request).await?;
+            write_set = write_set.and(bridged::check_grants(scope, &next, Some(&port)).await?);
+            after.set_port(next);
+            (port.index, Some(port))
+        }
+        NicChange::Remove(index) => {
+            let port = find_port(old, index)?;
+            if port.index == 0 {
+                return Err(invalid("NIC 0 cannot be removed")
+                    .hint("to cut it off, give it a security group without rules"));
+            }
+            after.nics.secondary.retain(|other| other.index != port.index);
+            (port.index, Some(port))
+        }
+    };
+    draft::check_compatible(&after.ports())?;
+    draft::check_devices(&after, 0)?;
+    if let Some(port) = after.port(index) {
+        check_node(scope, &after, &port).await?;
+        write_set
+            .guards
+            .extend(groups_exist_guards(old.project_id, &port.security_groups));
+        draft::check_ranges_free(scope, old.id, &[port]).await?;
+    }
+    if before.stays_off() {
+        after.nics.retired.clear();
+    } else {
+        retire(&mut after, replaced)?;
+    }
+    let claims = draft::claim(scope, old.id, &old.port_claims(), &after.port_claims()).await?;
+    update::plan_record_change(cx, before, after, write_set.and(claims))
+}
+
+async fn apply_update(
+    app: &App,
+    scope: &Scope<'_>,
+    mut port: Port,
+    request: &NicUpdate,
+) -> Result<Port, ApiError> {
+    if let Some(groups) = &request.security_groups {
+        port.security_groups = lookup::group_names(groups)?;
+    }
+    lookup::check_groups(scope, &port.security_groups).await?;
+    if let Some(vlans) = &request.trunk_vlans {
+        port.options.bridged.trunk_vlans = vlans.iter().copied().collect();
+    }
+    if let Some(unfiltered) = request.unfiltered {
+        port.options.bridged.unfiltered = unfiltered;
+    }
+    if let Some(mtu) = request.mtu {
+        port.options.mtu = draft::validate_mtu(mtu)?;
+    }
+    if let Some(rate) = request.ingress_bits_per_second {
+        port.options.ingress_bits_per_second = draft::validate_rate(rate)?;
+    }
+    if let Some(rate) = request.egress_bits_per_second {
+        port.options.egress_bits_per_second = draft::validate_rate(rate)?;
+    }
+    if let Some(allowed) = &request.allowed_addresses {
+        port.options.allowed = draft::parse_allowed_addresses(allowed)?;
+        draft::check_addresses(app, &port)?;
+        scope.store.check_all_reported().await?;
+    }
+    Ok(port)
+}
+
+/// Retires `old` if the change removes the port or one of its allowed addresses. A retired port keeps its
+/// claims until the node has applied the change, so that no other VM gets an address that the guest can still
+/// use.
+fn retire(vm: &mut VmRecord, old: Option<Port>) -> Result<(), ApiError> {
+    let keeps_all = |old: &Port| {
+        let current = vm.port(old.index);
+        current.is_some_and(|current| {
+            old.options
+                .allowed
+                .iter()
+                .all(|allowed| current.options.allowed.contains(allowed))
+        })
+    };
+    let retired = old.filter(|old| !keeps_all(old));
+    vm.nics.retired.extend(retired);
+    if vm.nics.retired.len() > MAX_RETIRED_PORTS || vm.port_claims().len() > MAX_CLAIMS {
+        let message = format!(
+            "node {} has not applied the earlier changes to the NICs of VM `{}`",
+            vm.placement.node, vm.name
+        );
+        return Err(precondition(message).hint("wait for the node, or stop the VM"));
+    }
+    Ok(())
+}
+
+/// Fails if the VM's node, or its migration target, lacks a feature that the port needs and would ignore the
+/// port.
+pub async fn check_node(scope: &Scope<'_>, vm: &VmRecord, port: &Port) -> Result<(), ApiError> {
+    let needed: BTreeSet<String> = port.features();
+    for name in std::iter::once(&vm.placement.node).chain(vm.migration.as_ref().map(|moving| &moving.to)) {
+        let node = scope.store.node(name).await?;
+        let features = node.map(|node| node.view().features).unwrap_or_default();
+        if let Some(missing) = needed.iter().find(|feature| !features.contains(*feature)) {
+            let hint = if missing == FEATURE {
+                "it needs routed networking; `hearth node list` shows each node's mode"
+            } else {
+                "move the VM to a node that has it with `hearth vm migrate`"
+            };
+            let message = format!("node {name} of VM `{}` lacks the feature `{missing}`", vm.name);
+            return Err(precondition(message).hint(hint));
+        }
+    }
+    Ok(())
+}

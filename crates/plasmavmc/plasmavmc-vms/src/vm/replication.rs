@@ -1,0 +1,279 @@
+//! Requests that configure and trigger a VM's disk replication, and failover of a VM to its replica.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use iam_client::OpContext;
+use plasmavmc_client::replication as wire;
+use plasmavmc_client::replication::ReplicationSettings;
+use plasmavmc_core::admission::Activity;
+use plasmavmc_core::{Desired, Hypervisor, OperationKind, Placement, Resources};
+use plasmavmc_hub::node_cache::NodeCache;
+use plasmavmc_store::WriteSet;
+use plasmavmc_store::node::NodeSnapshot;
+use plasmavmc_store::records::{AllocRecord, Replication, VmRecord};
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::vm::VmView;
+
+use crate::change::{Context, PlannedChange, ReplicationAction};
+use crate::error::{contended, invalid, precondition};
+use crate::lookup::find_vm;
+use crate::placement::{devices, no_target_error, placement_of, pools};
+use crate::volume::replica::check_replica_not_last_copy;
+use crate::wire::replication_status;
+use crate::{App, volume};
+
+const DEFAULT_INTERVAL_S: u32 = 900;
+const ALLOWED_INTERVAL_S: std::ops::RangeInclusive<u32> = 60..=7 * 86_400;
+
+fn not_replicated(vm: &VmRecord) -> ApiError {
+    ApiError::new(ErrorKind::NotFound, format!("VM `{}` is not replicated", vm.name))
+        .hint("set that up with `hearth vm replication set`")
+}
+
+pub async fn get(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    name: &str,
+) -> Result<wire::Replication, ApiError> {
+    let vm = find_vm(&app.in_project(ctx, "vmc.vm.get", project)?, name)
+        .await?
+        .record
+        .value;
+    replication_status(&vm).ok_or_else(|| not_replicated(&vm))
+}
+
+pub async fn plan(
+    cx: &Context<'_>,
+    before: &VmView,
+    action: &ReplicationAction,
+) -> Result<PlannedChange, ApiError> {
+    let old = &before.record.value;
+    let mut change = WriteSet::default();
+    let mut after = old.clone();
+    let kind = match (action, &mut after.disks.replication) {
+        (ReplicationAction::Set(settings), _) => {
+            change = configure(cx, before, &mut after, settings).await?;
+            "set_replication"
+        }
+        (_, None) => return Err(not_replicated(old)),
+        (ReplicationAction::Failover, _) => return fail_over(cx, before).await,
+        (ReplicationAction::Run, Some(replication)) => {
+            replication.request += 1;
+            replication.error = None;
+            "request_replication"
+        }
+        (ReplicationAction::Delete, Some(replication)) => {
+            change.writes.push(replication.delete_replica_op()?);
+            check_replica_not_last_copy(before)?;
+            after.disks.replication = None;
+            // Without a replica, HA would restart the VM from its image, without its data.
+            if old.ha && old.replica_claims().next().is_some() {
+                after = volume::next_vm_generation(&after, |vm| {
+                    vm.ha = false;
+                    vm.updates.ha_unconfirmed = false;
+                });
+            }
+            "delete_replication"
+        }
+    };
+    let mut operation = cx
+        .begin_operation(OperationKind::Start, &mut after)
+        .with_display_kind(kind)
+        .end(None, now_ms());
+    operation.detail =
+        (old.ha && !after.ha).then(|| "HA is now off, because the VM has local disks".to_owned());
+    if before.is_off() {
+        operation.goal.desired = Desired::Stopped;
+    }
+    cx.plan_vm_update(Activity::Metadata, operation, before, after, change)
+}
+
+/// Returns the requirements for running the VM from a replica, except for disk space.
+fn placement(vm: &VmRecord) -> Placement {
+    Placement {
+        resources: Resources {
+            disk_bytes: 0,
+            ..vm.claim()
+        },
+        network_mode: Some(vm.placement.network_mode),
+
+        ..placement_of(vm)
+    }
+}
+
+/// Changes the replication interval, or places a new replica and claims its space. A replica on another node
+/// is deleted.
+async fn configure(
+    cx: &Context<'_>,
+    before: &VmView,
+    vm: &mut VmRecord,
+    settings: &ReplicationSettings,
+) -> Result<WriteSet, ApiError> {
+    let store = cx.scope.store;
+    let interval_s = settings
+        .interval_s
+        .or_else(|| vm.disks.replication.as_ref().map(|old| old.interval_s))
+        .unwrap_or(DEFAULT_INTERVAL_S);
+    if !ALLOWED_INTERVAL_S.contains(&interval_s) {
+        return Err(
+            invalid(format!("invalid replication interval of {interval_s} seconds"))
+                .hint("use 1 minute to 7 days"),
+        );
+    }
+    let node = settings
+        .node
+        .as_deref()
+        .map(str::parse::<Name>)
+        .transpose()
+        .map_err(|error| invalid(format!("invalid node name: {error}")))?;
+    if let Some(existing) = vm
+        .disks
+        .replication
+        .as_mut()
+        .filter(|old| node.as_ref().is_none_or(|node| *node == old.node))
+    {
+        existing.interval_s = interval_s;
+        return Ok(WriteSet::default());
+    }
+    if node.as_ref() == Some(&vm.placement.node) {
+        return Err(
+            precondition(format!("the VM itself is on node {}", vm.placement.node))
+                .hint("choose another node for its replica"),
+        );
+    }
+    if vm.hypervisor != Hypervisor::KVM {
+        return Err(
+            precondition(format!("a VM on {} cannot be replicated", vm.hypervisor.as_str()))
+                .hint("use the hypervisor `kvm`"),
+        );
+    }
+    check_replica_not_last_copy(before)?;
+    // vCPUs and memory are needed only at failover, so the replica requests only disk space.
+    let mut requirements = Placement {
+        resources: Resources::default(),
+        ..placement(vm)
+    };
+    vm.replica_claims()
+        .for_each(|(pool, _, bytes)| pools::require(&mut requirements, pool, bytes));
+    cx.app.nodes().refresh(store).await?;
+    let (_, target) = cx
+        .app
+        .nodes()
+        .decide_other_node(&requirements, &vm.placement.node, node.as_ref(), rand::random())
+        .map_err(|no_node| no_target_error(&no_node, node.as_ref()))?;
+    let mut change = store
+        .update_claims_writes(&target.name, |alloc| {
+            vm.replica_claims()
+                .for_each(|(pool, id, bytes)| alloc.set_volume(pool, id, bytes))
+        })
+        .await?;
+    let replication = Replication::new(target.name, interval_s);
+    change.writes.push(replication.keep_replica_op(vm)?);
+    change.writes.extend(
+        vm.disks
+            .replication
+            .replace(Box::new(replication))
+            .map(|old| old.delete_replica_op())
+            .transpose()?,
+    );
+    Ok(change)
+}
+
+/// Checks that the replica's node can run the VM. Returns that node and its allocations after the failover.
+pub(crate) fn failover_target(
+    nodes: &NodeCache,
+    vm: &VmRecord,
+    replica: &Replication,
+) -> Result<(NodeSnapshot, AllocRecord), ApiError> {
+    let result = nodes.decide_other_node(&placement(vm), &vm.placement.node, Some(&replica.node), 0);
+    let (mut decision, node) = result.map_err(|no_node| no_target_error(&no_node, Some(&replica.node)))?;
+    let mut claims = node.alloc.value.clone();
+    for (pool, id, bytes) in vm.replica_claims() {
+        claims
+            .alloc
+            .set_volume(pool, id, if id.as_uuid() == vm.id.as_uuid() { 0 } else { bytes });
+    }
+    // The disks are already on the node, so do not check its free space.
+    decision.limits.node.disk_bytes = u64::MAX;
+    claims.alloc.release(vm.id);
+    claims
+        .alloc
+        .claim(vm.id, vm.claim(), decision.limits)
+        .map_err(|_| contended())?;
+    Ok((node, claims))
+}
+
+/// Plans a manual failover to the replica. No fencing is needed: even if the old guest is still running, it
+/// shares no disk with the new one. The failover is therefore rejected if the guest may still write to a
+/// shared volume.
+#[hearth_service::boxed]
+async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<PlannedChange, ApiError> {
+    let store = cx.scope.store;
+    let vm = &before.record.value;
+    if before.node_alive
+        || store
+            .guards()
+            .await?
+            .get(&vm.placement.node)
+            .is_some_and(|guard| guard.has_lease)
+    {
+        return Err(precondition(format!(
+            "node {} is up{}, and may have newer data than the replica",
+            vm.placement.node,
+            if before.node_alive {
+                ""
+            } else {
+                " although its agent is not"
+            }
+        ))
+        .hint("use `hearth vm migrate`; if its storage is lost, switch the node off first"));
+    }
+    if let Some(shared) = vm
+        .volumes
+        .iter()
+        .find(|volume| volume.class.is_shared() && !before.stays_off())
+    {
+        return Err(precondition(format!(
+            "the guest may still be writing to the shared volume `{}`",
+            shared.name
+        ))
+        .hint("stop the VM while its node or a replacement of that name is up, then try again; only HA fences a running one"));
+    }
+    let replica = vm.bootable_replica().ok_or_else(|| {
+        precondition("the VM's root disk has no complete replica")
+            .hint("wait for its node, or restore a backup")
+    })?;
+    cx.app.nodes().refresh(store).await?;
+    let (node, claims) = failover_target(cx.app.nodes(), vm, replica)?;
+    let mut with_operation = vm.clone();
+    let mut operation = cx
+        .begin_operation(OperationKind::Start, &mut with_operation)
+        .with_display_kind("failover");
+    let missing_volumes: Vec<_> = vm
+        .local_volumes()
+        .filter(|volume| !replica.contains_volume(volume))
+        .map(|volume| format!("; it lacks the volume `{}`, which is now detached", volume.name))
+        .collect();
+    operation.detail = Some(format!(
+        "from a replica on node {} that was {} s old{}",
+        node.name,
+        replica.age_ms(now_ms()) / 1000,
+        missing_volumes.concat()
+    ));
+    let mut record = before.record.clone();
+    let inventory = store.device_inventory_for(&vm.settings.devices).await?;
+    let devices = devices::claim(&inventory, &mut record.value, &node.name)?;
+    let (after, write_set) = store
+        .prepare_failover(&record, &node, &claims, with_operation.operation)
+        .await?
+        .ok_or_else(contended)?;
+    let response = cx.vm_response(before, &after);
+    Ok(PlannedChange {
+        activity: Activity::Start,
+        operation: Some(operation),
+        vm: Some(after),
+        write_set: write_set.and(devices),
+        ..PlannedChange::no_op(response)
+    })
+}

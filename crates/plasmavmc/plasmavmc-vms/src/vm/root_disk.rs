@@ -1,0 +1,264 @@
+//! The root disk of a new VM. It is an overlay on the VM's node, a new volume that the VM owns, or an
+//! existing volume. The first two are created either from an image or empty.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use plasmavmc_client::settings::VmConfig;
+use plasmavmc_client::types::VmCreate;
+use plasmavmc_core::{
+    Hypervisor, OverQuota, Placement, Resources, StorageClass, Usage, VmRequest, Volume, VolumeRequestError,
+    check_volume_size,
+};
+use plasmavmc_store::db::codec::VERSION;
+use plasmavmc_store::node::volume_feature;
+use plasmavmc_store::quota::PlacementInputs;
+use plasmavmc_store::records::{ImageReference, VmRecord, VolumeRecord};
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::volume::VolumeWrite;
+use plasmavmc_store::{Stored, WriteSet, unchanged};
+
+use crate::Scope;
+use crate::error::{invalid, volume_error};
+use crate::image::usable::usable_disk;
+use crate::lookup::find_volume;
+use crate::volume::new_volume_id;
+
+/// The validated root disk of a VM that is being created.
+#[derive(Debug)]
+pub struct RootDisk {
+    /// `None` if the disk starts empty.
+    pub image: Option<ImageReference>,
+    /// Minimum size of the disk.
+    pub min_size_bytes: u64,
+    /// A guard that fails the transaction if the image has changed since it was read.
+    image_guard: WriteSet,
+    kind: Kind,
+}
+
+#[derive(Debug)]
+enum Kind {
+    /// An overlay file on the VM's node.
+    Overlay,
+    /// A new volume that the VM owns, with its class and, for a local volume, its pool.
+    NewVolume(StorageClass, Option<String>),
+    /// An existing volume.
+    ExistingVolume(Box<Stored<VolumeRecord>>),
+}
+
+impl RootDisk {
+    pub async fn from_request(scope: &Scope<'_>, request: &VmConfig) -> Result<Self, ApiError> {
+        if let Some(name) = &request.boot_volume {
+            return Self::from_volume(scope, request, name).await;
+        }
+        let kind = match request.volume_class.as_deref() {
+            None if request
+                .pool
+                .as_ref()
+                .is_some_and(|pool| pool != plasmavmc_client::storage::DEFAULT_POOL) =>
+            {
+                Kind::NewVolume(StorageClass::Local, request.pool.clone())
+            }
+            None => Kind::Overlay,
+            Some("shared") => Kind::NewVolume(StorageClass::Shared, None),
+            Some("rbd") => Kind::NewVolume(StorageClass::Rbd, None),
+            Some(other) => {
+                return Err(invalid(format!("invalid root disk class `{other}`"))
+                    .hint("use `shared` or `rbd`, or omit the class for a disk on the VM's node"));
+            }
+        };
+        if request.image.is_empty() {
+            return Self::empty(request, kind);
+        }
+        let image = usable_disk(scope, &request.image).await?;
+        Ok(Self {
+            min_size_bytes: image.value.virtual_size_bytes,
+            image_guard: WriteSet {
+                guards: vec![unchanged(&image.value.key(), image.revision)],
+                writes: Vec::new(),
+            },
+            image: Some(ImageReference::from(&image.value)),
+            kind,
+        })
+    }
+
+    fn empty(request: &VmCreate, kind: Kind) -> Result<Self, ApiError> {
+        if request.disk_bytes == 0 {
+            return Err(
+                invalid("a VM needs an image, a boot volume, or the size of an empty root disk")
+                    .hint("name an image from `hearth image list`, or give a size such as `--disk 20GiB`"),
+            );
+        }
+        if request.disk_bytes < 1 << 20 || !request.disk_bytes.is_multiple_of(512) {
+            let message = format!("an empty root disk cannot have {} bytes", request.disk_bytes);
+            return Err(invalid(message).hint("give at least 1 MiB, in a multiple of 512 bytes"));
+        }
+        Ok(Self {
+            image: None,
+            min_size_bytes: 0,
+            image_guard: WriteSet::default(),
+            kind,
+        })
+    }
+
+    async fn from_volume(scope: &Scope<'_>, request: &VmCreate, name: &str) -> Result<Self, ApiError> {
+        if !request.image.is_empty() || request.volume_class.is_some() || request.disk_bytes != 0 {
+            return Err(invalid(
+                "a boot volume cannot be combined with an image, a volume class or a disk size",
+            )
+            .hint("omit either those or the boot volume"));
+        }
+        let volume = find_volume(scope, name).await?;
+        let image = volume.value.image.clone();
+        if request.ha && volume.value.volume.class == StorageClass::Local {
+            return Err(volume_error(&VolumeRequestError::PinsHaVm));
+        }
+        Ok(Self {
+            min_size_bytes: volume.value.volume.size_bytes,
+            image_guard: WriteSet::default(),
+            image,
+            kind: Kind::ExistingVolume(Box::new(volume)),
+        })
+    }
+
+    fn class(&self) -> Option<StorageClass> {
+        match &self.kind {
+            Kind::Overlay => None,
+            Kind::NewVolume(class, _) => Some(*class),
+            Kind::ExistingVolume(volume) => Some(volume.value.volume.class),
+        }
+    }
+
+    /// Adds the root disk's requirements to the scheduler's placement request.
+    pub fn extend_placement(&self, mut placement: Placement) -> Placement {
+        if let Kind::NewVolume(_, Some(pool)) = &self.kind {
+            placement
+                .pools
+                .insert(pool.clone(), round_up_to_mib(placement.resources.disk_bytes));
+        }
+        if let Some(class) = self.class() {
+            placement.resources.disk_bytes = 0;
+            placement.features.insert(volume_feature(class));
+        }
+        if let Kind::ExistingVolume(volume) = &self.kind {
+            placement.node.clone_from(&volume.value.volume.node);
+        }
+        placement
+    }
+
+    /// Returns the resources that are charged to the VM itself. A root volume is charged separately, so its
+    /// size is left out.
+    pub fn resources(&self, requested: Resources) -> Resources {
+        match self.class() {
+            None => requested,
+            Some(_) => Resources {
+                disk_bytes: 0,
+                ..requested
+            },
+        }
+    }
+
+    /// Returns the quota usage after adding a new root volume to `used`, or an error if that exceeds the
+    /// quota.
+    pub fn admit(&self, inputs: &PlacementInputs, used: Usage, disk_bytes: u64) -> Result<Usage, OverQuota> {
+        match &self.kind {
+            Kind::NewVolume(..) => inputs.limits.admit_volume(used, 1, round_up_to_mib(disk_bytes)),
+            Kind::Overlay | Kind::ExistingVolume(_) => Ok(used),
+        }
+    }
+
+    /// Attaches the root volume, if any, to the VM. Returns the guards and writes for the transaction that
+    /// creates the VM.
+    pub fn attach_to(&self, vm: &mut VmRecord, disk_bytes: u64) -> Result<WriteSet, ApiError> {
+        let node = vm.placement.node.as_str();
+        let (before, volume) = match &self.kind {
+            Kind::Overlay => return Ok(self.image_guard.clone()),
+            Kind::NewVolume(class, pool) => {
+                let volume = Volume::new_attached(vm.id, node, round_up_to_mib(disk_bytes));
+                (
+                    None,
+                    Volume {
+                        class: *class,
+                        node: pool.as_ref().map(|_| node.to_owned()),
+                        pool: pool.clone(),
+                        ..volume
+                    },
+                )
+            }
+            Kind::ExistingVolume(volume) => {
+                let attached = volume
+                    .value
+                    .volume
+                    .attach(vm.id, node)
+                    .map_err(|error| volume_error(&error))?;
+                (Some(volume.as_ref()), attached)
+            }
+        };
+        let after = match before {
+            Some(before) => VolumeRecord {
+                volume,
+                ..before.value.clone()
+            },
+            None => VolumeRecord {
+                version: VERSION,
+                id: new_volume_id(),
+                project_id: vm.project_id,
+                project: vm.project.clone(),
+                name: vm.name.clone(),
+                volume,
+                image: self.image.clone(),
+                source: None,
+                created_at_ms: now_ms(),
+                operation: None,
+            },
+        };
+        let mut attachment = after.to_vm_volume(vm.generation, false);
+        attachment.boot = true;
+        attachment.is_root_disk = before.is_none();
+        vm.volumes.push(attachment);
+        let volume_write = VolumeWrite {
+            before,
+            after: &after,
+        };
+        Ok(self.image_guard.clone().and(volume_write.write_set()?))
+    }
+
+    /// Checks that the VM's hypervisor can boot from a volume, and that a new root volume has a valid size
+    /// and a free name.
+    pub async fn validate(&self, scope: &Scope<'_>, validated: &VmRequest) -> Result<(), ApiError> {
+        let vm = &validated.name;
+        if self.class().is_some() && validated.hypervisor != Hypervisor::KVM {
+            let text = format!(
+                "a VM on {} cannot boot from a volume",
+                validated.hypervisor.as_str()
+            );
+            return Err(invalid(text).hint("use the hypervisor `kvm`, or omit the boot volume"));
+        }
+        if matches!(self.kind, Kind::NewVolume(..)) {
+            check_volume_size(round_up_to_mib(validated.resources.disk_bytes))
+                .map_err(|error| volume_error(&error))?;
+        }
+        if matches!(self.kind, Kind::NewVolume(..))
+            && let Some(existing) = scope.store.volume_by_name(scope.project.id, vm).await?
+        {
+            if existing.value.volume.deleting {
+                let message = format!(
+                    "the VM's root volume would be named `{vm}`, but a volume of that name is still being deleted"
+                );
+                return Err(
+                    ApiError::new(ErrorKind::FailedPrecondition, message).hint("try again in a few seconds")
+                );
+            }
+            let message = format!(
+                "project `{}` already has a volume `{vm}` ({}), and the VM's root volume needs that name",
+                scope.project.name, existing.value.id
+            );
+            return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+                .hint("choose another name, or delete that volume first"));
+        }
+        Ok(())
+    }
+}
+
+/// Rounds a size up to whole MiB, as volumes require.
+const fn round_up_to_mib(bytes: u64) -> u64 {
+    bytes.div_ceil(1 << 20) << 20
+}

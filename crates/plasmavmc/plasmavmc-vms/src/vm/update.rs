@@ -1,0 +1,281 @@
+//! Updates a VM. After validation, one transaction changes its record, name, quota usage, node allocation and
+//! operation.
+
+use std::collections::BTreeMap;
+
+use hearth_service::error::ApiError;
+use hearth_types::Labels;
+use plasmavmc_client::settings::{VmConfig, VmSettings};
+use plasmavmc_client::types::RestartPolicy;
+use plasmavmc_client::update::VmUpdate;
+use plasmavmc_core::admission::Activity;
+use plasmavmc_core::{Desired, MAX_VOLUME_BYTES, OperationKind, VolumeRequestError};
+use plasmavmc_store::WriteSet;
+use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::vm::VmView;
+use plasmavmc_store::vm::config::required_features;
+use plasmavmc_store::vm::power::DesiredState;
+use plasmavmc_store::vm::update::rename_vm_writes;
+
+use super::{resize, settings, validate};
+use crate::change::{Context, PlannedChange};
+use crate::error::{invalid, precondition, vm_name_taken, volume_error};
+use crate::placement::{devices, platform};
+use crate::{App, Scope};
+
+const MIB: u64 = 1 << 20;
+
+pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmUpdate) -> Result<PlannedChange, ApiError> {
+    let app = cx.app;
+    let scope = cx.scope;
+    let old = &before.record.value;
+    let mut after = old.clone();
+    after.restart = request.restart.unwrap_or(old.restart);
+    after.ha = request.ha.unwrap_or(old.ha);
+    after.labels = apply_label_changes(&old.labels, &request.labels)?;
+    after.settings = old.settings.patched(&request.settings).map_err(|error| {
+        invalid(format!("invalid `settings`: {:.500}", error.to_string()))
+            .hint("`GET /openapi.json` describes the API")
+    })?;
+    platform::resolve_aliases(scope.store, &mut after.settings).await?;
+    let vm_request = validate::update(app, &after, request)?;
+    if let Some(description) = &request.description {
+        validate::description(description)?;
+        after.description.clone_from(description);
+    }
+    after.name = vm_request.name;
+    after.resources.vcpus = vm_request.resources.vcpus;
+    after.resources.memory_bytes = vm_request.resources.memory_bytes;
+    if request.ssh_keys.is_some() {
+        after.ssh_keys = vm_request.ssh_keys;
+    }
+    if request.user_data.is_some() {
+        after.user_data = vm_request.user_data;
+    }
+    if let Some(disk_bytes) = request.disk_bytes {
+        grow_root_disk(app, &mut after, disk_bytes)?;
+        if (after.resources.disk_bytes, &after.volumes) != (old.resources.disk_bytes, &old.volumes) {
+            before.check_disks_present()?;
+        }
+    }
+    let mut devices = WriteSet::default();
+    if request.settings.contains_key("devices") {
+        devices = devices::update(scope, old, &mut after).await?;
+    }
+    let (after, write_set) = prepare(app, scope, before, after).await?;
+    plan_record_change(cx, before, after, write_set.and(devices))
+}
+
+/// Applies the size, guest data, restart policy and settings of `config` to a VM, for when its disks are
+/// replaced with earlier ones. The root disk never shrinks. The size of a boot volume, the name, labels,
+/// network, devices, high availability and deletion protection do not change.
+///
+/// Returns the next generation of the record, and the writes that must be committed with it.
+pub async fn reconfigure(
+    app: &App,
+    scope: &Scope<'_>,
+    before: &VmView,
+    config: &VmConfig,
+) -> Result<(VmRecord, WriteSet), ApiError> {
+    let old = &before.record.value;
+    let mut after = old.clone();
+    after.resources.vcpus = config.vcpus;
+    after.resources.memory_bytes = config.memory_bytes;
+    if old.boot_volume().is_none() {
+        after.resources.disk_bytes = config.disk_bytes.max(old.resources.disk_bytes);
+    }
+    after.ssh_keys.clone_from(&config.ssh_keys);
+    after.user_data.clone_from(&config.user_data);
+    // An HA VM cannot have the restart policy `never`.
+    let restart = config
+        .restart
+        .filter(|restart| !old.ha || *restart != RestartPolicy::Never);
+    after.restart = restart.unwrap_or(old.restart);
+    after.settings = config.settings.clone();
+    after.settings.devices.clone_from(&old.settings.devices);
+    after.settings.deletion_protection = old.settings.deletion_protection;
+    validate::update(app, &after, &VmUpdate::default())?;
+    prepare(app, scope, before, after).await
+}
+
+fn apply_label_changes(
+    labels: &Labels,
+    changes: &BTreeMap<String, Option<String>>,
+) -> Result<Labels, ApiError> {
+    let mut merged = BTreeMap::from(labels.clone());
+    for (key, value) in changes {
+        match value {
+            Some(value) => merged.insert(key.clone(), value.clone()),
+            None => merged.remove(key),
+        };
+    }
+    Labels::try_from(merged).map_err(|error| invalid(error.to_string()))
+}
+
+fn grow_root_disk(app: &App, vm: &mut VmRecord, disk_bytes: u64) -> Result<(), ApiError> {
+    let name = &vm.name;
+    let max = match vm.boot_volume() {
+        Some(_) => MAX_VOLUME_BYTES,
+        None => app.config().limits().max_disk_bytes,
+    };
+    let size = match vm.volumes.iter_mut().find(|volume| volume.boot) {
+        Some(volume) if !volume.is_root_disk && volume.size_bytes != disk_bytes => {
+            let volume = &volume.name;
+            return Err(invalid(format!("VM `{name}` boots from the volume `{volume}`"))
+                .hint("resize that with `hearth volume resize`"));
+        }
+        Some(volume) => &mut volume.size_bytes,
+        None => &mut vm.resources.disk_bytes,
+    };
+    if disk_bytes == *size {
+        return Ok(());
+    }
+    if disk_bytes < *size {
+        let message = format!(
+            "a root disk cannot shrink, and this one has {} MiB",
+            size.div_ceil(MIB)
+        );
+        return Err(invalid(message).hint("give the new total size, not the increase"));
+    }
+    if disk_bytes > max || !disk_bytes.is_multiple_of(MIB) {
+        return Err(invalid(format!("invalid disk size of {disk_bytes} bytes"))
+            .hint(format!("use a whole number of MiB, at most {} GiB", max >> 30)));
+    }
+    *size = disk_bytes;
+    Ok(())
+}
+
+/// Checks a changed record against the VM's state, node and project. Returns its next generation, and the
+/// quota, allocation, usage and name updates to commit with it.
+pub async fn prepare(
+    app: &App,
+    scope: &Scope<'_>,
+    before: &VmView,
+    mut after: VmRecord,
+) -> Result<(VmRecord, WriteSet), ApiError> {
+    let old = &before.record.value;
+    let drives = after.settings.cdrom_drives.unwrap_or(0);
+    after.cdroms.retain(|drive, _| *drive <= drives);
+    if after == *old {
+        return Ok((DesiredState::current(old).apply_to(old), WriteSet::default()));
+    }
+    check_node(scope, old, &after).await?;
+    if after.settings.shutdown_timeout_s != old.settings.shutdown_timeout_s {
+        after.stop_timeout_s = settings::shutdown_timeout_s(&after.settings);
+    }
+    if (&after.ssh_keys, &after.user_data) != (&old.ssh_keys, &old.user_data) {
+        after.updates.guest_data_revision += 1;
+    }
+    if after.ha != old.ha {
+        after.updates.ha_unconfirmed = after.ha && !before.stays_off();
+    }
+    after.keep_charged(if before.stays_off() {
+        after.resources
+    } else {
+        old.claim()
+    });
+    let mut write_set = resize::charge(app, scope, old, &after).await?;
+    write_set = write_set.and(scope.store.meter_change(old, &after, now_ms()).await?);
+    if after.name != old.name {
+        if let Some(existing) = scope.store.vm_by_name(old.project_id, &after.name).await? {
+            return Err(vm_name_taken(&after.name, &old.project, existing.record.value.id));
+        }
+        write_set = write_set.and(rename_vm_writes(before, &after)?);
+    }
+    Ok((DesiredState::current(&after).apply_to(&after), write_set))
+}
+
+/// Returns whether the change affects the node, as opposed to only the control plane.
+fn affects_node(before: &VmRecord, after: &VmRecord) -> bool {
+    let node_visible_fields = |vm: &VmRecord| {
+        let mut settings: VmSettings = vm.settings.clone();
+        settings.deletion_protection = false;
+        let guest_data = (vm.name.clone(), vm.ssh_keys.clone(), vm.user_data.clone());
+        (
+            settings,
+            guest_data,
+            vm.resources,
+            vm.volumes.clone(),
+            vm.ha,
+            vm.restart,
+        )
+    };
+    node_visible_fields(before) != node_visible_fields(after)
+        || before.cdroms != after.cdroms
+        || before.ports() != after.ports()
+}
+
+/// Rejects changes that the VM's node would ignore or could not apply.
+async fn check_node(scope: &Scope<'_>, before: &VmRecord, after: &VmRecord) -> Result<(), ApiError> {
+    if !affects_node(before, after) {
+        return Ok(());
+    }
+    let name = &before.placement.node;
+    let node = scope.store.node(name).await?;
+    let features = node.as_ref().map(|node| node.view().features).unwrap_or_default();
+    if let Some(node) = &node {
+        platform::check_change(before, after, node)?;
+    }
+    let required_before = required_features(&before.settings);
+    let required_after = required_features(&after.settings);
+    if let Some(missing) = required_after
+        .difference(&required_before)
+        .find(|feature| !features.contains(*feature))
+    {
+        return Err(precondition(format!(
+            "node {name} lacks the feature `{missing}`, which these settings need"
+        ))
+        .hint("move the VM to a node that has it with `hearth vm migrate`"));
+    }
+    if after.ha && !before.ha {
+        if after.local_volumes().next().is_some() && after.disks.replication.is_none() {
+            return Err(volume_error(&VolumeRequestError::PinsHaVm));
+        }
+        if !scope
+            .store
+            .guards()
+            .await?
+            .get(name)
+            .is_some_and(|guard| guard.has_lease)
+        {
+            return Err(precondition(format!(
+                "node {name} has no running guard, which highly available VMs require"
+            ))
+            .hint("see docs/guides/fencing.md"));
+        }
+    }
+    Ok(())
+}
+
+/// Plans replacing the VM's record with `after`. The operation ends when the node has applied the change, or
+/// at once if the node is not affected.
+pub fn plan_record_change(
+    cx: &Context<'_>,
+    before: &VmView,
+    mut after: VmRecord,
+    extra: WriteSet,
+) -> Result<PlannedChange, ApiError> {
+    let old = &before.record.value;
+    let mut operation = cx
+        .begin_operation(OperationKind::Start, &mut after)
+        .with_display_kind("update");
+    if before.is_off() {
+        // A guest that has shut itself down stays off.
+        operation.goal.desired = Desired::Stopped;
+    }
+    let activity = if (after.resources.disk_bytes, &after.volumes) != (old.resources.disk_bytes, &old.volumes)
+    {
+        if old.desired == Desired::Deleted {
+            Activity::Update
+        } else {
+            Activity::Resize
+        }
+    } else if affects_node(old, &after) {
+        Activity::Update
+    } else {
+        operation = operation.end(None, now_ms());
+        Activity::Metadata
+    };
+    cx.plan_vm_update(activity, operation, before, after, extra)
+}

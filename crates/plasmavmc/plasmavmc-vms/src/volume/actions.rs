@@ -1,0 +1,210 @@
+//! Plans attaching, detaching, resizing and deleting a volume. `plasmavmc_core::Volume` decides which state
+//! changes are valid; this module adds the related changes of the VM, the quota and the node's claims.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use plasmavmc_core::admission::Activity;
+use plasmavmc_core::{OperationKind, StorageClass, VolumeGoal, VolumeRequestError};
+use plasmavmc_store::WriteSet;
+use plasmavmc_store::records::{VmRecord, VolumeRecord};
+use plasmavmc_store::vm::identity::serial;
+use plasmavmc_store::volume::{FAIL_POINTS, VolumeChange};
+use serde_json::json;
+
+use super::capacity::{charge_quota, choose_owning_node, claim_on_named_node};
+use super::replica::{check_pool, check_volume_replica_not_last_copy};
+use super::{disk_move, new_volume_id, next_vm_generation, protection, volume_response};
+use crate::change::subject::required_destination;
+use crate::change::{Context, PlannedChange, Subject, VolumeAction, operation};
+use crate::error::{already_deleting, volume_error};
+use crate::network::draft;
+use crate::{Scope, wire};
+
+pub async fn plan(
+    cx: &Context<'_>,
+    subject: &Subject,
+    action: &VolumeAction,
+) -> Result<PlannedChange, ApiError> {
+    let scope = cx.scope;
+    let before = subject.volume()?;
+    let holder = subject.vm.as_ref().map(|view| &view.record);
+    let mut after = before.value.clone();
+    let mut vm = holder.map(|vm| next_vm_generation(&vm.value, |_| {}));
+    let (kind, activity, goal) = match action {
+        VolumeAction::Attach(_) => {
+            let vm = vm.insert(next_vm_generation(&subject.vm()?.record.value, |_| {}));
+            if let Some(node) = required_destination(subject) {
+                // This plan is only a projection: the request will be queued, and its job moves the volume
+                // first.
+                disk_move::plan_to_node(cx, before, node).await?;
+                after.volume.node = Some(node.to_string());
+            }
+            attach(scope, &mut after, vm).await?;
+            (
+                OperationKind::AttachVolume,
+                Activity::Attach,
+                VolumeGoal::Attached(vm.id),
+            )
+        }
+        VolumeAction::Detach => match &mut vm {
+            Some(vm) => {
+                detach(&mut after, vm)?;
+                check_volume_replica_not_last_copy(subject.vm()?, after.id)?;
+                (
+                    OperationKind::DetachVolume,
+                    Activity::Detach,
+                    VolumeGoal::Detached(vm.id),
+                )
+            }
+            // The request was queued behind the deletion of its VM, which has already detached the volume.
+            None if cx.caller.is_none() => return Ok(PlannedChange::no_op(json!(null))),
+            None => return Err(volume_error(&VolumeRequestError::NotAttached)),
+        },
+        VolumeAction::Resize(bytes) => {
+            after.volume = after
+                .volume
+                .resize(*bytes)
+                .map_err(|error| volume_error(&error))?;
+            for attachment in vm
+                .iter_mut()
+                .flat_map(|vm| &mut vm.volumes)
+                .filter(|attachment| attachment.id == after.id)
+            {
+                attachment.size_bytes = *bytes;
+            }
+            (
+                OperationKind::ResizeVolume,
+                Activity::Resize,
+                VolumeGoal::Size(*bytes),
+            )
+        }
+        VolumeAction::Delete { purge } => {
+            protection::check_volume(&after)?;
+            if *purge && after.volume.trash_item.is_some() {
+                return Err(already_deleting(&after.name));
+            }
+            after.volume = after.volume.delete().map_err(|error| volume_error(&error))?;
+            if !before.value.volume.deleting {
+                after.volume.trash_item = cx.app.config().trash_item(*purge).map(|item| item.to_string());
+                if after.volume.trash_item.is_some() {
+                    cx.scope.store.admit_trash_item(after.project_id).await?;
+                }
+            }
+            (
+                OperationKind::DeleteVolume,
+                Activity::DeleteVolume,
+                VolumeGoal::Gone,
+            )
+        }
+    };
+    if after.volume == before.value.volume {
+        return Ok(PlannedChange::no_op(json!(volume_response(scope, &after).await?)));
+    }
+    if after.volume.deleting || after.volume.needs_reconciler() {
+        after.volume = after
+            .volume
+            .assign_reconciler(&choose_owning_node(scope, &after).await?);
+    }
+    let volume_operation = operation::begin_on_volume(cx, kind, &mut after, goal, vm.as_ref());
+    let mut quota = None;
+    let mut alloc = None;
+    if let added_bytes @ 1.. = after.volume.size_bytes - before.value.volume.size_bytes {
+        quota = Some(charge_quota(scope, 0, added_bytes).await?);
+        if let Some(node) = &after.volume.node {
+            alloc = Some(claim_on_named_node(cx.app, scope, node, &after).await?);
+        }
+    }
+    let change = VolumeChange {
+        before: Some(before),
+        after: Some(&after),
+        vm: holder.zip(vm.as_ref()),
+        quota: quota.as_ref().map(|(quota, used)| (quota, *used)),
+        alloc: alloc
+            .as_ref()
+            .map(|(node, after)| (&node.name, &node.alloc, after)),
+        write_set: WriteSet::default(),
+    };
+    let names = vm.iter().map(|vm| (vm.id, vm.name.clone())).collect();
+    Ok(PlannedChange {
+        activity,
+        operation: Some(volume_operation),
+        write_set: change.into_write_set()?,
+        fail_points: FAIL_POINTS,
+        response: json!(wire::volume(&after, &names)),
+        vm,
+        volume: Some(after),
+    })
+}
+
+async fn attach(scope: &Scope<'_>, record: &mut VolumeRecord, vm: &mut VmRecord) -> Result<(), ApiError> {
+    record.volume = record
+        .volume
+        .attach(vm.id, vm.placement.node.as_str())
+        .map_err(|error| volume_error(&error))?;
+    check_attachable(scope, vm, record).await?;
+    // A restored volume has the same serial number as its original, but the guest must be able to distinguish
+    // them.
+    if vm.has_serial(&serial(record.id, record.volume.serial.as_deref())) {
+        record.volume.serial = Some(serial(new_volume_id(), None));
+    }
+    vm.volumes.push(record.to_vm_volume(vm.generation, false));
+    Ok(())
+}
+
+fn detach(record: &mut VolumeRecord, vm: &mut VmRecord) -> Result<(), ApiError> {
+    record.volume = record.volume.detach().map_err(|error| volume_error(&error))?;
+    for attachment in vm
+        .volumes
+        .iter_mut()
+        .filter(|attachment| attachment.id == record.id)
+    {
+        if attachment.boot {
+            return Err(volume_error(&VolumeRequestError::Boot));
+        }
+        *attachment = record.to_vm_volume(vm.generation, true);
+    }
+    vm.check_detachable(record.id)
+}
+
+/// Fails if the volume cannot be attached to this VM.
+pub async fn check_attachable(
+    scope: &Scope<'_>,
+    vm: &VmRecord,
+    record: &VolumeRecord,
+) -> Result<(), ApiError> {
+    let precondition = |text: String| ApiError::new(ErrorKind::FailedPrecondition, text);
+    if vm.volumes.len() >= plasmavmc_core::MAX_VOLUMES_OF_VM {
+        return Err(volume_error(&VolumeRequestError::TooMany));
+    }
+    draft::check_devices(vm, 1)?;
+    if vm.hypervisor != plasmavmc_core::Hypervisor::KVM {
+        let text = format!(
+            "VM `{}` runs on {}, which does not support volumes",
+            vm.name,
+            vm.hypervisor.as_str()
+        );
+        return Err(precondition(text).hint("create the VM with the hypervisor `kvm`"));
+    }
+    let class = record.volume.class;
+    if vm.ha && vm.disks.replication.is_none() && class == StorageClass::Local {
+        return Err(volume_error(&VolumeRequestError::PinsHaVm));
+    }
+    let node = scope.store.node(&vm.placement.node).await?;
+    let Some(node) = node else {
+        let text = format!("node {} is unknown", vm.placement.node);
+        return Err(precondition(text).hint("check `hearth node list`"));
+    };
+    let pool = record
+        .volume
+        .pool
+        .as_deref()
+        .filter(|pool| node.info.value.pools.contains_key(*pool));
+    check_pool(scope.store, vm, pool).await?;
+    if !node.info.value.storage_classes.contains(&class) {
+        let text = format!("node {} has no `{}` storage", vm.placement.node, class.as_str());
+        return Err(precondition(text).hint(match class {
+            StorageClass::Rbd => "set `ceph` in that agent's configuration; see docs/guides/ceph.md",
+            _ => "set `shared_dir` in that agent's configuration; see docs/guides/volumes.md",
+        }));
+    }
+    Ok(())
+}

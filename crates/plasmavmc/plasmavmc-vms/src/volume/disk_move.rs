@@ -1,0 +1,453 @@
+//! Moves a volume or a root disk to another pool, class or node, either on request or because the volume is
+//! being attached to a VM on another node.
+
+use std::time::Duration;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, VolumeId};
+use plasmavmc_client::storage::{DEFAULT_POOL, DiskMove};
+use plasmavmc_core::admission::{Activity, Verdict};
+use plasmavmc_core::storage::{Location, Move};
+use plasmavmc_core::{
+    Holder, Hypervisor, MAX_VOLUMES_OF_VM, OperationKind, StorageClass, Volume, VolumeGoal,
+    VolumeRequestError, check_volume_size,
+};
+use plasmavmc_store::db::codec::VERSION;
+use plasmavmc_store::node::NodeSnapshot;
+use plasmavmc_store::records::{self, VmRecord, VolumeRecord};
+use plasmavmc_store::storage::moves;
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::vm::VmView;
+use plasmavmc_store::volume::reconciler::can_work_on_class;
+use plasmavmc_store::volume::{FAIL_POINTS, VolumeChange};
+use plasmavmc_store::{Stored, WriteSet};
+use serde_json::json;
+use uuid::Uuid;
+
+use super::capacity::{candidate_nodes, charge_quota};
+use super::replica::check_pool;
+use super::{next_vm_generation, volume_response};
+use crate::change::admission::Admission;
+use crate::change::subject::required_destination;
+use crate::change::{Context, PlannedChange, Subject, SubjectIds, operation};
+use crate::error::{invalid, precondition, volume_error};
+use crate::jobs::Job;
+use crate::placement::pools;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The disk to move.
+struct Disk<'a> {
+    /// `None` for a root disk in its VM's directory. `record` then describes it as a volume.
+    stored: Option<&'a Stored<VolumeRecord>>,
+    record: VolumeRecord,
+    vm: Option<&'a VmView>,
+}
+
+pub async fn plan_volume(
+    cx: &Context<'_>,
+    subject: &Subject,
+    request: &DiskMove,
+) -> Result<PlannedChange, ApiError> {
+    let stored = subject.volume()?;
+    let planned = Disk {
+        stored: Some(stored),
+        record: stored.value.clone(),
+        vm: subject.vm.as_ref(),
+    }
+    .plan(cx, request)
+    .await?;
+    let mut record = planned.volume.clone().unwrap_or_else(|| stored.value.clone());
+    match record.volume.moving.take() {
+        Some(disk_move) => {
+            record.volume.class = disk_move.to.class;
+            record.volume.node = disk_move.to.node;
+            record.volume.pool = disk_move.to.pool;
+        }
+        // The volume is already at the destination, so there is no operation to wait for.
+        None => record.operation = None,
+    }
+    Ok(PlannedChange {
+        response: json!(volume_response(cx.scope, &record).await?),
+        ..planned
+    })
+}
+
+pub async fn plan_root(
+    cx: &Context<'_>,
+    view: &VmView,
+    request: &DiskMove,
+) -> Result<PlannedChange, ApiError> {
+    let vm = &view.record.value;
+    let conversion_volume = vm
+        .disks
+        .current_move
+        .as_ref()
+        .map(|disk_move| disk_move.to.volume)
+        .filter(|id| vm.volumes.iter().all(|attachment| attachment.id != *id));
+    let stored = match vm.boot_volume().map(|boot| boot.id).or(conversion_volume) {
+        Some(id) => cx.scope.store.volume(vm.project_id, id).await?,
+        None => None,
+    };
+    let record = match &stored {
+        Some(stored) => stored.value.clone(),
+        None => root_as_volume(cx, vm).await?,
+    };
+    let planned = Disk {
+        stored: stored.as_ref(),
+        record: record.clone(),
+        vm: Some(view),
+    }
+    .plan(cx, request)
+    .await?;
+    // The operation belongs to the volume. Only the response presents it as the VM's.
+    let record = planned.volume.as_ref().unwrap_or(&record);
+    let operation = record.operation.filter(|_| record.volume.moving.is_some());
+    Ok(PlannedChange {
+        response: cx.vm_response(
+            view,
+            &VmRecord {
+                operation,
+                ..vm.clone()
+            },
+        ),
+        volume: None,
+        ..planned
+    })
+}
+
+async fn root_as_volume(cx: &Context<'_>, vm: &VmRecord) -> Result<VolumeRecord, ApiError> {
+    if let Some(caller) = cx.caller {
+        cx.app
+            .in_project(caller, "vmc.volume.create", cx.scope.project.name.as_str())?;
+    }
+    if vm.hypervisor != Hypervisor::KVM {
+        return Err(precondition(format!(
+            "a VM on {} cannot boot from a volume",
+            vm.hypervisor.as_str()
+        ))
+        .hint("use the hypervisor `kvm`"));
+    }
+    if vm.volumes.len() >= MAX_VOLUMES_OF_VM {
+        return Err(volume_error(&VolumeRequestError::TooMany));
+    }
+    let node = vm.placement.node.as_str();
+    let size_bytes = vm.resources.disk_bytes.next_multiple_of(1 << 20);
+    check_volume_size(size_bytes).map_err(|reason| volume_error(&reason))?;
+    let name = match cx.scope.store.volume_by_name(vm.project_id, &vm.name).await? {
+        None => vm.name.clone(),
+        Some(_) => format!(
+            "{:.49}-root-{:08x}",
+            vm.name.as_str(),
+            cx.id.as_u128() & 0xffff_ffff
+        )
+        .parse()
+        .map_err(|error| ApiError::internal("naming a volume", error))?,
+    };
+    Ok(VolumeRecord {
+        version: VERSION,
+        id: VolumeId::from_uuid(cx.id),
+        project_id: vm.project_id,
+        project: vm.project.clone(),
+        name,
+        volume: Volume {
+            holder: Volume::new_attached(vm.id, node, size_bytes).holder,
+            serial: vm.inherited.root_serial.clone(),
+            ..Volume::new(StorageClass::Local, node, size_bytes)
+        },
+        image: vm.image.clone(),
+        source: None,
+        created_at_ms: now_ms(),
+        operation: None,
+    })
+}
+
+fn ready_node<'a>(
+    nodes: &'a [NodeSnapshot],
+    name: &str,
+    class: StorageClass,
+) -> Result<&'a NodeSnapshot, ApiError> {
+    let reason = match nodes.iter().find(|node| node.name.as_str() == name) {
+        Some(node) if can_work_on_class(node, class) => return Ok(node),
+        Some(node) if node.alive => format!("node {name} has no `{}` storage", class.as_str()),
+        Some(_) => format!("node {name} is unreachable"),
+        None => format!("node `{name}` not found"),
+    };
+    Err(precondition(format!("cannot move the disk: {reason}"))
+        .hint("check `hearth node list`; docs/guides/volumes.md describes the classes"))
+}
+
+impl Disk<'_> {
+    /// Returns the destination and the name of the node that sends the data.
+    fn route(
+        &self,
+        cx: &Context<'_>,
+        nodes: &[NodeSnapshot],
+        request: &DiskMove,
+    ) -> Result<(Location, String), ApiError> {
+        if *request == DiskMove::default() {
+            return Err(invalid("the move has no destination").hint("give a class, a pool or a node"));
+        }
+        let volume = &self.record.volume;
+        let class = request
+            .class
+            .as_deref()
+            .map_or(Ok(StorageClass::Local), str::parse)
+            .map_err(|reason| volume_error(&reason))?;
+        let pool = pools::parse(
+            request
+                .pool
+                .as_deref()
+                .or(volume.pool.as_deref().filter(|_| !class.is_shared())),
+            class,
+        )?;
+        let requested_node = request
+            .node
+            .as_deref()
+            .map(str::parse::<Name>)
+            .transpose()
+            .map_err(|error| invalid(format!("invalid node name: {error}")))?
+            .map(String::from);
+        if requested_node.is_some() && class.is_shared() {
+            return Err(invalid("a shared volume cannot be placed on a node")
+                .hint("omit the node, or use the class `local`"));
+        }
+        let vm_node = self.vm.map(|vm| vm.record.value.placement.node.to_string());
+        if vm_node.is_some() && requested_node.is_some() && vm_node != requested_node {
+            return Err(precondition("a disk of a VM stays on that VM's node")
+                .hint("move both with `hearth vm migrate`, or detach the volume first"));
+        }
+        let emptiest = || {
+            candidate_nodes(cx.app, nodes.to_vec(), class, pool.as_deref())
+                .into_iter()
+                .find(|node| can_work_on_class(node, volume.class))
+                .map(|node| node.name.to_string())
+        };
+        let sender = vm_node
+            .or_else(|| volume.node.clone())
+            .or_else(|| requested_node.clone())
+            .or_else(emptiest);
+        let sender = sender.ok_or_else(|| {
+            precondition("no reachable node has both the volume's storage and the requested one")
+                .hint("check `hearth node list` and `hearth node pools`")
+        })?;
+        let node = (!class.is_shared()).then(|| requested_node.unwrap_or_else(|| sender.clone()));
+        Ok((Location { class, node, pool }, sender))
+    }
+
+    fn check_vm(&self, view: &VmView, to: &Location) -> Result<(), ApiError> {
+        let vm = &view.record.value;
+        let from = self.record.volume.class;
+        view.check_disks_present()?;
+        if vm.ha && vm.disks.replication.is_none() && !to.class.is_shared() && from.is_shared() {
+            return Err(volume_error(&VolumeRequestError::PinsHaVm));
+        }
+        if ![from, to.class].contains(&StorageClass::Rbd) {
+            return Ok(());
+        }
+        if !view.is_off() {
+            return Err(
+                precondition("a disk moves to or from Ceph only while its VM is stopped")
+                    .hint(format!("run `hearth vm stop {} --wait` first", vm.name)),
+            );
+        }
+        let is_root = vm
+            .volumes
+            .iter()
+            .all(|attachment| attachment.id != self.record.id || attachment.boot);
+        match vm
+            .snapshots
+            .entries
+            .iter()
+            .find(|snapshot| is_root || snapshot.volumes.contains(&self.record.id))
+        {
+            Some(snapshot) => Err(precondition(format!(
+                "the snapshot `{}` cannot move to or from Ceph",
+                snapshot.name
+            ))
+            .hint("delete it first")),
+            None => Ok(()),
+        }
+    }
+
+    async fn plan(self, cx: &Context<'_>, request: &DiskMove) -> Result<PlannedChange, ApiError> {
+        let nodes = cx.scope.store.nodes().await?;
+        let before = &self.record.volume;
+        let (to, sender) = self.route(cx, &nodes, request)?;
+        if before.deleting {
+            return Err(volume_error(&VolumeRequestError::Deleting));
+        }
+        if to
+            == before
+                .moving
+                .as_ref()
+                .map_or_else(|| before.location(), |disk_move| disk_move.to.clone())
+        {
+            return Ok(PlannedChange::no_op(json!(null)));
+        }
+        ready_node(&nodes, &sender, before.class)?;
+        let receiver = ready_node(&nodes, to.node.as_ref().unwrap_or(&sender), to.class)?;
+        if let Some(view) = self.vm {
+            self.check_vm(view, &to)?;
+            check_pool(cx.scope.store, &view.record.value, to.pool.as_deref()).await?;
+        }
+        let mut after = self.record.clone();
+        let mut claims = receiver.alloc.value.clone();
+        let mut quota = None;
+        if to.node.is_some() {
+            pools::claim(
+                cx.app,
+                receiver,
+                &mut claims.alloc,
+                to.pool.as_deref(),
+                after.id,
+                before.size_bytes,
+            )?;
+        }
+        let volume = &mut after.volume;
+        if self.stored.is_none() {
+            volume.class = to.class;
+            volume.node = to.node.clone();
+            volume.pool = to.pool.clone();
+            quota = Some(charge_quota(cx.scope, 1, volume.size_bytes).await?);
+        } else if self.vm.is_none() {
+            // Two nodes must never open a shared volume in the same epoch.
+            volume.holder = Holder::Nobody;
+            volume.epoch += u64::from(volume.class.is_shared());
+        }
+        let disk_move = Move {
+            id: cx.id.to_string(),
+            epoch: volume.reserve_copy(),
+            to,
+            sender,
+        };
+        volume.moving = Some(Box::new(disk_move.clone()));
+        let vm_move = records::DiskMove {
+            request: 0,
+            id: disk_move.id.clone(),
+            to: after.copy_at(disk_move.to.clone(), disk_move.epoch),
+        };
+        let vm = self.vm.map(|view| {
+            next_vm_generation(&view.record.value, |vm| {
+                vm.disks.current_move = Some(Box::new(vm_move))
+            })
+        });
+        let mut write_set = WriteSet::default();
+        if vm.is_none() {
+            write_set
+                .writes
+                .push(after.move_task(&disk_move, disk_move.receiver(), "")?);
+        }
+        let new_operation = operation::begin_on_volume(
+            cx,
+            OperationKind::ResizeVolume,
+            &mut after,
+            VolumeGoal::Size(before.size_bytes),
+            vm.as_ref(),
+        );
+        let change = VolumeChange {
+            before: self.stored,
+            after: Some(&after),
+            vm: self.vm.map(|view| &view.record).zip(vm.as_ref()),
+            quota: quota.as_ref().map(|(quota, used)| (quota, *used)),
+            alloc: Some((&receiver.name, &receiver.alloc, &claims)),
+            write_set,
+        };
+        Ok(PlannedChange {
+            activity: Activity::Move,
+            operation: Some(new_operation.with_display_kind(moves::KIND)),
+            write_set: change.into_write_set()?,
+            fail_points: FAIL_POINTS,
+            response: json!(null),
+            vm,
+            volume: Some(after),
+        })
+    }
+}
+
+/// Plans the move of a detached volume to `node`, into the pool of the same name or else the default pool.
+pub(crate) async fn plan_to_node(
+    cx: &Context<'_>,
+    stored: &Stored<VolumeRecord>,
+    node: &Name,
+) -> Result<PlannedChange, ApiError> {
+    let pools = cx
+        .scope
+        .store
+        .node(node)
+        .await?
+        .map(|node| node.info.value.pools)
+        .unwrap_or_default();
+    let pool = stored
+        .value
+        .volume
+        .pool
+        .as_deref()
+        .filter(|pool| pools.contains_key(*pool));
+    let mut request = DiskMove::default();
+    request.node = Some(node.to_string());
+    request.pool = Some(pool.unwrap_or(DEFAULT_POOL).to_owned());
+    Disk {
+        stored: Some(stored),
+        record: stored.value.clone(),
+        vm: None,
+    }
+    .plan(cx, &request)
+    .await
+}
+
+/// Moves the volume to the VM's node, as the first step of a queued attachment.
+#[hearth_service::boxed]
+pub(crate) async fn move_to_vm_node(job: &Job, cx: &Context<'_>, ids: SubjectIds) -> Result<(), ApiError> {
+    let store = job.store();
+    let project = job.record.project_id;
+    let mut awaited_operation = None;
+    loop {
+        let subject = Subject::read(store, project, ids, &[]).await?;
+        let Some(node) = required_destination(&subject) else {
+            return Ok(());
+        };
+        let stored = subject.volume()?;
+        if let Some(disk_move) = &stored.value.volume.moving {
+            awaited_operation = disk_move.id.parse().ok();
+            job.step(
+                "moving the volume",
+                Some(format!("to node {node}, as operation {}", disk_move.id)),
+            )
+            .await?;
+        } else if let Some(id) = awaited_operation.take()
+            && let Some(error) = store
+                .operation(project, id)
+                .await?
+                .and_then(|ended| ended.value.error)
+        {
+            return Err(precondition(format!(
+                "cannot move the volume to node {node}: {error}"
+            )));
+        } else {
+            let id = Uuid::now_v7();
+            let volume_subject = Subject {
+                vm: None,
+                volume: Some(stored.clone()),
+            };
+            let admission = Admission::decide(store, &volume_subject, &[], Activity::Move).await?;
+            admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
+            if admission.first_with_verdict(Verdict::Queue).is_none() {
+                let guards = [admission.guards, job.guards().await?].concat();
+                let planned = plan_to_node(&Context { id, ..*cx }, stored, node).await?;
+                awaited_operation = planned
+                    .commit(
+                        store,
+                        &volume_subject,
+                        WriteSet {
+                            guards,
+                            writes: Vec::new(),
+                        },
+                    )
+                    .await?
+                    .then_some(id);
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,70 @@
+//! Requests on volumes: disks that can outlive the VMs they are attached to. This file shows and lists them.
+
+pub mod actions;
+pub mod capacity;
+pub mod contents;
+pub mod create;
+pub mod disk_move;
+pub mod protection;
+pub mod replica;
+
+use std::collections::BTreeMap;
+
+use hearth_api::Pagination;
+use hearth_service::error::ApiError;
+use hearth_types::{Name, PageToken, VmId, VolumeId};
+use iam_client::OpContext;
+use plasmavmc_client::storage::{VolumeDetails, VolumePage};
+use plasmavmc_store::records::{VmRecord, VolumeRecord};
+use plasmavmc_store::vm::power::DesiredState;
+
+use crate::lookup::{DEFAULT_PAGE_SIZE, find_volume};
+use crate::{App, Scope, wire};
+
+/// Builds the API response for a volume, including the name of its VM.
+pub async fn volume_response(scope: &Scope<'_>, record: &VolumeRecord) -> Result<VolumeDetails, ApiError> {
+    let vms: Vec<VmId> = record.volume.vm().into_iter().collect();
+    let names = scope.store.vm_names(scope.project.id, &vms).await?;
+    Ok(wire::volume(record, &names))
+}
+
+pub async fn get(app: &App, ctx: &OpContext, project: &str, volume: &str) -> Result<VolumeDetails, ApiError> {
+    let scope = app.in_project(ctx, "vmc.volume.get", project)?;
+    let stored = find_volume(&scope, volume).await?;
+    volume_response(&scope, &stored.value).await
+}
+
+pub async fn list(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    page: &Pagination,
+) -> Result<VolumePage, ApiError> {
+    let scope = app.in_project(ctx, "vmc.volume.list", project)?;
+    let after = page.after();
+    let size = page.limit.unwrap_or(DEFAULT_PAGE_SIZE);
+    let (records, next) = scope.store.volumes_page(scope.project.id, after, size).await?;
+    let vms: Vec<VmId> = records
+        .iter()
+        .filter_map(|record| record.value.volume.vm())
+        .collect();
+    let names: BTreeMap<VmId, Name> = scope.store.vm_names(scope.project.id, &vms).await?;
+    Ok(VolumePage {
+        items: records
+            .iter()
+            .map(|record| wire::volume(&record.value, &names))
+            .collect(),
+        next_page_token: next.and_then(|last| PageToken::after(&last.to_string()).ok()),
+    })
+}
+
+/// Returns the next generation of a VM's record, with `change` applied.
+pub fn next_vm_generation(vm: &VmRecord, change: impl FnOnce(&mut VmRecord)) -> VmRecord {
+    let mut after = DesiredState::current(vm).apply_to(vm);
+    change(&mut after);
+    after
+}
+
+pub fn new_volume_id() -> VolumeId {
+    VolumeId::from_uuid(uuid::Uuid::now_v7())
+}
