@@ -2,7 +2,6 @@
 
 use hearth_service::error::ApiError;
 use plasmavmc_client::hardware::MAX_CDROM_DRIVES;
-use plasmavmc_client::update::VmUpdate;
 use plasmavmc_core::admission::Activity;
 use plasmavmc_store::records::ImageReference;
 use plasmavmc_store::unchanged;
@@ -44,7 +43,7 @@ pub async fn plan(
         record.cdroms.insert(drive, ImageReference::from(&image.value));
         if record.settings.cdrom_drives.unwrap_or(0) < drive {
             record.settings.cdrom_drives = Some(MAX_CDROM_DRIVES);
-            validate::update(app, &record, &VmUpdate::default())?;
+            validate::changed_record(app, &record)?;
         }
     } else {
         record.cdroms.remove(&drive);

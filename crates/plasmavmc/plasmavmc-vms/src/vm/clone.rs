@@ -21,7 +21,7 @@ use serde_json::json;
 use super::create::record::new_record;
 use super::{snapshot, validate};
 use crate::change::{Context, PlannedChange};
-use crate::error::{invalid, validation_error, vm_name_taken};
+use crate::error::{invalid, vm_name_taken};
 use crate::network::copy;
 use crate::placement::placement_of;
 use crate::volume::new_volume_id;
@@ -69,12 +69,7 @@ async fn build_clone_records(
     config.groups.clear();
     // The passthrough devices stay with the source.
     config.settings.devices.clear();
-    // Stored SSH keys and user data are not validated again, because older servers were more permissive.
-    let mut raw = validate::raw_request(&config, 0);
-    raw.ssh_keys = Default::default();
-    raw.user_data = Default::default();
-    let valid =
-        plasmavmc_core::validate(&raw, &app.config().limits()).map_err(|error| validation_error(&error))?;
+    let valid = validate::clone(app, &config)?;
     let placement = VmPlacement {
         epoch: 1,
         ..source.placement.clone()

@@ -9,11 +9,11 @@ use plasmavmc_core::{NodeVerdict, OverQuota, Placement, Verdict};
 
 use super::create::media::Media;
 use super::create::scheduling::placement_request;
-use super::root_disk::RootDisk;
-use super::{failover, validate};
+use super::failover;
+use super::validate::{self, ValidCreation};
 use crate::lookup::find_vm;
 use crate::network::draft::PortsDraft;
-use crate::placement::{devices, placement_of, platform};
+use crate::placement::{devices, placement_of};
 use crate::{App, Scope};
 
 /// Explains how a new VM would be placed now, without changing anything.
@@ -24,9 +24,8 @@ pub async fn creation(
     request: &VmConfig,
 ) -> Result<Explanation, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.create", project)?;
-    let request = &platform::resolve_request(app, scope.store, request).await?;
-    let root = RootDisk::from_request(&scope, request).await?;
-    let valid = validate::creation(app, request, &root)?;
+    let ValidCreation { config, valid, root } = validate::creation(app, &scope, request).await?;
+    let request = &config;
     let inputs = scope
         .store
         .placement_inputs(scope.project.id, &valid.groups)

@@ -41,7 +41,6 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmUpdate) -> Resu
     platform::resolve_aliases(scope.store, &mut after.settings).await?;
     let vm_request = validate::update(app, &after, request)?;
     if let Some(description) = &request.description {
-        validate::description(description)?;
         after.description.clone_from(description);
     }
     after.name = vm_request.name;
@@ -95,7 +94,7 @@ pub async fn reconfigure(
     after.settings = config.settings.clone();
     after.settings.devices.clone_from(&old.settings.devices);
     after.settings.deletion_protection = old.settings.deletion_protection;
-    validate::update(app, &after, &VmUpdate::default())?;
+    validate::changed_record(app, &after)?;
     prepare(app, scope, before, after).await
 }
 

@@ -1,4 +1,19 @@
-//! Validates VM requests.
+//! Validates a VM's configuration. Each kind of request has one entry point:
+//!
+//! | request | function |
+//! |---|---|
+//! | create, import, restore as a new VM, and their dry runs and placement explanations | [`creation`] |
+//! | clone | [`clone`] |
+//! | update | [`update`] |
+//! | rollback, in-place restore, a CD that needs another drive | [`changed_record`] |
+//!
+//! The SSH keys and user data that a VM already has are never validated again, because older releases
+//! accepted more.
+//!
+//! The checks of NICs, CDs and volumes depend on records that can change, such as free names and addresses.
+//! They are part of planning, which is repeated after every conflict.
+
+use std::ops::RangeInclusive;
 
 use hearth_service::error::ApiError;
 use plasmavmc_client::hardware::{BootDevice, Firmware, MAX_CDROM_DRIVES};
@@ -7,13 +22,14 @@ use plasmavmc_client::types::RestartPolicy;
 use plasmavmc_client::update::VmUpdate;
 use plasmavmc_core::device::MAX_DEVICES;
 use plasmavmc_core::nic::MAX_PLUGGED_DEVICES;
-use plasmavmc_core::{Hypervisor, Limits, RawRequest, VmRequest, validate};
+use plasmavmc_core::{Hypervisor, Limits, RawRequest, VmRequest};
 use plasmavmc_store::records::VmRecord;
 
 use super::root_disk::RootDisk;
 use super::settings::MAX_STOP_TIMEOUT_S;
-use crate::App;
 use crate::error::{invalid, validation_error};
+use crate::placement::platform;
+use crate::{App, Scope};
 
 const MAX_DESCRIPTION_BYTES: usize = 8 << 10;
 const MAX_START_ORDER: u32 = 9999;
@@ -24,35 +40,76 @@ const MIN_UEFI_MEMORY_BYTES: u64 = 128 << 20;
 /// Together with the address space that QEMU reserves, this fits into QEMU's default of 40 physical address
 /// bits.
 const MAX_HOTPLUG_MEMORY_BYTES: u64 = 512 << 30;
-const MAX_NAME_BYTES: usize = 64;
+const MAX_PLATFORM_NAME_BYTES: usize = 64;
 
-/// Validates a creation request.
-pub(crate) fn creation(app: &App, request: &VmConfig, root: &RootDisk) -> Result<VmRequest, ApiError> {
-    let restart = request.restart.unwrap_or_default();
-    check_restart_policy(request.ha, restart)?;
-    let valid = validate(&raw_request(request, root.min_size_bytes), &app.config().limits())
-        .map_err(|error| validation_error(&error))?;
-    check_settings(&request.settings, &valid)?;
-    Ok(valid)
+/// A creation request that has passed validation.
+pub(super) struct ValidCreation {
+    /// The request, with the default CPU model filled in and its aliases resolved.
+    pub(super) config: VmConfig,
+    /// The parsed name, size and node requirements.
+    pub(super) valid: VmRequest,
+    pub(super) root: RootDisk,
 }
 
-/// Validates `vm` with the changes of `request` by the rules for a new VM. The stored SSH keys and user data
-/// are not validated again, because older releases accepted more.
-pub(crate) fn update(app: &App, vm: &VmRecord, request: &VmUpdate) -> Result<VmRequest, ApiError> {
-    let mut raw = raw_request(&vm.config(), 0);
+/// Validates a request for a new VM. Its [`description`] is checked separately, because a placement
+/// explanation ignores it.
+pub(super) async fn creation(
+    app: &App,
+    scope: &Scope<'_>,
+    request: &VmConfig,
+) -> Result<ValidCreation, ApiError> {
+    let config = platform::resolve_request(app, scope.store, request).await?;
+    let root = RootDisk::from_request(scope, &config).await?;
+    check_restart_policy(config.ha, config.restart.unwrap_or_default())?;
+    let raw = RawRequest {
+        image_disk_bytes: root.min_size_bytes,
+        ssh_keys: config.ssh_keys.clone(),
+        user_data: config.user_data.clone(),
+        ..raw_request(&config)
+    };
+    let valid = parse(app, &raw)?;
+    check_settings(&config.settings, &valid)?;
+    Ok(ValidCreation { config, valid, root })
+}
+
+/// Validates the configuration of a clone. Its settings were checked when the source VM got them.
+pub(super) fn clone(app: &App, config: &VmConfig) -> Result<VmRequest, ApiError> {
+    parse(app, &raw_request(config))
+}
+
+/// Validates `vm` with the name, size, guest data and description of `request`. The caller has already
+/// applied the request's settings, restart policy and HA flag to `vm`.
+pub(super) fn update(app: &App, vm: &VmRecord, request: &VmUpdate) -> Result<VmRequest, ApiError> {
+    let mut raw = raw_request(&vm.config());
     raw.name = request.name.clone().unwrap_or(raw.name);
     raw.vcpus = request.vcpus.unwrap_or(raw.vcpus);
     raw.memory_bytes = request.memory_bytes.unwrap_or(raw.memory_bytes);
     raw.ssh_keys = request.ssh_keys.clone().unwrap_or_default();
     raw.user_data = request.user_data.clone().unwrap_or_default();
+    // The record also lists features that the server has added, so it may exceed the limit for users.
     raw.features.clear();
-    let vm_request = validate(&raw, &app.config().limits()).map_err(|error| validation_error(&error))?;
+
+    let valid = parse(app, &raw)?;
     check_restart_policy(vm.ha, vm.restart)?;
-    check_settings(&vm.settings, &vm_request)?;
-    Ok(vm_request)
+    check_settings(&vm.settings, &valid)?;
+    if let Some(text) = &request.description {
+        description(text)?;
+    }
+    Ok(valid)
 }
 
-pub(crate) fn check_restart_policy(ha: bool, restart: RestartPolicy) -> Result<(), ApiError> {
+/// Validates a record to which all changes have been applied.
+pub(super) fn changed_record(app: &App, vm: &VmRecord) -> Result<(), ApiError> {
+    update(app, vm, &VmUpdate::default())?;
+    Ok(())
+}
+
+/// Checks the name, size, guest data and node requirements against the cluster's limits.
+fn parse(app: &App, raw: &RawRequest) -> Result<VmRequest, ApiError> {
+    plasmavmc_core::validate(raw, &app.config().limits()).map_err(|error| validation_error(&error))
+}
+
+fn check_restart_policy(ha: bool, restart: RestartPolicy) -> Result<(), ApiError> {
     if ha && restart == RestartPolicy::Never {
         return Err(
             invalid("a VM with the restart policy `never` cannot be highly available")
@@ -62,15 +119,16 @@ pub(crate) fn check_restart_policy(ha: bool, restart: RestartPolicy) -> Result<(
     Ok(())
 }
 
-pub(crate) fn raw_request(request: &VmConfig, image_disk_bytes: u64) -> RawRequest {
+/// Returns the input of [`parse`], without a minimum disk size, SSH keys or user data.
+fn raw_request(request: &VmConfig) -> RawRequest {
     RawRequest {
         name: request.name.clone(),
         vcpus: request.vcpus,
         memory_bytes: request.memory_bytes,
         disk_bytes: request.disk_bytes,
-        image_disk_bytes,
-        ssh_keys: request.ssh_keys.clone(),
-        user_data: request.user_data.clone(),
+        image_disk_bytes: 0,
+        ssh_keys: Vec::new(),
+        user_data: String::new(),
         node_selector: request.node_selector.clone(),
         network_mode: request.network_mode.clone(),
         hypervisor: request.hypervisor.clone(),
@@ -82,28 +140,30 @@ pub(crate) fn raw_request(request: &VmConfig, image_disk_bytes: u64) -> RawReque
 }
 
 /// Validates the settings, both on their own and against the VM's hypervisor and size.
-pub(crate) fn check_settings(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError> {
+fn check_settings(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError> {
     check_hardware(settings, vm)?;
     check_hotplug_limits(settings, vm)?;
     check_platform_names(settings, &vm.hypervisor)?;
-    for (name, value, min, max) in [
-        ("start_order", settings.start_order, 0, MAX_START_ORDER),
-        ("start_delay_s", settings.start_delay_s, 0, MAX_START_DELAY_S),
-        (
-            "shutdown_timeout_s",
-            settings.shutdown_timeout_s,
-            1,
-            MAX_STOP_TIMEOUT_S,
-        ),
-    ] {
-        if let Some(value) = value.filter(|value| !(min..=max).contains(value)) {
-            return Err(invalid(format!("invalid `{name}` of {value}")).hint(format!("use {min} to {max}")));
-        }
+    check_range("start_order", settings.start_order, 0..=MAX_START_ORDER)?;
+    check_range("start_delay_s", settings.start_delay_s, 0..=MAX_START_DELAY_S)?;
+    check_range(
+        "shutdown_timeout_s",
+        settings.shutdown_timeout_s,
+        1..=MAX_STOP_TIMEOUT_S,
+    )
+}
+
+fn check_range(name: &str, value: Option<u32>, allowed: RangeInclusive<u32>) -> Result<(), ApiError> {
+    if let Some(value) = value
+        && !allowed.contains(&value)
+    {
+        let (min, max) = allowed.into_inner();
+        return Err(invalid(format!("invalid `{name}` of {value}")).hint(format!("use {min} to {max}")));
     }
     Ok(())
 }
 
-pub(crate) fn description(text: &str) -> Result<(), ApiError> {
+pub(super) fn description(text: &str) -> Result<(), ApiError> {
     if text.len() > MAX_DESCRIPTION_BYTES || text.contains(|c: char| c.is_control() && !"\t\r\n".contains(c))
     {
         return Err(invalid("invalid description")
@@ -113,7 +173,7 @@ pub(crate) fn description(text: &str) -> Result<(), ApiError> {
 }
 
 /// Checks that the hardware settings are consistent and that the VM's hypervisor supports them.
-pub(crate) fn check_hardware(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError> {
+fn check_hardware(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError> {
     if settings.has_custom_hardware() && vm.hypervisor != Hypervisor::KVM {
         let message = format!(
             "a VM on {} cannot have UEFI, a TPM, CD-ROM drives, a boot order, Windows, devices other than virtio, or cloud-init turned off",
@@ -155,7 +215,7 @@ pub(crate) fn check_hardware(settings: &VmSettings, vm: &VmRequest) -> Result<()
 }
 
 /// Validates the hot-plug limits. A limit below the VM's current size is valid and allows no growth.
-pub(crate) fn check_hotplug_limits(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError> {
+fn check_hotplug_limits(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError> {
     let vcpus = settings.max_vcpus;
     let memory = settings.max_memory_bytes;
     if (vcpus.is_some() || memory.is_some()) && vm.hypervisor != Hypervisor::KVM {
@@ -179,7 +239,7 @@ pub(crate) fn check_hotplug_limits(settings: &VmSettings, vm: &VmRequest) -> Res
 }
 
 /// Checks the syntax of the CPU model and machine type. The scheduler checks whether a node supports them.
-pub(crate) fn check_platform_names(settings: &VmSettings, hypervisor: &Hypervisor) -> Result<(), ApiError> {
+fn check_platform_names(settings: &VmSettings, hypervisor: &Hypervisor) -> Result<(), ApiError> {
     let kind = hypervisor.as_str();
     let names = [
         (
@@ -194,9 +254,9 @@ pub(crate) fn check_platform_names(settings: &VmSettings, hypervisor: &Hyperviso
         let has_valid_chars = name
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-        if !has_valid_chars || !(1..=MAX_NAME_BYTES).contains(&name.len()) {
+        if !has_valid_chars || !(1..=MAX_PLATFORM_NAME_BYTES).contains(&name.len()) {
             let message = format!(
-                "invalid {label}: a name has 1 to {MAX_NAME_BYTES} letters, digits, `-`, `_` and `.`"
+                "invalid {label}: a name has 1 to {MAX_PLATFORM_NAME_BYTES} letters, digits, `-`, `_` and `.`"
             );
             return Err(invalid(message).hint("`hearth node show` lists the names that a node has"));
         }

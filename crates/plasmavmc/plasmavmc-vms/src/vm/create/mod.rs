@@ -29,13 +29,13 @@ use self::media::Media;
 use self::record::{new_record, report_vm_created};
 use self::scheduling::{applies_to_empty_node, placement_request, placement_without_groups};
 use super::root_disk::RootDisk;
-use super::validate;
+use super::validate::{self, ValidCreation};
 use crate::app::creation_queue::PreparedVm;
 use crate::app::idempotency::{IdempotencyKey, IdempotentRequest, key_reused_error, sha256_of};
 use crate::change::operation;
 use crate::error::vm_name_taken;
 use crate::network::draft::{PortsDraft, check_devices};
-use crate::placement::{devices, platform, pools};
+use crate::placement::{devices, pools};
 use crate::{App, Scope, wire};
 
 /// Creates a VM. Everything that it needs is claimed in one transaction, after which its node receives the
@@ -101,16 +101,14 @@ pub async fn place(
     idempotent: &IdempotentRequest<'_>,
     extension: &CreationExtension<'_>,
 ) -> Result<VmDetails, ApiError> {
-    let request = &platform::resolve_request(app, scope.store, request).await?;
-    let root = RootDisk::from_request(scope, request).await?;
-    let valid = validate::creation(app, request, &root)?;
-    validate::description(&request.description)?;
+    let ValidCreation { config, valid, root } = validate::creation(app, scope, request).await?;
+    validate::description(&config.description)?;
     scope.store.check_all_reported().await?;
     let attempt = async {
         let attempt = PendingCreation {
             app,
             scope,
-            request,
+            request: &config,
             valid: &valid,
             idempotent,
             extension,
