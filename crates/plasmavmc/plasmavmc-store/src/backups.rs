@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use chainfire_client::{Op, Txn};
+use hearth_text::format::truncate;
 use hearth_types::{Labels, Name, ProjectId, VmId};
 use plasmavmc_client::backups::BackupS3Bucket;
 use plasmavmc_core::backup::Retention;
@@ -139,11 +140,12 @@ pub struct ScheduleRun {
 
 impl ScheduleRun {
     const MAX_ERRORS: usize = 10;
+    const MAX_ERROR_CHARS: usize = 1000;
 
     pub fn record_failure(&mut self, error: &str) {
         self.failed += 1;
         if self.errors.len() < Self::MAX_ERRORS {
-            self.errors.push(format!("{error:.1000}"));
+            self.errors.push(truncate(error, Self::MAX_ERROR_CHARS));
         }
     }
 }

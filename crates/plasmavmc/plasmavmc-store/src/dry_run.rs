@@ -15,6 +15,25 @@ use crate::{Store, StoreError, Stored, keys};
 /// deleted VM frees its volumes.
 const MAX_ROUNDS: usize = 8;
 
+/// Returns the report of a node that has plugged in all of the VM's volumes, except those being detached.
+fn simulated_volumes(vm: &VmRecord) -> ReportedVolumes {
+    let mut report = ReportedVolumes {
+        is_complete: true,
+        ..ReportedVolumes::default()
+    };
+    for volume in vm.volumes.iter().filter(|volume| !volume.detaching) {
+        let attachment = ReportedAttachment {
+            epoch: volume.epoch,
+            plugged: true,
+            detach_refused: false,
+            size_bytes: volume.size_bytes,
+            error: None,
+        };
+        report.listed.insert(volume.id, attachment);
+    }
+    report
+}
+
 impl Store {
     #[must_use]
     pub fn for_dry_run(&self, tasks: Tasks) -> Self {
@@ -57,6 +76,7 @@ impl Store {
                 .apply_snapshot_report(node, vm.id, vm.placement.epoch, &report, now_ms())
                 .await;
         }
+
         let previous = self
             .get::<ObservedRecord>(&keys::observed(vm.id))
             .await?
@@ -95,26 +115,7 @@ impl Store {
             accepted_at_ms: now_ms(),
             platform: None,
         };
-        let attached = vm
-            .volumes
-            .iter()
-            .filter(|volume| !volume.detaching)
-            .map(|volume| {
-                (
-                    volume.id,
-                    ReportedAttachment {
-                        epoch: volume.epoch,
-                        plugged: true,
-                        detach_refused: false,
-                        size_bytes: volume.size_bytes,
-                        error: None,
-                    },
-                )
-            });
-        let volumes = ReportedVolumes {
-            is_complete: true,
-            listed: attached.collect(),
-        };
+        let volumes = simulated_volumes(vm);
         self.observe(node, vm.id, &observed, &volumes).await.map(drop)
     }
 

@@ -14,21 +14,22 @@ use std::collections::BTreeMap;
 
 use chainfire_client::{Compare, Op, Txn};
 use hearth_service::format::Format;
-use hearth_types::{Name, VmId};
+use hearth_types::{Name, VmId, VolumeId};
 use plasmavmc_client::guard::{self, GuardRecord};
 use plasmavmc_client::snapshots::VmSnapshotState;
 use plasmavmc_core::fence::{Candidate, ObservedGuardRecord, Restart, Storage};
 
-use crate::db::codec::{VERSION, response_kvs};
+use crate::db::codec::{VERSION, listings};
 use crate::jobs::incidents;
 use crate::node::{NodeSnapshot, alloc_op};
 use crate::records::{
-    AllocRecord, AssignRecord, DiskState, EvictedRecord, OperationRef, VmRecord, assignment_of,
+    AllocRecord, AssignRecord, DiskState, EvictedRecord, OperationRef, Replication, VmRecord, assignment_of,
 };
 use crate::time::now_ms;
 use crate::trash::TrashRecord;
 use crate::vm::VmView;
-use crate::{Store, StoreError, Stored, WriteSet, decode, encode, keys, unchanged, while_doing};
+use crate::vm::migration::group_membership_writes;
+use crate::{Store, StoreError, Stored, WriteSet, decode, encode, keys, revision_of, unchanged, while_doing};
 
 const GUARD_FORMAT: Format = Format::new("the guard record", guard::FORMAT);
 
@@ -70,8 +71,10 @@ impl VmRecord {
         if self.disks.replication.is_some() {
             return match self.complete_replica() {
                 None => Some("its local disks have no complete replica yet"),
-                Some(_) => planned_shutdown
-                    .then_some("its node, which has newer data than its replica, was shut down on purpose"),
+                Some(_) if planned_shutdown => {
+                    Some("its node, which has newer data than its replica, was shut down on purpose")
+                }
+                Some(_) => None,
             };
         }
         let has_local_root = self.boot_volume().is_none();
@@ -80,55 +83,60 @@ impl VmRecord {
             .entries
             .iter()
             .any(|entry| matches!(entry.state, VmSnapshotState::Creating | VmSnapshotState::Ready));
-        let reasons = [
-            (
-                self.local_volumes().next().is_some(),
-                "its local volumes are not replicated",
-            ),
-            (
-                has_local_root && self.settings.deletion_protection,
-                "its local root disk has deletion protection",
-            ),
-            (
-                has_local_root && has_snapshots,
-                "its local root disk has snapshots",
-            ),
-            (
-                has_local_root && self.image.is_none(),
-                "its local root disk has no image to be recreated from",
-            ),
-            (
-                has_local_root && planned_shutdown,
-                "its node, which has its root disk, was shut down on purpose",
-            ),
-            (
-                self.settings.tpm == Some(true) && planned_shutdown,
-                "its node, which has its TPM state, was shut down on purpose",
-            ),
-        ];
-        reasons
-            .into_iter()
-            .find_map(|(applies, reason)| applies.then_some(reason))
+        if self.local_volumes().next().is_some() {
+            Some("its local volumes are not replicated")
+        } else if has_local_root && self.settings.deletion_protection {
+            Some("its local root disk has deletion protection")
+        } else if has_local_root && has_snapshots {
+            Some("its local root disk has snapshots")
+        } else if has_local_root && self.image.is_none() {
+            Some("its local root disk has no image to be recreated from")
+        } else if has_local_root && planned_shutdown {
+            Some("its node, which has its root disk, was shut down on purpose")
+        } else if self.settings.tpm == Some(true) && planned_shutdown {
+            Some("its node, which has its TPM state, was shut down on purpose")
+        } else {
+            None
+        }
     }
 
     /// Returns a warning for the user if an HA restart would lose local data or cannot happen.
     pub fn ha_warning(&self) -> Option<String> {
-        let loss = match self.failover_blocker(false) {
-            _ if !self.ha && self.disks.replication.is_some() => return Some("this VM is replicated but not highly available, so only `hearth vm replication failover` starts it from its replica".to_owned()),
-_ if !self.ha => return None,
-None if self.disks.replication.is_some() && !self.snapshots.entries.is_empty() => "without its snapshots",
-reason if self.disks.replication.is_some() => return reason.map(|reason| format!("HA cannot restart this VM on another node, because {reason}")),
-            Some(reason) => {
+        let is_replicated = self.disks.replication.is_some();
+        if !self.ha {
+            let warning = "this VM is replicated but not highly available, so only \
+                `hearth vm replication failover` starts it from its replica";
+            return is_replicated.then(|| warning.to_owned());
+        }
+
+        let planned_shutdown = false;
+        if let Some(reason) = self.failover_blocker(planned_shutdown) {
+            if is_replicated {
                 return Some(format!(
-                    "HA will not restart this VM on another node, because {reason}; use a root disk of class `shared` or `rbd`, or `hearth vm replication set`"
+                    "HA cannot restart this VM on another node, because {reason}"
                 ));
             }
-            None if self.boot_volume().is_none() => "from its image, without the data on its local root disk",
-            None if self.has_firmware_state() => "with new UEFI variables and TPM state",
-            None => return None,
+            return Some(format!(
+                "HA will not restart this VM on another node, because {reason}; use a root disk of class \
+                 `shared` or `rbd`, or `hearth vm replication set`"
+            ));
+        }
+
+        let loss = if is_replicated {
+            if self.snapshots.entries.is_empty() {
+                return None;
+            }
+            "without its snapshots"
+        } else if self.boot_volume().is_none() {
+            "from its image, without the data on its local root disk"
+        } else if self.has_firmware_state() {
+            "with new UEFI variables and TPM state"
+        } else {
+            return None;
         };
         Some(format!(
-            "if its node fails, HA restarts this VM {loss}; `hearth trash restore` recovers the old data once the node is back"
+            "if its node fails, HA restarts this VM {loss}; \
+             `hearth trash restore` recovers the old data once the node is back"
         ))
     }
 }
@@ -160,32 +168,31 @@ impl Store {
     pub async fn guards(&self) -> Result<BTreeMap<Name, GuardView>, StoreError> {
         let reads = [guard::RECORDS, guard::LEASES, keys::SESSIONS].map(Op::list);
         let outcome = self.txn("reading guards", Txn::new().then(reads)).await?;
+        let [records, leases, sessions] = listings(&outcome);
+
         let mut guards: BTreeMap<Name, GuardView> = BTreeMap::new();
-        for kv in response_kvs(&outcome, 0) {
+        for kv in records {
             let Some(node) = keys::parse_last_segment(&kv.key) else {
                 continue;
             };
             // An unreadable record may contain a fence. It is reported as absent, so it is neither
             // overwritten nor used to justify a move.
-            let fenced =
-                serde_json::from_slice(&kv.value).map(|record: GuardRecord| record.fenced_at_ms.is_some());
             let is_known_version = GUARD_FORMAT.check_json("", "version", &kv.value).is_ok();
-            guards.entry(node).or_default().record =
-                fenced
-                    .ok()
-                    .filter(|_| is_known_version)
-                    .map(|fenced| ObservedGuardRecord {
-                        revision: kv.mod_revision,
-                        fenced,
-                    });
+            guards.entry(node).or_default().record = match serde_json::from_slice::<GuardRecord>(&kv.value) {
+                Ok(record) if is_known_version => Some(ObservedGuardRecord {
+                    revision: kv.mod_revision,
+                    fenced: record.fenced_at_ms.is_some(),
+                }),
+                _ => None,
+            };
         }
-        for kv in response_kvs(&outcome, 1) {
+        for kv in leases {
             let Some(node) = keys::parse_last_segment(&kv.key) else {
                 continue;
             };
             guards.entry(node).or_default().has_lease = true;
         }
-        for kv in response_kvs(&outcome, 2) {
+        for kv in sessions {
             let Some(node) = keys::parse_last_segment::<Name>(&kv.key) else {
                 continue;
             };
@@ -294,32 +301,26 @@ impl Store {
         if self.has_superseded_copy(to, before.id).await? {
             return Ok(None);
         }
+
         let mut after = before.clone();
         after.placement.node = to.clone();
         after.placement.epoch = before.next_epoch();
         after.disks = DiskState::new();
         after.operation = operation.or(before.operation);
+
+        // If the target has the VM's replica, its copies become the VM's local volumes.
         let replica = before.bootable_replica().filter(|replica| replica.node == *to);
-        let mut promotion = WriteSet::default();
-        let mut copies = Vec::new();
-        if let Some(replica) = replica {
-            for volume in before.local_volumes() {
-                if replica.contains_volume(volume) {
-                    copies.push(volume.id);
-                } else if let Some(stored) = self.volume(before.project_id, volume.id).await? {
-                    // The replica lacks this volume, so it is detached and stays on the lost node.
-                    let mut freed = stored.value.clone();
-                    freed.volume = freed.volume.freed();
-                    after.volumes.retain(|attached| attached.id != volume.id);
-                    promotion = promotion.and(self.replace_volume_writes(&stored, &freed, now_ms()).await?);
-                }
-            }
-        }
+        let (copies, mut promotion) = match replica {
+            Some(replica) => self.split_local_volumes(before, &mut after, replica).await?,
+            None => (Vec::new(), WriteSet::default()),
+        };
+
+        // The disks on the lost node may have newer data, so they go to the trash.
         let superseded = TrashRecord::for_superseded_vm(before, &self.volumes_of_vm(&after).await?);
         let trash_item = superseded.as_ref().map(|item| item.id);
         let source_alloc_key = keys::node_alloc(from);
         let alloc = self.get::<AllocRecord>(&source_alloc_key).await?;
-        let basis = self.placement_inputs(before.project_id, &before.groups).await?;
+        let inputs = self.placement_inputs(before.project_id, &before.groups).await?;
         // The volumes change node in the same transaction that raises the VM's epoch.
         let Some(volumes) = self.move_volumes_writes(&mut after, &copies, trash_item).await? else {
             return Ok(None);
@@ -327,22 +328,23 @@ impl Store {
         if let Some(replica) = replica {
             promotion.writes.extend(after.promote(replica, from)?);
         }
+
         let vm_key = keys::vm(before.project_id, before.id);
         let target_alloc_key = keys::node_alloc(to);
         // The source must still be unreachable. The target must have an agent session and, for an HA VM, a
         // guard lease.
         let mut guards = node_absent_conditions(from);
-        guards.extend(before.ha.then(|| Compare::exists(guard::lease_key(to.as_str()))));
+        if before.ha {
+            guards.push(Compare::exists(guard::lease_key(to.as_str())));
+        }
         guards.extend([
             unchanged(&vm_key, vm.revision),
-            unchanged(
-                &source_alloc_key,
-                alloc.as_ref().map_or(0, |alloc| alloc.revision),
-            ),
+            unchanged(&source_alloc_key, revision_of(alloc.as_ref())),
             Compare::exists(keys::session(to)),
             unchanged(&keys::node_info(to), target.info.revision),
             unchanged(&target_alloc_key, target.alloc.revision),
         ]);
+
         // The eviction record tells the lost node to remove its copy of the VM when it returns.
         let evicted = EvictedRecord {
             version: VERSION,
@@ -361,7 +363,9 @@ impl Store {
             Op::delete(keys::evicted(to, before.id)),
             Op::delete(plasmavmc_client::names::key(&before.project, &before.name)),
         ];
-        writes.extend(superseded.as_ref().map(TrashRecord::put).transpose()?);
+        if let Some(item) = &superseded {
+            writes.push(item.put()?);
+        }
         if let Some(mut alloc) = alloc {
             alloc.value.alloc.release(before.id);
             for id in copies {
@@ -369,19 +373,36 @@ impl Store {
             }
             writes.push(alloc_op(&source_alloc_key, &alloc.value)?);
         }
-        for (name, group) in &basis.groups {
-            let key = keys::group(before.project_id, name);
-            guards.push(unchanged(&key, group.as_ref().map_or(0, |group| group.revision)));
-            if let Some(group) = group {
-                let mut group = group.value.clone();
-                group.members.insert(before.id, to.clone());
-                writes.push(encode(&key, &group)?);
+
+        let groups = group_membership_writes(before, &inputs, to)?;
+        let write_set = WriteSet { guards, writes }
+            .and(groups)
+            .and(volumes)
+            .and(promotion);
+        Ok(Some((after, write_set)))
+    }
+
+    /// Returns the local volumes that the replica contains, and the writes that detach the others, which stay
+    /// on the lost node. Those are also removed from `after`.
+    async fn split_local_volumes(
+        &self,
+        before: &VmRecord,
+        after: &mut VmRecord,
+        replica: &Replication,
+    ) -> Result<(Vec<VolumeId>, WriteSet), StoreError> {
+        let mut replicated = Vec::new();
+        let mut write_set = WriteSet::default();
+        for volume in before.local_volumes() {
+            if replica.contains_volume(volume) {
+                replicated.push(volume.id);
+            } else if let Some(stored) = self.volume(before.project_id, volume.id).await? {
+                let mut freed = stored.value.clone();
+                freed.volume = freed.volume.freed();
+                after.volumes.retain(|attached| attached.id != volume.id);
+                write_set = write_set.and(self.replace_volume_writes(&stored, &freed, now_ms()).await?);
             }
         }
-        Ok(Some((
-            after,
-            WriteSet { guards, writes }.and(volumes).and(promotion),
-        )))
+        Ok((replicated, write_set))
     }
 
     /// Returns the record of a VM's eviction from `node`, if the node's agent has not removed its copy yet.

@@ -93,7 +93,7 @@ impl Store {
             Err(error) if is_outcome_unknown(&error) => {
                 // The outcome is unknown. The key is new, so it exists only if the transaction was applied.
                 let stored: Option<Stored<ImageRecord>> = self.get(&key).await?;
-                stored.map_or(Err(error), |_| Ok(true))
+                if stored.is_some() { Ok(true) } else { Err(error) }
             }
             Err(error) => Err(error),
         }

@@ -47,7 +47,7 @@ pub mod trash;
 pub mod vm;
 pub mod volume;
 
-pub use self::db::codec::{Stored, decode, encode};
+pub use self::db::codec::{ABSENT_REVISION, Stored, decode, encode, revision_of};
 pub use self::db::error::{StoreError, while_doing};
 pub use self::db::store::{Store, retry};
 pub use self::db::write_set::{WriteSet, unchanged};

@@ -6,16 +6,16 @@
 
 use std::collections::BTreeMap;
 
-use chainfire_client::{Compare, Op, Txn};
+use chainfire_client::{Compare, KeyValue, Op, Txn};
 use hearth_service::error::ApiError;
 use hearth_types::{Name, ProjectId, VmId};
 use iam_client::projects::{self, DEFAULT_QUOTA_KEY, Limits, ResourceKind, quota_key};
 use plasmavmc_core::{Quota, Usage};
 
-use crate::db::codec::{VERSION, response_kvs};
+use crate::db::codec::{VERSION, listings, response_kvs};
 use crate::db::project_locks::ProjectLock;
 use crate::records::{GroupRecord, QuotaRecord, VmRecord, VolumeRecord};
-use crate::{Store, StoreError, Stored, WriteSet, decode, encode, keys, unchanged, while_doing};
+use crate::{Store, StoreError, Stored, WriteSet, decode, encode, keys, revision_of, unchanged, while_doing};
 
 /// The quota and placement groups that a placement decision depends on, read at one revision.
 #[derive(Clone, Debug)]
@@ -35,28 +35,32 @@ impl Store {
         groups: impl IntoIterator<Item = &'a Name>,
     ) -> Result<PlacementInputs, StoreError> {
         let names: Vec<Name> = groups.into_iter().cloned().collect();
-        let reads = [
+        let quota_keys = [
             keys::quota(project),
             DEFAULT_QUOTA_KEY.to_owned(),
             quota_key(project),
-        ]
-        .into_iter()
-        .map(Op::get)
-        .chain(names.iter().map(|name| Op::get(keys::group(project, name))));
+        ];
+        let first_group_index = quota_keys.len();
+        let reads = quota_keys
+            .into_iter()
+            .map(Op::get)
+            .chain(names.iter().map(|name| Op::get(keys::group(project, name))));
         let outcome = self
             .txn("reading quota and groups", Txn::new().then(reads))
             .await?;
-        let quota = outcome.get(0).map(decode).transpose()?.unwrap_or_else(no_quota);
-        let parse_quota = |index| {
-            let entry = outcome.get(index);
+
+        let [quota, aegis_default, aegis_project] = listings(&outcome).map(<[_]>::first);
+        let quota = quota.map(decode).transpose()?.unwrap_or_else(no_quota);
+        let parse_quota = |entry: Option<&KeyValue>| {
             projects::QuotaRecord::parse(entry.map(|kv| &kv.value[..])).map_err(|error| StoreError::Damaged {
                 key: entry.map(|kv| kv.key_text().into_owned()).unwrap_or_default(),
                 reason: error.message,
             })
         };
-        let limits = effective_limits(quota.value.limits, &Limits::new(parse_quota(1)?, parse_quota(2)?));
+        let aegis_limits = Limits::new(parse_quota(aegis_default)?, parse_quota(aegis_project)?);
+        let limits = effective_limits(quota.value.limits, &aegis_limits);
         let groups = names.into_iter().enumerate().map(|(index, name)| {
-            let group = outcome.get(index + 3).map(decode).transpose()?;
+            let group = outcome.get(first_group_index + index).map(decode).transpose()?;
             Ok((name, group))
         });
         Ok(PlacementInputs {
@@ -100,7 +104,7 @@ impl Store {
                 limits,
                 used: self.count_usage(project).await?,
             },
-            revision: stored.map_or(0, |stored| stored.revision),
+            revision: revision_of(stored.as_ref()),
         })
     }
 
@@ -124,10 +128,7 @@ impl Store {
             value: updated,
             revision: stored.revision,
         };
-        let write_set = WriteSet {
-            guards: vec![leader.clone()],
-            writes: Vec::new(),
-        };
+        let write_set = WriteSet::from_guards(vec![leader.clone()]);
         self.write_quota(project, &updated, write_set).await
     }
 
@@ -238,14 +239,11 @@ fn effective_limits(own: Quota, limits: &Limits) -> Quota {
 
 /// Returns the quota of a project that has no quota record: no limits and no usage.
 pub(crate) fn no_quota() -> Stored<QuotaRecord> {
-    Stored {
-        value: QuotaRecord {
-            version: VERSION,
-            limits: Quota::default(),
-            used: Usage::default(),
-        },
-        revision: 0,
-    }
+    Stored::absent(QuotaRecord {
+        version: VERSION,
+        limits: Quota::default(),
+        used: Usage::default(),
+    })
 }
 
 /// Returns the operation that stores a quota. A quota with no limits and no usage is deleted instead, so that
@@ -262,7 +260,7 @@ pub fn quota_op(project: ProjectId, quota: &QuotaRecord) -> Result<Op, StoreErro
 /// Returns guards that require the quota and the placement groups to be unchanged.
 pub(super) fn placement_guards(project: ProjectId, inputs: &PlacementInputs) -> Vec<Compare> {
     let groups = inputs.groups.iter().map(|(name, group)| {
-        let revision = group.as_ref().map_or(0, |group| group.revision);
+        let revision = revision_of(group.as_ref());
         unchanged(&keys::group(project, name), revision)
     });
     std::iter::once(unchanged(&keys::quota(project), inputs.quota.revision))

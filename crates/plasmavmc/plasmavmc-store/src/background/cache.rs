@@ -42,7 +42,8 @@ async fn load_and_watch(client: &Client, cache: &mut dyn Cache) -> PassResult {
         // `select_all` favours the first future. Rotate so that a busy prefix cannot starve the others.
         watches.rotate_left(1);
         let next = select_all(watches.iter_mut().map(ListWatch::next));
-        match next.await.0.map_err(while_doing("updating a cache"))? {
+        let (update, ..) = next.await;
+        match update.map_err(while_doing("updating a cache"))? {
             ListWatchUpdate::Events { events, .. } if events.is_empty() => {}
             ListWatchUpdate::Events { events, .. } => cache.apply(&events)?,
             // The history was compacted, so reload the cache.

@@ -32,7 +32,8 @@ struct Candidate {
 }
 
 impl BackgroundTask {
-    /// Campaigns as the server at `address`. Each term runs new `leader_tasks`, which are dropped when it ends.
+    /// Campaigns as the server at `address`. Each term runs new `leader_tasks`, which are dropped when it
+    /// ends.
     pub fn election(client: &Client, tasks: &Tasks, address: SocketAddr, leader_tasks: LeaderTasks) -> Self {
         let candidate = Candidate {
             client: client.clone(),

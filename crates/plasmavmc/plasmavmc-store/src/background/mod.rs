@@ -16,6 +16,7 @@ use futures::stream::{BoxStream, StreamExt, select_all, unfold};
 use hearth_service::clock::next_tick;
 use hearth_service::error::ApiError;
 use hearth_service::tasks::{Kind, Tasks, chain};
+use hearth_types::Backoff;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
@@ -26,8 +27,9 @@ pub use self::election::Term;
 pub const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
 const DEFAULT_MAX_BACKOFF: Duration = Duration::from_secs(2);
-/// The minimum and maximum wait for [`Next::OnChange`].
-const CHANGE_WAIT: (Duration, Duration) = (Duration::from_millis(25), Duration::from_secs(2));
+/// The bounds of the wait for [`Next::OnChange`].
+const MIN_CHANGE_WAIT: Duration = Duration::from_millis(25);
+const MAX_CHANGE_WAIT: Duration = Duration::from_secs(2);
 
 /// When the next pass is due.
 #[derive(Clone, Copy, Debug)]
@@ -44,13 +46,19 @@ pub type PassResult = Result<Next, ApiError>;
 
 type PassFn<S> = fn(&mut S) -> BoxFuture<'_, PassResult>;
 
+/// Hides the type of a task's state, so that different tasks fit into one list.
 trait Pass: Send {
     fn run(&mut self) -> BoxFuture<'_, PassResult>;
 }
 
-impl<S: Send> Pass for (S, PassFn<S>) {
+struct StatefulPass<S> {
+    state: S,
+    pass: PassFn<S>,
+}
+
+impl<S: Send> Pass for StatefulPass<S> {
     fn run(&mut self) -> BoxFuture<'_, PassResult> {
-        (self.1)(&mut self.0)
+        (self.pass)(&mut self.state)
     }
 }
 
@@ -69,7 +77,7 @@ impl BackgroundTask {
     pub fn new<S: Send + 'static>(name: &'static str, state: S, pass: PassFn<S>) -> Self {
         Self {
             name,
-            pass: Box::new((state, pass)),
+            pass: Box::new(StatefulPass { state, pass }),
             prefixes: Vec::new(),
             signals: Vec::new(),
             period: None,
@@ -78,6 +86,7 @@ impl BackgroundTask {
         }
     }
 
+    /// Triggers when a key under one of `prefixes` changes.
     pub fn on_keys(mut self, prefixes: &[&'static str]) -> Self {
         self.prefixes.extend(prefixes);
         self
@@ -138,11 +147,11 @@ impl BackgroundTask {
     }
 
     async fn repeat(&mut self, client: &Client, triggered: &Notify) {
-        let mut backoff = MIN_BACKOFF;
+        let mut backoff = Backoff::new(MIN_BACKOFF, self.max_backoff);
         loop {
             match self.pass.run().await {
                 Ok(next) => {
-                    backoff = MIN_BACKOFF;
+                    backoff.reset();
                     tokio::select! {
                         () = triggered.notified() => {}
                         () = wait_until_due(client, next, self.period) => {}
@@ -152,10 +161,15 @@ impl BackgroundTask {
                     }
                 }
                 Err(error) => {
-                    tracing::warn!(task = self.name, error = %chain(&error), "a background task failed; retrying");
+                    tracing::warn!(
+                        task = self.name,
+                        error = %chain(&error),
+                        "a background task failed; retrying"
+                    );
+                    // A trigger shortens the delay, but not below the minimum.
                     sleep(MIN_BACKOFF).await;
-                    let _elapsed = timeout(backoff.saturating_sub(MIN_BACKOFF), triggered.notified()).await;
-                    backoff = self.max_backoff.min(2 * backoff);
+                    let remaining = backoff.next_delay().saturating_sub(MIN_BACKOFF);
+                    let _elapsed = timeout(remaining, triggered.notified()).await;
                 }
             }
         }
@@ -168,8 +182,8 @@ async fn wait_until_due(client: &Client, next: Next, period: Option<Duration>) {
         (Next::Idle, Some(period)) => next_tick(period).await,
         (Next::Idle, None) => pending().await,
         (Next::OnChange(prefix, revision), _) => {
-            sleep(CHANGE_WAIT.0).await;
-            let _changed = timeout(CHANGE_WAIT.1, client.watch(prefix, revision + 1).next()).await;
+            sleep(MIN_CHANGE_WAIT).await;
+            let _changed = timeout(MAX_CHANGE_WAIT, client.watch(prefix, revision + 1).next()).await;
         }
     }
 }

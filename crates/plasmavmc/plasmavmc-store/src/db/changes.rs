@@ -1,7 +1,7 @@
 //! A per-project change feed that lists the VMs and operations that each transaction changed.
 //!
 //! Every transaction that writes a VM or an operation also overwrites the project's single change record.
-//! [`Store`] adds that write itself, so callers cannot forget it. A watch on that key receives all changes in
+//! `Store` adds that write itself, so callers cannot forget it. A watch on that key receives all changes in
 //! order, starting at any revision that Chainfire has not compacted.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -18,8 +18,8 @@ pub(crate) const fn base_version() -> u32 {
     VERSION
 }
 
-/// Serializes the field `version` of a record that is always written as [`NEWEST_VERSION`]. Earlier versions only lack
-/// fields, so the field is not read, and is [`VERSION`] in memory.
+/// Serializes the field `version` of a record that is always written as [`NEWEST_VERSION`]. Earlier versions
+/// only lack fields, so the field is not read, and is [`VERSION`] in memory.
 pub(crate) fn newest_version<T, S: serde::Serializer>(_: &T, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_u32(NEWEST_VERSION)
 }
@@ -32,12 +32,32 @@ pub(crate) const fn is_false(value: &bool) -> bool {
     !*value
 }
 
-/// A record and its modification revision, for use in an [`unchanged`] guard. Revision 0 means that the key
-/// does not exist.
+/// The revision of a key that does not exist.
+pub const ABSENT_REVISION: i64 = 0;
+
+/// A record and its modification revision, for use in an [`unchanged`](crate::unchanged) guard.
 #[derive(Clone, Debug)]
 pub struct Stored<T> {
     pub value: T,
     pub revision: i64,
+}
+
+impl<T> Stored<T> {
+    /// Wraps a value whose key does not exist yet.
+    pub const fn absent(value: T) -> Self {
+        Self {
+            value,
+            revision: ABSENT_REVISION,
+        }
+    }
+}
+
+/// Returns the revision at which a key was read, whether or not it had a record.
+pub fn revision_of<T>(stored: Option<&Stored<T>>) -> i64 {
+    match stored {
+        Some(stored) => stored.revision,
+        None => ABSENT_REVISION,
+    }
 }
 
 impl<T> From<chainfire_client::Stored<T>> for Stored<T> {
@@ -78,6 +98,11 @@ pub(crate) fn response_kvs(outcome: &TxnOutcome, index: usize) -> &[KeyValue] {
         Some(OpOutcome::Get { kvs }) => kvs,
         _ => &[],
     }
+}
+
+/// Returns the key-value pairs that each of the transaction's first `N` operations read.
+pub(crate) fn listings<const N: usize>(outcome: &TxnOutcome) -> [&[KeyValue]; N] {
+    std::array::from_fn(|index| response_kvs(outcome, index))
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use chainfire_client::TableError;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::format::VersionError;
 
-/// An error from a [`Store`] operation.
+/// An error from a `Store` operation.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
     #[error("{action}")]

@@ -1,7 +1,8 @@
 //! Per-project locks for placing and freeing VMs.
 //!
-//! Both write the project's quota, so concurrent transactions would conflict. Within one server they take a fair lock instead.
-//! Placing and freeing have separate locks, so that a node's reports do not wait behind many creations.
+//! Both write the project's quota, so concurrent transactions would conflict. Within one server they take a
+//! fair lock instead. Placing and freeing have separate locks, so that a node's reports do not wait behind
+//! many creations.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};

@@ -49,6 +49,7 @@ impl ReadBatcher {
     }
 
     pub(crate) async fn get(self: &Arc<Self>, key: &str) -> ReadResult {
+        // Without a permit, join a batch. Read directly after all if the batch's task was stopped.
         let permit = self.direct_permits.try_acquire();
         if permit.is_err()
             && let Ok(outcome) = self.enqueue(key).await

@@ -33,7 +33,8 @@ pub struct EndTimes {
 }
 
 impl Store {
-    /// Brings `times` up to date, reading only the records below `prefix` that have changed since the last call.
+    /// Brings `times` up to date, reading only the records below `prefix` that have changed since the last
+    /// call.
     pub async fn read_end_times<T: Record>(
         &self,
         prefix: &str,
@@ -55,9 +56,12 @@ impl Store {
                 .range(range)
                 .await
                 .map_err(while_doing("reading changed records"))?;
+
+            // Keep the revision of the first page, so that the next call sees changes made during this one.
             revision = revision.or_else(|| page.header.map(|header| header.revision));
             for kv in page.kvs {
                 let kv = KeyValue::from(kv);
+                // Appending a zero byte gives the smallest key after this one.
                 start = [&kv.key[..], &[0]].concat();
                 times
                     .by_key
@@ -93,7 +97,9 @@ impl Store {
                 break;
             }
             for key in batch {
-                trimmed += u64::from(times.by_key.remove(key).is_some());
+                if times.by_key.remove(key).is_some() {
+                    trimmed += 1;
+                }
             }
         }
         Ok(trimmed)
@@ -105,27 +111,40 @@ impl Store {
 /// records.
 fn keys_to_delete(mut ended: Vec<(i64, Vec<u8>)>, retention: Retention, now_ms: i64) -> Vec<Vec<u8>> {
     ended.sort_unstable();
-    let (old, unexpired) = ended
-        .split_at(ended.partition_point(|(ended_at_ms, _)| now_ms - ended_at_ms >= retention.max_age_ms));
+    let expired_count =
+        ended.partition_point(|(ended_at_ms, _)| now_ms - ended_at_ms >= retention.max_age_ms);
+    let (expired, unexpired) = ended.split_at(expired_count);
+
+    // Rank each record by the number of newer ones in its project. A key ends in `PROJECT/ID`.
     let mut counts: BTreeMap<&[u8], usize> = BTreeMap::new();
     let mut ranked = Vec::new();
     for (ended_at_ms, key) in unexpired.iter().rev() {
         let project = key.rsplit(|byte| *byte == b'/').nth(1).unwrap_or_default();
         let newer_count = counts.entry(project).or_default();
-        ranked.push((*newer_count, now_ms - ended_at_ms, key));
+        ranked.push(RankedRecord {
+            newer_in_project: *newer_count,
+            age_ms: now_ms - ended_at_ms,
+            key,
+        });
         *newer_count += 1;
     }
     ranked.sort_unstable();
-    let surplus = ranked
-        .into_iter()
-        .skip(retention.max_count)
-        .rev()
-        .filter(|(_, age, _)| *age >= retention.min_age_ms);
-    old.iter()
-        .map(|(_, key)| key)
-        .chain(surplus.map(|(.., key)| key))
-        .cloned()
-        .collect()
+
+    let mut keys: Vec<Vec<u8>> = expired.iter().map(|(_, key)| key.clone()).collect();
+    for surplus in ranked.into_iter().skip(retention.max_count).rev() {
+        if surplus.age_ms >= retention.min_age_ms {
+            keys.push(surplus.key.to_vec());
+        }
+    }
+    keys
+}
+
+/// Sorts the records that are most worth keeping first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RankedRecord<'a> {
+    newer_in_project: usize,
+    age_ms: i64,
+    key: &'a [u8],
 }
 
 #[cfg(test)]
@@ -151,6 +170,8 @@ mod tests {
         check(&[1, 2, 3, 4], &[]);
         check(&[1, 2, 3, 11], &[11]);
         check(&[120, 110, 1], &[120, 110]);
+
+        // The busy project loses its record, although the quiet project has an older one.
         let flooded = [
             (910, "/quiet/a"),
             (950, "/busy/a"),

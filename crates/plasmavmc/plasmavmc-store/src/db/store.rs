@@ -24,12 +24,13 @@ const NAME_CLAIM_PREFIXES: [&str; 3] = [keys::VM_NAMES, keys::VOLUME_NAMES, keys
 pub struct Store {
     pub(crate) client: Client,
     /// Batches concurrent single-key reads.
-    pub(crate) reads: Arc<ReadBatcher>,
+    reads: Arc<ReadBatcher>,
     /// Serializes the freeing of VMs in a project, whose transactions would conflict on its quota record.
     pub(crate) freeing_locks: Arc<ProjectLocks>,
     /// Held from counting a project's resources for a quota check until the new resource is written.
     pub(crate) counting_locks: Arc<ProjectLocks>,
     pub(crate) fail_points: FailPoints,
+    /// Whether a stopped VM gives its vCPUs and memory back to its node.
     pub(crate) release_stopped_vms: bool,
 }
 
@@ -122,13 +123,14 @@ impl Store {
     #[hearth_service::boxed]
     pub async fn commit_with_fail_points(
         &self,
-        points: [&'static str; 2],
+        fail_points: [&'static str; 2],
         action: &'static str,
         change: WriteSet,
     ) -> Result<bool, StoreError> {
-        self.fail_points.reach(points[0]).await;
+        let [before_commit, after_commit] = fail_points;
+        self.fail_points.reach(before_commit).await;
         let committed = self.commit(action, change).await?;
-        self.fail_points.reach(points[1]).await;
+        self.fail_points.reach(after_commit).await;
         Ok(committed)
     }
 

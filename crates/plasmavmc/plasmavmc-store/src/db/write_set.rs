@@ -13,6 +13,14 @@ pub struct WriteSet {
 }
 
 impl WriteSet {
+    /// Returns a set that only adds conditions to a transaction.
+    pub const fn from_guards(guards: Vec<Compare>) -> Self {
+        Self {
+            guards,
+            writes: Vec::new(),
+        }
+    }
+
     /// Appends the guards and writes of `other`.
     pub fn and(mut self, other: Self) -> Self {
         self.guards.extend(other.guards);

@@ -4,6 +4,7 @@
 //! same VM, or for the same project and kind of job.
 
 use chainfire_client::Op;
+use hearth_text::format::truncate;
 use hearth_types::{Name, ProjectId, VmId};
 use serde::{Deserialize, Serialize};
 
@@ -17,6 +18,7 @@ pub const INCIDENTS: &str = "/plasmavmc/v1/incidents/";
 /// How long incidents are kept. This is shorter than the time for which monitors remember the notifications
 /// that they have sent.
 pub const RETENTION_S: u64 = 12 * 3600;
+const MAX_ERROR_CHARS: usize = 500;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct IncidentRecord {
@@ -49,7 +51,12 @@ pub enum Incident {
 
 impl Record for IncidentRecord {}
 
-fn put(project_id: ProjectId, project: &Name, name: &str, incident: Incident) -> Result<Op, StoreError> {
+fn put(
+    project_id: ProjectId,
+    project: &Name,
+    key_suffix: &str,
+    incident: Incident,
+) -> Result<Op, StoreError> {
     let project = (project_id != CLUSTER).then(|| project.clone());
     let record = IncidentRecord {
         version: VERSION,
@@ -58,7 +65,7 @@ fn put(project_id: ProjectId, project: &Name, name: &str, incident: Incident) ->
         project,
         incident,
     };
-    encode(&format!("{INCIDENTS}{project_id}/{name}"), &record)
+    encode(&format!("{INCIDENTS}{project_id}/{key_suffix}"), &record)
 }
 
 /// Returns the write that records an HA restart of `vm` on the node `to`.
@@ -94,7 +101,7 @@ pub fn job_failed(job: &JobRecord, subject: &Name, error: &str) -> Result<Option
         kind: kind.to_owned(),
         operation: job.id,
         subject: subject.clone(),
-        error: format!("{error:.500}"),
+        error: truncate(error, MAX_ERROR_CHARS),
     };
     put(job.project_id, &job.project, kind, incident).map(Some)
 }

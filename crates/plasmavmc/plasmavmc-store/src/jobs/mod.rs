@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use self::backup::{BackupTask, Purpose, RestoreTask, Stage};
-use crate::db::codec::{NEWEST_VERSION, Record, response_kvs};
+use crate::db::codec::{NEWEST_VERSION, Record, listings};
 use crate::operation::create_operation_writes;
 use crate::records::{OperationRecord, StepRecord};
 use crate::time::now_ms;
@@ -135,7 +135,11 @@ impl Record for JobRecord {}
 
 impl JobRecord {
     pub fn key(&self) -> String {
-        let prefix = self.task.backup_kind().map_or(JOBS, |_| BACKUP_JOBS);
+        let prefix = if self.task.backup_kind().is_some() {
+            BACKUP_JOBS
+        } else {
+            JOBS
+        };
         format!("{prefix}{}/{}", self.project_id, self.id)
     }
 
@@ -192,9 +196,8 @@ impl JobRecord {
             )),
             // A backup stays cancellable because a long verification may follow its commit.
             Task::Backup(_) => None,
-            _ => self
-                .committing
-                .then_some(("the operation is already storing its result", wait)),
+            _ if self.committing => Some(("the operation is already storing its result", wait)),
+            _ => None,
         }
     }
 
@@ -236,14 +239,17 @@ impl JobRecord {
     /// Returns the job's operation in its initial, queued state. `subject` names the VM, volume, image, node
     /// or backup target.
     pub fn operation(&self, subject: &Name) -> OperationRecord {
-        let backup_kind = self.task.backup_kind();
+        let (kind_name, _) = self.kind_and_permission();
+        // An older server cannot parse a new kind, so such a job is stored as a `Create` with another name.
+        let (kind, display_kind) = match self.task.backup_kind() {
+            Some(kind) => (kind, None),
+            None => (OperationKind::Create, Some(kind_name.to_owned())),
+        };
         OperationRecord {
             version: NEWEST_VERSION,
             id: self.id,
-            kind: backup_kind.unwrap_or(OperationKind::Create),
-            display_kind: backup_kind
-                .is_none()
-                .then(|| self.kind_and_permission().0.to_owned()),
+            kind,
+            display_kind,
             project_id: self.project_id,
             vm: self.vm.unwrap_or_else(|| VmId::from_uuid(Uuid::nil())),
             vm_name: subject.clone(),
@@ -337,10 +343,10 @@ impl Store {
         let prefixes = [BACKUP_JOBS, JOBS, OWNERS].map(|prefix| format!("{prefix}{project_suffix}"));
         let txn = Txn::new().then(prefixes.iter().map(Op::list));
         let outcome = self.txn("listing jobs", txn).await?;
-        let mut records: Vec<_> = response_kvs(&outcome, 0)
-            .iter()
-            .chain(response_kvs(&outcome, 1))
-            .collect();
+        let [backup_jobs, other_jobs, owners] = listings(&outcome);
+        let [backup_prefix, other_prefix, _] = &prefixes;
+
+        let mut records: Vec<_> = backup_jobs.iter().chain(other_jobs).collect();
         records.sort_by_key(|kv| kv.create_revision);
         let none_added = |prefix| {
             Compare::create_revision(prefix)
@@ -350,8 +356,8 @@ impl Store {
         Ok(Jobs {
             accepted_revisions: records.iter().map(|kv| kv.create_revision).collect(),
             all: records.into_iter().map(decode).collect::<Result<_, _>>()?,
-            guards: prefixes.iter().take(2).map(none_added).collect(),
-            live_transfers: response_kvs(&outcome, 2)
+            guards: vec![none_added(backup_prefix), none_added(other_prefix)],
+            live_transfers: owners
                 .iter()
                 .filter_map(|kv| keys::parse_last_segment(&kv.key))
                 .collect(),

@@ -3,6 +3,8 @@
 //!
 //! Like a private network, a bridged network has a number. Every port on it claims a MAC address under that
 //! number, so the MAC claims also serve as the list of its ports.
+//!
+//! A bridged network connects VMs directly to a LAN of the nodes. A port is one NIC of a VM.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -18,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::dns;
 use crate::db::codec::{Record, VERSION};
 use crate::records::{ClaimRecord, NetworkOptions, ObservedRecord, VmBridge, VmNetwork, VmRecord};
-use crate::{Store, StoreError, Stored, decode, encode, keys, unchanged, while_doing};
+use crate::{Store, StoreError, Stored, decode, encode, keys, revision_of, unchanged, while_doing};
 
 /// The prefix of [`BRIDGES`] and of the overlay's settings.
 pub const HOST_NETWORKS: &str = "/plasmavmc/v1/hostnetworks/";
@@ -106,13 +108,10 @@ pub fn has_no_ports(number: u16) -> Compare {
 
 impl Store {
     pub async fn bridges(&self) -> Result<Stored<BridgesRecord>, StoreError> {
-        Ok(self.get(BRIDGES).await?.unwrap_or(Stored {
-            value: BridgesRecord {
-                version: VERSION,
-                networks: BTreeMap::new(),
-            },
-            revision: 0,
-        }))
+        Ok(self.get(BRIDGES).await?.unwrap_or(Stored::absent(BridgesRecord {
+            version: VERSION,
+            networks: BTreeMap::new(),
+        })))
     }
 
     /// Returns the MAC claims of a bridged network, one for each port.
@@ -145,15 +144,19 @@ impl Store {
         else {
             return Ok(false);
         };
+
         let before = &vm.value;
-        let port = before.ports().into_iter().find(|port| {
-            (port.network_number(), port.mac()) == (Some(number), mac)
-                && port.bridge().is_some_and(|bridge| bridge.addresses.is_none())
-        });
-        let Some(mut port) = port.filter(|port| port.address != address && !port.options.bridged.static_ipv4)
-        else {
+        let port = before
+            .ports()
+            .into_iter()
+            .find(|port| port.network_number() == Some(number) && port.mac() == mac && port.uses_lan_dhcp());
+        let Some(mut port) = port else {
             return Ok(true);
         };
+        if port.address == address || port.options.bridged.static_ipv4 {
+            return Ok(true);
+        }
+
         let mut after = before.clone();
         port.address = address;
         after.set_port(port);
@@ -161,13 +164,19 @@ impl Store {
             .claim_changes(before.id, &before.port_claims(), &after.port_claims())
             .await?;
         let Ok(mut change) = claims else {
-            tracing::warn!(vm = %before.id, %address, "the LAN's DHCP server has leased an address that another VM still has");
+            tracing::warn!(
+                vm = %before.id,
+                %address,
+                "the LAN's DHCP server has leased an address that another VM still has"
+            );
             return Ok(false);
         };
+
+        // Only a running VM has a DNS record. The guard on its observation excludes a concurrent stop.
         let observed_key = keys::observed(before.id);
         let observed = self.get::<ObservedRecord>(&observed_key).await?;
         let is_running = observed.as_ref().is_some_and(|report| {
-            (report.value.phase, report.value.epoch) == (Phase::Running, before.placement.epoch)
+            report.value.phase == Phase::Running && report.value.epoch == before.placement.epoch
         });
         if is_running && before.desired != Desired::Deleted {
             change.writes.push(dns::publish(&after)?);
@@ -175,7 +184,7 @@ impl Store {
         change.writes.push(encode(&key, &after)?);
         change.guards.extend([
             unchanged(&key, vm.revision),
-            unchanged(&observed_key, observed.map_or(0, |observed| observed.revision)),
+            unchanged(&observed_key, revision_of(observed.as_ref())),
         ]);
         self.commit("recording a DHCP lease", change).await
     }

@@ -27,7 +27,10 @@ pub(crate) fn publish(vm: &VmRecord) -> Result<Op, StoreError> {
     if name.addresses.is_empty() || iam_client::projects::is_placeholder(&name.project) {
         return Ok(Op::delete(name.key()));
     }
-    let nics: Vec<PublishedNic> = (vm.nics.secondary.iter())
+    let nics: Vec<PublishedNic> = vm
+        .nics
+        .secondary
+        .iter()
         .map(|port| PublishedNic::new(port.dns_network(), port.addresses()))
         .filter(|nic| nic.network != name.network && !nic.addresses.is_empty())
         .collect();

@@ -36,12 +36,11 @@ impl Store {
     /// Returns a project's networks, or an empty record with revision 0 if it has none.
     pub async fn networks(&self, project: ProjectId) -> Result<Stored<NetworksRecord>, StoreError> {
         let stored = self.get(&keys::networks(project)).await?;
-        Ok(stored.unwrap_or_else(|| Stored {
-            value: NetworksRecord {
+        Ok(stored.unwrap_or_else(|| {
+            Stored::absent(NetworksRecord {
                 version: VERSION,
                 networks: Default::default(),
-            },
-            revision: 0,
+            })
         }))
     }
 
@@ -95,7 +94,7 @@ impl Store {
         write_set: WriteSet,
     ) -> Result<bool, StoreError> {
         let key = keys::networks(project);
-        let (unclaimed_guard, number) = match number {
+        let (unclaimed_guard, number_write) = match number {
             NetworkNumberChange::Claim(number) => {
                 let record = NetworkNumberRecord {
                     version: VERSION,
@@ -115,7 +114,7 @@ impl Store {
             .when([unchanged(&key, networks.revision)])
             .when(unclaimed_guard)
             .when(write_set.guards)
-            .then([write, number])
+            .then([write, number_write])
             .then(write_set.writes);
         Ok(self.txn("writing a project's networks", txn).await?.succeeded)
     }

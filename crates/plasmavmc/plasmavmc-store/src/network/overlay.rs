@@ -1,4 +1,7 @@
 //! Settings of the overlay network, and the host network state that nodes report.
+//!
+//! The overlay carries guest traffic between nodes through tunnels. The shared network, which VMs join by
+//! default, needs no tunnel while all nodes are in one subnet.
 
 use std::net::IpAddr;
 
@@ -33,10 +36,11 @@ impl Record for OverlayRecord {}
 fn network_bits(subnet: (IpAddr, u8)) -> (u128, u8) {
     let (address, prefix) = subnet;
     let bits = match address {
-        IpAddr::V4(address) => u128::from(address.to_bits()) << 96,
+        IpAddr::V4(address) => u128::from(address.to_bits()) << (u128::BITS - u32::BITS),
         IpAddr::V6(address) => address.to_bits(),
     };
-    (bits & !u128::MAX.checked_shr(prefix.into()).unwrap_or(0), prefix)
+    let host_mask = u128::MAX.checked_shr(prefix.into()).unwrap_or(0);
+    (bits & !host_mask, prefix)
 }
 
 impl OverlayRecord {
@@ -54,10 +58,10 @@ impl OverlayRecord {
 
 impl Store {
     pub async fn overlay(&self) -> Result<Stored<OverlayRecord>, StoreError> {
-        Ok(self.get(OVERLAY).await?.unwrap_or(Stored {
-            value: OverlayRecord::default(),
-            revision: 0,
-        }))
+        Ok(self
+            .get(OVERLAY)
+            .await?
+            .unwrap_or(Stored::absent(OverlayRecord::default())))
     }
 }
 
@@ -67,6 +71,7 @@ mod tests {
 
     #[test]
     fn the_shared_network_is_tunneled_across_subnets_unless_an_agent_is_older() {
+        // A text that is not an address stands for an older agent, which reports no network.
         let tunnels = |addresses: &[&str]| {
             let node = |address: &&str| {
                 Some(NodeNetwork {

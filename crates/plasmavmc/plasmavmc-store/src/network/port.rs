@@ -15,23 +15,30 @@ use crate::records::{Port, VmRecord};
 impl Port {
     /// Returns the features that a node needs to provide this port.
     pub fn features(&self) -> BTreeSet<String> {
-        let network = self.network.as_ref().map(|network| &network.options);
-        let has_options =
-            network.is_some_and(|options| options.mtu.is_some() || !options.secondary_ranges.is_empty());
-        let needs = [
-            (!self.security_groups.is_empty(), SECURITY_GROUPS),
-            (self.network.is_some(), NETWORKS),
-            (!self.options.bridged.is_default(), nics::BRIDGED_FEATURE),
-            (self.options.ipv6.is_some(), "ipv6"),
-            (has_options || self.options_request().is_some(), nics::FEATURE),
-        ];
-        let needed = needs.into_iter().filter(|(needed, _)| *needed);
-        let bridged = self.network.as_ref().filter(|_| self.bridge().is_some());
-        let bridged = bridged.map(|network| bridge::node_feature(network.name.as_str()));
-        needed
-            .map(|(_, feature)| feature.to_owned())
-            .chain(bridged)
-            .collect()
+        let network_options = self.network.as_ref().map(|network| &network.options);
+        let has_network_options = network_options
+            .is_some_and(|options| options.mtu.is_some() || !options.secondary_ranges.is_empty());
+
+        let mut features = BTreeSet::new();
+        if !self.security_groups.is_empty() {
+            features.insert(SECURITY_GROUPS.to_owned());
+        }
+        if let Some(network) = &self.network {
+            features.insert(NETWORKS.to_owned());
+            if self.bridge().is_some() {
+                features.insert(bridge::node_feature(network.name.as_str()));
+            }
+        }
+        if !self.options.bridged.is_default() {
+            features.insert(nics::BRIDGED_FEATURE.to_owned());
+        }
+        if self.options.ipv6.is_some() {
+            features.insert("ipv6".to_owned());
+        }
+        if has_network_options || self.options_request().is_some() {
+            features.insert(nics::FEATURE.to_owned());
+        }
+        features
     }
 }
 

@@ -3,6 +3,9 @@
 //! A claim is taken and released in the transaction that changes the VM's record, and only a VM that holds a
 //! claim can release it. A virtual IP uses the same key as an ordinary address, so an address cannot be both
 //! at once. VMs of the same project may share a virtual IP.
+//!
+//! A port is one NIC, and a claim is a key that reserves an address. A port that was changed or removed is
+//! *retired*: it keeps its claims until the node has applied the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -14,7 +17,7 @@ use plasmavmc_core::{DEFAULT_GROUP, Phase};
 
 use crate::db::codec::VERSION;
 use crate::records::{ClaimRecord, ObservedRecord, Port, VmRecord};
-use crate::{Store, StoreError, Stored, WriteSet, encode, keys, unchanged, while_doing};
+use crate::{Store, StoreError, Stored, WriteSet, encode, keys, revision_of, unchanged, while_doing};
 
 /// Claims by key.
 pub type Claims = BTreeMap<String, ClaimRecord>;
@@ -64,6 +67,7 @@ pub fn claims_of(project: ProjectId, vm: VmId, ports: &[Port]) -> Claims {
         if let Some(mac) = port.options.mac {
             claims.insert(keys::mac(network, mac), plain_claim(project, vm));
         }
+
         let mut groups: BTreeSet<Name> = port.security_groups.clone();
         if groups.is_empty() {
             groups.extend(DEFAULT_GROUP.parse::<Name>());
@@ -87,7 +91,8 @@ impl VmRecord {
         claims_of(self.project_id, self.id, &ports)
     }
 
-    /// [`Self::port_claims`] without the address of NIC 0, which is claimed and released with the record itself.
+    /// [`Self::port_claims`] without the address of NIC 0, which is claimed and released with the record
+    /// itself.
     pub fn additional_claims(&self) -> Claims {
         let mut claims = self.port_claims();
         claims.remove(&keys::address(self.network_number(), self.placement.address));
@@ -142,10 +147,9 @@ impl Store {
                 continue;
             }
             let stored = self.get::<ClaimRecord>(key).await?;
-            write_set.guards.push(unchanged(
-                key,
-                stored.as_ref().map_or(0, |stored| stored.revision),
-            ));
+            write_set
+                .guards
+                .push(unchanged(key, revision_of(stored.as_ref())));
             let mut claim = stored.and_then(|stored| remove_holder(stored.value, vm));
             if let Some(requested) = after.get(key) {
                 claim = merge_claim(claim, requested);
@@ -195,6 +199,7 @@ impl Store {
         if before.nics.retired.is_empty() || !applied || !is_current {
             return Ok(false);
         }
+
         let mut after = before.clone();
         after.nics.retired.clear();
         let old_claims = before.port_claims();
@@ -238,6 +243,7 @@ mod tests {
 
     use super::*;
 
+    /// Returns the claim of a virtual IP in the security group `group`, or of a plain address for `None`.
     fn claim(project: u128, vm: u128, group: Option<&str>) -> ClaimRecord {
         let vm = VmId::from_uuid(Uuid::from_u128(vm));
         let mut claim = plain_claim(ProjectId::from_uuid(Uuid::from_u128(project)), vm);
@@ -264,6 +270,8 @@ mod tests {
                 "{held:?} {requested:?}"
             );
         }
+
+        // Two VMs of one project share the virtual IP until both have released it.
         let peer = claim(1, 2, Some("db"));
         let shared = merge_claim(Some(virtual_ip.clone()), &peer).unwrap();
         assert_eq!(shared.security_groups.len(), 2);

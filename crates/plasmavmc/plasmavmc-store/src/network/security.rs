@@ -38,9 +38,11 @@ pub fn address_claim(vm: &VmRecord) -> ClaimRecord {
 
 /// Returns the operation that writes [`address_claim`], or `None` if NIC 0 has no address yet.
 pub fn claim_address(vm: &VmRecord) -> Result<Option<Op>, StoreError> {
-    let address = Some(vm.placement.address).filter(|address| !address.is_unspecified());
-    let key = address.map(|address| keys::address(vm.network_number(), address));
-    key.map(|key| encode(&key, &address_claim(vm))).transpose()
+    if vm.placement.address.is_unspecified() {
+        return Ok(None);
+    }
+    let key = keys::address(vm.network_number(), vm.placement.address);
+    Ok(Some(encode(&key, &address_claim(vm))?))
 }
 
 /// Returns guards that require `groups` to exist. The default group always exists and needs none.
@@ -77,7 +79,7 @@ impl Store {
         if stored.is_some() || name.as_str() != DEFAULT_GROUP {
             return Ok(stored);
         }
-        Ok(initial_default_group().map(|value| Stored { value, revision: 0 }))
+        Ok(initial_default_group().map(Stored::absent))
     }
 
     /// Writes a security group. Returns false if it changed since it was read or a guard of `write_set`

@@ -107,6 +107,7 @@ impl Store {
         if inventory.mappings.is_empty() {
             return Ok(inventory);
         }
+
         for stored in self.list_all::<VmRecord>(keys::VMS).await? {
             let mut vm = stored.value;
             for claim in std::mem::take(&mut vm.device_claims) {
@@ -121,7 +122,7 @@ impl Store {
         Ok(inventory)
     }
 
-    /// Returns [`Self::devices`], or an empty inventory without any reads if `names` is empty.
+    /// Returns [`Self::device_inventory`], or an empty inventory without any reads if `names` is empty.
     pub async fn device_inventory_for(&self, names: &[String]) -> Result<Inventory, StoreError> {
         if names.is_empty() {
             Ok(Inventory::default())
@@ -136,12 +137,15 @@ impl Store {
         let Some(generation) = claim.released_after else {
             return Ok(true);
         };
+        let Some(view) = self.vm(vm.project_id, vm.id).await? else {
+            return Ok(false);
+        };
+        let is_unconfirmed = view
+            .current_observation()
+            .is_none_or(|observed| observed.generation <= generation);
+        // A VM can have several devices of one mapping, so compare their numbers.
         let count = |names: &[String]| names.iter().filter(|name| **name == claim.mapping).count();
-        Ok(self.vm(vm.project_id, vm.id).await?.is_some_and(|view| {
-            view.current_observation()
-                .is_none_or(|observed| observed.generation <= generation)
-                || count(&view.effective_settings().devices) > count(&vm.settings.devices)
-        }))
+        Ok(is_unconfirmed || count(&view.effective_settings().devices) > count(&vm.settings.devices))
     }
 }
 
@@ -199,10 +203,13 @@ impl Inventory {
 
     /// Returns the nodes that lack free devices for these mapping names, each with the reason.
     pub fn excluded_nodes(&self, names: &[String]) -> BTreeMap<String, String> {
-        self.hosts
-            .keys()
-            .filter_map(|node| Some((node.to_string(), self.choose(names, node, &[]).err()?)))
-            .collect()
+        let mut excluded = BTreeMap::new();
+        for node in self.hosts.keys() {
+            if let Err(reason) = self.choose(names, node, &[]) {
+                excluded.insert(node.to_string(), reason);
+            }
+        }
+        excluded
     }
 
     /// Claims the VM's requested devices on `node`, its current or future node. Returns the writes that must

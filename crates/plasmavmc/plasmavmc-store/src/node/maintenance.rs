@@ -27,10 +27,13 @@ pub fn maintenance_write(
     record: Option<&MaintenanceRecord>,
 ) -> Result<WriteSet, StoreError> {
     let key = keys::maintenance(node);
-    let write = record.map(|record| encode(&key, record)).transpose()?;
+    let write = match record {
+        Some(record) => encode(&key, record)?,
+        None => Op::delete(&key),
+    };
     Ok(WriteSet {
         guards: vec![unchanged(&key, revision)],
-        writes: vec![write.unwrap_or_else(|| Op::delete(key))],
+        writes: vec![write],
     })
 }
 
@@ -45,8 +48,8 @@ impl Store {
         entries.map(|(node, kv)| Ok((node, decode(kv)?))).collect()
     }
 
-    /// Commits a change from [`maintenance_write`] as the leader. Has no effect if the record or the leader has
-    /// changed.
+    /// Commits a change from [`maintenance_write`] as the leader. Has no effect if the record or the leader
+    /// has changed.
     pub async fn advance_maintenance(&self, change: WriteSet, leader: Compare) -> Result<(), StoreError> {
         let txn = Txn::new().when([leader]).when(change.guards).then(change.writes);
         self.txn("ending a node's maintenance", txn).await.map(drop)

@@ -1,4 +1,7 @@
 //! Reading, registering, updating and deleting node records.
+//!
+//! A node is alive while its agent has a session, which is a key under a lease. Its `alloc` record lists the
+//! capacity that VMs and volumes have claimed.
 
 pub mod devices;
 mod hubs;
@@ -11,11 +14,13 @@ use chainfire_client::{KeyValue, Op, Txn};
 use hearth_types::Name;
 use plasmavmc_core::{Alloc, Hypervisor, NodeView, StorageClass};
 
-use crate::db::codec::{VERSION, response_kvs};
+use crate::db::codec::{VERSION, listings};
 use crate::db::reads::READ_BATCH;
 use crate::network::{bridge, edge};
 use crate::records::{AllocRecord, NodeRecord};
-use crate::{Store, StoreError, Stored, WriteSet, decode, encode, keys, retry, unchanged};
+use crate::{
+    ABSENT_REVISION, Store, StoreError, Stored, WriteSet, decode, encode, keys, retry, revision_of, unchanged,
+};
 
 /// A node's record, resource claims and liveness, all read at one revision.
 #[derive(Clone, Debug)]
@@ -34,37 +39,33 @@ impl NodeSnapshot {
 
     /// Returns the scheduler's view of the node.
     pub fn view(&self) -> NodeView {
+        let info = &self.info.value;
+        let alloc = &self.alloc.value.alloc;
+        let mut pools = BTreeMap::new();
+        for (name, size_bytes) in &info.pools {
+            let claimed_bytes = alloc.pool_bytes(Some(name));
+            pools.insert(name.clone(), (*size_bytes, claimed_bytes));
+        }
         NodeView {
             name: self.name.to_string(),
             alive: self.takes_work(),
-            schedulable: self.info.value.schedulable,
-            capacity: self.info.value.capacity,
-            claimed: self.alloc.value.alloc.total(),
-            pools: self
-                .info
-                .value
-                .pools
-                .iter()
-                .map(|(name, size)| {
-                    (
-                        name.clone(),
-                        (*size, self.alloc.value.alloc.pool_bytes(Some(name))),
-                    )
-                })
-                .collect(),
-            cells: self.info.value.cells.clone(),
-            claimed_in_cells: self.alloc.value.alloc.in_cells(),
-            labels: self.info.value.all_labels(),
-            network_mode: self.info.value.network_mode,
-            architecture: self.info.value.architecture.clone(),
-            hypervisors: if self.info.value.hypervisors.is_empty() {
+            schedulable: info.schedulable,
+            capacity: info.capacity,
+            claimed: alloc.total(),
+            pools,
+            cells: info.cells.clone(),
+            claimed_in_cells: alloc.in_cells(),
+            labels: info.all_labels(),
+            network_mode: info.network_mode,
+            architecture: info.architecture.clone(),
+            hypervisors: if info.hypervisors.is_empty() {
                 BTreeSet::from([Hypervisor::KVM])
             } else {
-                self.info.value.hypervisors.clone()
+                info.hypervisors.clone()
             },
             features: self.features(),
-            images: self.info.value.images.clone(),
-            host: self.info.value.host.clone().map(std::sync::Arc::new),
+            images: info.images.clone(),
+            host: info.host.clone().map(std::sync::Arc::new),
         }
     }
 
@@ -97,7 +98,8 @@ pub fn is_supported_agent<'a>(features: impl IntoIterator<Item = &'a String>) ->
 /// Returns the message that explains why an unsupported agent gets no work and how to upgrade it.
 pub fn unsupported_agent_message(node: &Name) -> String {
     format!(
-        "the agent of node `{node}` is older than release 42771329, and cannot run beside this build; run `hearth down` on every \
+        "the agent of node `{node}` is older than release 42771329, \
+         and cannot run beside this build; run `hearth down` on every \
          machine, then the new build's `hearth up`"
     )
 }
@@ -112,11 +114,12 @@ impl Store {
     pub async fn nodes(&self) -> Result<Vec<NodeSnapshot>, StoreError> {
         let reads = [Op::list(keys::NODES), Op::list(keys::SESSIONS)];
         let outcome = self.txn("reading nodes", Txn::new().then(reads)).await?;
-        let alive: BTreeSet<Name> = response_kvs(&outcome, 1)
+        let [node_kvs, sessions] = listings(&outcome);
+        let alive: BTreeSet<Name> = sessions
             .iter()
             .filter_map(|kv| keys::parse_last_segment(&kv.key))
             .collect();
-        let node_kvs = response_kvs(&outcome, 0);
+
         let mut nodes = Vec::new();
         for kv in node_kvs {
             let Some(name) = node_name_from_key(&kv.key, "/info") else {
@@ -133,10 +136,7 @@ impl Store {
             nodes.push(NodeSnapshot {
                 alive: alive.contains(&name),
                 info: decode(kv)?,
-                alloc: alloc.unwrap_or(Stored {
-                    value: empty_alloc_record(),
-                    revision: 0,
-                }),
+                alloc: alloc.unwrap_or(Stored::absent(empty_alloc_record())),
                 name,
             });
         }
@@ -149,7 +149,8 @@ impl Store {
         let outcome = self
             .txn("reading the nodes' revisions", Txn::new().then(reads))
             .await?;
-        let kvs = response_kvs(&outcome, 0).iter().chain(response_kvs(&outcome, 1));
+        let [node_kvs, sessions] = listings(&outcome);
+        let kvs = node_kvs.iter().chain(sessions);
         let revisions = kvs.map(|kv| (kv.key.to_vec(), kv.mod_revision)).collect();
         Ok((outcome.revision, revisions))
     }
@@ -172,18 +173,16 @@ impl Store {
             Op::get(keys::session(name)),
         ];
         let outcome = self.txn("reading a node", Txn::new().then(reads)).await?;
-        let Some(info) = outcome.get(0) else {
+        let [info, alloc, session] = listings(&outcome).map(<[_]>::first);
+        let Some(info) = info else {
             return Ok(None);
         };
-        let alloc = outcome.get(1).map(decode).transpose()?;
+        let alloc = alloc.map(decode).transpose()?;
         Ok(Some(NodeSnapshot {
             name: name.clone(),
-            alive: outcome.get(2).is_some(),
+            alive: session.is_some(),
             info: decode(info)?,
-            alloc: alloc.unwrap_or(Stored {
-                value: empty_alloc_record(),
-                revision: 0,
-            }),
+            alloc: alloc.unwrap_or(Stored::absent(empty_alloc_record())),
         }))
     }
 
@@ -215,7 +214,7 @@ impl Store {
             .when([
                 unchanged(&info, node.info.revision),
                 unchanged(&alloc, node.alloc.revision),
-                unchanged(&keys::session(&node.name), 0),
+                unchanged(&keys::session(&node.name), ABSENT_REVISION),
             ])
             .when(write_set.guards)
             .then([info, alloc, keys::hub(&node.name)].map(Op::delete))
@@ -239,11 +238,12 @@ impl Store {
             if stored.as_ref().is_some_and(|stored| stored.value == merged) {
                 return Ok(Some(()));
             }
-            let revision = stored.map_or(0, |stored| stored.revision);
+            let revision = revision_of(stored.as_ref());
             let txn = Txn::new()
                 .when([unchanged(&key, revision)])
                 .then([encode(&key, &merged)?]);
-            Ok(self.txn("registering a node", txn).await?.succeeded.then_some(()))
+            let committed = self.txn("registering a node", txn).await?.succeeded;
+            Ok(committed.then_some(()))
         })
         .await
     }
@@ -257,10 +257,10 @@ impl Store {
     ) -> Result<WriteSet, StoreError> {
         let key = keys::node_alloc(node);
         let stored = self.get::<AllocRecord>(&key).await?;
-        let (mut record, revision) = stored.map_or_else(
-            || (empty_alloc_record(), 0),
-            |stored| (stored.value, stored.revision),
-        );
+        let Stored {
+            value: mut record,
+            revision,
+        } = stored.unwrap_or_else(|| Stored::absent(empty_alloc_record()));
         change(&mut record.alloc);
         Ok(WriteSet {
             guards: vec![unchanged(&key, revision)],

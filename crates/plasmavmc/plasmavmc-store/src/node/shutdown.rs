@@ -1,4 +1,5 @@
-//! Marks for planned node shutdowns. HA does not reimage the VMs of a marked node.
+//! Marks for planned node shutdowns. The VMs of a marked node wait for it to return, if restarting them on
+//! another node would lose local data.
 //!
 //! When a whole cluster is shut down, the last nodes have no quorum with which to announce their shutdown. A
 //! stopping node therefore also marks all other live nodes as bystanders. A bystander's mark is removed if
@@ -59,8 +60,9 @@ impl Store {
         let nodes = self.nodes().await?;
         self.change_marks(&|marks| {
             marks.retain(|name, _| nodes.iter().any(|existing| existing.name == *name));
-            for other in nodes.iter().filter(|other| whole_node && other.alive) {
-                if !matches!(marks.get(&other.name), Some(Mark::Announced { .. })) {
+            for other in &nodes {
+                let has_announced = matches!(marks.get(&other.name), Some(Mark::Announced { .. }));
+                if whole_node && other.alive && !has_announced {
                     marks.insert(other.name.clone(), Mark::Bystander { at_ms: now_ms });
                 }
             }
@@ -83,14 +85,18 @@ impl Store {
     ) -> Result<(), StoreError> {
         self.change_marks(&|marks| {
             let is_obsolete = marks.get(node).is_some_and(|mark| match mark {
+                // A new agent process means that the announced shutdown is over.
                 Mark::Announced { incarnation } => incarnation != agent_incarnation,
                 Mark::Bystander { at_ms } => {
-                    now_ms - at_ms > BYSTANDER_GRACE_MS
-                        || marks.values().all(|mark| matches!(mark, Mark::Bystander { .. }))
+                    let is_any_announced = marks.values().any(|mark| matches!(mark, Mark::Announced { .. }));
+                    now_ms - at_ms > BYSTANDER_GRACE_MS || !is_any_announced
                 }
             });
-            if is_obsolete
-                && let Some(Mark::Bystander { at_ms }) = marks.remove(node)
+            if !is_obsolete {
+                return;
+            }
+            let removed = marks.remove(node);
+            if let Some(Mark::Bystander { at_ms }) = removed
                 && (BYSTANDER_GRACE_MS..NO_REBOOT_WINDOW_MS).contains(&(now_ms - at_ms))
             {
                 // The cluster has stayed up, so a bystander that stopped reporting in the meantime has
@@ -102,8 +108,8 @@ impl Store {
     }
 
     async fn change_marks(&self, change: &(dyn Fn(&mut Marks) + Sync)) -> Result<(), StoreError> {
-        const DOING: &str = "recording a planned shutdown";
-        retry(DOING, || async {
+        const ACTION: &str = "recording a planned shutdown";
+        retry(ACTION, || async {
             let stored = self.get::<Shutdowns>(KEY).await?;
             let (before, revision) = stored
                 .map(|stored| (stored.value.nodes, stored.revision))
@@ -124,19 +130,12 @@ impl Store {
                     },
                 )?
             };
-            if self
-                .commit(
-                    DOING,
-                    WriteSet {
-                        guards: vec![unchanged(KEY, revision)],
-                        writes: vec![write],
-                    },
-                )
-                .await?
-            {
-                return Ok(Some(()));
-            }
-            Ok(None)
+            let write_set = WriteSet {
+                guards: vec![unchanged(KEY, revision)],
+                writes: vec![write],
+            };
+            let committed = self.commit(ACTION, write_set).await?;
+            Ok(committed.then_some(()))
         })
         .await
     }

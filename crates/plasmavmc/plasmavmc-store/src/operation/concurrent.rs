@@ -20,6 +20,8 @@ impl OperationRecord {
     /// Returns the activity of this open operation, or `None` if the activity is derived from the VM's or
     /// volume's record instead.
     pub fn activity(&self) -> Option<Activity> {
+        // Newer requests are stored under an older kind with a display name: an update as a `Start`, and a
+        // reboot as a `Reset`.
         match (self.kind, self.display_kind.as_deref()) {
             (OperationKind::Start, Some("update")) => Some(Activity::Update),
             (OperationKind::Start | OperationKind::Rescue | OperationKind::Unrescue, None)
@@ -66,18 +68,23 @@ impl OperationRecord {
         let next_deletes_vm = next.goal.desired == Desired::Deleted;
         let is_rescue =
             |operation: &Self| matches!(operation.kind, OperationKind::Rescue | OperationKind::Unrescue);
-        if vm.is_rolling_back(self.id) && (next_deletes_vm || next.kind_name() == self.kind_name()) {
+        let interrupts_rollback =
+            vm.is_rolling_back(self.id) && (next_deletes_vm || next.kind_name() == self.kind_name());
+        let replaces_rescue = is_rescue(self) && is_rescue(next) && next.goal.generation > vm.generation;
+        let has_same_goal = self.goal.desired == next.goal.desired && self.goal.paused == next.goal.paused;
+        let is_lost_by_deletion =
+            next_deletes_vm && (self.kind == OperationKind::Create || self.error.is_some());
+
+        if interrupts_rollback {
             end(Some(format!(
                 "{}; some disks may have been rolled back",
                 next.superseded_message()
             )))
-        } else if is_rescue(self) && is_rescue(next) && next.goal.generation > vm.generation {
+        } else if replaces_rescue {
             end(Some(next.superseded_message()))
-        } else if (self.goal.desired, self.goal.paused) == (next.goal.desired, next.goal.paused) {
+        } else if has_same_goal {
             self.clone()
-        } else if self.is_power_change()
-            || (next_deletes_vm && (self.kind == OperationKind::Create || self.error.is_some()))
-        {
+        } else if self.is_power_change() || is_lost_by_deletion {
             end(Some(next.superseded_message()))
         } else if next_deletes_vm {
             end(None)

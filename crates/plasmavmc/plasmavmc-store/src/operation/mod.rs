@@ -57,7 +57,11 @@ impl Store {
         let (records, more) = self
             .page::<OperationRecord>("listing operations", prefix, after, limit)
             .await?;
-        let next = records.last().filter(|_| more).map(|last| last.value.id);
+        let next = if more {
+            records.last().map(|last| last.value.id)
+        } else {
+            None
+        };
         Ok((records, next))
     }
 
@@ -89,7 +93,11 @@ impl Store {
             .into_iter()
             .map(|kv| decode::<OperationRecord>(&kv.into()));
         let records = records.collect::<Result<Vec<_>, _>>()?;
-        let next = records.last().filter(|_| page.more).map(|last| last.value.id);
+        let next = if page.more {
+            records.last().map(|last| last.value.id)
+        } else {
+            None
+        };
         Ok((records, next))
     }
 }

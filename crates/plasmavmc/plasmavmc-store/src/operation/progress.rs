@@ -47,10 +47,17 @@ impl OperationRecord {
 
     /// Returns the operation as updated by a change to its volume.
     pub(crate) fn after_volume(&self, volume: &Volume, now_ms: i64) -> Self {
-        let Some(target) = self.volume.as_ref().filter(|_| volume.moving.is_none()) else {
+        let Some(target) = &self.volume else {
             return self.clone();
         };
+        if volume.moving.is_some() {
+            return self.clone();
+        }
+
         let mut next = self.clone();
+
+        // `Ok(None)` means that the goal is reached, and `Err` that it no longer can be. `Ok(Some(_))` means
+        // that the work continues, and holds the node's last error or an empty text.
         match volume_progress(target.goal, volume) {
             Ok(None) => next = next.end(None, now_ms),
             Err(_)

@@ -19,7 +19,7 @@ use crate::network::edge::{self, EdgeRecord};
 use crate::records::ImageRecord;
 use crate::trash::TrashItemState;
 use crate::vm::snapshot;
-use crate::{Store, StoreError, WriteSet, backups, encode, retry, unchanged};
+use crate::{Store, StoreError, Stored, WriteSet, backups, encode, retry, unchanged};
 
 /// Key prefixes of the resources that block a project's deletion. The project's ID follows each prefix.
 const RESOURCE_PREFIXES: [&str; 7] = [
@@ -70,13 +70,8 @@ impl Store {
     }
 
     pub async fn count_snapshots(&self, project: ProjectId) -> Result<usize, StoreError> {
-        Ok(self
-            .vms_of(project)
-            .await?
-            .1
-            .iter()
-            .map(|vm| vm.snapshots.entries.len())
-            .sum())
+        let (_, vms) = self.vms_of(project).await?;
+        Ok(vms.iter().map(|vm| vm.snapshots.entries.len()).sum())
     }
 
     /// Returns a project's limits and its usage of every resource kind except backups.
@@ -86,86 +81,57 @@ impl Store {
         let project_limits = self.quota(project).await?.limits;
         let used = self.count_usage(project).await?;
         let edge = self.get::<EdgeRecord>(&edge::project_key(project)).await?;
-        let (edge_limits, ips, balancers) = edge
-            .map(|edge| {
-                (
-                    edge.value.limits,
-                    edge.value.floating_ips,
-                    edge.value.load_balancers,
-                )
-            })
-            .unwrap_or_default();
+        let (edge_limits, ips, balancers) = match edge {
+            Some(Stored { value: edge, .. }) => (edge.limits, edge.floating_ips, edge.load_balancers),
+            None => Default::default(),
+        };
         let images = self.images_of(project).await?;
-        let mut usage = BTreeMap::new();
-        for (kind, used, limit) in [
-            (Kind::Vms, u64::from(used.vms), project_limits.vms.map(u64::from)),
-            (
-                Kind::Vcpus,
-                used.vcpus.into(),
-                project_limits.vcpus.map(u64::from),
-            ),
-            (Kind::MemoryBytes, used.memory_bytes, project_limits.memory_bytes),
-            (Kind::DiskBytes, used.disk_bytes, project_limits.disk_bytes),
-            (
-                Kind::Volumes,
-                used.volumes.into(),
-                project_limits.volumes.map(u64::from),
-            ),
-            (Kind::VolumeBytes, used.volume_bytes, project_limits.volume_bytes),
-            (
-                Kind::FloatingIps,
-                ips.len() as u64,
-                edge_limits.floating_ips.map(u64::from),
-            ),
-            (
-                Kind::LoadBalancers,
-                balancers.len() as u64,
-                edge_limits.load_balancers.map(u64::from),
-            ),
+
+        // These limits are in PlasmaVMC's own records. Aegis stores the others.
+        limits.set_own(Kind::Vms, project_limits.vms.map(u64::from));
+        limits.set_own(Kind::Vcpus, project_limits.vcpus.map(u64::from));
+        limits.set_own(Kind::MemoryBytes, project_limits.memory_bytes);
+        limits.set_own(Kind::DiskBytes, project_limits.disk_bytes);
+        limits.set_own(Kind::Volumes, project_limits.volumes.map(u64::from));
+        limits.set_own(Kind::VolumeBytes, project_limits.volume_bytes);
+        limits.set_own(Kind::FloatingIps, edge_limits.floating_ips.map(u64::from));
+        limits.set_own(Kind::LoadBalancers, edge_limits.load_balancers.map(u64::from));
+        limits.set_own(Kind::ImageBytes, None);
+
+        let mut usage = BTreeMap::from([
+            (Kind::Vms, u64::from(used.vms)),
+            (Kind::Vcpus, u64::from(used.vcpus)),
+            (Kind::MemoryBytes, used.memory_bytes),
+            (Kind::DiskBytes, used.disk_bytes),
+            (Kind::Volumes, u64::from(used.volumes)),
+            (Kind::VolumeBytes, used.volume_bytes),
             (
                 Kind::ImageBytes,
                 images.iter().map(|image| image.size_bytes).sum(),
-                None,
             ),
-        ] {
-            limits.set_own(kind, limit);
-            usage.insert(kind, used);
-        }
-        let groups = self.security_groups(project).await?;
-        let trash = self.trash(Some(project)).await?;
+        ]);
+
+        let mut security_groups = self.security_groups(project).await?;
+        security_groups.retain(|group| group.name.as_str() != DEFAULT_GROUP);
+        let mut trash = self.trash(Some(project)).await?;
+        trash.retain(|item| item.value.state == TrashItemState::Retained);
+        let (_, vms) = self.vms_of(project).await?;
+        let device_count = vms.iter().map(|vm| vm.settings.devices.len()).sum();
         let counts = [
+            (Kind::FloatingIps, ips.len()),
+            (Kind::LoadBalancers, balancers.len()),
             (Kind::Images, images.len()),
-            (
-                Kind::Devices,
-                self.vms_of(project)
-                    .await?
-                    .1
-                    .iter()
-                    .map(|vm| vm.settings.devices.len())
-                    .sum(),
-            ),
+            (Kind::Devices, device_count),
             (Kind::PortForwards, ips.values().map(|ip| ip.forwards.len()).sum()),
             (Kind::Networks, self.networks(project).await?.value.networks.len()),
-            (
-                Kind::SecurityGroups,
-                groups
-                    .iter()
-                    .filter(|group| group.name.as_str() != DEFAULT_GROUP)
-                    .count(),
-            ),
+            (Kind::SecurityGroups, security_groups.len()),
             (Kind::PlacementGroups, self.groups(project).await?.len()),
             (Kind::Snapshots, self.count_snapshots(project).await?),
             (
                 Kind::BackupSchedules,
                 self.backup_schedules(Some(project)).await?.len(),
             ),
-            (
-                Kind::TrashItems,
-                trash
-                    .iter()
-                    .filter(|item| item.value.state == TrashItemState::Retained)
-                    .count(),
-            ),
+            (Kind::TrashItems, trash.len()),
         ];
         usage.extend(counts.map(|(kind, count)| (kind, count as u64)));
         Ok((limits, usage))
@@ -175,18 +141,16 @@ impl Store {
     /// records are deleted once the nodes have removed the data.
     #[hearth_service::boxed]
     pub async fn purge_project(&self, project: ProjectId) -> Result<(), StoreError> {
-        const DOING: &str = "purging a project";
-        retry(DOING, || async {
+        const ACTION: &str = "purging a project";
+        retry(ACTION, || async {
             for item in self.trash(Some(project)).await? {
-                if item.value.state == TrashItemState::Retained
-                    && !self
-                        .commit(
-                            DOING,
-                            self.set_trash_state_writes(&item, TrashItemState::Purging)
-                                .await?,
-                        )
-                        .await?
-                {
+                if item.value.state != TrashItemState::Retained {
+                    continue;
+                }
+                let purge = self
+                    .set_trash_state_writes(&item, TrashItemState::Purging)
+                    .await?;
+                if !self.commit(ACTION, purge).await? {
                     return Ok(None);
                 }
             }
@@ -194,7 +158,8 @@ impl Store {
             change
                 .writes
                 .extend(LEFTOVER_PREFIXES.map(|prefix| Op::delete_prefix(format!("{prefix}{project}"))));
-            Ok(self.commit(DOING, change).await?.then_some(()))
+            let committed = self.commit(ACTION, change).await?;
+            Ok(committed.then_some(()))
         })
         .await
     }
@@ -217,6 +182,7 @@ impl Store {
         for network in bridges.value.networks.values_mut() {
             remove(&mut network.settings.projects);
         }
+
         let mut change = if pools.value == old_pools {
             WriteSet::default()
         } else {

@@ -19,12 +19,11 @@ use plasmavmc_core::Phase;
 use crate::keys::{self, NO_PROJECT};
 use crate::network::{dns, edge};
 use crate::records::{VmRecord, VolumeRecord, vm_rewrite};
-use crate::vm::power::DesiredState;
-use crate::{Store, StoreError, WriteSet, encode, retry, unchanged, while_doing};
+use crate::{Store, StoreError, WriteSet, encode, retry, revision_of, unchanged, while_doing};
 
 /// Maximum number of writes in one transaction.
 const MAX_BATCH_WRITES: usize = 64;
-const DOING: &str = "updating project names";
+const ACTION: &str = "updating project names";
 
 fn delete_if_equal(key: &str, value: Vec<u8>) -> Op {
     Op::txn(
@@ -44,9 +43,10 @@ impl Store {
             .map(|vm| vm.value)
             .collect();
         vms.retain(|vm| vm.project_id != NO_PROJECT);
-        let (stale, current): (Vec<_>, Vec<_>) = vms
-            .iter()
-            .partition(|vm| vm.project != current_name(authorizer, vm.project_id).0);
+        let (stale, current): (Vec<_>, Vec<_>) = vms.iter().partition(|vm| {
+            let (project, _) = current_name(authorizer, vm.project_id);
+            vm.project != project
+        });
         let current: BTreeMap<(&Name, &Name), &VmRecord> = current
             .into_iter()
             .map(|vm| ((&vm.project, &vm.name), vm))
@@ -54,14 +54,15 @@ impl Store {
         for vm in stale {
             // The successor goes first, so that an interruption cannot leave it unpublished.
             if let Some(successor) = current.get(&(&vm.project, &vm.name)) {
-                retry(DOING, || self.sync_vm(authorizer, successor)).await?;
+                retry(ACTION, || self.sync_vm(authorizer, successor)).await?;
             }
-            retry(DOING, || self.sync_vm(authorizer, vm)).await?;
+            retry(ACTION, || self.sync_vm(authorizer, vm)).await?;
         }
-        retry(DOING, || self.sync_volumes(authorizer)).await?;
-        retry(DOING, || self.sync_addresses(authorizer)).await
+        retry(ACTION, || self.sync_volumes(authorizer)).await?;
+        retry(ACTION, || self.sync_addresses(authorizer)).await
     }
 
+    /// Like the other `sync_` functions, this is one attempt for [`retry`]: `None` means a conflict.
     async fn sync_vm(&self, authorizer: &Authorizer, vm: &VmRecord) -> Result<Option<()>, StoreError> {
         let Some(view) = self.vm(vm.project_id, vm.id).await? else {
             return Ok(Some(()));
@@ -72,17 +73,18 @@ impl Store {
         let mut new = if old.migration.is_some() || old.project == project {
             old.clone()
         } else {
-            DesiredState::current(old).apply_to(old)
+            old.next_generation()
         };
         new.project = project;
         let mut change = vm_rewrite(&view.record, &new)?;
         change.guards.extend(guards);
         change.guards.push(unchanged(
             &keys::observed(vm.id),
-            view.observed.as_ref().map_or(0, |observed| observed.revision),
+            revision_of(view.observed.as_ref()),
         ));
+
         let key = old.published_name().key();
-        if let Some(kv) = self.client().get(&key).await.map_err(while_doing(DOING))?
+        if let Some(kv) = self.client().get(&key).await.map_err(while_doing(ACTION))?
             && old.project != new.project
             && names::parse(&kv.key, &kv.value).is_ok_and(|name| name.vm == vm.id)
         {
@@ -91,7 +93,8 @@ impl Store {
         if view.phase() == Phase::Running {
             change.writes.push(dns::publish(&new)?);
         }
-        Ok(self.commit(DOING, change).await?.then_some(()))
+        let committed = self.commit(ACTION, change).await?;
+        Ok(committed.then_some(()))
     }
 
     async fn sync_volumes(&self, authorizer: &Authorizer) -> Result<Option<()>, StoreError> {
@@ -103,15 +106,8 @@ impl Store {
                 volume.project = project;
                 let key = keys::volume(volume.project_id, volume.id);
                 guards.push(unchanged(&key, stored.revision));
-                is_done &= self
-                    .commit(
-                        DOING,
-                        WriteSet {
-                            guards,
-                            writes: vec![encode(&key, volume)?],
-                        },
-                    )
-                    .await?;
+                let writes = vec![encode(&key, volume)?];
+                is_done &= self.commit(ACTION, WriteSet { guards, writes }).await?;
             }
         }
         Ok(is_done.then_some(()))
@@ -119,7 +115,8 @@ impl Store {
 
     async fn sync_addresses(&self, authorizer: &Authorizer) -> Result<Option<()>, StoreError> {
         let mut snapshot = self.edge(None).await?;
-        let mut changes = Vec::new();
+        let mut successor_changes = Vec::new();
+        let mut stale_changes = Vec::new();
         for (id, old) in &snapshot.projects {
             let mut new = old.value.clone();
             let key = edge::project_key(*id);
@@ -127,57 +124,58 @@ impl Store {
             guards.push(unchanged(&key, old.revision));
             new.project = project;
             let is_stale = new.project != old.value.project;
-            let has_namesake = || {
+            let is_name_shared = || {
                 snapshot
                     .projects
                     .iter()
                     .any(|(other, record)| other != id && record.value.project == new.project)
             };
+
             let mut writes = Vec::new();
-            if !is_placeholder(&new.project) && (is_stale || has_namesake()) {
-                writes.extend(
-                    new.allocations()
-                        .iter()
-                        .map(|(name, allocation)| Op::put(name.key(), published_value(allocation.address))),
-                );
+            if !is_placeholder(&new.project) && (is_stale || is_name_shared()) {
+                for (name, allocation) in new.allocations() {
+                    writes.push(Op::put(name.key(), published_value(allocation.address)));
+                }
             }
             if is_stale {
-                writes.extend(old.value.allocations().iter().map(|(name, allocation)| {
-                    delete_if_equal(&name.key(), published_value(allocation.address))
-                }));
+                for (name, allocation) in old.value.allocations() {
+                    writes.push(delete_if_equal(&name.key(), published_value(allocation.address)));
+                }
                 // The record is written last, because its new name marks the project as synchronized.
                 writes.push(encode(&key, &new)?);
             }
-            changes.extend(writes.chunks(MAX_BATCH_WRITES).map(|writes| {
-                (
-                    is_stale,
-                    WriteSet {
-                        guards: guards.clone(),
-                        writes: writes.to_vec(),
-                    },
-                )
-            }));
+            let changes = if is_stale {
+                &mut stale_changes
+            } else {
+                &mut successor_changes
+            };
+            for batch in writes.chunks(MAX_BATCH_WRITES) {
+                changes.push(WriteSet {
+                    guards: guards.clone(),
+                    writes: batch.to_vec(),
+                });
+            }
         }
+
         // Successors publish their records before stale projects withdraw theirs.
-        changes.sort_by_key(|(is_stale, _)| *is_stale);
-        for (_, change) in changes {
-            if !self.commit(DOING, change).await? {
+        for change in successor_changes.into_iter().chain(stale_changes) {
+            if !self.commit(ACTION, change).await? {
                 return Ok(None);
             }
         }
-        let old = snapshot.pools.value.clone();
-        for (id, name) in snapshot
-            .pools
-            .value
-            .pools
-            .values_mut()
-            .flat_map(|pool| &mut pool.projects)
-        {
-            *name = current_name(authorizer, *id).0;
+
+        // An IP pool also stores the names of the projects that may use it.
+        let old_pools = snapshot.pools.value.clone();
+        for pool in snapshot.pools.value.pools.values_mut() {
+            for (id, name) in &mut pool.projects {
+                let (current, _) = current_name(authorizer, *id);
+                *name = current;
+            }
         }
-        Ok(
-            (snapshot.pools.value == old || self.commit(DOING, edge::pools_write(&snapshot.pools)?).await?)
-                .then_some(()),
-        )
+        if snapshot.pools.value == old_pools {
+            return Ok(Some(()));
+        }
+        let committed = self.commit(ACTION, edge::pools_write(&snapshot.pools)?).await?;
+        Ok(committed.then_some(()))
     }
 }

@@ -100,12 +100,16 @@ impl DisksSeen {
 }
 
 fn parse_missing_disks(missing: &MissingDisks) -> Vec<Disk> {
-    let vm_file = missing.own_files.then_some(Disk::VmFile);
-    // An unparsable ID is treated as a missing VM file. That is the safe choice: every replica holds the VM's
-    // files, so the replica stays protected.
-    let volumes = missing.volume_ids.iter().take(MAX_REPORTED_ITEMS);
-    let volumes = volumes.map(|id| id.parse().map_or(Disk::VmFile, Disk::Volume));
-    vm_file.into_iter().chain(volumes).collect()
+    let mut disks = Vec::new();
+    if missing.own_files {
+        disks.push(Disk::VmFile);
+    }
+    for id in missing.volume_ids.iter().take(MAX_REPORTED_ITEMS) {
+        // An unparsable ID is treated as a missing VM file. That is the safe choice: every replica holds the
+        // VM's files, so the replica stays protected.
+        disks.push(id.parse().map_or(Disk::VmFile, Disk::Volume));
+    }
+    disks
 }
 
 impl From<&DiskReport> for DisksSeen {

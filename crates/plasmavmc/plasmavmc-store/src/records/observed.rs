@@ -18,8 +18,9 @@ pub struct ObservedRecord {
     /// Read it with [`Self::state_cause`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<StateCause>,
-    /// The agent's incarnation.
+    /// Identifies the agent process that sent the report.
     pub reporter: String,
+    /// Orders the reports of one `reporter`.
     pub seq: u64,
     pub pid: u32,
     pub started_at_ms: i64,

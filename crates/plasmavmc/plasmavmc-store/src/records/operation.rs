@@ -7,9 +7,10 @@ use uuid::Uuid;
 
 use crate::db::codec::Record;
 
-/// Maximum number of steps stored per operation. Beyond it, the first two steps and the most recent ones are
+/// Maximum number of steps stored per operation. Beyond it, the first few steps and the most recent ones are
 /// retained.
 const MAX_STEPS: usize = 32;
+const RETAINED_FIRST_STEPS: usize = 2;
 
 /// A reference from a VM's or volume's record to its latest operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,7 +127,7 @@ impl OperationRecord {
             return;
         }
         if self.steps.len() >= MAX_STEPS {
-            self.steps.remove(2);
+            self.steps.remove(RETAINED_FIRST_STEPS);
         }
         self.steps.push(StepRecord {
             name: name.to_owned(),

@@ -62,7 +62,8 @@ pub struct Nics {
     /// Ordered by index.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub secondary: Vec<Port>,
-    /// Ports as they were before a change or removal. Their addresses stay claimed until the node has applied it.
+    /// Ports as they were before a change or removal. Their addresses stay claimed until the node has applied
+    /// it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub retired: Vec<Port>,
 }
@@ -89,11 +90,18 @@ impl Port {
         self.network.as_ref()?.options.bridge.as_ref()
     }
 
+    /// Whether the port is in a bridged network whose addresses the LAN's DHCP server assigns.
+    pub fn uses_lan_dhcp(&self) -> bool {
+        self.bridge().is_some_and(|bridge| bridge.addresses.is_none())
+    }
+
     /// Returns the number of the network in which the port's DNS records are visible, or 0 if they are
     /// visible everywhere.
     pub(crate) fn dns_network(&self) -> u16 {
-        let private = self.network_number().filter(|_| self.bridge().is_none());
-        private.unwrap_or(0)
+        match self.network_number() {
+            Some(number) if self.bridge().is_none() => number,
+            _ => 0,
+        }
     }
 
     /// Derives the port's IPv6 address from its IPv4 address and its network. `shared` is the IPv6 subnet of
@@ -112,22 +120,29 @@ impl Port {
 
     /// Returns the addresses that the port holds from the static ranges of its bridged network.
     pub fn static_addresses(&self) -> Vec<IpAddr> {
-        let has_lan_dhcp = self.bridge().is_some_and(|bridge| bridge.addresses.is_none());
-        let static_ipv4 = Some(self.address).filter(|_| self.options.bridged.static_ipv4);
-        let ipv4 = self
-            .virtual_ips()
-            .filter(|_| has_lan_dhcp)
-            .chain(static_ipv4)
-            .map(IpAddr::V4);
-        ipv4.chain(self.options.bridged.static_ipv6.map(IpAddr::V6))
-            .collect()
+        let mut addresses = Vec::new();
+        if self.uses_lan_dhcp() {
+            addresses.extend(self.virtual_ips().map(IpAddr::V4));
+        }
+        if self.options.bridged.static_ipv4 {
+            addresses.push(IpAddr::V4(self.address));
+        }
+        if let Some(address) = self.options.bridged.static_ipv6 {
+            addresses.push(IpAddr::V6(address));
+        }
+        addresses
     }
 
     /// Returns the addresses to publish in the port's DNS records.
     pub fn addresses(&self) -> Vec<IpAddr> {
-        let ipv4 = Some(self.address).filter(|address| !address.is_unspecified());
-        let ipv4 = ipv4.map(IpAddr::V4).into_iter();
-        ipv4.chain(self.ipv6().map(IpAddr::V6)).collect()
+        let mut addresses = Vec::new();
+        if !self.address.is_unspecified() {
+            addresses.push(IpAddr::V4(self.address));
+        }
+        if let Some(address) = self.ipv6() {
+            addresses.push(IpAddr::V6(address));
+        }
+        addresses
     }
 
     /// Returns the port's allowed addresses that are single addresses rather than ranges.
@@ -145,7 +160,9 @@ impl Port {
         let mut request = NicCreate::default();
         request.address = options.fixed_address.then_some(self.address);
         request.mac = options.mac.map(String::from);
-        request.allowed_addresses = (options.allowed.iter())
+        request.allowed_addresses = options
+            .allowed
+            .iter()
             .map(|allowed| {
                 nics::AllowedAddress::new(allowed.range.to_string(), allowed.mac.map(String::from))
             })

@@ -30,12 +30,13 @@ pub struct Replication {
     pub last: Option<Replica>,
 }
 
-/// See `ReplicaState` in the agent protocol.
+/// The result of the last replication run; see `ReplicaState` in the agent protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replica {
     pub taken_at_ms: i64,
     generation: u64,
     pub request: u64,
+    /// The pool of each disk, by volume ID or root file name. The default pool has an empty name.
     pub(crate) disks: BTreeMap<String, String>,
     pub(crate) state_files: BTreeSet<String>,
     pub sent_bytes: u64,
@@ -92,28 +93,30 @@ impl Replication {
 
     /// Returns the replica's age or, if there is no replica yet, the time since replication was set up.
     pub fn age_ms(&self, now_ms: i64) -> i64 {
-        now_ms
-            .saturating_sub(
-                self.last
-                    .as_ref()
-                    .map_or(self.created_at_ms, |last| last.taken_at_ms),
-            )
-            .max(0)
+        let since_ms = match &self.last {
+            Some(last) => last.taken_at_ms,
+            None => self.created_at_ms,
+        };
+        now_ms.saturating_sub(since_ms).max(0)
     }
 
     pub fn is_lagging(&self, now_ms: i64) -> bool {
-        self.age_ms(now_ms) > 2000 * i64::from(self.interval_s) + LAG_MARGIN_MS
+        let interval_ms = i64::from(self.interval_s) * 1000;
+        self.age_ms(now_ms) > 2 * interval_ms + LAG_MARGIN_MS
     }
 
     /// Whether the replica contains this volume.
     pub fn contains_volume(&self, volume: &VmVolume) -> bool {
-        self.last.as_ref().is_some_and(|last| {
-            // A volume that was reattached after the last run may have been modified elsewhere.
-            (volume.detaching || volume.since_generation <= last.generation)
-                && last
-                    .disks
-                    .get(&volume.id.to_string())
-                    .is_some_and(|pool| pool == volume.pool.as_deref().unwrap_or_default())
-        })
+        let Some(last) = &self.last else {
+            return false;
+        };
+        // A volume that was reattached after the last run may have been modified elsewhere.
+        if !volume.detaching && volume.since_generation > last.generation {
+            return false;
+        }
+        let pool = volume.pool.as_deref().unwrap_or_default();
+        last.disks
+            .get(&volume.id.to_string())
+            .is_some_and(|replica_pool| replica_pool == pool)
     }
 }

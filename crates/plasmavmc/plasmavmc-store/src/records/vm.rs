@@ -94,7 +94,7 @@ pub struct VmRecord {
     /// The options of NIC 0, and the other NICs; see [`Self::ports`].
     #[serde(default, skip_serializing_if = "Nics::is_default")]
     pub nics: Nics,
-    /// If the VM's node fails, the VM is restarted on another node with a recreated root disk.
+    /// High availability: if the VM's node fails, the VM is restarted on another node.
     #[serde(default, skip_serializing_if = "is_false")]
     pub ha: bool,
     #[serde(default)]

@@ -17,7 +17,7 @@ pub struct VmVolume {
     /// See [`Volume::serial`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub serial: Option<String>,
-    /// The volume's epoch.
+    /// The volume's epoch, which rises whenever another node may open the volume.
     pub epoch: u64,
     /// The VM's generation in which the volume's attachment or detachment was last requested.
     #[serde(rename = "since")]
@@ -44,7 +44,7 @@ pub struct VmVolume {
     /// The VM boots from this volume.
     #[serde(default, skip_serializing_if = "is_false")]
     pub boot: bool,
-    /// The volume is the VM's root disk and is deleted with the VM.
+    /// The volume is deleted with the VM. This is set for a root disk or data disk that was created with it.
     #[serde(default, skip_serializing_if = "is_false")]
     #[serde(rename = "own")]
     pub is_root_disk: bool,
@@ -87,19 +87,30 @@ pub struct SourceVolumeRef {
 }
 
 impl VolumeRecord {
+    /// Returns the entry that attaches this volume to a VM in the VM's `generation`.
+    pub fn new_attachment(&self, generation: u64) -> VmVolume {
+        let detaching = false;
+        self.to_vm_volume(generation, detaching)
+    }
+
     /// Returns the entry for this volume in a VM's record.
-    pub fn to_vm_volume(&self, since: u64, detaching: bool) -> VmVolume {
+    pub fn to_vm_volume(&self, since_generation: u64, detaching: bool) -> VmVolume {
+        let (image, source) = if self.volume.provisioned {
+            (None, None)
+        } else {
+            (self.image.clone(), self.source.clone())
+        };
         VmVolume {
             id: self.id,
             name: self.name.clone(),
             serial: self.volume.serial.clone(),
             epoch: self.volume.epoch,
-            since_generation: since,
+            since_generation,
             class: self.volume.class,
             pool: self.volume.pool.clone(),
             size_bytes: self.volume.size_bytes,
-            image: self.image.clone().filter(|_| !self.volume.provisioned),
-            source: self.source.clone().filter(|_| !self.volume.provisioned),
+            image,
+            source,
             exists: self.volume.provisioned,
             restore: self.volume.restore.clone(),
             detaching,

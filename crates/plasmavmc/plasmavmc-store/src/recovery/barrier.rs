@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::db::codec::{Record, VERSION};
 use crate::time::now_ms;
-use crate::{Store, StoreError, WriteSet, decode, encode, retry, unchanged, while_doing};
+use crate::{Store, StoreError, WriteSet, decode, encode, retry, revision_of, unchanged, while_doing};
 
 const KEY: &str = "/plasmavmc/v1/cluster/info";
 
@@ -44,44 +44,57 @@ impl Store {
     /// Returns the record for the current Chainfire cluster, and creates it on the first call after a
     /// restore. `connected_node` names a node that has just connected and is no longer awaited.
     pub async fn cluster(&self, connected_node: Option<&Name>) -> Result<ClusterRecord, StoreError> {
-        const DOING: &str = "looking for a restore";
-        retry(DOING, || async {
+        const ACTION: &str = "looking for a restore";
+        retry(ACTION, || async {
             let request = RangeRequest {
                 key: KEY.into(),
                 ..RangeRequest::default()
             };
-            let reply = self.client().range(request).await.map_err(while_doing(DOING))?;
+            let reply = self.client().range(request).await.map_err(while_doing(ACTION))?;
             let (cluster_id, revision) = reply
                 .header
                 .map_or((0, 0), |header| (header.cluster_id, header.revision));
             let stored = reply.kvs.into_iter().next().map(KeyValue::from);
             let stored = stored.as_ref().map(decode::<ClusterRecord>).transpose()?;
+
             let mut record = match &stored {
                 Some(stored) if stored.value.chainfire_cluster_id == cluster_id => stored.value.clone(),
-                _ => {
+                // The record is from another Chainfire cluster, so it came out of a backup.
+                Some(_) => ClusterRecord {
+                    version: VERSION,
+                    chainfire_cluster_id: cluster_id,
+                    restored: true,
+                    restored_revision: revision,
+                    unreported_nodes: self.nodes().await?.into_iter().map(|node| node.name).collect(),
+                    restored_at_ms: Some(now_ms()),
+                },
+                // The cluster is new or, if it has nodes, was set up by an older release.
+                None => {
                     let nodes = self.nodes().await?;
-                    let awaited = nodes.iter().filter(|node| stored.is_some() || node.alive);
+                    let live_nodes = nodes.iter().filter(|node| node.alive);
                     ClusterRecord {
                         version: VERSION,
                         chainfire_cluster_id: cluster_id,
-                        restored: stored.is_some() || !nodes.is_empty(),
-                        restored_revision: stored.as_ref().map_or(0, |_| revision),
-                        restored_at_ms: stored.as_ref().map(|_| now_ms()),
-                        unreported_nodes: awaited.map(|node| node.name.clone()).collect(),
+                        restored: !nodes.is_empty(),
+                        restored_revision: 0,
+                        restored_at_ms: None,
+                        unreported_nodes: live_nodes.map(|node| node.name.clone()).collect(),
                     }
                 }
             };
             record
                 .unreported_nodes
                 .retain(|node| Some(node) != connected_node);
+
             if stored.as_ref().is_some_and(|stored| stored.value == record) {
                 return Ok(Some(record));
             }
             let change = WriteSet {
-                guards: vec![unchanged(KEY, stored.map_or(0, |stored| stored.revision))],
+                guards: vec![unchanged(KEY, revision_of(stored.as_ref()))],
                 writes: vec![encode(KEY, &record)?],
             };
-            Ok(self.commit(DOING, change).await?.then_some(record))
+            let committed = self.commit(ACTION, change).await?;
+            Ok(committed.then_some(record))
         })
         .await
     }

@@ -21,7 +21,8 @@ use crate::vm::migration::{group_membership_writes, migration_eviction_record};
 use crate::volume::VolumeChange;
 use crate::{Store, StoreError, WriteSet, encode, keys, retry, unchanged};
 
-const DOING: &str = "bringing a record up to date with its node";
+const ACTION: &str = "bringing a record up to date with its node";
+const MIB: u64 = 1 << 20;
 const INTERRUPTED: &str = "interrupted by a restore of Chainfire";
 
 /// Returns the updated record of a VM if `node`'s last assignment is newer than the record.
@@ -30,9 +31,11 @@ fn updated_vm_record(record: &VmRecord, node: &Name, reported: &Assignment) -> O
     let is_node_ahead = reported.generation > record.generation
         || reported.resets > record.resets
         || reported.spent_epoch > record.aborted_epoch;
-    if !(reported.epoch > record.placement.epoch || (same_place && is_node_ahead)) {
+    let is_outdated = reported.epoch > record.placement.epoch || (same_place && is_node_ahead);
+    if !is_outdated {
         return None;
     }
+
     let mut after = record.clone();
     after.generation = record.generation.max(reported.generation) + 1;
     after.resets = record.resets.max(reported.resets);
@@ -54,6 +57,8 @@ fn updated_vm_record(record: &VmRecord, node: &Name, reported: &Assignment) -> O
             .get_or_insert_default()
             .insert(ROOT_FILE.to_owned());
     }
+
+    // Place the VM on the reporting node. The epoch of an unfinished migration must never be used again.
     after.placement.node = node.clone();
     after.placement.epoch = reported.epoch;
     let migration_epoch = after.migration.take().map(|migration| migration.state.epoch);
@@ -64,6 +69,8 @@ fn updated_vm_record(record: &VmRecord, node: &Name, reported: &Assignment) -> O
         .aborted_epoch
         .max(aborted_epoch(reported))
         .max(abandoned_epoch);
+
+    // The VM was on its way to the trash, and has been restored from there since.
     if record.desired == Desired::Deleted && after.disks.trash_item.take().is_some() {
         after.desired = if reported.power() == Power::On {
             Desired::Running
@@ -72,6 +79,7 @@ fn updated_vm_record(record: &VmRecord, node: &Name, reported: &Assignment) -> O
         };
         after.forced = reported.power() == Power::OffForced;
     }
+
     // Start or restart the guest only if the desired state in the backup differs from the node's.
     let same_power = (after.desired == Desired::Running) == (reported.power() == Power::On);
     after.power_generation = if same_power {
@@ -86,6 +94,7 @@ fn updated_vm_record(record: &VmRecord, node: &Name, reported: &Assignment) -> O
     } else {
         after.generation
     };
+
     if let Some(spec) = &reported.spec {
         // A disk cannot shrink, and a different instance ID would make cloud-init run again.
         after.resources.disk_bytes = record.resources.disk_bytes.max(spec.disk_bytes);
@@ -113,6 +122,8 @@ fn location(node: &Name, class: &str, pool: &str) -> Option<Location> {
 /// Returns the updated state of a volume if its file on `node` is newer than the record.
 fn updated_volume(volume: &Volume, node: &Name, reported: &HeldVolume) -> Option<Volume> {
     let reported_location = location(node, &reported.class, &reported.pool)?;
+
+    // The volume was on its way to the trash, and has been restored from there since.
     if volume.deleting && volume.trash_item.is_some() && reported.epoch > volume.highest_epoch() {
         let restored = Volume {
             deleting: false,
@@ -122,54 +133,77 @@ fn updated_volume(volume: &Volume, node: &Name, reported: &HeldVolume) -> Option
         return updated_volume(&restored, node, reported);
     }
     if reported_location != volume.location() || volume.moving.is_some() {
-        // A copy with a higher epoch than any in the record can only come from a move that happened after the
-        // backup.
-        let stays_attached = volume.vm().is_some()
-            && (reported_location.node.is_none()
-                || reported_location.node.as_deref() == volume.holder_node());
-        let mut updated = if stays_attached {
-            volume.clone()
-        } else {
-            volume.freed()
-        };
-        updated.epoch = reported.epoch;
-        updated.size_bytes = volume.size_bytes.max(reported.size_bytes >> 20 << 20);
-        let holder = volume
-            .holder_node()
-            .filter(|_| stays_attached)
-            .unwrap_or(node.as_str());
-        return (reported.epoch > volume.highest_epoch())
-            .then(|| updated.relocated(reported_location, holder).0);
+        return volume_after_move(volume, node, reported, reported_location);
     }
-    // Likewise, a root disk may have become this volume after the backup. It must not be deleted as an
+
+    // A root disk may have become this volume after the backup. It must not be deleted as an
     // unfinished copy.
     if volume.deleting && !volume.provisioned && volume.copy_epoch.is_some_and(|epoch| reported.epoch > epoch)
     {
-        return Some(
-            Volume {
-                deleting: false,
-                epoch: reported.epoch,
-                ..volume.freed()
-            }
-            .relocated(reported_location, node.as_str())
-            .0,
-        );
+        let retained = Volume {
+            deleting: false,
+            epoch: reported.epoch,
+            ..volume.freed()
+        };
+        let (relocated, _) = retained.relocated(reported_location, node.as_str());
+        return Some(relocated);
     }
+
     let opener = match &volume.holder {
         Holder::Nobody => None,
         Holder::Keeper { node } | Holder::Vm { node, .. } => Some(node),
     };
     // Two nodes must never open a file in the same epoch.
-    let epoch = reported.epoch + u64::from(opener.is_some_and(|node| *node != reported.opened_by));
-    // A file may be slightly larger than requested. Requested sizes are whole MiB, so round down.
-    let size_bytes = reported.size_bytes >> 20 << 20;
-    (epoch > volume.epoch || size_bytes > volume.size_bytes).then(|| Volume {
+    let was_opened_elsewhere = opener.is_some_and(|opener| *opener != reported.opened_by);
+    let epoch = if was_opened_elsewhere {
+        reported.epoch + 1
+    } else {
+        reported.epoch
+    };
+    let size_bytes = requested_size(reported);
+    if epoch <= volume.epoch && size_bytes <= volume.size_bytes {
+        return None;
+    }
+    Some(Volume {
         epoch: epoch.max(volume.epoch),
         size_bytes: size_bytes.max(volume.size_bytes),
         observed_bytes: reported.size_bytes,
         provisioned: true,
         ..volume.clone()
     })
+}
+
+/// Returns the volume at `location` if it moved there after the backup. Only such a move gives a copy a
+/// higher epoch than any in the record.
+fn volume_after_move(
+    volume: &Volume,
+    node: &Name,
+    reported: &HeldVolume,
+    location: Location,
+) -> Option<Volume> {
+    if reported.epoch <= volume.highest_epoch() {
+        return None;
+    }
+    let is_reachable_by_vm = location.node.is_none() || location.node.as_deref() == volume.holder_node();
+    let stays_attached = volume.vm().is_some() && is_reachable_by_vm;
+    let mut updated = if stays_attached {
+        volume.clone()
+    } else {
+        volume.freed()
+    };
+    updated.epoch = reported.epoch;
+    updated.size_bytes = volume.size_bytes.max(requested_size(reported));
+    let holder = match volume.holder_node() {
+        Some(vm_node) if stays_attached => vm_node,
+        _ => node.as_str(),
+    };
+    let (relocated, _) = updated.relocated(location, holder);
+    Some(relocated)
+}
+
+/// Rounds a file's size down to whole MiB, because a file may be slightly larger than requested.
+const fn requested_size(file: &HeldVolume) -> u64 {
+    file.size_bytes / MIB * MIB
 }
 
 impl Store {
@@ -183,7 +217,7 @@ impl Store {
         if updated_vm_record(record, node, reported).is_none() {
             return Ok(());
         }
-        retry(DOING, || async {
+        retry(ACTION, || async {
             let Some(stored) = self
                 .get::<VmRecord>(&keys::vm(record.project_id, record.id))
                 .await?
@@ -202,6 +236,7 @@ impl Store {
             {
                 return Ok(None);
             }
+
             let write_set = if stored.value.placement.node == *node {
                 let claim = after.claim();
                 self.update_claims_writes(node, |alloc| alloc.resize(record.id, claim))
@@ -229,7 +264,7 @@ impl Store {
         let change = self.open_operation_updates(project, operation, |open| {
             open.clone().end(Some(reason.to_owned()), now_ms())
         });
-        self.commit(DOING, change.await?).await
+        self.commit(ACTION, change.await?).await
     }
 
     /// Returns the writes that move a VM's records to the node that reported it. The sweep releases its claim
@@ -260,6 +295,8 @@ impl Store {
             Op::delete(keys::evicted(&to, before.id)),
         ]);
         write_set.writes.extend(after.redirect_replication(from)?);
+
+        // Move the volumes too, and detach those that cannot follow.
         let attached: Vec<_> = reported
             .spec
             .iter()
@@ -279,14 +316,9 @@ impl Store {
                     epoch: reported_volume.epoch.max(volume.epoch),
                     ..volume.clone()
                 };
-                Some(
-                    caught_up
-                        .relocated(
-                            location(&to, &reported_volume.class, &reported_volume.pool)?,
-                            to.as_str(),
-                        )
-                        .0,
-                )
+                let new_location = location(&to, &reported_volume.class, &reported_volume.pool)?;
+                let (relocated, _) = caught_up.relocated(new_location, to.as_str());
+                Some(relocated)
             };
             let next = VolumeRecord {
                 volume: volume
@@ -317,7 +349,7 @@ impl Store {
         if updated_volume(&record.volume, node, reported).is_none() {
             return Ok(());
         }
-        retry(DOING, || async {
+        retry(ACTION, || async {
             let Some(stored) = self.volume(record.project_id, record.id).await? else {
                 return Ok(Some(()));
             };
@@ -339,6 +371,8 @@ impl Store {
             {
                 return Ok(None);
             }
+
+            // Update the volume's entry in its VM's record in the same transaction.
             let vm = match stored.value.volume.vm() {
                 Some(vm) => self.get::<VmRecord>(&keys::vm(record.project_id, vm)).await?,
                 None => None,
@@ -373,8 +407,6 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const MIB: u64 = 1 << 20;
 
     /// Returns a detached local volume on the node named `own`, in epoch 5.
     fn volume() -> Volume {

@@ -18,7 +18,7 @@ use crate::network::security::claim_address;
 use crate::records::{ClaimRecord, NetworkNumberRecord, VmRecord};
 use crate::time::{created_at_ms, rfc3339};
 use crate::trash::TrashRecord;
-use crate::{Store, StoreError, Stored, WriteSet, encode, unchanged};
+use crate::{Store, StoreError, Stored, WriteSet, encode, revision_of, unchanged};
 
 const VMS: &str = "/plasmavmc/v1/orphans/vms/";
 const VOLUMES: &str = "/plasmavmc/v1/orphans/volumes/";
@@ -164,19 +164,23 @@ impl Store {
         let mut change = self
             .update_claims_writes(&vm.placement.node, |alloc| alloc.restore(vm.id, vm.resources))
             .await?;
+
+        // The number of one of its networks may have been given to another project since.
         for port in vm.ports() {
             let Some(number) = port.network_number() else {
                 continue;
             };
-            let project = port.bridge().map_or(vm.project_id, |_| NO_PROJECT);
+            let project = if port.bridge().is_some() {
+                NO_PROJECT
+            } else {
+                vm.project_id
+            };
             let key = keys::network_number(number);
             let owner = self.get::<NetworkNumberRecord>(&key).await?;
             conflict |= owner
                 .as_ref()
                 .is_some_and(|owner| owner.value.project_id != project);
-            change
-                .guards
-                .push(unchanged(&key, owner.map_or(0, |owner| owner.revision)));
+            change.guards.push(unchanged(&key, revision_of(owner.as_ref())));
         }
         match self
             .claim_changes(vm.id, &Claims::new(), &vm.additional_claims())
@@ -185,6 +189,8 @@ impl Store {
             Ok(claims) if !conflict => change = change.and(claims),
             _ => conflict = true,
         }
+
+        // An orphan with a conflict is recorded too, but without the claim on its address.
         let orphan = OrphanVm {
             version: VERSION,
             vm: vm.clone(),
@@ -192,7 +198,7 @@ impl Store {
         };
         change.guards.extend([
             unchanged(&vm_key(vm.id), revision),
-            unchanged(&address_key, holder.as_ref().map_or(0, |holder| holder.revision)),
+            unchanged(&address_key, revision_of(holder.as_ref())),
         ]);
         change.writes.push(encode(&vm_key(vm.id), &orphan)?);
         if !conflict {

@@ -19,9 +19,18 @@ use crate::{Store, StoreError, WriteSet, keys, unchanged};
 pub fn port_from_nic(nic: &Nic, groups: &[String]) -> Option<Port> {
     let address: Ipv4Addr = nic.address.parse().ok()?;
     let mac: MacAddress = nic.mac.parse().ok()?;
-    let names = || groups.iter().filter_map(|group| Some(group.split_once('/')?.1));
-    let only_default = names().all(|name| name == DEFAULT_GROUP);
-    let group_names = names().filter(|_| !only_default).map(|name| name.parse().ok());
+
+    // A group ID is `PROJECT_ID/NAME`. A port that has only the default group stores an empty list.
+    let mut names: Vec<&str> = groups
+        .iter()
+        .filter_map(|id| id.split_once('/'))
+        .map(|(_, name)| name)
+        .collect();
+    if names.iter().all(|name| *name == DEFAULT_GROUP) {
+        names.clear();
+    }
+    let group_names = names.into_iter().map(|name| name.parse().ok());
+
     let allowed = nic.allowed_addresses.iter().map(|allowed| {
         Some(AllowedAddress {
             range: allowed.range.parse().ok()?,
@@ -31,6 +40,7 @@ pub fn port_from_nic(nic: &Nic, groups: &[String]) -> Option<Port> {
     Some(Port {
         index: nic.index.try_into().ok()?,
         network: match nic.network {
+            // The shared network has no number.
             0 => None,
             _ => Some(network(nic, address)?),
         },
@@ -64,7 +74,7 @@ fn mtu(mtu: u32) -> Option<u16> {
 }
 
 fn network(nic: &Nic, address: Ipv4Addr) -> Option<VmNetwork> {
-    let mask = u32::MAX.checked_shl(32_u32.checked_sub(nic.prefix_length)?)?;
+    let mask = u32::MAX.checked_shl(u32::BITS.checked_sub(nic.prefix_length)?)?;
     let base = Ipv4Addr::from_bits(address.to_bits() & mask);
     let ranges = nic.secondary_ranges.iter().map(|range| range.parse().ok());
     Some(VmNetwork {
@@ -87,7 +97,8 @@ impl Store {
     /// Returns the writes that claim an adopted VM's additional addresses. Secondary NICs, MAC addresses and
     /// allowed addresses that the VM cannot keep are removed, with an entry in `notes` for each.
     ///
-    /// The caller has already set the network and address of NIC 0. `reported` is the VM as its node reported it.
+    /// The caller has already set the network and address of NIC 0. `reported` is the VM as its node reported
+    /// it.
     pub async fn adopt_ports(
         &self,
         reported: &VmRecord,
@@ -96,34 +107,38 @@ impl Store {
     ) -> Result<WriteSet, StoreError> {
         let project = vm.project_id;
         let networks = self.networks(project).await?;
-        let has_same_address = (vm.network_number(), vm.placement.address)
-            == (reported.network_number(), reported.placement.address);
+        let has_same_address = vm.network_number() == reported.network_number()
+            && vm.placement.address == reported.placement.address;
         // A bridged port needs its MAC address even if its network has changed.
         let is_bridged = vm.primary_port().bridge().is_some();
-        if !((has_same_address || is_bridged) && self.can_claim_port(vm, &vm.primary_port()).await?) {
+        let keeps_options =
+            (has_same_address || is_bridged) && self.can_claim_port(vm, &vm.primary_port()).await?;
+        if !keeps_options {
             let primary = &mut vm.nics.primary;
-            notes.extend(
-                primary
-                    .bridged
-                    .static_ipv6
-                    .take()
-                    .map(|address| format!("NIC 0 lost its address {address}")),
-            );
-            if primary.mac.take().is_some() | !std::mem::take(&mut primary.allowed).is_empty() {
+            if let Some(address) = primary.bridged.static_ipv6.take() {
+                notes.push(format!("NIC 0 lost its address {address}"));
+            }
+            if primary.mac.is_some() || !primary.allowed.is_empty() {
+                primary.allowed.clear();
                 notes.push("NIC 0 lost its chosen MAC address and its allowed addresses".to_owned());
                 vm.boot_generation = vm.generation;
             }
             vm.nics.primary.mac = is_bridged.then(|| MacAddress::bridged(rand::random()));
         }
+
+        // Keep each secondary NIC whose network, addresses and security groups are available.
         let mut groups: BTreeSet<Name> = BTreeSet::new();
         for mut port in std::mem::take(&mut vm.nics.secondary) {
             let project_network = self
                 .network_of(project, &port)
                 .await?
                 .filter(|project_network| Some(project_network.number) == port.network_number());
-            let mut is_usable = (project_network.as_ref().map(|network| network.subnet)
-                == port.network.as_ref().map(|network| network.subnet)
-                || (project_network.is_some() && port.bridge().is_some()))
+            let has_same_network = match (&project_network, &port.network) {
+                (Some(current), Some(former)) => current.subnet == former.subnet || port.bridge().is_some(),
+                (None, None) => true,
+                _ => false,
+            };
+            let mut is_usable = has_same_network
                 && port.network_number() != vm.network_number()
                 && self.can_claim_port(vm, &port).await?;
             for name in &port.security_groups {
@@ -135,11 +150,13 @@ impl Store {
                 vm.nics.secondary.push(port);
             } else {
                 notes.push(format!(
-                    "NIC {} ({}) was removed, because its network, security groups or addresses are not available",
+                    "NIC {} ({}) was removed, because its network, \
+                     security groups or addresses are not available",
                     port.index, port.address
                 ));
             }
         }
+
         let retained = vm.additional_claims();
         let mut released = reported.additional_claims();
         released.retain(|key, _| !retained.contains_key(key));
@@ -170,7 +187,7 @@ impl Store {
         let networks = self.networks(project).await?.value.networks;
         let same_network = networks
             .iter()
-            .find(|(_, network)| (network.number, network.subnet) == (reported.number, reported.subnet));
+            .find(|(_, network)| network.number == reported.number && network.subnet == reported.subnet);
         Ok(same_network
             .or_else(|| networks.get_key_value(&reported.name))
             .map(|(name, network)| network.to_vm_network(name)))

@@ -1,4 +1,6 @@
 //! Reconciles the records with the VMs and volumes that a node reports (its holdings).
+//!
+//! An orphan is a VM or volume that exists on a node but has no record in any project.
 
 use std::collections::BTreeMap;
 
@@ -13,9 +15,9 @@ use crate::db::codec::VERSION;
 use crate::records::{EvictedRecord, VmRecord, VolumeRecord};
 use crate::trash::TrashItemState;
 use crate::vm::migration::migration_eviction_record;
-use crate::{Store, StoreError, WriteSet, encode, keys, retry, unchanged};
+use crate::{ABSENT_REVISION, Store, StoreError, WriteSet, encode, keys, retry, revision_of, unchanged};
 
-const DOING: &str = "recording what a node holds";
+const ACTION: &str = "recording what a node holds";
 
 impl Store {
     /// Records the node's orphans and updates records that are older than its state. Writes nothing if the
@@ -63,6 +65,7 @@ impl Store {
             let all_vms = self.list_all::<VmRecord>(keys::VMS).await?.into_iter();
             records = all_vms.map(|vm| (vm.value.id, vm.value)).collect();
         }
+
         for (id, vm) in vms {
             if let Some(record) = records.get(&id) {
                 self.catch_up_vm(node, record, vm).await?;
@@ -78,12 +81,16 @@ impl Store {
             } else if !holdings.confirmed.contains(&vm.vm_id) {
                 reply.unconfirmed.push(vm.vm_id.clone());
             } else if let Some(record) = vm_record(vm, node) {
-                let revision = orphans.get(&id).copied().unwrap_or(0);
+                let revision = orphans.get(&id).copied().unwrap_or(ABSENT_REVISION);
                 if self.record_orphan_vm(&record, revision).await? {
                     reply.stop.push(vm.vm_id.clone());
                 }
             } else {
-                tracing::error!(%node, vm = %id, "the node has an unknown VM whose assignment cannot be read");
+                tracing::error!(
+                    %node,
+                    vm = %id,
+                    "the node has an unknown VM whose assignment cannot be read"
+                );
             }
         }
         Ok(())
@@ -113,6 +120,7 @@ impl Store {
         if stored.as_ref().is_some_and(|stored| stored.value.epoch >= epoch) {
             return Ok(());
         }
+
         let items = self
             .trash(Some(vm.project_id))
             .await?
@@ -121,12 +129,13 @@ impl Store {
         // Epochs can repeat after a restore, so an item with this epoch may belong to another copy that the
         // user has purged. Reuse only an item that is still retained.
         let mut items = items
-            .filter(|item| (item.reason, item.state) == (TrashReason::Superseded, TrashItemState::Retained));
+            .filter(|item| item.reason == TrashReason::Superseded && item.state == TrashItemState::Retained);
         let item = items.find(|item| {
-            item.vm
-                .as_ref()
-                .is_some_and(|old| (old.id, old.placement.epoch, &old.placement.node) == (vm.id, epoch, node))
+            item.vm.as_ref().is_some_and(|old| {
+                old.id == vm.id && old.placement.epoch == epoch && old.placement.node == *node
+            })
         });
+
         let eviction = EvictedRecord {
             migrated: false,
             trash_item: Some(item.map_or_else(uuid::Uuid::now_v7, |item| item.id)),
@@ -134,27 +143,32 @@ impl Store {
         };
         let change = WriteSet {
             guards: vec![
-                unchanged(&key, stored.map_or(0, |stored| stored.revision)),
+                unchanged(&key, revision_of(stored.as_ref())),
                 Compare::absent(keys::assign(node, vm.id)),
             ],
             writes: vec![encode(&key, &eviction)?],
         };
-        self.commit(DOING, change).await.map(drop)
+        self.commit(ACTION, change).await.map(drop)
     }
 
     /// Records an orphaned VM. Returns true if its address or network conflicts with another owner's.
     async fn record_orphan_vm(&self, vm: &VmRecord, revision: i64) -> Result<bool, StoreError> {
-        retry(DOING, || async {
+        retry(ACTION, || async {
             let stored = self.get::<OrphanVm>(&vm_key(vm.id)).await?;
             // Skip the VM if it was adopted or deleted meanwhile, or if another node has it in a later epoch.
-            if stored.as_ref().map_or(0, |stored| stored.revision) != revision
+            if revision_of(stored.as_ref()) != revision
                 || stored.is_some_and(|stored| stored.value.vm.placement.epoch > vm.placement.epoch)
             {
                 return Ok(Some(false));
             }
             let (change, conflict) = self.record_orphan_vm_writes(vm, revision).await?;
-            if self.commit(DOING, change).await? {
-                tracing::warn!(vm = %vm.id, node = %vm.placement.node, conflict, "a VM belongs to no project");
+            if self.commit(ACTION, change).await? {
+                tracing::warn!(
+                    vm = %vm.id,
+                    node = %vm.placement.node,
+                    conflict,
+                    "a VM belongs to no project"
+                );
                 return Ok(Some(conflict));
             }
             Ok(None)
@@ -182,7 +196,7 @@ impl Store {
             if let Some(record) = records.get(&id) {
                 self.catch_up_volume(node, record, volume).await?;
             } else if holdings.confirmed.contains(&volume.volume_id) {
-                let revision = orphans.get(&id).copied().unwrap_or(0);
+                let revision = orphans.get(&id).copied().unwrap_or(ABSENT_REVISION);
                 self.record_orphan_volume(node, id, volume, revision).await?;
             } else {
                 reply.unconfirmed.push(volume.volume_id.clone());
@@ -210,13 +224,13 @@ impl Store {
             size_bytes: reported.size_bytes,
             epoch: reported.epoch,
         };
-        retry(DOING, || async {
+        retry(ACTION, || async {
             let stored = self.get::<OrphanVolume>(&volume_key(id)).await?;
-            if stored.map_or(0, |stored| stored.revision) != revision {
+            if revision_of(stored.as_ref()) != revision {
                 return Ok(Some(()));
             }
             if self
-                .commit(DOING, self.record_orphan_volume_writes(&volume, revision).await?)
+                .commit(ACTION, self.record_orphan_volume_writes(&volume, revision).await?)
                 .await?
             {
                 tracing::warn!(volume = %id, %node, "a volume belongs to no project");

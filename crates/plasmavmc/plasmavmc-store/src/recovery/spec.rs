@@ -34,15 +34,23 @@ pub fn vm_record(assignment: &Assignment, node: &Name) -> Option<VmRecord> {
     let nic = spec.nic.as_ref()?;
     let id: hearth_types::VmId = assignment.vm_id.parse().ok()?;
     let primary = ports::port_from_nic(nic, &spec.security_groups)?;
-    let secondary = (spec.secondary_nics.iter()).map(|nic| ports::port_from_nic(nic, &nic.security_groups));
+    let secondary = spec
+        .secondary_nics
+        .iter()
+        .map(|nic| ports::port_from_nic(nic, &nic.security_groups));
     // Security group IDs have the form `PROJECT_ID/NAME`. They are the node's only source of the project ID.
     let mut groups = spec
         .security_groups
         .iter()
         .filter_map(|group| group.split_once('/'));
     let project_id = groups.find_map(|(project, _)| project.parse().ok());
-    let boot = spec.boot_volume.iter().map(|entry| volume(entry, true));
-    let others = spec.volumes.iter().map(|entry| volume(entry, false));
+    let boot = spec.boot_volume.iter().map(|entry| {
+        Some(VmVolume {
+            boot: true,
+            ..volume(entry)?
+        })
+    });
+    let others = spec.volumes.iter().map(volume);
     Some(VmRecord {
         description: String::new(),
         version: VERSION,
@@ -110,7 +118,9 @@ pub fn vm_record(assignment: &Assignment, node: &Name) -> Option<VmRecord> {
             None => None,
             Some(rescue) => Some(image(rescue)?),
         },
-        cdroms: (spec.cdroms.iter())
+        cdroms: spec
+            .cdroms
+            .iter()
             .map(|(drive, cd)| Some((u8::try_from(*drive).ok()?, image(cd)?)))
             .collect::<Option<_>>()?,
         boot_generation: assignment.boot_generation,
@@ -135,6 +145,7 @@ pub fn vm_record(assignment: &Assignment, node: &Name) -> Option<VmRecord> {
     })
 }
 
+/// Returns the generation of the last power request. An older server leaves that field at 0.
 pub const fn power_generation(assignment: &Assignment) -> u64 {
     match assignment.power_generation {
         0 => assignment.generation,
@@ -164,7 +175,7 @@ fn image(image: &ImageRef) -> Option<ImageReference> {
     })
 }
 
-fn volume(spec: &Volume, boot: bool) -> Option<VmVolume> {
+fn volume(spec: &Volume) -> Option<VmVolume> {
     let id: hearth_types::VolumeId = spec.volume_id.parse().ok()?;
     Some(VmVolume {
         id,
@@ -180,7 +191,7 @@ fn volume(spec: &Volume, boot: bool) -> Option<VmVolume> {
         exists: spec.exists,
         restore: None,
         detaching: false,
-        boot,
+        boot: false,
         is_root_disk: false,
     })
 }

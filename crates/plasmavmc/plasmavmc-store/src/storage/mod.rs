@@ -17,8 +17,10 @@ use crate::node::NodeSnapshot;
 use crate::records::{AssignRecord, DiskMove, VmRecord, VmVolume, VolumeCopy, vm_rewrite};
 use crate::{Store, StoreError, encode, keys, retry};
 
+/// Maximum stored length of an error message from a node.
+const MAX_ERROR_CHARS: usize = 1000;
 const TASKS: &str = "/plasmavmc/v1/storagetasks/";
-const DOING: &str = "recording a storage task";
+const ACTION: &str = "recording a storage task";
 
 pub fn tasks_of(node: &str) -> String {
     format!("{TASKS}{node}/")
@@ -32,10 +34,12 @@ fn key(node: &str, id: &str) -> String {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Task {
+    /// Destroys a copy, or moves it into the trash item.
     Discard {
         copy: VolumeCopy,
         trash_item: Option<Uuid>,
     },
+    /// Copies a detached volume. The sending node gets `from`, and the receiving node `to`.
     Move {
         project: ProjectId,
         volume: VolumeId,
@@ -44,6 +48,7 @@ pub enum Task {
         peer: String,
         address: String,
     },
+    /// Accepts the replication runs of a VM from the node `source`.
     KeepReplica {
         project: ProjectId,
         vm: VmId,
@@ -100,11 +105,11 @@ impl NodeSnapshot {
     /// Returns a pool's claimable capacity in bytes, or `None` if the node has no such pool.
     pub fn pool_capacity(&self, policy: &Policy, pool: Option<&str>) -> Option<u64> {
         let info = &self.info.value;
-        Some(
-            policy.pool_allocatable(
-                *pool.map_or(Some(&info.capacity.disk_bytes), |pool| info.pools.get(pool))?,
-            ),
-        )
+        let size_bytes = match pool {
+            Some(pool) => *info.pools.get(pool)?,
+            None => info.capacity.disk_bytes,
+        };
+        Some(policy.pool_allocatable(size_bytes))
     }
 
     /// Sets a volume's claim in `alloc` and returns whether it fits. A change that does not grow the pool's
@@ -129,7 +134,7 @@ impl Store {
     /// ignored.
     #[hearth_service::boxed]
     pub async fn apply_storage_report(&self, node: &Name, report: &StorageReport) -> Result<(), StoreError> {
-        retry(DOING, || async {
+        retry(ACTION, || async {
             let is_done = match report.vm_id.parse() {
                 Ok(vm) => self.apply_vm_storage_report(node, vm, report).await?,
                 Err(_) => self.apply_task_report(node, report).await?,
@@ -139,6 +144,7 @@ impl Store {
         .await
     }
 
+    /// Applies a report on a VM's disk move or replication. Returns false on a conflict.
     async fn apply_vm_storage_report(
         &self,
         node: &Name,
@@ -160,7 +166,7 @@ impl Store {
                     request: report.request,
                     ..*disk_move.clone()
                 }));
-                self.commit(DOING, vm_rewrite(&vm, &after)?).await
+                self.commit(ACTION, vm_rewrite(&vm, &after)?).await
             }
             Some(disk_move) if disk_move.id == report.id => {
                 self.apply_move_report(node, project, disk_move.to.volume, report)
@@ -170,6 +176,7 @@ impl Store {
         }
     }
 
+    /// Applies a report on a [`Task`]. Returns false on a conflict.
     async fn apply_task_report(&self, node: &Name, report: &StorageReport) -> Result<bool, StoreError> {
         let key = key(node.as_str(), &report.id);
         let Some(stored) = self.get::<TaskRecord>(&key).await? else {
@@ -181,10 +188,11 @@ impl Store {
                 Some(vm) => self.apply_replication_report(node, &vm, report).await,
                 None => Ok(true),
             },
-            Task::Discard { .. } | Task::DeleteReplica => Ok(!report.done
-                || self
-                    .commit(DOING, delete_record_writes(&key, stored.revision))
-                    .await?),
+            Task::Discard { .. } | Task::DeleteReplica if report.done => {
+                self.commit(ACTION, delete_record_writes(&key, stored.revision))
+                    .await
+            }
+            Task::Discard { .. } | Task::DeleteReplica => Ok(true),
         }
     }
 
@@ -203,7 +211,7 @@ impl Store {
             {
                 let mut change = delete_record_writes(&key(&task.value.node, &task.value.id), task.revision);
                 change.guards.push(leader.clone());
-                self.commit(DOING, change).await?;
+                self.commit(ACTION, change).await?;
             }
         }
         Ok(())

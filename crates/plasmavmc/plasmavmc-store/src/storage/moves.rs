@@ -7,18 +7,20 @@
 //! transaction.
 
 use chainfire_client::Op;
+use hearth_text::format::truncate;
 use hearth_types::{Name, ProjectId, VolumeId};
 use plasmavmc_client::agent::StorageReport;
 use plasmavmc_core::OperationState;
 use plasmavmc_core::storage::{Location, Move};
 
-use super::{Task, key, put};
+use super::{MAX_ERROR_CHARS, Task, key, put};
 use crate::operation::replace_operation_writes;
 use crate::records::{OperationRecord, VmRecord, VmVolume, VolumeCopy, VolumeRecord};
 use crate::time::now_ms;
-use crate::vm::power::DesiredState;
 use crate::volume::VolumeChange;
 use crate::{Store, StoreError, Stored, WriteSet, keys, retry, unchanged};
+
+const MIB: u64 = 1 << 20;
 
 /// The operation kind that users see.
 pub const KIND: &str = "move_disk";
@@ -74,15 +76,21 @@ impl VmRecord {
 /// The records and writes that complete or abort a move, while they are being assembled.
 struct MoveCompletion {
     volume: VolumeRecord,
-    vm: Option<(Stored<VmRecord>, VmRecord)>,
+    vm: Option<VmUpdate>,
     change: WriteSet,
+}
+
+struct VmUpdate {
+    before: Stored<VmRecord>,
+    after: VmRecord,
 }
 
 impl MoveCompletion {
     /// Returns the VM if the move converts its root disk into the volume.
-    fn converted_vm(&mut self) -> Option<&mut (Stored<VmRecord>, VmRecord)> {
-        self.vm.as_mut().filter(|(_, vm)| {
-            vm.volumes
+    fn converted_vm(&mut self) -> Option<&mut VmUpdate> {
+        self.vm.as_mut().filter(|vm| {
+            vm.after
+                .volumes
                 .iter()
                 .all(|attachment| attachment.id != self.volume.id)
         })
@@ -92,7 +100,7 @@ impl MoveCompletion {
         VolumeChange {
             before: Some(before),
             after: Some(&self.volume),
-            vm: self.vm.as_ref().map(|(before, after)| (before, after)),
+            vm: self.vm.as_ref().map(|vm| (&vm.before, &vm.after)),
             quota: None,
             alloc: None,
             write_set: self.change.and(extra),
@@ -125,11 +133,14 @@ impl Store {
         };
         let is_receiver = node.as_str() == disk_move.receiver();
         if !report.error.is_empty() {
-            return self.abort_move(&stored, &format!("{:.1000}", report.error)).await;
+            return self
+                .abort_move(&stored, &truncate(&report.error, MAX_ERROR_CHARS))
+                .await;
         }
         if report.done && is_receiver {
             return self.complete_move(&stored, disk_move).await;
         }
+
         let mut change = self
             .update_move_operation(project, disk_move, |operation| {
                 operation.state = OperationState::Running;
@@ -137,8 +148,8 @@ impl Store {
                 operation.detail = (report.sent_bytes > 0).then(|| {
                     format!(
                         "{} MiB copied, {} MiB remaining",
-                        report.sent_bytes >> 20,
-                        report.left_bytes >> 20
+                        report.sent_bytes / MIB,
+                        report.left_bytes / MIB
                     )
                 });
             })
@@ -199,9 +210,9 @@ impl Store {
         if let Some(id) = record.volume.vm()
             && let Some(vm) = self.get::<VmRecord>(&keys::vm(record.project_id, id)).await?
         {
-            let mut after = DesiredState::current(&vm.value).apply_to(&vm.value);
+            let mut after = vm.value.next_generation();
             after.disks.current_move = None;
-            completion.vm = Some((vm, after));
+            completion.vm = Some(VmUpdate { before: vm, after });
         }
         Ok(completion)
     }
@@ -235,14 +246,15 @@ impl Store {
             .relocated(disk_move.to.clone(), disk_move.receiver());
         completion.volume.volume = volume;
         completion.volume.volume.observed_bytes = 0;
+
         let released = match completion.converted_vm() {
-            Some((before, vm)) => {
+            Some(VmUpdate { before, after: vm }) => {
                 vm.volumes.insert(
                     0,
                     VmVolume {
                         boot: true,
                         is_root_disk: true,
-                        ..record.to_vm_volume(vm.generation, false)
+                        ..record.new_attachment(vm.generation)
                     },
                 );
                 vm.inherited.root_serial = None;
@@ -256,10 +268,11 @@ impl Store {
                 .await?
             }
         };
-        if let Some((_, vm)) = &mut completion.vm {
+        if let Some(VmUpdate { after: vm, .. }) = &mut completion.vm {
             vm.refresh_volume(&completion.volume);
             vm.disks.last_move_id = Some(disk_move.id.clone());
         }
+
         let operation = self
             .update_move_operation(record.project_id, disk_move, |operation| {
                 operation.record_step("switching", now_ms());

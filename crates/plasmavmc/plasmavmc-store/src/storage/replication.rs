@@ -2,12 +2,13 @@
 //! reports the replica's contents.
 
 use chainfire_client::Op;
+use hearth_text::format::truncate;
 use hearth_types::{Name, VolumeId};
 use plasmavmc_client::agent::StorageReport;
 use plasmavmc_client::trash::ROOT_FILE;
 use plasmavmc_core::storage::Location;
 
-use super::{Task, key, put};
+use super::{MAX_ERROR_CHARS, Task, key, put};
 use crate::records::{DiskState, Promotion, Replication, VmRecord, VolumeCopy, vm_rewrite};
 use crate::time::now_ms;
 use crate::{Store, StoreError, Stored, WriteSet, encode, keys, unchanged};
@@ -37,11 +38,14 @@ impl VmRecord {
     pub fn bootable_replica(&self) -> Option<&Replication> {
         let replication = self.disks.replication.as_deref()?;
         let has_root = replication.last.as_ref()?.disks.contains_key(ROOT_FILE);
-        (has_root == self.boot_volume().is_none()
-            && self
-                .local_volumes()
-                .all(|volume| !volume.boot || replication.contains_volume(volume)))
-        .then_some(replication)
+        let needs_root = self.boot_volume().is_none();
+        let lacks_boot_volume = self
+            .local_volumes()
+            .any(|volume| volume.boot && !replication.contains_volume(volume));
+        if has_root != needs_root || lacks_boot_volume {
+            return None;
+        }
+        Some(replication)
     }
 
     /// Returns the VM's replication if the replica contains every local disk that is not being detached.
@@ -54,14 +58,12 @@ impl VmRecord {
 
     /// Returns the pool, ID and size of each disk that a replica claims. The root disk uses the VM's ID.
     pub fn replica_claims(&self) -> impl Iterator<Item = (Option<&str>, VolumeId, u64)> {
-        let root = (
-            None,
-            VolumeId::from_uuid(*self.id.as_uuid()),
-            self.resources.disk_bytes,
-        );
+        let root_id = VolumeId::from_uuid(*self.id.as_uuid());
+        let root_bytes = self.resources.disk_bytes;
+        let root = (root_bytes > 0).then_some((None, root_id, root_bytes));
         self.local_volumes()
             .map(|volume| (volume.pool.as_deref(), volume.id, volume.size_bytes))
-            .chain(Some(root).filter(|root| root.2 > 0))
+            .chain(root)
     }
 
     /// Updates the replication after a migration from `from`. If the VM has moved to its replica's node, the
@@ -141,7 +143,8 @@ impl Store {
         else {
             return Ok(true);
         };
-        let error = (!report.error.is_empty()).then(|| format!("{:.1000}", report.error));
+
+        let error = (!report.error.is_empty()).then(|| truncate(&report.error, MAX_ERROR_CHARS));
         let is_receiver = replication.node == *node;
         let has_new_address = is_receiver && error.is_none() && replication.address != report.address;
         if is_receiver && error.is_none() {
@@ -150,6 +153,8 @@ impl Store {
         } else if is_receiver || report.request == replication.request {
             replication.error = error;
         }
+
+        // The VM's node needs a new assignment only to learn the receiver's new address.
         let key = keys::vm(after.project_id, after.id);
         let change = if has_new_address {
             vm_rewrite(vm, &after)?

@@ -4,14 +4,17 @@
 //! created in one transaction and its ID is never reused, so a key whose VM is missing from the later read
 //! will never have one. Each deletion is guarded by the revision that was read and by the sweeping server's
 //! leadership.
+//!
+//! The sweep also *nudges* a node that is slow to act: it rewrites the VM's assignment, which sends it again.
 
 mod operations;
 pub mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use chainfire_client::{Compare, KeyValue, Op, Txn};
-use hearth_types::{Name, ProjectId, VmId, VolumeId};
+use hearth_types::{Backoff, Name, ProjectId, VmId, VolumeId};
 use plasmavmc_core::{Desired, Phase, Step, Usage, next_step};
 
 use self::volumes::VolumeSnapshot;
@@ -20,10 +23,10 @@ use crate::records::{
     AllocRecord, AssignRecord, ClaimRecord, GroupRecord, ObservedRecord, QuotaRecord, VmRecord,
     assignment_of, claimed_nodes,
 };
-use crate::{Store, StoreError, Stored, decode, encode, keys, retry, unchanged, while_doing};
+use crate::{Store, StoreError, Stored, decode, encode, keys, retry, revision_of, unchanged, while_doing};
 
-/// The wait before an assignment is resent doubles each time, up to 64 times the initial wait.
-const MAX_DOUBLINGS: u64 = 6;
+/// The wait before an assignment is resent doubles each time, up to this multiple of the initial wait.
+const MAX_WAIT_FACTOR: u32 = 64;
 /// A migration without progress for this long is aborted. Agents time out earlier.
 const MIGRATION_STALL_MS: i64 = 40 * 60_000;
 
@@ -92,6 +95,8 @@ impl Store {
                 .map(|listing| listing.kvs)
                 .map_err(while_doing("reading for a sweep"))
         };
+
+        // Keys that belong to one VM.
         let mut vm_keys = Vec::new();
         for prefix in [
             keys::VM_NAMES,
@@ -129,6 +134,8 @@ impl Store {
             observed.insert(vm, decode(&kv)?);
             vm_keys.push((kv, vm));
         }
+
+        // Records that list or count VMs.
         let mut allocs = Vec::new();
         for kv in list(keys::NODES).await? {
             if node::node_name_from_key(&kv.key, "/alloc").is_some() {
@@ -138,13 +145,7 @@ impl Store {
                 && allocs.last().is_none_or(|(last, _)| *last != key)
             {
                 // Include nodes without an alloc record, because they may be missing replica claims.
-                allocs.push((
-                    key,
-                    Stored {
-                        value: node::empty_alloc_record(),
-                        revision: 0,
-                    },
-                ));
+                allocs.push((key, Stored::absent(node::empty_alloc_record())));
             }
         }
         let mut groups = Vec::new();
@@ -160,6 +161,7 @@ impl Store {
         }
         let sessions = list(keys::SESSIONS).await?;
         let session_keys = sessions.iter().map(|kv| kv.key_text().into_owned()).collect();
+
         // Read orphans before VMs and volumes, so that an orphan that is adopted meanwhile appears in at
         // least one of the reads.
         let orphans = self.orphan_vms().await?;
@@ -194,83 +196,133 @@ impl Store {
         // Check for a restore of Chainfire first, while the sessions from the backup still exist.
         self.cluster(None).await?;
         let snapshot = self.sweep_snapshot().await?;
-        let mut stats = SweepStats::default();
-        for vm in &snapshot.vms {
-            if let Some(reason) = snapshot.migration_abort_reason(&vm.value, now_ms) {
-                let aborted = self
-                    .abort_migration(vm, &reason, Some(leader.clone()), now_ms)
-                    .await?;
-                stats.aborted += u64::from(aborted);
-                continue;
-            }
-            match next_step(vm.value.desired, snapshot.phase_of(&vm.value)) {
-                Step::Release => {
-                    let released = self.release_vm(vm, Some(leader.clone()), None, now_ms).await?;
-                    stats.released += u64::from(released);
-                }
-                step @ (Step::AwaitNode | Step::Settled | Step::Lost) => {
-                    let needs_node_action =
-                        step == Step::AwaitNode || (step == Step::Settled && snapshot.is_behind(&vm.value));
-                    let is_overdue =
-                        needs_node_action && snapshot.is_report_overdue(&vm.value, now_ms, stuck_ms);
-                    let committed = self
-                        .repair_assignment(&snapshot, vm, leader, is_overdue.then_some(now_ms))
-                        .await?;
-                    stats.assigned += u64::from(committed);
-                }
-            }
-        }
-        let vms_by_id = snapshot
+        let mut stats = self.advance_vms(&snapshot, leader, now_ms, stuck_ms).await?;
+
+        // Remove the keys, claims and group memberships of VMs that are gone or have moved.
+        let all_vms = snapshot
             .orphans
             .iter()
             .chain(snapshot.vms.iter().map(|vm| &vm.value));
-        let vms_by_id: BTreeMap<VmId, &VmRecord> = vms_by_id.map(|vm| (vm.id, vm)).collect();
-        for (kv, vm) in &snapshot.vm_keys {
-            let misplaced = vms_by_id.get(vm).is_some_and(|record| {
-                kv.key.starts_with(keys::ASSIGN.as_bytes())
-                    && claimed_nodes(record).all(|node| kv.key != keys::assign(node, *vm).as_bytes())
-            });
-            if !vms_by_id.contains_key(vm) || misplaced {
-                let guards = [unchanged(&kv.key_text(), kv.mod_revision), leader.clone()];
-                let txn = Txn::new().when(guards).then([Op::delete(&kv.key)]);
-                stats.leftovers += u64::from(self.txn("deleting a leftover", txn).await?.succeeded);
-            }
-        }
+        let vms_by_id: BTreeMap<VmId, &VmRecord> = all_vms.map(|vm| (vm.id, vm)).collect();
+        stats.leftovers += self.delete_leftover_keys(&snapshot, &vms_by_id, leader).await?;
         for (key, alloc) in &snapshot.allocs {
             let trimmed = self.trim_alloc(key, alloc, &vms_by_id, leader).await?;
             stats.leftovers += trimmed;
+            // After a write, the snapshot of this record is outdated. The next sweep checks its volumes.
             if trimmed == 0 {
-                let volumes = &snapshot.volumes;
-                stats.leftovers += self
-                    .trim_volume_claims(key, alloc, volumes, snapshot.incoming_claims(key), Some(leader))
-                    .await?
-                    .unwrap_or(0);
+                let incoming = snapshot.incoming_claims(key);
+                let corrected = self
+                    .trim_volume_claims(key, alloc, &snapshot.volumes, incoming, Some(leader))
+                    .await?;
+                stats.leftovers += corrected.unwrap_or(0);
             }
         }
         self.sweep_idle(&snapshot).await?;
         for (key, group) in &snapshot.groups {
             stats.leftovers += self.trim_group(key, group, &vms_by_id, leader).await?;
         }
-        for volume in &snapshot.volumes.volumes {
-            if let Some(volume_move) = &volume.value.volume.moving
-                && let Some(lost) = [&volume_move.sender, volume_move.receiver()]
-                    .into_iter()
-                    .find(|node| !snapshot.is_alive(node))
-            {
-                stats.aborted += u64::from(
-                    self.abort_move(volume, &format!("node {lost} became unreachable"))
-                        .await?,
-                );
-            }
-        }
+
+        stats.aborted += self.abort_moves_on_lost_nodes(&snapshot).await?;
         self.sweep_storage_tasks(leader).await?;
         let (leftovers, reassigned) = self.sweep_volumes(&snapshot.volumes, leader).await?;
         stats.leftovers += leftovers;
         stats.assigned += reassigned;
+
         for project in snapshot.miscounted_projects() {
-            stats.recounted += u64::from(self.recount_quota(project, leader).await?);
+            if self.recount_quota(project, leader).await? {
+                stats.recounted += 1;
+            }
         }
         Ok(stats)
+    }
+
+    /// Aborts migrations that cannot finish, releases deleted VMs and repairs assignments.
+    async fn advance_vms(
+        &self,
+        snapshot: &SweepSnapshot,
+        leader: &Compare,
+        now_ms: i64,
+        stuck_ms: i64,
+    ) -> Result<SweepStats, StoreError> {
+        let mut stats = SweepStats::default();
+        for vm in &snapshot.vms {
+            if let Some(reason) = snapshot.migration_abort_reason(&vm.value, now_ms) {
+                if self
+                    .abort_migration(vm, &reason, Some(leader.clone()), now_ms)
+                    .await?
+                {
+                    stats.aborted += 1;
+                }
+                continue;
+            }
+            let needs_node_action = match next_step(vm.value.desired, snapshot.phase_of(&vm.value)) {
+                Step::Release => {
+                    if self.release_vm(vm, Some(leader.clone()), None, now_ms).await? {
+                        stats.released += 1;
+                    }
+                    continue;
+                }
+                Step::AwaitNode => true,
+                Step::Settled => snapshot.is_behind(&vm.value),
+                Step::Lost => false,
+            };
+            let is_overdue = needs_node_action && snapshot.is_report_overdue(&vm.value, now_ms, stuck_ms);
+            let nudge_at_ms = is_overdue.then_some(now_ms);
+            if self.repair_assignment(snapshot, vm, leader, nudge_at_ms).await? {
+                stats.assigned += 1;
+            }
+        }
+        Ok(stats)
+    }
+
+    /// Deletes the keys of VMs that no longer exist, and assignments to nodes that a VM has left. Returns the
+    /// number deleted.
+    async fn delete_leftover_keys(
+        &self,
+        snapshot: &SweepSnapshot,
+        vms_by_id: &BTreeMap<VmId, &VmRecord>,
+        leader: &Compare,
+    ) -> Result<u64, StoreError> {
+        let mut deleted = 0;
+        for (kv, vm) in &snapshot.vm_keys {
+            let is_leftover = match vms_by_id.get(vm) {
+                None => true,
+                Some(record) if kv.key.starts_with(keys::ASSIGN.as_bytes()) => {
+                    claimed_nodes(record).all(|node| kv.key != keys::assign(node, *vm).as_bytes())
+                }
+                Some(_) => false,
+            };
+            if is_leftover && self.delete_leftover(kv, leader).await? {
+                deleted += 1;
+            }
+        }
+        Ok(deleted)
+    }
+
+    /// Deletes a key. Returns false if it has changed since it was read, or the leader has.
+    async fn delete_leftover(&self, kv: &KeyValue, leader: &Compare) -> Result<bool, StoreError> {
+        let guards = [unchanged(&kv.key_text(), kv.mod_revision), leader.clone()];
+        let txn = Txn::new().when(guards).then([Op::delete(&kv.key)]);
+        Ok(self.txn("deleting a leftover", txn).await?.succeeded)
+    }
+
+    /// Aborts the disk moves whose sender or receiver is unreachable. Returns the number aborted.
+    async fn abort_moves_on_lost_nodes(&self, snapshot: &SweepSnapshot) -> Result<u64, StoreError> {
+        let mut aborted = 0;
+        for volume in &snapshot.volumes.volumes {
+            let Some(volume_move) = &volume.value.volume.moving else {
+                continue;
+            };
+            let nodes = [volume_move.sender.as_str(), volume_move.receiver()];
+            let Some(lost) = nodes.into_iter().find(|node| !snapshot.is_alive(node)) else {
+                continue;
+            };
+            let reason = format!("node {lost} became unreachable");
+            if self.abort_move(volume, &reason).await? {
+                aborted += 1;
+            }
+        }
+        Ok(aborted)
     }
 
     /// Recreates a missing assignment. If `nudge_at_ms` is set, also rewrites an existing one, so that the
@@ -296,7 +348,7 @@ impl Store {
         };
         let guards = [
             unchanged(&keys::vm(record.project_id, record.id), vm.revision),
-            unchanged(&key, existing.map_or(0, |assign| assign.revision)),
+            unchanged(&key, revision_of(existing)),
             leader.clone(),
         ];
         let txn = Txn::new().when(guards).then([encode(&key, &assign)?]);
@@ -468,9 +520,12 @@ impl SweepSnapshot {
             .assigned
             .get(&keys::assign(&vm.placement.node, vm.id))
             .map_or((0, 0), |assign| (assign.value.nudges, assign.value.nudged_at_ms));
-        let wait_ms = stuck_ms << nudges.min(MAX_DOUBLINGS);
-        let alive = self.session_keys.contains(&keys::session(&vm.placement.node));
-        alive && now_ms - last_report_ms.max(nudged_at_ms) >= wait_ms
+        let initial_wait = Duration::from_millis(stuck_ms.unsigned_abs());
+        let backoff = Backoff::new(initial_wait, initial_wait * MAX_WAIT_FACTOR);
+        let wait = backoff.delay(u32::try_from(nudges).unwrap_or(u32::MAX));
+        let silent_ms = now_ms - last_report_ms.max(nudged_at_ms);
+        let is_due = u64::try_from(silent_ms).is_ok_and(|ms| Duration::from_millis(ms) >= wait);
+        self.is_alive(vm.placement.node.as_str()) && is_due
     }
 
     /// Whether the node has not yet confirmed the VM's latest generation, pause state or resets.

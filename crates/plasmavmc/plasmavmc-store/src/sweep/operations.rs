@@ -1,16 +1,56 @@
 //! Ends the operations that no report has ended, and times out those that take too long.
 
-use chainfire_client::{Compare, Txn};
+use chainfire_client::Compare;
 use plasmavmc_core::{Desired, VolumeGoal};
 
 use crate::db::retention::EndTimes;
 use crate::operation::replace_operation_writes;
 use crate::records::OperationRecord;
+use crate::vm::VmView;
 use crate::{Store, StoreError, Stored, keys};
 
 /// Minimum age at which the reconciler examines an open operation. Younger ones are left to the observations
 /// that they are waiting for. (Open operations do not outnumber VMs.)
 const SETTLE_AFTER_MS: i64 = 3000;
+
+fn timeout_message(limit_ms: i64, reason: &str) -> String {
+    let minutes = limit_ms / 60_000;
+    format!("timed out after {minutes} minutes ({reason}); still retrying")
+}
+
+/// Applies the VM's last report to an operation. If that leaves it open, fails it when it is superseded or
+/// has timed out.
+fn next_vm_operation_state(
+    operation: &OperationRecord,
+    view: &VmView,
+    now_ms: i64,
+    limit_ms: i64,
+) -> OperationRecord {
+    let vm = &view.record.value;
+    let next = match view.current_observation() {
+        Some(observation) => operation.after_observation(vm, observation, now_ms),
+        None => operation.clone(),
+    };
+    if !next.is_open() {
+        return next;
+    }
+
+    let has_newer_operation = vm.operation.is_none_or(|last| last.id != operation.id);
+    let has_other_goal = vm.desired != operation.goal.desired || vm.paused != operation.goal.paused;
+    if has_newer_operation && operation.is_power_change() && has_other_goal {
+        return next.end(Some("superseded by a later request".to_owned()), now_ms);
+    }
+    if now_ms - operation.started_at_ms() < limit_ms {
+        return next;
+    }
+
+    let reason = match &next.error {
+        Some(error) => error.clone(),
+        None if view.node_alive => "no progress".to_owned(),
+        None => format!("node {} is unreachable", vm.placement.node),
+    };
+    next.end(Some(timeout_message(limit_ms, &reason)), now_ms)
+}
 
 impl Store {
     /// Updates open operations whose VM or volume has changed without advancing them, and fails those that
@@ -37,10 +77,12 @@ impl Store {
                 && operation.value.is_open()
                 && now_ms - operation.value.created_at_ms >= SETTLE_AFTER_MS
             {
-                settled += u64::from(
-                    self.settle_operation(&operation, leader, now_ms, limit_ms)
-                        .await?,
-                );
+                let changed = self
+                    .settle_operation(&operation, leader, now_ms, limit_ms)
+                    .await?;
+                if changed {
+                    settled += 1;
+                }
             }
         }
         Ok(settled)
@@ -81,44 +123,25 @@ impl Store {
                     // The migration ends this operation when it finishes.
                     return Ok(false);
                 }
-                let observation = view.observed.as_ref().map(|observation| &observation.value);
-                let observation = observation.filter(|observation| observation.epoch == vm.placement.epoch);
-                let next = observation.map_or_else(
-                    || operation.clone(),
-                    |observation| operation.after_observation(vm, observation, now_ms),
-                );
-                let has_newer_operation = vm.operation.is_none_or(|last| last.id != operation.id);
-                if next.is_open()
-                    && has_newer_operation
-                    && operation.is_power_change()
-                    && (vm.desired, vm.paused) != (operation.goal.desired, operation.goal.paused)
-                {
-                    next.end(Some("superseded by a later request".to_owned()), now_ms)
-                } else if next.is_open() && now_ms - operation.started_at_ms() >= limit_ms {
-                    let reason = next.error.clone().unwrap_or_else(|| {
-                        if view.node_alive {
-                            "no progress".to_owned()
-                        } else {
-                            format!("node {} is unreachable", vm.placement.node)
-                        }
-                    });
-                    let minutes = limit_ms / 60_000;
-                    let text = format!("timed out after {minutes} minutes ({reason}); still retrying");
-                    next.end(Some(text), now_ms)
-                } else {
-                    next
-                }
+                next_vm_operation_state(operation, view, now_ms, limit_ms)
             }
         };
-        if next == *operation {
+        self.commit_settled_operation(open, &next, leader).await
+    }
+
+    /// Replaces `open` with `next` as the leader. Returns true if that changed the record.
+    async fn commit_settled_operation(
+        &self,
+        open: &Stored<OperationRecord>,
+        next: &OperationRecord,
+        leader: &Compare,
+    ) -> Result<bool, StoreError> {
+        if *next == open.value {
             return Ok(false);
         }
-        let write_set = replace_operation_writes(open, &next)?;
-        let txn = Txn::new()
-            .when(write_set.guards)
-            .when([leader.clone()])
-            .then(write_set.writes);
-        Ok(self.txn("settling an operation", txn).await?.succeeded)
+        let mut write_set = replace_operation_writes(open, next)?;
+        write_set.guards.push(leader.clone());
+        self.commit("settling an operation", write_set).await
     }
 
     /// Reconciles an open operation with its volume, or times it out. Returns true if the operation was
@@ -144,22 +167,12 @@ impl Store {
                 let next = operation.after_volume(&record.value.volume, now_ms);
                 if next.is_open() && now_ms - operation.started_at_ms() >= limit_ms {
                     let reason = next.error.clone().unwrap_or_else(|| "no progress".to_owned());
-                    let minutes = limit_ms / 60_000;
-                    let text = format!("timed out after {minutes} minutes ({reason}); still retrying");
-                    next.end(Some(text), now_ms)
+                    next.end(Some(timeout_message(limit_ms, &reason)), now_ms)
                 } else {
                     next
                 }
             }
         };
-        if next == *operation {
-            return Ok(false);
-        }
-        let write_set = replace_operation_writes(open, &next)?;
-        let txn = Txn::new()
-            .when(write_set.guards)
-            .when([leader.clone()])
-            .then(write_set.writes);
-        Ok(self.txn("settling an operation", txn).await?.succeeded)
+        self.commit_settled_operation(open, &next, leader).await
     }
 }

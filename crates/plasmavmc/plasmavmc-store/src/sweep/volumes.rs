@@ -1,13 +1,13 @@
-//! The volume part of the background sweep. It assigns a keeper (the node that works on a detached volume)
-//! where one is missing or unreachable, and deletes keys that belong to no volume.
+//! The volume part of the background sweep. It assigns a reconciler (the node that works on a detached
+//! volume) where one is missing or unreachable, and deletes keys that belong to no volume.
 //!
-//! A shared volume's keeper may be replaced without proof that it is powered off. The old keeper then has a
-//! lower epoch, and the epoch recorded next to the volume's file locks it out. If it still holds the file's
-//! lock, the new keeper waits.
+//! A shared volume's reconciler may be replaced without proof that it is powered off. The old reconciler then
+//! has a lower epoch, and the epoch recorded next to the volume's file locks it out. If it still holds the
+//! file's lock, the new reconciler waits.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use chainfire_client::{Compare, KeyValue, Op, Txn};
+use chainfire_client::{Compare, KeyValue, Txn};
 use hearth_types::VolumeId;
 use plasmavmc_core::StorageClass;
 
@@ -73,15 +73,15 @@ impl Store {
         for (kv, id) in snapshot.names.iter().chain(snapshot.work.values()) {
             let is_work = kv.key.starts_with(keys::VOLUME_WORK.as_bytes());
             let is_valid = volumes_by_id.get(id).is_some_and(|record| {
-                let keeper = record.volume.reconciler();
-                !is_work || keeper.is_some_and(|node| kv.key == keys::volume_work(node, *id).as_bytes())
+                let reconciler = record.volume.reconciler();
+                !is_work || reconciler.is_some_and(|node| kv.key == keys::volume_work(node, *id).as_bytes())
             });
-            if !is_valid {
-                let guards = [unchanged(&kv.key_text(), kv.mod_revision), leader.clone()];
-                let txn = Txn::new().when(guards).then([Op::delete(&kv.key)]);
-                leftovers += u64::from(self.txn("deleting a leftover", txn).await?.succeeded);
+            if !is_valid && self.delete_leftover(kv, leader).await? {
+                leftovers += 1;
             }
         }
+
+        // The nodes are read only if a volume has pending work.
         let mut nodes = None;
         for stored in &snapshot.volumes {
             if !(stored.value.volume.needs_reconciler() || stored.value.volume.reconciler().is_some()) {
@@ -91,14 +91,16 @@ impl Store {
                 Some(nodes) => nodes,
                 none => none.insert(self.nodes().await?),
             };
-            assigned += u64::from(self.ensure_keeper(stored, snapshot, nodes, leader).await?);
+            if self.ensure_reconciler(stored, snapshot, nodes, leader).await? {
+                assigned += 1;
+            }
         }
         Ok((leftovers, assigned))
     }
 
-    /// Assigns or replaces a volume's keeper, or recreates a missing work entry. Returns true if it wrote
+    /// Assigns or replaces a volume's reconciler, or recreates a missing work entry. Returns true if it wrote
     /// anything.
-    async fn ensure_keeper(
+    async fn ensure_reconciler(
         &self,
         stored: &Stored<VolumeRecord>,
         snapshot: &VolumeSnapshot,
@@ -106,31 +108,24 @@ impl Store {
         leader: &Compare,
     ) -> Result<bool, StoreError> {
         let record = &stored.value;
-        let is_keeper_lost = record.volume.reconciler().is_some_and(|keeper| {
-            let keeper = nodes.iter().find(|node| node.name.as_str() == keeper);
+        let is_reconciler_lost = record.volume.reconciler().is_some_and(|reconciler| {
+            let reconciler = nodes.iter().find(|node| node.name.as_str() == reconciler);
             record.volume.class.is_shared()
-                && keeper.is_none_or(|node| !can_work_on_class(node, record.volume.class))
+                && reconciler.is_none_or(|node| !can_work_on_class(node, record.volume.class))
         });
-        // A copy that has not been created yet must be handled by the node that holds its source.
-        let source_node = match record
-            .source
-            .as_ref()
-            .filter(|_| !record.volume.provisioned && !record.volume.deleting)
-        {
-            Some(source) => {
+        // A shared copy that has not been created yet must be handled by the node that holds its source.
+        let source_node = match &record.source {
+            Some(source)
+                if !record.volume.provisioned && !record.volume.deleting && record.volume.node.is_none() =>
+            {
                 let source = snapshot.volumes.iter().find(|other| other.value.id == source.id);
                 source.and_then(|source| source.value.volume.holder_node())
             }
-            None => None,
+            _ => None,
         };
         let is_on_wrong_node = source_node.is_some_and(|node| record.volume.reconciler() != Some(node));
-        if record.volume.needs_reconciler()
-            || is_keeper_lost
-            || (is_on_wrong_node && record.volume.node.is_none())
-        {
-            let source_node = source_node
-                .filter(|_| record.volume.node.is_none())
-                .map(str::to_owned);
+        if record.volume.needs_reconciler() || is_reconciler_lost || is_on_wrong_node {
+            let source_node = source_node.map(str::to_owned);
             let Some(node) = source_node.or_else(|| choose_reconciler(record, nodes)) else {
                 return Ok(false);
             };
@@ -147,13 +142,12 @@ impl Store {
                 vm: None,
                 quota: None,
                 alloc: None,
-                write_set: WriteSet {
-                    guards: vec![leader.clone()],
-                    writes: Vec::new(),
-                },
+                write_set: WriteSet::from_guards(vec![leader.clone()]),
             };
             return self.change_volume(change).await;
         }
+
+        // The reconciler stays. Recreate its work entry if that is missing.
         let Some(node) = record.volume.reconciler() else {
             return Ok(false);
         };
@@ -190,15 +184,17 @@ impl Store {
         let mut expected = BTreeSet::from_iter(incoming);
         expected.extend(orphans.map(|orphan| (orphan.pool.as_deref(), orphan.id, orphan.size_bytes)));
         for VolumeRecord { id, volume, .. } in volumes.iter().map(|stored| &stored.value) {
-            let target = volume
-                .moving
-                .iter()
-                .map(|moving| (&moving.to.node, &moving.to.pool));
-            let on_node = target
-                .chain([(&volume.node, &volume.pool)])
-                .filter(|(node, _)| **node == name);
-            expected.extend(on_node.map(|(_, pool)| (pool.as_deref(), *id, volume.size_bytes)));
+            // A volume that is being moved claims space at both locations.
+            if let Some(moving) = &volume.moving
+                && moving.to.node == name
+            {
+                expected.insert((moving.to.pool.as_deref(), *id, volume.size_bytes));
+            }
+            if volume.node == name {
+                expected.insert((volume.pool.as_deref(), *id, volume.size_bytes));
+            }
         }
+
         let actual: BTreeSet<_> = alloc.value.alloc.volumes().collect();
         if expected == actual {
             return Ok(Some(0));
@@ -210,6 +206,7 @@ impl Store {
         for (pool, id, bytes) in &expected {
             corrected.alloc.set_volume(*pool, *id, *bytes);
         }
+
         // A volume's claim and record change in one transaction, which may have committed after the sweep
         // read them. Guard on the volume records as well as on the claims.
         let volume_ids = expected.iter().map(|(_, id, _)| *id).collect::<BTreeSet<_>>();
@@ -227,10 +224,7 @@ impl Store {
         compares.push(unchanged(key, alloc.revision));
         compares.extend(leader.cloned());
         let txn = Txn::new().when(compares).then([alloc_op(key, &corrected)?]);
-        Ok(self
-            .txn("correcting volume claims", txn)
-            .await?
-            .succeeded
-            .then_some(1))
+        let committed = self.txn("correcting volume claims", txn).await?.succeeded;
+        Ok(committed.then_some(1))
     }
 }

@@ -23,7 +23,7 @@ use plasmavmc_core::StorageClass;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::db::codec::{Record, VERSION, response_kvs};
+use crate::db::codec::{Record, VERSION, listings, response_kvs};
 use crate::keys::{self, TRASH_SYNC_SIGNAL};
 use crate::records::{VmRecord, VolumeRecord};
 use crate::time::{now_ms, rfc3339};
@@ -96,7 +96,9 @@ impl TrashRecord {
         let mut item = Self::new(Uuid::now_v7(), vm.project_id, TrashReason::Superseded);
         item.add_vm(vm, &vm.placement.node);
         let has_files = vm.boot_volume().is_none() || vm.has_firmware_state();
-        item.parts.retain(|_| has_files);
+        if !has_files {
+            item.parts.clear();
+        }
         for local in volumes
             .iter()
             .filter(|stored| stored.value.volume.class == StorageClass::Local)
@@ -114,7 +116,9 @@ impl TrashRecord {
             used_bytes: 0,
             listed: None,
         });
-        self.vm.insert(Box::new(vm.clone())).placement.node = node.clone();
+        let mut record = Box::new(vm.clone());
+        record.placement.node = node.clone();
+        self.vm = Some(record);
     }
 
     fn add_volume(&mut self, record: &VolumeRecord) {
@@ -146,10 +150,10 @@ impl TrashRecord {
     /// Returns the name of an entry that its node does not list. An entry from a deletion that has never been
     /// listed does not count: it may not have been reported yet, or may never have had data.
     pub fn missing_entry(&self) -> Option<String> {
-        let missing = self
-            .parts
-            .iter()
-            .find(|part| !part.listed.unwrap_or(self.reason == TrashReason::Deleted));
+        let missing = self.parts.iter().find(|part| match part.listed {
+            Some(is_listed) => !is_listed,
+            None => self.reason != TrashReason::Deleted,
+        });
         missing.map(|part| self.entry(&part.disk))
     }
 
@@ -158,6 +162,7 @@ impl TrashRecord {
         self.parts.iter().find_map(|part| part.node.as_ref())
     }
 
+    /// Returns `None` for disks that a failover left behind, which never expire.
     fn expires_at_ms(&self, retention_ms: i64) -> Option<i64> {
         (self.reason != TrashReason::Superseded).then(|| self.created_at_ms.saturating_add(retention_ms))
     }
@@ -171,6 +176,9 @@ impl TrashRecord {
 
     /// Converts the item to its API type. Returns `None` unless it can be restored.
     pub fn to_api(&self, retention_ms: i64) -> Option<TrashItem> {
+        if self.state != TrashItemState::Retained {
+            return None;
+        }
         let (kind, name, id) = match &self.vm {
             Some(vm) => (OrphanKind::Vm, &vm.name, vm.id.as_uuid()),
             None => self
@@ -179,7 +187,7 @@ impl TrashRecord {
                 .map(|first| (OrphanKind::Volume, &first.name, first.id.as_uuid()))?,
         };
         let sizes = self.volumes.iter().map(|record| record.volume.size_bytes);
-        (self.state == TrashItemState::Retained).then(|| TrashItem {
+        Some(TrashItem {
             id: self.id.to_string(),
             kind,
             name: name.clone(),
@@ -231,7 +239,10 @@ impl Store {
         let limits = self.limits(project).await?;
         let admit = |used: usize| limits.admit(ResourceKind::TrashItems, used as u64, 1);
         let read = Txn::new().then([Op::list_keys(format!("{PREFIX}{project}/"))]);
-        if admit(response_kvs(&self.txn("counting the trash", read).await?, 0).len()).is_ok() {
+        // Counting keys is cheap. Read the items only if the keys alone would exceed the quota.
+        let outcome = self.txn("counting the trash", read).await?;
+        let [item_keys] = listings(&outcome);
+        if admit(item_keys.len()).is_ok() {
             return Ok(());
         }
         let items = self.trash(Some(project)).await?;
@@ -266,9 +277,12 @@ impl Store {
         let volume = &record.volume;
         let mut change = WriteSet::default();
         let id = volume.trash_item.as_ref().and_then(|id| id.parse().ok());
-        let Some(id) = id.filter(|_| volume.reconciler().is_some()) else {
+        let Some(id) = id else {
             return Ok(change);
         };
+        if volume.reconciler().is_none() {
+            return Ok(change);
+        }
         change.writes.push(Op::put(TRASH_SYNC_SIGNAL, ""));
         // A VM's root volume is already part of that VM's item.
         if volume.provisioned && self.trash_item(record.project_id, id).await?.is_none() {
@@ -307,7 +321,10 @@ impl Store {
         &self,
         item: &'a TrashRecord,
     ) -> Result<Option<&'a VmRecord>, StoreError> {
-        let Some(vm) = item.vm.as_deref().filter(|_| item.reason == TrashReason::Deleted) else {
+        if item.reason != TrashReason::Deleted {
+            return Ok(None);
+        }
+        let Some(vm) = item.vm.as_deref() else {
             return Ok(None);
         };
         // Read the orphan first, so that a concurrent adoption is not missed. The VM may be adopted into
@@ -345,15 +362,15 @@ impl Store {
         };
         let begins_purge =
             after.state == TrashItemState::Purging && before.value.state != TrashItemState::Purging;
-        change
-            .writes
-            .extend(begins_purge.then(|| Op::put(TRASH_SYNC_SIGNAL, "")));
+        if begins_purge {
+            change.writes.push(Op::put(TRASH_SYNC_SIGNAL, ""));
+        }
+        let ends_purge = after.state == TrashItemState::Purging && after.parts.is_empty();
+
         // A node that has not reported since a restore may still have the VM. In that case the snapshot
         // records are kept until the item itself is deleted.
-        if (begins_purge && self.awaited_nodes().await?.is_empty()
-            || after.state == TrashItemState::Purging && after.parts.is_empty())
-            && let Some(vm) = self.deleted_vm_of_item(after).await?
-        {
+        let deletes_snapshots = (begins_purge && self.awaited_nodes().await?.is_empty()) || ends_purge;
+        if deletes_snapshots && let Some(vm) = self.deleted_vm_of_item(after).await? {
             change
                 .guards
                 .push(Compare::absent(keys::vm(vm.project_id, vm.id)));
@@ -386,10 +403,8 @@ impl Store {
             if after.has_expired(retention_ms) {
                 after.state = TrashItemState::Purging;
             }
-            if let Some(node) = before
-                .value
-                .node()
-                .filter(|_| after.state != TrashItemState::Retained)
+            if after.state != TrashItemState::Retained
+                && let Some(node) = before.value.node()
                 && self.node(node).await?.is_none()
             {
                 after.parts.retain(|part| part.node.is_none());

@@ -2,6 +2,9 @@
 //!
 //! An entry that a node does not list may merely be on unmounted storage, so its item is kept. A node reports
 //! explicitly which entries it has purged.
+//!
+//! An *item* is the record that users see. It has one *part* for each VM or volume, whose data a node keeps
+//! as one *entry*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,9 +17,9 @@ use uuid::Uuid;
 use super::{TrashItemState, TrashPart, TrashRecord};
 use crate::records::{VmRecord, VolumeRecord};
 use crate::time::{created_at_ms, now_ms};
-use crate::{Store, StoreError, Stored, keys, retry};
+use crate::{ABSENT_REVISION, Store, StoreError, Stored, keys, retry};
 
-const DOING: &str = "recording a node's trash";
+const ACTION: &str = "recording a node's trash";
 /// An item whose restore has not finished after this long becomes restorable again.
 const RESTORE_TIMEOUT_MS: i64 = 3_600_000;
 
@@ -24,10 +27,16 @@ const RESTORE_TIMEOUT_MS: i64 = 3_600_000;
 struct Listing<'a> {
     node: &'a Name,
     class: StorageClass,
-    /// Reason and used bytes, by item and disk. The reason is `None` if the node has purged the entry.
-    entries: BTreeMap<(Uuid, Uuid), (Option<TrashReason>, u64)>,
+    /// The entries by the IDs of their item and disk.
+    entries: BTreeMap<(Uuid, Uuid), ListedEntry>,
     purged: &'a [String],
     retention_ms: i64,
+}
+
+struct ListedEntry {
+    /// `None` if the node has purged the entry.
+    reason: Option<TrashReason>,
+    used_bytes: u64,
 }
 
 impl Listing<'_> {
@@ -38,32 +47,35 @@ impl Listing<'_> {
     /// Returns `item` as updated by this report.
     fn apply_to(&self, item: &TrashRecord) -> TrashRecord {
         let mut after = item.clone();
-        after.parts.retain_mut(
-            |part| match (item.state, self.entries.get(&(item.id, part.disk))) {
-                _ if !self.covers(part) => true,
-                (TrashItemState::Purging, _) => !self.purged.contains(&item.entry(&part.disk)),
-                (TrashItemState::Restoring { at_ms }, Some((Some(_), _))) => {
-                    if now_ms() - at_ms > RESTORE_TIMEOUT_MS {
+        after.parts.retain_mut(|part| {
+            if !self.covers(part) {
+                return true;
+            }
+            let entry = self.entries.get(&(item.id, part.disk));
+            match item.state {
+                TrashItemState::Purging => !self.purged.contains(&item.entry(&part.disk)),
+                TrashItemState::Restoring { at_ms } => {
+                    let is_still_in_trash = entry.is_some_and(|entry| entry.reason.is_some());
+                    if is_still_in_trash && now_ms() - at_ms > RESTORE_TIMEOUT_MS {
                         after.state = TrashItemState::Retained;
                         after.created_at_ms = now_ms();
                     }
-                    true
+                    is_still_in_trash
                 }
-                (TrashItemState::Restoring { .. }, _) => false,
-                (TrashItemState::Retained, Some((reason, used_bytes))) => {
-                    part.used_bytes = *used_bytes;
-                    part.listed = Some(true);
-                    if reason.is_none() {
-                        after.state = TrashItemState::Purging;
+                TrashItemState::Retained => {
+                    if let Some(entry) = entry {
+                        part.used_bytes = entry.used_bytes;
+                        part.listed = Some(true);
+                        if entry.reason.is_none() {
+                            after.state = TrashItemState::Purging;
+                        }
+                    } else if part.listed.is_some() {
+                        part.listed = Some(false);
                     }
                     true
                 }
-                (TrashItemState::Retained, None) => {
-                    part.listed = part.listed.and(Some(false));
-                    true
-                }
-            },
-        );
+            }
+        });
         if after.has_expired(self.retention_ms) {
             after.state = TrashItemState::Purging;
         }
@@ -82,10 +94,12 @@ impl Store {
     ) -> Result<Vec<Purge>, StoreError> {
         let entries = report.entries.iter().filter_map(|entry| {
             let name = EntryName::parse(&entry.name)?;
-            Some((
-                (name.item, name.disk.parse().ok()?),
-                (name.reason, entry.used_bytes),
-            ))
+            let key = (name.item, name.disk.parse().ok()?);
+            let listed = ListedEntry {
+                reason: name.reason,
+                used_bytes: entry.used_bytes,
+            };
+            Some((key, listed))
         });
         let listing = Listing {
             node,
@@ -94,7 +108,7 @@ impl Store {
             purged: &report.purged,
             retention_ms,
         };
-        retry(DOING, || async {
+        retry(ACTION, || async {
             let stored: BTreeMap<_, _> = self
                 .trash(None)
                 .await?
@@ -106,13 +120,14 @@ impl Store {
                 .map(|(id, item)| (*id, item.value.clone()))
                 .collect();
             let mut purges = self.add_unknown_entries(&listing, &mut items).await?;
+
             let mut is_written = true;
             for (id, value) in items {
                 let after = listing.apply_to(&value);
-                let before = stored.get(&id).cloned().unwrap_or(Stored { value, revision: 0 });
-                if before.revision == 0 || after != before.value {
+                let before = stored.get(&id).cloned().unwrap_or(Stored::absent(value));
+                if before.revision == ABSENT_REVISION || after != before.value {
                     is_written &= self
-                        .commit(DOING, self.update_trash_item_writes(&before, &after).await?)
+                        .commit(ACTION, self.update_trash_item_writes(&before, &after).await?)
                         .await?;
                 }
                 purges.extend(self.purges_for_item(&listing, &after).await?);
@@ -122,6 +137,7 @@ impl Store {
         .await
     }
 
+    /// Returns the entries of `item` that the reporting node must purge now.
     async fn purges_for_item(
         &self,
         listing: &Listing<'_>,
@@ -133,6 +149,7 @@ impl Store {
             .iter()
             .filter(|part| item.state == TrashItemState::Purging && listing.covers(part))
         {
+            // The disk is still on its way to the trash.
             if !listing.entries.contains_key(&(item.id, part.disk)) && !self.is_in_trash(item).await? {
                 continue;
             }
@@ -191,6 +208,8 @@ impl Store {
         if unknown.is_empty() {
             return Ok(purges);
         }
+
+        // The owner of an entry may exist, or may be in the trash itself.
         let mut vms: Vec<VmRecord> = self
             .list_all(keys::VMS)
             .await?
@@ -210,7 +229,9 @@ impl Store {
             .map(|vm| &vm.disks.restore)
             .chain(volumes.iter().map(|record| &record.volume.restore));
         let restores: Vec<&TrashSource> = restores.filter_map(Option::as_deref).collect();
-        for (&(id, disk), &(reason, _)) in unknown {
+
+        for (&(id, disk), listed) in unknown {
+            let reason = listed.reason;
             let entry = EntryName {
                 item: id,
                 disk: disk.to_string(),
@@ -225,6 +246,7 @@ impl Store {
             if is_deleting || restores.iter().any(|source| source.entry == entry) {
                 continue;
             }
+
             let project = vm
                 .map(|vm| vm.project_id)
                 .or_else(|| volume.map(|record| record.project_id));
@@ -232,13 +254,20 @@ impl Store {
                 let item = items
                     .entry(id)
                     .or_insert_with(|| TrashRecord::new(id, project, reason));
-                match (vm, volume) {
-                    _ if item.project_id != project => {}
-                    (Some(vm), _) => item.add_vm(vm, listing.node),
-                    (None, volume) => volume.into_iter().for_each(|volume| item.add_volume(volume)),
+                if item.project_id != project {
+                    continue;
+                }
+                if let Some(vm) = vm {
+                    item.add_vm(vm, listing.node);
+                } else if let Some(volume) = volume {
+                    item.add_volume(volume);
                 }
             } else if reason == Some(TrashReason::Superseded) {
-                tracing::warn!(node = %listing.node, entry, "the trash has the superseded disk of an unknown VM");
+                tracing::warn!(
+                    node = %listing.node,
+                    entry,
+                    "the trash has the superseded disk of an unknown VM"
+                );
             } else if now_ms() - created_at_ms(&id) > listing.retention_ms
                 && !self.trash(None).await?.iter().any(|item| item.value.id == id)
             {

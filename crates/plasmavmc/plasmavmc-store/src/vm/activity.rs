@@ -1,4 +1,7 @@
 //! The unfinished activities of a VM, as derived from its record.
+//!
+//! An activity is work in progress, such as a migration or a snapshot, that later requests may have to wait
+//! for.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_client::snapshots::VmSnapshotState;
@@ -45,41 +48,49 @@ impl OngoingActivity {
 impl VmRecord {
     pub fn activities(&self) -> Vec<OngoingActivity> {
         let subject = format!("VM `{}`", self.name);
-        let busy = |activity, operation| OngoingActivity::new(&subject, activity, operation);
+        let ongoing = |activity, operation| OngoingActivity::new(&subject, activity, operation);
         if self.desired == Desired::Deleted {
-            return vec![busy(Activity::Delete, self.operation.map(|last| last.id))];
+            return vec![ongoing(Activity::Delete, self.operation.map(|last| last.id))];
         }
+
         let snapshots = &self.snapshots;
         let mut activities = Vec::new();
-        activities.extend(self.hold.iter().map(|hold| OngoingActivity {
-            message: format!("{subject} is {}", hold.reason),
-            ..busy(Activity::Hold, None)
-        }));
-        activities.extend(self.migration.iter().map(|migration| OngoingActivity {
-            message: format!("{subject} is migrating to node {}", migration.to),
-            ..busy(Activity::Migrate, Some(migration.operation))
-        }));
-        activities.extend(
-            snapshots
-                .clone_source
-                .iter()
-                .map(|_| busy(Activity::Provision, None)),
-        );
-        activities.extend(
-            snapshots
-                .rollback
-                .map(|rollback| busy(Activity::Rollback, Some(rollback.operation))),
-        );
-        activities.extend(self.disks.current_move.iter().map(|disk_move| OngoingActivity {
-            message: format!("{subject} is moving a disk to {}", disk_move.to.location),
-            ..busy(Activity::Move, disk_move.id.parse().ok())
-        }));
-        activities.extend(snapshots.clones.first().map(|_| busy(Activity::Clone, None)));
-        activities.extend(snapshots.entries.iter().filter_map(|entry| match entry.state {
-            VmSnapshotState::Creating => Some(busy(Activity::Snapshot, entry.operation)),
-            VmSnapshotState::Deleting => Some(busy(Activity::DeleteSnapshot, entry.operation)),
-            _ => None,
-        }));
+        if let Some(hold) = &self.hold {
+            activities.push(OngoingActivity {
+                message: format!("{subject} is {}", hold.reason),
+                ..ongoing(Activity::Hold, None)
+            });
+        }
+        if let Some(migration) = &self.migration {
+            activities.push(OngoingActivity {
+                message: format!("{subject} is migrating to node {}", migration.to),
+                ..ongoing(Activity::Migrate, Some(migration.operation))
+            });
+        }
+        if snapshots.clone_source.is_some() {
+            activities.push(ongoing(Activity::Provision, None));
+        }
+        if let Some(rollback) = snapshots.rollback {
+            activities.push(ongoing(Activity::Rollback, Some(rollback.operation)));
+        }
+        if let Some(disk_move) = &self.disks.current_move {
+            activities.push(OngoingActivity {
+                message: format!("{subject} is moving a disk to {}", disk_move.to.location),
+                ..ongoing(Activity::Move, disk_move.id.parse().ok())
+            });
+        }
+        if !snapshots.clones.is_empty() {
+            activities.push(ongoing(Activity::Clone, None));
+        }
+        for entry in &snapshots.entries {
+            match entry.state {
+                VmSnapshotState::Creating => activities.push(ongoing(Activity::Snapshot, entry.operation)),
+                VmSnapshotState::Deleting => {
+                    activities.push(ongoing(Activity::DeleteSnapshot, entry.operation))
+                }
+                _ => {}
+            }
+        }
         activities
     }
 
@@ -96,10 +107,11 @@ impl VmRecord {
 
     /// Fails while the VM is on hold, because its disks do not contain its data yet.
     pub fn check_has_data(&self) -> Result<(), ApiError> {
-        let hold = self
-            .activities()
-            .into_iter()
-            .find(|busy| busy.activity == Activity::Hold);
-        hold.map_or(Ok(()), |hold| Err(hold.error(ErrorKind::FailedPrecondition)))
+        for ongoing in self.activities() {
+            if ongoing.activity == Activity::Hold {
+                return Err(ongoing.error(ErrorKind::FailedPrecondition));
+            }
+        }
+        Ok(())
     }
 }

@@ -10,13 +10,16 @@ use crate::records::{ImageReference, VmRecord};
 
 /// Returns the host features that a node must report to run a VM with these settings.
 pub fn required_features(settings: &VmSettings) -> BTreeSet<String> {
-    let hardware = [
-        (settings.has_uefi() && !settings.has_secure_boot(), "uefi"),
-        (settings.has_secure_boot(), "secure_boot"),
-        (settings.tpm == Some(true), "tpm"),
-    ];
-    let needed = hardware.into_iter().filter(|(needed, _)| *needed);
-    needed.map(|(_, feature)| feature.to_owned()).collect()
+    let mut features = BTreeSet::new();
+    if settings.has_secure_boot() {
+        features.insert("secure_boot".to_owned());
+    } else if settings.has_uefi() {
+        features.insert("uefi".to_owned());
+    }
+    if settings.tpm == Some(true) {
+        features.insert("tpm".to_owned());
+    }
+    features
 }
 
 impl VmRecord {

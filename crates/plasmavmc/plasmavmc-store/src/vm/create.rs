@@ -7,13 +7,16 @@ use chainfire_client::{Compare, KeyValue, Op, Txn, TxnOutcome};
 use hearth_types::{Name, ProjectId, VmId};
 use plasmavmc_core::Usage;
 
-use crate::db::codec::{VERSION, response_kvs};
+use crate::db::codec::{VERSION, listings};
 use crate::db::error::is_outcome_unknown;
 use crate::network::security::{claim_address, groups_exist_guards};
 use crate::node::NodeSnapshot;
 use crate::quota::{PlacementInputs, placement_guards, placement_writes};
 use crate::records::{AllocRecord, ClaimRecord, VmRecord, assignment_of};
 use crate::{Store, StoreError, Stored, WriteSet, decode, encode, keys, unchanged};
+
+/// Stands for the revision of a transaction whose response was lost.
+pub(super) const UNKNOWN_REVISION: i64 = 0;
 
 /// A VM to create, and the state on which its placement was decided.
 #[derive(Debug)]
@@ -58,41 +61,9 @@ impl Store {
     /// Atomically creates a VM with its node claim, address, name and assignment.
     pub async fn create_vm(&self, creation: &VmCreation<'_>) -> Result<CreateVmOutcome, StoreError> {
         match self.commit_creation(creation_txn(creation)?, creation.vm).await? {
-            None => Ok(CreateVmOutcome::Done(0)),
+            None => Ok(CreateVmOutcome::Done(UNKNOWN_REVISION)),
             Some(outcome) if outcome.succeeded => Ok(CreateVmOutcome::Done(outcome.revision)),
-            Some(outcome) => {
-                // A guard failed. The reads of `creation_txn` show which one: the name claim (0), the address
-                // claim (1), the node's keys, and finally the idempotency record.
-                let claim = |index| {
-                    response_kvs(&outcome, index)
-                        .first()
-                        .map(decode::<ClaimRecord>)
-                        .transpose()
-                };
-                let keys = node_keys(&creation.vm.placement.node);
-                if outcome.get(2 + keys.len()).is_some() {
-                    return Ok(CreateVmOutcome::Replay);
-                }
-                if let Some(holder) = claim(0)? {
-                    return Ok(CreateVmOutcome::NameTaken(holder.value.vm));
-                }
-                if claim(1)?.is_some() {
-                    return Ok(CreateVmOutcome::AddressTaken);
-                }
-                let mut node = Vec::new();
-                let mut absent = Vec::new();
-                for (index, key) in (2..).zip(keys) {
-                    match outcome.get(index) {
-                        Some(kv) => node.push(kv.clone()),
-                        None => absent.push(key),
-                    }
-                }
-                Ok(CreateVmOutcome::Changed {
-                    node,
-                    absent,
-                    revision: outcome.revision,
-                })
-            }
+            Some(outcome) => find_conflict(&outcome, &creation.vm.placement.node),
         }
     }
 
@@ -108,7 +79,7 @@ impl Store {
         match outcome {
             Err(error) if is_outcome_unknown(&error) => {
                 let stored: Option<Stored<VmRecord>> = self.get(&keys::vm(vm.project_id, vm.id)).await?;
-                stored.map_or(Err(error), |_| Ok(None))
+                if stored.is_some() { Ok(None) } else { Err(error) }
             }
             outcome => outcome.map(Some),
         }
@@ -200,6 +171,36 @@ pub fn create_vm_writes(creation: &VmCreation<'_>) -> Result<WriteSet, StoreErro
     Ok(WriteSet { guards, writes })
 }
 
+/// Determines from the reads of a failed [`creation_txn`] which guard failed.
+fn find_conflict(outcome: &TxnOutcome, node_name: &Name) -> Result<CreateVmOutcome, StoreError> {
+    let [name_claim, address_claim, info, alloc, session, request] = listings(outcome).map(<[_]>::first);
+    if request.is_some() {
+        return Ok(CreateVmOutcome::Replay);
+    }
+    if let Some(kv) = name_claim {
+        return Ok(CreateVmOutcome::NameTaken(decode::<ClaimRecord>(kv)?.value.vm));
+    }
+    if let Some(kv) = address_claim {
+        decode::<ClaimRecord>(kv)?;
+        return Ok(CreateVmOutcome::AddressTaken);
+    }
+
+    let mut node = Vec::new();
+    let mut absent = Vec::new();
+    for (key, kv) in node_keys(node_name).into_iter().zip([info, alloc, session]) {
+        match kv {
+            Some(kv) => node.push(kv.clone()),
+            None => absent.push(key),
+        }
+    }
+    Ok(CreateVmOutcome::Changed {
+        node,
+        absent,
+        revision: outcome.revision,
+    })
+}
+
+/// Builds the transaction. If a guard fails, it reads the keys that [`find_conflict`] needs.
 fn creation_txn(creation: &VmCreation<'_>) -> Result<Txn, StoreError> {
     let vm = creation.vm;
     let node = &creation.vm.placement.node;

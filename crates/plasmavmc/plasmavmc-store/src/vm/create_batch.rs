@@ -6,7 +6,7 @@ use chainfire_client::{KeyValue, Op, Txn};
 use hearth_types::{Name, ProjectId};
 use plasmavmc_core::Usage;
 
-use super::create::{new_vm_writes, node_claim, node_keys};
+use super::create::{UNKNOWN_REVISION, new_vm_writes, node_claim, node_keys};
 use crate::node::NodeSnapshot;
 use crate::quota::{PlacementInputs, placement_guards, placement_writes};
 use crate::records::VmRecord;
@@ -30,13 +30,14 @@ pub struct NewVm<'a> {
 /// Returns the keys that must not exist yet for a new VM: its name claim, its address claim and its
 /// idempotency record.
 pub fn exclusive_keys(vm: &VmRecord, request: Option<&str>) -> Vec<String> {
-    let address = Some(vm.placement.address).filter(|address| !address.is_unspecified());
-    let address = address.map(|address| keys::address(vm.network_number(), address));
-    let name = keys::vm_name(vm.project_id, &vm.name);
-    [Some(name), address, request.map(str::to_owned)]
-        .into_iter()
-        .flatten()
-        .collect()
+    let mut exclusive = vec![keys::vm_name(vm.project_id, &vm.name)];
+    if !vm.placement.address.is_unspecified() {
+        exclusive.push(keys::address(vm.network_number(), vm.placement.address));
+    }
+    if let Some(key) = request {
+        exclusive.push(key.to_owned());
+    }
+    exclusive
 }
 
 /// The result of creating a batch of VMs.
@@ -65,7 +66,7 @@ impl Store {
         used: Usage,
     ) -> Result<BatchOutcome, StoreError> {
         let Some(first) = vms.first().map(|new_vm| new_vm.vm) else {
-            return Ok(BatchOutcome::Created(0));
+            return Ok(BatchOutcome::Created(UNKNOWN_REVISION));
         };
         let mut change = WriteSet {
             guards: placement_guards(project, inputs),
@@ -80,13 +81,16 @@ impl Store {
             change = change.and(new_vm_writes(new_vm.vm)?).and(new_vm.write_set);
             reads.extend(exclusive_keys(new_vm.vm, new_vm.request_key));
         }
+
         let txn = Txn::new().when(change.guards).then(change.writes);
         let txn = txn.otherwise(reads.iter().map(Op::get));
         let outcome = match self.commit_creation(txn, first).await? {
-            None => return Ok(BatchOutcome::Created(0)),
+            None => return Ok(BatchOutcome::Created(UNKNOWN_REVISION)),
             Some(outcome) if outcome.succeeded => return Ok(BatchOutcome::Created(outcome.revision)),
             Some(outcome) => outcome,
         };
+
+        // A guard failed. Tell the caller which of the contested keys exist.
         let mut present = Vec::new();
         let mut absent = Vec::new();
         for (index, key) in reads.into_iter().enumerate() {

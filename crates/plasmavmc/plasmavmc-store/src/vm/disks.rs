@@ -50,18 +50,20 @@ impl Store {
         vm: &Stored<VmRecord>,
         observed: &ObservedRecord,
     ) -> Result<bool, StoreError> {
-        let Some(observed) = observed
-            .disks
-            .as_ref()
-            .filter(|_| vm.value.desired != Desired::Deleted)
-        else {
+        let Some(reported) = &observed.disks else {
             return Ok(false);
         };
+        if vm.value.desired == Desired::Deleted {
+            return Ok(false);
+        }
+
         let recorded = &vm.value.disks;
-        let mut files = observed.files.clone();
+        let mut files = reported.files.clone();
         // A recorded root disk stays recorded even if the report lacks it, so that it counts as missing and
         // is not created anew.
-        files.extend(recorded.has_root().then(|| ROOT_FILE.to_owned()));
+        if recorded.has_root() {
+            files.insert(ROOT_FILE.to_owned());
+        }
         if recorded.files.as_ref() == Some(&files) {
             return Ok(false);
         }
@@ -125,11 +127,13 @@ impl Store {
         if let Some(disks) = &observed.disks {
             return Ok(disks.files.contains(ROOT_FILE));
         }
+
         // An HA restart onto this node may not have recreated the disk from its image yet.
         let is_reimaging = vm.ha
             && matches!(observed.phase, Phase::Preparing | Phase::Starting | Phase::Failed)
             && is_journaled
             && vm.placement.epoch > 1;
+
         // Snapshots, clones and restores create a disk without starting the VM. Snapshots and clones leave a
         // required node feature as evidence. A restore leaves only a higher generation, which counts as
         // evidence if the node has no entry for the VM or the VM has nothing else to boot from.
@@ -137,11 +141,13 @@ impl Store {
             .node_requirements
             .features
             .contains(snapshot::SNAPSHOTS_FEATURE);
-        let was_filled = !vm.snapshots.entries.is_empty()
-            || ((is_layered || !is_journaled || (vm.image.is_none() && vm.cdroms.is_empty()))
-                && vm.hold.is_none()
-                && vm.generation > 1
-                && observed.phase == Phase::Stopped);
+        let has_no_boot_source = vm.image.is_none() && vm.cdroms.is_empty();
+        let was_changed_while_stopped =
+            vm.hold.is_none() && vm.generation > 1 && observed.phase == Phase::Stopped;
+        let was_cloned_or_restored =
+            was_changed_while_stopped && (is_layered || !is_journaled || has_no_boot_source);
+        let was_filled = !vm.snapshots.entries.is_empty() || was_cloned_or_restored;
+
         Ok(observed.meter.is_some() || was_filled || (!is_reimaging && self.has_run(vm).await?))
     }
 }

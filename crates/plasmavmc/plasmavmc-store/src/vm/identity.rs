@@ -21,10 +21,10 @@ const SERIAL_SKIPPED_CHARS: usize = 16;
 
 /// Returns a volume's serial number: the inherited one, or else the end of its ID.
 pub fn serial(id: VolumeId, inherited: Option<&str>) -> String {
-    inherited.map_or_else(
-        || id.to_string().chars().skip(SERIAL_SKIPPED_CHARS).collect(),
-        str::to_owned,
-    )
+    match inherited {
+        Some(serial) => serial.to_owned(),
+        None => id.to_string().chars().skip(SERIAL_SKIPPED_CHARS).collect(),
+    }
 }
 
 /// A guest's identity as saved in a backup or snapshot. Every later release must be able to read this format.
@@ -92,10 +92,11 @@ impl VmRecord {
         let volumes = self.volumes.iter().filter(|volume| !volume.boot);
         let nics = self.ports().into_iter().map(|port| SavedNic {
             index: port.index,
-            address: port
-                .bridge()
-                .is_none_or(|bridge| bridge.addresses.is_some())
-                .then_some(port.address),
+            address: if port.uses_lan_dhcp() {
+                None
+            } else {
+                Some(port.address)
+            },
             mac: port.mac(),
             network: port.network.map(|network| network.name),
         });
@@ -119,7 +120,7 @@ impl VmRecord {
     /// cloud-init remembers every instance ID that it has run for.
     pub fn identity_with(&self, config: &VmConfig) -> Identity {
         let mut identity = self.identity();
-        if (&self.ssh_keys, &self.user_data) != (&config.ssh_keys, &config.user_data) {
+        if self.ssh_keys != config.ssh_keys || self.user_data != config.user_data {
             identity.revision = 0;
         }
         identity
@@ -130,10 +131,11 @@ impl VmRecord {
         self.updates.guest_data_revision = identity.revision;
         self.inherited = InheritedIdentity {
             uuid: Some(identity.uuid).filter(|uuid| *uuid != self.id),
-            root_serial: identity
-                .root_serial
-                .clone()
-                .filter(|_| self.boot_volume().is_none()),
+            root_serial: match self.boot_volume() {
+                // A boot volume has its serial number in its own record.
+                Some(_) => None,
+                None => identity.root_serial.clone(),
+            },
         };
     }
 

@@ -10,11 +10,9 @@ use crate::{Store, StoreError, Stored, WriteSet, encode, keys, unchanged};
 
 impl Store {
     #[must_use]
-    pub fn with_release_stopped_vms(self, release_stopped_vms: bool) -> Self {
-        Self {
-            release_stopped_vms,
-            ..self
-        }
+    pub fn with_release_stopped_vms(mut self, release_stopped_vms: bool) -> Self {
+        self.release_stopped_vms = release_stopped_vms;
+        self
     }
 
     /// Returns whether the VM should claim only its disk space, or `None` to leave the claim unchanged. The
@@ -29,7 +27,11 @@ impl Store {
                 && observed.epoch == vm.placement.epoch
                 && observed.generation >= vm.generation
         });
-        (is_stopped && vm.hold.is_none()).then_some(true)
+        if is_stopped && vm.hold.is_none() {
+            Some(true)
+        } else {
+            None
+        }
     }
 
     /// Returns the writes that update the VM's claim on its node to match its last report.

@@ -23,7 +23,9 @@ use crate::quota::PlacementInputs;
 use crate::records::{
     AllocRecord, AssignRecord, EvictedRecord, MigrationRecord, OperationRecord, VmRecord, assignment_of,
 };
-use crate::{Store, StoreError, Stored, WriteSet, encode, keys, retry, unchanged};
+use crate::{Store, StoreError, Stored, WriteSet, encode, keys, retry, revision_of, unchanged};
+
+const MIB: u64 = 1 << 20;
 
 /// How often progress is written to the VM's record, where the sweep uses it to detect stalled migrations.
 const PROGRESS_PERIOD_MS: i64 = 60_000;
@@ -70,10 +72,11 @@ impl MigrationStart<'_> {
 /// Returns the conditions that `node` can take the VM: its agent has a session and, for an HA VM, which must
 /// not run without a fencing guard, its guard has a lease.
 fn node_ready_conditions(node: &Name, vm: &VmRecord) -> Vec<Compare> {
-    let guard_lease = vm.ha.then(|| Compare::exists(guard::lease_key(node.as_str())));
-    std::iter::once(Compare::exists(keys::session(node)))
-        .chain(guard_lease)
-        .collect()
+    let mut conditions = vec![Compare::exists(keys::session(node))];
+    if vm.ha {
+        conditions.push(Compare::exists(guard::lease_key(node.as_str())));
+    }
+    conditions
 }
 
 /// Returns the eviction record for the copy in `epoch` that a migration leaves behind on a node.
@@ -90,13 +93,13 @@ pub fn migration_eviction_record(vm: &VmRecord, epoch: u64) -> EvictedRecord {
 /// Returns the writes that record `node` as the VM's location in each of its placement groups.
 pub fn group_membership_writes(
     vm: &VmRecord,
-    basis: &PlacementInputs,
+    inputs: &PlacementInputs,
     node: &Name,
 ) -> Result<WriteSet, StoreError> {
     let mut write_set = WriteSet::default();
-    for (name, group) in &basis.groups {
+    for (name, group) in &inputs.groups {
         let key = keys::group(vm.project_id, name);
-        let revision = group.as_ref().map_or(0, |group| group.revision);
+        let revision = revision_of(group.as_ref());
         write_set.guards.push(unchanged(&key, revision));
         if let Some(group) = group {
             let mut group = group.value.clone();
@@ -130,6 +133,7 @@ impl Store {
             let Some(migration) = view.record.value.migration.clone() else {
                 return Ok(Some(true));
             };
+
             let committed = match evaluate_migration_report(&migration.state, side, report) {
                 PassageVerdict::Unchanged
                     if side == Side::Source && report.epoch == migration.state.epoch =>
@@ -181,23 +185,28 @@ impl Store {
             return Ok(true);
         }
         let vm = &stored.value;
-        let sent_mib = report.sent_bytes >> 20;
-        let remaining_mib = report.remaining_bytes >> 20;
-        let operation = self.migration_operation_writes(vm, migration, |operation| {
-            operation.record_step("sending", now_ms);
-            operation.detail = Some(format!("{sent_mib} MiB sent, {remaining_mib} MiB remaining"));
-        });
-        let mut operation = operation.await?;
-        if !operation.writes.is_empty()
-            && now_ms - migration.progress_at_ms.unwrap_or(migration.state.begun_at_ms) >= PROGRESS_PERIOD_MS
-        {
+        let sent_mib = report.sent_bytes / MIB;
+        let remaining_mib = report.remaining_bytes / MIB;
+        let mut operation_writes = self
+            .migration_operation_writes(vm, migration, |operation| {
+                operation.record_step("sending", now_ms);
+                operation.detail = Some(format!("{sent_mib} MiB sent, {remaining_mib} MiB remaining"));
+            })
+            .await?;
+        let last_progress_ms = migration.progress_at_ms.unwrap_or(migration.state.begun_at_ms);
+        if !operation_writes.writes.is_empty() && now_ms - last_progress_ms >= PROGRESS_PERIOD_MS {
             let key = keys::vm(vm.project_id, vm.id);
             let mut after = vm.clone();
-            after.migration.insert(migration.clone()).progress_at_ms = Some(now_ms);
-            operation.guards.push(unchanged(&key, stored.revision));
-            operation.writes.push(encode(&key, &after)?);
+            after.migration = Some(MigrationRecord {
+                progress_at_ms: Some(now_ms),
+                ..migration.clone()
+            });
+            operation_writes.guards.push(unchanged(&key, stored.revision));
+            operation_writes.writes.push(encode(&key, &after)?);
         }
-        let txn = Txn::new().when(operation.guards).then(operation.writes);
+        let txn = Txn::new()
+            .when(operation_writes.guards)
+            .then(operation_writes.writes);
         // A conflict is ignored, because the concurrent write carries more recent state.
         self.txn("noting how far a migration is", txn).await?;
         Ok(true)
@@ -217,21 +226,22 @@ impl Store {
         };
         migration.state.address = Some(address);
         let migration = migration.clone();
-        let operation = self.migration_operation_writes(&after, &migration, |operation| {
-            operation.state = plasmavmc_core::OperationState::Running;
-            operation.record_step("the target waits", now_ms);
-        });
-        let operation = operation.await?;
+        let operation_writes = self
+            .migration_operation_writes(&after, &migration, |operation| {
+                operation.state = plasmavmc_core::OperationState::Running;
+                operation.record_step("the target waits", now_ms);
+            })
+            .await?;
         let key = keys::vm(after.project_id, after.id);
         let source_assign_key = keys::assign(&after.placement.node, after.id);
         let txn = Txn::new()
             .when([unchanged(&key, vm.revision)])
-            .when(operation.guards)
+            .when(operation_writes.guards)
             .then([
                 encode(&key, &after)?,
                 encode(&source_assign_key, &assignment_of(&after))?,
             ])
-            .then(operation.writes);
+            .then(operation_writes.writes);
         self.fail_points().reach("migrate.reachable").await;
         Ok(self.txn("opening the way of a VM", txn).await?.succeeded)
     }
@@ -260,6 +270,8 @@ impl Store {
             let reason = format!("node {to} became unreachable");
             return self.abort_migration(vm, &reason, None, now_ms).await;
         }
+
+        // Place the VM and its volumes on the target.
         let mut after = before.clone();
         after.placement.node = to.clone();
         after.placement.epoch = migration.state.epoch;
@@ -277,21 +289,25 @@ impl Store {
             let reason = "one of its volumes cannot leave its node";
             return self.abort_migration(vm, reason, None, now_ms).await;
         };
+
         let open_operations = self.open_operations(before.project_id, before.operation).await?;
         let is_tracked = open_operations
             .iter()
             .any(|stored| stored.value.id == migration.operation);
-        let operation = self.migration_operation_writes(before, &migration, |operation| {
-            if let Some(goal) = &mut operation.migration {
-                goal.source_downtime_ms = report.downtime_ms;
-            }
-            operation.record_step("handed over", now_ms);
-            if !is_tracked {
-                // The VM's record no longer leads to this operation, so no later report would end it.
-                *operation = operation.clone().end(None, now_ms);
-            }
-        });
-        let operation = operation.await?;
+        let operation_writes = self
+            .migration_operation_writes(before, &migration, |operation| {
+                if let Some(goal) = &mut operation.migration {
+                    goal.source_downtime_ms = report.downtime_ms;
+                }
+                operation.record_step("handed over", now_ms);
+                if !is_tracked {
+                    // The VM's record no longer leads to this operation, so no later report would end it.
+                    *operation = operation.clone().end(None, now_ms);
+                }
+            })
+            .await?;
+
+        // Swap the assignments, and release the claims on the source.
         let alloc_key = keys::node_alloc(from);
         let alloc = self.get::<AllocRecord>(&alloc_key).await?;
         let vm_key = keys::vm(before.project_id, before.id);
@@ -304,7 +320,7 @@ impl Store {
                 &migration_eviction_record(before, before.placement.epoch),
             )?,
         ];
-        let alloc_revision = alloc.as_ref().map_or(0, |alloc| alloc.revision);
+        let alloc_revision = revision_of(alloc.as_ref());
         if let Some(mut alloc) = alloc {
             alloc.value.alloc.release(before.id);
             for copy in &migration.volumes {
@@ -312,6 +328,7 @@ impl Store {
             }
             writes.push(alloc_op(&alloc_key, &alloc.value)?);
         }
+
         let txn = Txn::new()
             .when(node_ready_conditions(to, before))
             .when([
@@ -319,11 +336,11 @@ impl Store {
                 unchanged(&alloc_key, alloc_revision),
             ])
             .when(volumes.guards)
-            .when(operation.guards)
+            .when(operation_writes.guards)
             .then(writes)
             .then(volumes.writes)
             .then(replication)
-            .then(operation.writes);
+            .then(operation_writes.writes);
         self.fail_points().reach("migrate.handed").await;
         let outcome = self
             .txn("giving a VM to the node that it has come to", txn)
@@ -354,13 +371,16 @@ impl Store {
         after.migration = None;
         // The target has seen this epoch, so it must never be used again.
         after.aborted_epoch = migration.state.epoch;
-        let basis = self.placement_inputs(before.project_id, &before.groups).await?;
-        let groups = group_membership_writes(before, &basis, from)?;
-        let operation = self.migration_operation_writes(before, &migration, |operation| {
-            *operation = operation.clone().end(Some(reason.to_owned()), now_ms);
-            operation.detail = Some(format!("the VM and its disks stay on node {from}"));
-        });
-        let operation = operation.await?;
+        let inputs = self.placement_inputs(before.project_id, &before.groups).await?;
+        let groups = group_membership_writes(before, &inputs, from)?;
+        let operation_writes = self
+            .migration_operation_writes(before, &migration, |operation| {
+                *operation = operation.clone().end(Some(reason.to_owned()), now_ms);
+                operation.detail = Some(format!("the VM and its disks stay on node {from}"));
+            })
+            .await?;
+
+        // Tell the target to discard its copies, and release the claims there.
         let alloc_key = keys::node_alloc(to);
         let alloc = self.get::<AllocRecord>(&alloc_key).await?;
         let vm_key = keys::vm(before.project_id, before.id);
@@ -376,7 +396,7 @@ impl Store {
         for copy in &migration.volumes {
             writes.push(copy.clone().discard(to.as_str(), None)?);
         }
-        let alloc_revision = alloc.as_ref().map_or(0, |alloc| alloc.revision);
+        let alloc_revision = revision_of(alloc.as_ref());
         if let Some(mut alloc) = alloc {
             alloc.value.alloc.release(before.id);
             for copy in &migration.volumes {
@@ -384,21 +404,28 @@ impl Store {
             }
             writes.push(alloc_op(&alloc_key, &alloc.value)?);
         }
+
         let txn = Txn::new()
             .when([
                 unchanged(&vm_key, vm.revision),
                 unchanged(&alloc_key, alloc_revision),
             ])
             .when(groups.guards)
-            .when(operation.guards)
+            .when(operation_writes.guards)
             .when(leader)
             .then(writes)
             .then(groups.writes)
-            .then(operation.writes);
+            .then(operation_writes.writes);
         self.fail_points().reach("migrate.giving_up").await;
         let outcome = self.txn("giving up a migration", txn).await?;
         if outcome.succeeded {
-            tracing::warn!(vm = %before.id, %from, %to, why = reason, "migration aborted; the VM stays on its node");
+            tracing::warn!(
+                vm = %before.id,
+                %from,
+                %to,
+                why = reason,
+                "migration aborted; the VM stays on its node"
+            );
         }
         Ok(outcome.succeeded)
     }

@@ -25,7 +25,7 @@ use plasmavmc_core::{Desired, Phase};
 
 use crate::db::reads::READ_BATCH;
 use crate::records::{ClaimRecord, ObservedRecord, QuotaRecord, RunningRecord, VmRecord};
-use crate::{Store, StoreError, Stored, decode, keys, while_doing};
+use crate::{Store, StoreError, Stored, decode, keys, revision_of, while_doing};
 
 /// A VM's record, its last observation and the liveness of its node.
 #[derive(Clone, Debug)]
@@ -63,7 +63,11 @@ impl Store {
         let (records, more) = self
             .page::<VmRecord>("listing VMs", &prefix, after, limit)
             .await?;
-        let next = records.last().filter(|_| more).map(|last| last.value.id);
+        let next = if more {
+            records.last().map(|last| last.value.id)
+        } else {
+            None
+        };
         Ok((self.with_observations(records).await?, next))
     }
 
@@ -71,6 +75,8 @@ impl Store {
     pub async fn with_observations(&self, records: Vec<Stored<VmRecord>>) -> Result<Vec<VmView>, StoreError> {
         let mut views = Vec::with_capacity(records.len());
         let mut alive: BTreeMap<Name, bool> = BTreeMap::new();
+
+        // Each VM needs up to two reads: its observation and its node's session.
         for batch in records.chunks(READ_BATCH / 2) {
             let nodes: Vec<Name> = {
                 let mut nodes: Vec<_> = batch.iter().map(|vm| vm.value.placement.node.clone()).collect();
@@ -110,7 +116,7 @@ impl Store {
             .map_err(while_doing("reading a project's VMs"))?;
         let vms = vms.kvs.iter().map(|kv| Ok(decode::<VmRecord>(kv)?.value));
         let vms = vms.collect::<Result<_, StoreError>>()?;
-        Ok((quota.map_or(0, |quota| quota.revision), vms))
+        Ok((revision_of(quota.as_ref()), vms))
     }
 
     pub async fn vm_names(
@@ -145,10 +151,8 @@ impl VmView {
 
     /// Returns the phase reported in the VM's current epoch.
     pub fn phase(&self) -> Phase {
-        self.observed
-            .as_ref()
-            .filter(|observed| observed.value.epoch == self.record.value.placement.epoch)
-            .map(|observed| observed.value.phase)
+        self.current_observation()
+            .map(|observed| observed.phase)
             .unwrap_or_default()
     }
 
@@ -174,12 +178,7 @@ impl VmView {
 
     /// Whether the node has reported, since the last request to start or stop the VM, that no guest runs.
     pub fn is_off(&self) -> bool {
-        let vm = &self.record.value;
-        let generation = if vm.power_generation == 0 {
-            vm.generation
-        } else {
-            vm.power_generation
-        };
+        let generation = self.record.value.last_power_generation();
         self.current_observation().is_some_and(|observation| {
             observation.phase == Phase::Stopped && observation.generation >= generation
         })

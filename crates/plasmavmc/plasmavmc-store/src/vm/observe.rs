@@ -8,7 +8,7 @@ use crate::db::reads::READ_BATCH;
 use crate::network::dns;
 use crate::records::{AssignRecord, ObservedRecord, VmRecord};
 use crate::volume::attached::ReportedVolumes;
-use crate::{Store, StoreError, Stored, decode, encode, keys, retry, unchanged, while_doing};
+use crate::{Store, StoreError, Stored, decode, encode, keys, retry, revision_of, unchanged, while_doing};
 
 /// The result of applying an observation.
 #[derive(Debug)]
@@ -58,6 +58,9 @@ impl Store {
                 Ok(effects) => effects,
                 Err(refused) => return Ok(Some(ObservationOutcome::Refused(refused))),
             };
+
+            // Each of these returns true if it tried to change the VM's record, so that it must be read
+            // again.
             if self.settle_update(&record, observation).await?
                 || self.settle_ports(&record, observation).await?
                 || self.pin_machine_type(&record, observation).await?
@@ -73,6 +76,7 @@ impl Store {
                     return Ok(None);
                 }
             }
+
             let outcome = if effects.release {
                 self.release_vm(&record, None, observation.meter, observation.accepted_at_ms)
                     .await?
@@ -132,11 +136,12 @@ impl Store {
         publication: Publication,
     ) -> Result<bool, StoreError> {
         let record = &vm.value;
-        let volumes = self.observe_volumes_writes(record, observation, volumes).await?;
+        let volume_writes = self.observe_volumes_writes(record, observation, volumes).await?;
         let is_redundant = previous.is_some_and(|previous| is_same_observation(&previous.value, observation));
-        if is_redundant && volumes.writes.is_empty() {
+        if is_redundant && volume_writes.writes.is_empty() {
             return Ok(true);
         }
+
         let name_op = match publication {
             Publication::Put => dns::publish(record)?,
             Publication::Delete => Op::delete(record.published_name().key()),
@@ -147,18 +152,19 @@ impl Store {
         let usage = self
             .meter_observation(record, previous.map(|previous| &previous.value), observation)
             .await?;
+
         let observed_key = keys::observed(record.id);
         let guards = [
             unchanged(&keys::vm(record.project_id, record.id), vm.revision),
-            unchanged(&observed_key, previous.map_or(0, |previous| previous.revision)),
+            unchanged(&observed_key, revision_of(previous)),
         ];
         let txn = Txn::new()
             .when(guards)
             .when(operation.guards)
             .then([encode(&observed_key, observation)?, name_op])
             .then(operation.writes)
-            .when(volumes.guards)
-            .then(volumes.writes)
+            .when(volume_writes.guards)
+            .then(volume_writes.writes)
             .when(usage.guards)
             .then(usage.writes);
         self.fail_points().reach("observe.heard").await;
@@ -205,11 +211,11 @@ impl Store {
                 .await?;
             for index in 0..batch.len() {
                 let record = outcome.get(index).map(decode::<VmRecord>).transpose()?;
-                vms.extend(
-                    record
-                        .map(|record| record.value)
-                        .filter(|record| record.side_of(node).is_some()),
-                );
+                if let Some(record) = record
+                    && record.value.side_of(node).is_some()
+                {
+                    vms.push(record.value);
+                }
             }
         }
         Ok(Assignments {

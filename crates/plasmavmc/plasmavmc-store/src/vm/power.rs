@@ -5,6 +5,7 @@ use plasmavmc_core::Desired;
 use crate::records::{DiskState, ImageRecord, VmRecord, vm_rewrite};
 use crate::{Store, StoreError, Stored, WriteSet};
 
+/// The fail points before and after the commit, at which tests can stop the server.
 pub const FAIL_POINTS: [&str; 2] = ["change.decided", "change.written"];
 
 /// The desired state after a change.
@@ -31,6 +32,23 @@ pub enum BootFrom<'a> {
     Same,
     RootDisk,
     Rescue(&'a Stored<ImageRecord>),
+}
+
+impl VmRecord {
+    /// Returns a copy in the next generation, with the same desired state. A change that the node must apply
+    /// starts from this copy.
+    pub fn next_generation(&self) -> Self {
+        DesiredState::current(self).apply_to(self)
+    }
+
+    /// Returns the generation of the last request to start or stop the VM.
+    pub(crate) const fn last_power_generation(&self) -> u64 {
+        match self.power_generation {
+            // An older release wrote the record.
+            0 => self.generation,
+            generation => generation,
+        }
+    }
 }
 
 impl Store {
@@ -80,10 +98,10 @@ impl DesiredState<'_> {
     /// Returns the VM's record with this state applied and its generation incremented.
     pub fn apply_to(self, vm: &VmRecord) -> VmRecord {
         let generation = vm.generation + 1;
-        let power_generation = match (self.is_power_change, vm.power_generation) {
-            (true, _) => generation,
-            (false, 0) => vm.generation,
-            (false, previous) => previous,
+        let power_generation = if self.is_power_change {
+            generation
+        } else {
+            vm.last_power_generation()
         };
         VmRecord {
             desired: self.desired,
@@ -98,7 +116,11 @@ impl DesiredState<'_> {
                 Some(BootFrom::RootDisk) => None,
                 Some(BootFrom::Rescue(image)) => Some((&image.value).into()),
             },
-            boot_generation: self.boot.map_or(vm.boot_generation, |_| generation),
+            boot_generation: if self.boot.is_some() {
+                generation
+            } else {
+                vm.boot_generation
+            },
             disks: DiskState {
                 trash_item: self.trash_item,
                 ..vm.disks.clone()

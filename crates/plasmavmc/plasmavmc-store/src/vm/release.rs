@@ -9,7 +9,7 @@ use super::snapshot;
 use crate::node::alloc_op;
 use crate::quota::{placement_guards, placement_writes};
 use crate::records::{AllocRecord, VmRecord};
-use crate::{Store, StoreError, Stored, keys, unchanged};
+use crate::{Store, StoreError, Stored, keys, revision_of, unchanged};
 
 impl Store {
     /// Deletes a VM and releases its claims in one transaction. `meter` is the last reading of the guest's
@@ -29,7 +29,7 @@ impl Store {
         let _lock = self.freeing_locks.acquire(record.project_id).await.ok();
         let alloc_key = keys::node_alloc(&record.placement.node);
         let alloc = self.get::<AllocRecord>(&alloc_key).await?;
-        let alloc_revision = alloc.as_ref().map_or(0, |alloc| alloc.revision);
+        let alloc_revision = revision_of(alloc.as_ref());
         let inputs = self.placement_inputs(record.project_id, &record.groups).await?;
         let vm_key = keys::vm(record.project_id, record.id);
         let mut guards = vec![
@@ -37,6 +37,8 @@ impl Store {
             unchanged(&alloc_key, alloc_revision),
         ];
         guards.extend(placement_guards(record.project_id, &inputs));
+
+        // Delete the VM's own keys.
         let mut writes = vec![
             Op::delete(&vm_key),
             Op::delete(keys::observed(record.id)),
@@ -48,16 +50,11 @@ impl Store {
         if let Some(key) = &record.idempotency_key {
             writes.push(Op::delete(keys::idempotency(record.project_id, key)));
         }
-        writes.extend(
-            record
-                .disks
-                .replication
-                .as_ref()
-                .map(|replication| replication.delete_replica_op())
-                .transpose()?,
-        );
-        let mut used = inputs.quota.value.used.without(record.claim());
-        used.volume_bytes = used.volume_bytes.saturating_sub(record.snapshots.size_bytes());
+        if let Some(replication) = &record.disks.replication {
+            writes.push(replication.delete_replica_op()?);
+        }
+
+        // A VM in the trash keeps its snapshot records, so that it can be restored with them.
         if let Some(item) = self.trash_vm_op(record).await? {
             writes.extend([item, Op::put(keys::TRASH_SYNC_SIGNAL, "")]);
         } else if record
@@ -67,6 +64,10 @@ impl Store {
         {
             writes.push(Op::delete_prefix(snapshot::keys_of(record.project_id, record.id)));
         }
+
+        // Release the quota, the placement groups and the node's capacity.
+        let mut used = inputs.quota.value.used.without(record.claim());
+        used.volume_bytes = used.volume_bytes.saturating_sub(record.snapshots.size_bytes());
         writes.extend(placement_writes(record.project_id, &inputs, used, |members| {
             members.remove(&record.id);
         })?);
@@ -74,6 +75,8 @@ impl Store {
             alloc.value.alloc.release(record.id);
             writes.push(alloc_op(&alloc_key, &alloc.value)?);
         }
+
+        // Commit that together with the changes to operations, volumes, usage and the other NICs.
         let operation = self.complete_operations_writes(record, now_ms).await?;
         let volumes = self.release_volumes_writes(record, now_ms).await?;
         let usage = self.meter_release(record, meter, now_ms).await?;

@@ -8,6 +8,7 @@
 
 use chainfire_client::Op;
 use hearth_service::error::{ApiError, ErrorKind};
+use hearth_text::format::truncate;
 use hearth_types::{Name, ProjectId, VmId, VolumeId};
 use plasmavmc_client::agent::{SnapshotReport, SnapshotStatus};
 use plasmavmc_client::settings::VmConfig;
@@ -17,14 +18,13 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::identity::Identity;
-use super::power::DesiredState;
 use crate::db::codec::{Record, base_version, newest_version};
 use crate::operation::replace_operation_writes;
 use crate::quota::quota_op;
 use crate::records::{AssignRecord, Snapshots, VmRecord};
 use crate::{Store, StoreError, WriteSet, encode, keys, retry, unchanged};
 
-/// Feature in a VM's `wishes.features` that marks its disks as possibly layered. Every agent reports this
+/// Feature in a VM's node requirements that marks its disks as possibly layered. Every agent reports this
 /// feature.
 pub const SNAPSHOTS_FEATURE: &str = "snapshots";
 pub(crate) const PREFIX: &str = "/plasmavmc/v1/snapshots/";
@@ -66,15 +66,18 @@ impl Snapshots {
     /// failed.
     fn apply_report(&mut self, report: &SnapshotReport) -> Vec<(Uuid, Option<String>)> {
         let mut ended = Vec::new();
-        let truncate_error =
-            |error: &str| (!error.is_empty()).then(|| error.chars().take(MAX_REASON_CHARS).collect());
+        let truncate_error = |error: &str| (!error.is_empty()).then(|| truncate(error, MAX_REASON_CHARS));
         self.entries.retain_mut(|entry| {
             let id = entry.id.to_string();
             let Some(reported) = report.snapshots.iter().find(|reported| reported.id == id) else {
                 return true;
             };
             let error: Option<String> = truncate_error(&reported.error);
-            let mut end = |error| ended.extend(entry.operation.take().map(|operation| (operation, error)));
+            let mut end = |error| {
+                if let Some(operation) = entry.operation.take() {
+                    ended.push((operation, error));
+                }
+            };
             match (entry.state, reported.status()) {
                 (State::Creating, SnapshotStatus::Ready) => {
                     end(None);
@@ -102,15 +105,16 @@ impl Snapshots {
             }
             true
         });
+
         if let Some(rollback) = self
             .rollback
             .take_if(|rollback| rollback.operation.to_string() == report.rollback_id)
         {
             // Only a failed rollback ends the operation here. After a successful one, it ends when the VM
             // runs again.
-            ended.extend(
-                truncate_error(&report.rollback_error).map(|error| (rollback.operation, Some(error))),
-            );
+            if let Some(error) = truncate_error(&report.rollback_error) {
+                ended.push((rollback.operation, Some(error)));
+            }
         }
         ended
     }
@@ -163,9 +167,11 @@ impl Store {
             let Some(before) = before.filter(|before| is_current(&before.value)) else {
                 return Ok(Some(()));
             };
+
+            // Update the snapshots, and end the operations that waited for them.
             let old = &before.value;
             let mut write_set = WriteSet::default();
-            let mut after = DesiredState::current(old).apply_to(old);
+            let mut after = old.next_generation();
             for (id, error) in after.snapshots.apply_report(report) {
                 if let Some(open) = self
                     .operation(project, id)
@@ -178,6 +184,8 @@ impl Store {
                     )?);
                 }
             }
+
+            // Note a successful rollback in its operation.
             if let Some(rollback) = old.snapshots.rollback
                 && after.snapshots.rollback.is_none()
                 && report.rollback_error.is_empty()
@@ -194,19 +202,19 @@ impl Store {
                 };
                 write_set = write_set.and(replace_operation_writes(&operation, &next)?);
             }
+
             let is_clone_finished = report.cloned || old.desired == Desired::Deleted;
-            if let Some(source) = after.snapshots.clone_source.take_if(|_| is_clone_finished) {
+            if is_clone_finished && let Some(source) = after.snapshots.clone_source.take() {
                 write_set = write_set.and(self.finish_clone_writes(project, source.vm, vm).await?);
             }
+
             if after.snapshots == old.snapshots {
                 return Ok(Some(()));
             }
             write_set = write_set.and(self.release_snapshots_writes(old, &after).await?);
             self.fail_points().reach("snapshot.heard").await;
-            Ok(self
-                .change_desired(&before, &after, write_set)
-                .await?
-                .then_some(()))
+            let committed = self.change_desired(&before, &after, write_set).await?;
+            Ok(committed.then_some(()))
         })
         .await
     }

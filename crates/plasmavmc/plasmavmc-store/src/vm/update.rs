@@ -13,7 +13,7 @@ use crate::network::dns::publish;
 use crate::node::{NodeSnapshot, alloc_op};
 use crate::quota::quota_op;
 use crate::records::{ClaimRecord, ObservedRecord, QuotaRecord, VmRecord, claimed_nodes};
-use crate::{Store, StoreError, Stored, WriteSet, encode, keys, unchanged};
+use crate::{Store, StoreError, Stored, WriteSet, encode, keys, revision_of, unchanged};
 
 impl VmRecord {
     /// Returns the resources that the VM claims on its node and in the quota.
@@ -50,8 +50,12 @@ impl VmRecord {
         };
         let mut after = self.clone();
         // Cap the usage at the current claim. A report that raised the claim would bypass the quota check.
-        after.keep_charged(in_use.saturating_sub(in_use.saturating_sub(self.claim())));
-        after.updates.ha_unconfirmed &= !guarded;
+        let excess = in_use.saturating_sub(self.claim());
+        let capped = in_use.saturating_sub(excess);
+        after.keep_charged(capped);
+        if guarded {
+            after.updates.ha_unconfirmed = false;
+        }
         (after != *self).then_some(after)
     }
 }
@@ -143,10 +147,7 @@ pub fn rename_vm_writes(before: &VmView, after: &VmRecord) -> Result<WriteSet, S
     if before.phase() == Phase::Running {
         writes.push(publish(after)?);
     }
-    let observed_revision = before
-        .observed
-        .as_ref()
-        .map_or(0, |observation| observation.revision);
+    let observed_revision = revision_of(before.observed.as_ref());
     Ok(WriteSet {
         guards: vec![
             Compare::absent(&key),

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::db::codec::{Record, VERSION, base_version, newest_version};
 use crate::records::{ObservedRecord, VmRecord};
-use crate::{Store, StoreError, Stored, WriteSet, encode, keys, unchanged};
+use crate::{Store, StoreError, Stored, WriteSet, encode, keys, revision_of, unchanged};
 
 /// Maximum number of earlier sizes in an account. Beyond it, the oldest is dropped.
 const MAX_SIZES: usize = 100;
@@ -52,7 +52,8 @@ impl UsageRecord {
         self.earlier_sizes.push((self.resources, months));
         self.resources = resources;
         if let Some(index) = self.earlier_sizes.iter().position(|(size, _)| *size == resources) {
-            self.account.months = self.earlier_sizes.remove(index).1;
+            let (_, earlier_months) = self.earlier_sizes.remove(index);
+            self.account.months = earlier_months;
         }
         if self.earlier_sizes.len() > MAX_SIZES {
             self.earlier_sizes.remove(0);
@@ -98,7 +99,7 @@ impl Store {
         after: &VmRecord,
         now_ms: i64,
     ) -> Result<WriteSet, StoreError> {
-        if (&before.name, before.claim()) == (&after.name, after.claim()) {
+        if before.name == after.name && before.claim() == after.claim() {
             return Ok(WriteSet::default());
         }
         self.update_usage_writes(before, |usage| {
@@ -164,9 +165,10 @@ impl Store {
     ) -> Result<WriteSet, StoreError> {
         let key = keys::usage(vm.project_id, vm.id);
         let stored = self.get::<UsageRecord>(&key).await?;
-        let revision = stored.as_ref().map_or(0, |stored| stored.revision);
-        let mut usage = stored.map_or_else(
-            || UsageRecord {
+        let revision = revision_of(stored.as_ref());
+        let mut usage = match stored {
+            Some(stored) => stored.value,
+            None => UsageRecord {
                 version: VERSION,
                 vm: vm.id,
                 name: vm.name.clone(),
@@ -176,8 +178,7 @@ impl Store {
                 deleted_at_ms: None,
                 next_epoch: None,
             },
-            |stored| stored.value,
-        );
+        };
         charge(&mut usage);
         Ok(WriteSet {
             guards: vec![unchanged(&key, revision)],
@@ -196,7 +197,11 @@ impl Store {
         let (records, more) = self
             .page::<UsageRecord>("listing what VMs have taken", &prefix, after, limit)
             .await?;
-        let next = records.last().filter(|_| more).map(|last| last.value.vm);
+        let next = if more {
+            records.last().map(|last| last.value.vm)
+        } else {
+            None
+        };
         Ok((records, next))
     }
 }

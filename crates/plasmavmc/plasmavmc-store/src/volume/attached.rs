@@ -6,7 +6,7 @@ use hearth_types::VolumeId;
 use plasmavmc_core::storage::Location;
 use plasmavmc_core::{AttachmentObservation, Holder, Phase, ReportedAttachment, VolumeTransition};
 
-use crate::records::{ObservedRecord, VmRecord, VolumeRecord, assignment_of};
+use crate::records::{ObservedRecord, VmRecord, VmVolume, VolumeRecord, assignment_of};
 use crate::{Store, StoreError, WriteSet, encode, keys, unchanged};
 
 /// The volume states in a VM's status report.
@@ -47,6 +47,7 @@ impl Store {
                 volume,
                 ..record.clone()
             };
+
             match &next.volume.holder {
                 Holder::Vm { leaving, .. } => {
                     if attachment.detaching && !leaving {
@@ -58,21 +59,25 @@ impl Store {
                         .iter_mut()
                         .filter(|attachment| attachment.id == next.id)
                     {
-                        let boot = attachment.boot;
-                        let is_root_disk = attachment.is_root_disk;
-                        *attachment = next.to_vm_volume(attachment.since_generation, *leaving);
-                        attachment.boot = boot;
-                        attachment.is_root_disk = is_root_disk;
+                        *attachment = VmVolume {
+                            boot: attachment.boot,
+                            is_root_disk: attachment.is_root_disk,
+                            ..next.to_vm_volume(attachment.since_generation, *leaving)
+                        };
                     }
                 }
                 Holder::Nobody | Holder::Keeper { .. } => {
+                    // The volume is detached. The settings list buses by position, so its bus goes too.
                     let index = after
                         .volumes
                         .iter()
                         .filter(|attachment| !attachment.boot)
                         .position(|attachment| attachment.id == next.id);
-                    needs_new_generation |=
-                        index.is_some_and(|index| after.settings.remove_volume_bus(index));
+                    if let Some(index) = index
+                        && after.settings.remove_volume_bus(index)
+                    {
+                        needs_new_generation = true;
+                    }
                     after.volumes.retain(|attachment| attachment.id != next.id);
                 }
             }
@@ -81,11 +86,16 @@ impl Store {
                     .await?,
             );
         }
+
         if after != *vm {
-            after.generation += u64::from(needs_new_generation);
+            if needs_new_generation {
+                after.generation += 1;
+            }
             write_set
                 .writes
                 .push(encode(&keys::vm(vm.project_id, vm.id), &after)?);
+
+            // The node must learn that a volume exists, so that it never creates the volume again.
             let created = |vm: &VmRecord| vm.volumes.iter().filter(|volume| volume.exists).count();
             if needs_new_generation || created(&after) > created(vm) {
                 let key = keys::assign(&after.placement.node, after.id);

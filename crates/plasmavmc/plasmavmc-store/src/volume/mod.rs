@@ -2,7 +2,7 @@
 //!
 //! A volume's holder, the record and epoch of its VM, and the project's usage always change in one
 //! transaction. Work on a detached volume, such as creating or deleting its file, is assigned to one node,
-//! called the volume's keeper.
+//! called the volume's reconciler.
 
 pub mod attached;
 pub mod reconciler;
@@ -17,8 +17,9 @@ use crate::quota::quota_op;
 use crate::records::{
     AllocRecord, ClaimRecord, QuotaRecord, VmRecord, VolumeRecord, VolumeWorkRecord, assignment_of,
 };
-use crate::{Store, StoreError, Stored, WriteSet, decode, encode, keys, unchanged};
+use crate::{Store, StoreError, Stored, WriteSet, decode, encode, keys, revision_of, unchanged};
 
+/// The fail points before and after the commit, at which tests can stop the server.
 pub const FAIL_POINTS: [&str; 2] = ["volume.decided", "volume.written"];
 
 /// A change to a volume, with the related records that change in the same transaction.
@@ -51,7 +52,7 @@ impl VolumeWrite<'_> {
         let id = self.after.id;
         let key = keys::volume(project, id);
         let mut write_set = WriteSet {
-            guards: vec![unchanged(&key, self.before.map_or(0, |before| before.revision))],
+            guards: vec![unchanged(&key, revision_of(self.before))],
             writes: vec![encode(&key, self.after)?],
         };
         if self.before.is_none() {
@@ -77,7 +78,7 @@ impl VolumeChange<'_> {
         let project = record.project_id;
         let id = record.id;
         let key = keys::volume(project, id);
-        let mut guards = vec![unchanged(&key, self.before.map_or(0, |before| before.revision))];
+        let mut guards = vec![unchanged(&key, revision_of(self.before))];
         let mut writes = Vec::new();
         match self.after {
             Some(after) => writes.push(encode(&key, after)?),
@@ -92,6 +93,7 @@ impl VolumeChange<'_> {
             writes.push(encode(&name, &volume_name_claim(after))?);
         }
         writes.extend(work_writes(self.before.map(|before| &before.value), self.after)?);
+
         if let Some((before, after)) = self.vm {
             let key = keys::vm(project, after.id);
             guards.push(unchanged(&key, before.revision));
@@ -133,26 +135,30 @@ fn volume_name_claim(record: &VolumeRecord) -> ClaimRecord {
     }
 }
 
-/// Returns the writes that remove the previous keeper's work entry and, if the epoch or generation changed,
-/// notify the current keeper.
+/// Returns the writes that remove the previous reconciler's work entry and, if the epoch or generation
+/// changed, notify the current reconciler.
 fn work_writes(before: Option<&VolumeRecord>, after: Option<&VolumeRecord>) -> Result<Vec<Op>, StoreError> {
+    let old_node = before.and_then(|record| record.volume.reconciler());
+    let new_node = after.and_then(|record| record.volume.reconciler());
     let mut writes = Vec::new();
-    let keeper = |record: Option<&VolumeRecord>| {
-        record.and_then(|record| Some((record.volume.reconciler()?.to_owned(), record.id)))
-    };
-    let old = keeper(before);
-    let new = keeper(after);
-    if let Some((node, id)) = old.as_ref().filter(|old| new.as_ref() != Some(old)) {
-        writes.push(Op::delete(keys::volume_work(node, *id)));
+    if let Some(before) = before
+        && let Some(node) = old_node
+        && old_node != new_node
+    {
+        writes.push(Op::delete(keys::volume_work(node, before.id)));
     }
-    let has_changed = |current: &VolumeRecord| {
-        before.is_none_or(|before| {
-            (before.volume.epoch, before.volume.generation)
-                != (current.volume.epoch, current.volume.generation)
-        })
-    };
-    if let (Some((node, id)), Some(after)) = (new, after.filter(|after| has_changed(after))) {
-        writes.push(encode(&keys::volume_work(&node, id), &volume_work_record(after))?);
+    if let Some(after) = after
+        && let Some(node) = new_node
+    {
+        let has_changed = before.is_none_or(|before| {
+            before.volume.epoch != after.volume.epoch || before.volume.generation != after.volume.generation
+        });
+        if has_changed {
+            writes.push(encode(
+                &keys::volume_work(node, after.id),
+                &volume_work_record(after),
+            )?);
+        }
     }
     Ok(writes)
 }
@@ -208,7 +214,11 @@ impl Store {
         let (records, more) = self
             .page::<VolumeRecord>("listing volumes", &prefix, after, limit)
             .await?;
-        let next = records.last().filter(|_| more).map(|last| last.value.id);
+        let next = if more {
+            records.last().map(|last| last.value.id)
+        } else {
+            None
+        };
         Ok((records, next))
     }
 
@@ -226,7 +236,7 @@ impl Store {
         records.collect()
     }
 
-    /// Returns the guarded writes that replace a volume's record, notify its keeper and advance its
+    /// Returns the guarded writes that replace a volume's record, notify its reconciler and advance its
     /// operations.
     pub(crate) async fn replace_volume_writes(
         &self,

@@ -27,13 +27,18 @@ pub fn choose_reconciler(record: &VolumeRecord, nodes: &[NodeSnapshot]) -> Optio
         .filter(|node| can_work_on_class(node, record.volume.class))
         .collect();
     // Volume IDs are time-ordered, so their low bits vary the most.
-    let number = record.id.as_uuid().as_u128();
-    let index = usize::try_from(number % u128::try_from(candidates.len().max(1)).unwrap_or(1)).unwrap_or(0);
+    let remainder = record
+        .id
+        .as_uuid()
+        .as_u128()
+        .checked_rem(candidates.len() as u128)?;
+    let index = usize::try_from(remainder).ok()?;
     candidates.get(index).map(|node| node.name.to_string())
 }
 
 impl Store {
-    /// Applies a keeper's report on a volume. Returns false if that work is no longer assigned to the node.
+    /// Applies a reconciler's report on a volume. Returns false if that work is no longer assigned to the
+    /// node.
     pub async fn apply_volume_report(
         &self,
         node: &Name,
@@ -74,13 +79,15 @@ impl Store {
         .await
     }
 
-    /// Deletes a volume's record, name and node claim and releases its quota, after its keeper has released
-    /// the file.
+    /// Deletes a volume's record, name and node claim and releases its quota, after its reconciler has
+    /// released the file.
     async fn remove_volume(&self, stored: &Stored<VolumeRecord>, now_ms: i64) -> Result<bool, StoreError> {
         let record = &stored.value;
         let quota = self.get::<QuotaRecord>(&keys::quota(record.project_id)).await?;
         let quota = quota.unwrap_or_else(no_quota);
         let used = quota.value.used.without_volume(record.volume.size_bytes);
+
+        // Only a local volume has a claim on a node.
         let node = record
             .volume
             .node
@@ -94,6 +101,8 @@ impl Store {
             let mut after = alloc.value.clone();
             after.alloc.release_volume(record.id).then_some((alloc, after))
         });
+
+        // The deletion succeeds, and any other open operation fails.
         let write_set = self
             .open_operation_updates(record.project_id, record.operation, |open| {
                 let is_deletion = open
@@ -132,7 +141,7 @@ impl Store {
         Ok((listing.revision, volumes))
     }
 
-    /// Returns the volume that a work entry refers to, if `node` is still its keeper.
+    /// Returns the volume that a work entry refers to, if `node` is still its reconciler.
     pub async fn volume_of_work_entry(
         &self,
         kv: &KeyValue,

@@ -1,4 +1,4 @@
-//! Records of IP pools, floating IPs and load balancers.
+//! Records of the network edge, where external traffic enters: IP pools, floating IPs and load balancers.
 //!
 //! All pools are stored in one record, and each project has one record with all its external addresses. Every
 //! allocation also rewrites the pools record, so its revision serializes allocations against each other and
@@ -19,7 +19,7 @@ use plasmavmc_core::edge::PoolRange;
 use serde::{Deserialize, Serialize};
 
 use self::stored::{StoredEdge, StoredPools};
-use crate::db::codec::{Record, VERSION, response_kvs};
+use crate::db::codec::{Record, VERSION, listings};
 use crate::{Store, StoreError, Stored, WriteSet, decode, encode, keys, unchanged};
 
 pub const EDGE: &str = "/plasmavmc/v1/edge/";
@@ -211,15 +211,17 @@ impl EdgeRecord {
 
     /// Returns the project's addresses, keyed by the floating IP or load balancer that holds each.
     pub fn allocations(&self) -> BTreeMap<AddressName, &Allocation> {
-        let floating = self.floating_ips.iter();
-        let floating = floating.map(|(name, ip)| (AddressKind::FloatingIp, name, &ip.allocation));
-        let balancers = self.load_balancers.iter();
-        let balancers =
-            balancers.map(|(name, balancer)| (AddressKind::LoadBalancer, name, &balancer.allocation));
-        floating
-            .chain(balancers)
-            .map(|(kind, name, allocation)| (self.address_name(kind, name), allocation))
-            .collect()
+        let mut allocations = BTreeMap::new();
+        for (name, ip) in &self.floating_ips {
+            allocations.insert(self.address_name(AddressKind::FloatingIp, name), &ip.allocation);
+        }
+        for (name, balancer) in &self.load_balancers {
+            allocations.insert(
+                self.address_name(AddressKind::LoadBalancer, name),
+                &balancer.allocation,
+            );
+        }
+        allocations
     }
 }
 
@@ -285,11 +287,16 @@ pub fn project_write(
             encode(&key, after)?
         },
     ];
-    let released = old.keys().filter(|name| !new.contains_key(name));
-    writes.extend(released.map(|name| Op::delete(name.key())));
-    let allocated = new.iter().filter(|(name, _)| !old.contains_key(name));
-    writes
-        .extend(allocated.map(|(name, allocation)| Op::put(name.key(), published_value(allocation.address))));
+    for name in old.keys() {
+        if !new.contains_key(name) {
+            writes.push(Op::delete(name.key()));
+        }
+    }
+    for (name, allocation) in &new {
+        if !old.contains_key(name) {
+            writes.push(Op::put(name.key(), published_value(allocation.address)));
+        }
+    }
     Ok(WriteSet {
         guards: vec![unchanged(&key, before.revision)],
         writes,
@@ -308,25 +315,24 @@ impl Store {
         let outcome = self
             .txn("reading external addresses", Txn::new().then(reads))
             .await?;
-        let pools = outcome.get(0).map(decode).transpose()?;
+        let [pools, projects, statuses, sessions] = listings(&outcome);
+
+        let pools = pools.first().map(decode).transpose()?;
         let mut snapshot = EdgeSnapshot {
-            pools: pools.unwrap_or_else(|| Stored {
-                value: PoolsRecord::default(),
-                revision: 0,
-            }),
+            pools: pools.unwrap_or_else(|| Stored::absent(PoolsRecord::default())),
             projects: BTreeMap::new(),
             statuses: BTreeMap::new(),
         };
-        for kv in response_kvs(&outcome, 1) {
+        for kv in projects {
             if let Some(project) = keys::parse_last_segment(&kv.key) {
                 snapshot.projects.insert(project, decode(kv)?);
             }
         }
-        let live_nodes: BTreeSet<Name> = response_kvs(&outcome, 3)
+        let live_nodes: BTreeSet<Name> = sessions
             .iter()
             .filter_map(|kv| keys::parse_last_segment(&kv.key))
             .collect();
-        for kv in response_kvs(&outcome, 2) {
+        for kv in statuses {
             if let Some(node) =
                 keys::parse_last_segment::<Name>(&kv.key).filter(|node| live_nodes.contains(node))
             {
