@@ -2,7 +2,7 @@
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId};
-use plasmavmc_core::{Explain, VolumeRequestError};
+use plasmavmc_core::{Explain, OverQuota, VolumeRequestError};
 
 pub fn invalid(message: impl Into<String>) -> ApiError {
     ApiError::new(ErrorKind::InvalidArgument, message)
@@ -10,6 +10,11 @@ pub fn invalid(message: impl Into<String>) -> ApiError {
 
 pub fn precondition(message: impl Into<String>) -> ApiError {
     ApiError::new(ErrorKind::FailedPrecondition, message)
+}
+
+pub(crate) fn over_quota(excess: &OverQuota) -> ApiError {
+    ApiError::new(ErrorKind::ResourceExhausted, excess.to_string())
+        .hint("request less, delete unused resources or ask for a higher quota; see `hearth quota show`")
 }
 
 pub fn contended() -> ApiError {
@@ -32,7 +37,10 @@ pub fn validation_error(error: &impl Explain) -> ApiError {
 pub(crate) fn explained_error(kind: ErrorKind, error: &impl Explain) -> ApiError {
     let explanation = error.explain();
     let api_error = ApiError::new(kind, explanation.message);
-    explanation.hint.into_iter().fold(api_error, ApiError::hint)
+    match explanation.hint {
+        Some(hint) => api_error.hint(hint),
+        None => api_error,
+    }
 }
 
 pub(crate) fn vm_name_taken(name: &Name, project: &Name, holder: VmId) -> ApiError {
@@ -40,8 +48,7 @@ pub(crate) fn vm_name_taken(name: &Name, project: &Name, holder: VmId) -> ApiErr
     ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another name, or delete that VM first")
 }
 
-/// Converts a rejected volume change into an API error. The part of its message after the semicolon becomes
-/// the hint.
+/// Converts a rejected volume change into an API error.
 pub fn volume_error(error: &VolumeRequestError) -> ApiError {
     let kind = match error {
         VolumeRequestError::Class(_) | VolumeRequestError::Size(_) | VolumeRequestError::Shrinks(_) => {

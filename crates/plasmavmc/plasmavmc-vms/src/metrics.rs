@@ -85,8 +85,8 @@ pub async fn scrape_project(app: &App, ctx: &OpContext, project: &str) -> Result
     }
 }
 
-/// Returns the current usage of all nodes and their VMs as OpenMetrics text. `node_name` restricts the result to
-/// one node.
+/// Returns the current usage of all nodes and their VMs as OpenMetrics text. `node_name` restricts the result
+/// to one node.
 pub async fn scrape_cluster(app: &App, ctx: &OpContext, node_name: Option<&str>) -> Result<String, ApiError> {
     let store = app.in_cluster(ctx, "vmc.node.list")?;
     let nodes = match node_name {
@@ -119,6 +119,7 @@ async fn scrape(app: &App, vm_ids_by_node: BTreeMap<Name, Vec<String>>) -> Resul
     });
     let mut replies =
         futures::stream::iter(Vec::from_iter(requests)).buffer_unordered(MAX_CONCURRENT_SCRAPES);
+
     let mut exposition = Exposition::default();
     let up = Family::<Vec<(String, String)>, Gauge>::default();
     while let Some((node, reply)) = replies.next().await {
@@ -126,6 +127,7 @@ async fn scrape(app: &App, vm_ids_by_node: BTreeMap<Name, Vec<String>>) -> Resul
         up.get_or_create(&labels).set(reply.is_ok().into());
         exposition.add(node.as_str(), reply.unwrap_or_default().counters);
     }
+
     let mut registry = Registry::default();
     registry.register("hearth_node_up", "Whether the node reported its metrics", up);
     registry.register_collector(Box::new(exposition));

@@ -1,5 +1,7 @@
 //! Lists, adopts and deletes orphans: VMs and volumes that exist on a node but in no project. An orphan may
 //! belong to any tenant, so only cluster administrators can see it.
+//!
+//! The disks that a failover superseded also count as an orphan once their project is deleted.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
@@ -52,53 +54,61 @@ pub async fn adopt(
     let name = request.name.as_deref().map(str::parse::<Name>).transpose();
     let name = name.map_err(|error| invalid(error.to_string()))?;
     let idempotent = IdempotentRequest::new(store, None, key, "adopt_orphan", &(id, request))?;
-    idempotent.run(|| async {
-        let orphan = find(app, store, id).await?;
-        let (kind, action) = match orphan {
-            OrphanEntry::Vm(_) | OrphanEntry::Superseded(_) => (OrphanKind::Vm, "vmc.vm.create"),
-            OrphanEntry::Volume(_) => (OrphanKind::Volume, "vmc.volume.create"),
-        };
-        let project = app
-            .in_project(ctx, action, &target_project(app, &orphan, request)?)?
-            .project;
-        let mut plan = AdoptionPlan::new(store, project.id, project.name.clone()).await?;
-        let mut adopted_id = id.to_owned();
-        let name = match &orphan {
-            OrphanEntry::Superseded(stored) => {
-                let item = restorable_part(store, &stored.value).await?;
-                let (vm, name) = Box::pin(plan.restore(&item, name.clone(), app.config())).await?;
-                plan.add(
-                    store
-                        .set_trash_state_writes(stored, TrashItemState::Restoring { at_ms: now_ms() })
-                        .await?,
+    idempotent
+        .run(|| async {
+            let orphan = find(app, store, id).await?;
+            let (kind, action) = match orphan {
+                OrphanEntry::Vm(_) | OrphanEntry::Superseded(_) => (OrphanKind::Vm, "vmc.vm.create"),
+                OrphanEntry::Volume(_) => (OrphanKind::Volume, "vmc.volume.create"),
+            };
+            let project = app
+                .in_project(ctx, action, &target_project(app, &orphan, request)?)?
+                .project;
+
+            let mut plan = AdoptionPlan::new(store, project.id, project.name.clone()).await?;
+            let mut adopted_id = id.to_owned();
+            let name = match &orphan {
+                OrphanEntry::Superseded(stored) => {
+                    let item = restorable_part(store, &stored.value).await?;
+                    let (vm, name) = Box::pin(plan.restore(&item, name.clone(), app.config())).await?;
+                    plan.add(
+                        store
+                            .set_trash_state_writes(stored, TrashItemState::Restoring { at_ms: now_ms() })
+                            .await?,
+                    );
+                    adopted_id = vm.to_string();
+                    name
+                }
+                OrphanEntry::Vm(vm) => {
+                    plan.adopt_vm(vm, name.clone(), app.config(), app.images())
+                        .await?
+                }
+                OrphanEntry::Volume(volume) => plan.adopt_volume(volume, name.clone()).await?,
+            };
+
+            let (change, notes) = plan.finish()?;
+            let response = Adoption {
+                id: adopted_id,
+                kind,
+                project: project.name,
+                name,
+                notes,
+            };
+            if store
+                .commit("adopting an orphan", change.and(idempotent.write_set(&response)?))
+                .await?
+            {
+                tracing::info!(
+                    orphan = id,
+                    project = %response.project,
+                    by = ctx.actor().name(),
+                    "orphan adopted"
                 );
-                adopted_id = vm.to_string();
-                name
+                return Ok(Some(response));
             }
-            OrphanEntry::Vm(vm) => {
-                plan.adopt_vm(vm, name.clone(), app.config(), app.images())
-                    .await?
-            }
-            OrphanEntry::Volume(volume) => plan.adopt_volume(volume, name.clone()).await?,
-        };
-        let (change, notes) = plan.finish()?;
-        let response = Adoption {
-            id: adopted_id,
-            kind,
-            project: project.name,
-            name,
-            notes,
-        };
-        if store
-            .commit("adopting an orphan", change.and(idempotent.write_set(&response)?))
-            .await?
-        {
-            tracing::info!(orphan = id, project = %response.project, by = ctx.actor().name(), "orphan adopted");
-            return Ok(Some(response));
-        }
-        Ok(None)
-    })
-    .await
+            Ok(None)
+        })
+        .await
 }
 
 pub async fn delete(app: &App, ctx: &OpContext, id: &str, key: &IdempotencyKey) -> Result<(), ApiError> {

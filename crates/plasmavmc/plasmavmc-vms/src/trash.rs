@@ -17,13 +17,29 @@ use crate::change::{Change, SubjectIds};
 use crate::error::invalid;
 use crate::{App, Scope, dispatch};
 
-const LIST: Actions = ["vmc.vm.list", "vmc.volume.list"];
-const CREATE: Actions = ["vmc.vm.create", "vmc.volume.create"];
-const DELETE: Actions = ["vmc.vm.delete", "vmc.volume.delete"];
-const OVERWRITE: Actions = ["vmc.vm.update", "vmc.volume.upload"];
+const LIST: Actions = Actions {
+    vm: "vmc.vm.list",
+    volume: "vmc.volume.list",
+};
+const CREATE: Actions = Actions {
+    vm: "vmc.vm.create",
+    volume: "vmc.volume.create",
+};
+const DELETE: Actions = Actions {
+    vm: "vmc.vm.delete",
+    volume: "vmc.volume.delete",
+};
+const OVERWRITE: Actions = Actions {
+    vm: "vmc.vm.update",
+    volume: "vmc.volume.upload",
+};
 
-/// The required action for a VM, and the one for a volume.
-type Actions = [&'static str; 2];
+/// The permissions that a request needs for an item's VM and for its volumes.
+#[derive(Clone, Copy)]
+struct Actions {
+    vm: &'static str,
+    volume: &'static str,
+}
 
 /// Checks a caller's permissions on the trash items of one project.
 struct TrashAccess<'a> {
@@ -34,40 +50,35 @@ struct TrashAccess<'a> {
 
 impl<'a> TrashAccess<'a> {
     /// Fails unless the caller has at least one of the two actions in the project.
-    fn new(
-        app: &'a App,
-        ctx: &'a OpContext,
-        project: &str,
-        [vm_action, volume_action]: Actions,
-    ) -> Result<Self, ApiError> {
+    fn new(app: &'a App, ctx: &'a OpContext, project: &str, actions: Actions) -> Result<Self, ApiError> {
         let scope = app
-            .in_project(ctx, vm_action, project)
-            .or_else(|denied| app.in_project(ctx, volume_action, project).map_err(|_| denied))?;
+            .in_project(ctx, actions.vm, project)
+            .or_else(|denied| app.in_project(ctx, actions.volume, project).map_err(|_| denied))?;
         Ok(Self { app, ctx, scope })
     }
 
-    fn require_if(&self, is_needed: bool, action: &'static str) -> Result<(), ApiError> {
-        if is_needed {
-            self.app
-                .in_project(self.ctx, action, self.scope.project.name.as_str())?;
-        }
+    fn require(&self, action: &'static str) -> Result<(), ApiError> {
+        self.app
+            .in_project(self.ctx, action, self.scope.project.name.as_str())?;
         Ok(())
     }
 
     /// Checks that the caller has the actions for the item's VM and volumes. A volume that the VM owns counts
     /// as part of the VM.
-    fn check(&self, item: &TrashRecord, [vm_action, volume_action]: Actions) -> Result<(), ApiError> {
+    fn check(&self, item: &TrashRecord, actions: Actions) -> Result<(), ApiError> {
         let is_owned_by_vm = |id| {
             item.vm
                 .iter()
                 .flat_map(|vm| &vm.volumes)
                 .any(|attachment| attachment.id == id && attachment.is_root_disk)
         };
-        self.require_if(item.vm.is_some(), vm_action)?;
-        self.require_if(
-            !item.volumes.iter().all(|volume| is_owned_by_vm(volume.id)),
-            volume_action,
-        )
+        if item.vm.is_some() {
+            self.require(actions.vm)?;
+        }
+        if !item.volumes.iter().all(|volume| is_owned_by_vm(volume.id)) {
+            self.require(actions.volume)?;
+        }
+        Ok(())
     }
 
     async fn find(&self, id: &str, actions: Actions) -> Result<Stored<TrashRecord>, ApiError> {
@@ -81,28 +92,26 @@ impl<'a> TrashAccess<'a> {
         let Some(vm) = &item.vm else { return Ok(()) };
         let store = self.scope.store;
         let project = self.scope.project.id;
-        self.require_if(
-            vm.volumes.iter().any(|volume| !volume.is_root_disk),
-            "vmc.volume.attach",
-        )?;
+        if vm.volumes.iter().any(|volume| !volume.is_root_disk) {
+            self.require("vmc.volume.attach")?;
+        }
         if let Some(vm_network) = vm
             .network
             .as_ref()
             .filter(|network| network.options.bridge.is_none())
         {
             let networks = store.networks(project).await?.value.networks;
-            self.require_if(
-                networks
-                    .values()
-                    .all(|network| network.subnet != vm_network.subnet),
-                "vmc.network.create",
-            )?;
+            if networks
+                .values()
+                .all(|network| network.subnet != vm_network.subnet)
+            {
+                self.require("vmc.network.create")?;
+            }
         }
         for group in &vm.security_groups {
-            self.require_if(
-                store.security_group(project, group).await?.is_none(),
-                "vmc.securitygroup.create",
-            )?;
+            if store.security_group(project, group).await?.is_none() {
+                self.require("vmc.securitygroup.create")?;
+            }
         }
         Ok(())
     }
@@ -182,9 +191,13 @@ pub async fn restore(
             let stored = access.find(id, CREATE).await?;
             let item = restorable_part(store, &stored.value).await?;
             access.check(&item, CREATE)?;
+
+            // Overwriting changes an existing VM or volume, so it may have to wait in that resource's queue.
             if request.overwrite {
                 access.check(&item, OVERWRITE)?;
-                access.require_if(item.vm.is_some(), "vmc.vm.delete")?;
+                if item.vm.is_some() {
+                    access.require("vmc.vm.delete")?;
+                }
                 let ids = SubjectIds {
                     vm: item.vm.as_ref().map(|vm| vm.id),
                     volume: item.volumes.first().map(|volume| volume.id),
@@ -198,6 +211,7 @@ pub async fn restore(
                     .await
                     .map(Some);
             }
+
             access.check_side_effects(&item).await?;
             let mut plan = AdoptionPlan::new(store, project.id, project.name.clone()).await?;
             let (restored, name) = Box::pin(plan.restore(&item, name.clone(), app.config())).await?;

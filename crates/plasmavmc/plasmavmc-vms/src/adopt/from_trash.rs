@@ -4,7 +4,6 @@
 //! disks.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
 
 use chainfire_client::Op;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -15,7 +14,7 @@ use plasmavmc_core::{
     Desired, GroupRule, Holder, NetworkMode, Resources, StorageClass, Subnet6, TrashSource,
 };
 use plasmavmc_hub::config::PlasmaConfig;
-use plasmavmc_store::records::{ImageReference, Snapshots, VmRecord, VmVolume, VolumeRecord};
+use plasmavmc_store::records::{GroupRecord, ImageReference, Snapshots, VmRecord, VmVolume, VolumeRecord};
 use plasmavmc_store::recovery::spec::default_name;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::trash::TrashRecord;
@@ -23,10 +22,10 @@ use plasmavmc_store::vm::identity;
 use plasmavmc_store::vm::migration::group_membership_writes;
 use plasmavmc_store::vm::power::DesiredState;
 use plasmavmc_store::volume::reconciler::choose_reconciler;
-use plasmavmc_store::{Stored, keys, unchanged};
+use plasmavmc_store::{keys, unchanged};
 use uuid::Uuid;
 
-use super::{AdoptionPlan, precondition_error, quota_exceeded_error};
+use super::{AdoptionPlan, precondition_error, quota_exceeded_error, replacement_address};
 
 /// Returns the reference to a disk's trash entry. `replaced` is the id of the trash item that receives any
 /// disk that the restore replaces.
@@ -44,6 +43,17 @@ pub(crate) fn empty_item_error() -> ApiError {
     )
 }
 
+/// Whether a placement group may have another member on `node`.
+fn allows_node(group: &GroupRecord, node: &Name) -> bool {
+    if !group.strict {
+        return true;
+    }
+    match group.rule {
+        GroupRule::Together => group.members.values().all(|other| other == node),
+        GroupRule::Apart => group.members.values().all(|other| other != node),
+    }
+}
+
 impl AdoptionPlan<'_> {
     /// Recreates an item's VM and volumes, each with its former id unless that is in use. Returns the id and
     /// name of the VM, or of the first volume if the item has no VM.
@@ -57,12 +67,15 @@ impl AdoptionPlan<'_> {
             Some(old) => Some(self.restored_vm(item, old, name.take()).await?),
             None => None,
         };
+
+        // The requested name goes to the VM or, without one, to the first volume. The other volumes get a
+        // generated name if theirs is taken.
         let mut volumes = BTreeMap::new();
-        let mut first = vm.as_ref().map(|vm| (*vm.id.as_uuid(), vm.name.clone()));
+        let mut main_resource = vm.as_ref().map(|vm| (*vm.id.as_uuid(), vm.name.clone()));
         for old in &item.volumes {
             let mut record = self.restored_volume(item, old).await?;
             record.name = name.take().unwrap_or(record.name);
-            if first.is_some()
+            if main_resource.is_some()
                 && self
                     .store
                     .volume_by_name(self.project_id, &record.name)
@@ -73,7 +86,7 @@ impl AdoptionPlan<'_> {
                 self.notes
                     .push(format!("restored the volume `{}` as `{}`", old.name, record.name));
             }
-            first.get_or_insert_with(|| (*record.id.as_uuid(), record.name.clone()));
+            main_resource.get_or_insert_with(|| (*record.id.as_uuid(), record.name.clone()));
             match vm
                 .as_ref()
                 .filter(|vm| vm.volumes.iter().any(|attachment| attachment.id == old.id))
@@ -91,6 +104,7 @@ impl AdoptionPlan<'_> {
             self.add_volume(&record).await?;
             volumes.insert(old.id, record);
         }
+
         if let Some(vm) = &mut vm {
             self.reattach(vm, &volumes, item.id).await?;
             let is_same_guest = item
@@ -108,7 +122,7 @@ impl AdoptionPlan<'_> {
         if let Some(node) = item.node() {
             self.claim_capacity(node, vm.as_deref(), &volumes, config).await?;
         }
-        first.ok_or_else(empty_item_error)
+        main_resource.ok_or_else(empty_item_error)
     }
 
     /// Builds the record of the restored VM, which is stopped, and charges it to the quota. The VM gets a new
@@ -119,7 +133,8 @@ impl AdoptionPlan<'_> {
         old: &VmRecord,
         name: Option<Name>,
     ) -> Result<Box<VmRecord>, ApiError> {
-        let mut vm = Box::new(DesiredState::power_change(old, Desired::Stopped, false).apply_to(old));
+        let forced = false;
+        let mut vm = Box::new(DesiredState::power_change(old, Desired::Stopped, forced).apply_to(old));
         let exists = self.store.vm(old.project_id, old.id).await?.is_some();
         if exists && name.is_none() && old.project_id == self.project_id {
             let message = format!("VM `{}` still exists", old.name);
@@ -144,42 +159,13 @@ impl AdoptionPlan<'_> {
             self.notes
                 .push("a VM that was restored from its backup has the same UUID and instance id".to_owned());
         }
+
         vm.project_id = self.project_id;
         vm.project = self.project.clone();
         vm.name = name.unwrap_or_else(|| old.name.clone());
-        vm.operation = None;
-        vm.idempotency_key = None;
-        vm.migration = None;
-        vm.hold = None;
-        vm.rescue = None;
-        vm.updates.charged = None;
-        vm.disks.trash_item = None;
         vm.disks.restore = Some(trash_source(item, old.id.as_uuid(), Uuid::now_v7()));
-        vm.disks.current_move = None;
-        vm.disks.promotion = None;
-        if vm.disks.replication.take().is_some() {
-            // Without a replica, HA would restart the VM from its image, without its data.
-            vm.ha = false;
-            self.notes
-                .push("it is no longer replicated or highly available".to_owned());
-        }
-        vm.nics.retired.clear();
-        vm.device_claims.clear();
-        for name in std::mem::take(&mut vm.settings.devices) {
-            self.notes.push(format!(
-                "it no longer has the device `{name}`; add it with `hearth vm update --device`"
-            ));
-        }
-        vm.snapshots = Snapshots {
-            entries: old.snapshots.entries.clone(),
-            ..Snapshots::default()
-        };
-        for entry in &mut vm.snapshots.entries {
-            entry.operation = None;
-            if entry.state == VmSnapshotState::Creating {
-                entry.state = VmSnapshotState::Deleting;
-            }
-        }
+        self.reset_runtime_state(&mut vm);
+
         self.admit_vm(&vm).await?;
         if !vm.snapshots.is_empty() {
             let used =
@@ -191,6 +177,44 @@ impl AdoptionPlan<'_> {
         let usage = self.store.meter_restore(&mut vm, now_ms()).await?;
         self.add(usage);
         Ok(vm)
+    }
+
+    /// Clears the unfinished work of a restored VM, and the replica and devices that it no longer holds.
+    fn reset_runtime_state(&mut self, vm: &mut VmRecord) {
+        vm.operation = None;
+        vm.idempotency_key = None;
+        vm.migration = None;
+        vm.hold = None;
+        vm.rescue = None;
+        vm.updates.charged = None;
+        vm.disks.trash_item = None;
+        vm.disks.current_move = None;
+        vm.disks.promotion = None;
+        vm.nics.retired.clear();
+
+        if vm.disks.replication.take().is_some() {
+            // Without a replica, HA would restart the VM from its image, without its data.
+            vm.ha = false;
+            self.notes
+                .push("it is no longer replicated or highly available".to_owned());
+        }
+        vm.device_claims.clear();
+        for name in std::mem::take(&mut vm.settings.devices) {
+            self.notes.push(format!(
+                "it no longer has the device `{name}`; add it with `hearth vm update --device`"
+            ));
+        }
+
+        vm.snapshots = Snapshots {
+            entries: std::mem::take(&mut vm.snapshots.entries),
+            ..Snapshots::default()
+        };
+        for entry in &mut vm.snapshots.entries {
+            entry.operation = None;
+            if entry.state == VmSnapshotState::Creating {
+                entry.state = VmSnapshotState::Deleting;
+            }
+        }
     }
 
     /// Builds the record of a restored volume, which is not attached yet.
@@ -262,21 +286,19 @@ impl AdoptionPlan<'_> {
                     .as_ref()
                     .is_some_and(|existing| existing.value.operation.is_some_and(|last| last.id > item));
             let is_free = existing.is_some_and(|existing| {
-                existing.value.volume.holder == Holder::Nobody
-                    && !existing.value.volume.deleting
-                    && existing.value.volume.moving.is_none()
-                    && existing
-                        .value
-                        .volume
-                        .node
-                        .as_deref()
-                        .is_none_or(|node| node == vm.placement.node.as_str())
+                let volume = &existing.value.volume;
+                let is_reachable = volume
+                    .node
+                    .as_deref()
+                    .is_none_or(|node| node == vm.placement.node.as_str());
+                volume.holder == Holder::Nobody && !volume.deleting && volume.moving.is_none() && is_reachable
             });
+
             let attached = match restored.get(&attachment.id) {
                 Some(record) => Some(VmVolume {
                     boot: attachment.boot,
                     is_root_disk: attachment.is_root_disk,
-                    ..record.to_vm_volume(vm.generation, false)
+                    ..record.new_attachment(vm.generation)
                 }),
                 None if attachment.detaching => None,
                 None if is_free => self.attach(vm, &attachment).await?,
@@ -288,10 +310,15 @@ impl AdoptionPlan<'_> {
                     ));
                 }
                 None => {
-                    self.notes.push(format!("the volume `{}` is deleted or in use or has moved, so the VM and its snapshots no longer include it", attachment.name));
+                    self.notes.push(format!(
+                        "the volume `{}` is deleted or in use or has moved, \
+                         so the VM and its snapshots no longer include it",
+                        attachment.name
+                    ));
                     None
                 }
             };
+
             if !was_reused {
                 snapshot_volume_ids.extend(attached.as_ref().map(|volume| (attachment.id, volume.id)));
             } else if attached.is_some()
@@ -327,7 +354,9 @@ impl AdoptionPlan<'_> {
     ) -> Result<(), ApiError> {
         let former = vm.ports();
         self.store.check_all_reported().await?;
-        self.join_network(vm, true).await?;
+        // A VM in the trash holds no claims, like an orphan whose address has another owner.
+        let conflict = true;
+        self.join_network(vm, conflict).await?;
         self.join_security_groups(vm).await?;
         self.claim_address(vm, config).await?;
         for mut port in vm.nics.secondary.clone() {
@@ -342,12 +371,9 @@ impl AdoptionPlan<'_> {
                 .filter(|current_network| current_network.subnet == subnet);
             port.network = current_network.or(port.network);
             let taken = self.store.taken_addresses(port.network_number()).await?;
-            let free = match port.bridge().map(|bridge| &bridge.addresses) {
-                None => subnet.choose(&taken, rand::random()),
-                Some(Some(range)) => range.choose(&taken, rand::random()),
-                Some(None) => Some(Ipv4Addr::UNSPECIFIED),
-            };
-            if let Some(free) = free.filter(|_| taken.contains(&port.address)) {
+            if taken.contains(&port.address)
+                && let Some(free) = replacement_address(&port, subnet, &taken)
+            {
                 self.notes.push(format!(
                     "the address {} of NIC {} is in use; its new address is {free}",
                     port.address, port.index
@@ -362,12 +388,14 @@ impl AdoptionPlan<'_> {
                 ));
                 port.options.mac = port.bridge().map(|_| MacAddress::bridged(rand::random()));
                 port.options.allowed.clear();
-                let ipv6 = port.options.bridged.static_ipv6.take();
-                self.notes
-                    .extend(ipv6.map(|address| format!("NIC {} lost its address {address}", port.index)));
+                if let Some(address) = port.options.bridged.static_ipv6.take() {
+                    self.notes
+                        .push(format!("NIC {} lost its address {address}", port.index));
+                }
             }
             vm.set_port(port);
         }
+
         // The guest identifies a NIC by its MAC address, so keep that even if the IP address that it was
         // derived from has changed.
         for (former, mut port) in former.iter().zip(vm.ports()) {
@@ -392,13 +420,9 @@ impl AdoptionPlan<'_> {
     async fn rejoin_groups(&mut self, vm: &mut VmRecord) -> Result<(), ApiError> {
         let mut inputs = self.store.placement_inputs(self.project_id, &vm.groups).await?;
         for (name, group) in &inputs.groups {
-            let fits = group.as_ref().is_some_and(|Stored { value: group, .. }| {
-                !group.strict
-                    || group
-                        .members
-                        .values()
-                        .all(|node| (*node == vm.placement.node) == (group.rule == GroupRule::Together))
-            });
+            let fits = group
+                .as_ref()
+                .is_some_and(|group| allows_node(&group.value, &vm.placement.node));
             if !fits {
                 vm.groups.remove(name);
                 self.notes.push(format!(
@@ -426,7 +450,11 @@ impl AdoptionPlan<'_> {
         vm.cdroms.retain(|_, image| exists(image));
         if vm.image.as_ref().is_some_and(|image| !exists(image)) && vm.boot_volume().is_none() {
             vm.ha = false;
-            self.notes.push(format!("its image `{}` was deleted, so it cannot leave its node until the same file is imported again", vm.image_name()));
+            self.notes.push(format!(
+                "its image `{}` was deleted, so it cannot leave its node until the same file is \
+                 imported again",
+                vm.image_name()
+            ));
         }
         self.change
             .guards
@@ -452,7 +480,9 @@ impl AdoptionPlan<'_> {
             .store
             .update_claims_writes(node, |alloc| {
                 let limit: Resources = capacity.each_max(alloc.total());
-                vm.into_iter().for_each(|vm| alloc.restore(vm.id, vm.claim()));
+                if let Some(vm) = vm {
+                    alloc.restore(vm.id, vm.claim());
+                }
                 for record in volumes.values().filter(|record| !record.volume.class.is_shared()) {
                     alloc.set_volume(record.volume.pool.as_deref(), record.id, record.volume.size_bytes);
                 }

@@ -1,5 +1,8 @@
 //! Adopts orphans: turns each into an ordinary VM or volume record in one transaction.
 //!
+//! An orphan is a VM or volume that exists on a node but has no record, because Chainfire was restored from
+//! an older backup.
+//!
 //! An orphan keeps its ID, epoch and claims, so its node sees an ordinary update and does not restart a
 //! running guest. To delete an orphan, it is adopted into a placeholder project and marked for deletion. It
 //! then follows the normal deletion path, even if its node is down.
@@ -24,14 +27,14 @@ use plasmavmc_store::network::bridge::BRIDGES;
 use plasmavmc_store::network::security::{address_claim, claim_address};
 use plasmavmc_store::quota::{PlacementInputs, quota_op};
 use plasmavmc_store::records::{
-    ClaimRecord, ImageRecord, ImageReference, NetworkNumberRecord, NetworkRecord, QuotaRecord,
+    ClaimRecord, ImageRecord, ImageReference, NetworkNumberRecord, NetworkRecord, Port, QuotaRecord,
     SecurityGroupRecord, VmNetwork, VmRecord, VmVolume, VolumeRecord, assignment_of,
 };
 use plasmavmc_store::recovery::orphan::{OrphanVm, OrphanVolume, vm_key, volume_key};
 use plasmavmc_store::recovery::spec::default_name;
 use plasmavmc_store::time::{created_at_ms, now_ms};
 use plasmavmc_store::volume::VolumeWrite;
-use plasmavmc_store::{Store, Stored, WriteSet, encode, unchanged};
+use plasmavmc_store::{ABSENT_REVISION, Store, Stored, WriteSet, encode, revision_of, unchanged};
 
 /// Builds the transaction for an adoption.
 pub struct AdoptionPlan<'a> {
@@ -182,6 +185,7 @@ impl<'a> AdoptionPlan<'a> {
             vm.forced = true;
             vm.power_generation = vm.generation;
         }
+
         self.recover_image(&mut vm, files).await?;
         self.join_network(&mut vm, orphan.value.conflict).await?;
         self.join_security_groups(&vm).await?;
@@ -296,7 +300,10 @@ impl<'a> AdoptionPlan<'a> {
             defaults: Default::default(),
         };
         self.add(WriteSet {
-            guards: vec![unchanged(&keys::image_name(project, &record.name), 0)],
+            guards: vec![unchanged(
+                &keys::image_name(project, &record.name),
+                ABSENT_REVISION,
+            )],
             writes: record.writes()?.into(),
         });
         self.notes
@@ -304,7 +311,8 @@ impl<'a> AdoptionPlan<'a> {
         Ok(())
     }
 
-    /// Finds the VM's private network in the project, or creates it there.
+    /// Finds the VM's private network in the project, or creates it there. With `conflict`, the VM has no
+    /// claim on its former address, and a new network does not reuse the former number.
     pub(crate) async fn join_network(&mut self, vm: &mut VmRecord, conflict: bool) -> Result<(), ApiError> {
         let Some(reported) = vm.network.clone() else {
             return Ok(());
@@ -312,6 +320,7 @@ impl<'a> AdoptionPlan<'a> {
         if reported.options.bridge.is_some() {
             return self.join_bridge(vm, &reported).await;
         }
+
         let key = keys::networks(self.project_id);
         let mut networks = self.store.networks(self.project_id).await?;
         self.change.guards.push(unchanged(&key, networks.revision));
@@ -332,17 +341,7 @@ impl<'a> AdoptionPlan<'a> {
             }
             vm.network = Some(network.to_vm_network(name));
         } else {
-            let is_number_in_use = self.store.network_numbers().await?.contains(&reported.number);
-            let number =
-                if is_number_in_use || conflict || self.shares_network_with_other_projects(vm).await? {
-                    self.store.check_all_reported().await?;
-                    let free_number = self.store.free_network_number().await?;
-                    free_number.ok_or_else(|| {
-                        precondition_error("no network number is free".to_owned(), "delete a network")
-                    })?
-                } else {
-                    reported.number
-                };
+            let number = self.choose_network_number(vm, reported.number, conflict).await?;
             let record = NetworkRecord {
                 number,
                 subnet: reported.subnet,
@@ -374,6 +373,7 @@ impl<'a> AdoptionPlan<'a> {
                 ..reported.clone()
             });
         }
+
         if vm.network_number() != Some(reported.number) {
             if !conflict {
                 self.change.writes.push(Op::delete(keys::address(
@@ -384,6 +384,24 @@ impl<'a> AdoptionPlan<'a> {
             self.restart(vm, "it has joined another network");
         }
         Ok(())
+    }
+
+    /// Returns the number for a recreated network: `former` if no other tenant can be using it, or a free
+    /// one.
+    async fn choose_network_number(
+        &self,
+        vm: &VmRecord,
+        former: u16,
+        conflict: bool,
+    ) -> Result<u16, ApiError> {
+        let is_in_use = self.store.network_numbers().await?.contains(&former);
+        if !is_in_use && !conflict && !self.shares_network_with_other_projects(vm).await? {
+            return Ok(former);
+        }
+        self.store.check_all_reported().await?;
+        let free_number = self.store.free_network_number().await?;
+        free_number
+            .ok_or_else(|| precondition_error("no network number is free".to_owned(), "delete a network"))
     }
 
     /// Finds the VM's bridged network, which only an administrator can create.
@@ -406,8 +424,9 @@ impl<'a> AdoptionPlan<'a> {
         if bridge.number != reported.number {
             let key = keys::address(Some(reported.number), vm.placement.address);
             let holder = self.store.get::<ClaimRecord>(&key).await?;
-            let own_claim = holder.filter(|holder| holder.value.vm == vm.id);
-            self.change.writes.extend(own_claim.map(|_| Op::delete(key)));
+            if holder.is_some_and(|holder| holder.value.vm == vm.id) {
+                self.change.writes.push(Op::delete(key));
+            }
             self.restart(vm, "its bridged network was created anew");
         }
         vm.network = Some(bridge.to_vm_network(&reported.name));
@@ -469,16 +488,12 @@ impl<'a> AdoptionPlan<'a> {
             .store
             .get::<ClaimRecord>(&keys::address(number, vm.placement.address))
             .await?;
-        let mut revision = holder.as_ref().map_or(0, |holder| holder.revision);
+        let mut revision = revision_of(holder.as_ref());
         if holder.is_some_and(|holder| holder.value.vm != vm.id) {
             self.store.check_all_reported().await?;
             let subnet = subnet_of(vm, config);
             let taken = self.store.taken_addresses(number).await?;
-            let free = match vm.primary_port().bridge().map(|bridge| &bridge.addresses) {
-                None => subnet.choose(&taken, rand::random()),
-                Some(Some(range)) => range.choose(&taken, rand::random()),
-                Some(None) => Some(Ipv4Addr::UNSPECIFIED),
-            };
+            let free = replacement_address(&vm.primary_port(), subnet, &taken);
             let exhausted_error = || {
                 precondition_error(
                     format!("its address and all others in {subnet} are in use"),
@@ -491,9 +506,10 @@ impl<'a> AdoptionPlan<'a> {
                 "its address {old} is used by another VM; its new address is {new}"
             ));
             vm.placement.address = new;
-            revision = 0;
+            revision = ABSENT_REVISION;
             self.restart(vm, "its address has changed");
         }
+
         let mut port = vm.primary_port();
         port.derive_ipv6(port.options.ipv6.map(plasmavmc_core::Subnet6::of));
         vm.set_port(port);
@@ -510,20 +526,23 @@ impl<'a> AdoptionPlan<'a> {
         let attached = |mut record: VolumeRecord| {
             // Keep the epoch in which the node has the volume open. If the record's epoch is later, go one
             // higher, above any epoch that another node can have used.
-            record.volume.epoch = reported
-                .epoch
-                .max(record.volume.epoch + u64::from(record.volume.epoch > reported.epoch));
+            if record.volume.epoch > reported.epoch {
+                record.volume.epoch += 1;
+            } else {
+                record.volume.epoch = reported.epoch;
+            }
             record.volume.holder = Holder::Vm {
                 vm: vm.id,
                 node: vm.placement.node.to_string(),
                 leaving: false,
                 plugged: false,
             };
-            record.image = record
-                .image
-                .or_else(|| vm.image.clone().filter(|_| reported.boot));
+            if reported.boot && record.image.is_none() {
+                record.image.clone_from(&vm.image);
+            }
             record
         };
+
         let stored = self.store.volume(self.project_id, reported.id).await?;
         let detached = stored
             .filter(|stored| stored.value.volume.holder == Holder::Nobody && !stored.value.volume.deleting);
@@ -559,8 +578,19 @@ impl<'a> AdoptionPlan<'a> {
         };
         Ok(Some(VmVolume {
             boot: reported.boot,
-            ..record.to_vm_volume(vm.generation, false)
+            ..record.new_attachment(vm.generation)
         }))
+    }
+}
+
+/// Chooses another address for a port. It is unspecified if the LAN's DHCP server assigns it.
+fn replacement_address(port: &Port, subnet: Network, taken: &BTreeSet<Ipv4Addr>) -> Option<Ipv4Addr> {
+    let Some(bridge) = port.bridge() else {
+        return subnet.choose(taken, rand::random());
+    };
+    match &bridge.addresses {
+        Some(range) => range.choose(taken, rand::random()),
+        None => Some(Ipv4Addr::UNSPECIFIED),
     }
 }
 

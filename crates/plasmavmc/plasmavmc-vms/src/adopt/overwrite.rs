@@ -11,10 +11,9 @@ use plasmavmc_client::types::{Adoption, OrphanKind};
 use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{Holder, OperationKind, StorageClass};
 use plasmavmc_store::Stored;
-use plasmavmc_store::records::{VmRecord, vm_rewrite};
+use plasmavmc_store::records::{SnapshotEntry, VmRecord, vm_rewrite};
 use plasmavmc_store::time::{created_at_ms, now_ms};
 use plasmavmc_store::trash::{TrashItemState, TrashRecord};
-use plasmavmc_store::vm::power::DesiredState;
 use plasmavmc_store::volume::VolumeWrite;
 use serde_json::json;
 use uuid::Uuid;
@@ -47,6 +46,7 @@ pub(crate) async fn plan_overwrite(
             .await?,
     );
     let (write_set, notes) = plan.finish()?;
+
     let mut operation = operation::new_pending(
         cx.id,
         cx.actor,
@@ -87,28 +87,39 @@ pub(crate) async fn plan_overwrite(
 /// from before it exist only on the superseded disks, and later snapshots only on the promoted ones.
 fn check_snapshots_survive(item: &TrashRecord, vm: &VmRecord) -> Result<(), ApiError> {
     let boot = vm.boot_volume().map(|volume| volume.id);
-    let lost = vm.snapshots.entries.iter().find(|snapshot| {
-        let mut swapped = item
+    let swaps_vm_files = item.vm.as_ref().is_some_and(|old| old.id == vm.id);
+    for snapshot in &vm.snapshots.entries {
+        // Both IDs are time-ordered.
+        let is_missing_from_item = snapshot.id > item.id || is_across_failover(item, vm, snapshot);
+        let loses_volume = item
             .volumes
             .iter()
-            .filter(|record| Some(record.id) == boot || snapshot.volumes.contains(&record.id));
-        let failover = vm.disks.promotion.as_ref().filter(|failover| {
-            failover.at_ms <= created_at_ms(&item.id) || item.reason == TrashReason::Superseded
-        });
-        let is_across_failover = snapshot.state == VmSnapshotState::Ready
-            && failover.is_some_and(|failover| {
-                (created_at_ms(&snapshot.id) < failover.at_ms) != (item.reason == TrashReason::Superseded)
-            });
-        let is_newer = snapshot.id > item.id || is_across_failover;
-        (is_newer && item.vm.as_ref().is_some_and(|old| old.id == vm.id))
-            || swapped.any(|record| is_newer || record.volume.class == StorageClass::Rbd)
-    });
-    lost.map_or(Ok(()), |snapshot| {
-        Err(precondition_error(
-            format!("VM `{}` would lose its snapshot `{}`", vm.name, snapshot.name),
-            "delete the snapshot first, or restore a copy with `--name`",
-        ))
-    })
+            .filter(|record| Some(record.id) == boot || snapshot.volumes.contains(&record.id))
+            .any(|record| is_missing_from_item || record.volume.class == StorageClass::Rbd);
+        if (swaps_vm_files && is_missing_from_item) || loses_volume {
+            return Err(precondition_error(
+                format!("VM `{}` would lose its snapshot `{}`", vm.name, snapshot.name),
+                "delete the snapshot first, or restore a copy with `--name`",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Whether the VM's last failover lies between the snapshot and the item's disks.
+fn is_across_failover(item: &TrashRecord, vm: &VmRecord, snapshot: &SnapshotEntry) -> bool {
+    let Some(failover) = &vm.disks.promotion else {
+        return false;
+    };
+    if snapshot.state != VmSnapshotState::Ready {
+        return false;
+    }
+    let is_snapshot_older = created_at_ms(&snapshot.id) < failover.at_ms;
+    if item.reason == TrashReason::Superseded {
+        !is_snapshot_older
+    } else {
+        is_snapshot_older && failover.at_ms <= created_at_ms(&item.id)
+    }
 }
 
 impl AdoptionPlan<'_> {
@@ -116,8 +127,10 @@ impl AdoptionPlan<'_> {
     /// or of the first volume if the item has no VM.
     pub async fn overwrite(&mut self, item: &TrashRecord) -> Result<(Uuid, Name), ApiError> {
         let replaced = Uuid::now_v7();
-        let mut first = None;
+        let mut main_resource = None;
         let mut vms = BTreeMap::new();
+
+        // Point the VM's own files at their trash entry.
         if let Some(old) = &item.vm {
             let (before, mut vm) = self.overwritable_vm(old.id).await?;
             let name = vm.name.clone();
@@ -139,9 +152,11 @@ impl AdoptionPlan<'_> {
             // again.
             vm.inherited = old.inherited.clone();
             vm.updates.guest_data_revision = old.updates.guest_data_revision;
-            first = Some((*vm.id.as_uuid(), name));
+            main_resource = Some((*vm.id.as_uuid(), name));
             vms.insert(vm.id, (before, vm));
         }
+
+        // Do the same for each volume, and for its entry in the VM that it is attached to.
         for old in &item.volumes {
             let before = self
                 .store
@@ -163,7 +178,8 @@ impl AdoptionPlan<'_> {
                         old.volume.location(),
                         record.name
                     ),
-                    "bring it back with `hearth volume move` or `hearth vm migrate`, or restore a copy with `--name`",
+                    "bring it back with `hearth volume move` or `hearth vm migrate`, \
+                     or restore a copy with `--name`",
                 ));
             }
             record.volume.restore = Some(trash_source(item, old.id.as_uuid(), replaced));
@@ -197,13 +213,14 @@ impl AdoptionPlan<'_> {
                 }
                 .write_set()?,
             );
-            first.get_or_insert((*record.id.as_uuid(), record.name));
+            main_resource.get_or_insert((*record.id.as_uuid(), record.name));
         }
+
         for (before, vm) in vms.values() {
             check_snapshots_survive(item, vm)?;
             self.add(vm_rewrite(before, vm)?);
         }
-        first.ok_or_else(empty_item_error)
+        main_resource.ok_or_else(empty_item_error)
     }
 
     /// Checks that a VM's disks may be overwritten. Returns its stored record and the record of its next
@@ -229,7 +246,7 @@ impl AdoptionPlan<'_> {
                 &format!("run `hearth vm stop {} --wait` and try again", vm.name),
             ));
         }
-        let next = DesiredState::current(vm).apply_to(vm);
+        let next = vm.next_generation();
         Ok((view.record, next))
     }
 }

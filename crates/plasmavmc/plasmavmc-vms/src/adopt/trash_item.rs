@@ -50,6 +50,7 @@ pub(crate) async fn restorable_part(store: &Store, item: &TrashRecord) -> Result
             }
         }
     }
+
     let deadline = Instant::now() + ARRIVAL_TIMEOUT;
     while !store.is_in_trash(&item).await? {
         if Instant::now() >= deadline {

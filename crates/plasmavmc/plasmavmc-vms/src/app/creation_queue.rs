@@ -36,9 +36,14 @@ impl PreparedVm {
         exclusive_keys(&self.vm, self.request_key())
     }
 
+    /// Returns how much of a transaction's size limit this VM uses.
     pub(crate) fn ops(&self) -> usize {
         let guards = self.write_set.guards.len() + self.vm.security_groups.len();
-        OPS_PER_VM + guards.max(self.write_set.writes.len() + usize::from(self.audit.is_some()))
+        let mut writes = self.write_set.writes.len();
+        if self.audit.is_some() {
+            writes += 1;
+        }
+        OPS_PER_VM + guards.max(writes)
     }
 }
 
@@ -80,6 +85,8 @@ impl CreationQueues {
         let mut ops = 0;
         while let Some(next) = queue.pop_front_if(|next| ops + next.prepared.ops() <= MAX_OPS) {
             let vm_keys = next.prepared.exclusive_keys();
+
+            // Leave out a VM whose request has ended, or that competes for a key with one in the batch.
             if next.outcome.is_closed() || vm_keys.iter().any(|key| keys.contains(key)) {
                 next.finish(Ok(None));
                 continue;

@@ -62,8 +62,8 @@ impl KeyedRequest {
 
 impl<'a> IdempotentRequest<'a> {
     /// Creates the idempotency state of a request. Keys are scoped to `project`, or to the cluster if it is
-    /// `None`. `arguments` must contain everything that distinguishes this request from another request of the
-    /// same `call`.
+    /// `None`. `arguments` must contain everything that distinguishes this request from another request of
+    /// the same `call`.
     pub fn new(
         store: &'a Store,
         project: Option<ProjectId>,
@@ -105,7 +105,10 @@ impl<'a> IdempotentRequest<'a> {
             };
             // The attempt may have failed because a concurrent duplicate of this request just took the name
             // or the remaining quota. In that case, return the duplicate's response.
-            self.stored_response().await?.ok_or(error).map(Some)
+            match self.stored_response().await? {
+                Some(stored) => Ok(Some(stored)),
+                None => Err(error),
+            }
         })
         .await
     }
@@ -130,9 +133,10 @@ impl<'a> IdempotentRequest<'a> {
 
     /// Returns the guard and write to include in the transaction that executes the request.
     pub fn write_set<T: Serialize>(&self, response: &T) -> Result<WriteSet, ApiError> {
-        self.keyed
-            .as_ref()
-            .map_or_else(|| Ok(WriteSet::default()), |keyed| keyed.write_set(response))
+        match &self.keyed {
+            Some(keyed) => keyed.write_set(response),
+            None => Ok(WriteSet::default()),
+        }
     }
 
     pub(crate) fn keyed(&self) -> Option<KeyedRequest> {

@@ -1,5 +1,8 @@
 //! Decides whether a request runs, is queued or is refused. It collects the current activities of a VM and
 //! its volumes from their records, operations and jobs, and applies the admission table to them.
+//!
+//! The table is in `plasmavmc_core::admission`. The *subject* is the VM or volume that the request acts on. A
+//! *hold* keeps a VM stopped while a job fills its disks.
 
 use chainfire_client::Compare;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -69,8 +72,8 @@ pub async fn check_transferable(store: &Store, vm: &VmRecord) -> Result<(), ApiE
 }
 
 impl Admission {
-    /// Collects the subject's current activities. `earlier_jobs` are the project's jobs that were accepted before
-    /// the request.
+    /// Collects the subject's current activities. `earlier_jobs` are the project's jobs that were accepted
+    /// before the request.
     #[hearth_service::boxed]
     pub async fn decide(
         store: &Store,
@@ -98,6 +101,7 @@ impl Admission {
         if requested.uses_disks() {
             admission.add_volumes(store, project, subject).await?;
         }
+
         for job in earlier_jobs.iter().filter(|job| subject.is_used_by(job)) {
             let Some(activity) = activity_of(job) else {
                 continue;
@@ -107,31 +111,32 @@ impl Admission {
             if requested == Activity::Stop && has_requested_shutdown(job, subject) {
                 continue;
             }
-            let mut busy = OngoingActivity::new(&name, activity, Some(job.id));
+            let mut ongoing = OngoingActivity::new(&name, activity, Some(job.id));
             if let Task::Request { kind, .. } = &job.task {
-                busy.is_queued = true;
-                busy.message = format!("{name} has a queued `{kind}`");
+                ongoing.is_queued = true;
+                ongoing.message = format!("{name} has a queued `{kind}`");
             }
-            admission.current.push(busy);
+            admission.current.push(ongoing);
         }
         Ok(admission)
     }
 
     async fn add_vm(&mut self, store: &Store, view: &VmView, name: &str) -> Result<(), ApiError> {
         let vm = &view.record.value;
-        for mut busy in vm.activities() {
+        for mut ongoing in vm.activities() {
             // A snapshot or rollback that its node cannot finish counts as stalled.
-            if let (Activity::Snapshot | Activity::Rollback, Some(id)) = (busy.activity, busy.operation) {
+            if let (Activity::Snapshot | Activity::Rollback, Some(id)) = (ongoing.activity, ongoing.operation)
+            {
                 let operation = store.operation(vm.project_id, id).await?;
-                let is_failing = busy.activity == Activity::Snapshot && view.phase() == Phase::Failed;
+                let is_failing = ongoing.activity == Activity::Snapshot && view.phase() == Phase::Failed;
                 if !view.node_alive
                     || is_failing
                     || operation.is_none_or(|operation| operation.value.error.is_some())
                 {
-                    busy.activity = Activity::Stalled;
+                    ongoing.activity = Activity::Stalled;
                 }
             }
-            self.current.push(busy);
+            self.current.push(ongoing);
         }
         if view.node_alive {
             self.add_operations(store, vm.project_id, vm.operation, name)
@@ -153,59 +158,63 @@ impl Admission {
         for stored in store.list_all::<VolumeRecord>(&keys::volumes_of(project)).await? {
             let record = &stored.value;
             let name = format!("volume `{}`", record.name);
-            let operation = record.operation.map(|last| last.id);
             if ids.contains(&record.id) {
                 // Creating a copy rewrites the source's record, so this guard also detects new copies.
                 self.guards.push(volume_guard(&stored));
-                let volume = &record.volume;
-                self.current.extend(
-                    volume
-                        .moving
-                        .iter()
-                        .map(|moving| OngoingActivity::new(&name, Activity::Move, moving.id.parse().ok())),
-                );
-                // A node is still creating or restoring the volume, or its guest has not released it yet.
-                let is_in_transition = volume.reconciler().is_some()
-                    || matches!(volume.holder, Holder::Vm { leaving: true, .. });
-                if self.requested == Activity::Move && is_in_transition && !volume.deleting {
-                    self.current.push(match &volume.last_error {
-                        None => OngoingActivity::new(&name, Activity::Update, operation),
-                        Some(error) => OngoingActivity {
-                            message: format!("{name} is not ready: {error}"),
-                            ..OngoingActivity::new(&name, Activity::Stalled, operation)
-                        },
-                    });
-                }
-                self.current.extend(
-                    record
-                        .volume
-                        .deleting
-                        .then(|| OngoingActivity::new(&name, Activity::DeleteVolume, operation)),
-                );
+                self.add_volume_state(record, &name);
                 self.add_operations(store, project, record.operation, &name)
                     .await?;
-            }
-            // An unfinished copy of one of the subject's volumes still reads from it.
-            if record
-                .source
-                .as_ref()
-                .is_some_and(|source| ids.contains(&source.id))
-                && !record.volume.provisioned
-                && !record.volume.deleting
-                && !ids.contains(&record.id)
+            } else if let Some(source) = &record.source
+                && ids.contains(&source.id)
             {
-                let mut message = format!("{name} is still being copied from it");
-                let activity = record.volume.last_error.as_ref().map_or(Activity::Copy, |error| {
-                    message += &format!(" (retrying after: {error}; delete that volume to give up)");
-                    Activity::FailingCopy
-                });
-                self.current.push(OngoingActivity {
-                    message,
-                    ..OngoingActivity::new(&name, activity, operation)
-                });
+                self.add_unfinished_copy(record, &name);
             }
         }
         Ok(())
+    }
+
+    /// Adds the activities that the record of one of the subject's volumes shows.
+    fn add_volume_state(&mut self, record: &VolumeRecord, name: &str) {
+        let volume = &record.volume;
+        let operation = record.operation.map(|last| last.id);
+        if let Some(moving) = &volume.moving {
+            self.current
+                .push(OngoingActivity::new(name, Activity::Move, moving.id.parse().ok()));
+        }
+
+        // A node is still creating or restoring the volume, or its guest has not released it yet.
+        let is_in_transition =
+            volume.reconciler().is_some() || matches!(volume.holder, Holder::Vm { leaving: true, .. });
+        if volume.deleting {
+            self.current
+                .push(OngoingActivity::new(name, Activity::DeleteVolume, operation));
+        } else if self.requested == Activity::Move && is_in_transition {
+            self.current.push(match &volume.last_error {
+                None => OngoingActivity::new(name, Activity::Update, operation),
+                Some(error) => OngoingActivity {
+                    message: format!("{name} is not ready: {error}"),
+                    ..OngoingActivity::new(name, Activity::Stalled, operation)
+                },
+            });
+        }
+    }
+
+    /// Adds a copy of one of the subject's volumes, if the copy still reads from that volume.
+    fn add_unfinished_copy(&mut self, copy: &VolumeRecord, name: &str) {
+        if copy.volume.provisioned || copy.volume.deleting {
+            return;
+        }
+        let mut message = format!("{name} is still being copied from it");
+        let mut activity = Activity::Copy;
+        if let Some(error) = &copy.volume.last_error {
+            message += &format!(" (retrying after: {error}; delete that volume to give up)");
+            activity = Activity::FailingCopy;
+        }
+        let operation = copy.operation.map(|last| last.id);
+        self.current.push(OngoingActivity {
+            message,
+            ..OngoingActivity::new(name, activity, operation)
+        });
     }
 
     /// Adds the activities of the open operations. An operation that reports an error blocks nothing, because
@@ -217,32 +226,33 @@ impl Admission {
         last: Option<OperationRef>,
         name: &str,
     ) -> Result<(), ApiError> {
-        let open = store.open_operations(project, last).await?;
-        for open in open
-            .iter()
-            .map(|open| &open.value)
-            .filter(|open| open.error.is_none())
-        {
-            self.open_operation = Some(open.id);
-            self.current.extend(
-                open.activity()
-                    .map(|activity| OngoingActivity::new(name, activity, Some(open.id))),
-            );
+        for stored in store.open_operations(project, last).await? {
+            let operation = stored.value;
+            if operation.error.is_some() {
+                continue;
+            }
+            self.open_operation = Some(operation.id);
+            if let Some(activity) = operation.activity() {
+                self.current
+                    .push(OngoingActivity::new(name, activity, Some(operation.id)));
+            }
         }
         Ok(())
     }
 
     /// Returns the current activities for which the admission table gives `verdict`.
     pub(crate) fn with_verdict(&self, verdict: Verdict) -> impl Iterator<Item = &OngoingActivity> {
-        self.current.iter().filter(move |busy| {
-            let table = if busy.is_queued { admit_behind } else { admit };
-            table(busy.activity, self.requested) == verdict
+        self.current.iter().filter(move |ongoing| {
+            let table = if ongoing.is_queued { admit_behind } else { admit };
+            table(ongoing.activity, self.requested) == verdict
         })
     }
 
     /// Makes an attach request wait in the queue if its volume must first move to the VM's node.
     pub(crate) fn wait_for_move(&mut self, subject: &Subject) {
-        if let Some(node) = required_destination(subject).filter(|_| self.requested == Activity::Attach) {
+        if self.requested == Activity::Attach
+            && let Some(node) = required_destination(subject)
+        {
             self.current.push(OngoingActivity {
                 message: format!("the volume must first move to node {node}"),
                 ..OngoingActivity::new("", Activity::Move, None)
@@ -257,19 +267,21 @@ impl Admission {
 
     /// Fails with `kind` if any current activity results in `verdict`.
     pub fn check(&self, verdict: Verdict, kind: ErrorKind) -> Result<(), ApiError> {
-        self.first_with_verdict(verdict)
-            .map_or(Ok(()), |busy| Err(busy.error(kind)))
+        match self.first_with_verdict(verdict) {
+            Some(ongoing) => Err(ongoing.error(kind)),
+            None => Ok(()),
+        }
     }
 
     /// Returns whether the request would be queued behind `activity`.
     pub fn waits_for(&self, activity: Activity) -> bool {
         self.with_verdict(Verdict::Queue)
-            .any(|busy| busy.activity == activity)
+            .any(|ongoing| ongoing.activity == activity)
     }
 
     pub(crate) fn supersedes(&self, activity: Activity) -> bool {
         self.with_verdict(Verdict::Supersede)
-            .any(|busy| busy.activity == activity)
+            .any(|ongoing| ongoing.activity == activity)
     }
 
     /// Returns the writes that cancel the queued requests that the operation `operation` supersedes.
@@ -280,9 +292,9 @@ impl Admission {
             .iter()
             .filter(|job| matches!(job.value.task, Task::Request { .. }))
         {
-            if self.current.iter().any(|busy| {
-                busy.operation == Some(job.value.id)
-                    && admit(busy.activity, self.requested) == Verdict::Supersede
+            if self.current.iter().any(|ongoing| {
+                ongoing.operation == Some(job.value.id)
+                    && admit(ongoing.activity, self.requested) == Verdict::Supersede
             }) {
                 write_set = write_set.and(stop_job_writes(job, Err(operation.superseded_message()))?);
             }

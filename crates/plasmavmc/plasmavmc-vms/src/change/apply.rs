@@ -3,6 +3,7 @@
 use hearth_service::error::ApiError;
 use plasmavmc_core::admission::Activity;
 use plasmavmc_store::WriteSet;
+use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::time::now_ms;
 
 use super::admission::Admission;
@@ -19,8 +20,7 @@ pub(crate) async fn apply(
     mut extra: WriteSet,
 ) -> Result<bool, ApiError> {
     if let (Some(vm), Some(operation)) = (&subject.vm, &planned.operation)
-        && ((vm.record.value.migration.is_some() && admission.supersedes(Activity::Migrate))
-            || (vm.record.value.disks.current_move.is_some() && admission.supersedes(Activity::Move)))
+        && supersedes_move(&admission, &vm.record.value)
     {
         let reason = format!("superseded by `{}`", operation.kind.as_str());
         app.store()
@@ -29,9 +29,19 @@ pub(crate) async fn apply(
         app.store().abort_move_of(&vm.record.value, &reason).await?;
         return Ok(false);
     }
+
     extra.guards.extend(admission.guards);
     let creates_vm = planned.activity == Activity::Clone;
     let committed = planned.commit(app.store(), subject, extra).await?;
-    app.metrics().vms_created.inc_by((committed && creates_vm).into());
+    if committed && creates_vm {
+        app.metrics().vms_created.inc();
+    }
     Ok(committed)
+}
+
+/// Whether the request replaces a migration or disk move that the VM has in progress.
+fn supersedes_move(admission: &Admission, vm: &VmRecord) -> bool {
+    let replaces_migration = vm.migration.is_some() && admission.supersedes(Activity::Migrate);
+    let replaces_disk_move = vm.disks.current_move.is_some() && admission.supersedes(Activity::Move);
+    replaces_migration || replaces_disk_move
 }

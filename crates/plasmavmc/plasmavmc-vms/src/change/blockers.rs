@@ -11,11 +11,11 @@ use super::queued::QueuedRequest;
 use super::{Subject, SubjectIds};
 
 /// Describes a blocking activity, as text that follows "waiting for".
-pub(crate) fn describe_blocker(busy: &OngoingActivity) -> String {
-    let blocker = busy
+pub(crate) fn describe_blocker(ongoing: &OngoingActivity) -> String {
+    let blocker = ongoing
         .operation
         .map_or_else(|| "other work".to_owned(), |id| format!("operation {id}"));
-    format!("{blocker}: {}", busy.message)
+    format!("{blocker}: {}", ongoing.message)
 }
 
 /// Describes what a job of any kind is waiting for, as text that follows "waiting for". Returns `None` if the
@@ -32,34 +32,37 @@ pub(crate) async fn wait_reason(
         return Ok(None);
     };
     let request = QueuedRequest::from_job(job);
-    let ids = request.as_ref().map_or(
-        SubjectIds {
+    let ids = match &request {
+        Some(request) => request.ids,
+        None => SubjectIds {
             vm: job.vm,
             volume: job.volumes.first().copied(),
         },
-        |request| request.ids,
-    );
+    };
     let subject = Subject::read(store, job.project_id, ids, &[]).await?;
     let admission = Admission::decide(store, &subject, earlier_jobs, activity).await?;
+
     // Waiting for these activities would not help, so let the job start and fail with the reason.
-    let is_permanent = |busy: &&OngoingActivity| {
-        !busy.is_queued
+    let is_permanent = |ongoing: &&OngoingActivity| {
+        !ongoing.is_queued
             && matches!(
-                busy.activity,
+                ongoing.activity,
                 Activity::Delete | Activity::DeleteVolume | Activity::Hold | Activity::Stalled
             )
     };
     let blocker = admission.first_with_verdict(Verdict::Queue).or_else(|| {
         admission
             .with_verdict(Verdict::Refuse)
-            .find(|busy| !is_permanent(busy))
+            .find(|ongoing| !is_permanent(ongoing))
     });
+    if let Some(blocker) = blocker {
+        return Ok(Some(describe_blocker(blocker)));
+    }
+
     // A queued request waits for the previous operation instead of superseding it, unless it is a stop or a
     // deletion.
-    let open_operation = admission
-        .open_operation
-        .filter(|_| request.is_some() && !matches!(activity, Activity::Stop | Activity::Delete));
-    Ok(blocker
-        .map(describe_blocker)
-        .or(open_operation.map(|id| format!("operation {id}"))))
+    if request.is_none() || matches!(activity, Activity::Stop | Activity::Delete) {
+        return Ok(None);
+    }
+    Ok(admission.open_operation.map(|id| format!("operation {id}")))
 }

@@ -150,10 +150,14 @@ impl Change {
         };
         let mut subject = Subject::default();
         if let Some(name) = volume {
-            ids.volume = Some(subject.volume.insert(find_volume(scope, name).await?).value.id);
+            let stored = find_volume(scope, name).await?;
+            ids.volume = Some(stored.value.id);
+            subject.volume = Some(stored);
         }
         if let Some(name) = vm {
-            ids.vm = Some(subject.vm.insert(find_vm(scope, name).await?).record.value.id);
+            let view = find_vm(scope, name).await?;
+            ids.vm = Some(view.record.value.id);
+            subject.vm = Some(view);
         } else if let Some(holder) = subject
             .volume
             .as_ref()

@@ -71,6 +71,7 @@ pub struct PlannedChange {
     pub volume: Option<VolumeRecord>,
     /// All writes except the one for the operation record.
     pub write_set: WriteSet,
+    /// The points before and after the commit at which tests can stop the server.
     pub fail_points: [&'static str; 2],
     pub response: Value,
 }
@@ -96,11 +97,13 @@ impl PlannedChange {
         let mut write_set = self.write_set.and(extra);
         let mut operation = self.operation;
         if let Some(operation) = &mut operation {
-            let last = Some(OperationRef {
+            let this_operation = Some(OperationRef {
                 id: operation.id,
                 kind: operation.kind,
             });
-            if self.vm.is_some_and(|vm| vm.operation == last) {
+
+            // An operation that becomes the VM's latest ends the earlier ones that it makes pointless.
+            if self.vm.is_some_and(|vm| vm.operation == this_operation) {
                 write_set = write_set.and(
                     store
                         .supersede_operations(&subject.vm()?.record.value, operation)
@@ -117,11 +120,21 @@ impl PlannedChange {
             }
             write_set = write_set.and(create_operation_writes(operation)?);
         }
+
         let committed = store
             .commit_with_fail_points(self.fail_points, "changing a VM or volume", write_set)
             .await?;
-        if let Some(operation) = operation.filter(|_| committed && !store.is_dry_run()) {
-            tracing::info!(operation = %operation.id, kind = operation.kind_name(), name = %operation.vm_name, by = operation.requested_by, "operation started");
+        if committed
+            && !store.is_dry_run()
+            && let Some(operation) = operation
+        {
+            tracing::info!(
+                operation = %operation.id,
+                kind = operation.kind_name(),
+                name = %operation.vm_name,
+                by = operation.requested_by,
+                "operation started"
+            );
         }
         Ok(committed)
     }

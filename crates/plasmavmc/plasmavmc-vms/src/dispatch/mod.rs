@@ -57,6 +57,8 @@ async fn submit(
 ) -> Result<Value, ApiError> {
     let store = scope.store;
     let project = scope.project.id;
+
+    // A clone creates a VM. The lock only reduces its conflicts with the project's other creations.
     let _lock = match change {
         Change::Clone(_) => app.project_locks().acquire(project).await.ok(),
         _ => None,
@@ -70,8 +72,9 @@ async fn submit(
                 caller: Some(ctx),
                 id: Uuid::now_v7(),
             };
-            // Read the jobs before the records. If a job leaves the queue in between, its change is then visible
-            // in the records instead of being missed.
+
+            // Read the jobs before the records. If a job leaves the queue in between, its change is then
+            // visible in the records instead of being missed.
             let jobs = store.jobs(Some(project)).await?;
             let earlier_jobs: Vec<_> = jobs.records().collect();
             let (ids, current) = change.find_subject(scope, name).await?;
@@ -84,21 +87,25 @@ async fn submit(
                     .await?;
                 return Ok(stored.then_some(planned.response));
             };
+
             refuse_unsupported_agent(scope, &current).await?;
             let mut admission = Admission::decide(store, &current, &earlier_jobs, planned.activity).await?;
             admission.wait_for_move(&current);
             admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
             // Jobs do not run in a dry run, so the request is applied immediately instead of being queued.
-            let blocker = admission
-                .first_with_verdict(Verdict::Queue)
-                .filter(|_| !store.is_dry_run());
-            let (mut write_set, is_queued) = match blocker {
-                Some(blocker) => (
-                    queue::enqueue(&cx, change, ids, subject, &earlier_jobs, &mut planned, blocker).await?,
-                    true,
-                ),
-                None => (admission.cancel_superseded(&jobs, operation)?, false),
+            let blocker = if store.is_dry_run() {
+                None
+            } else {
+                admission.first_with_verdict(Verdict::Queue)
             };
+            let is_queued = blocker.is_some();
+            let mut write_set = match blocker {
+                Some(blocker) => {
+                    queue::enqueue(&cx, change, ids, subject, &earlier_jobs, &mut planned, blocker).await?
+                }
+                None => admission.cancel_superseded(&jobs, operation)?,
+            };
+
             // The request runs now, ahead of the queued ones, so plan it again against the current state.
             if !is_queued && projected.is_some() {
                 planned = match change.plan(&cx, &current).await {
@@ -111,6 +118,7 @@ async fn submit(
                     planned => planned?,
                 };
             }
+
             // These guards fail if another job was queued after the admission decision.
             write_set.guards.extend(jobs.guards.iter().cloned());
             let write_set = write_set.and(idempotent.write_set(&planned.response)?);

@@ -45,7 +45,9 @@ pub(crate) async fn projected_subject(
             ..*cx
         };
         // A request that cannot be planned will fail, and so changes nothing.
-        planned.extend(request.change.plan(&cx, &subject).await.ok());
+        if let Ok(change) = request.change.plan(&cx, &subject).await {
+            planned.push(change);
+        }
     }
     if planned.is_empty() {
         return Ok(None);
@@ -96,6 +98,9 @@ pub(crate) async fn enqueue(
         return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
             .hint("wait for them, or cancel some with `hearth op cancel`"));
     }
+
+    // A change that destroys data runs only if the earlier backups and exports succeed. A cancelled one has
+    // an outcome but no error, and does not count.
     let exports = earlier_jobs().filter(|job| {
         activity_of(job) == Some(Activity::Export)
             && (job.outcome.is_none() || job.error.is_some())
@@ -119,23 +124,25 @@ pub(crate) async fn enqueue(
         volumes: ids.volume.into_iter().collect(),
         ..new_job(&cx.scope.project, cx.actor, task)
     };
+
     let mut operation = job.operation(&planned_operation.vm_name);
     operation.volume.clone_from(&planned_operation.volume);
     operation.detail = Some(format!("waiting for {}", describe_blocker(blocker)));
-    let field = if matches!(change, Change::Overwrite { .. }) {
-        "notes"
-    } else {
-        "warnings"
-    };
     let warning = format!("queued as operation {}, because {}", cx.id, blocker.message);
-    if let Some(list) = planned
-        .response
-        .as_object_mut()
-        .and_then(|fields| fields.entry(field).or_insert(json!([])).as_array_mut())
+    add_warning(&mut planned.response, change, warning);
+    Ok(job.queue_as(&operation)?)
+}
+
+fn add_warning(response: &mut serde_json::Value, change: &Change, warning: String) {
+    let field = match change {
+        Change::Overwrite { .. } => "notes",
+        _ => "warnings",
+    };
+    if let Some(fields) = response.as_object_mut()
+        && let Some(list) = fields.entry(field).or_insert(json!([])).as_array_mut()
     {
         list.push(warning.into());
     }
-    Ok(job.queue_as(&operation)?)
 }
 
 /// Builds the job for a VM change that the cluster itself requests. The change is planned and validated only
@@ -193,6 +200,7 @@ pub async fn run(job: &Job) -> Result<Option<Success>, ApiError> {
             .hint("repeat that first, or repeat this request to discard the data without a copy"));
         }
     }
+
     let cx = Context {
         app: &job.app,
         scope: &scope,
@@ -203,6 +211,8 @@ pub async fn run(job: &Job) -> Result<Option<Success>, ApiError> {
     if request.activity == Activity::Attach {
         disk_move::move_to_vm_node(job, &cx, request.ids).await?;
     }
+
+    // The outer `Option` is `None` after a conflict. The inner one is `None` once the job is deleted.
     retry("starting a queued request", || async {
         let extra = WriteSet {
             guards: job.guards().await?,
@@ -211,17 +221,18 @@ pub async fn run(job: &Job) -> Result<Option<Success>, ApiError> {
         let subject = Subject::read(store, record.project_id, request.ids, &[]).await?;
         let mut planned = request.change.plan(&cx, &subject).await?;
         let Some(operation) = &mut planned.operation else {
-            return Ok(Some(Some((
-                "nothing was left to do".to_owned(),
-                WriteSet::default(),
-            ))));
+            let success = ("nothing was left to do".to_owned(), WriteSet::default());
+            return Ok(Some(Some(success)));
         };
+
+        // The new operation replaces the queued one, and keeps its creation time and its first step.
         if let Some(queued) = store.operation(record.project_id, record.id).await? {
             operation.created_at_ms = queued.value.created_at_ms;
             operation
                 .steps
                 .splice(..0, queued.value.steps.into_iter().take(1));
         }
+
         let mut admission = Admission::decide(store, &subject, &[], planned.activity).await?;
         admission.wait_for_move(&subject);
         // A hold that did not exist when the request was admitted belongs to a later restore, which is
@@ -231,9 +242,8 @@ pub async fn run(job: &Job) -> Result<Option<Success>, ApiError> {
             .retain(|busy| busy.activity != Activity::Hold || planned.activity == Activity::Start);
         admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
         admission.check(Verdict::Queue, ErrorKind::Unavailable)?;
-        Ok(apply(&job.app, &subject, planned, admission, extra)
-            .await?
-            .then_some(None))
+        let committed = apply(&job.app, &subject, planned, admission, extra).await?;
+        if committed { Ok(Some(None)) } else { Ok(None) }
     })
     .await
 }

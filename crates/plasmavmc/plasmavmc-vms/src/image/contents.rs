@@ -1,5 +1,7 @@
 //! Fills in an image's record from the inspection of its file: the image kind, the default VM settings and an
 //! appliance's data disks.
+//!
+//! An appliance is an image that was imported with several disks, such as an OVA.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::ImageId;
@@ -13,12 +15,12 @@ use plasmavmc_store::records::ImageRecord;
 
 use crate::error::invalid;
 
+const MIB: u64 = 1 << 20;
+
 fn defaults_from_requirements(requirements: &Requirements) -> ImageDefaults {
     let mut defaults = ImageDefaults::default();
     defaults.vcpus = requirements.vcpus;
-    defaults.memory_bytes = requirements
-        .memory_bytes
-        .map(|bytes| bytes.next_multiple_of(1 << 20));
+    defaults.memory_bytes = requirements.memory_bytes.map(|bytes| bytes.next_multiple_of(MIB));
     let settings = &mut defaults.settings;
     // For Windows, record disabled features explicitly. An installed system must keep the hardware it was
     // installed on, and must not inherit the preset for new Windows VMs.
@@ -55,6 +57,7 @@ pub fn complete_record(
         Kind::Iso => ImageKind::Iso,
         Kind::HybridIso => ImageKind::HybridIso,
     };
+
     let mut image_defaults = defaults_from_requirements(&inspected.requirements);
     let owner = record
         .dotted_name

@@ -75,6 +75,8 @@ pub async fn run(job: &Job, request: &ImageCreate, key: &str) -> Result<String, 
     if let Some(response) = idempotent.stored_response().await? {
         return Ok(result_message(&response));
     }
+
+    // An earlier attempt may have been interrupted after it marked the job as committing.
     job.abandon_commit().await?;
     let vm = job.vm().await?.record.value;
     let options = ExportOptions {
@@ -87,12 +89,13 @@ pub async fn run(job: &Job, request: &ImageCreate, key: &str) -> Result<String, 
     let sha256 = file.sha256.clone();
     let inspected = app.images().inspect(file, Some(ImageFormat::Qcow2)).await;
     let mut inspected = inspected.map_err(import_error)?;
-    inspected.warnings.extend(is_crash_consistent.then(|| {
-        format!(
+    if is_crash_consistent {
+        inspected.warnings.push(format!(
             "it was made while VM `{}` was running, so its file systems are as after a power failure",
             vm.name
-        )
-    }));
+        ));
+    }
+
     let mut record = new_record(&name, project, &sha256, &inspected);
     record.defaults = defaults_of_vm(&vm.settings);
     let image = register(job, &idempotent, &name, record, inspected, project_image).await?;

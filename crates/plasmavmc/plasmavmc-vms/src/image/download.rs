@@ -46,6 +46,7 @@ pub async fn download(
     }
     let name = parse_name(&request.name)?;
     let key = key_or_generate(key);
+    // Reject an invalid source before a job is queued.
     download_source(request)?;
     let idempotent = idempotent_request(&scope, request, &key)?;
     if let Some(response) = idempotent.stored_response().await? {
@@ -91,6 +92,8 @@ pub async fn run(job: &Job, request: &ImageDownload, key: &str) -> Result<String
     if let Some(response) = idempotent.stored_response().await? {
         return Ok(result_message(&response));
     }
+
+    // An earlier attempt may have been interrupted after it marked the job as committing.
     job.abandon_commit().await?;
     let (url, checksum) = download_source(request)?;
     job.step("downloading", None).await?;
@@ -166,10 +169,13 @@ async fn download_and_verify(
     url: &str,
     checksum: Option<Checksum>,
 ) -> Result<StagedUpload, ApiError> {
-    let response = get(url, checksum.is_none()).await?;
+    let https_only = checksum.is_none();
+    let response = get(url, https_only).await?;
+
+    // Receiving the file computes its SHA-256, so only SHA-512 needs a hash of its own.
     let algorithm = checksum.as_ref().map(|checksum| checksum.algorithm);
     let mut sha512 = (algorithm == Some(Algorithm::Sha512)).then(Sha512::new);
-    let total_bytes = response.content_length().unwrap_or(0);
+    let total_bytes = response.content_length().unwrap_or(Job::UNKNOWN_TOTAL);
     let body = response.bytes_stream().inspect(|chunk| {
         if let (Some(hash), Ok(chunk)) = (&mut sha512, chunk) {
             hash.update(chunk);
@@ -181,6 +187,7 @@ async fn download_and_verify(
         .receive_unverified(with_progress(job, "downloading", total_bytes, body))
         .await
         .map_err(import_error)?;
+
     let actual = sha512.map_or_else(|| received.sha256.clone(), |hash| hex::encode(hash.finalize()));
     match checksum {
         Some(Checksum { algorithm, digest }) if digest != actual => {

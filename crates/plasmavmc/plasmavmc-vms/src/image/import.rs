@@ -17,7 +17,7 @@ use plasmavmc_store::db::codec::VERSION;
 use plasmavmc_store::jobs::{CLUSTER, Task, TransferKind};
 use plasmavmc_store::records::{ImageRecord, ImageSourceRecord};
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::{keys, unchanged};
+use plasmavmc_store::{ABSENT_REVISION, keys, unchanged};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use utoipa::IntoParams;
@@ -136,7 +136,7 @@ impl Upload {
         let files = app.images();
         let format = self.query.format;
         let project = Some(owner.id).filter(|id| *id != CLUSTER);
-        let idempotent = |sha256: &str| {
+        let request_with_digest = |sha256: &str| {
             IdempotentRequest::new(
                 app.store(),
                 project,
@@ -145,6 +145,7 @@ impl Upload {
                 &(&name, format, sha256),
             )
         };
+
         // The digest is part of the request's identity. Without one, the body must be read before a retry can
         // be recognized.
         let expected = self.query.sha256.as_deref().map(str::to_ascii_lowercase);
@@ -153,10 +154,11 @@ impl Upload {
                 return Err(invalid(format!("`{sha256}` is not a SHA-256 digest"))
                     .hint("pass 64 hexadecimal digits, as printed by `sha256sum FILE`"));
             }
-            if let Some(response) = idempotent(sha256)?.stored_response().await? {
+            if let Some(response) = request_with_digest(sha256)?.stored_response().await? {
                 return Ok(response);
             }
         }
+
         // The final size is known only after conversion, so this early check assumes one byte.
         check_quota(app, project, name.label(), &[1]).await?;
         let job = new_job(
@@ -165,13 +167,13 @@ impl Upload {
             Task::Transfer(TransferKind::UploadImage),
         );
         let transfer = Transfer::begin(app, job, name.label()).await?;
-        let body = with_progress(&transfer.job, "uploading", 0, &mut self.body);
+        let body = with_progress(&transfer.job, "uploading", Job::UNKNOWN_TOTAL, &mut self.body);
         let work = async {
             let received = match &expected {
                 Some(sha256) => files.receive(body, sha256).await.map_err(import_error)?,
                 None => files.receive_unverified(body).await.map_err(import_error)?,
             };
-            let idempotent = idempotent(&received.sha256)?;
+            let idempotent = request_with_digest(&received.sha256)?;
             let sha256 = received.sha256.clone();
             if let Some(response) = idempotent.stored_response().await? {
                 return Ok(response);
@@ -242,24 +244,33 @@ pub async fn register<T: Serialize + DeserializeOwned>(
         .map(|image| image.size_bytes)
         .collect();
     if let Err(error) = check_quota(app, project, &record.name, &sizes).await {
-        return job.abandon_commit().await.and(Err(error));
+        job.abandon_commit().await?;
+        return Err(error);
     }
     files
         .commit_with_data_disks(inspected)
         .await
         .map_err(|error| import_error(error.into()))?;
+
     let response = view(&record);
     let mut write_set = idempotent.write_set(&response)?;
     for disk in &data_disks {
         write_set
             .guards
-            .push(unchanged(&keys::image_name(project, &disk.name), 0));
+            .push(unchanged(&keys::image_name(project, &disk.name), ABSENT_REVISION));
         write_set.writes.extend(disk.writes()?);
     }
     if store.create_image(&record, write_set).await? {
-        tracing::info!(image = %name, ?project, sha256 = record.sha256, bytes = record.size_bytes, "image imported");
+        tracing::info!(
+            image = %name,
+            ?project,
+            sha256 = record.sha256,
+            bytes = record.size_bytes,
+            "image imported"
+        );
         return Ok(response);
     }
+
     // The transaction failed. Remove the files unless another image uses them, and find out what conflicted.
     for image in data_disks.iter().chain([&record]) {
         delete_unreferenced_image_file(files, store, &image.sha256).await?;

@@ -59,6 +59,8 @@ pub(crate) async fn submit(
                 return Ok(None);
             }
         }
+
+        // No state of the job ends the wait early, so it lasts until the job's record is deleted.
         wait(store, existing.unwrap_or(job), jobs.revision, |_| false).await?;
         idempotent
             .stored_response()

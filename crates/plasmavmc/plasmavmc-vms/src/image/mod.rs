@@ -167,6 +167,7 @@ pub async fn set_public(
                 .filter(|image| !image.value.deleting);
             match (source, find(store, to, name).await?) {
                 (None, None) => return Err(image_not_found(name)),
+                // The image already has the requested visibility.
                 (None, Some(existing)) => {
                     let response = project_image(&existing.value);
                     if idempotent
@@ -188,8 +189,8 @@ pub async fn set_public(
                         .hint("delete one of them, or import the file under another name"));
                 }
                 (Some(image), None) => {
-                    // Servers of releases without private images delete their copy of the file when the public
-                    // record is removed, so this server must have its own copy first.
+                    // Servers of releases without private images delete their copy of the file when the
+                    // public record is removed, so this server must have its own copy first.
                     if !public && !app.images().path(&image.value.sha256).exists() {
                         let message = format!("this server has no copy of image `{name}` yet");
                         return Err(
@@ -273,8 +274,8 @@ async fn delete_from(
                 store.set_image_deleting(&marked, false).await?;
                 return Err(in_use_error);
             }
-            // Hold the lock until the file is removed, so that a concurrent import of the same file cannot lose
-            // it.
+            // Hold the lock until the file is removed, so that a concurrent import of the same file cannot
+            // lose it.
             let _files_lock = app.images().change_lock.lock().await;
             if store.remove_image(&marked, idempotent.write_set(&())?).await? {
                 return delete_unreferenced_image_file(app.images(), store, &marked.value.sha256)
@@ -292,6 +293,7 @@ async fn retire(
     image: &Stored<ImageRecord>,
     idempotent: &IdempotentRequest<'_>,
 ) -> Result<bool, ApiError> {
+    // Shorten the name, so that it has at most 63 characters with the suffix.
     let name = format!(
         "{:.46}-retired-{:08x}",
         image.value.name.as_str(),
@@ -337,7 +339,8 @@ pub async fn delete_retired(app: &App, prefix: &str) -> Result<(), ApiError> {
             if used.contains(&image.value.id) {
                 continue;
             }
-            match delete_from(app, store, project, name, false, &IdempotencyKey(None)).await {
+            let when_unused = false;
+            match delete_from(app, store, project, name, when_unused, &IdempotencyKey(None)).await {
                 Err(error) if matches!(error.kind, ErrorKind::FailedPrecondition | ErrorKind::NotFound) => {
                     continue;
                 }

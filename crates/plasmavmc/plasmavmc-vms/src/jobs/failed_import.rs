@@ -22,21 +22,14 @@ pub(crate) async fn discard_unfinished(job: &Job) -> Result<WriteSet, ApiError> 
     }
     // A VM creation that is still in flight writes the quota record. Guarding that record ensures that no VM
     // was created after the search below.
-    let quota = unchanged(
-        &keys::quota(record.project_id),
-        store
-            .placement_inputs(record.project_id, [])
-            .await?
-            .quota
-            .revision,
-    );
+    let quota = store.placement_inputs(record.project_id, []).await?.quota;
+    let quota_guard = unchanged(&keys::quota(record.project_id), quota.revision);
     let Some(before) = job.held_vm().await? else {
-        return Ok(WriteSet {
-            guards: vec![quota],
-            writes: Vec::new(),
-        });
+        return Ok(WriteSet::from_guards(vec![quota_guard]));
     };
-    let mut vm = DesiredState::power_change(&before.value, Desired::Deleted, true).apply_to(&before.value);
+
+    let forced = true;
+    let mut vm = DesiredState::power_change(&before.value, Desired::Deleted, forced).apply_to(&before.value);
     let deletion = operation::begin(
         &format!("operation/{}", record.id),
         OperationKind::Delete,

@@ -35,6 +35,9 @@ pub struct Job {
 }
 
 impl Job {
+    /// The `total_bytes` of a copy whose size is not known in advance.
+    pub const UNKNOWN_TOTAL: u64 = 0;
+
     pub(super) fn new(app: &App, leader: Compare, record: JobRecord) -> Self {
         Self {
             app: app.clone(),
@@ -92,10 +95,7 @@ impl Job {
         let (job, operation) =
             tokio::try_join!(store.get(&key), store.operation(record.project_id, record.id))?;
         // A server of an older release may have ended the operation and deleted its record.
-        let operation = operation.unwrap_or_else(|| Stored {
-            value: record.operation(&record.project),
-            revision: 0,
-        });
+        let operation = operation.unwrap_or_else(|| Stored::absent(record.operation(&record.project)));
         Ok((
             job.ok_or_else(|| precondition("the job has already ended"))?,
             operation,
@@ -105,7 +105,8 @@ impl Job {
     /// Returns guards under which a transaction succeeds only while this server runs the job and the job has
     /// not been cancelled.
     pub async fn guards(&self) -> Result<Vec<Compare>, ApiError> {
-        self.guards_at(&self.records().await?.0)
+        let (job, _) = self.records().await?;
+        self.guards_at(&job)
     }
 
     fn guards_at(&self, job: &Stored<JobRecord>) -> Result<Vec<Compare>, ApiError> {
@@ -137,6 +138,7 @@ impl Job {
             next.ended_at_ms = None;
         }
         change(&mut job, &mut next);
+
         let mut write_set = extra.and(replace_operation_writes(&operation, &next)?);
         write_set.guards.extend(self.guards_at(&before)?);
         // An unchanged record is not written, because each write wakes the runner.
@@ -145,7 +147,8 @@ impl Job {
         }
         if !write_set.writes.is_empty() && !self.store().commit("updating a job", write_set).await? {
             // Report a cancellation as a cancellation, not as contention.
-            return self.guards().await.and_then(|_| Err(contended()));
+            self.guards().await?;
+            return Err(contended());
         }
         Ok(job)
     }
@@ -213,10 +216,11 @@ impl Job {
     ) -> Result<(), ApiError> {
         let (Stored { value: job, .. }, operation) = self.records().await?;
         let mut ended = operation.value.end(outcome.clone().err(), now_ms());
-        ended.detail = outcome
-            .clone()
-            .ok()
-            .or_else(|| failure_detail(&job).map(str::to_owned));
+        ended.detail = match &outcome {
+            Ok(result) => Some(result.clone()),
+            Err(_) => failure_detail(&job).map(str::to_owned),
+        };
+
         let mut change = extra.and(create_operation_writes(&ended)?);
         change
             .guards

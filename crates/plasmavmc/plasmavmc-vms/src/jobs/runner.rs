@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, OptionFuture};
+use futures::future::BoxFuture;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::{Kind, chain};
+use hearth_types::Backoff;
 use plasmavmc_store::background::{BackgroundTask, Next, PassResult, RESYNC_INTERVAL, Term};
 use plasmavmc_store::jobs::{BACKUP_JOBS, JOBS, JobRecord, Jobs, OWNERS, Outcome, Task};
 use plasmavmc_store::{WriteSet, keys};
@@ -22,7 +23,7 @@ use crate::change::blockers::wait_reason;
 use crate::error::{describe_error, precondition};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-const MAX_BACKOFF: Duration = Duration::from_secs(30);
+const ERROR_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// Number of transient errors after which a job fails. The delays between them add up to about three minutes.
 const MAX_ERRORS: u32 = 10;
 /// Lower limit for cluster backups, because each attempt copies everything again.
@@ -108,7 +109,10 @@ impl Runner {
                 Err(error) => failure = Some(error),
             }
         }
-        failure.map_or(Ok(next), Err)
+        match failure {
+            Some(error) => Err(error),
+            None => Ok(next),
+        }
     }
 
     /// Starts, stops or cleans up one job as its record requires. Returns whether the job is waiting for
@@ -121,6 +125,7 @@ impl Runner {
     ) -> Result<bool, ApiError> {
         if let Some(worker) = self.running.get_mut(&record.id) {
             if record.outcome.is_some() && !worker.is_clean_up {
+                // The job was cancelled or has finished. Stop its worker, so that the clean-up can start.
                 worker.stop = None;
             }
             return Ok(false);
@@ -129,9 +134,11 @@ impl Runner {
         if jobs.live_transfers.contains(&record.id) {
             return Ok(false);
         }
+
         let mut job = Job::new(&self.app, self.term.guard.clone(), record.clone());
         if jobs.existed_at(record, restored_revision) && stale::is_destructive(record) {
-            return stale::abandon(&job).await.map(|()| false);
+            stale::abandon(&job).await?;
+            return Ok(false);
         }
         if matches!(record.task, Task::Transfer(_)) {
             job.record
@@ -179,7 +186,11 @@ impl Shared {
             None => self.run(&mut job).await,
         };
         if let Err(error) = result {
-            tracing::warn!(operation = %job.record.id, error = %chain(&error), "a job was interrupted; retrying");
+            tracing::warn!(
+                operation = %job.record.id,
+                error = %chain(&error),
+                "a job was interrupted; retrying"
+            );
             sleep(RETRY_INTERVAL).await;
         }
     }
@@ -199,7 +210,11 @@ impl Shared {
             };
             let Some(delay) = retry_after(&job.record, error.kind, &mut errors) else {
                 if error.source.is_some() {
-                    tracing::warn!(operation = %job.record.id, error = %chain(&error), "a job's last attempt failed");
+                    tracing::warn!(
+                        operation = %job.record.id,
+                        error = %chain(&error),
+                        "a job's last attempt failed"
+                    );
                 }
                 let fail = |job: &mut JobRecord| {
                     job.outcome = Some(Err(describe_error(&error)));
@@ -230,7 +245,10 @@ impl Shared {
             Task::Verify | Task::Restore(_) | Task::ClusterRestore { .. } => Some(&self.restore_slots),
             _ => None,
         };
-        let _slot = OptionFuture::from(slots.map(Semaphore::acquire)).await;
+        let _slot = match slots {
+            Some(slots) => Some(slots.acquire().await),
+            None => None,
+        };
         job.record = job
             .update(WriteSet::default(), &|job, _| job.attempts = attempts)
             .await?;
@@ -259,8 +277,12 @@ fn retry_after(job: &JobRecord, error: ErrorKind, errors: &mut u32) -> Option<Du
         Task::ClusterBackup { .. } => MAX_CLUSTER_BACKUP_ERRORS,
         _ => MAX_ERRORS,
     };
-    let delay = MAX_BACKOFF.min(Duration::from_secs(1 << *errors));
+    let delay = ERROR_BACKOFF.delay(*errors);
     *errors += 1;
-    (matches!(error, ErrorKind::Unavailable | ErrorKind::DeadlineExceeded) && *errors < max_errors)
-        .then_some(delay)
+    let is_transient = matches!(error, ErrorKind::Unavailable | ErrorKind::DeadlineExceeded);
+    if is_transient && *errors < max_errors {
+        Some(delay)
+    } else {
+        None
+    }
 }

@@ -3,6 +3,8 @@
 //! Such a job may have finished after the backup was taken, and its VM may have been in use since. Running
 //! the job again would overwrite the disks, and its clean-up would delete the VM. The job is therefore failed
 //! without clean-up, and only its hold on the VM is released.
+//!
+//! A hold keeps a VM stopped while a job fills its disks.
 
 use hearth_service::error::ApiError;
 use plasmavmc_store::WriteSet;
@@ -12,13 +14,16 @@ use plasmavmc_store::records::vm_rewrite;
 
 use super::Job;
 
-const STALE_JOB_ERROR: &str = "interrupted by a restore of Chainfire, so its result is unknown; the VM and its disks are kept as they are: \
+const STALE_JOB_ERROR: &str = "interrupted by a restore of Chainfire, so its result is unknown; \
+    the VM and its disks are kept as they are: \
     check its data, and repeat the request if necessary";
 
 /// Returns whether continuing the job could overwrite or delete a user's disks.
 pub(super) fn is_destructive(job: &JobRecord) -> bool {
+    if matches!(job.outcome, Some(Ok(_))) {
+        return false;
+    }
     match &job.task {
-        _ if matches!(job.outcome, Some(Ok(_))) => false,
         Task::Restore(task) => !matches!(task.purpose, Purpose::BootTest { .. }),
         task => *task == Task::Transfer(TransferKind::ImportVm),
     }

@@ -106,7 +106,12 @@ impl Transfer {
             if !matches!(error.kind, ErrorKind::Unavailable | ErrorKind::DeadlineExceeded)
                 || Instant::now() > deadline
             {
-                return tracing::warn!(operation = %self.job.record.id, error = %chain(&error), "cannot record the end of a transfer");
+                tracing::warn!(
+                    operation = %self.job.record.id,
+                    error = %chain(&error),
+                    "cannot record the end of a transfer"
+                );
+                return;
             }
             sleep(POLL_INTERVAL).await;
         }

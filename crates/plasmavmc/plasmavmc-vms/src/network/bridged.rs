@@ -1,5 +1,8 @@
 //! Validation and address assignment for ports on bridged networks. A project must never be able to take the
 //! address of another host on the LAN.
+//!
+//! A port is one NIC. A network's *grants* are the static address ranges and trunk VLANs that an
+//! administrator has allowed.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_core::bridged_port::Grants;
@@ -19,10 +22,7 @@ pub async fn find_offered(scope: &Scope<'_>, name: &str) -> Result<Option<(VmNet
     let mut networks = bridges.value.networks.iter();
     let matching = networks
         .find(|(candidate, bridge)| candidate.as_str() == name && bridge.is_offered_to(scope.project.id));
-    let guard = WriteSet {
-        guards: vec![unchanged(BRIDGES, bridges.revision)],
-        writes: Vec::new(),
-    };
+    let guard = WriteSet::from_guards(vec![unchanged(BRIDGES, bridges.revision)]);
     Ok(matching.map(|(name, bridge)| (bridge.to_vm_network(name), guard)))
 }
 
@@ -72,8 +72,12 @@ pub(crate) async fn check_grants(
     if addresses.is_empty() && !needs_trust {
         return Ok(WriteSet::default());
     }
+
     let bridges = scope.store.bridges().await?;
-    let network = port.network.as_ref().filter(|_| port.bridge().is_some());
+    let network = port
+        .network
+        .as_ref()
+        .filter(|network| network.options.bridge.is_some());
     let Some((name, bridge)) =
         network.and_then(|network| bridges.value.networks.get_key_value(&network.name))
     else {
@@ -108,10 +112,7 @@ pub(crate) async fn check_grants(
             "a cluster administrator can offer it with `hearth bridge update {name} --trunk-vlan IDS`"
         )));
     }
-    Ok(WriteSet {
-        guards: vec![unchanged(BRIDGES, bridges.revision)],
-        writes: Vec::new(),
-    })
+    Ok(WriteSet::from_guards(vec![unchanged(BRIDGES, bridges.revision)]))
 }
 
 /// Checks the port's user-specified IP and MAC addresses against the bridge.
@@ -126,24 +127,28 @@ pub(crate) fn check_addresses(port: &Port, bridge: &VmBridge) -> Result<(), ApiE
             ),
         );
     }
-    let allowed = options.allowed.iter().map(|allowed| allowed.range.single());
-    let mut chosen = allowed.chain(options.fixed_address.then_some(Some(port.address)));
-    match &bridge.addresses {
-        None if (options.fixed_address && !options.bridged.static_ipv4)
-            || port.virtual_ips().count() < options.allowed.len() =>
-        {
-            Err(dhcp_assigned_error())
+
+    // Virtual IPs are the allowed addresses that are not ranges.
+    let has_allowed_range = port.virtual_ips().count() < options.allowed.len();
+    if let Some(range) = &bridge.addresses {
+        let is_outside = has_allowed_range
+            || port.virtual_ips().any(|address| !range.contains(address))
+            || (options.fixed_address && !range.contains(port.address));
+        if is_outside {
+            return Err(
+                invalid("an address of the NIC is outside the range of its bridged network")
+                    .hint(format!("choose single addresses from {}", range.range())),
+            );
         }
-        Some(range) if !chosen.all(|address| address.is_some_and(|address| range.contains(address))) => Err(
-            invalid("an address of the NIC is outside the range of its bridged network")
-                .hint(format!("choose single addresses from {}", range.range())),
-        ),
-        _ if port.virtual_ips().any(|address| address == port.address) => {
-            Err(invalid(format!("{} is the NIC's own address", port.address))
-                .hint("omit it from the allowed addresses"))
-        }
-        _ => Ok(()),
+    } else if has_allowed_range || (options.fixed_address && !options.bridged.static_ipv4) {
+        return Err(dhcp_assigned_error());
     }
+
+    if port.virtual_ips().any(|address| address == port.address) {
+        return Err(invalid(format!("{} is the NIC's own address", port.address))
+            .hint("omit it from the allowed addresses"));
+    }
+    Ok(())
 }
 
 /// Assigns a MAC address to a port that has none, and an IP address unless the LAN's DHCP server assigns it.
@@ -151,10 +156,8 @@ pub(crate) async fn assign(scope: &Scope<'_>, port: &mut Port, bridge: &VmBridge
     port.options
         .mac
         .get_or_insert_with(|| MacAddress::bridged(rand::random()));
-    if let Some(range) = bridge
-        .addresses
-        .as_ref()
-        .filter(|_| port.address.is_unspecified())
+    if port.address.is_unspecified()
+        && let Some(range) = &bridge.addresses
     {
         let mut taken = scope.store.taken_addresses(port.network_number()).await?;
         taken.extend(port.virtual_ips());

@@ -31,6 +31,50 @@ fn without_identity(nic: &NicCreate) -> NicCreate {
     stripped
 }
 
+/// A setting that a restored NIC keeps only if it is still available.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NicSetting {
+    Address,
+    Ipv6Address,
+    Mac,
+    Trunk,
+    Unfiltered,
+    AllowedAddresses,
+}
+
+impl NicSetting {
+    const ALL: [Self; 6] = [
+        Self::Address,
+        Self::Ipv6Address,
+        Self::Mac,
+        Self::Trunk,
+        Self::Unfiltered,
+        Self::AllowedAddresses,
+    ];
+
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Address => "address",
+            Self::Ipv6Address => "IPv6 address",
+            Self::Mac => "MAC address",
+            Self::Trunk => "trunk",
+            Self::Unfiltered => "exemption from filtering",
+            Self::AllowedAddresses => "allowed addresses",
+        }
+    }
+
+    fn copy(self, from: &NicCreate, to: &mut NicCreate) {
+        match self {
+            Self::Address => to.address = from.address,
+            Self::Ipv6Address => to.ipv6_address = from.ipv6_address,
+            Self::Mac => to.mac.clone_from(&from.mac),
+            Self::Trunk => to.trunk_vlans.clone_from(&from.trunk_vlans),
+            Self::Unfiltered => to.unfiltered = from.unfiltered,
+            Self::AllowedAddresses => to.allowed_addresses.clone_from(&from.allowed_addresses),
+        }
+    }
+}
+
 /// Adapts a backup's NICs to this project. Drops each NIC or setting that a new VM could not have, and adds a
 /// warning for it.
 pub async fn adapt_restored(
@@ -61,30 +105,20 @@ pub async fn adapt_restored(
             ));
             continue;
         }
+
         // Restore the settings one at a time, so that an unavailable one does not affect the others.
-        for setting in [
-            "address",
-            "IPv6 address",
-            "MAC address",
-            "trunk",
-            "exemption from filtering",
-            "allowed addresses",
-        ] {
+        for setting in NicSetting::ALL {
             let mut next = restored.clone();
-            match setting {
-                "address" => next.address = saved.address,
-                "IPv6 address" => next.ipv6_address = saved.ipv6_address,
-                "trunk" => next.trunk_vlans.clone_from(&saved.trunk_vlans),
-                "exemption from filtering" => next.unfiltered = saved.unfiltered,
-                "MAC address" => next.mac.clone_from(&saved.mac),
-                _ => next.allowed_addresses.clone_from(&saved.allowed_addresses),
-            }
-            if next == restored && setting != "address" {
+            setting.copy(&saved, &mut next);
+            if next == restored && setting != NicSetting::Address {
                 continue;
             }
             match rejection_reason(app, scope, &next).await? {
                 None => restored = next,
-                Some(reason) => warnings.push(format!("NIC {index} does not keep its {setting}: {reason}")),
+                Some(reason) => warnings.push(format!(
+                    "NIC {index} does not keep its {}: {reason}",
+                    setting.name()
+                )),
             }
         }
         restored.network.clone_from(&saved.network);

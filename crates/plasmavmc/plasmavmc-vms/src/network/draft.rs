@@ -1,5 +1,8 @@
 //! Turns NIC requests into ports: validates them, looks up their networks, and assigns and claims their
 //! addresses. VM creation, cloning, restores and hot-plug all use this module.
+//!
+//! A port is the stored form of a NIC. Its *allowed addresses* are those that the guest may use besides its
+//! own.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -35,7 +38,7 @@ pub struct PortsDraft {
     /// The original VM's NICs, if the new VM is a restore.
     pub saved: Vec<SavedNic>,
     /// Guards that fail if one of the ports' networks changes.
-    guards: WriteSet,
+    write_set: WriteSet,
 }
 
 fn parse_value<T: std::str::FromStr<Err = NicValueError>>(text: &str) -> Result<T, ApiError> {
@@ -138,11 +141,13 @@ fn indexed_nics(config: &VmConfig) -> Result<Vec<(u8, NicCreate)>, ApiError> {
             ..error
         })?);
     }
+
+    // NIC 0 always exists. Its network and security groups may also be given for the VM as a whole.
     let explicit_primary = config.nics.iter().find(|nic| nic.index == Some(0));
     let mut primary = explicit_primary.cloned().unwrap_or_default();
-    if (primary.network.is_some() && config.network.is_some())
-        || !(primary.security_groups.is_empty() || config.security_groups.is_empty())
-    {
+    let has_network_twice = primary.network.is_some() && config.network.is_some();
+    let has_groups_twice = !primary.security_groups.is_empty() && !config.security_groups.is_empty();
+    if has_network_twice || has_groups_twice {
         return Err(
             invalid("the network or the security groups of NIC 0 are given twice")
                 .hint("give them either for the VM or for the NIC with index 0"),
@@ -152,9 +157,13 @@ fn indexed_nics(config: &VmConfig) -> Result<Vec<(u8, NicCreate)>, ApiError> {
     primary
         .security_groups
         .extend(config.security_groups.iter().cloned());
+
     let mut indexed = vec![(0, primary)];
     for nic in config.nics.iter().filter(|nic| nic.index != Some(0)) {
-        let index = nic.index.map_or_else(|| free_index(None, &used), Ok)?;
+        let index = match nic.index {
+            Some(index) => index,
+            None => free_index(None, &used)?,
+        };
         used.insert(index);
         indexed.push((index, nic.clone()));
     }
@@ -184,11 +193,9 @@ impl PortsDraft {
         let security_groups = lookup::group_names(&request.security_groups)?;
         lookup::check_groups(scope, &security_groups).await?;
         let (network, network_guard) = lookup::network(scope, request.network.as_deref()).await?.unzip();
-        self.guards.guards.extend(
-            network_guard
-                .into_iter()
-                .flat_map(|network_guard| network_guard.guards),
-        );
+        if let Some(guard) = network_guard {
+            self.write_set.guards.extend(guard.guards);
+        }
         let mut port = Port {
             index,
             network,
@@ -198,10 +205,9 @@ impl PortsDraft {
         };
         // The scheduler must know that the port is dual-stack. `assign` sets the final address later.
         port.derive_ipv6(app.config().routed_network6);
-        port.options.bridged.static_ipv4 =
-            request.address.is_some() && port.bridge().is_some_and(|bridge| bridge.addresses.is_none());
+        port.options.bridged.static_ipv4 = request.address.is_some() && port.uses_lan_dhcp();
         check_addresses(app, &port)?;
-        self.guards
+        self.write_set
             .guards
             .extend(bridged::check_grants(scope, &port, None).await?.guards);
         self.ports.push(port);
@@ -226,12 +232,15 @@ impl PortsDraft {
             } else if port.address.is_unspecified() {
                 port.address = free_address(app, scope, &port, vm.placement.network_mode).await?;
             }
-            let is_routed = vm.placement.network_mode == NetworkMode::Routed;
-            port.derive_ipv6(app.config().routed_network6.filter(|_| is_routed));
+            let shared_ipv6 = match vm.placement.network_mode {
+                NetworkMode::Routed => app.config().routed_network6,
+                NetworkMode::User => None,
+            };
+            port.derive_ipv6(shared_ipv6);
             vm.set_port(port);
         }
         restore_nics(app, scope, vm, &self.saved).await?;
-        Ok(self.guards)
+        Ok(self.write_set)
     }
 
     /// Adds the ports to a new VM. Returns the guards and claims for the transaction that creates it. They
@@ -245,11 +254,15 @@ impl PortsDraft {
         let write_set = self.assign(app, scope, vm).await?;
         check_ranges_free(scope, vm.id, &vm.ports()).await?;
         if vm.nics.primary.fixed_address {
+            // Only report a chosen address that is taken. The creation would otherwise retry it in vain.
             claim(scope, vm.id, &Claims::new(), &vm.port_claims()).await?;
         }
         let mut write_set =
             write_set.and(claim(scope, vm.id, &Claims::new(), &vm.additional_claims()).await?);
-        let groups: BTreeSet<Name> = (vm.nics.secondary.iter())
+        let groups: BTreeSet<Name> = vm
+            .nics
+            .secondary
+            .iter()
             .flat_map(|port| port.security_groups.difference(&vm.security_groups).cloned())
             .collect();
         write_set
@@ -337,7 +350,8 @@ pub fn check_addresses(app: &App, port: &Port) -> Result<(), ApiError> {
                 network.name
             ),
             None => format!(
-                "the shared network takes only single guest addresses of {subnet}; ranges need a private network"
+                "the shared network takes only single guest addresses of {subnet}; \
+                 ranges need a private network"
             ),
         };
         return Err(invalid(format!(
@@ -397,7 +411,8 @@ pub(crate) async fn check_ranges_free(scope: &Scope<'_>, vm: VmId, ports: &[Port
     let ranges = |port: &Port| -> Vec<AddressRange> {
         port.options.allowed.iter().map(|allowed| allowed.range).collect()
     };
-    let private: Vec<&Port> = (ports.iter())
+    let private: Vec<&Port> = ports
+        .iter()
         .filter(|port| port.network.is_some() && !port.options.allowed.is_empty())
         .collect();
     if private.is_empty() {

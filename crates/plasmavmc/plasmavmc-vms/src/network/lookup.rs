@@ -43,7 +43,8 @@ pub async fn check_groups(scope: &Scope<'_>, groups: &BTreeSet<Name>) -> Result<
 pub fn security_group_not_found(group: &str, project: &Name) -> ApiError {
     let message = format!("security group `{group}` not found in project `{project}`");
     ApiError::new(ErrorKind::NotFound, message).hint(
-        "list security groups with `hearth security-group list`, or create one with `hearth security-group create`",
+        "list security groups with `hearth security-group list`, \
+         or create one with `hearth security-group create`",
     )
 }
 
@@ -52,7 +53,10 @@ pub fn network_not_found(network: &str, project: &Name) -> ApiError {
         ErrorKind::NotFound,
         format!("network `{network}` not found in project `{project}`"),
     )
-    .hint("list networks with `hearth network list` and `hearth bridge list`, or create one with `hearth network create`")
+    .hint(
+        "list networks with `hearth network list` and `hearth bridge list`, \
+         or create one with `hearth network create`",
+    )
 }
 
 /// Looks up a private or bridged network by name. Also returns a guard that fails if the network changes.
@@ -75,9 +79,9 @@ pub async fn network(
             .ok_or_else(|| network_not_found(requested, &scope.project.name));
     };
     let network = record.to_vm_network(name);
-    let guard = WriteSet {
-        guards: vec![unchanged(&keys::networks(scope.project.id), networks.revision)],
-        writes: Vec::new(),
-    };
+    let guard = WriteSet::from_guards(vec![unchanged(
+        &keys::networks(scope.project.id),
+        networks.revision,
+    )]);
     Ok(Some((network, guard)))
 }

@@ -5,7 +5,6 @@ use std::net::Ipv4Addr;
 use hearth_service::error::ApiError;
 use plasmavmc_core::NetworkMode;
 use plasmavmc_core::nic::MacAddress;
-use plasmavmc_store::network::port_claims::{Claims, claims_of};
 use plasmavmc_store::records::{Port, VmRecord};
 use plasmavmc_store::vm::identity::SavedNic;
 
@@ -25,17 +24,17 @@ pub async fn restore_nics(
         let Some(saved) = saved.iter().find(|saved| saved.matches(&port)) else {
             continue;
         };
-        let address = saved
-            .address
-            .filter(|address| *address != port.address && !port.options.bridged.static_ipv4);
-        if let Some(next) = address.and_then(|address| with_address(app, &port, mode, address))
-            && is_free(scope, vm, &next).await?
+        if let Some(address) = saved.address
+            && address != port.address
+            && !port.options.bridged.static_ipv4
+            && let Some(next) = with_address(app, &port, mode, address)
+            && scope.store.can_claim_port(vm, &next).await?
         {
             port = next;
         }
         if port.mac() != saved.mac
             && let Some(next) = with_mac(app, &port, mode, saved.mac)
-            && is_free(scope, vm, &next).await?
+            && scope.store.can_claim_port(vm, &next).await?
         {
             port = next;
         }
@@ -76,13 +75,4 @@ fn with_mac(app: &App, port: &Port, mode: NetworkMode, mac: MacAddress) -> Optio
     next.options.mac = Some(mac).filter(|mac| *mac != MacAddress::derived(port.address));
     let is_allowed = mode == NetworkMode::Routed && (port.bridge().is_none() || !mac.is_reserved());
     (is_allowed && check_addresses(app, &next).is_ok()).then_some(next)
-}
-
-async fn is_free(scope: &Scope<'_>, vm: &VmRecord, port: &Port) -> Result<bool, ApiError> {
-    let claims = claims_of(vm.project_id, vm.id, std::slice::from_ref(port));
-    Ok(scope
-        .store
-        .claim_changes(vm.id, &Claims::new(), &claims)
-        .await?
-        .is_ok())
 }

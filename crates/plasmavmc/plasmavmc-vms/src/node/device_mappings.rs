@@ -1,5 +1,6 @@
-//! Device mappings. Cluster administrators manage them. A project sees those that are offered to it, without
-//! host details.
+//! Device mappings: named sets of PCI or USB devices that VMs can request for passthrough.
+//!
+//! Cluster administrators manage them. A project sees those that are offered to it, without host details.
 
 use std::collections::BTreeSet;
 
@@ -34,6 +35,8 @@ fn parse_name(text: &str) -> Result<Name, ApiError> {
 fn mapping_response(app: &App, inventory: &Inventory, name: &str, mapping: &Mapping) -> DeviceMapping {
     let mut response = DeviceMapping::default();
     response.name = name.to_owned();
+
+    // The mapping is described by the first of its devices that a node still reports.
     let first = mapping.devices.iter().find_map(|device| {
         inventory
             .hosts
@@ -44,19 +47,23 @@ fn mapping_response(app: &App, inventory: &Inventory, name: &str, mapping: &Mapp
     response.description = first
         .map(|host_device| format!("{} [{}]", host_device.description, host_device.id))
         .unwrap_or_default();
+
     for device in &mapping.devices {
         let state = match inventory.holder(device) {
             Some(vm) => format!("used by {}/{}", vm.project, vm.name),
             None => inventory.verify(device).err().unwrap_or_else(|| FREE.to_owned()),
         };
         response.total += 1;
-        response.free += u32::from(state == FREE);
+        if state == FREE {
+            response.free += 1;
+        }
         let mut entry = MappedDevice::default();
         entry.node = device.node.to_string();
         entry.addresses = device.functions.keys().cloned().collect();
         response.config.devices.push(entry);
         response.states.push(state);
     }
+
     let projects = mapping
         .projects
         .iter()
@@ -142,10 +149,8 @@ pub async fn set(
             let response = mapping_response(app, &inventory, name, &mapping);
             inventory.mappings.insert(name.to_owned(), mapping);
             let change = inventory.write_set()?.and(idempotent.write_set(&response)?);
-            Ok(store
-                .commit("writing a device mapping", change)
-                .await?
-                .then_some(response))
+            let committed = store.commit("writing a device mapping", change).await?;
+            Ok(committed.then_some(response))
         })
         .await
 }
@@ -160,10 +165,8 @@ pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey
             inventory.mappings.remove(name).ok_or_else(|| not_found(name))?;
             check_claims_remain_valid(&inventory, name, None)?;
             let change = inventory.write_set()?.and(idempotent.write_set(&())?);
-            Ok(store
-                .commit("deleting a device mapping", change)
-                .await?
-                .then_some(()))
+            let committed = store.commit("deleting a device mapping", change).await?;
+            Ok(committed.then_some(()))
         })
         .await
 }
@@ -182,12 +185,14 @@ fn validate_mapping(
         || config.projects.len() > MAX_PROJECTS
     {
         return Err(invalid(format!(
-            "a cluster has at most {MAX_MAPPINGS} mappings with {MAX_DEVICES} devices, and each names at most {MAX_PROJECTS} projects"
+            "a cluster has at most {MAX_MAPPINGS} mappings with {MAX_DEVICES} devices, \
+             and each names at most {MAX_PROJECTS} projects"
         )));
     }
     if config.all_projects && !config.projects.is_empty() {
         return Err(invalid("give either `all_projects` or `projects`"));
     }
+
     let mut projects = BTreeSet::new();
     let mut devices = Vec::new();
     for name in &config.projects {
@@ -202,39 +207,7 @@ fn validate_mapping(
         );
     }
     for entry in &config.devices {
-        let node = parse_name(&entry.node)?;
-        // A device that is already in the mapping is not checked again. It may be unplugged, and another
-        // device at its address must not replace it.
-        let existing = before
-            .iter()
-            .find(|old| old.node == node && old.functions.keys().eq(BTreeSet::from_iter(&entry.addresses)));
-        let functions = match (existing, inventory.hosts.get(&node)) {
-            (Some(existing), _) => existing.functions.clone(),
-            (None, None) => {
-                return Err(
-                    invalid(format!("node `{node}` not found")).hint("list nodes with `hearth node list`")
-                );
-            }
-            (None, Some(host)) => device::select(host, &entry.addresses).map_err(|reason| {
-                invalid(format!("on node {node}, {reason}"))
-                    .hint(format!("`hearth device scan {node}` lists its devices"))
-            })?,
-        };
-        let current_controller = || {
-            inventory
-                .hosts
-                .get(&node)?
-                .iter()
-                .find(|device| functions.contains_key(&device.address))?
-                .controller
-                .clone()
-        };
-        let controller = existing.map_or_else(current_controller, |existing| existing.controller.clone());
-        let device = Device {
-            node,
-            functions,
-            controller,
-        };
+        let device = resolve_device(inventory, entry, before)?;
         if others.clone().any(|other| other.overlaps(&device))
             || devices.iter().any(|other: &Device| other.overlaps(&device))
         {
@@ -254,6 +227,40 @@ fn validate_mapping(
     })
 }
 
+/// Looks up a requested device among the mapping's previous devices, or else on its node.
+fn resolve_device(
+    inventory: &Inventory,
+    entry: &MappedDevice,
+    before: &[Device],
+) -> Result<Device, ApiError> {
+    let node = parse_name(&entry.node)?;
+    // A device that is already in the mapping is not checked again. It may be unplugged, and another device
+    // at its address must not replace it.
+    let existing = before
+        .iter()
+        .find(|old| old.node == node && old.functions.keys().eq(BTreeSet::from_iter(&entry.addresses)));
+    if let Some(existing) = existing {
+        return Ok(existing.clone());
+    }
+
+    let Some(host_devices) = inventory.hosts.get(&node) else {
+        return Err(invalid(format!("node `{node}` not found")).hint("list nodes with `hearth node list`"));
+    };
+    let functions = device::select(host_devices, &entry.addresses).map_err(|reason| {
+        invalid(format!("on node {node}, {reason}"))
+            .hint(format!("`hearth device scan {node}` lists its devices"))
+    })?;
+    let controller = host_devices
+        .iter()
+        .find(|device| functions.contains_key(&device.address))
+        .and_then(|device| device.controller.clone());
+    Ok(Device {
+        node,
+        functions,
+        controller,
+    })
+}
+
 /// Rejects a change that would leave a VM with a device that the mapping no longer offers to it.
 fn check_claims_remain_valid(
     inventory: &Inventory,
@@ -267,18 +274,19 @@ fn check_claims_remain_valid(
                     && after
                         .devices
                         .iter()
-                        .any(|mapped| (&mapped.node, &mapped.functions) == (&device.node, &device.functions))
+                        .any(|mapped| mapped.node == device.node && mapped.functions == device.functions)
             })
         };
         vm.device_claims
             .iter()
             .any(|claim| claim.mapping == name && !is_still_offered(&claim.device))
     };
-    inventory.vms.iter().find(is_affected).map_or(Ok(()), |vm| {
-        Err(precondition(format!(
-            "VM `{}` of project `{}` has a device `{name}`",
-            vm.name, vm.project
-        ))
-        .hint("remove it with `hearth vm update --no-devices`, and reboot that VM"))
-    })
+    let Some(vm) = inventory.vms.iter().find(is_affected) else {
+        return Ok(());
+    };
+    Err(precondition(format!(
+        "VM `{}` of project `{}` has a device `{name}`",
+        vm.name, vm.project
+    ))
+    .hint("remove it with `hearth vm update --no-devices`, and reboot that VM"))
 }

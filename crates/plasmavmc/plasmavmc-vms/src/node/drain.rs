@@ -31,7 +31,7 @@ const RETRY_DELAY_MS: i64 = 30_000;
 /// The name recorded as the requester of these migrations.
 pub(crate) const ACTOR: &str = "drain";
 
-fn migrator(app: &App) -> Migrator<'_> {
+fn drain_migrator(app: &App) -> Migrator<'_> {
     Migrator {
         store: app.store(),
         nodes: app.nodes(),
@@ -64,10 +64,14 @@ async fn pass(app: &App, leader: &Compare) -> PassResult {
             store.commit("queueing a drain", change).await?;
         }
     }
+
+    // An error on one node must not delay the others, so the first error is returned at the end.
     let mut result = Ok(Next::Idle);
     for (node, record) in store.maintenances().await? {
-        let outcome = end_maintenance(&migrator(app), &node, &record, leader).await;
-        result = result.and(outcome).map(|()| Next::Again);
+        let outcome = end_maintenance(&drain_migrator(app), &node, &record, leader).await;
+        if result.is_ok() {
+            result = outcome.map(|()| Next::Again);
+        }
     }
     result
 }
@@ -102,18 +106,19 @@ pub async fn stop(store: &Store, node: &Name) -> Result<WriteSet, ApiError> {
 /// Runs a drain job until the node is empty.
 #[hearth_service::boxed]
 pub async fn run(job: &Job, name: &Name) -> Result<String, ApiError> {
-    let mover = migrator(&job.app);
+    let migrator = drain_migrator(&job.app);
     loop {
-        let vms = mover.store.vms_on(name).await?;
+        let vms = migrator.store.vms_on(name).await?;
         if vms.is_empty() {
             return Ok(format!("node {name} has no VMs"));
         }
-        let node = mover
+        let node = migrator
             .store
             .node(name)
             .await?
             .filter(|node| node.info.value.draining);
         let node = node.ok_or_else(|| precondition(format!("node {name} is no longer being drained")))?;
+
         let mut in_progress = vms
             .iter()
             .filter(|view| view.record.value.migration.is_some())
@@ -121,17 +126,18 @@ pub async fn run(job: &Job, name: &Name) -> Result<String, ApiError> {
         let mut detail = format!("VMs left: {}", vms.len());
         for view in &vms {
             if in_progress >= MAX_CONCURRENT_MIGRATIONS
-                || !is_settled(mover.store, view).await?
-                || migration_failed_recently(mover.store, view).await?
+                || !is_settled(migrator.store, view).await?
+                || migration_failed_recently(migrator.store, view).await?
             {
                 continue;
             }
-            let started = match mover.blocking_reason(view, &node).await? {
+            let started = match migrator.blocking_reason(view, &node).await? {
                 Some(reason) => Err(precondition(reason)),
-                None => mover.begin(view, &node, None, job.guards().await?).await,
+                None => migrator.begin(view, &node, None, job.guards().await?).await,
             };
             match started {
-                Ok(started) => in_progress += usize::from(started),
+                Ok(true) => in_progress += 1,
+                Ok(false) => {}
                 Err(reason) => {
                     let vm = &view.record.value;
                     detail = format!(
@@ -152,18 +158,18 @@ pub async fn run(job: &Job, name: &Name) -> Result<String, ApiError> {
 /// Migrates VMs back to a node whose maintenance is over. VMs that have returned or cannot return are removed
 /// from the maintenance record.
 async fn end_maintenance(
-    mover: &Migrator<'_>,
+    migrator: &Migrator<'_>,
     name: &Name,
     record: &Stored<MaintenanceRecord>,
     leader: &Compare,
 ) -> Result<(), ApiError> {
-    let store = mover.store;
+    let store = migrator.store;
     let mut remaining = record.value.clone();
     // An uncordon during maintenance cancels the return, and so does a cordon during the return.
     let node = store.node(name).await?;
     match node.filter(|node| node.info.value.schedulable == remaining.returning) {
         None => remaining.vms.clear(),
-        Some(node) if !(remaining.returning && node.alive) => return Ok(()),
+        Some(node) if !remaining.returning || !node.alive => return Ok(()),
         Some(_) => {
             let mut free_slots = MAX_CONCURRENT_MIGRATIONS;
             for (vm, project) in &record.value.vms {
@@ -171,12 +177,15 @@ async fn end_maintenance(
                     break;
                 }
                 match store.vm(*project, *vm).await? {
-                    Some(view) if migrate_back(mover, &view, name, leader).await? => free_slots -= 1,
-                    _ => drop(remaining.vms.remove(vm)),
+                    Some(view) if migrate_back(migrator, &view, name, leader).await? => free_slots -= 1,
+                    _ => {
+                        remaining.vms.remove(vm);
+                    }
                 }
             }
         }
     }
+
     if remaining != record.value || remaining.vms.is_empty() {
         let change = maintenance_write(
             name,
@@ -190,7 +199,7 @@ async fn end_maintenance(
 
 /// Starts migrating a VM back to `home` if it can. Returns whether its return is still pending.
 async fn migrate_back(
-    mover: &Migrator<'_>,
+    migrator: &Migrator<'_>,
     view: &VmView,
     home: &Name,
     leader: &Compare,
@@ -199,15 +208,18 @@ async fn migrate_back(
     if vm.migration.is_some() {
         return Ok(true);
     }
-    let source = mover.store.node(&vm.placement.node).await?;
+    let source = migrator.store.node(&vm.placement.node).await?;
     let Some(source) = source.filter(|source| source.name != *home) else {
         return Ok(false);
     };
-    let reason = match mover.blocking_reason(view, &source).await? {
+    let reason = match migrator.blocking_reason(view, &source).await? {
         Some(obstacle) => obstacle,
-        None if migration_failed_recently(mover.store, view).await? => "its migration failed".to_owned(),
-        None if !is_settled(mover.store, view).await? => return Ok(true),
-        None => match mover.begin(view, &source, Some(home), vec![leader.clone()]).await {
+        None if migration_failed_recently(migrator.store, view).await? => "its migration failed".to_owned(),
+        None if !is_settled(migrator.store, view).await? => return Ok(true),
+        None => match migrator
+            .begin(view, &source, Some(home), vec![leader.clone()])
+            .await
+        {
             Err(error) if error.kind == ErrorKind::ResourceExhausted => error.message,
             result => return result.map(|_| true),
         },

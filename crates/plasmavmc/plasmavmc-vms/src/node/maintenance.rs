@@ -5,8 +5,8 @@ use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::maintenance::{Maintenance, MaintenanceState};
 use plasmavmc_store::db::codec::VERSION;
-use plasmavmc_store::keys;
 use plasmavmc_store::node::maintenance::{MaintenanceRecord, maintenance_write};
+use plasmavmc_store::{keys, revision_of};
 
 use super::drain;
 use crate::App;
@@ -14,14 +14,15 @@ use crate::app::idempotency::{IdempotencyKey, IdempotentRequest};
 use crate::lookup::find_node;
 
 fn maintenance_response(record: Option<&MaintenanceRecord>) -> Maintenance {
-    record.map_or_else(Maintenance::default, |record| {
-        let state = if record.returning {
-            MaintenanceState::Returning
-        } else {
-            MaintenanceState::On
-        };
-        Maintenance::new(state, record.vms.len())
-    })
+    let Some(record) = record else {
+        return Maintenance::default();
+    };
+    let state = if record.returning {
+        MaintenanceState::Returning
+    } else {
+        MaintenanceState::On
+    };
+    Maintenance::new(state, record.vms.len())
 }
 
 pub async fn get(app: &App, ctx: &OpContext, node: &str) -> Result<Maintenance, ApiError> {
@@ -47,8 +48,9 @@ pub async fn set(
             let before = store
                 .get::<MaintenanceRecord>(&keys::maintenance(&snapshot.name))
                 .await?;
-            let revision = before.as_ref().map_or(0, |before| before.revision);
+            let revision = revision_of(before.as_ref());
             let mut info = snapshot.info.value.clone();
+
             // If maintenance mode is already off, disabling it must not uncordon a node that was cordoned for
             // another reason.
             let record = if enabled || before.is_some() {
@@ -71,6 +73,7 @@ pub async fn set(
             } else {
                 None
             };
+
             let response = maintenance_response(record.as_ref());
             let mut write_set = idempotent.write_set(&response)?.and(maintenance_write(
                 &snapshot.name,

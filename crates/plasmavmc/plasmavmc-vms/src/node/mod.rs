@@ -1,4 +1,6 @@
 //! API requests on nodes: listing, cordoning, labelling and deletion.
+//!
+//! A cordoned node gets no new VMs. A draining node is cordoned, and its VMs are moved to other nodes.
 
 pub mod device_mappings;
 pub mod drain;
@@ -13,6 +15,7 @@ use hearth_types::Labels;
 use iam_client::OpContext;
 use plasmavmc_client::types::{Node, NodeUpdate, NodeVm, NodeVmList};
 use plasmavmc_store::node::NodeSnapshot;
+use plasmavmc_store::records::NodeRecord;
 use plasmavmc_store::{Store, keys, unchanged};
 
 use crate::app::idempotency::{IdempotencyKey, IdempotentRequest};
@@ -66,33 +69,17 @@ pub async fn update(
     let idempotent = IdempotentRequest::new(store, None, key, "update_node", &(node, change))?;
     idempotent
         .run(|| async {
-            // `hearth node remove` cordons the node and then fails if the response shows claims, so correct stale
-            // claims first.
+            // `hearth node remove` cordons the node and then fails if the response shows claims, so correct
+            // stale claims first.
             let mut snapshot = match change.schedulable {
                 Some(false) => find_reconciled(store, node).await?,
                 _ => find_node(store, node).await?,
             };
-            let mut desired = snapshot.info.value.clone();
-            desired.schedulable = change.schedulable.unwrap_or(desired.schedulable);
-            desired.draining = change.draining.unwrap_or(desired.draining);
-            if desired.draining && change.draining.is_some() {
-                desired.schedulable = false;
-            } else if desired.schedulable {
-                // A schedulable node must not drain, or newly placed VMs would be migrated away again.
-                desired.draining = false;
-            }
-            let mut labels: BTreeMap<String, String> = desired.admin_labels.clone().into();
-            for (key, value) in &change.labels {
-                let key = key.to_ascii_lowercase();
-                match value {
-                    Some(value) => drop(labels.insert(key, value.clone())),
-                    None => drop(labels.remove(&key)),
-                }
-            }
-            desired.admin_labels = Labels::try_from(labels).map_err(|error| invalid(error.to_string()))?;
+            let desired = apply_update(&snapshot.info.value, change)?;
             let before = snapshot.clone();
             snapshot.info.value = desired;
             let response = wire::node(&snapshot);
+
             let committed = if snapshot.info.value == before.info.value {
                 let guard = unchanged(&keys::node_info(&snapshot.name), before.info.revision);
                 idempotent.store_response(&response, vec![guard]).await?
@@ -113,6 +100,29 @@ pub async fn update(
             Ok(None)
         })
         .await
+}
+
+fn apply_update(record: &NodeRecord, change: &NodeUpdate) -> Result<NodeRecord, ApiError> {
+    let mut desired = record.clone();
+    desired.schedulable = change.schedulable.unwrap_or(desired.schedulable);
+    desired.draining = change.draining.unwrap_or(desired.draining);
+    if change.draining == Some(true) {
+        desired.schedulable = false;
+    } else if desired.schedulable {
+        // A schedulable node must not drain, or newly placed VMs would be migrated away again.
+        desired.draining = false;
+    }
+
+    let mut labels: BTreeMap<String, String> = desired.admin_labels.clone().into();
+    for (key, value) in &change.labels {
+        let key = key.to_ascii_lowercase();
+        match value {
+            Some(value) => labels.insert(key, value.clone()),
+            None => labels.remove(&key),
+        };
+    }
+    desired.admin_labels = Labels::try_from(labels).map_err(|error| invalid(error.to_string()))?;
+    Ok(desired)
 }
 
 /// Deletes a node that is down and empty, including its cordon and labels. An agent that later joins under

@@ -30,15 +30,21 @@ pub async fn list(app: &App, ctx: &OpContext, name: &str) -> Result<StoragePoolL
         Ok(reply) => (reply.pools, "it is no longer configured".to_owned()),
         Err(error) => (Vec::new(), error.message),
     };
+
+    // List every pool that has a claim, is in the node's record or was reported. A later source overrides
+    // the size from an earlier one. `None` is the default pool.
     let mut sizes: BTreeMap<_, _> = alloc.volumes().map(|(pool, ..)| (pool, 0)).collect();
     sizes.insert(None, info.capacity.disk_bytes);
     sizes.extend(info.pools.iter().map(|(name, size)| (Some(name.as_str()), *size)));
-    sizes.extend(usage.iter().map(|pool| {
-        (
-            Some(pool.name.as_str()).filter(|name| *name != DEFAULT_POOL),
-            pool.total_bytes,
-        )
-    }));
+    for pool in &usage {
+        let name = if pool.name == DEFAULT_POOL {
+            None
+        } else {
+            Some(pool.name.as_str())
+        };
+        sizes.insert(name, pool.total_bytes);
+    }
+
     let mut list = StoragePoolList::default();
     for (name, total_bytes) in sizes {
         let mut pool = StoragePool::default();
@@ -46,20 +52,19 @@ pub async fn list(app: &App, ctx: &OpContext, name: &str) -> Result<StoragePoolL
         pool.node = node.name.to_string();
         pool.total_bytes = total_bytes;
         pool.allocated_bytes = alloc.pool_bytes(name);
-        let reported = usage.iter().find(|reported| reported.name == pool.name);
-        pool.path = reported.map(|reported| reported.path.clone());
-        pool.error = Some(
-            reported
-                .map_or(&missing_reason, |reported| &reported.error)
-                .clone(),
-        )
-        .filter(|error| !error.is_empty());
-        pool.used_bytes = reported
-            .filter(|_| pool.error.is_none())
-            .map(|reported| total_bytes.saturating_sub(reported.free_bytes));
-        pool.file_system = reported
-            .filter(|reported| reported.device != 0)
-            .map(|reported| format!("{}:{}", info.boot_id, reported.device));
+        if let Some(reported) = usage.iter().find(|reported| reported.name == pool.name) {
+            pool.path = Some(reported.path.clone());
+            if reported.error.is_empty() {
+                pool.used_bytes = Some(total_bytes.saturating_sub(reported.free_bytes));
+            } else {
+                pool.error = Some(reported.error.clone());
+            }
+            if reported.device != 0 {
+                pool.file_system = Some(format!("{}:{}", info.boot_id, reported.device));
+            }
+        } else if !missing_reason.is_empty() {
+            pool.error = Some(missing_reason.clone());
+        }
         list.items.push(pool);
     }
     Ok(list)

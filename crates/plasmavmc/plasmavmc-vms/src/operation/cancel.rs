@@ -67,7 +67,7 @@ impl Cancellation {
             ResourceRef::Project(project)
         };
         if let Some(job) = store.job_of(operation).await? {
-            let permission = job.value.kind_and_permission().1;
+            let (_, permission) = job.value.kind_and_permission();
             let action = Role::Admin.actions().find(|action| action.name == permission);
             let action = action.ok_or_else(|| {
                 precondition(format!("this server does not know the permission `{permission}`"))
@@ -83,6 +83,8 @@ impl Cancellation {
             return Err(precondition(format!("operation {id} has already ended"))
                 .hint("`hearth op show` shows its result"));
         }
+
+        // Of the work that a node has already received, only disk moves and migrations can be cancelled.
         if let Some(target) = &operation.volume
             && let Some(volume) = store.volume(project, target.id).await?
             && volume
@@ -95,6 +97,7 @@ impl Cancellation {
             ctx.check("vmc.volume.resize", &resource)?;
             return Ok(Self::Move(Box::new(volume)));
         }
+
         let vm = store.vm(project, operation.vm).await?.map(|view| view.record);
         let Some(vm) = vm.filter(|vm| {
             vm.value

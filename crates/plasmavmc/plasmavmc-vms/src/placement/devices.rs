@@ -78,8 +78,14 @@ pub(crate) async fn claim_on_current_node(
 
 pub(crate) fn claim(inventory: &Inventory, vm: &mut VmRecord, node: &Name) -> Result<WriteSet, ApiError> {
     inventory.claim(vm, node).map_err(|reason| {
-        ApiError::new(ErrorKind::ResourceExhausted, format!("node {node} cannot run the VM: {reason}"))
-            .hint("take it from another VM, or first move this one with `hearth vm migrate`; see `hearth device list`")
+        ApiError::new(
+            ErrorKind::ResourceExhausted,
+            format!("node {node} cannot run the VM: {reason}"),
+        )
+        .hint(
+            "take it from another VM, or first move this one with `hearth vm migrate`; \
+             see `hearth device list`",
+        )
     })
 }
 

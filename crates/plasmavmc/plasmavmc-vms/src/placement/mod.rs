@@ -33,6 +33,7 @@ pub(crate) fn placement_of(record: &VmRecord) -> Placement {
             .collect(),
         image: record.image.as_ref().map(|image| image.sha256.clone()),
         node: None,
+        // The node must have these pools. A caller that copies the volumes adds their sizes.
         pools: record
             .volumes
             .iter()

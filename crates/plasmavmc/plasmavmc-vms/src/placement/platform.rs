@@ -82,7 +82,7 @@ pub(crate) fn migration_requirement(view: &VmView, source: &NodeSnapshot) -> Req
     let uses_host_cpu = view
         .current_observation()
         .is_none_or(|observed| observed.accelerator.is_empty() || observed.accelerator == node.accelerator);
-    let host = node.host.as_ref().filter(|_| uses_host_cpu);
+    let host = if uses_host_cpu { node.host.as_ref() } else { None };
     match running_platform(view) {
         Some(guest) => Requirement::to_migrate(guest, host),
         None => boot_requirement(&view.record.value).running_on(host),
@@ -92,11 +92,11 @@ pub(crate) fn migration_requirement(view: &VmView, source: &NodeSnapshot) -> Req
 /// Rejects a change of the CPU model or machine type if the VM could no longer start on its node.
 pub(crate) fn check_change(before: &VmRecord, after: &VmRecord, node: &NodeSnapshot) -> Result<(), ApiError> {
     let requirement = boot_requirement(after);
+    if requirement == boot_requirement(before) {
+        return Ok(());
+    }
     let mismatches = requirement.mismatches(node.info.value.host.as_ref());
-    match mismatches
-        .first()
-        .filter(|_| requirement != boot_requirement(before))
-    {
+    match mismatches.first() {
         None => Ok(()),
         Some(reason) => {
             let message = format!("node {} cannot run the changed VM: {reason}", node.name);

@@ -41,9 +41,11 @@ pub(crate) fn claim(
     id: VolumeId,
     bytes: u64,
 ) -> Result<(), ApiError> {
+    if node.claim_disk(&app.config().policy(), alloc, pool, id, bytes) {
+        return Ok(());
+    }
     let name = &node.name;
     let error = match pool {
-        _ if node.claim_disk(&app.config().policy(), alloc, pool, id, bytes) => return Ok(()),
         Some(pool) if !node.info.value.pools.contains_key(pool) => {
             precondition(format!("node {name} has no storage pool `{pool}`"))
         }
@@ -55,5 +57,8 @@ pub(crate) fn claim(
             ),
         ),
     };
-    Err(error.hint("choose other storage, request less or delete unused resources; `hearth node pools` shows free capacity"))
+    Err(error.hint(
+        "choose other storage, request less or delete unused resources; \
+         `hearth node pools` shows free capacity",
+    ))
 }

@@ -65,6 +65,7 @@ pub async fn follow(
             let message = format!("this server has reached its limit of {MAX_EVENT_STREAMS} event streams");
             ApiError::new(ErrorKind::ResourceExhausted, message).hint("use another server or try again later")
         })?;
+
     let (current_revision, last_change) = scope.store.revision(scope.project.id).await?;
     // A position in the future must come from another Chainfire cluster, so the client has to reset.
     let resume_from = after.filter(|after| (0..=current_revision).contains(after));
@@ -85,6 +86,7 @@ pub async fn follow(
             .store
             .watch_project_changes(scope.project.id, resume_from.unwrap_or(current_revision)),
     };
+
     // Read changes from Chainfire immediately, however slow the client is. Unread changes would fill the
     // server's single connection to Chainfire and block all other responses.
     let (sender, receiver) = mpsc::channel(MAX_BUFFERED_BATCHES);
@@ -99,6 +101,7 @@ pub async fn follow(
             }
             Ok(())
         });
+
     // Buffered batches use memory too, so the permit is held until they have been read.
     let batches = stream::unfold((receiver, permit), |(mut receiver, permit)| async move {
         let batch: Batch = receiver.recv().await?;

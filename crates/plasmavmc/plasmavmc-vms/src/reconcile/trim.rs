@@ -7,6 +7,7 @@ use chainfire_client::Compare;
 use hearth_service::tasks::chain;
 use plasmavmc_hub::config::PlasmaConfig;
 use plasmavmc_hub::metrics::Metrics;
+use plasmavmc_store::db::codec::Record;
 use plasmavmc_store::db::retention::{EndTimes, Retention};
 use plasmavmc_store::jobs::incidents::{self, INCIDENTS, IncidentRecord};
 use plasmavmc_store::operation::idempotency::RequestRecord;
@@ -57,6 +58,19 @@ fn retention(seconds: u64, max_records: usize) -> Retention {
     }
 }
 
+/// Reads all records under `prefix`, and deletes the expired ones. Returns the number deleted.
+async fn trim_prefix<T: Record>(
+    store: &Store,
+    leader: &Compare,
+    prefix: &str,
+    ended_at_ms: fn(&T) -> Option<i64>,
+    retention: Retention,
+) -> Result<u64, StoreError> {
+    let mut times = EndTimes::default();
+    store.read_end_times(prefix, ended_at_ms, &mut times).await?;
+    store.trim(&mut times, retention, now_ms(), leader).await
+}
+
 impl Trimmer {
     pub fn new(config: &PlasmaConfig) -> Self {
         Self {
@@ -84,7 +98,9 @@ impl Trimmer {
             )
             .await
         {
-            Ok(settled) => drop(metrics.operations_settled.inc_by(settled)),
+            Ok(settled) => {
+                metrics.operations_settled.inc_by(settled);
+            }
             Err(error) => tracing::warn!(error = %chain(&error), "cannot update operations"),
         }
         if let Err(error) = store.expire_trash(self.trash_retention_ms, leader).await {
@@ -95,56 +111,31 @@ impl Trimmer {
         }
         self.last_trim = Some(Instant::now());
         match self.trim(store, leader).await {
-            Ok(trimmed) => drop(metrics.records_trimmed.inc_by(trimmed)),
+            Ok(trimmed) => {
+                metrics.records_trimmed.inc_by(trimmed);
+            }
             Err(error) => tracing::warn!(error = %chain(&error), "cannot delete expired records"),
         }
     }
 
     async fn trim(&mut self, store: &Store, leader: &Compare) -> Result<u64, StoreError> {
-        let mut times = EndTimes::default();
-        store
-            .read_end_times(
-                keys::REQUESTS,
-                |request: &RequestRecord| Some(request.at_ms),
-                &mut times,
-            )
-            .await?;
-        let requests = store.trim(&mut times, self.requests, now_ms(), leader).await?;
-        let operations = store
+        let request_time = |request: &RequestRecord| Some(request.at_ms);
+        let mut trimmed = trim_prefix(store, leader, keys::REQUESTS, request_time, self.requests).await?;
+        trimmed += store
             .trim(&mut self.operation_times, self.operations, now_ms(), leader)
             .await?;
+
         self.trim_count = self.trim_count.wrapping_add(1);
-        if self.trim_count % TRIMS_PER_USAGE_SCAN != 1 {
-            return Ok(requests + operations);
+        let is_usage_scan_due = self.trim_count % TRIMS_PER_USAGE_SCAN == 1;
+        if is_usage_scan_due {
+            let deletion_time = |usage: &UsageRecord| usage.deleted_at_ms;
+            let usage_retention = retention(USAGE_RETENTION_S, MAX_USAGE_RECORDS);
+            trimmed += trim_prefix(store, leader, keys::USAGE, deletion_time, usage_retention).await?;
+
+            let incident_time = |incident: &IncidentRecord| Some(incident.at_ms);
+            let incident_retention = retention(incidents::RETENTION_S, MAX_INCIDENTS);
+            trimmed += trim_prefix(store, leader, INCIDENTS, incident_time, incident_retention).await?;
         }
-        let mut times = EndTimes::default();
-        store
-            .read_end_times(keys::USAGE, |usage: &UsageRecord| usage.deleted_at_ms, &mut times)
-            .await?;
-        let usage = store
-            .trim(
-                &mut times,
-                retention(USAGE_RETENTION_S, MAX_USAGE_RECORDS),
-                now_ms(),
-                leader,
-            )
-            .await?;
-        let mut times = EndTimes::default();
-        store
-            .read_end_times(
-                INCIDENTS,
-                |incident: &IncidentRecord| Some(incident.at_ms),
-                &mut times,
-            )
-            .await?;
-        let incidents = store
-            .trim(
-                &mut times,
-                retention(incidents::RETENTION_S, MAX_INCIDENTS),
-                now_ms(),
-                leader,
-            )
-            .await?;
-        Ok(requests + operations + usage + incidents)
+        Ok(trimmed)
     }
 }

@@ -1,5 +1,7 @@
 //! Linked clones. One transaction creates the clone and its volumes on the source VM's node, and marks the
 //! source as being cloned.
+//!
+//! A linked clone shares the disk data that it has not changed with its source.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +9,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId};
 use plasmavmc_client::snapshots::VmClone;
 use plasmavmc_core::admission::Activity;
-use plasmavmc_core::{OperationKind, Pick, StorageClass, Volume};
+use plasmavmc_core::{OperationKind, OverQuota, Pick, StorageClass, Volume};
 use plasmavmc_store::db::codec::VERSION;
 use plasmavmc_store::records::{CloneSource, VmPlacement, VmRecord, VmVolume, VolumeRecord};
 use plasmavmc_store::time::now_ms;
@@ -32,7 +34,7 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmClone) -> Resul
     // A volume that is being detached may still be attached when a queued clone runs.
     let has_volumes =
         !volumes.is_empty() || before.record.value.volumes.iter().any(|volume| volume.detaching);
-    if let Some(caller) = cx.caller.filter(|_| has_volumes) {
+    if has_volumes && let Some(caller) = cx.caller {
         cx.app
             .in_project(caller, "vmc.volume.create", cx.scope.project.name.as_str())?;
     }
@@ -48,15 +50,17 @@ async fn build_clone_records(
     let app = cx.app;
     let scope = cx.scope;
     let source = &view.record.value;
-    let entry = request
+    let source_snapshot = request
         .snapshot
         .as_deref()
         .map(|name| snapshot::find_ready(source, name))
         .transpose()?;
     snapshot::check_can_snapshot(view)?;
     view.check_disks_present()?;
-    let record = match entry {
-        Some(entry) => scope.store.snapshot(source, entry.id).await?,
+
+    // Start from the configuration at the time of the snapshot, or else the current one.
+    let record = match source_snapshot {
+        Some(source_snapshot) => scope.store.snapshot(source, source_snapshot.id).await?,
         None => None,
     };
     let mut config = record.map_or_else(|| source.config(), |record| record.config);
@@ -70,6 +74,7 @@ async fn build_clone_records(
     // The passthrough devices stay with the source.
     config.settings.devices.clear();
     let valid = validate::clone(app, &config)?;
+
     let placement = VmPlacement {
         epoch: 1,
         ..source.placement.clone()
@@ -91,26 +96,33 @@ async fn build_clone_records(
             holder.record.value.id,
         ));
     }
+
+    // Clone the boot volume, and the volumes that the snapshot covers or that are attached now.
     let included = |volume: &&VmVolume| {
-        volume.boot || entry.map_or(!volume.detaching, |entry| entry.volumes.contains(&volume.id))
+        volume.boot
+            || source_snapshot.map_or(!volume.detaching, |source_snapshot| {
+                source_snapshot.volumes.contains(&volume.id)
+            })
     };
     let mut volumes = Vec::new();
     let mut sources = BTreeMap::new();
     for original in source.volumes.iter().filter(included) {
         let volume = cloned_volume(scope, &clone, original).await?;
-        let mut attached = volume.to_vm_volume(clone.generation, false);
+        let mut attached = volume.new_attachment(clone.generation);
         // Clear the image, so that the node never creates the volume from it. A fresh disk would hide a
         // failed clone.
+        attached.image = None;
         attached.boot = original.boot;
         attached.is_root_disk = original.boot;
-        attached.image = None;
         clone.volumes.push(attached);
-        sources.extend((!original.boot).then_some((volume.id, original.id)));
+        if !original.boot {
+            sources.insert(volume.id, original.id);
+        }
         volumes.push(volume);
     }
     clone.snapshots.clone_source = Some(CloneSource {
         vm: source.id,
-        snapshot: entry.map(|entry| entry.id),
+        snapshot: source_snapshot.map(|source_snapshot| source_snapshot.id),
         volumes: sources,
     });
     Ok((clone, volumes))
@@ -177,16 +189,23 @@ async fn place(
     store.check_all_reported().await?;
     let nics = copy::for_clone(app, scope, &source.value).await?;
     let inputs = store.placement_inputs(clone.project_id, []).await?;
-    let quota = &inputs.quota.value;
-    let used = volumes.iter().fold(
-        inputs.limits.admit(quota.used, clone.resources),
-        |used, record| used.and_then(|used| inputs.limits.admit_volume(used, 1, record.volume.size_bytes)),
-    );
+
     let exhausted = |reason: String| ApiError::new(ErrorKind::ResourceExhausted, reason);
-    let used = used.map_err(|excess| {
+    let over_quota = |excess: OverQuota| {
         exhausted(excess.to_string())
             .hint("delete unused resources or ask for a higher quota; see `hearth quota show`")
-    })?;
+    };
+    let limits = &inputs.limits;
+    let mut used = limits
+        .admit(inputs.quota.value.used, clone.resources)
+        .map_err(over_quota)?;
+    for record in &volumes {
+        used = limits
+            .admit_volume(used, 1, record.volume.size_bytes)
+            .map_err(over_quota)?;
+    }
+
+    // Claim capacity on the source's node.
     let no_capacity = |reason: String| {
         exhausted(format!(
             "a clone starts on node {}, with its source: {reason}",
@@ -204,26 +223,21 @@ async fn place(
         .map_err(|error| no_capacity(error.to_string()))?;
     let mut alloc = node.alloc.value.clone();
 
-    let mut local = volumes
-        .iter()
-        .filter(|record| record.volume.class == StorageClass::Local);
-    if alloc
+    let no_space = || no_capacity("it does not have enough free disk space".to_owned());
+    alloc
         .alloc
         .claim(clone.id, clone.resources, decision.limits)
-        .is_err()
-        || !local.all(|record| {
-            node.claim_disk(
-                &app.config().policy(),
-                &mut alloc.alloc,
-                record.volume.pool.as_deref(),
-                record.id,
-                record.volume.size_bytes,
-            )
-        })
-    {
-        return Err(no_capacity("it does not have enough free disk space".to_owned()));
+        .map_err(|_| no_space())?;
+    let policy = app.config().policy();
+    for VolumeRecord { id, volume, .. } in &volumes {
+        let pool = volume.pool.as_deref();
+        if volume.class == StorageClass::Local
+            && !node.claim_disk(&policy, &mut alloc.alloc, pool, *id, volume.size_bytes)
+        {
+            return Err(no_space());
+        }
     }
-    let nics = nics.attach_to(app, scope, &mut clone).await?;
+    let nic_writes = nics.attach_to(app, scope, &mut clone).await?;
 
     let mut updated_source = source.value.clone();
     updated_source.snapshots.clones.push(clone.id);
@@ -238,10 +252,7 @@ async fn place(
     let operation = cx
         .begin_operation(OperationKind::Create, &mut clone)
         .with_display_kind("clone");
-    let view = VmView::unobserved(Stored {
-        value: clone,
-        revision: 0,
-    });
+    let view = VmView::unobserved(Stored::absent(clone));
     let response = wire::vm(&view, &app.config().domain);
 
     let creation = VmCreation {
@@ -251,7 +262,7 @@ async fn place(
         placement_inputs: &inputs,
         used,
         request_key: None,
-        write_set: &write_set.and(nics),
+        write_set: &write_set.and(nic_writes),
     };
     Ok(PlannedChange {
         activity: Activity::Clone,

@@ -44,6 +44,7 @@ pub async fn creation(
     placement.features.extend(nics.features());
     let names = &request.settings.devices;
     placement.excluded = devices::admit(&scope, &[], names).await?.excluded_nodes(names);
+
     let quota = inputs.quota.value;
     let quota_excess = inputs.limits.admit(quota.used, valid.resources).err();
     explain(app, &scope, &placement, quota_excess.as_ref(), None).await
@@ -57,6 +58,8 @@ pub async fn vm(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<E
         .store
         .placement_inputs(scope.project.id, &record.groups)
         .await?;
+
+    // The VM must not compete with itself for its groups and devices.
     for (_, group) in &mut inputs.groups {
         if let Some(group) = group {
             group.value.members.remove(&record.id);
@@ -75,6 +78,7 @@ pub async fn vm(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<E
     };
     let current = Some((&record.placement.node, record.id));
     let mut explanation = explain(app, &scope, &placement, None, current).await?;
+
     let guards = scope.store.guards().await?;
     let is_planned_shutdown = scope.store.is_shut_down(&record.placement.node).await?;
     explanation.restart_elsewhere = Some(failover::describe_failover_status(
@@ -85,6 +89,7 @@ pub async fn vm(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<E
     Ok(explanation)
 }
 
+/// `current` is the node and ID of an existing VM.
 async fn explain(
     app: &App,
     scope: &Scope<'_>,

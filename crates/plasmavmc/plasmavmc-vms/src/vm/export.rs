@@ -1,4 +1,6 @@
 //! Exports a VM with all its disks at one point in time, as an OVA or as a sparse VM stream.
+//!
+//! The stream holds a description of the VM, followed by its disks and firmware state without their holes.
 
 use std::io::{self, Seek};
 
@@ -56,20 +58,16 @@ pub async fn export(
     let vm_export = transfer.run(Box::pin(VmExport::open(&transfer.job, ctx))).await?;
     if sparse {
         let size_bytes = vm_export.vm.disks.iter().map(|disk| disk.size_bytes).sum();
-        return Ok((
-            None,
-            stream_response(app, transfer, size_bytes, |out| {
-                Box::pin(vm_export.send_stream(out))
-            }),
-        ));
+        let body = stream_response(app, transfer, size_bytes, |out| {
+            Box::pin(vm_export.send_stream(out))
+        });
+        return Ok((None, body));
     }
     let (directory, file, length) = transfer.run(Box::pin(vm_export.write_ova())).await?;
-    Ok((
-        Some(length),
-        stream_response(app, transfer, length, |out| {
-            Box::pin(send_file(directory, file, out))
-        }),
-    ))
+    let body = stream_response(app, transfer, length, |out| {
+        Box::pin(send_file(directory, file, out))
+    });
+    Ok((Some(length), body))
 }
 
 async fn send_file(
@@ -99,25 +97,26 @@ impl VmExport {
             job.app
                 .in_project(ctx, "vmc.volume.download", record.project.as_str())?;
         }
+
         let export = job.app.hub().export_vm(record, ExportOptions::default()).await?;
         let vm = describe(record, &export);
         let mut parts = vm.parts().into_iter();
         let variables = uefi_variables(vm.secure_boot);
         let is_included = |item: &Item| !matches!(item, Item::State(_)) || (vm.uefi && *item == variables);
-        let starts = export
-            .items
-            .iter()
-            .map(|info| {
-                is_included(&info.item)
-                    .then(|| parts.next())?
-                    .map(|part| part.start)
-            })
-            .collect();
+        let mut item_offsets = Vec::new();
+        for info in &export.items {
+            let part = if is_included(&info.item) {
+                parts.next()
+            } else {
+                None
+            };
+            item_offsets.push(part.map(|part| part.start));
+        }
         Ok(Self {
             job: job.clone(),
             export,
             vm,
-            item_offsets: starts,
+            item_offsets,
         })
     }
 
@@ -171,7 +170,7 @@ fn describe(record: &VmRecord, export: &Export) -> Description {
     let model = MODELS
         .iter()
         .find(|(_, model)| Some(*model) == settings.nic_model)
-        .map_or(Model::Virtio, |pair| pair.0);
+        .map_or(Model::Virtio, |(model, _)| *model);
     let nics = record.ports().into_iter().map(|port| Nic {
         name: format!("nic{}", port.index + 1),
         model,
@@ -192,6 +191,8 @@ fn describe(record: &VmRecord, export: &Export) -> Description {
         nics: nics.collect(),
         ..Description::default()
     };
+
+    // Volumes beyond the list of buses use its last entry.
     let mut buses = settings.volume_buses.iter();
     for info in &export.items {
         let (bus, serial) = match &info.item {
@@ -214,7 +215,7 @@ fn describe(record: &VmRecord, export: &Export) -> Description {
         let bus = BUSES
             .iter()
             .find(|(_, candidate)| Some(*candidate) == bus)
-            .map_or(Bus::Virtio, |pair| pair.0);
+            .map_or(Bus::Virtio, |(bus, _)| *bus);
         vm.disks.push(Disk {
             name: format!("disk{}", vm.disks.len() + 1),
             bus,
@@ -222,20 +223,14 @@ fn describe(record: &VmRecord, export: &Export) -> Description {
             size_bytes: info.size_bytes,
         });
     }
-    let warnings = [
-        (
-            vm.tpm,
-            "the contents of the TPM are not exported; an encrypted disk needs its recovery key",
-        ),
-        (
-            export.running && !export.frozen,
-            "the VM was running without a guest agent, so its disks are as after a power cut",
-        ),
-    ];
-    vm.warnings = warnings
-        .iter()
-        .filter(|(applies, _)| *applies)
-        .map(|(_, text)| (*text).to_owned())
-        .collect();
+
+    if vm.tpm {
+        let warning = "the contents of the TPM are not exported; an encrypted disk needs its recovery key";
+        vm.warnings.push(warning.to_owned());
+    }
+    if export.running && !export.frozen {
+        let warning = "the VM was running without a guest agent, so its disks are as after a power cut";
+        vm.warnings.push(warning.to_owned());
+    }
     vm
 }

@@ -18,7 +18,7 @@ use plasmavmc_core::{Pick, Placement};
 use plasmavmc_hub::node_cache::NodeCache;
 use plasmavmc_store::background::{BackgroundTask, Next, PassResult, RESYNC_INTERVAL, Term};
 use plasmavmc_store::failover::{FailoverMove, GuardView, failover_candidate};
-use plasmavmc_store::records::{VmRecord, vm_rewrite};
+use plasmavmc_store::records::{Replication, VmRecord, vm_rewrite};
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::{Store, StoreError, Stored};
@@ -63,9 +63,15 @@ struct FailoverMonitor {
     fencing_trackers: BTreeMap<Name, FencingTracker>,
     /// When each node's guests were last checked.
     last_guest_scan: BTreeMap<Name, Instant>,
-    /// The revision of each guard's record and, while its VMs wait to be reassigned, when that revision was
-    /// first seen.
-    leases: BTreeMap<Name, (i64, Option<Instant>)>,
+    leases: BTreeMap<Name, TrackedLease>,
+}
+
+/// Detects that a node's guard has taken a new lease.
+struct TrackedLease {
+    /// The revision of the guard's record.
+    revision: i64,
+    /// When that revision was first seen. Set only while the node's VMs wait to be reassigned.
+    changed_at: Option<Instant>,
 }
 
 impl FailoverMonitor {
@@ -94,6 +100,7 @@ impl FailoverMonitor {
             }
         };
         let received_at_ms = self.clock_ms();
+
         let mut lost = Vec::new();
         for (node, guard) in guards.clone() {
             let observation = LeaseObservation {
@@ -116,6 +123,7 @@ impl FailoverMonitor {
                 }
             }
         }
+
         for (node, state) in lost {
             let is_scan_due = self
                 .last_guest_scan
@@ -128,7 +136,7 @@ impl FailoverMonitor {
         }
         self.reassign_to_recovered_nodes(&guards).await?;
         Ok(guards.values().all(|guard| guard.has_lease)
-            && self.leases.values().all(|(_, since)| since.is_none()))
+            && self.leases.values().all(|lease| lease.changed_at.is_none()))
     }
 
     /// Reassigns the HA guests of nodes that have regained their lease. A node that lost its lease starts
@@ -139,22 +147,25 @@ impl FailoverMonitor {
     ) -> Result<(), StoreError> {
         for (node, guard) in guards {
             let Some(record) = guard.record else { continue };
-            let (revision, since) = self.leases.entry(node.clone()).or_insert((record.revision, None));
-            if *revision != record.revision {
-                *revision = record.revision;
-                *since = Some(Instant::now());
+            let lease = self.leases.entry(node.clone()).or_insert(TrackedLease {
+                revision: record.revision,
+                changed_at: None,
+            });
+            if lease.revision != record.revision {
+                lease.revision = record.revision;
+                lease.changed_at = Some(Instant::now());
             }
-            if guard.has_lease
-                && !record.fenced
-                && since.is_some_and(|since| since.elapsed() >= LEASE_SETTLE_TIME)
-            {
+            let has_settled = lease
+                .changed_at
+                .is_some_and(|at| at.elapsed() >= LEASE_SETTLE_TIME);
+            if guard.has_lease && !record.fenced && has_settled {
                 for VmView { record: vm, .. } in self.store.movable_on(node).await? {
                     self.store
                         .commit("assigning a VM again", vm_rewrite(&vm, &vm.value)?)
                         .await?;
                 }
                 // Clear this last, so that a store error leads to another attempt.
-                *since = None;
+                lease.changed_at = None;
             }
         }
         Ok(())
@@ -171,7 +182,11 @@ impl FailoverMonitor {
         let leader = self.leader.clone();
         if let FencingState::MayFence { revision } = state {
             if self.store.fence(node, revision, now_ms(), &leader).await? {
-                tracing::warn!(%node, guests = guests.len(), "node lost and fenced; restarting its highly available VMs elsewhere");
+                tracing::warn!(
+                    %node,
+                    guests = guests.len(),
+                    "node lost and fenced; restarting its highly available VMs elsewhere"
+                );
             }
             // The next poll sees the fence and restarts the guests.
             self.last_guest_scan.remove(node);
@@ -206,44 +221,65 @@ impl FailoverMonitor {
                 .abort_move_of(record, &format!("node {} is lost", record.placement.node))
                 .await;
         }
-        let mut placement = failover_placement(record);
+
         self.nodes.refresh(&self.store).await?;
-        if let Some(replica) = record.complete_replica() {
-            let mut vm = vm.clone();
-            let inventory = self.store.device_inventory_for(&record.settings.devices).await?;
-            let target = replication::failover_target(&self.nodes, record, replica);
-            match target
-                .and_then(|target| Ok((target, devices::claim(&inventory, &mut vm.value, &replica.node)?)))
-            {
-                Ok(((to, alloc), devices)) => {
-                    if self
-                        .store
-                        .move_vm(&FailoverMove {
-                            vm: &vm,
-                            devices,
-                            fence_revision: fence,
-                            to: &to,
-                            alloc: &alloc,
-                            leader: &self.leader,
-                        })
-                        .await?
-                    {
-                        tracing::warn!(vm = %record.id, to = %to.name, age_ms = replica.age_ms(now_ms()), "restarted from its replica");
-                    }
-                }
-                Err(error) => {
-                    tracing::warn!(vm = %record.id, %error, "the replica's node cannot take the VM")
-                }
-            }
-            return Ok(());
+        match record.complete_replica() {
+            Some(replica) => self.restart_from_replica(vm, replica, fence).await,
+            None => self.restart_on_any_node(vm, fence).await,
         }
+    }
+
+    async fn restart_from_replica(
+        &self,
+        vm: &Stored<VmRecord>,
+        replica: &Replication,
+        fence: i64,
+    ) -> Result<(), StoreError> {
+        let record = &vm.value;
+        let inventory = self.store.device_inventory_for(&record.settings.devices).await?;
+        let mut with_devices = vm.clone();
+        let target = replication::failover_target(&self.nodes, record, replica);
+        let devices = devices::claim(&inventory, &mut with_devices.value, &replica.node);
+        let ((to, alloc), devices) = match (target, devices) {
+            (Ok(target), Ok(devices)) => (target, devices),
+            (Err(error), _) | (_, Err(error)) => {
+                tracing::warn!(vm = %record.id, %error, "the replica's node cannot take the VM");
+                return Ok(());
+            }
+        };
+        let vm_move = FailoverMove {
+            vm: &with_devices,
+            devices,
+            fence_revision: fence,
+            to: &to,
+            alloc: &alloc,
+            leader: &self.leader,
+        };
+        if self.store.move_vm(&vm_move).await? {
+            tracing::warn!(
+                vm = %record.id,
+                to = %to.name,
+                age_ms = replica.age_ms(now_ms()),
+                "restarted from its replica"
+            );
+        }
+        Ok(())
+    }
+
+    async fn restart_on_any_node(&self, vm: &Stored<VmRecord>, fence: i64) -> Result<(), StoreError> {
+        let record = &vm.value;
+        let mut placement = failover_placement(record);
         for _ in 0..MAX_PLACEMENT_ATTEMPTS {
             let inventory = self.store.device_inventory_for(&record.settings.devices).await?;
             placement.excluded = inventory.excluded_nodes(&record.settings.devices);
             let (decision, to) = match self.nodes.decide(&placement, Pick::NearBest, rand::random()) {
                 Ok(choice) => choice,
                 Err(error) => {
-                    tracing::warn!(vm = %record.id, why = %error, "no other node can take a VM of the lost node");
+                    tracing::warn!(
+                        vm = %record.id,
+                        why = %error,
+                        "no other node can take a VM of the lost node"
+                    );
                     return Ok(());
                 }
             };
@@ -293,7 +329,9 @@ pub(crate) fn describe_failover_status(
     guard: Option<&GuardView>,
     planned_shutdown: bool,
 ) -> String {
-    if let Some(reason) = record.failover_blocker(planned_shutdown).filter(|_| record.ha) {
+    if record.ha
+        && let Some(reason) = record.failover_blocker(planned_shutdown)
+    {
         return format!("it waits for its node: {reason}");
     }
     let state = match guard {

@@ -32,6 +32,7 @@ pub async fn create(
     if let Some(stored_response) = idempotent.stored_response().await? {
         return Ok(stored_response);
     }
+
     let _quota_lock = scope.store.lock_counts(scope.project.id).await?;
     let groups = scope.store.groups(scope.project.id).await?;
     if groups.iter().all(|group| group.name != name) {
@@ -41,6 +42,7 @@ pub async fn create(
             .await?
             .admit_one(ResourceKind::PlacementGroups, groups.len())?;
     }
+
     let record = GroupRecord {
         version: VERSION,
         name: name.clone(),
@@ -64,9 +66,10 @@ pub async fn create(
     if let Some(stored_response) = idempotent.stored_response().await? {
         return Ok(stored_response);
     }
+
     // The name is taken. An existing group with the same settings satisfies the request.
     let existing = find(&scope, name.as_str()).await?;
-    if (existing.value.rule, existing.value.strict) == (record.rule, record.strict) {
+    if existing.value.rule == record.rule && existing.value.strict == record.strict {
         let response = group_response(&scope, existing.value).await?;
         return if idempotent.store_response(&response, Vec::new()).await? {
             Ok(response)
@@ -123,11 +126,11 @@ pub async fn delete(
                 );
             }
             let write_set = idempotent.write_set(&())?;
-            Ok(scope
+            let committed = scope
                 .store
                 .delete_group(scope.project.id, &stored, write_set)
-                .await?
-                .then_some(()))
+                .await?;
+            Ok(committed.then_some(()))
         })
         .await
 }

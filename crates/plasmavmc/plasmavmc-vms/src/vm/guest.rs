@@ -97,13 +97,17 @@ impl Guest {
         let mut delay = KILL_RETRY_INTERVAL;
         loop {
             let result = match self.reconnect(app).await {
-                Ok(()) => self.poll(pid, 0, true).await,
+                Ok(()) => {
+                    let wait_s = 0;
+                    let kill = true;
+                    self.poll(pid, wait_s, kill).await
+                }
                 Err(error) => Err(error),
             };
-            if result.err().is_none_or(|error| error.kind == ErrorKind::NotFound) {
-                return;
+            match result {
+                Err(error) if error.kind != ErrorKind::NotFound => tokio::time::sleep(delay).await,
+                _ => return,
             }
-            tokio::time::sleep(delay).await;
             delay += KILL_RETRY_INTERVAL;
         }
     }

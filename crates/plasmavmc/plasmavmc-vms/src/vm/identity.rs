@@ -25,6 +25,8 @@ pub async fn restore(
     // While the VM is active on its node, only secondary NICs can be replaced.
     nics.retain(|nic| nic.index > 0 || before.stays_off());
     restore_nics(app, scope, after, &nics).await?;
+
+    // A new serial makes the node replace the NIC. The old one keeps its addresses until that has happened.
     for (old_port, mut port) in old.ports().into_iter().zip(after.ports()) {
         if port != old_port && !before.stays_off() {
             port.options.serial = after.generation;

@@ -39,11 +39,9 @@ use crate::placement::{devices, no_target_error, placement_of, platform, pools};
 pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmMigrate) -> Result<PlannedChange, ApiError> {
     let vm = &before.record.value;
     let requested_node = request.to.as_deref().map(node_name).transpose()?;
-    if let Some(migration) = vm.migration.as_ref().filter(|migration| {
-        requested_node
-            .as_ref()
-            .is_none_or(|requested_node| *requested_node == migration.to)
-    }) {
+    if let Some(migration) = &vm.migration
+        && requested_node.as_ref().is_none_or(|node| *node == migration.to)
+    {
         let operation = Some(OperationRef {
             id: migration.operation,
             kind: OperationKind::Migrate,
@@ -100,7 +98,8 @@ async fn check_migratable(scope: &Scope<'_>, view: &VmView, vm: &str) -> Result<
         let message = format!("VM `{vm}` cannot be {verb}: {reason}");
         return Err(precondition_error(message, hint));
     }
-    if !(offline && view.node_alive) {
+    // This also rejects a stopped VM whose node is unreachable.
+    if !offline || !view.node_alive {
         check_running(view, vm)?;
     }
     source
@@ -194,14 +193,7 @@ impl Migrator<'_> {
         guards.extend(admission.guards.into_iter().chain(jobs.guards));
         let planned = self.plan(Uuid::now_v7(), before, source, requested_node).await?;
         planned
-            .commit(
-                self.store,
-                &subject,
-                WriteSet {
-                    guards,
-                    writes: Vec::new(),
-                },
-            )
+            .commit(self.store, &subject, WriteSet::from_guards(guards))
             .await
     }
 
@@ -230,6 +222,8 @@ impl Migrator<'_> {
                 "try again; upgrade its agent first if that is of an older release",
             ));
         }
+
+        // Claim capacity and devices on the target.
         let mut alloc = to.alloc.value.clone();
         if alloc
             .alloc
@@ -240,25 +234,28 @@ impl Migrator<'_> {
         }
         let mut vm = record.clone();
         let devices = devices::claim(&inventory, &mut vm, &to.name)?;
-        let mut started = operation::begin_with_id(id, self.actor, OperationKind::Migrate, &mut vm, now);
+
+        let mut new_operation =
+            operation::begin_with_id(id, self.actor, OperationKind::Migrate, &mut vm, now);
         let offline = before.is_off();
         if offline {
             // This also applies if the guest has shut itself down while its desired state is still running.
-            started.goal.desired = Desired::Stopped;
+            new_operation.goal.desired = Desired::Stopped;
         }
         let epoch = record.next_epoch();
-        started.migration = Some(MigrationGoal {
+        new_operation.migration = Some(MigrationGoal {
             from: record.placement.node.clone(),
             to: to.name.clone(),
             epoch,
             source_downtime_ms: 0,
         });
+
         let (volumes, reserved) = self.reserve_copies(record, &to.name, &mut alloc.alloc).await?;
         let migration = MigrationRecord {
             volumes,
             progress_at_ms: None,
             to: to.name.clone(),
-            operation: started.id,
+            operation: new_operation.id,
             offline,
             state: Migration {
                 to: to.name.to_string(),
@@ -280,7 +277,7 @@ impl Migrator<'_> {
         .and(devices);
         Ok(PlannedChange {
             activity: Activity::Migrate,
-            operation: Some(started),
+            operation: Some(new_operation),
             vm: Some(vm),
             write_set,
             fail_points: FAIL_POINTS,

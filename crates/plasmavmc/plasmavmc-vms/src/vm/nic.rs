@@ -1,5 +1,7 @@
 //! Lists, adds, changes and removes the NICs of a VM. The node applies changes of the record even while the
 //! guest is running.
+//!
+//! The stored form of a NIC is called a port.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +12,6 @@ use plasmavmc_store::network::security::groups_exist_guards;
 use plasmavmc_store::quota::quota_op;
 use plasmavmc_store::records::{Port, VmRecord};
 use plasmavmc_store::vm::VmView;
-use plasmavmc_store::vm::power::DesiredState;
 use plasmavmc_store::{WriteSet, keys, unchanged};
 
 use super::update;
@@ -67,17 +68,17 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, change: &NicChange) -> Resu
         guards: vec![unchanged(&keys::quota(old.project_id), quota.revision)],
         writes: vec![quota_op(old.project_id, &quota.value)?],
     };
-    let mut after = DesiredState::current(old).apply_to(old);
+
+    let mut after = old.next_generation();
     let (index, replaced) = match change {
         NicChange::Add(request) => {
             let used = old.ports().iter().map(|port| port.index).collect();
             let index = draft::free_index(request.index, &used)?;
             let mut draft = PortsDraft::default();
             draft.add(app, scope, index, request).await?;
-            draft
-                .ports
-                .iter_mut()
-                .for_each(|port| port.options.serial = after.generation);
+            for port in &mut draft.ports {
+                port.options.serial = after.generation;
+            }
             scope.store.check_all_reported().await?;
             write_set = write_set.and(draft.assign(app, scope, &mut after).await?);
             (index, None)
@@ -99,6 +100,7 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, change: &NicChange) -> Resu
             (port.index, Some(port))
         }
     };
+
     draft::check_compatible(&after.ports())?;
     draft::check_devices(&after, 0)?;
     if let Some(port) = after.port(index) {
@@ -108,6 +110,7 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, change: &NicChange) -> Resu
             .extend(groups_exist_guards(old.project_id, &port.security_groups));
         draft::check_ranges_free(scope, old.id, &[port]).await?;
     }
+
     if before.stays_off() {
         after.nics.retired.clear();
     } else {
@@ -163,8 +166,11 @@ fn retire(vm: &mut VmRecord, old: Option<Port>) -> Result<(), ApiError> {
                 .all(|allowed| current.options.allowed.contains(allowed))
         })
     };
-    let retired = old.filter(|old| !keeps_all(old));
-    vm.nics.retired.extend(retired);
+    if let Some(old) = old
+        && !keeps_all(&old)
+    {
+        vm.nics.retired.push(old);
+    }
     if vm.nics.retired.len() > MAX_RETIRED_PORTS || vm.port_claims().len() > MAX_CLAIMS {
         let message = format!(
             "node {} has not applied the earlier changes to the NICs of VM `{}`",

@@ -8,7 +8,7 @@ use plasmavmc_store::records::{ImageRecord, OperationRecord, OperationRef, State
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::vm::power::{BootFrom, DesiredState};
-use plasmavmc_store::{Stored, WriteSet, encode, keys, unchanged};
+use plasmavmc_store::{Stored, WriteSet, encode, keys, revision_of, unchanged};
 
 use super::settings::{self, MAX_STOP_TIMEOUT_S};
 use crate::App;
@@ -30,6 +30,7 @@ pub async fn plan(
     };
     let old = &before.record.value;
     let (kind, activity) = match action {
+        // Starting a running VM can only resume it.
         PowerAction::Start if old.desired == Desired::Running && before.phase() == Phase::Running => {
             (OperationKind::Start, Activity::Pause)
         }
@@ -46,6 +47,7 @@ pub async fn plan(
     let Some(desired) = desired_state(cx, before, action, image.as_ref()).await? else {
         return plan_unchanged(cx, before, kind, activity).await;
     };
+
     let mut after = desired.apply_to(old);
     if kind == OperationKind::Stop {
         after.cancel_pending_start();
@@ -58,11 +60,9 @@ pub async fn plan(
         (Desired::Stopped, Desired::Running) => claim_for_start(cx.app, &after).await?,
         _ => WriteSet::default(),
     };
-    extra.guards.extend(
-        image
-            .iter()
-            .map(|image| unchanged(&image.value.key(), image.revision)),
-    );
+    if let Some(image) = &image {
+        extra.guards.push(unchanged(&image.value.key(), image.revision));
+    }
     cx.plan_vm_update(activity, operation, before, after, extra)
 }
 
@@ -76,7 +76,9 @@ pub async fn claim_for_start(app: &App, vm: &VmRecord) -> Result<WriteSet, ApiEr
     let key = keys::node_alloc(&node.name);
     let info = &node.info.value;
     let mut claims = node.alloc.value.clone();
-    if claims.alloc.set_idle(vm.id, false) {
+    let idle = false;
+    let was_idle = claims.alloc.set_idle(vm.id, idle);
+    if was_idle {
         claims.alloc.resize(vm.id, vm.claim());
         if let Some(resource) =
             app.config()
@@ -110,7 +112,8 @@ async fn desired_state<'i>(
     let record = &view.record.value;
     let vm = record.name.as_str();
     let current = DesiredState::current(record);
-    let running = DesiredState::power_change(record, Desired::Running, false);
+    let forced = false;
+    let running = DesiredState::power_change(record, Desired::Running, forced);
     Ok(match action {
         PowerAction::Start => {
             // A guest that has shut itself down is started again.
@@ -118,14 +121,16 @@ async fn desired_state<'i>(
             let is_queued = view
                 .current_observation()
                 .is_some_and(|observation| observation.state_cause() == StateCause::StartOrder);
-            (record.desired != Desired::Running || record.paused || is_off || is_queued).then_some(running)
+            let needs_start = record.desired != Desired::Running || record.paused || is_off || is_queued;
+            needs_start.then_some(running)
         }
         PowerAction::Stop(options) => {
             let stopped = DesiredState {
                 stop_timeout_s: stop_timeout(options.timeout_s, &record.settings)?,
                 ..DesiredState::power_change(record, Desired::Stopped, options.force)
             };
-            (record.desired != Desired::Stopped || (options.force && !record.forced)).then_some(stopped)
+            let needs_stop = record.desired != Desired::Stopped || (options.force && !record.forced);
+            needs_stop.then_some(stopped)
         }
         PowerAction::Pause => {
             check_powered_on(view, vm)?;
@@ -173,29 +178,42 @@ async fn desired_state<'i>(
                 ..running
             })
         }
-        PowerAction::Delete { purge } => {
-            settings::check_unprotected(record)?;
-            protection::check_volumes_of(cx.scope.store, record, |volume| volume.is_root_disk).await?;
-            if *purge && record.disks.trash_item.is_some() {
-                return Err(already_deleting(&record.name));
-            }
-            // There is nothing to keep in the trash if the node has lost the VM, or if the VM is an
-            // unfinished clone.
-            let is_empty = (view.phase() == Phase::Gone && record.boot_volume().is_none())
-                || record.snapshots.clone_source.is_some();
-            let trash_item = cx.app.config().trash_item(*purge || is_empty);
-            if !*purge && record.desired != Desired::Deleted {
-                check_replica_not_last_copy(view)?;
-            }
-            if trash_item.is_some() && record.desired != Desired::Deleted {
-                cx.scope.store.admit_trash_item(record.project_id).await?;
-            }
-            (record.desired != Desired::Deleted).then_some(DesiredState {
-                trash_item,
-                ..DesiredState::power_change(record, Desired::Deleted, true)
-            })
-        }
+        PowerAction::Delete { purge } => deleted_state(cx, view, *purge).await?,
     })
+}
+
+/// Checks that the VM may be deleted. Returns its new desired state, or `None` if it is being deleted
+/// already.
+async fn deleted_state(
+    cx: &Context<'_>,
+    view: &VmView,
+    purge: bool,
+) -> Result<Option<DesiredState<'static>>, ApiError> {
+    let record = &view.record.value;
+    settings::check_unprotected(record)?;
+    protection::check_volumes_of(cx.scope.store, record, |volume| volume.is_root_disk).await?;
+    if purge && record.disks.trash_item.is_some() {
+        return Err(already_deleting(&record.name));
+    }
+    if record.desired == Desired::Deleted {
+        return Ok(None);
+    }
+    if !purge {
+        check_replica_not_last_copy(view)?;
+    }
+
+    // There is nothing to keep in the trash if the node has lost the VM, or if the VM is an unfinished clone.
+    let is_lost = view.phase() == Phase::Gone && record.boot_volume().is_none();
+    let is_empty = is_lost || record.snapshots.clone_source.is_some();
+    let trash_item = cx.app.config().trash_item(purge || is_empty);
+    if trash_item.is_some() {
+        cx.scope.store.admit_trash_item(record.project_id).await?;
+    }
+    let forced = true;
+    Ok(Some(DesiredState {
+        trash_item,
+        ..DesiredState::power_change(record, Desired::Deleted, forced)
+    }))
 }
 
 /// Plans a request that does not change the desired state. If an equivalent operation is open, the response
@@ -207,7 +225,7 @@ async fn plan_unchanged(
     activity: Activity,
 ) -> Result<PlannedChange, ApiError> {
     let old = &before.record.value;
-    let open = cx
+    let open_operations = cx
         .scope
         .store
         .open_operations(old.project_id, old.operation)
@@ -217,10 +235,11 @@ async fn plan_unchanged(
         after.cancel_pending_start();
     }
     let is_same = |open: &OperationRecord| open.kind_name() == kind.as_str() || open.kind_name() == "create";
-    if let Some(open) = open
-        .last()
-        .map(|open| &open.value)
-        .filter(|open| cx.caller.is_some() && is_same(open) && after.hold == old.hold)
+    // A queued request, which has no caller, already has an operation of its own.
+    if cx.caller.is_some()
+        && after.hold == old.hold
+        && let Some(Stored { value: open, .. }) = open_operations.last()
+        && is_same(open)
     {
         after.operation = Some(OperationRef {
             id: open.id,
@@ -228,19 +247,14 @@ async fn plan_unchanged(
         });
         return Ok(PlannedChange::no_op(cx.vm_response(before, &after)));
     }
+
     let mut operation = cx.begin_operation(kind, &mut after);
     if let Some(observation) = before.current_observation() {
         operation = operation.after_observation(old, observation, now_ms());
     }
     // The node may never report again, so the operation was evaluated against the latest report. The guard
     // ensures that this report is still the latest.
-    let observed_guard = unchanged(
-        &keys::observed(old.id),
-        before
-            .observed
-            .as_ref()
-            .map_or(0, |observation| observation.revision),
-    );
+    let observed_guard = unchanged(&keys::observed(old.id), revision_of(before.observed.as_ref()));
     let write_set = WriteSet {
         guards: vec![observed_guard],
         writes: vec![encode(&keys::vm(old.project_id, old.id), &after)?],

@@ -1,4 +1,6 @@
 //! Requests that configure and trigger a VM's disk replication, and failover of a VM to its replica.
+//!
+//! A replica is a periodically updated copy of the VM's local disks on another node.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
@@ -127,6 +129,8 @@ async fn configure(
         .map(str::parse::<Name>)
         .transpose()
         .map_err(|error| invalid(format!("invalid node name: {error}")))?;
+
+    // If the replica stays on its node, only the interval changes.
     if let Some(existing) = vm
         .disks
         .replication
@@ -136,6 +140,7 @@ async fn configure(
         existing.interval_s = interval_s;
         return Ok(WriteSet::default());
     }
+
     if node.as_ref() == Some(&vm.placement.node) {
         return Err(
             precondition(format!("the VM itself is on node {}", vm.placement.node))
@@ -149,34 +154,34 @@ async fn configure(
         );
     }
     check_replica_not_last_copy(before)?;
+
     // vCPUs and memory are needed only at failover, so the replica requests only disk space.
     let mut requirements = Placement {
         resources: Resources::default(),
         ..placement(vm)
     };
-    vm.replica_claims()
-        .for_each(|(pool, _, bytes)| pools::require(&mut requirements, pool, bytes));
+    for (pool, _, bytes) in vm.replica_claims() {
+        pools::require(&mut requirements, pool, bytes);
+    }
     cx.app.nodes().refresh(store).await?;
     let (_, target) = cx
         .app
         .nodes()
         .decide_other_node(&requirements, &vm.placement.node, node.as_ref(), rand::random())
         .map_err(|no_node| no_target_error(&no_node, node.as_ref()))?;
+
     let mut change = store
         .update_claims_writes(&target.name, |alloc| {
-            vm.replica_claims()
-                .for_each(|(pool, id, bytes)| alloc.set_volume(pool, id, bytes))
+            for (pool, id, bytes) in vm.replica_claims() {
+                alloc.set_volume(pool, id, bytes);
+            }
         })
         .await?;
     let replication = Replication::new(target.name, interval_s);
     change.writes.push(replication.keep_replica_op(vm)?);
-    change.writes.extend(
-        vm.disks
-            .replication
-            .replace(Box::new(replication))
-            .map(|old| old.delete_replica_op())
-            .transpose()?,
-    );
+    if let Some(old) = vm.disks.replication.replace(Box::new(replication)) {
+        change.writes.push(old.delete_replica_op()?);
+    }
     Ok(change)
 }
 
@@ -186,13 +191,17 @@ pub(crate) fn failover_target(
     vm: &VmRecord,
     replica: &Replication,
 ) -> Result<(NodeSnapshot, AllocRecord), ApiError> {
-    let result = nodes.decide_other_node(&placement(vm), &vm.placement.node, Some(&replica.node), 0);
+    // There is only one candidate, so the choice needs no randomness.
+    let seed = 0;
+    let result = nodes.decide_other_node(&placement(vm), &vm.placement.node, Some(&replica.node), seed);
     let (mut decision, node) = result.map_err(|no_node| no_target_error(&no_node, Some(&replica.node)))?;
     let mut claims = node.alloc.value.clone();
     for (pool, id, bytes) in vm.replica_claims() {
+        // The root disk is part of the VM's own claim from now on.
+        let is_root_disk = id.as_uuid() == vm.id.as_uuid();
         claims
             .alloc
-            .set_volume(pool, id, if id.as_uuid() == vm.id.as_uuid() { 0 } else { bytes });
+            .set_volume(pool, id, if is_root_disk { 0 } else { bytes });
     }
     // The disks are already on the node, so do not check its free space.
     decision.limits.node.disk_bytes = u64::MAX;
@@ -238,14 +247,19 @@ async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<PlannedChange, A
             "the guest may still be writing to the shared volume `{}`",
             shared.name
         ))
-        .hint("stop the VM while its node or a replacement of that name is up, then try again; only HA fences a running one"));
+        .hint(
+            "stop the VM while its node or a replacement of that name is up, then try again; \
+             only HA fences a running one",
+        ));
     }
+
     let replica = vm.bootable_replica().ok_or_else(|| {
         precondition("the VM's root disk has no complete replica")
             .hint("wait for its node, or restore a backup")
     })?;
     cx.app.nodes().refresh(store).await?;
     let (node, claims) = failover_target(cx.app.nodes(), vm, replica)?;
+
     let mut with_operation = vm.clone();
     let mut operation = cx
         .begin_operation(OperationKind::Start, &mut with_operation)
@@ -261,6 +275,7 @@ async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<PlannedChange, A
         replica.age_ms(now_ms()) / 1000,
         missing_volumes.concat()
     ));
+
     let mut record = before.record.clone();
     let inventory = store.device_inventory_for(&vm.settings.devices).await?;
     let devices = devices::claim(&inventory, &mut record.value, &node.name)?;

@@ -1,12 +1,12 @@
 //! Charges a resized VM to its project's quota and its node.
 
 use hearth_service::error::{ApiError, ErrorKind};
-use plasmavmc_core::{OverQuota, Quota};
+use plasmavmc_core::Quota;
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
 use plasmavmc_store::vm::update::Charges;
 use plasmavmc_store::{WriteSet, encode, keys, unchanged};
 
-use crate::error::volume_error;
+use crate::error::{over_quota, volume_error};
 use crate::placement::pools;
 use crate::{App, Scope};
 
@@ -26,6 +26,8 @@ pub(crate) async fn charge(
     let quota = &mut charges.quota.value;
     let used = limits.admit_resize(quota.used, before.claim(), after.claim());
     quota.used = used.map_err(|over| over_quota(&over))?;
+
+    // A migrating VM has a claim on two nodes.
     for node in &mut charges.nodes {
         let info = &node.info.value;
         let alloc = &mut node.alloc.value.alloc;
@@ -38,10 +40,12 @@ pub(crate) async fn charge(
         {
             let message = format!("node {} does not have enough free {resource}", node.name);
             return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint(
-                "request less, or first move the VM with `hearth vm migrate`; `hearth node list` shows free capacity",
+                "request less, or first move the VM with `hearth vm migrate`; \
+                 `hearth node list` shows free capacity",
             ));
         }
     }
+
     if let Some(root) = after.local_volumes().find(|volume| volume.boot)
         && let Some(node) = charges.nodes.first_mut()
     {
@@ -87,9 +91,4 @@ async fn grow_root_volume(
         guards: vec![unchanged(&key, stored.revision)],
         writes: vec![encode(&key, &after)?],
     })
-}
-
-fn over_quota(over: &OverQuota) -> ApiError {
-    ApiError::new(ErrorKind::ResourceExhausted, over.to_string())
-        .hint("request less, delete unused resources or ask for a higher quota; see `hearth quota show`")
 }

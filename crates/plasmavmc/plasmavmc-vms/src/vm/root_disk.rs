@@ -22,6 +22,10 @@ use crate::image::usable::usable_disk;
 use crate::lookup::find_volume;
 use crate::volume::new_volume_id;
 
+const MIB: u64 = 1 << 20;
+
+const SECTOR_BYTES: u64 = 512;
+
 /// The validated root disk of a VM that is being created.
 #[derive(Debug)]
 pub struct RootDisk {
@@ -36,10 +40,13 @@ pub struct RootDisk {
 
 #[derive(Debug)]
 enum Kind {
-    /// An overlay file on the VM's node.
+    /// A file in the VM's directory on its node, which stores only what differs from the image.
     Overlay,
     /// A new volume that the VM owns, with its class and, for a local volume, its pool.
-    NewVolume(StorageClass, Option<String>),
+    NewVolume {
+        class: StorageClass,
+        pool: Option<String>,
+    },
     /// An existing volume.
     ExistingVolume(Box<Stored<VolumeRecord>>),
 }
@@ -55,11 +62,20 @@ impl RootDisk {
                 .as_ref()
                 .is_some_and(|pool| pool != plasmavmc_client::storage::DEFAULT_POOL) =>
             {
-                Kind::NewVolume(StorageClass::Local, request.pool.clone())
+                Kind::NewVolume {
+                    class: StorageClass::Local,
+                    pool: request.pool.clone(),
+                }
             }
             None => Kind::Overlay,
-            Some("shared") => Kind::NewVolume(StorageClass::Shared, None),
-            Some("rbd") => Kind::NewVolume(StorageClass::Rbd, None),
+            Some("shared") => Kind::NewVolume {
+                class: StorageClass::Shared,
+                pool: None,
+            },
+            Some("rbd") => Kind::NewVolume {
+                class: StorageClass::Rbd,
+                pool: None,
+            },
             Some(other) => {
                 return Err(invalid(format!("invalid root disk class `{other}`"))
                     .hint("use `shared` or `rbd`, or omit the class for a disk on the VM's node"));
@@ -71,10 +87,7 @@ impl RootDisk {
         let image = usable_disk(scope, &request.image).await?;
         Ok(Self {
             min_size_bytes: image.value.virtual_size_bytes,
-            image_guard: WriteSet {
-                guards: vec![unchanged(&image.value.key(), image.revision)],
-                writes: Vec::new(),
-            },
+            image_guard: WriteSet::from_guards(vec![unchanged(&image.value.key(), image.revision)]),
             image: Some(ImageReference::from(&image.value)),
             kind,
         })
@@ -87,7 +100,7 @@ impl RootDisk {
                     .hint("name an image from `hearth image list`, or give a size such as `--disk 20GiB`"),
             );
         }
-        if request.disk_bytes < 1 << 20 || !request.disk_bytes.is_multiple_of(512) {
+        if request.disk_bytes < MIB || !request.disk_bytes.is_multiple_of(SECTOR_BYTES) {
             let message = format!("an empty root disk cannot have {} bytes", request.disk_bytes);
             return Err(invalid(message).hint("give at least 1 MiB, in a multiple of 512 bytes"));
         }
@@ -122,14 +135,14 @@ impl RootDisk {
     fn class(&self) -> Option<StorageClass> {
         match &self.kind {
             Kind::Overlay => None,
-            Kind::NewVolume(class, _) => Some(*class),
+            Kind::NewVolume { class, .. } => Some(*class),
             Kind::ExistingVolume(volume) => Some(volume.value.volume.class),
         }
     }
 
     /// Adds the root disk's requirements to the scheduler's placement request.
     pub fn extend_placement(&self, mut placement: Placement) -> Placement {
-        if let Kind::NewVolume(_, Some(pool)) = &self.kind {
+        if let Kind::NewVolume { pool: Some(pool), .. } = &self.kind {
             placement
                 .pools
                 .insert(pool.clone(), round_up_to_mib(placement.resources.disk_bytes));
@@ -160,7 +173,7 @@ impl RootDisk {
     /// quota.
     pub fn admit(&self, inputs: &PlacementInputs, used: Usage, disk_bytes: u64) -> Result<Usage, OverQuota> {
         match &self.kind {
-            Kind::NewVolume(..) => inputs.limits.admit_volume(used, 1, round_up_to_mib(disk_bytes)),
+            Kind::NewVolume { .. } => inputs.limits.admit_volume(used, 1, round_up_to_mib(disk_bytes)),
             Kind::Overlay | Kind::ExistingVolume(_) => Ok(used),
         }
     }
@@ -171,7 +184,7 @@ impl RootDisk {
         let node = vm.placement.node.as_str();
         let (before, volume) = match &self.kind {
             Kind::Overlay => return Ok(self.image_guard.clone()),
-            Kind::NewVolume(class, pool) => {
+            Kind::NewVolume { class, pool } => {
                 let volume = Volume::new_attached(vm.id, node, round_up_to_mib(disk_bytes));
                 (
                     None,
@@ -210,7 +223,7 @@ impl RootDisk {
                 operation: None,
             },
         };
-        let mut attachment = after.to_vm_volume(vm.generation, false);
+        let mut attachment = after.new_attachment(vm.generation);
         attachment.boot = true;
         attachment.is_root_disk = before.is_none();
         vm.volumes.push(attachment);
@@ -232,16 +245,17 @@ impl RootDisk {
             );
             return Err(invalid(text).hint("use the hypervisor `kvm`, or omit the boot volume"));
         }
-        if matches!(self.kind, Kind::NewVolume(..)) {
+        if matches!(self.kind, Kind::NewVolume { .. }) {
             check_volume_size(round_up_to_mib(validated.resources.disk_bytes))
                 .map_err(|error| volume_error(&error))?;
         }
-        if matches!(self.kind, Kind::NewVolume(..))
+        if matches!(self.kind, Kind::NewVolume { .. })
             && let Some(existing) = scope.store.volume_by_name(scope.project.id, vm).await?
         {
             if existing.value.volume.deleting {
                 let message = format!(
-                    "the VM's root volume would be named `{vm}`, but a volume of that name is still being deleted"
+                    "the VM's root volume would be named `{vm}`, \
+                     but a volume of that name is still being deleted"
                 );
                 return Err(
                     ApiError::new(ErrorKind::FailedPrecondition, message).hint("try again in a few seconds")
@@ -260,5 +274,5 @@ impl RootDisk {
 
 /// Rounds a size up to whole MiB, as volumes require.
 const fn round_up_to_mib(bytes: u64) -> u64 {
-    bytes.div_ceil(1 << 20) << 20
+    bytes.div_ceil(MIB) * MIB
 }

@@ -14,7 +14,6 @@ use plasmavmc_store::quota::quota_op;
 use plasmavmc_store::records::{OperationRecord, Rollback, SnapshotEntry, VmRecord};
 use plasmavmc_store::time::{created_at_ms, now_ms, rfc3339};
 use plasmavmc_store::vm::VmView;
-use plasmavmc_store::vm::power::DesiredState;
 use plasmavmc_store::vm::snapshot::{self, SNAPSHOTS_FEATURE, SnapshotRecord};
 use plasmavmc_store::{WriteSet, encode, keys, unchanged};
 use serde_json::json;
@@ -181,6 +180,8 @@ pub(crate) async fn plan_create(
     }
     check_can_snapshot(before)?;
     before.check_disks_present()?;
+
+    // A snapshot counts as volume storage with the full size of its disks.
     let volumes = || old.volumes.iter().filter(|volume| !volume.detaching);
     let size_bytes = old.resources.disk_bytes + volumes().map(|volume| volume.size_bytes).sum::<u64>();
     let inputs = scope.store.placement_inputs(old.project_id, []).await?;
@@ -193,10 +194,16 @@ pub(crate) async fn plan_create(
         .limits(old.project_id)
         .await?
         .admit_one(ResourceKind::Snapshots, snapshots)?;
-    quota.value.used = inputs.limits.admit_volume(quota.value.used, 0, size_bytes).map_err(|over| {
-        ApiError::new(ErrorKind::ResourceExhausted, over.to_string())
-            .hint("a snapshot counts as volume storage with the size of its disks; delete snapshots or ask for a higher quota")
-    })?;
+    quota.value.used = inputs
+        .limits
+        .admit_volume(quota.value.used, 0, size_bytes)
+        .map_err(|over| {
+            ApiError::new(ErrorKind::ResourceExhausted, over.to_string()).hint(
+                "a snapshot counts as volume storage with the size of its disks; \
+                 delete snapshots or ask for a higher quota",
+            )
+        })?;
+
     let operation = side_operation(cx, old, "create_snapshot");
     let entry = SnapshotEntry {
         id: cx.id,
@@ -226,8 +233,9 @@ pub(crate) async fn plan_create(
             encode(&snapshot::key(old, entry.id), &record)?,
         ],
     };
+
     let response = snapshot_response(old, &entry, Some(&record));
-    let mut after = DesiredState::current(old).apply_to(old);
+    let mut after = old.next_generation();
     after.snapshots.entries.push(entry);
     after
         .node_requirements
@@ -274,6 +282,7 @@ pub(crate) async fn plan_delete(
             record.as_ref()
         ))));
     }
+
     let operation = side_operation(cx, old, "delete_snapshot");
     let mut write_set = WriteSet::default();
     if let Some(open) = open {
@@ -283,10 +292,11 @@ pub(crate) async fn plan_delete(
             .end(Some(operation.superseded_message()), now_ms());
         write_set = write_set.and(replace_operation_writes(&open, &ended)?);
     }
+
     entry.state = State::Deleting;
     entry.reason = None;
     entry.operation = Some(operation.id);
-    let mut after = DesiredState::current(old).apply_to(old);
+    let mut after = old.next_generation();
     for existing in after
         .snapshots
         .entries
@@ -316,17 +326,20 @@ pub(crate) async fn plan_rollback(
         attachment.boot || entry.volumes.contains(&attachment.id)
     })
     .await?;
-    let (mut config, saved_identity) = scope
-        .store
-        .snapshot(old, snapshot)
-        .await?
-        .map_or_else(|| (old.config(), None), |record| (record.config, record.identity));
+
+    // A snapshot that was recovered from its node has no record, so the VM keeps its configuration.
+    let (mut config, saved_identity) = match scope.store.snapshot(old, snapshot).await? {
+        Some(record) => (record.config, record.identity),
+        None => (old.config(), None),
+    };
     let saved_identity = saved_identity.unwrap_or_else(|| old.identity_with(&config));
     // Disks never shrink.
     config.disk_bytes = old.resources.disk_bytes;
     let (mut vm, write_set) = update::reconfigure(app, scope, before, &config).await?;
     let write_set =
         write_set.and(Box::pin(identity::restore(app, scope, before, &mut vm, &saved_identity)).await?);
+
+    // A running guest boots again from the rolled-back disks.
     vm.boot_generation = vm.generation;
     vm.paused = false;
     let mut operation = cx

@@ -15,7 +15,6 @@ use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::vm::config::required_features;
-use plasmavmc_store::vm::power::DesiredState;
 use plasmavmc_store::vm::update::rename_vm_writes;
 
 use super::{resize, settings, validate};
@@ -39,6 +38,7 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmUpdate) -> Resu
             .hint("`GET /openapi.json` describes the API")
     })?;
     platform::resolve_aliases(scope.store, &mut after.settings).await?;
+
     let vm_request = validate::update(app, &after, request)?;
     if let Some(description) = &request.description {
         after.description.clone_from(description);
@@ -54,10 +54,11 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmUpdate) -> Resu
     }
     if let Some(disk_bytes) = request.disk_bytes {
         grow_root_disk(app, &mut after, disk_bytes)?;
-        if (after.resources.disk_bytes, &after.volumes) != (old.resources.disk_bytes, &old.volumes) {
+        if changes_disks(old, &after) {
             before.check_disks_present()?;
         }
     }
+
     let mut devices = WriteSet::default();
     if request.settings.contains_key("devices") {
         devices = devices::update(scope, old, &mut after).await?;
@@ -157,18 +158,20 @@ pub async fn prepare(
     let drives = after.settings.cdrom_drives.unwrap_or(0);
     after.cdroms.retain(|drive, _| *drive <= drives);
     if after == *old {
-        return Ok((DesiredState::current(old).apply_to(old), WriteSet::default()));
+        return Ok((old.next_generation(), WriteSet::default()));
     }
     check_node(scope, old, &after).await?;
     if after.settings.shutdown_timeout_s != old.settings.shutdown_timeout_s {
         after.stop_timeout_s = settings::shutdown_timeout_s(&after.settings);
     }
-    if (&after.ssh_keys, &after.user_data) != (&old.ssh_keys, &old.user_data) {
+    if after.ssh_keys != old.ssh_keys || after.user_data != old.user_data {
         after.updates.guest_data_revision += 1;
     }
     if after.ha != old.ha {
         after.updates.ha_unconfirmed = after.ha && !before.stays_off();
     }
+
+    // A running guest may keep its old size for a while, and is charged for it until then.
     after.keep_charged(if before.stays_off() {
         after.resources
     } else {
@@ -182,27 +185,30 @@ pub async fn prepare(
         }
         write_set = write_set.and(rename_vm_writes(before, &after)?);
     }
-    Ok((DesiredState::current(&after).apply_to(&after), write_set))
+    Ok((after.next_generation(), write_set))
 }
 
 /// Returns whether the change affects the node, as opposed to only the control plane.
 fn affects_node(before: &VmRecord, after: &VmRecord) -> bool {
-    let node_visible_fields = |vm: &VmRecord| {
+    let node_settings = |vm: &VmRecord| {
         let mut settings: VmSettings = vm.settings.clone();
         settings.deletion_protection = false;
-        let guest_data = (vm.name.clone(), vm.ssh_keys.clone(), vm.user_data.clone());
-        (
-            settings,
-            guest_data,
-            vm.resources,
-            vm.volumes.clone(),
-            vm.ha,
-            vm.restart,
-        )
+        settings
     };
-    node_visible_fields(before) != node_visible_fields(after)
+    node_settings(before) != node_settings(after)
+        || before.name != after.name
+        || before.ssh_keys != after.ssh_keys
+        || before.user_data != after.user_data
+        || before.resources != after.resources
+        || before.volumes != after.volumes
+        || before.ha != after.ha
+        || before.restart != after.restart
         || before.cdroms != after.cdroms
         || before.ports() != after.ports()
+}
+
+fn changes_disks(before: &VmRecord, after: &VmRecord) -> bool {
+    before.resources.disk_bytes != after.resources.disk_bytes || before.volumes != after.volumes
 }
 
 /// Rejects changes that the VM's node would ignore or could not apply.
@@ -227,6 +233,7 @@ async fn check_node(scope: &Scope<'_>, before: &VmRecord, after: &VmRecord) -> R
         ))
         .hint("move the VM to a node that has it with `hearth vm migrate`"));
     }
+
     if after.ha && !before.ha {
         if after.local_volumes().next().is_some() && after.disks.replication.is_none() {
             return Err(volume_error(&VolumeRequestError::PinsHaVm));
@@ -263,8 +270,7 @@ pub fn plan_record_change(
         // A guest that has shut itself down stays off.
         operation.goal.desired = Desired::Stopped;
     }
-    let activity = if (after.resources.disk_bytes, &after.volumes) != (old.resources.disk_bytes, &old.volumes)
-    {
+    let activity = if changes_disks(old, &after) {
         if old.desired == Desired::Deleted {
             Activity::Update
         } else {

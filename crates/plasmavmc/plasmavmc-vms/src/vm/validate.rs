@@ -31,6 +31,8 @@ use crate::error::{invalid, validation_error};
 use crate::placement::platform;
 use crate::{App, Scope};
 
+const MIB: u64 = 1 << 20;
+
 const MAX_DESCRIPTION_BYTES: usize = 8 << 10;
 const MAX_START_ORDER: u32 = 9999;
 const MAX_START_DELAY_S: u32 = 3600;
@@ -176,7 +178,8 @@ pub(super) fn description(text: &str) -> Result<(), ApiError> {
 fn check_hardware(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError> {
     if settings.has_custom_hardware() && vm.hypervisor != Hypervisor::KVM {
         let message = format!(
-            "a VM on {} cannot have UEFI, a TPM, CD-ROM drives, a boot order, Windows, devices other than virtio, or cloud-init turned off",
+            "a VM on {} cannot have UEFI, a TPM, CD-ROM drives, a boot order, Windows, \
+             devices other than virtio, or cloud-init turned off",
             vm.hypervisor.as_str()
         );
         return Err(invalid(message).hint("use the hypervisor `kvm`, or omit those settings"));
@@ -188,7 +191,7 @@ fn check_hardware(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError>
     if settings.has_uefi() && vm.resources.memory_bytes < MIN_UEFI_MEMORY_BYTES {
         let message = format!(
             "a VM with UEFI needs at least {} MiB of memory",
-            MIN_UEFI_MEMORY_BYTES >> 20
+            MIN_UEFI_MEMORY_BYTES / MIB
         );
         return Err(invalid(message).hint("give it more with `--memory`"));
     }
@@ -228,7 +231,7 @@ fn check_hotplug_limits(settings: &VmSettings, vm: &VmRequest) -> Result<(), Api
             .hint(format!("use 1 to {upper_bound}")));
     }
     if let Some(bytes) =
-        memory.filter(|bytes| *bytes > MAX_HOTPLUG_MEMORY_BYTES || !bytes.is_multiple_of(1 << 20))
+        memory.filter(|bytes| *bytes > MAX_HOTPLUG_MEMORY_BYTES || !bytes.is_multiple_of(MIB))
     {
         return Err(
             invalid(format!("invalid hot-plug limit of {bytes} bytes of memory"))

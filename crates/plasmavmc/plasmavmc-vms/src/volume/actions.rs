@@ -1,7 +1,7 @@
 //! Plans attaching, detaching, resizing and deleting a volume. `plasmavmc_core::Volume` decides which state
 //! changes are valid; this module adds the related changes of the VM, the quota and the node's claims.
 
-use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::error::ApiError;
 use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{OperationKind, StorageClass, VolumeGoal, VolumeRequestError};
 use plasmavmc_store::WriteSet;
@@ -12,10 +12,10 @@ use serde_json::json;
 
 use super::capacity::{charge_quota, choose_owning_node, claim_on_named_node};
 use super::replica::{check_pool, check_volume_replica_not_last_copy};
-use super::{disk_move, new_volume_id, next_vm_generation, protection, volume_response};
+use super::{disk_move, new_volume_id, protection, volume_response};
 use crate::change::subject::required_destination;
 use crate::change::{Context, PlannedChange, Subject, VolumeAction, operation};
-use crate::error::{already_deleting, volume_error};
+use crate::error::{already_deleting, precondition, volume_error};
 use crate::network::draft;
 use crate::{Scope, wire};
 
@@ -28,10 +28,11 @@ pub async fn plan(
     let before = subject.volume()?;
     let holder = subject.vm.as_ref().map(|view| &view.record);
     let mut after = before.value.clone();
-    let mut vm = holder.map(|vm| next_vm_generation(&vm.value, |_| {}));
+    let mut vm = holder.map(|vm| vm.value.next_generation());
+
     let (kind, activity, goal) = match action {
         VolumeAction::Attach(_) => {
-            let vm = vm.insert(next_vm_generation(&subject.vm()?.record.value, |_| {}));
+            let vm = vm.insert(subject.vm()?.record.value.next_generation());
             if let Some(node) = required_destination(subject) {
                 // This plan is only a projection: the request will be queued, and its job moves the volume
                 // first.
@@ -78,17 +79,7 @@ pub async fn plan(
             )
         }
         VolumeAction::Delete { purge } => {
-            protection::check_volume(&after)?;
-            if *purge && after.volume.trash_item.is_some() {
-                return Err(already_deleting(&after.name));
-            }
-            after.volume = after.volume.delete().map_err(|error| volume_error(&error))?;
-            if !before.value.volume.deleting {
-                after.volume.trash_item = cx.app.config().trash_item(*purge).map(|item| item.to_string());
-                if after.volume.trash_item.is_some() {
-                    cx.scope.store.admit_trash_item(after.project_id).await?;
-                }
-            }
+            mark_deleted(cx, &mut after, *purge).await?;
             (
                 OperationKind::DeleteVolume,
                 Activity::DeleteVolume,
@@ -99,20 +90,26 @@ pub async fn plan(
     if after.volume == before.value.volume {
         return Ok(PlannedChange::no_op(json!(volume_response(scope, &after).await?)));
     }
+
+    // A detached volume needs a node that does the work.
     if after.volume.deleting || after.volume.needs_reconciler() {
         after.volume = after
             .volume
             .assign_reconciler(&choose_owning_node(scope, &after).await?);
     }
     let volume_operation = operation::begin_on_volume(cx, kind, &mut after, goal, vm.as_ref());
+
+    // A volume that grows needs more quota and, if it is local, more space on its node.
     let mut quota = None;
     let mut alloc = None;
-    if let added_bytes @ 1.. = after.volume.size_bytes - before.value.volume.size_bytes {
+    let added_bytes = after.volume.size_bytes - before.value.volume.size_bytes;
+    if added_bytes > 0 {
         quota = Some(charge_quota(scope, 0, added_bytes).await?);
         if let Some(node) = &after.volume.node {
             alloc = Some(claim_on_named_node(cx.app, scope, node, &after).await?);
         }
     }
+
     let change = VolumeChange {
         before: Some(before),
         after: Some(&after),
@@ -146,7 +143,24 @@ async fn attach(scope: &Scope<'_>, record: &mut VolumeRecord, vm: &mut VmRecord)
     if vm.has_serial(&serial(record.id, record.volume.serial.as_deref())) {
         record.volume.serial = Some(serial(new_volume_id(), None));
     }
-    vm.volumes.push(record.to_vm_volume(vm.generation, false));
+    vm.volumes.push(record.new_attachment(vm.generation));
+    Ok(())
+}
+
+/// Marks a volume for deletion. Its data goes to the trash, unless `purge` is set or the trash is turned off.
+async fn mark_deleted(cx: &Context<'_>, record: &mut VolumeRecord, purge: bool) -> Result<(), ApiError> {
+    protection::check_volume(record)?;
+    if purge && record.volume.trash_item.is_some() {
+        return Err(already_deleting(&record.name));
+    }
+    let was_deleting = record.volume.deleting;
+    record.volume = record.volume.delete().map_err(|error| volume_error(&error))?;
+    if !was_deleting {
+        record.volume.trash_item = cx.app.config().trash_item(purge).map(|item| item.to_string());
+        if record.volume.trash_item.is_some() {
+            cx.scope.store.admit_trash_item(record.project_id).await?;
+        }
+    }
     Ok(())
 }
 
@@ -160,7 +174,8 @@ fn detach(record: &mut VolumeRecord, vm: &mut VmRecord) -> Result<(), ApiError> 
         if attachment.boot {
             return Err(volume_error(&VolumeRequestError::Boot));
         }
-        *attachment = record.to_vm_volume(vm.generation, true);
+        let detaching = true;
+        *attachment = record.to_vm_volume(vm.generation, detaching);
     }
     vm.check_detachable(record.id)
 }
@@ -171,7 +186,6 @@ pub async fn check_attachable(
     vm: &VmRecord,
     record: &VolumeRecord,
 ) -> Result<(), ApiError> {
-    let precondition = |text: String| ApiError::new(ErrorKind::FailedPrecondition, text);
     if vm.volumes.len() >= plasmavmc_core::MAX_VOLUMES_OF_VM {
         return Err(volume_error(&VolumeRequestError::TooMany));
     }
@@ -188,6 +202,7 @@ pub async fn check_attachable(
     if vm.ha && vm.disks.replication.is_none() && class == StorageClass::Local {
         return Err(volume_error(&VolumeRequestError::PinsHaVm));
     }
+
     let node = scope.store.node(&vm.placement.node).await?;
     let Some(node) = node else {
         let text = format!("node {} is unknown", vm.placement.node);

@@ -9,6 +9,7 @@ use plasmavmc_store::quota::PlacementInputs;
 use plasmavmc_store::records::{AllocRecord, QuotaRecord, VolumeRecord};
 use plasmavmc_store::volume::reconciler::{can_work_on_class, choose_reconciler};
 
+use crate::error::over_quota;
 use crate::placement::pools;
 use crate::{App, Scope};
 
@@ -20,11 +21,7 @@ pub async fn charge_quota(scope: &Scope<'_>, count: u32, bytes: u64) -> Result<Q
     let PlacementInputs { quota, limits, .. } = scope.store.placement_inputs(scope.project.id, &[]).await?;
     let used = limits
         .admit_volume(quota.value.used, count, bytes)
-        .map_err(|over| {
-            ApiError::new(ErrorKind::ResourceExhausted, over.to_string()).hint(
-                "request less, delete unused resources or ask for a higher quota; see `hearth quota show`",
-            )
-        })?;
+        .map_err(|excess| over_quota(&excess))?;
     Ok((quota, used))
 }
 
@@ -78,7 +75,8 @@ pub(crate) fn no_storage_node_error(class: StorageClass) -> ApiError {
         StorageClass::Local => "check `hearth node list`",
         StorageClass::Rbd => "set `ceph` in the agents' configuration; see docs/guides/ceph.md",
         StorageClass::Shared => {
-            "set `shared_dir` in the agents' configuration to a directory shared by all nodes; see docs/guides/volumes.md"
+            "set `shared_dir` in the agents' configuration to a directory shared by all nodes; \
+             see docs/guides/volumes.md"
         }
     };
     ApiError::new(ErrorKind::FailedPrecondition, message).hint(hint)

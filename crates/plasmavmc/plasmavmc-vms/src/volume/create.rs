@@ -76,6 +76,7 @@ pub async fn plan(
         return Err(ApiError::new(ErrorKind::AlreadyExists, message)
             .hint("choose another name, or delete that volume first"));
     }
+
     let node = choose_node(app, scope, &validated).await?;
     let mut record = VolumeRecord {
         version: VERSION,
@@ -97,11 +98,13 @@ pub async fn plan(
     let kind = OperationKind::CreateVolume;
     let create_operation = operation::begin_on_volume(cx, kind, &mut record, VolumeGoal::Provisioned, None);
     let response = wire::volume(&record, &Default::default());
+
     let (quota, used) = charge_quota(scope, 1, validated.size_bytes).await?;
     let alloc = match validated.class {
         StorageClass::Shared | StorageClass::Rbd => None,
         StorageClass::Local => Some(claim_on(app, &node, &record)?),
     };
+
     let mut write_set = WriteSet::default();
     write_set.guards.push(Compare::exists(keys::session(&node.name)));
     if let Some(image) = &validated.image {
@@ -152,6 +155,7 @@ async fn validate(
         return Err(invalid("a shared volume cannot be placed on a node")
             .hint("omit the node, or use the class `local`"));
     }
+
     let image = match &request.image {
         Some(image) => Some(usable_image(scope, image).await?),
         None => None,
@@ -162,11 +166,13 @@ async fn validate(
         Some(source) if request.class.is_empty() && request.pool.is_none() => source.value.volume.class,
         _ => class,
     };
-    let inherited = source
-        .as_ref()
-        .and_then(|source| source.value.volume.pool.as_deref())
-        .filter(|_| !class.is_shared());
+    let inherited = match &source {
+        Some(source) if !class.is_shared() => source.value.volume.pool.as_deref(),
+        _ => None,
+    };
     let pool = pools::parse(request.pool.as_deref().or(inherited), class)?;
+
+    // A request without a size has 0, and gets the size of its source or image.
     let min_bytes = match (&image, &source) {
         (_, Some(source)) => source.value.volume.size_bytes,
         (Some(image), None) => {
@@ -249,6 +255,7 @@ async fn choose_node(
             }
         }
     }
+
     // A missing pool passes here, because claiming the space reports it.
     let has_space =
         |node: &NodeSnapshot| free_bytes(app, node, pool).is_none_or(|free| free >= request.size_bytes);

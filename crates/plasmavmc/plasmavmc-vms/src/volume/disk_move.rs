@@ -34,6 +34,8 @@ use crate::error::{invalid, precondition, volume_error};
 use crate::jobs::Job;
 use crate::placement::pools;
 
+const MIB: u64 = 1 << 20;
+
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The disk to move.
@@ -57,6 +59,8 @@ pub async fn plan_volume(
     }
     .plan(cx, request)
     .await?;
+
+    // The response shows the volume at its destination.
     let mut record = planned.volume.clone().unwrap_or_else(|| stored.value.clone());
     match record.volume.moving.take() {
         Some(disk_move) => {
@@ -79,6 +83,8 @@ pub async fn plan_root(
     request: &DiskMove,
 ) -> Result<PlannedChange, ApiError> {
     let vm = &view.record.value;
+
+    // A move in progress may be turning the root disk into a volume that is not attached yet.
     let conversion_volume = vm
         .disks
         .current_move
@@ -102,7 +108,11 @@ pub async fn plan_root(
     .await?;
     // The operation belongs to the volume. Only the response presents it as the VM's.
     let record = planned.volume.as_ref().unwrap_or(&record);
-    let operation = record.operation.filter(|_| record.volume.moving.is_some());
+    let operation = if record.volume.moving.is_some() {
+        record.operation
+    } else {
+        None
+    };
     Ok(PlannedChange {
         response: cx.vm_response(
             view,
@@ -116,6 +126,7 @@ pub async fn plan_root(
     })
 }
 
+/// Returns the record of the volume that a root disk in the VM's directory becomes when it moves.
 async fn root_as_volume(cx: &Context<'_>, vm: &VmRecord) -> Result<VolumeRecord, ApiError> {
     if let Some(caller) = cx.caller {
         cx.app
@@ -132,8 +143,10 @@ async fn root_as_volume(cx: &Context<'_>, vm: &VmRecord) -> Result<VolumeRecord,
         return Err(volume_error(&VolumeRequestError::TooMany));
     }
     let node = vm.placement.node.as_str();
-    let size_bytes = vm.resources.disk_bytes.next_multiple_of(1 << 20);
+    let size_bytes = vm.resources.disk_bytes.next_multiple_of(MIB);
     check_volume_size(size_bytes).map_err(|reason| volume_error(&reason))?;
+
+    // If the VM's name is taken, add a suffix. The name is shortened to keep within 63 characters.
     let name = match cx.scope.store.volume_by_name(vm.project_id, &vm.name).await? {
         None => vm.name.clone(),
         Some(_) => format!(
@@ -194,13 +207,13 @@ impl Disk<'_> {
             .as_deref()
             .map_or(Ok(StorageClass::Local), str::parse)
             .map_err(|reason| volume_error(&reason))?;
-        let pool = pools::parse(
-            request
-                .pool
-                .as_deref()
-                .or(volume.pool.as_deref().filter(|_| !class.is_shared())),
-            class,
-        )?;
+        let current_pool = if class.is_shared() {
+            None
+        } else {
+            volume.pool.as_deref()
+        };
+        let pool = pools::parse(request.pool.as_deref().or(current_pool), class)?;
+
         let requested_node = request
             .node
             .as_deref()
@@ -217,6 +230,8 @@ impl Disk<'_> {
             return Err(precondition("a disk of a VM stays on that VM's node")
                 .hint("move both with `hearth vm migrate`, or detach the volume first"));
         }
+
+        // The node that has the disk sends it. Any capable node can send a detached shared volume.
         let emptiest = || {
             candidate_nodes(cx.app, nodes.to_vec(), class, pool.as_deref())
                 .into_iter()
@@ -235,6 +250,7 @@ impl Disk<'_> {
         Ok((Location { class, node, pool }, sender))
     }
 
+    /// Checks that the disk's VM allows a move to `to`.
     fn check_vm(&self, view: &VmView, to: &Location) -> Result<(), ApiError> {
         let vm = &view.record.value;
         let from = self.record.volume.class;
@@ -277,12 +293,11 @@ impl Disk<'_> {
         if before.deleting {
             return Err(volume_error(&VolumeRequestError::Deleting));
         }
-        if to
-            == before
-                .moving
-                .as_ref()
-                .map_or_else(|| before.location(), |disk_move| disk_move.to.clone())
-        {
+        let eventual_location = match &before.moving {
+            Some(disk_move) => disk_move.to.clone(),
+            None => before.location(),
+        };
+        if to == eventual_location {
             return Ok(PlannedChange::no_op(json!(null)));
         }
         ready_node(&nodes, &sender, before.class)?;
@@ -291,6 +306,8 @@ impl Disk<'_> {
             self.check_vm(view, &to)?;
             check_pool(cx.scope.store, &view.record.value, to.pool.as_deref()).await?;
         }
+
+        // Claim space at the destination.
         let mut after = self.record.clone();
         let mut claims = receiver.alloc.value.clone();
         let mut quota = None;
@@ -304,6 +321,8 @@ impl Disk<'_> {
                 before.size_bytes,
             )?;
         }
+
+        // Record the move in the volume. A root disk becomes a new volume, which needs quota.
         let volume = &mut after.volume;
         if self.stored.is_none() {
             volume.class = to.class;
@@ -313,7 +332,9 @@ impl Disk<'_> {
         } else if self.vm.is_none() {
             // Two nodes must never open a shared volume in the same epoch.
             volume.holder = Holder::Nobody;
-            volume.epoch += u64::from(volume.class.is_shared());
+            if volume.class.is_shared() {
+                volume.epoch += 1;
+            }
         }
         let disk_move = Move {
             id: cx.id.to_string(),
@@ -322,6 +343,8 @@ impl Disk<'_> {
             sender,
         };
         volume.moving = Some(Box::new(disk_move.clone()));
+
+        // A VM's node learns of the move from the VM's record. Otherwise the receiver gets a task.
         let vm_move = records::DiskMove {
             request: 0,
             id: disk_move.id.clone(),
@@ -334,10 +357,11 @@ impl Disk<'_> {
         });
         let mut write_set = WriteSet::default();
         if vm.is_none() {
-            write_set
-                .writes
-                .push(after.move_task(&disk_move, disk_move.receiver(), "")?);
+            let unknown_address = "";
+            let task = after.move_task(&disk_move, disk_move.receiver(), unknown_address)?;
+            write_set.writes.push(task);
         }
+
         let new_operation = operation::begin_on_volume(
             cx,
             OperationKind::ResizeVolume,
@@ -425,6 +449,7 @@ pub(crate) async fn move_to_vm_node(job: &Job, cx: &Context<'_>, ids: SubjectIds
                 "cannot move the volume to node {node}: {error}"
             )));
         } else {
+            // No move is in progress. Start one as soon as nothing else uses the volume.
             let id = Uuid::now_v7();
             let volume_subject = Subject {
                 vm: None,
@@ -435,17 +460,10 @@ pub(crate) async fn move_to_vm_node(job: &Job, cx: &Context<'_>, ids: SubjectIds
             if admission.first_with_verdict(Verdict::Queue).is_none() {
                 let guards = [admission.guards, job.guards().await?].concat();
                 let planned = plan_to_node(&Context { id, ..*cx }, stored, node).await?;
-                awaited_operation = planned
-                    .commit(
-                        store,
-                        &volume_subject,
-                        WriteSet {
-                            guards,
-                            writes: Vec::new(),
-                        },
-                    )
-                    .await?
-                    .then_some(id);
+                let guards = WriteSet::from_guards(guards);
+                if planned.commit(store, &volume_subject, guards).await? {
+                    awaited_operation = Some(id);
+                }
             }
         }
         tokio::time::sleep(POLL_INTERVAL).await;

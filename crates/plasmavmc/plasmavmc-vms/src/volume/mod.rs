@@ -16,7 +16,6 @@ use hearth_types::{Name, PageToken, VmId, VolumeId};
 use iam_client::OpContext;
 use plasmavmc_client::storage::{VolumeDetails, VolumePage};
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
-use plasmavmc_store::vm::power::DesiredState;
 
 use crate::lookup::{DEFAULT_PAGE_SIZE, find_volume};
 use crate::{App, Scope, wire};
@@ -60,7 +59,7 @@ pub async fn list(
 
 /// Returns the next generation of a VM's record, with `change` applied.
 pub fn next_vm_generation(vm: &VmRecord, change: impl FnOnce(&mut VmRecord)) -> VmRecord {
-    let mut after = DesiredState::current(vm).apply_to(vm);
+    let mut after = vm.next_generation();
     change(&mut after);
     after
 }

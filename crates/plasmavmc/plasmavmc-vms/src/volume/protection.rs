@@ -40,11 +40,8 @@ pub async fn update(
             }
             .write_set()?
             .and(idempotent.write_set(&response)?);
-            Ok(scope
-                .store
-                .commit("changing a volume", change)
-                .await?
-                .then_some(response))
+            let committed = scope.store.commit("changing a volume", change).await?;
+            Ok(committed.then_some(response))
         })
         .await
 }

@@ -58,6 +58,7 @@ pub fn vm(view: &VmView, domain: &str) -> VmDetails {
         details.crashed = Some(cause == Some(StateCause::Crashed));
     }
     details.pending = pending::changes(view);
+
     details.warnings.extend(record.ha_warning());
     let has_guest_data = !record.ssh_keys.is_empty() || !record.user_data.is_empty();
     if record.settings.no_cloud_init && has_guest_data && !plasmavmc_core::is_ignition(&record.user_data) {
@@ -87,7 +88,10 @@ pub fn nic(vm: &VmRecord, port: &Port) -> Nic {
     nic.trunk_vlans = port.options.bridged.trunk_vlans.iter().copied().collect();
     nic.unfiltered = port.options.bridged.unfiltered;
     nic.security_groups = security_groups(vm, &port.security_groups);
-    nic.allowed_addresses = (port.options.allowed.iter())
+    nic.allowed_addresses = port
+        .options
+        .allowed
+        .iter()
         .map(|allowed| AllowedAddress::new(allowed.range.to_string(), allowed.mac.map(String::from)))
         .collect();
     nic.mtu = port.options.mtu;
@@ -98,13 +102,9 @@ pub fn nic(vm: &VmRecord, port: &Port) -> Nic {
 
 fn basic_vm(view: &VmView, domain: &str) -> Vm {
     let record = &view.record.value;
-    let observation = view
-        .observed
-        .as_ref()
-        .map(|observed| &observed.value)
-        .filter(|observation| observation.epoch == record.placement.epoch);
+    let observation = view.current_observation();
     let phase = observation.map_or(Phase::Scheduled, |observation| observation.phase);
-    let shown = display_state(record.desired, phase, view.node_alive);
+    let state = display_state(record.desired, phase, view.node_alive);
     Vm {
         id: record.id,
         name: record.name.clone(),
@@ -137,11 +137,11 @@ fn basic_vm(view: &VmView, domain: &str) -> Vm {
             Power::Off
         },
         desired_paused: record.paused && record.desired == Desired::Running,
-        paused: shown == DisplayState::Phase(Phase::Running)
+        paused: state == DisplayState::Phase(Phase::Running)
             && observation.is_some_and(|observation| observation.paused),
-        state: vm_state(shown),
+        state: vm_state(state),
         state_reason: state_reason(
-            shown,
+            state,
             observation,
             record.placement.node.as_str(),
             view.node_alive,
@@ -250,8 +250,8 @@ pub fn usage(record: &UsageRecord, now_ms: i64) -> Vec<VmUsage> {
         Some(_) => record.account.months.clone(),
         None => record.account.months_at(now_ms),
     };
-    let month_usage = |(month_usage, consumed): (String, MonthlyUsage)| MonthUsage {
-        month: month_usage,
+    let month_usage = |(month, consumed): (String, MonthlyUsage)| MonthUsage {
+        month,
         here_s: consumed.existed_ms / 1000,
         on_s: consumed.running_ms / 1000,
         cpu_s: consumed.cpu_ms / 1000,
@@ -386,6 +386,13 @@ pub fn security_group(group: &SecurityGroupRecord, vms: Vec<String>) -> Security
 pub fn node(node: &NodeSnapshot) -> Node {
     let info = &node.info.value;
     let claimed = node.alloc.value.alloc.total();
+    // The total covers only the default pool.
+    let mut named_pool_bytes = 0;
+    for (pool, _, bytes) in node.alloc.value.alloc.volumes() {
+        if pool.is_some() {
+            named_pool_bytes += bytes;
+        }
+    }
     Node {
         name: node.name.to_string(),
         state: if node.alive {
@@ -403,14 +410,7 @@ pub fn node(node: &NodeSnapshot) -> Node {
             .fold(info.capacity.disk_bytes, |sum, size| sum.saturating_add(*size)),
         vcpus_claimed: claimed.vcpus,
         memory_bytes_claimed: claimed.memory_bytes,
-        disk_bytes_claimed: claimed.disk_bytes
-            + node
-                .alloc
-                .value
-                .alloc
-                .volumes()
-                .filter_map(|(pool, _, bytes)| pool.and(Some(bytes)))
-                .sum::<u64>(),
+        disk_bytes_claimed: claimed.disk_bytes + named_pool_bytes,
         vms: u32::try_from(node.alloc.value.alloc.len()).unwrap_or(u32::MAX),
         network_mode: info.network_mode.as_str().to_owned(),
         accelerator: info.accelerator.clone(),

@@ -34,6 +34,8 @@ pub fn changes(view: &VmView) -> Vec<PendingChange> {
     let revision = vm.updates.guest_data_revision;
     compare("guest_data", running.guest_data_revision.into(), revision.into());
     compare("ha", vm.is_movable().into(), vm.ha.into());
+
+    // Live settings take effect at once, so they are never pending.
     let mut current = view.effective_settings().to_map();
     let mut desired = vm.settings.to_map();
     for name in LIVE_SETTINGS {

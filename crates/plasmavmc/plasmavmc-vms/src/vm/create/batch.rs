@@ -24,13 +24,14 @@ use crate::{App, wire};
 
 /// Maximum number of attempts to commit a batch before its VMs are returned to their requests.
 const MAX_ATTEMPTS: usize = 8;
-/// Larger records are not batched: a full batch, with the stored responses, must fit into one request to Chainfire.
+/// Larger records are not batched: a full batch, with the stored responses, must fit into one request to
+/// Chainfire.
 const MAX_RECORD_BYTES: usize = 32 << 10;
 
 /// Creates a VM in one transaction with the other VMs queued in its project.
 pub async fn create(app: &App, store: &Store, prepared: PreparedVm) -> Outcome {
-    let bytes = serde_json::to_vec(&prepared.vm).map_or(usize::MAX, |record| record.len());
-    if bytes > MAX_RECORD_BYTES || prepared.ops() > MAX_OPS {
+    let is_small = serde_json::to_vec(&prepared.vm).is_ok_and(|record| record.len() <= MAX_RECORD_BYTES);
+    if !is_small || prepared.ops() > MAX_OPS {
         return Ok(None);
     }
     let project = prepared.vm.project_id;
@@ -53,8 +54,14 @@ pub async fn create(app: &App, store: &Store, prepared: PreparedVm) -> Outcome {
                 let Some(batch) = task_app.creation_queues().take(project) else {
                     return Ok(());
                 };
-                chainfire_client::with_reserve(false, Box::pin(commit(&task_app, &store, project, batch)))
-                    .await;
+
+                // A spawned task may use Chainfire's reserved space by default, but creating VMs must not.
+                let may_use_reserve = false;
+                chainfire_client::with_reserve(
+                    may_use_reserve,
+                    Box::pin(commit(&task_app, &store, project, batch)),
+                )
+                .await;
             }
         });
     }
@@ -75,7 +82,8 @@ async fn commit(app: &App, store: &Store, project: ProjectId, mut batch: Vec<Que
                 copy.hint.clone_from(&error.hint);
                 queued.finish(Err(copy));
             }
-            return tracing::warn!(error = %hearth_service::tasks::chain(&error), "cannot create a batch of VMs");
+            tracing::warn!(error = %hearth_service::tasks::chain(&error), "cannot create a batch of VMs");
+            return;
         }
     }
     return_to_requests(&mut batch, |_| true);
@@ -99,6 +107,8 @@ async fn attempt(
     let inputs = store.placement_inputs(project, &BTreeSet::new()).await?;
     let limits = inputs.limits;
     let mut used = inputs.quota.value.used;
+
+    // Place each VM. One that exceeds the quota or fits on no node goes back to its request.
     let nodes = app.nodes().plan(|plan| {
         return_to_requests(batch, |PreparedVm { vm, placement, .. }| {
             let Ok(new_usage) = limits.admit(used, vm.resources) else {
@@ -112,22 +122,21 @@ async fn attempt(
             false
         });
     });
+
+    // Add the responses for retries and the audit records to the transaction.
     let mut vms = Vec::new();
     let mut responses = Vec::new();
     for QueuedVm { prepared, .. } in batch.iter() {
-        let view = VmView::unobserved(Stored {
-            value: prepared.vm.clone(),
-            revision: 0,
-        });
+        let view = VmView::unobserved(Stored::absent(prepared.vm.clone()));
         let response = wire::vm(&view, &app.config().domain);
-        let request = prepared.request.as_ref().map(|keyed| keyed.write_set(&response));
+        let mut write_set = prepared.write_set.clone();
+        if let Some(keyed) = &prepared.request {
+            write_set = write_set.and(keyed.write_set(&response)?);
+        }
         vms.push(NewVm {
             vm: &prepared.vm,
             request_key: prepared.request_key(),
-            write_set: prepared
-                .write_set
-                .clone()
-                .and(request.transpose()?.unwrap_or_default()),
+            write_set,
         });
         responses.push(response);
     }
@@ -135,6 +144,7 @@ async fn attempt(
         let records = batch.iter().filter_map(|queued| queued.prepared.audit.as_ref());
         first.write_set.writes.extend(PendingRecord::writes(records));
     }
+
     match store.create_vms(project, vms, &nodes, &inputs, used).await? {
         BatchOutcome::Created(revision) => {
             for (name, node) in nodes {

@@ -80,6 +80,7 @@ fn apply_defaults(mut request: VmConfig, image_defaults: &ImageDefaults) -> VmCo
             .get_or_insert_with(|| image_defaults.data_disks.clone());
     }
     request.data_disks.take_if(|disks| disks.is_empty());
+
     let is_windows = request.settings.os == Some(GuestOs::Windows);
     let mut preset = ImageDefaults::default();
     if is_windows {
@@ -92,6 +93,8 @@ fn apply_defaults(mut request: VmConfig, image_defaults: &ImageDefaults) -> VmCo
         // Drives cannot be hot-plugged, and an installer may ask for a CD with drivers.
         request.settings.cdrom_drives.get_or_insert(MAX_CDROM_DRIVES);
     }
+
+    // These flags mark the sizes that the user left out.
     if std::mem::take(&mut request.default_vcpus) {
         request.vcpus = image_defaults.vcpus.or(preset.vcpus).unwrap_or(request.vcpus);
     }
@@ -108,6 +111,7 @@ mod tests {
 
     use super::*;
 
+    /// Returns `[vCPUs, memory in MiB, settings]` for a request and the defaults of its image.
     fn resolved_hardware(mut request: Value, image: Value) -> Value {
         request["name"] = "a".into();
         let mut config: VmConfig = serde_json::from_value(request.clone()).unwrap();
@@ -120,6 +124,7 @@ mod tests {
     #[test]
     fn request_overrides_image_defaults_which_override_the_preset() {
         assert_eq!(resolved_hardware(json!({}), json!({})), json!([1, 256, {}]));
+
         let appliance = json!({ "vcpus": 4, "memory_bytes": 1 << 30, "settings": { "firmware": "uefi", "secure_boot": true } });
         assert_eq!(
             resolved_hardware(json!({ "vcpus": 1 }), appliance.clone()),
@@ -133,6 +138,7 @@ mod tests {
             resolved_hardware(json!({ "hypervisor": "firecracker" }), appliance),
             json!([4, 1024, {}])
         );
+
         let expected_windows = |mut settings: Value| {
             for (name, value) in [("os", "windows"), ("disk_bus", "sata"), ("nic_model", "e1000")] {
                 settings[name] = value.into();

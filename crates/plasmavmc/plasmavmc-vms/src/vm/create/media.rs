@@ -25,6 +25,8 @@ use crate::placement::pools;
 use crate::volume::new_volume_id;
 use crate::{App, Scope};
 
+const MIB: u64 = 1 << 20;
+
 /// The validated CDs and data disks of a VM that is being created.
 #[derive(Debug)]
 pub struct Media {
@@ -68,6 +70,7 @@ impl Media {
             class,
             image_guards: WriteSet::default(),
         };
+
         let drives = request.settings.cdrom_drives.unwrap_or(0);
         if request.cdroms.len() > drives.into() {
             let message = format!(
@@ -80,6 +83,7 @@ impl Media {
             let image = media.use_image(&usable_iso(app, scope, name).await?);
             media.cdroms.insert(drive, image);
         }
+
         let disks = request.data_disks.as_deref().unwrap_or_default();
         if disks.len() > MAX_DATA_DISKS || (!disks.is_empty() && validated.hypervisor != Hypervisor::KVM) {
             return Err(invalid(format!(
@@ -119,6 +123,7 @@ impl Media {
             return Err(ApiError::new(ErrorKind::AlreadyExists, message)
                 .hint("choose another name for the VM, or delete that volume first"));
         }
+
         let mut image = None;
         let mut size_bytes = disk.size_bytes;
         if let Some(source) = &disk.image {
@@ -133,7 +138,7 @@ impl Media {
             size_bytes = size_bytes.max(source.value.virtual_size_bytes);
             image = Some(self.use_image(&source));
         }
-        let size_bytes = size_bytes.checked_next_multiple_of(1 << 20).unwrap_or(size_bytes);
+        let size_bytes = size_bytes.checked_next_multiple_of(MIB).unwrap_or(size_bytes);
         check_volume_size(size_bytes).map_err(|size_error| volume_error(&size_error))?;
         self.disks.push(Disk {
             name,
@@ -196,7 +201,8 @@ impl Media {
             {
                 return Ok(None);
             }
-            let mut attached = record.to_vm_volume(vm.generation, false);
+            let mut attached = record.new_attachment(vm.generation);
+            // Like a root disk, a data disk is deleted with its VM.
             attached.is_root_disk = true;
             vm.volumes.push(attached);
             let volume_write = VolumeWrite {

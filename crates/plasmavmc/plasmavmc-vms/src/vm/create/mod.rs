@@ -15,9 +15,10 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId};
 use iam_client::OpContext;
 use plasmavmc_client::settings::{VmConfig, VmDetails};
-use plasmavmc_core::{Decision, NetworkMode, OperationKind, Pick, Placement, VmRequest};
+use plasmavmc_core::{Decision, NetworkMode, OperationKind, Pick, Placement, Usage, VmRequest};
 use plasmavmc_store::node::NodeSnapshot;
 use plasmavmc_store::operation::create_operation_writes;
+use plasmavmc_store::quota::PlacementInputs;
 use plasmavmc_store::records::{ImageReference, VmPlacement, VmRecord};
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
@@ -33,7 +34,7 @@ use super::validate::{self, ValidCreation};
 use crate::app::creation_queue::PreparedVm;
 use crate::app::idempotency::{IdempotencyKey, IdempotentRequest, key_reused_error, sha256_of};
 use crate::change::operation;
-use crate::error::vm_name_taken;
+use crate::error::{over_quota, vm_name_taken};
 use crate::network::draft::{PortsDraft, check_devices};
 use crate::placement::{devices, pools};
 use crate::{App, Scope, wire};
@@ -104,8 +105,9 @@ pub async fn place(
     let ValidCreation { config, valid, root } = validate::creation(app, scope, request).await?;
     validate::description(&config.description)?;
     scope.store.check_all_reported().await?;
+
     let attempt = async {
-        let attempt = PendingCreation {
+        let creation = PendingCreation {
             app,
             scope,
             request: &config,
@@ -118,17 +120,18 @@ pub async fn place(
         // Without contention, create the VM directly. Otherwise join a batch, or wait for the lock if that is
         // not possible.
         if let Some(_lock) = app.project_locks().try_acquire(scope.project.id) {
-            return attempt.run(root).await;
+            return creation.run(root).await;
         }
-        if let Some(prepared) = attempt.prepare(&root).await
+        if let Some(prepared) = creation.prepare(&root).await
             && let Some(created) = batch::create(app, scope.store, prepared).await?
         {
             return Ok(created);
         }
         let lock = app.project_locks().acquire(scope.project.id).await;
         let _lock = lock.map_err(|error| ApiError::internal("placing a VM", error))?;
-        attempt.run(root).await
+        creation.run(root).await
     };
+
     let rejection = match with_deadline(ctx, attempt).await {
         Err(error)
             if matches!(
@@ -187,12 +190,15 @@ impl PendingCreation<'_> {
             .ok()?;
         placement.network_mode = Some(decision.network_mode);
         let mut vm = self.record(root.image.as_ref(), &node.name, decision.network_mode);
-        let nics = nics.attach_to(app, scope, &mut vm).await.ok()?;
-        let image = root.attach_to(&mut vm, self.valid.resources.disk_bytes).ok()?;
+        let nic_writes = nics.attach_to(app, scope, &mut vm).await.ok()?;
+        let root_writes = root.attach_to(&mut vm, self.valid.resources.disk_bytes).ok()?;
         let new_operation =
             operation::begin(self.ctx.actor().name(), OperationKind::Create, &mut vm, now_ms());
         Some(PreparedVm {
-            write_set: create_operation_writes(&new_operation).ok()?.and(image).and(nics),
+            write_set: create_operation_writes(&new_operation)
+                .ok()?
+                .and(root_writes)
+                .and(nic_writes),
             audit: audit_record(),
             request: self.idempotent.keyed(),
             vm,
@@ -209,50 +215,21 @@ impl PendingCreation<'_> {
             if retry.attempt().await.is_err() {
                 break;
             }
+
+            // Check the disks, the quota and the NICs against the current records.
             let inputs = scope
                 .store
                 .placement_inputs(scope.project.id, &self.valid.groups)
                 .await?;
-            let quota = &inputs.quota.value;
             let disk_bytes = self.valid.resources.disk_bytes;
             let resources = root.resources(self.valid.resources);
             root.validate(scope, self.valid).await?;
             let media = Media::from_request(app, scope, self.request, self.valid).await?;
-            let used = inputs.limits.admit(quota.used, resources);
-            let used = used.and_then(|used| root.admit(&inputs, used, disk_bytes));
-            let used = used.and_then(|used| media.admit(&inputs, used));
-            let used = used.map_err(|excess| {
-                app.metrics().placements_refused.inc();
-                ApiError::new(ErrorKind::ResourceExhausted, excess.to_string()).hint(
-                    "request less, delete unused resources or ask for a higher quota; see `hearth quota show`",
-                )
-            })?;
-            let mut nics = PortsDraft::from_config(app, scope, self.request).await?;
-            if let Some(identity) = self.extension.identity {
-                // Check this after reading the quota, whose guard then excludes a concurrent restore in the
-                // same project.
-                if identity::is_in_use(scope.store, identity.uuid).await? {
-                    return Err(ApiError::new(
-                        ErrorKind::Unavailable,
-                        "another request is restoring the same VM",
-                    )
-                    .hint("try again"));
-                }
-                nics.saved.clone_from(&identity.nics);
-            }
-            let placement = root.extend_placement(placement_request(
-                scope,
-                self.request,
-                self.valid,
-                root.image.as_ref(),
-                &inputs,
-            )?);
-            let mut placement = media.extend_placement(placement);
-            placement.features.extend(nics.features());
-            placement.features.extend(self.extension.features.iter().cloned());
-            for &(pool, bytes) in &self.extension.spare_disks {
-                pools::require(&mut placement, pool, bytes);
-            }
+            let used = self.admit_quota(&inputs, &root, &media)?;
+            let nics = self.draft_nics().await?;
+
+            // Choose a node.
+            let mut placement = self.placement(&inputs, &root, &media, &nics)?;
             let inventory = devices::admit(scope, &[], &self.request.settings.devices).await?;
             placement.excluded = inventory.excluded_nodes(&self.request.settings.devices);
             // After a conflict, choose among more nodes, so that competing requests are less likely to
@@ -263,40 +240,42 @@ impl PendingCreation<'_> {
                 Pick::AnyCandidate
             };
             let (decision, node) = self.decide(&placement, pick).await?;
+
+            // Build the VM's record, and claim its addresses, disks and devices.
             let mut vm = self.record(root.image.as_ref(), &node.name, decision.network_mode);
             vm.resources = resources;
-            let nics = nics.attach_to(app, scope, &mut vm).await?;
-            let volume = root.attach_to(&mut vm, disk_bytes)?;
-            let hook_writes = self
-                .extension
-                .hook
-                .map(|complete| complete(&mut vm))
-                .transpose()?;
+            let nic_writes = nics.attach_to(app, scope, &mut vm).await?;
+            let root_writes = root.attach_to(&mut vm, disk_bytes)?;
+            let hook_writes = match self.extension.hook {
+                Some(hook) => hook(&mut vm)?,
+                None => WriteSet::default(),
+            };
             let new_operation =
                 operation::begin(self.ctx.actor().name(), OperationKind::Create, &mut vm, now_ms());
             let mut alloc = node.alloc.value.clone();
             if alloc.alloc.claim(self.id, resources, decision.limits).is_err() {
                 continue;
             }
-            let Some(media) = media.attach_to(&mut vm, &mut alloc.alloc, decision.limits.node)? else {
+            let Some(media_writes) = media.attach_to(&mut vm, &mut alloc.alloc, decision.limits.node)? else {
                 continue;
             };
             check_devices(&vm, 0)?;
-            let passthrough = devices::claim_on_current_node(scope, &inventory, &mut vm).await?;
-            let view = VmView::unobserved(Stored {
-                value: vm,
-                revision: 0,
-            });
+            let device_writes = devices::claim_on_current_node(scope, &inventory, &mut vm).await?;
+
+            // Commit all of that, together with the response for retries.
+            let view = VmView::unobserved(Stored::absent(vm));
             let response = wire::vm(&view, &app.config().domain);
             let vm = &view.record.value;
-            let write_set = self
+            let mut write_set = self
                 .idempotent
                 .write_set(&response)?
                 .and(create_operation_writes(&new_operation)?)
-                .and(volume);
-            let mut write_set = write_set.and(media).and(nics).and(passthrough);
+                .and(root_writes)
+                .and(media_writes)
+                .and(nic_writes)
+                .and(device_writes);
             write_set.writes.extend(PendingRecord::writes(&audit_record()));
-            let write_set = write_set.and(hook_writes.unwrap_or_default());
+            let write_set = write_set.and(hook_writes);
             let creation = VmCreation {
                 vm,
                 node: &node,
@@ -333,15 +312,68 @@ impl PendingCreation<'_> {
                     revision,
                 } => {
                     app.nodes().observe(&node);
-                    absent
-                        .iter()
-                        .for_each(|key| app.nodes().observe_absent(key, revision));
+                    for key in &absent {
+                        app.nodes().observe_absent(key, revision);
+                    }
                     root = RootDisk::from_request(scope, self.request).await?;
                 }
             }
             app.metrics().placements_retried.inc();
         }
         Err(ApiError::new(ErrorKind::Unavailable, "too many VMs are being placed at once").hint("try again"))
+    }
+
+    /// Returns the project's usage with the VM and its new volumes. Fails if that exceeds the quota.
+    fn admit_quota(
+        &self,
+        inputs: &PlacementInputs,
+        root: &RootDisk,
+        media: &Media,
+    ) -> Result<Usage, ApiError> {
+        let resources = self.valid.resources;
+        let used = inputs
+            .limits
+            .admit(inputs.quota.value.used, root.resources(resources))
+            .and_then(|used| root.admit(inputs, used, resources.disk_bytes))
+            .and_then(|used| media.admit(inputs, used));
+        used.map_err(|excess| {
+            self.app.metrics().placements_refused.inc();
+            over_quota(&excess)
+        })
+    }
+
+    /// Validates the NICs. A restored VM also asks for the addresses of its original.
+    ///
+    /// Call this after reading the quota, whose guard then excludes a concurrent restore of the same VM in
+    /// this project.
+    async fn draft_nics(&self) -> Result<PortsDraft, ApiError> {
+        let mut nics = PortsDraft::from_config(self.app, self.scope, self.request).await?;
+        if let Some(identity) = self.extension.identity {
+            if identity::is_in_use(self.scope.store, identity.uuid).await? {
+                let message = "another request is restoring the same VM";
+                return Err(ApiError::new(ErrorKind::Unavailable, message).hint("try again"));
+            }
+            nics.saved.clone_from(&identity.nics);
+        }
+        Ok(nics)
+    }
+
+    /// Collects what the VM needs from a node, except for passthrough devices.
+    fn placement(
+        &self,
+        inputs: &PlacementInputs,
+        root: &RootDisk,
+        media: &Media,
+        nics: &PortsDraft,
+    ) -> Result<Placement, ApiError> {
+        let base = placement_request(self.scope, self.request, self.valid, root.image.as_ref(), inputs)?;
+        let mut placement = media.extend_placement(root.extend_placement(base));
+        placement.features.extend(nics.features());
+        placement.features.extend(self.extension.features.iter().cloned());
+        for &(pool, bytes) in &self.extension.spare_disks {
+            pools::require(&mut placement, pool, bytes);
+        }
+        Ok(placement)
     }
 
     /// Chooses a node. The node cache is refreshed before a request is rejected, so that stale data cannot
@@ -354,7 +386,10 @@ impl PendingCreation<'_> {
         nodes.refresh(self.scope.store).await?;
         nodes.decide(placement, pick, rand::random()).map_err(|failure| {
             self.app.metrics().placements_refused.inc();
-            let exceeds_every_node = failure.rejected.iter().all(|(_, reasons)| reasons.iter().any(applies_to_empty_node));
+            let exceeds_every_node = failure
+                .rejected
+                .iter()
+                .all(|(_, reasons)| reasons.iter().any(applies_to_empty_node));
             let mut error = ApiError::new(ErrorKind::ResourceExhausted, failure.to_string());
             let remedy = if exceeds_every_node && !failure.rejected.is_empty() {
                 error.reason = Some(hearth_types::ErrorReason::ExceedsEveryNode);
@@ -364,7 +399,8 @@ impl PendingCreation<'_> {
                 "request less, delete unused resources or add a node"
             };
             error.hint(format!(
-                "{remedy}; `hearth node list` shows free capacity and `hearth vm create --explain` the reasons for each node"
+                "{remedy}; `hearth node list` shows free capacity and \
+                 `hearth vm create --explain` the reasons for each node"
             ))
         })
     }

@@ -17,7 +17,13 @@ pub(crate) fn report_vm_created(app: &App, vm: &VmRecord) {
         return;
     }
     app.metrics().vms_created.inc();
-    tracing::info!(vm = %vm.id, name = %vm.name, node = %vm.placement.node, address = %vm.placement.address, "VM placed");
+    tracing::info!(
+        vm = %vm.id,
+        name = %vm.name,
+        node = %vm.placement.node,
+        address = %vm.placement.address,
+        "VM placed"
+    );
 }
 
 pub(crate) fn new_record(

@@ -61,20 +61,14 @@ pub(crate) fn placement_without_groups(
 pub(crate) fn applies_to_empty_node(reason: &RejectionReason) -> bool {
     match reason {
         RejectionReason::Vcpus {
-            need,
-            allocatable: room,
-            ..
-        } => need > room,
+            need, allocatable, ..
+        } => need > allocatable,
         RejectionReason::Memory {
-            need,
-            allocatable: room,
-            ..
+            need, allocatable, ..
         }
         | RejectionReason::Disk {
-            need,
-            allocatable: room,
-            ..
-        } => need > room,
+            need, allocatable, ..
+        } => need > allocatable,
         RejectionReason::Device(_)
         | RejectionReason::Volume(_)
         | RejectionReason::Pool(..)

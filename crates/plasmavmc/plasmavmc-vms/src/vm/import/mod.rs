@@ -23,7 +23,6 @@ use plasmavmc_store::WriteSet;
 use plasmavmc_store::jobs::{Task, TransferKind};
 use plasmavmc_store::records::{StartHold, VmRecord, vm_rewrite};
 use plasmavmc_store::vm::identity::Identity;
-use plasmavmc_store::vm::power::DesiredState;
 
 use self::plan::ImportPlan;
 use self::upload::Upload;
@@ -64,6 +63,7 @@ pub async fn import(
     // image.
     app.in_project(ctx, "vmc.projectimage.import", project)?;
     let (source, upload) = Upload::open(app, body, query.sparse).await?;
+
     // The CLI first sends a dry run with the same idempotency key. Ignore that flag here, so that the dry run
     // finds an import that an earlier attempt completed.
     let mut request = query.clone();
@@ -83,6 +83,7 @@ pub async fn import(
     if query.dry_run {
         return plan.check(app, ctx, &scope).await.map(|()| plan.report);
     }
+
     let record = new_job(
         &scope.project,
         ctx.actor().name(),
@@ -105,7 +106,7 @@ pub async fn import(
 async fn create_held_vm(job: &Job, ctx: &OpContext, plan: &ImportPlan) -> Result<Job, ApiError> {
     let scope = job.scope();
     let guards = job.guards().await?;
-    let complete = |vm: &mut VmRecord| {
+    let add_identity_and_hold = |vm: &mut VmRecord| {
         let uuid = if plan.report.uuid.is_some() {
             plan.identity.uuid
         } else {
@@ -120,16 +121,14 @@ async fn create_held_vm(job: &Job, ctx: &OpContext, plan: &ImportPlan) -> Result
             reason: "being imported".to_owned(),
             keep_stopped: false,
         });
-        Ok(WriteSet {
-            guards: guards.clone(),
-            writes: Vec::new(),
-        })
+        Ok(WriteSet::from_guards(guards.clone()))
     };
     let extension = CreationExtension {
         identity: Some(&plan.identity),
-        hook: Some(&complete),
+        hook: Some(&add_identity_and_hold),
         ..CreationExtension::default()
     };
+
     // Use a fresh deadline, because receiving the upload may have used up the request's own.
     let ctx = OpContext::new(
         ctx.actor().clone(),
@@ -176,6 +175,8 @@ async fn write_disks(job: &Job, source: &Description, mut upload: Upload<'_>) ->
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
+
+    // The stream's parts are the root disk, the data disks and the firmware state, in that order.
     let volumes = vm
         .volumes
         .iter()
@@ -190,10 +191,15 @@ async fn write_disks(job: &Job, source: &Description, mut upload: Upload<'_>) ->
         .chain(volumes)
         .chain(state)
         .zip(source.parts());
-    let (items, parts): (Vec<_>, Vec<_>) = items_with_parts
-        .filter(|(_, part)| part.size_bytes > 0)
-        .map(|(item, part)| ((item, part.size_bytes), part))
-        .unzip();
+    let mut items = Vec::new();
+    let mut parts = Vec::new();
+    for (item, part) in items_with_parts {
+        if part.size_bytes > 0 {
+            items.push((item, part.size_bytes));
+            parts.push(part);
+        }
+    }
+
     let mut import = job.app.hub().import_vm(&vm, &items).await?;
     while let Some((offset, mut data)) = upload.next().await? {
         let target = parts
@@ -222,7 +228,7 @@ async fn release_hold(
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let view = job.vm().await?;
-        let mut vm = DesiredState::current(&view.record.value).apply_to(&view.record.value);
+        let mut vm = view.record.value.next_generation();
         let report = plan.final_report(&vm);
         if vm.hold.take().is_none() {
             // An earlier iteration committed, but Chainfire's response was lost.

@@ -23,12 +23,14 @@ use crate::network::lookup;
 use crate::vm::explain;
 use crate::{App, Scope};
 
+/// The disk buses of a VM description, each with the corresponding setting.
 pub(crate) const BUSES: [(Bus, DiskBus); 4] = [
     (Bus::Virtio, DiskBus::Virtio),
     (Bus::Sata, DiskBus::Sata),
     (Bus::Scsi, DiskBus::Scsi),
     (Bus::Pvscsi, DiskBus::Pvscsi),
 ];
+/// The NIC models of a VM description, each with the corresponding setting.
 pub(crate) const MODELS: [(Model, NicModel); 4] = [
     (Model::Virtio, NicModel::Virtio),
     (Model::E1000, NicModel::E1000),
@@ -39,6 +41,10 @@ pub(crate) const MODELS: [(Model, NicModel); 4] = [
 pub(crate) const SHARED_NETWORK: &str = "shared";
 /// The network name that drops a NIC from the import.
 const NO_NETWORK: &str = "none";
+/// The key of the network map's entry for all NICs that no other entry names.
+const ANY_NIC: &str = "";
+/// Maximum number of nodes whose rejection is explained in an error.
+const MAX_LISTED_NODES: usize = 8;
 const MIB: u64 = 1 << 20;
 /// Maximum length of a disk serial number on virtio and SATA.
 const MAX_SERIAL_BYTES: usize = 20;
@@ -136,17 +142,25 @@ impl ImportPlan {
             .hint("leave some out with --skip-disk, and add them with `hearth volume upload`"));
         }
         for (index, disk) in source.disks.iter().enumerate() {
-            let mut bus = query
-                .disk_bus
-                .or(BUSES.iter().find(|pair| pair.0 == disk.bus).map(|pair| pair.1));
+            let source_bus = BUSES
+                .iter()
+                .find(|(bus, _)| *bus == disk.bus)
+                .map(|(_, setting)| *setting);
+            let mut bus = query.disk_bus.or(source_bus);
             let is_valid = |serial: &String| {
                 (1..=MAX_SERIAL_BYTES).contains(&serial.len())
                     && serial.bytes().all(|byte| matches!(byte, b' '..=b'~'))
             };
             let serial = disk.serial.clone().filter(is_valid);
             if serial != disk.serial {
-                self.warn(format!("not kept: the serial number of disk {}, which is not 1 to {MAX_SERIAL_BYTES} ASCII characters", disk.name));
+                self.warn(format!(
+                    "not kept: the serial number of disk {}, \
+                     which is not 1 to {MAX_SERIAL_BYTES} ASCII characters",
+                    disk.name
+                ));
             }
+
+            // The first disk becomes the root disk, and the others become volumes.
             let mut imported_disk = ImportedDisk::default();
             imported_disk.source = disk.name.clone();
             imported_disk.size_bytes = disk.size_bytes.next_multiple_of(MIB);
@@ -159,7 +173,11 @@ impl ImportPlan {
                     .get_or_insert_default()
                     .push(DataDisk::new(None, imported_disk.size_bytes));
                 self.config.settings.volume_buses.extend(bus);
-                self.identity.serials.extend(volume.parse().ok().zip(serial));
+                if let Ok(name) = volume.parse()
+                    && let Some(serial) = serial
+                {
+                    self.identity.serials.insert(name, serial);
+                }
             } else {
                 if source.uefi && disk.bus == Bus::Pvscsi && query.disk_bus.is_none() {
                     self.warn(format!(
@@ -209,7 +227,7 @@ impl ImportPlan {
             .any(|node| node.info.value.features.contains(nics::FEATURE));
         self.config.settings.nic_model = query.nic_model;
         for nic in &source.nics {
-            let target = [nic.name.as_str(), &nic.network, ""]
+            let target = [nic.name.as_str(), &nic.network, ANY_NIC]
                 .into_iter()
                 .find_map(|key| map.get(key))
                 .copied();
@@ -218,25 +236,39 @@ impl ImportPlan {
                 continue;
             }
             let mut request = NicCreate::default();
-            let index = *request.index.insert(self.config.nics.len() as u8);
+            let index = self.config.nics.len() as u8;
+            request.index = Some(index);
             request.network = self
                 .choose_network(scope, nic, target, source.nics.len() == 1)
                 .await?;
-            let source_mac = nic.mac.as_ref().filter(|_| keeps_macs);
-            let mac: Option<MacAddress> = source_mac.and_then(|mac| mac.parse().ok()).filter(|_| is_routed);
+
+            let source_mac = if keeps_macs { nic.mac.as_ref() } else { None };
+            let mac: Option<MacAddress> = match source_mac {
+                Some(text) if is_routed => text.parse().ok(),
+                _ => None,
+            };
             match (source_mac, mac) {
                 // A MAC address in the generated range cannot be requested, so pass it as part of the
                 // inherited identity.
                 (_, Some(mac)) if mac.is_reserved() => {
                     let network = request.network.as_ref().and_then(|name| name.parse().ok());
-                    self.identity.nics.push(SavedNic { index, network, address: None, mac });
+                    self.identity.nics.push(SavedNic {
+                        index,
+                        network,
+                        address: None,
+                        mac,
+                    });
                 }
-                (Some(text), None) => self.warn(format!("not kept: the MAC address {text:.20}, which needs to be unicast and needs routed networking")),
+                (Some(text), None) => self.warn(format!(
+                    "not kept: the MAC address {text:.20}, which needs to be unicast and needs \
+                     routed networking"
+                )),
                 _ => request.mac = mac.map(|mac| mac.to_string()),
             }
             if query.nic_model.is_none() {
                 self.keep_model(nic);
             }
+
             let mut imported_nic = ImportedNic::default();
             imported_nic.source = nic.name.clone();
             imported_nic.source_network = nic.network.clone();
@@ -248,13 +280,18 @@ impl ImportPlan {
         self.warn(if self.config.nics.is_empty() {
             "the VM gets a NIC in the shared network, because every VM has one"
         } else {
-            "not kept: PCI addresses, so the guest may give its NICs other names; see docs/guides/moving-from-proxmox.md"
+            "not kept: PCI addresses, so the guest may give its NICs other names; \
+             see docs/guides/moving-from-proxmox.md"
         });
         Ok(())
     }
 
+    /// All NICs of a VM have one model. Takes that of the first NIC, and warns if a later one differs.
     fn keep_model(&mut self, nic: &Nic) {
-        let model = MODELS.iter().find(|pair| pair.0 == nic.model).map(|pair| pair.1);
+        let model = MODELS
+            .iter()
+            .find(|(model, _)| *model == nic.model)
+            .map(|(_, setting)| *setting);
         match self.config.settings.nic_model {
             None => self.config.settings.nic_model = model,
             Some(NicModel::E1000) if nic.model == Model::E1000e => {}
@@ -319,7 +356,7 @@ impl ImportPlan {
         let nodes = explanation
             .nodes
             .iter()
-            .take(8)
+            .take(MAX_LISTED_NODES)
             .map(|node| format!("{}: {}", node.node, node.reasons.join(", ")));
         let reason = explanation
             .quota
@@ -333,10 +370,11 @@ impl ImportPlan {
     pub(super) fn final_report(&self, vm: &VmRecord) -> VmImport {
         let mut report = self.report.clone();
         for (nic, port) in report.nics.iter_mut().zip(vm.ports()) {
-            let lost = nic.mac.take_if(|mac| *mac != port.mac().to_string());
-            report.warnings.extend(
-                lost.map(|mac| format!("not kept: the MAC address {mac}, which is not free in that network")),
-            );
+            if let Some(mac) = nic.mac.take_if(|mac| *mac != port.mac().to_string()) {
+                report.warnings.push(format!(
+                    "not kept: the MAC address {mac}, which is not free in that network"
+                ));
+            }
         }
         report
     }
@@ -349,8 +387,8 @@ fn network_map<'a>(text: &'a str, nics: &[Nic]) -> Result<BTreeMap<&'a str, &'a 
     for entry in text.split(',').filter(|entry| !entry.trim().is_empty()) {
         let (source, target) = entry
             .rsplit_once('=')
-            .map_or(("", entry), |(source, target)| (source.trim(), target));
-        if !source.is_empty() && !nics.iter().any(|nic| nic.name == source || nic.network == source) {
+            .map_or((ANY_NIC, entry), |(source, target)| (source.trim(), target));
+        if source != ANY_NIC && !nics.iter().any(|nic| nic.name == source || nic.network == source) {
             let source_nics = Vec::from_iter(
                 nics.iter()
                     .map(|nic| format!("{} in `{}`", nic.name, nic.network)),

@@ -18,6 +18,7 @@ pub(super) enum Upload<'a> {
     Streamed(Box<BlockReader<'a>>),
     Stored {
         stream: Stream,
+        /// Keeps the unpacked files until the import ends.
         _directory: StagedUpload,
     },
 }
@@ -53,7 +54,9 @@ impl<'a> Upload<'a> {
             let (_directory, (vm, stream)) = loaded.await.map_err(archive_error)?;
             return Ok((vm, Self::Stored { stream, _directory }));
         }
-        let mut blocks = BlockReader::new(body, true, None);
+
+        // The first block of a sparse stream describes the VM.
+        let mut blocks = BlockReader::new(body, sparse, None);
         let (_, header) = blocks
             .next()
             .await

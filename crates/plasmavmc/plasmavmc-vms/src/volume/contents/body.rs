@@ -1,4 +1,6 @@
 //! Splits the body of an upload, plain or sparse, into aligned blocks.
+//!
+//! A sparse body is a sequence of extents, each an offset with data, and leaves out the holes between them.
 
 use axum::body::BodyDataStream;
 use bytes::Bytes;
@@ -17,6 +19,7 @@ const TAIL_BYTES: usize = 512;
 /// Reads an upload as blocks that start at multiples of `BLOCK_BYTES`.
 pub(crate) struct BlockReader<'a> {
     body: &'a mut BodyDataStream,
+    /// `None` for a plain body.
     decoder: Option<Decoder>,
     /// The running digest of the body, and the expected value.
     checksum: Option<(Sha256, String)>,
@@ -69,26 +72,28 @@ impl<'a> BlockReader<'a> {
     }
 
     /// Returns the next block and its offset, or `None` once the whole body has been received and verified.
-    /// All-zero blocks are skipped, except that one is returned after `UPLOAD_IDLE_TIMEOUT` so that the node does not
-    /// time out.
+    /// All-zero blocks are skipped, except that one is returned after `UPLOAD_IDLE_TIMEOUT` so that the node
+    /// does not time out.
     pub(crate) async fn next(&mut self) -> Result<Option<(u64, Bytes)>, ApiError> {
         let started = tokio::time::Instant::now();
         while let Some((start, block)) = self.next_block().await? {
-            if self.last_block_end != start {
-                self.tail.clear();
-            }
-            self.tail.extend(
-                block
-                    .get(block.len().saturating_sub(TAIL_BYTES)..)
-                    .unwrap_or_default(),
-            );
-            self.tail.drain(..self.tail.len().saturating_sub(TAIL_BYTES));
-            self.last_block_end = start + block.len() as u64;
+            self.update_tail(start, &block);
             if !is_zero(&block) || started.elapsed() > UPLOAD_IDLE_TIMEOUT {
                 return Ok(Some((start, block.into())));
             }
         }
         Ok(None)
+    }
+
+    /// Keeps the last bytes that were read since the last hole.
+    fn update_tail(&mut self, start: u64, block: &[u8]) {
+        if self.last_block_end != start {
+            self.tail.clear();
+        }
+        let (_, block_tail) = block.split_at(block.len().saturating_sub(TAIL_BYTES));
+        self.tail.extend(block_tail);
+        self.tail.drain(..self.tail.len().saturating_sub(TAIL_BYTES));
+        self.last_block_end = start + block.len() as u64;
     }
 
     /// Merges the extents that fall into the next aligned block, filling gaps with zeros. Data beyond the
@@ -135,6 +140,7 @@ impl<'a> BlockReader<'a> {
         Ok(self.pending.take())
     }
 
+    /// Reads the next chunk of the body, and verifies the checksum at its end.
     async fn receive(&mut self) -> Result<Option<Bytes>, ApiError> {
         let timeout_error = |_| {
             upload_error(&format_args!(

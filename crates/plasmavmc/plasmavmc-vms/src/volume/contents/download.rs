@@ -33,6 +33,7 @@ struct Download {
     /// `None` once the export is complete.
     export: Option<Export>,
     size_bytes: u64,
+    /// Set for a sparse body, which leaves out zeros. A raw body contains them.
     encoder: Option<Encoder>,
     /// Number of zero bytes to send next in a raw body.
     pending_zero_bytes: u64,
@@ -104,7 +105,7 @@ pub(crate) fn stream_response(
     send: impl FnOnce(BodyWriter) -> BoxFuture<'static, Result<BodyWriter, ApiError>>,
 ) -> Body {
     let (sender, mut chunks) = mpsc::channel(1);
-    let (last_chunk_tx, last_chunk) = oneshot::channel();
+    let (last_chunk_tx, last_chunk_rx) = oneshot::channel();
     let work = send(BodyWriter { sender, last: None });
     // Run in a separate task, so that a cancellation releases the disks even if the client has stopped
     // reading.
@@ -120,7 +121,7 @@ pub(crate) fn stream_response(
         Ok(())
     });
     let last_chunk = stream::once(async {
-        last_chunk
+        last_chunk_rx
             .await
             .unwrap_or_else(|_| Err(precondition("the server is stopping")))
     });

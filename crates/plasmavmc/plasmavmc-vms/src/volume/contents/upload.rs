@@ -34,6 +34,11 @@ use crate::volume::replica::check_volume_replica_not_last_copy;
 use crate::volume::{protection, volume_response};
 use crate::{App, Scope};
 
+const MIB: u64 = 1 << 20;
+
+/// An import can fill several disks. Here the volume is its only item.
+const VOLUME_ITEM_INDEX: usize = 0;
+
 struct Upload<'a> {
     job: &'a Job,
     scope: &'a Scope<'a>,
@@ -61,6 +66,7 @@ pub async fn upload(
     if let Some(stored_response) = idempotent.stored_response().await? {
         return Ok(stored_response);
     }
+
     let volume = find_volume(&scope, name).await?.value;
     if volume.volume.frozen {
         return Err(volume_error(&VolumeRequestError::Frozen));
@@ -73,6 +79,7 @@ pub async fn upload(
     }
     // The old contents will be moved to the trash, so it must have space for another item.
     scope.store.admit_trash_item(scope.project.id).await?;
+
     let transfer = begin_transfer(app, ctx, &scope, &volume, TransferKind::UploadVolume).await?;
     let upload = Upload {
         job: &transfer.job,
@@ -143,11 +150,13 @@ impl Upload<'_> {
         if converted.is_none() {
             self.check_fits(self.blocks.size_bytes())?;
         }
+
         let (volume, mut import) = self.begin_import().await?;
         match converted {
             Some((_files, disk)) => send_mapped(&mut import, disk).await?,
             None => self.send_raw(&mut import, first, raw).await?,
         }
+
         // The upload may have taken long, so check again before committing that the volume is the same, is
         // held by the same VM and node, and may still be overwritten.
         let current = find_volume(self.scope, volume.name.as_str()).await?.value;
@@ -163,6 +172,7 @@ impl Upload<'_> {
         if let Some(vm) = attached_vm(self.scope, &current).await? {
             check_volume_replica_not_last_copy(&vm, current.id)?;
         }
+
         self.job.begin_commit().await?;
         import.commit().await?;
         if current.volume.reconciler().is_none() {
@@ -191,7 +201,7 @@ impl Upload<'_> {
         }
         let message =
             format!("the upload needs at least {bytes} bytes, but volume `{name}` has {size_bytes}");
-        let size = bytes.div_ceil(1 << 20);
+        let size = bytes.div_ceil(MIB);
         Err(invalid(message).hint(format!(
             "grow the volume first: `hearth volume resize {name} {size}MiB`"
         )))
@@ -224,7 +234,7 @@ impl Upload<'_> {
             self.job
                 .progress("uploading", offset, self.volume.volume.size_bytes)
                 .await;
-            import.write(0, offset, block).await?;
+            import.write(VOLUME_ITEM_INDEX, offset, block).await?;
             next = self.blocks.next().await?;
         }
         if !raw && plasmavmc_image::ends_with_vhd_footer(self.blocks.tail()) {
@@ -248,6 +258,7 @@ impl Upload<'_> {
         if !plasmavmc_image::needs_conversion(&file).map_err(|error| image_error(error.into()))? {
             return Ok(None);
         }
+
         for stored_blocks in 0.. {
             let next = self.blocks.next().await?;
             // Holes do not count towards the size limit, up to the size of the volume.
@@ -259,9 +270,10 @@ impl Upload<'_> {
                 .check_size(excess.max(stored_blocks * BLOCK_BYTES))
                 .map_err(image_error)?;
             let Some((offset, block)) = next else { break };
-            self.job.progress("uploading", offset, 0).await;
+            self.job.progress("uploading", offset, Job::UNKNOWN_TOTAL).await;
             write_at(&file, offset, block).await?;
         }
+
         file.set_len(self.blocks.size_bytes()).map_err(io_error)?;
         self.job.step("converting", None).await?;
         let mapped = files.map_disk(incoming, self.volume.volume.size_bytes).await;
@@ -279,6 +291,7 @@ async fn write_at(file: &Arc<File>, offset: u64, block: Bytes) -> Result<(), Api
         .map_err(image_error)
 }
 
+/// Sends the data of a converted disk to the node, leaving out blocks of zeros.
 async fn send_mapped(import: &mut Import, disk: MappedDisk) -> Result<(), ApiError> {
     let file = Arc::new(File::open(&disk.path).map_err(io_error)?);
     for extent in disk.extents {
@@ -292,7 +305,9 @@ async fn send_mapped(import: &mut Import, disk: MappedDisk) -> Result<(), ApiErr
             });
             let block = read.await.map_err(image_error)?;
             if !is_zero(&block) {
-                import.write(0, extent.start + done_bytes, block.into()).await?;
+                import
+                    .write(VOLUME_ITEM_INDEX, extent.start + done_bytes, block.into())
+                    .await?;
             }
         }
     }
