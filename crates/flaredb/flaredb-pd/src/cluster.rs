@@ -8,8 +8,6 @@ use flaredb_core::map::RegionMap;
 use flaredb_core::safepoint::{self, Barrier};
 use tokio::time::Instant;
 
-use crate::restore::RestoreRecord;
-
 /// A store that has sent no heartbeat for this long is not assigned new replicas or leaders.
 pub(crate) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -134,6 +132,35 @@ impl BarrierRecord {
             ends_at_ms: self.expires_at_ms,
         }
     }
+}
+
+/// Which Chainfire cluster the driver's records were written in, and how far they are reconciled with the stores.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct RestoreRecord {
+    #[prost(uint32, tag = "1")]
+    pub(crate) version: u32,
+    /// ID of the Chainfire cluster.
+    #[prost(fixed64, tag = "2")]
+    pub(crate) chainfire_cluster_id: u64,
+    #[prost(enumeration = "Origin", tag = "3")]
+    pub(crate) origin: i32,
+    /// Stores that have reported their rules, or were removed, in this Chainfire cluster.
+    #[prost(uint64, repeated, tag = "4")]
+    pub(crate) reconciled_stores: Vec<u64>,
+    /// The highest revision of the rules that any store has reported from before the restore.
+    #[prost(uint64, tag = "5")]
+    pub(crate) newest_rules_revision: u64,
+}
+
+/// Where the records came from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+#[repr(i32)]
+pub(crate) enum Origin {
+    /// They were first written in this Chainfire cluster.
+    Fresh = 0,
+    /// An older release wrote them, so it is unknown whether they were restored.
+    Unknown = 1,
+    Restored = 2,
 }
 
 /// A store's record and the contents of its last heartbeat.

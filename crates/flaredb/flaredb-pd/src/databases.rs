@@ -21,19 +21,19 @@ use flaredb_client::wire::own::{
 use flaredb_client::{Eraser, Pd, gateway};
 use flaredb_core::access::{Access, Grants};
 use flaredb_core::keys::{BUILT_IN, KeyspaceId, MAX_KEYSPACE_ID, Mode, bounds};
-use hearth_service::clock::next_tick;
-use hearth_service::clock::now_ms;
+use hearth_service::clock::{next_tick, now_ms};
 use hearth_service::tls::{Identity, PeerIdentity};
 use hearth_types::{Name, ProjectId};
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
 use crate::cluster::{Cluster, DatabaseRecord, HEARTBEAT_TIMEOUT, ProjectRecord, Stage};
-use crate::gc::{BarrierRequest, SafePointRequest};
-use crate::leader::{Event, Shared, StateOwner, Term};
+use crate::event::{BarrierRequest, Event, SafePointRequest};
 use crate::members::Member;
 use crate::pd::access;
+use crate::state_owner::StateOwner;
 use crate::storage::TermError;
+use crate::term::{Shared, Term};
 
 /// Maximum number of databases that exist at the same time.
 const MAX_DATABASES: usize = 10_000;

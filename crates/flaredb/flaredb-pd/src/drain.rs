@@ -11,8 +11,9 @@ use flaredb_client::wire::own::{ChangeStoreReply, ChangeStoreRequest, StoreChang
 use tonic::Status;
 
 use crate::cluster::{Cluster, Store, StoreRecord};
-use crate::leader::{StateOwner, Term};
+use crate::state_owner::StateOwner;
 use crate::storage::TermError;
+use crate::term::Term;
 
 /// Finds a store by ID or name. A replacement store has the same name as its predecessor; the name then
 /// refers to the store that is not responding.

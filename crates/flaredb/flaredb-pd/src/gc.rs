@@ -1,6 +1,5 @@
 //! Advances the GC safe points, and manages the barriers that hold them back. See `flaredb_core::safepoint`.
 
-use bytes::Bytes;
 use flaredb_client::wire::own::{SafePoint, SettleReply, SettleRequest};
 use flaredb_core::access::Access;
 use flaredb_core::keys::KeyspaceId;
@@ -9,7 +8,8 @@ use hearth_service::clock::now_ms;
 use tonic::Status;
 
 use crate::cluster::{BarrierRecord, Cluster};
-use crate::leader::StateOwner;
+use crate::event::{BarrierRequest, SafePointRequest};
+use crate::state_owner::StateOwner;
 use crate::storage::TermError;
 
 /// Maximum number of barriers for one set of keyspaces. Each is a record in Chainfire. A global limit would
@@ -19,24 +19,6 @@ const MAX_BARRIERS: usize = 1_024;
 const MAX_SERVICE_BYTES: usize = 128;
 /// The feature level that all stores must have before old versions are collected.
 const GC_FEATURE_LEVEL: u32 = 1;
-
-/// A request to move safe points to `ts`, or to hold them there.
-#[derive(Clone, Debug)]
-pub(crate) struct SafePointRequest {
-    /// The keyspaces concerned. `None` means all.
-    pub(crate) keyspaces: Option<Vec<KeyspaceId>>,
-    pub(crate) ts: u64,
-    /// A current timestamp.
-    pub(crate) now: u64,
-}
-
-/// The service that requests a barrier, and the barrier's lifetime.
-#[derive(Clone, Debug)]
-pub(crate) struct BarrierRequest {
-    pub(crate) service: Bytes,
-    /// Zero or a negative value removes the barrier.
-    pub(crate) ttl_s: i64,
-}
 
 /// Returns the keyspaces that a caller may access, or `None` for all. A caller may move only these safe
 /// points, because other tenants may still read older versions.

@@ -11,8 +11,8 @@ use http::Extensions;
 use tonic::Status;
 
 use crate::cluster::{BarrierRecord, Cluster};
-use crate::gc::{self, SafePointRequest};
-use crate::leader::Event;
+use crate::event::{Event, SafePointRequest};
+use crate::gc;
 use crate::pd::PdService;
 
 /// The keyspace ID that kvproto uses for a client without a keyspace.

@@ -12,7 +12,7 @@ use prometheus_client::metrics::MetricType;
 use serde::Serialize;
 
 use crate::cluster::Cluster;
-use crate::leader::Shared;
+use crate::term::Shared;
 
 /// The leader's summary of the cluster's health. Monitors of other releases read these field names.
 #[derive(Serialize)]

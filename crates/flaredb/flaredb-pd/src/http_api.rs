@@ -11,9 +11,9 @@ use serde_json::{Value, json};
 use tonic::{Code, Status};
 
 use crate::cluster::{Cluster, Store};
-use crate::leader::Term;
 use crate::members::Member;
 use crate::pd::{PdService, STORE_VERSION, scheme};
+use crate::term::Term;
 use crate::version1::Api;
 use crate::{gc, gc_state};
 

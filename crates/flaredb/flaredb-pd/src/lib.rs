@@ -10,7 +10,7 @@
 //!    leader changes nothing.
 //! 2. A timestamp is issued only within a window that is persisted in Chainfire, and only while the lease is
 //!    certainly held. The lease is timed on the monotonic clock, from when its last renewal was sent.
-//! 3. One task owns the state (`leader.rs`). It persists a change before readers can see it.
+//! 3. One task owns the state (`state_owner.rs`). It persists a change before readers can see it.
 //!
 //! Keys in Chainfire:
 //!
@@ -35,6 +35,7 @@ mod config;
 mod databases;
 mod drain;
 mod etcd;
+mod event;
 mod gc;
 mod gc_state;
 mod health;
@@ -51,7 +52,10 @@ mod plan;
 mod restore;
 mod retire;
 mod start;
+mod state_owner;
 mod storage;
+mod stores;
+mod term;
 mod version1;
 
 pub use config::{Config, Grant, Pd};

@@ -13,7 +13,7 @@ use flaredb_core::map::{Entry, RegionMap};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use crate::leader::Shared;
+use crate::term::Shared;
 use crate::version1::{self, Api};
 
 /// Maximum number of regions per response.

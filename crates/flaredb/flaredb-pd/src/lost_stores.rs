@@ -14,7 +14,7 @@ use flaredb_core::region::{Epoch, Region, Replica};
 use tonic::Status;
 
 use crate::cluster::{Cluster, HEARTBEAT_TIMEOUT, StoreRecord};
-use crate::leader::StateOwner;
+use crate::state_owner::StateOwner;
 use crate::storage::TermError;
 
 /// Resolves the named stores, which must be unresponsive. Without names, returns all unresponsive stores.

@@ -18,8 +18,9 @@ use tonic::{Request, Response, Status};
 
 use crate::cluster::{DatabaseRecord, ProjectRecord, Stage};
 use crate::databases::{DatabaseService, deleted_concurrently, new_generation, validate_create_request};
-use crate::leader::{Event, StateOwner};
+use crate::event::Event;
 use crate::placement::check_store;
+use crate::state_owner::StateOwner;
 use crate::storage::TermError;
 
 #[tonic::async_trait]

@@ -22,10 +22,11 @@ use http::Extensions;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::cluster::Store;
-use crate::gc::{self, BarrierRequest, SafePointRequest};
-use crate::leader::{Event, Shared};
+use crate::event::{BarrierRequest, Event, SafePointRequest};
+use crate::gc;
 use crate::lookup::{self, Lookup};
 use crate::members::{Member, Members};
+use crate::term::Shared;
 use crate::version1::Api;
 
 /// The TiKV release whose protocol FlareDB implements. Clients enable features based on it.

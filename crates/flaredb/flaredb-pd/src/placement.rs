@@ -19,9 +19,10 @@ use prost::Message;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use crate::leader::{Event, Shared};
+use crate::event::Event;
 use crate::members::Member;
 use crate::pd::access;
+use crate::term::Shared;
 
 /// The identity in the stores' certificates.
 const STORE_IDENTITY: &str = "service/flaredb";

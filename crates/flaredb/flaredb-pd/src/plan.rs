@@ -11,7 +11,7 @@ use flaredb_core::schedule::{self, MergeThresholds, ScheduleOptions, Step, Store
 use tokio::time::Instant;
 
 use crate::cluster::{Cluster, HEARTBEAT_TIMEOUT, Store};
-use crate::leader::Term;
+use crate::term::Term;
 
 /// Maximum number of steps that one scheduler run produces.
 const MAX_OPERATORS: usize = 64;
@@ -22,18 +22,6 @@ pub(crate) const MAX_OPERATORS_PER_HEARTBEAT: usize = 4;
 const MERGE_FEATURE_LEVEL: u32 = 2;
 /// Two regions are merged if together they hold less than the maximum region size divided by this.
 const MERGE_THRESHOLD_DIVISOR: u64 = 4;
-
-/// Scheduling settings from the configuration file.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Settings {
-    pub(crate) replicas: usize,
-    /// Number of stores that must join before the initial regions are created.
-    pub(crate) first_stores: usize,
-    /// After this long without a heartbeat, a store's replicas are recreated elsewhere.
-    pub(crate) dead_after: Duration,
-    /// Regions may be merged once their boundaries have been unchanged for this long. Zero disables merging.
-    pub(crate) merge_after: Duration,
-}
 
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)

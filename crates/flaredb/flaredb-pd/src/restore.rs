@@ -20,12 +20,11 @@ use flaredb_core::tso::WINDOW_MS;
 use prost::Message;
 use tonic::Status;
 
-use crate::cluster::{Cluster, DatabaseRecord, ProjectRecord, Stage, StoreRecord};
+use crate::cluster::{Cluster, DatabaseRecord, Origin, ProjectRecord, RestoreRecord, Stage, StoreRecord};
 use crate::databases::new_generation;
-use crate::leader::StateOwner;
-use crate::storage::{Storage, StoredState, TermError};
+use crate::state_owner::StateOwner;
+use crate::storage::{RESTORE_KEY, Storage, StoredState, TermError};
 
-pub(crate) const RESTORE_KEY: &str = "/flaredb/v1/restore";
 /// The version of [`RestoreRecord`] that this build writes.
 const VERSION: u32 = 1;
 /// A timestamp window that ends this far ahead of the clock was opened while the clock was wrong.
@@ -33,35 +32,6 @@ const CLOCK_ERROR_MS: u64 = 60_000;
 /// How far such a window is advanced after a restore. Until the clock catches up, each lost term can have
 /// advanced it by only one window.
 const CLOCK_ERROR_JUMP_MS: u64 = 24 * 3_600_000;
-
-/// Which Chainfire cluster the driver's records were written in, and how far they are reconciled with the stores.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
-pub(crate) struct RestoreRecord {
-    #[prost(uint32, tag = "1")]
-    version: u32,
-    /// ID of the Chainfire cluster.
-    #[prost(fixed64, tag = "2")]
-    pub(crate) chainfire_cluster_id: u64,
-    #[prost(enumeration = "Origin", tag = "3")]
-    origin: i32,
-    /// Stores that have reported their rules, or were removed, in this Chainfire cluster.
-    #[prost(uint64, repeated, tag = "4")]
-    reconciled_stores: Vec<u64>,
-    /// The highest revision of the rules that any store has reported from before the restore.
-    #[prost(uint64, tag = "5")]
-    newest_rules_revision: u64,
-}
-
-/// Where the records came from.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
-#[repr(i32)]
-enum Origin {
-    /// They were first written in this Chainfire cluster.
-    Fresh = 0,
-    /// An older release wrote them, so it is unknown whether they were restored.
-    Unknown = 1,
-    Restored = 2,
-}
 
 /// Detects a restore at the start of a term, and advances the counters past everything that the lost terms
 /// issued.

@@ -12,11 +12,12 @@ use flaredb_core::region::Region;
 use tonic::Status;
 
 use crate::cluster::{Cluster, HEARTBEAT_TIMEOUT, Store, StoreRecord};
-use crate::leader::{StateOwner, Term};
 use crate::lost_stores::has_quorum;
 use crate::members::{Member, Members};
 use crate::placement::PlacementService;
+use crate::state_owner::StateOwner;
 use crate::storage::TermError;
+use crate::term::Term;
 
 /// Maximum number of retired store names in the cluster record. The oldest are dropped first.
 const MAX_RETIRED_NAMES: usize = 64;

@@ -24,11 +24,11 @@ use crate::config::Config;
 use crate::databases::DatabaseService;
 use crate::etcd::EtcdService;
 use crate::http;
-use crate::leader::{Leader, Shared};
+use crate::leader::Leader;
 use crate::members::Member;
 use crate::pd::PdService;
 use crate::placement::PlacementService;
-use crate::plan::Settings;
+use crate::term::{Settings, Shared};
 use crate::version1::Api;
 
 /// Maximum number of concurrent connections on each port.

@@ -8,14 +8,16 @@ use flaredb_core::region::Region;
 use hearth_service::format::{Format, VersionError};
 use prost::Message;
 
-use crate::cluster::{BarrierRecord, Cluster, ClusterRecord, DatabaseRecord, Store, StoreRecord};
-use crate::restore::{RESTORE_KEY, RestoreRecord};
+use crate::cluster::{
+    BarrierRecord, Cluster, ClusterRecord, DatabaseRecord, RestoreRecord, Store, StoreRecord,
+};
 
 pub(crate) const LEADER_KEY: &str = "/flaredb/v1/leader";
 /// The format version of all records below, as a decimal number. The key is absent in version 1. Version 2
 /// means that some database has its own GC life time, which an older release would ignore.
 const FORMAT_KEY: &str = "/flaredb/v1/format";
 const FORMAT: Format = Format::new("the placement driver's state", 2);
+pub(crate) const RESTORE_KEY: &str = "/flaredb/v1/restore";
 const CLUSTER_KEY: &str = "/flaredb/v1/cluster";
 const TSO_KEY: &str = "/flaredb/v1/tso";
 const IDS_KEY: &str = "/flaredb/v1/ids";

@@ -2,10 +2,18 @@
 //! use a real Chainfire but no running stores.
 
 use access_test::Chainfire;
-use flaredb_client::wire::own::StoreChange;
+use flaredb_client::wire::own::{
+    ChangeStoreRequest, JoinRequest, RecoverRegionsRequest, RetireRequest, SettleRequest, StoreChange,
+};
+use flaredb_core::keys::{BUILT_IN, KeyspaceId};
+use flaredb_core::region::initial_layout;
+use flaredb_core::tso::{Oracle, compose};
+use tokio::time::Instant;
 
 use super::*;
-use crate::cluster::{DatabaseRecord, HEARTBEAT_TIMEOUT, Stage, Store};
+use crate::cluster::{Cluster, DatabaseRecord, HEARTBEAT_TIMEOUT, Stage, Store, StoreRecord};
+use crate::event::{BarrierRequest, SafePointRequest};
+use crate::state_owner::MAX_IDS;
 
 mod records;
 mod stores;
@@ -22,30 +30,27 @@ async fn become_leader(chainfire: &Chainfire) -> StateOwner {
         .await
         .unwrap();
     let never = Duration::from_secs(3600);
-    let term = Term {
-        cluster: Mutex::default(),
-        oracle: Mutex::new(Oracle::new(0)),
-        waits: Mutex::default(),
-        started_at: Instant::now() - 2 * HEARTBEAT_TIMEOUT,
-        settings: Settings {
-            replicas: 3,
-            first_stores: 3,
-            dead_after: never,
-            merge_after: never,
-        },
-        lease: lease.keep_alive_in(&chainfire.tasks),
-        tso_requested: AtomicBool::new(false),
-        tso_demand: Notify::new(),
-        deletions: Notify::new(),
-        resignation: Notify::new(),
+    let settings = Settings {
+        replicas: 3,
+        first_stores: 3,
+        dead_after: never,
+        merge_after: never,
     };
-    StateOwner {
-        storage: Storage::new(client, &leadership),
-        term: Arc::new(term),
-        next_id: 1,
-        id_limit: 1,
-        gc_life_ms: 1000,
-    }
+    let mut term = Term::new(
+        Cluster::default(),
+        0,
+        settings,
+        lease.keep_alive_in(&chainfire.tasks),
+    );
+    term.started_at -= 2 * HEARTBEAT_TIMEOUT;
+    let next_id = 1;
+    let gc_life_ms = 1000;
+    StateOwner::new(
+        Storage::new(client, &leadership),
+        Arc::new(term),
+        next_id,
+        gc_life_ms,
+    )
 }
 
 /// Registers stores 1 to 4. Stores 1 to 3 have a replica of every region, and store 4 is empty.
@@ -90,7 +95,7 @@ async fn ids_and_timestamps_are_persisted_and_a_deposed_leader_issues_none() {
     let id = owner.alloc(10).await.unwrap().unwrap();
     let before_ms = now_ms();
     renew_window(&owner.storage, &owner.term).await.unwrap();
-    let grant = lock(&owner.term.oracle).grant(1, before_ms).unwrap();
+    let grant = owner.term.oracle().grant(1, before_ms).unwrap();
     let stored = owner.storage.load().await.unwrap();
     assert!(stored.next_id > id);
     assert!(stored.tso_until_ms >= grant.physical_ms);
@@ -102,12 +107,12 @@ async fn ids_and_timestamps_are_persisted_and_a_deposed_leader_issues_none() {
         .unwrap();
     let successor = become_leader(&chainfire).await;
     assert!(matches!(owner.alloc(MAX_IDS).await, Err(TermError::Deposed)));
-    *lock(&owner.term.oracle) = Oracle::new(0);
+    *owner.term.oracle() = Oracle::new(0);
     assert!(matches!(
         renew_window(&owner.storage, &owner.term).await,
         Err(TermError::Deposed)
     ));
-    assert!(lock(&owner.term.oracle).grant(1, now_ms()).is_err());
+    assert!(owner.term.oracle().grant(1, now_ms()).is_err());
 
     client.put("/flaredb/v1/format", "2").await.unwrap();
     assert_eq!(successor.storage.load().await.unwrap().next_id, stored.next_id);

@@ -3,10 +3,13 @@
 
 use chainfire_client::{Op, Txn};
 use flaredb_client::gateway;
-use flaredb_client::wire::own::{Project, Rule, Settled};
+use flaredb_client::wire::own::{
+    AdoptOrphanRequest, ChangeRequest, Project, ReconcileRequest, Rule, Rules, Settled,
+};
 use flaredb_core::access::Access;
 
 use super::*;
+use crate::storage::RESTORE_KEY;
 
 const SHOP: KeyspaceId = KeyspaceId(50);
 const TENANT: &str = "tenant/acme";
@@ -102,12 +105,12 @@ async fn an_unreadable_record_ends_the_term(owner: &StateOwner, client: &Client)
 
     let version_2 = "\u{8}\u{2}";
     for value in [garbage, version_2] {
-        client.put(restore::RESTORE_KEY, value).await.unwrap();
+        client.put(RESTORE_KEY, value).await.unwrap();
         let mut loaded = owner.storage.load().await.unwrap();
         let result = restore::begin_term(client, &owner.storage, &mut loaded, now_ms()).await;
         assert!(matches!(result, Err(TermError::Corrupt(_))), "{value:?}");
     }
-    let delete = Txn::new().then([Op::delete(restore::RESTORE_KEY)]);
+    let delete = Txn::new().then([Op::delete(RESTORE_KEY)]);
     client.txn(delete).await.unwrap();
 }
 

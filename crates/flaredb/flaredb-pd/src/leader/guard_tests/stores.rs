@@ -1,7 +1,9 @@
 //! Tests of when a store may leave the cluster, and of how the leader validates joins and heartbeats.
 
+use flaredb_client::wire::own::{ChangeStoreReply, HeartbeatRequest, RegionReport};
 use flaredb_core::map::RegionMap;
-use flaredb_core::region::Replica;
+use flaredb_core::region::{Region, Replica};
+use prost::Message;
 
 use super::*;
 use crate::members::Member;
