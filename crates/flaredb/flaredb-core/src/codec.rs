@@ -50,6 +50,9 @@ impl Codec {
                 keys::encode_boundary(&region.end),
             ));
         };
+        if region.keyspace() != Some((mode, id)) {
+            return None;
+        }
         let prefix = keys::prefix(mode, id);
         let encode = |boundary: &Bytes| {
             let key = boundary.strip_prefix(prefix.as_slice()).unwrap_or_default();
@@ -58,7 +61,7 @@ impl Codec {
                 Mode::Txn => keys::encode_boundary(key),
             }
         };
-        (region.keyspace() == Some((mode, id))).then(|| (encode(&region.start), encode(&region.end)))
+        Some((encode(&region.start), encode(&region.end)))
     }
 }
 

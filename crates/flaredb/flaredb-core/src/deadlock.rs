@@ -60,17 +60,18 @@ impl WaitForGraph {
                 .entry(wait.waiter)
                 .or_default()
                 .insert(wait.holder, edge);
-            self.edge_count += usize::from(previous.is_none());
+            if previous.is_none() {
+                self.edge_count += 1;
+            }
         }
         None
     }
 
     /// Removes the edges of a transaction that has acquired its lock or given up.
     pub fn remove_waiter(&mut self, waiter: u64) {
-        self.edge_count -= self
-            .edges
-            .remove(&waiter)
-            .map_or(0, |waiter_edges| waiter_edges.len());
+        if let Some(waiter_edges) = self.edges.remove(&waiter) {
+            self.edge_count -= waiter_edges.len();
+        }
     }
 
     fn remove_expired(&mut self, now_ms: u64) {
@@ -154,6 +155,7 @@ mod tests {
         assert_eq!(cycle, expected);
         waits.remove_waiter(3);
         assert_eq!(waits.add(wait(5, 1), 10), None);
+
         // The edge from 5 to 1 expires unless it is refreshed.
         assert!(waits.add(wait(1, 5), 10).is_some());
         assert_eq!(waits.add(wait(1, 5), WAIT_TTL_MS + 10), None);

@@ -204,7 +204,8 @@ mod tests {
             assert_eq!(prefix_end(prefix), end);
         }
         let (from, to) = bounds(Mode::Raw, KeyspaceId(255));
-        assert_eq!((&from[..], &to[..]), (&b"r\0\0\xff"[..], &b"r\0\x01\0"[..]));
+        assert_eq!(&from[..], &b"r\0\0\xff"[..]);
+        assert_eq!(&to[..], &b"r\0\x01\0"[..]);
     }
 
     #[test]
@@ -236,7 +237,8 @@ mod tests {
             prop_assert_eq!(a.cmp(&b), encode(&a).cmp(&encode(&b)));
             let with_rest = [encode(&a).as_ref(), b"rest"].concat();
             let (decoded, rest) = decode(&with_rest).unwrap();
-            prop_assert_eq!((decoded.as_ref(), rest), (a.as_slice(), b"rest".as_slice()));
+            prop_assert_eq!(decoded.as_ref(), a.as_slice());
+            prop_assert_eq!(rest, b"rest".as_slice());
         }
     }
 }

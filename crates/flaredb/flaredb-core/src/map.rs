@@ -56,7 +56,7 @@ pub struct RegionMap {
 }
 
 fn is_newer(a: Epoch, b: Epoch) -> bool {
-    a.version > b.version || a.version == b.version && a.conf_ver > b.conf_ver
+    a.version > b.version || (a.version == b.version && a.conf_ver > b.conf_ver)
 }
 
 impl RegionMap {
@@ -166,13 +166,18 @@ impl RegionMap {
     /// Returns the splits that are needed to give `keyspace` its own regions, as pairs of region ID and split
     /// key.
     pub fn missing_splits(&self, keyspace: KeyspaceId) -> Vec<(u64, Bytes)> {
-        let boundaries = [Mode::Raw, Mode::Txn].map(|mode| keys::bounds(mode, keyspace));
-        let boundaries = boundaries.into_iter().flat_map(|(start, end)| [start, end]);
-        let split_at = |key: Bytes| {
-            let region = &self.find(&key)?.region;
-            (region.start != key).then_some((region.id, key))
-        };
-        boundaries.filter_map(split_at).collect()
+        let mut splits = Vec::new();
+        for mode in [Mode::Raw, Mode::Txn] {
+            let (start, end) = keys::bounds(mode, keyspace);
+            for boundary in [start, end] {
+                if let Some(entry) = self.find(&boundary)
+                    && entry.region.start != boundary
+                {
+                    splits.push((entry.region.id, boundary));
+                }
+            }
+        }
+        splits
     }
 
     /// Iterates over all regions in key order.
@@ -227,13 +232,8 @@ mod tests {
                 ));
             }
             assert_eq!(first_gap_or_overlap(map.iter().map(|e| &e.region)), None);
-            assert_eq!(
-                (
-                    map.find(b"a").unwrap().region.id,
-                    map.find(b"m").unwrap().region.id
-                ),
-                (1, 2)
-            );
+            assert_eq!(map.find(b"a").unwrap().region.id, 1);
+            assert_eq!(map.find(b"m").unwrap().region.id, 2);
             assert_eq!(map.find_before(b"m").unwrap().region.id, 1);
             assert!(map.find_before(b"a").is_none());
             // A report from before the split is stale, even with a higher term.
@@ -274,6 +274,7 @@ mod tests {
             }
         );
         assert_eq!(first_gap_or_overlap(map.iter().map(|e| &e.region)), None);
+
         // Reports from before the merge are stale.
         for old in [&high, &frozen, &rest] {
             assert_eq!(map.apply_report(entry(old, 9)), ReportOutcome::Stale);

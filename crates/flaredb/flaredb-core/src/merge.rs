@@ -118,12 +118,11 @@ impl Region {
         }
         let (start, end) = self.merged_range(source).ok_or(MergeError::NotAdjacent)?;
         let mut absorbed = self.absorbed.clone();
-        let source_ids = source.absorbed.iter().chain([&source.id]);
-        source_ids.for_each(|id| {
+        for id in source.absorbed.iter().chain([&source.id]) {
             if !absorbed.contains(id) {
                 absorbed.push(*id);
             }
-        });
+        }
         absorbed.drain(..absorbed.len().saturating_sub(MAX_ABSORBED));
         Ok(Region {
             start,
@@ -181,7 +180,9 @@ pub fn merge_status(source: &Region, observed: &Region) -> MergeStatus {
     }
     let is_past_merge_epoch =
         observed.epoch.version > merging.epoch.version || observed.epoch.conf_ver > merging.epoch.conf_ver;
-    if observed.id == merging.target && is_past_merge_epoch || observed.absorbed.contains(&merging.target) {
+    let target_has_changed = observed.id == merging.target && is_past_merge_epoch;
+    let target_was_absorbed = observed.absorbed.contains(&merging.target);
+    if target_has_changed || target_was_absorbed {
         MergeStatus::Aborted
     } else {
         MergeStatus::Undecided
@@ -208,7 +209,7 @@ pub fn next_action(
         MergeStatus::Merged => MergeAction::Wait,
         MergeStatus::Aborted => MergeAction::Thaw,
         // An outdated state of the target says nothing about the merge.
-        MergeStatus::Undecided if (target.id, target.epoch) != (merging.target, merging.epoch) => {
+        MergeStatus::Undecided if target.id != merging.target || target.epoch != merging.epoch => {
             MergeAction::Wait
         }
         MergeStatus::Undecided if target.replicas.iter().all(|r| ready_stores.contains(&r.store)) => {
@@ -272,12 +273,12 @@ mod tests {
             let frozen = source.freeze(for_target(target)).unwrap();
             assert_eq!(frozen.epoch.version, source.epoch.version + 1);
             let whole = target.absorb(&frozen).unwrap();
-            assert_eq!((&whole.start, &whole.end), (&low.start, &high.end));
-            assert!(whole.epoch.version > frozen.epoch.version && whole.epoch.version > target.epoch.version);
-            assert_eq!(
-                (whole.id, whole.absorbed.as_slice()),
-                (target.id, &[source.id][..])
-            );
+            assert_eq!(&whole.start, &low.start);
+            assert_eq!(&whole.end, &high.end);
+            assert!(whole.epoch.version > frozen.epoch.version);
+            assert!(whole.epoch.version > target.epoch.version);
+            assert_eq!(whole.id, target.id);
+            assert_eq!(whole.absorbed.as_slice(), &[source.id][..]);
             assert_eq!(
                 whole.absorb(&frozen),
                 Err(MergeError::TargetChanged),
@@ -301,6 +302,7 @@ mod tests {
         assert_eq!(low.check_can_absorb(&moved), Err(MergeError::Placement));
         moved.replicas[2].learner = true;
         assert_eq!(moved.freeze(for_target(&low)), Err(MergeError::Placement));
+
         // Another keyspace begins where this one ends.
         let (start, end) = crate::keys::bounds(crate::keys::Mode::Raw, crate::keys::IAM);
         let mut last = region(4, "y", "z", 1);
@@ -323,12 +325,14 @@ mod tests {
             [merge_status(&frozen, &old), merge_status(&frozen, &target)],
             [MergeStatus::Undecided; 2]
         );
+
         // After a merge and a later split, both halves record the merge.
         let whole = target.absorb(&frozen).unwrap();
         let (low, high) = whole.split(&source.start, 9).unwrap();
         for observed in [&whole, &low, &high] {
             assert_eq!(merge_status(&frozen, observed), MergeStatus::Merged);
         }
+
         // The merge is aborted if the target was split, moved, fenced or absorbed by a third region.
         let (low, high) = target.split(b"r\0\0\0c", 9).unwrap();
         let mut moved = target.clone();

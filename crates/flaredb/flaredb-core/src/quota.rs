@@ -15,13 +15,17 @@ pub struct TokenBucket {
     refilled_at_ms: u64,
 }
 
+const MILLITOKENS_PER_REQUEST: u64 = 1_000;
+/// The time in which an empty bucket fills.
+const FULL_REFILL_MS: u64 = 1_000;
+
 impl TokenBucket {
     /// Creates a full bucket. A rate of 0 is treated as 1.
     pub fn new(per_s: u64, now_ms: u64) -> TokenBucket {
         let per_s = per_s.max(1);
         TokenBucket {
             per_s,
-            millitokens: per_s.saturating_mul(1_000),
+            millitokens: per_s.saturating_mul(MILLITOKENS_PER_REQUEST),
             refilled_at_ms: now_ms,
         }
     }
@@ -29,24 +33,26 @@ impl TokenBucket {
     /// Changes the rate. Available tokens are kept, up to the new capacity.
     pub fn set_rate(&mut self, per_s: u64) {
         self.per_s = per_s.max(1);
-        self.millitokens = self.millitokens.min(self.per_s.saturating_mul(1_000));
+        self.millitokens = self
+            .millitokens
+            .min(self.per_s.saturating_mul(MILLITOKENS_PER_REQUEST));
     }
 
     /// Takes a token for one request. If none is available, returns the number of milliseconds until one is.
     pub fn take(&mut self, now_ms: u64) -> Result<(), u64> {
-        let elapsed_ms = now_ms.saturating_sub(self.refilled_at_ms).min(1_000);
+        let elapsed_ms = now_ms.saturating_sub(self.refilled_at_ms).min(FULL_REFILL_MS);
         // Never move the refill time backwards, so that a clock reset cannot credit the same period twice.
         self.refilled_at_ms = self.refilled_at_ms.max(now_ms);
         let filled = self
             .millitokens
             .saturating_add(elapsed_ms.saturating_mul(self.per_s));
-        self.millitokens = filled.min(self.per_s.saturating_mul(1_000));
-        match self.millitokens.checked_sub(1_000) {
+        self.millitokens = filled.min(self.per_s.saturating_mul(MILLITOKENS_PER_REQUEST));
+        match self.millitokens.checked_sub(MILLITOKENS_PER_REQUEST) {
             Some(remaining) => {
                 self.millitokens = remaining;
                 Ok(())
             }
-            None => Err((1_000 - self.millitokens).div_ceil(self.per_s)),
+            None => Err((MILLITOKENS_PER_REQUEST - self.millitokens).div_ceil(self.per_s)),
         }
     }
 }
@@ -74,10 +80,13 @@ mod tests {
         }
         assert_eq!(bucket.take(1_000), Err(100));
         assert_eq!(bucket.take(1_050), Err(50));
-        assert_eq!((bucket.take(1_100), bucket.take(1_100)), (Ok(()), Err(100)));
+        assert_eq!(bucket.take(1_100), Ok(()));
+        assert_eq!(bucket.take(1_100), Err(100));
+
         // A long idle period yields only one second's worth of tokens, and a clock reset yields none.
         let granted = (0..100).filter(|_| bucket.take(9_000).is_ok()).count();
-        assert_eq!((granted, bucket.take(5_000)), (10, Err(100)));
+        assert_eq!(granted, 10);
+        assert_eq!(bucket.take(5_000), Err(100));
         bucket.set_rate(1);
         assert_eq!(bucket.take(9_500), Err(500));
     }

@@ -64,8 +64,11 @@ mod tests {
             value: "v".into(),
         };
         assert_eq!(RawValue::decode(value.encode()), Some(value.clone()));
-        assert!(value.is_alive(109) && !value.is_alive(110));
-        assert_eq!((value.ttl_s(100), value.ttl_s(109), value.ttl_s(200)), (10, 1, 0));
+        assert!(value.is_alive(109));
+        assert!(!value.is_alive(110));
+        assert_eq!(value.ttl_s(100), 10);
+        assert_eq!(value.ttl_s(109), 1);
+        assert_eq!(value.ttl_s(200), 0);
         let forever = RawValue {
             expires_at_s: expiry_time(0, 100),
             value: "v".into(),

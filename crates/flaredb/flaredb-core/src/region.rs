@@ -286,12 +286,14 @@ mod tests {
     fn a_split_makes_two_halves_of_the_next_version() {
         let whole = region("b", "y");
         let (low, high) = whole.split(b"m", 2).unwrap();
-        assert_eq!((low.id, &low.start[..], &low.end[..]), (1, &b"b"[..], &b"m"[..]));
-        assert_eq!(
-            (high.id, &high.start[..], &high.end[..]),
-            (2, &b"m"[..], &b"y"[..])
-        );
-        assert_eq!((low.epoch.version, high.epoch.version), (2, 2));
+        assert_eq!(low.id, 1);
+        assert_eq!(&low.start[..], &b"b"[..]);
+        assert_eq!(&low.end[..], &b"m"[..]);
+        assert_eq!(high.id, 2);
+        assert_eq!(&high.start[..], &b"m"[..]);
+        assert_eq!(&high.end[..], &b"y"[..]);
+        assert_eq!(low.epoch.version, 2);
+        assert_eq!(high.epoch.version, 2);
         for split_key in ["b", "a", "y", "z"] {
             assert_eq!(
                 whole.split(split_key.as_bytes(), 2),
@@ -308,8 +310,12 @@ mod tests {
         assert_eq!(part.clip(b"", b""), ("b".into(), "y".into()));
         assert_eq!(part.clip(b"c", b"d"), ("c".into(), "d".into()));
         assert_eq!(part.clip(b"c", b"z"), ("c".into(), "y".into()));
-        assert!(part.covers(b"b", b"y") && !part.covers(b"b", b"") && !part.covers(b"a", b"c"));
-        assert!(part.overlaps(b"a", b"c") && !part.overlaps(b"y", b"") && !part.overlaps(b"", b"b"));
+        assert!(part.covers(b"b", b"y"));
+        assert!(!part.covers(b"b", b""));
+        assert!(!part.covers(b"a", b"c"));
+        assert!(part.overlaps(b"a", b"c"));
+        assert!(!part.overlaps(b"y", b""));
+        assert!(!part.overlaps(b"", b"b"));
         assert!(region("", "").covers(b"", b""));
     }
 }

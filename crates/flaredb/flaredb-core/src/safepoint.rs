@@ -103,6 +103,7 @@ mod tests {
             next_safe_point(ts(30_000), lifetime_ms, ts(7_000), Some(ts(7_000))),
             None
         );
+
         // A barrier older than the current safe point does not move the safe point backwards.
         assert_eq!(
             next_safe_point(ts(30_000), lifetime_ms, ts(7_000), Some(ts(3_000))),
@@ -117,8 +118,10 @@ mod tests {
             ts: 1,
             ends_at_ms: 100,
         };
-        assert!(barrier.holds_back(Some(IAM), 99) && barrier.holds_back(None, 99));
-        assert!(!barrier.holds_back(Some(DEFAULT), 99) && !barrier.holds_back(Some(IAM), 100));
+        assert!(barrier.holds_back(Some(IAM), 99));
+        assert!(barrier.holds_back(None, 99));
+        assert!(!barrier.holds_back(Some(DEFAULT), 99));
+        assert!(!barrier.holds_back(Some(IAM), 100));
     }
 
     #[test]
@@ -133,6 +136,7 @@ mod tests {
         assert_eq!(collectable_ts(&map, DEFAULT, settled(0)), 9);
         assert_eq!(collectable_ts(&map, DEFAULT, settled(whole.id)), 5);
         assert_eq!(collectable_ts(&map, IAM, settled(whole.id)), 9);
+
         // Only one half of a split has reported so far.
         let (low, high) = whole.split(b"x\0\0\0m", 100).unwrap();
         let entry = |region: &Region| Entry {

@@ -229,15 +229,14 @@ pub fn schedule(stores: &[StoreView], regions: &[&Entry], options: &ScheduleOpti
     let mut loads = StoreLoads::new(stores, regions);
     let merges = merge_candidates(stores, regions, options);
     let mut operators: Vec<Operator> = Vec::new();
-    let mut add = |entry: &Entry, step: Step| {
-        operators.push(operator(entry, step));
-        operators.len() >= options.max_operators
-    };
-    let mut repaired = BTreeSet::new();
+
     let is_schedulable = |entry: &&&Entry| {
         let frozen = entry.region.merging.is_some();
         entry.leader != 0 && !frozen && !options.excluded_regions.contains(&entry.region.id)
     };
+
+    // Repairs come first.
+    let mut repaired = BTreeSet::new();
     for entry in regions.iter().filter(is_schedulable) {
         let merge_pair = merges
             .iter()
@@ -250,26 +249,44 @@ pub fn schedule(stores: &[StoreView], regions: &[&Entry], options: &ScheduleOpti
                 *store_weight += weight(entry);
             }
             repaired.insert(entry.region.id);
-            if add(entry, step) {
+            operators.push(operator(entry, step));
+            if operators.len() >= options.max_operators {
                 return operators;
             }
         }
     }
+
+    // Merge the pairs of which neither region is being repaired.
     for (source, target) in &merges {
-        let busy = [source, target].iter().any(|e| repaired.contains(&e.region.id));
-        if !busy && add(source, merge_step(source, &target.region)) {
+        if repaired.contains(&source.region.id) || repaired.contains(&target.region.id) {
+            continue;
+        }
+        operators.push(operator(source, merge_step(source, &target.region)));
+        if operators.len() >= options.max_operators {
             return operators;
         }
     }
+
     if operators.is_empty() {
         let movable: Vec<&Entry> = regions.iter().filter(is_schedulable).copied().collect();
-        let balance_operator = balance_by_load(&movable, &loads, options.now_ms)
-            .or_else(|| balance_by_leader_count(&movable, &loads))
-            // Do not spread unreplicated regions, because losing any one disk would then lose data.
-            .or_else(|| balance_by_size(&movable, &loads).filter(|_| options.replicas > 1));
-        operators.extend(balance_operator);
+        operators.extend(balance(&movable, &loads, options));
     }
     operators
+}
+
+/// Returns one balancing move: for request load, else for leader count, else for data size.
+fn balance(regions: &[&Entry], loads: &StoreLoads, options: &ScheduleOptions) -> Option<Operator> {
+    if let Some(transfer) = balance_by_load(regions, loads, options.now_ms) {
+        return Some(transfer);
+    }
+    if let Some(transfer) = balance_by_leader_count(regions, loads) {
+        return Some(transfer);
+    }
+    // Do not spread unreplicated regions, because losing any one disk would then lose data.
+    if options.replicas <= 1 {
+        return None;
+    }
+    balance_by_size(regions, loads)
 }
 
 fn operator(entry: &Entry, step: Step) -> Operator {
@@ -296,12 +313,10 @@ fn repair_step(
     let region = &entry.region;
     let leader = entry.leader;
     if let Some(learner) = region.replicas.iter().find(|r| r.learner) {
-        let step = if loads.is_leaving(learner.store) {
-            Step::Remove
-        } else {
-            Step::Promote
-        };
-        return Some(step(learner.store));
+        if loads.is_leaving(learner.store) {
+            return Some(Step::Remove(learner.store));
+        }
+        return Some(Step::Promote(learner.store));
     }
     let voters = loads.remaining_voters(region);
     if voters.len() < replicas {
@@ -324,6 +339,8 @@ fn repair_step(
             loads.pick_voter_to_remove(&voters, leader, merge_target)?,
         );
     }
+
+    // The replica count is right. Add a learner if moving a voter there would even out the zones.
     if !loads.has_zones {
         return None;
     }
@@ -415,15 +432,20 @@ fn balance_by_load(regions: &[&Entry], loads: &StoreLoads, now_ms: u64) -> Optio
     if *max_load < BUSY_REQUESTS_PER_S || regions.iter().any(is_warming_up) {
         return None;
     }
-    let led_regions = regions.iter().filter(|entry| entry.leader == *busiest_store);
-    let moves = led_regions.flat_map(|entry| {
-        let others = loads.request_rates.iter();
-        let others =
-            others.filter(|(store, _)| *store != busiest_store && has_voter_on(&entry.region, **store));
-        others.map(|(store, load)| ((max_load - entry.load).max(load + entry.load), *store, *entry))
-    });
-    let (new_peak, to, entry) =
-        moves.min_by_key(|(new_peak, store, entry)| (*new_peak, *store, entry.region.id))?;
+
+    // List every possible transfer, with the higher of the two stores' loads after it.
+    let mut moves = Vec::new();
+    for entry in regions.iter().filter(|entry| entry.leader == *busiest_store) {
+        for (store, load) in &loads.request_rates {
+            if store != busiest_store && has_voter_on(&entry.region, *store) {
+                let new_peak = (max_load - entry.load).max(load + entry.load);
+                moves.push((new_peak, *store, *entry));
+            }
+        }
+    }
+    let (new_peak, to, entry) = moves
+        .into_iter()
+        .min_by_key(|(new_peak, store, entry)| (*new_peak, *store, entry.region.id))?;
     let is_worthwhile = new_peak * (100 + MIN_LOAD_GAIN_PERCENT) <= max_load * 100;
     is_worthwhile.then(|| operator(entry, Step::TransferLeader(to)))
 }
@@ -457,6 +479,8 @@ fn balance_by_size(regions: &[&Entry], loads: &StoreLoads) -> Option<Operator> {
         .map(|(id, store_weight)| (*store_weight, *id))
         .collect();
     emptiest.sort_unstable();
+
+    // Keep the emptiest store of each zone, if it is far enough below the fullest store.
     let mut zones = BTreeSet::new();
     emptiest.retain(|(target_weight, store)| {
         max_weight >= target_weight + IMBALANCE_THRESHOLD && zones.insert(loads.zone(*store))
@@ -470,10 +494,12 @@ fn balance_by_size(regions: &[&Entry], loads: &StoreLoads) -> Option<Operator> {
             voters.push(store);
             let source_store = loads.pick_voter_to_remove(&voters, entry.leader, None)?;
             let store_weight = *loads.replica_weights.get(&source_store)?;
-            (store_weight >= target_weight + IMBALANCE_THRESHOLD * weight(entry)).then_some((
-                (store_weight, weight(entry), source_store != entry.leader),
-                *entry,
-            ))
+            if store_weight < target_weight + IMBALANCE_THRESHOLD * weight(entry) {
+                return None;
+            }
+            // Prefer the fullest source store, then the largest region, then a follower's replica.
+            let rank = (store_weight, weight(entry), source_store != entry.leader);
+            Some((rank, *entry))
         });
         let (_, entry) = candidates.max_by_key(|(rank, _)| *rank)?;
         Some(operator(entry, Step::AddLearner(store)))

@@ -126,7 +126,8 @@ mod tests {
         let end = oracle.window_to_persist(500).unwrap();
         oracle.on_window_persisted(end);
         let first = oracle.grant(1, 500).unwrap();
-        assert_eq!((first.physical_ms, first.logical), (1_000, 0));
+        assert_eq!(first.physical_ms, 1_000);
+        assert_eq!(first.logical, 0);
         assert_eq!(oracle.grant(1, end), Err(TsoError::Window));
         assert_eq!(oracle.grant(0, 500), Err(TsoError::Count));
         assert_eq!(oracle.grant(MAX_COUNT + 1, 500), Err(TsoError::Count));

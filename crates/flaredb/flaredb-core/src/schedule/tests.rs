@@ -115,10 +115,12 @@ fn a_healthy_cluster_is_left_alone() {
         entry(3, 3, &[1, 2, 3]),
     ];
     assert_eq!(steps(&stores(&[1, 2, 3], &[]), &entries), []);
+
     // A briefly silent store triggers nothing.
     let mut silent = stores(&[1, 2, 3], &[]);
     silent[2].alive = false;
     assert_eq!(steps(&silent, &entries), []);
+
     // A store is dead, but no other store can take its replicas.
     assert_eq!(steps(&stores(&[1, 2], &[3]), &entries[..2]), []);
 }
@@ -140,6 +142,7 @@ fn a_dead_store_is_replaced_step_by_step() {
     assert_eq!(steps(&cluster, std::slice::from_ref(&region)), [Step::Remove(3)]);
     region.region.replicas.remove(2);
     assert_eq!(steps(&cluster, std::slice::from_ref(&region)), []);
+
     // If the store returns before the removal, one surplus replica is removed, but not the leader's.
     let over_replicated = entry(1, 1, &[1, 2, 3, 4]);
     assert_eq!(
@@ -248,6 +251,7 @@ fn small_neighbours_are_merged() {
     check(&small, &[(1, Step::MergeInto(2))]);
     check(&[sized(1, 6, 20), sized(2, 5, 30)], &[]);
     check(&[sized(1, 1, 60), sized(2, 1, 50)], &[]);
+
     // No merge if the regions are not adjacent or not in one keyspace, if one is too young, has a new leader
     // or none, is unmeasured, frozen or busy, or if a store is silent.
     check(&[sized(1, 1, 1), sized(3, 1, 1)], &[]);
@@ -336,11 +340,8 @@ fn check_placed(cluster: &[StoreView], entries: &mut Vec<Entry>, options: &Sched
     let zones = zone_of.values().collect::<BTreeSet<_>>().len();
     for Entry { region, .. } in entries {
         let used: BTreeSet<usize> = region.replicas.iter().map(|r| zone_of[&r.store]).collect();
-        assert_eq!(
-            (region.replicas.len(), used.len()),
-            (3, zones.min(3)),
-            "{region:?}"
-        );
+        assert_eq!(region.replicas.len(), 3, "{region:?}");
+        assert_eq!(used.len(), zones.min(3), "{region:?}");
     }
 }
 

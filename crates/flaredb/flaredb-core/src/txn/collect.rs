@@ -111,15 +111,20 @@ impl GarbageCounter {
 
     /// Finishes the current key and returns how many of its records can be removed.
     pub fn finish_key(&mut self) -> usize {
-        let removable = self.garbage + usize::from(self.visible_kind == Some(WriteKind::Delete));
+        let mut removable = self.garbage;
+        if self.visible_kind == Some(WriteKind::Delete) {
+            removable += 1;
+        }
         let has_visible_value = self.visible_kind == Some(WriteKind::Put);
-        let [second, first] = self.after_safe_point;
-        let next = match first {
+        let [second_oldest, oldest] = self.after_safe_point;
+        let next_garbage = match oldest {
             // A key's first value supersedes nothing, so garbage appears only with the record after it.
-            Some((_, WriteKind::Put)) if !has_visible_value => second,
-            first => first,
+            Some((_, WriteKind::Put)) if !has_visible_value => second_oldest,
+            _ => oldest,
         };
-        self.next_garbage_ts = self.next_garbage_ts.min(next.map_or(u64::MAX, |(ts, _)| ts));
+        if let Some((commit_ts, _)) = next_garbage {
+            self.next_garbage_ts = self.next_garbage_ts.min(commit_ts);
+        }
         self.visible_kind = None;
         self.garbage = 0;
         self.after_safe_point = [None; 2];

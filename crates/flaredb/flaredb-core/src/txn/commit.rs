@@ -129,9 +129,11 @@ pub fn cleanup<R: Reader>(
 ) -> Result<Result<Vec<Change>, KeyError>, R::Error> {
     if let Some(lock) = reader.lock(key)?
         && lock.start_ts == start_ts
-        && (lock.sealed || now != 0 && !lock.is_expired(now))
     {
-        return Ok(Err(lock.locked_error(key)));
+        let is_within_ttl = now != 0 && !lock.is_expired(now);
+        if lock.sealed || is_within_ttl {
+            return Ok(Err(lock.locked_error(key)));
+        }
     }
     rollback(reader, std::slice::from_ref(key), start_ts)
 }

@@ -108,14 +108,11 @@ fn prewrite_key<R: Reader>(
         // The key is already prewritten, so this request is a retry.
         Some(lock) if lock.kind() != LockKind::Pessimistic => return Ok(Ok(())),
         Some(_) => {}
-        None => {
-            if let Err(error) = check_unlocked_key(reader, request, mutation)? {
-                return Ok(match error {
-                    Some(error) => Err(error),
-                    None => Ok(()),
-                });
-            }
-        }
+        None => match check_unlocked_key(reader, request, mutation)? {
+            UnlockedKey::Writable => {}
+            UnlockedKey::AlreadyCommitted => return Ok(Ok(())),
+            UnlockedKey::Conflict(error) => return Ok(Err(error)),
+        },
     }
     if matches!(mutation.op(), Op::Insert | Op::CheckAbsent)
         && committed_value(reader, key, u64::MAX)?.is_some()
@@ -193,45 +190,49 @@ pub fn seal<R: Reader>(
     Ok(Ok((max_seal_ts, out)))
 }
 
-/// Checks an unlocked key for conflicts. `Err(None)` means that the transaction has already committed the
-/// key, so the prewrite is a retry and has nothing to do.
+/// What the write records of an unlocked key mean for a prewrite.
+enum UnlockedKey {
+    Writable,
+    /// The transaction has already committed the key, so the prewrite is a retry and has nothing to do.
+    AlreadyCommitted,
+    Conflict(KeyError),
+}
+
 fn check_unlocked_key<R: Reader>(
     reader: &R,
     request: &Prewrite,
     mutation: &Mutation,
-) -> Result<Result<(), Option<KeyError>>, R::Error> {
+) -> Result<UnlockedKey, R::Error> {
     let key = &mutation.key;
     let Some((commit_ts, newest)) = reader.write(key, u64::MAX)? else {
-        return Ok(Ok(()));
+        return Ok(UnlockedKey::Writable);
     };
     if commit_ts < request.start_ts {
-        return Ok(Ok(()));
+        return Ok(UnlockedKey::Writable);
     }
     let reason = match find_txn_record(reader, key, request.start_ts)? {
-        TxnRecord::Committed(_) => return Ok(Err(None)),
+        TxnRecord::Committed(_) => return Ok(UnlockedKey::AlreadyCommitted),
         TxnRecord::RolledBack => ConflictReason::SelfRolledBack,
         // The only newer records are rollbacks of other transactions, which are not conflicts.
         TxnRecord::Missing
             if newest.kind() == WriteKind::Rollback && !changed_since(reader, key, request.start_ts)? =>
         {
-            return Ok(Ok(()));
+            return Ok(UnlockedKey::Writable);
         }
         TxnRecord::Missing => ConflictReason::Optimistic,
     };
     if mutation.has_pessimistic_lock {
-        return Ok(Err(Some(KeyError::PessimisticLockGone(
-            key.clone(),
-            request.start_ts,
-        ))));
+        let error = KeyError::PessimisticLockGone(key.clone(), request.start_ts);
+        return Ok(UnlockedKey::Conflict(error));
     }
-    Ok(Err(Some(KeyError::Conflict {
+    Ok(UnlockedKey::Conflict(KeyError::Conflict {
         key: key.clone(),
         start_ts: request.start_ts,
         other_start_ts: newest.start_ts,
         other_commit_ts: commit_ts,
         primary: request.primary.clone(),
         reason,
-    })))
+    }))
 }
 
 /// Returns whether any transaction committed `key` at or after `since`.

@@ -79,33 +79,50 @@ pub fn read<R: Reader>(
                 return Ok(Err(lock.locked_error(key)));
             }
             Some(lock) if lock.kind() == LockKind::Delete => return Ok(Ok(None)),
-            Some(lock) => return Ok(Ok(Some((load_value(reader, key, &write_for_lock(&lock))?, 0)))),
+            Some(lock) => {
+                let value = load_value(reader, key, &write_for_lock(&lock))?;
+                return Ok(Ok(Some((value, 0))));
+            }
         },
         Isolation::CheckTimestamp => {
-            let is_pending_change = |lock: &Lock| {
-                matches!(lock.kind(), LockKind::Put | LockKind::Delete)
-                    && !options.resolved.contains(&lock.start_ts)
-            };
-            let locked = reader
-                .lock(key)?
-                .filter(is_pending_change)
-                .map(|lock| (lock.start_ts, 0));
-            let newer = last_change(reader, key, u64::MAX)?.filter(|(commit_ts, _)| *commit_ts > ts);
-            if let Some((other_start_ts, other_commit_ts)) =
-                locked.or_else(|| newer.map(|(commit_ts, write)| (write.start_ts, commit_ts)))
-            {
-                return Ok(Err(KeyError::Conflict {
-                    key: key.clone(),
-                    start_ts: ts,
-                    other_start_ts,
-                    other_commit_ts,
-                    primary: key.clone(),
-                    reason: ConflictReason::NewerThanRead,
-                }));
+            if let Some(conflict) = newer_change_conflict(reader, key, options)? {
+                return Ok(Err(conflict));
             }
         }
     }
     Ok(Ok(committed_value(reader, key, ts)?))
+}
+
+/// Returns a conflict if `key` has a pending change, or was changed after the read's timestamp.
+fn newer_change_conflict<R: Reader>(
+    reader: &R,
+    key: &Bytes,
+    options: &ReadOptions<'_>,
+) -> Result<Option<KeyError>, R::Error> {
+    let conflict = |other_start_ts, other_commit_ts| KeyError::Conflict {
+        key: key.clone(),
+        start_ts: options.ts,
+        other_start_ts,
+        other_commit_ts,
+        primary: key.clone(),
+        reason: ConflictReason::NewerThanRead,
+    };
+    let lock = reader.lock(key)?;
+    let newest_change = last_change(reader, key, u64::MAX)?;
+
+    if let Some(lock) = lock
+        && matches!(lock.kind(), LockKind::Put | LockKind::Delete)
+        && !options.resolved.contains(&lock.start_ts)
+    {
+        // A pending change has no commit timestamp yet.
+        return Ok(Some(conflict(lock.start_ts, 0)));
+    }
+    if let Some((commit_ts, write)) = newest_change
+        && commit_ts > options.ts
+    {
+        return Ok(Some(conflict(write.start_ts, commit_ts)));
+    }
+    Ok(None)
 }
 
 /// Returns the value committed at or before `ts` and its commit timestamp, ignoring locks.
@@ -114,9 +131,12 @@ pub(crate) fn committed_value<R: Reader>(
     key: &[u8],
     ts: u64,
 ) -> Result<Option<(Bytes, u64)>, R::Error> {
-    let put = last_change(reader, key, ts)?.filter(|(_, write)| write.kind() == WriteKind::Put);
-    put.map(|(commit_ts, write)| Ok((load_value(reader, key, &write)?, commit_ts)))
-        .transpose()
+    match last_change(reader, key, ts)? {
+        Some((commit_ts, write)) if write.kind() == WriteKind::Put => {
+            Ok(Some((load_value(reader, key, &write)?, commit_ts)))
+        }
+        _ => Ok(None),
+    }
 }
 
 /// Returns the newest put or delete record at or before `ts`, with its commit timestamp.
@@ -127,6 +147,7 @@ pub fn last_change<R: Reader>(reader: &R, key: &[u8], ts: u64) -> Result<Option<
             WriteKind::Put | WriteKind::Delete => return Ok(Some((commit_ts, write))),
             WriteKind::Lock | WriteKind::Rollback if commit_ts == 0 => break,
             WriteKind::Lock | WriteKind::Rollback => {
+                // Continue below this record, or jump to the last change if the record names it.
                 seek_ts = write.last_change_ts.unwrap_or(u64::MAX).min(commit_ts - 1)
             }
         }

@@ -182,7 +182,9 @@ fn value_is_visible_from_its_commit_timestamp() {
     assert!(matches!(db.get("a", 15), Err(KeyError::Locked(..))));
     assert_eq!(db.get("a", 9), Ok(None));
     db.commit("a", 10, 20).unwrap();
-    assert_eq!((db.get("a", 19), db.get("a", 20)), (Ok(None), value("1")));
+    assert_eq!(db.get("a", 19), Ok(None));
+    assert_eq!(db.get("a", 20), value("1"));
+
     // Repeating a commit or prewrite is harmless, but a commit must be later than the start timestamp.
     db.commit("a", 10, 20).unwrap();
     db.prewrite("a", "1", 10).unwrap();
@@ -196,7 +198,8 @@ fn value_is_visible_from_its_commit_timestamp() {
     db.rollback("a", 30).unwrap();
     db.prewrite("a", &long, 31).unwrap();
     db.commit("a", 31, 32).unwrap();
-    assert_eq!((db.get("a", 40), db.get("a", 31)), (value(&long), value("1")));
+    assert_eq!(db.get("a", 40), value(&long));
+    assert_eq!(db.get("a", 31), value("1"));
 }
 
 #[test]
@@ -215,6 +218,7 @@ fn conflicting_and_delayed_requests_fail() {
         }
     ));
     db.prewrite("a", "2", 21).unwrap();
+
     // After a rollback, both a commit and a repeated prewrite fail.
     db.rollback("a", 21).unwrap();
     assert!(matches!(db.commit("a", 21, 22), Err(KeyError::NoLock(..))));
@@ -227,9 +231,11 @@ fn conflicting_and_delayed_requests_fail() {
         }
     ));
     assert!(matches!(db.rollback("a", 10), Err(KeyError::Committed(..))));
+
     // A rollback that overtakes its prewrite still makes the prewrite fail.
     db.rollback("b", 5).unwrap();
     assert!(db.prewrite("b", "1", 5).is_err());
+
     // A newer rollback record of another transaction is not a conflict.
     db.rollback("c", 50).unwrap();
     db.prewrite("c", "1", 40).unwrap();
@@ -249,6 +255,7 @@ fn insert_requires_an_absent_key() {
     db.commit("a", 20, 21).unwrap();
     db.prewrite_all(&[("a", Op::CheckAbsent, "")], 22, false).unwrap();
     db.prewrite_all(&[("a", Op::Insert, "2")], 22, false).unwrap();
+
     // If one key fails, no key is locked.
     let both = db.prewrite_all(&[("b", Op::Put, "1"), ("a", Op::Put, "1")], 23, false);
     assert_eq!(both.unwrap_err().len(), 1);
@@ -262,10 +269,12 @@ fn pessimistic_locks_block_writers_but_not_readers() {
     db.commit("a", 1, 2).unwrap();
     assert_eq!(db.lock_pessimistic("a", 10, 10), Ok(vec![Some("1".into())]));
     assert_eq!(db.get("a", 15), value("1"));
-    assert!(db.lock_pessimistic("a", 11, 11).is_err() && db.prewrite("a", "2", 11).is_err());
+    assert!(db.lock_pessimistic("a", 11, 11).is_err());
+    assert!(db.prewrite("a", "2", 11).is_err());
     db.prewrite_all(&[("a", Op::Put, "2")], 10, true).unwrap();
     assert!(db.get("a", 15).is_err());
     db.commit("a", 10, 20).unwrap();
+
     // The key changed after `for_update_ts`, so the client must retry with a newer one.
     let stale = db.lock_pessimistic("a", 12, 15).unwrap_err();
     assert!(matches!(
@@ -281,6 +290,7 @@ fn pessimistic_locks_block_writers_but_not_readers() {
     let Ok(changes) = pessimistic_rollback(&db, &["a".into()], 12, 21);
     db.apply(changes);
     assert!(db.locks.is_empty());
+
     // The pessimistic lock was released, and another transaction has written the key since.
     db.prewrite("a", "3", 30).unwrap();
     db.commit("a", 30, 31).unwrap();
@@ -295,6 +305,8 @@ fn status_check_reports_live_expired_and_committed_transactions() {
     db.prewrite("a", "1", ts(1_000)).unwrap();
     let alive = db.check_txn_status("a", ts(1_000), ts(1_050)).unwrap();
     assert!(alive.lock.is_some() && alive.action == StatusAction::None);
+
+    // A heartbeat extends the lock's TTL. Once that has passed, a status check rolls the transaction back.
     let Ok(beat) = heartbeat(&db, &"a".into(), ts(1_000), 500);
     let (ttl_ms, changes) = beat.unwrap();
     db.apply(changes);
@@ -306,11 +318,11 @@ fn status_check_reports_live_expired_and_committed_transactions() {
             .is_some()
     );
     let expired = db.check_txn_status("a", ts(1_000), ts(1_600)).unwrap();
-    assert_eq!(
-        (expired.action, expired.commit_ts),
-        (StatusAction::ExpiredRolledBack, 0)
-    );
+    assert_eq!(expired.action, StatusAction::ExpiredRolledBack);
+    assert_eq!(expired.commit_ts, 0);
     assert!(db.commit("a", ts(1_000), ts(1_700)).is_err());
+
+    // An unknown transaction is rolled back, and a committed one reports its commit timestamp.
     let absent = db.check_txn_status("b", ts(1_000), ts(1_600)).unwrap();
     assert_eq!(absent.action, StatusAction::AbsentRolledBack);
     assert!(db.prewrite("b", "1", ts(1_000)).is_err());
@@ -320,6 +332,7 @@ fn status_check_reports_live_expired_and_committed_transactions() {
         db.check_txn_status("c", ts(2_000), ts(9_000)).unwrap().commit_ts,
         ts(2_001)
     );
+
     // A lock does not block a reader if its commit was pushed past the read, or if the reader has resolved
     // it.
     let mut lock = Lock {
@@ -327,13 +340,12 @@ fn status_check_reports_live_expired_and_committed_transactions() {
         min_commit_ts: 30,
         ..Lock::default()
     };
-    assert!(
-        !blocks_read(&lock, b"k", 20, &[])
-            && blocks_read(&lock, b"k", 30, &[])
-            && !blocks_read(&lock, b"k", 30, &[10])
-    );
+    assert!(!blocks_read(&lock, b"k", 20, &[]));
+    assert!(blocks_read(&lock, b"k", 30, &[]));
+    assert!(!blocks_read(&lock, b"k", 30, &[10]));
     lock.primary = "k".into();
-    assert!(!blocks_read(&lock, b"k", u64::MAX, &[]) && blocks_read(&lock, b"j", u64::MAX, &[]));
+    assert!(!blocks_read(&lock, b"k", u64::MAX, &[]));
+    assert!(blocks_read(&lock, b"j", u64::MAX, &[]));
     lock.sealed = true;
     assert!(blocks_read(&lock, b"k", u64::MAX, &[]));
 }
@@ -373,6 +385,7 @@ fn account(number: usize) -> String {
 fn resolve_blocking_lock(db: &mut MemoryStore, error: &KeyError, now: u64) {
     let KeyError::Locked(_, view) = error else { return };
     let primary = String::from_utf8(view.primary.to_vec()).unwrap();
+
     // Check at a time far in the future, so that every lock has expired.
     let status = db
         .check_txn_status(&primary, view.start_ts, now + compose(1_000_000, 0))
@@ -425,6 +438,8 @@ impl Transfer {
             self.balances[0] - self.plan.amount,
             self.balances[1] + self.plan.amount,
         ];
+
+        // Steps 2 and 3 are for the first key, and steps 4 and 5 for the second.
         let index = (self.step - 2) / 2;
         if index >= 2 {
             // All locks are sealed, so the transaction is committed even if the client crashes now.
@@ -470,6 +485,7 @@ impl Transfer {
         let keys = [from.as_str(), to.as_str()];
         self.step += 1;
         let result: Result<(), KeyError> = match self.step {
+            // Start, and read both balances.
             1 => {
                 *clock += 1;
                 self.start_ts = *clock;
@@ -494,6 +510,7 @@ impl Transfer {
                 }
             }
             _ if self.plan.asynchronous => self.advance_async_commit(db, clock),
+            // Prewrite both accounts.
             2 => {
                 let new_balances = [
                     self.balances[0] - self.plan.amount,
@@ -507,11 +524,13 @@ impl Transfer {
                 db.prewrite_all(&mutations, self.start_ts, self.plan.pessimistic)
                     .map_err(|errors| errors[0].clone())
             }
+            // Commit the primary, which commits the transaction.
             3 => {
                 *clock += 1;
                 self.commit_ts = *clock;
                 db.commit(keys[0], self.start_ts, self.commit_ts)
             }
+            // Commit the secondary.
             4 => ignore_too_old(db.commit(keys[1], self.start_ts, self.commit_ts)),
             _ => {
                 self.is_finished = true;

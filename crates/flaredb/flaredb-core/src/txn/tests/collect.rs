@@ -41,7 +41,9 @@ fn collect_delete_first(db: &MemoryStore, key: &Bytes, safe_point: u64, limit: u
 fn collect_visible_version(db: &MemoryStore, key: &Bytes, safe_point: u64, limit: usize) -> GcChanges {
     let mut removals = collect_correctly(db, key, safe_point, limit);
     let Ok(newest) = db.write(key, safe_point);
-    if let Some((commit_ts, _)) = newest.filter(|_| removals.records == 0) {
+    if let Some((commit_ts, _)) = newest
+        && removals.records == 0
+    {
         removals.changes = vec![Change::DeleteWrite(key.clone(), commit_ts)];
         removals.records = 1;
     }
@@ -90,6 +92,7 @@ fn check_key_history(
             counter.add_record(record_ts.0, write.kind());
         }
         let mut expected = counter.finish_key();
+
         // No further garbage appears before the predicted timestamp.
         for between in gc_ts + 1..counter.next_garbage_ts().min(end) {
             prop_assert_eq!(
@@ -115,6 +118,7 @@ fn check_key_history(
             .filter(|(_, record_ts)| record_ts.0 <= gc_ts)
             .count();
         prop_assert!(old_records <= 1, "{} old records are left", old_records);
+
         // No long value outlives its write record.
         for (_, start_ts) in db.values.keys() {
             prop_assert!(db.writes.values().any(|write| write.start_ts == *start_ts));
@@ -150,6 +154,7 @@ fn run_gc_round(db: &mut MemoryStore, running: &[Transfer], clock: u64, pick: us
         let old_locks: Vec<(Bytes, Lock)> =
             old_locks.map(|(key, lock)| (key.clone(), lock.clone())).collect();
         for (key, lock) in old_locks {
+            // A running transaction holds the safe point back. The lock of any other is resolved.
             let owner = running.iter().find(|txn| txn.start_ts == lock.start_ts);
             if owner.is_some_and(|txn| !txn.is_finished) {
                 safe_point = safe_point.min(lock.start_ts - 1);
@@ -225,6 +230,7 @@ fn check_transfers(
             clock += 1;
             run_gc_round(&mut db, &running, clock, *pick, violation);
         }
+
         // Check the total only rarely, because reading resolves the locks that it meets.
         if index % 17 == 16 {
             clock += 1;
@@ -244,13 +250,13 @@ fn interleaved_transfers() -> impl Strategy<Value = (Vec<TransferPlan>, Vec<usiz
 
 proptest! {
     #[test]
-    fn collection_does_not_change_reads(case in key_histories()) {
-        check_key_history(&case.0, &case.1, case.2, collect_correctly)?;
+    fn collection_does_not_change_reads((history, safe_points, limit) in key_histories()) {
+        check_key_history(&history, &safe_points, limit, collect_correctly)?;
     }
 
     #[test]
-    fn collection_preserves_the_total_balance(case in interleaved_transfers()) {
-        check_transfers(case.0, &case.1, Violation::Nothing)?;
+    fn collection_preserves_the_total_balance((plans, order) in interleaved_transfers()) {
+        check_transfers(plans, &order, Violation::Nothing)?;
     }
 }
 
@@ -272,14 +278,14 @@ fn injected_bugs_are_detected() {
         ("visible version", collect_visible_version),
     ];
     for (name, bug) in bugs {
-        let result = runner().run(&key_histories(), |case| {
-            check_key_history(&case.0, &case.1, case.2, bug)
+        let result = runner().run(&key_histories(), |(history, safe_points, limit)| {
+            check_key_history(&history, &safe_points, limit, bug)
         });
         assert!(result.is_err(), "`{name}` was not detected");
     }
     for violation in [Violation::LocksNotResolved, Violation::OldTxnsNotRejected] {
-        let result = runner().run(&interleaved_transfers(), |case| {
-            check_transfers(case.0, &case.1, violation)
+        let result = runner().run(&interleaved_transfers(), |(plans, order)| {
+            check_transfers(plans, &order, violation)
         });
         assert!(result.is_err(), "{violation:?} was not detected");
     }

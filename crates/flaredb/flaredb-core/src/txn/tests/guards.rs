@@ -87,6 +87,7 @@ fn lock_state_limits_commit_and_rollback() {
         ..lock.clone()
     };
 
+    // A commit needs a prewritten lock and a timestamp of at least `min_commit_ts`.
     for (lock, commit_ms, commits) in [(&lock, 20, true), (&lock, 19, false), (&pessimistic, 20, false)] {
         assert_eq!(
             with_lock(lock.clone()).commit(KEY, ts(10), ts(commit_ms)).is_ok(),
@@ -94,6 +95,8 @@ fn lock_state_limits_commit_and_rollback() {
             "{lock:?} at {commit_ms}"
         );
     }
+
+    // Other clients can roll back only an expired lock, and never a sealed one.
     for (lock, now_ms, is_rolled_back) in [(&lock, 111, true), (&lock, 110, false), (&sealed, 111, false)] {
         let mut db = with_lock(lock.clone());
         assert_eq!(
@@ -104,6 +107,8 @@ fn lock_state_limits_commit_and_rollback() {
         db.check_txn_status(KEY, ts(10), ts(now_ms)).unwrap();
         assert_eq!(db.locks.is_empty(), is_rolled_back, "{lock:?} at {now_ms}");
     }
+
+    // Only a pessimistic lock can be released or acquired again.
     for (lock, is_pessimistic) in [(&lock, false), (&pessimistic, true)] {
         let mut db = with_lock(lock.clone());
         assert_eq!(
@@ -115,6 +120,7 @@ fn lock_state_limits_commit_and_rollback() {
         assert_eq!(db.lock_pessimistic(KEY, ts(10), ts(10)).is_ok(), is_pessimistic);
     }
 
+    // With `verify_primary`, a status check of a secondary key fails.
     for (primary, is_primary) in [(KEY, true), ("other", false)] {
         let mut db = MemoryStore::default();
         db.locks.insert(
