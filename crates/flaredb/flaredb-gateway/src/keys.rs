@@ -313,7 +313,11 @@ impl Listing {
             (None, Some(after)) => Some(self.encoding.decode(after)?),
             (None, None) => None,
         };
-        let next = after.map_or_else(Vec::new, |after| [after, vec![0]].concat());
+        let next = match after {
+            // Appending a zero byte gives the smallest key after `after`.
+            Some(after) => [after, vec![0]].concat(),
+            None => Vec::new(),
+        };
         Ok(self.encoding.decode(&self.prefix)?.max(next))
     }
 
@@ -328,6 +332,7 @@ impl Listing {
             && let Some(item) = content.next().await?
         {
             if bytes >= MAX_PAGE_VALUE_BYTES {
+                // The page is full. This item becomes the extra one that shows that more follow.
                 limit = pairs.len();
             }
             let value = if self.values { item.value } else { Bytes::new() };
@@ -358,7 +363,11 @@ impl Listing {
                 .collect::<Result<_, _>>()?,
             values: None,
             more,
-            next_page_token: candidates.last().filter(|_| more).map(hex::encode),
+            next_page_token: if more {
+                candidates.last().map(hex::encode)
+            } else {
+                None
+            },
         })
     }
 }

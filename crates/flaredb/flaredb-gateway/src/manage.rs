@@ -119,7 +119,7 @@ pub(crate) async fn create_database(
     };
     audit(&app, "db.database.create", &request.name, body.project.as_deref());
     // Fetch the ports first, so that this step cannot fail after the database has been created.
-    let ports = app.catalog.v1_ports(&ctx).await?;
+    let (v1_txn_port, v1_raw_port) = app.catalog.v1_ports(&ctx).await?;
     let _admission_guard = app.admit(request.project.as_ref(), &request.name).await?;
     let created = pd
         .try_create_database(&request)
@@ -135,7 +135,7 @@ pub(crate) async fn create_database(
         pd.delete_database(&request.name).await.map_err(api_error)?;
         return Err(iam_client::projects::closed_error());
     }
-    let description = DatabaseDescription::new(created, app.public_pd.to_vec(), ports.0, ports.1);
+    let description = DatabaseDescription::new(created, app.public_pd.to_vec(), v1_txn_port, v1_raw_port);
     Ok((StatusCode::CREATED, Json(description)))
 }
 
@@ -167,11 +167,11 @@ pub(crate) async fn update_database(
         gc_life_time_s: body.gc_life_time_s,
         ..ChangeRequest::default()
     };
-    let ports = app.catalog.v1_ports(&ctx).await?;
+    let (v1_txn_port, v1_raw_port) = app.catalog.v1_ports(&ctx).await?;
     let _admission_guard = app.admit(request.project.as_ref(), &request.name).await?;
     let changed = pd.change_database(&request).await.map_err(api_error)?;
     let changed = crate::projects::with_current_name(&app.authorizer, changed);
-    let description = DatabaseDescription::new(changed, app.public_pd.to_vec(), ports.0, ports.1);
+    let description = DatabaseDescription::new(changed, app.public_pd.to_vec(), v1_txn_port, v1_raw_port);
     Ok(Json(description))
 }
 

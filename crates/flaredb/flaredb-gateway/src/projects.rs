@@ -20,8 +20,11 @@ fn parse_project_id(project: Option<&Project>) -> Option<ProjectId> {
 /// Replaces the stored project name with the current one. After a rename, the stored name may belong to
 /// another project.
 pub(crate) fn with_current_name(authorizer: &Authorizer, mut database: Database) -> Database {
-    if let Some((id, project)) = parse_project_id(database.project.as_ref()).zip(database.project.as_mut()) {
-        project.name = current_name(authorizer, id).0.into();
+    if let Some(id) = parse_project_id(database.project.as_ref())
+        && let Some(project) = &mut database.project
+    {
+        let (name, _) = current_name(authorizer, id);
+        project.name = name.into();
     }
     database
 }

@@ -1,4 +1,6 @@
 //! The loop that scrapes the node's processes and writes their samples to FlareDB.
+//!
+//! A block holds one metric's samples for a period of [`BLOCK_MS`], and is stored as one value.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -102,7 +104,10 @@ impl Recorder {
                 () = tasks.stopping() => return,
                 result = self.flush(&mut database) => result,
             };
-            let error_text = result.err().map_or_else(String::new, |error| error.to_string());
+            let error_text = match result {
+                Ok(()) => String::new(),
+                Err(error) => error.to_string(),
+            };
             if !error_text.is_empty() && last_error != error_text {
                 tracing::warn!(why = error_text, "cannot store metrics");
             }
@@ -125,6 +130,8 @@ impl Recorder {
             self.pending_metadata.clear();
             self.budget.start_block();
         }
+
+        // Group the samples of all processes by metric.
         let mut metrics: BTreeMap<&str, (Meaning, Vec<_>)> = BTreeMap::new();
         for ((process, _), text) in self.processes.iter().zip(&texts) {
             let Some(text) = text else {
@@ -160,7 +167,8 @@ impl Recorder {
 
     fn add(&mut self, metric: &str, metadata: &Meaning, labels: &str, at_ms: u64, value: f64) {
         if !self.budget.admit(metric, labels) {
-            if !std::mem::replace(&mut self.over_budget, true) {
+            if !self.over_budget {
+                self.over_budget = true;
                 tracing::warn!(
                     metric,
                     "some series are not stored; raise `max_size_mib`, or lower `keep_days`"

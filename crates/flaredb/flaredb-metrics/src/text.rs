@@ -36,7 +36,10 @@ fn parse_line(line: &str) -> Option<Line<'_>> {
     };
     let value = rest.trim_start_matches('}').split_whitespace().next()?;
     let value = value.parse().ok()?;
-    (!name.is_empty() && !name.starts_with('#')).then_some(Line::Sample(name, labels, value))
+    if name.is_empty() || name.starts_with('#') {
+        return None;
+    }
+    Some(Line::Sample(name, labels, value))
 }
 
 /// Returns the offset of the brace that closes the labels. Label values may contain braces and escaped
@@ -44,7 +47,7 @@ fn parse_line(line: &str) -> Option<Line<'_>> {
 fn end_of_labels(text: &str) -> Option<usize> {
     let mut quoted = false;
     let mut escaped = false;
-    text.char_indices().find_map(|(offset, character)| {
+    for (offset, character) in text.char_indices() {
         match character {
             _ if escaped => escaped = false,
             '\\' => escaped = true,
@@ -52,8 +55,8 @@ fn end_of_labels(text: &str) -> Option<usize> {
             '}' if !quoted => return Some(offset),
             _ => {}
         }
-        None
-    })
+    }
+    None
 }
 
 #[cfg(test)]

@@ -290,22 +290,25 @@ impl Cluster {
     pub(crate) fn settle(&mut self, region: u64, version: u64, until: u64) {
         let current_version = self.regions.get(region).map(|entry| entry.region.epoch.version);
         if current_version == Some(version) {
-            let report = self.settled.entry(region).or_default();
-            *report = match *report {
-                (reported_version, previous_until) if reported_version == version => {
-                    (version, until.max(previous_until))
-                }
-                _ => (version, until),
-            };
+            let (settled_version, settled_until) = self.settled.entry(region).or_default();
+            if *settled_version == version {
+                *settled_until = until.max(*settled_until);
+            } else {
+                *settled_version = version;
+                *settled_until = until;
+            }
         }
     }
 
     /// Looks up a keyspace by name. Returns `None` for a database that is not ready yet.
     pub(crate) fn keyspace(&self, name: &str) -> Option<KeyspaceId> {
         let keyspaces = self.keyspaces();
-        let id = keyspaces.into_iter().find(|(candidate, _)| candidate == name)?.1;
+        let (_, id) = keyspaces.into_iter().find(|(candidate, _)| candidate == name)?;
         let is_tenant_database = self.databases.contains_key(&id);
-        (!is_tenant_database || self.ready.contains(&id)).then_some(id)
+        if is_tenant_database && !self.ready.contains(&id) {
+            return None;
+        }
+        Some(id)
     }
 
     /// Returns the reported requests per second to the regions that a store leads.
@@ -361,6 +364,7 @@ mod tests {
         let (low, high) = parent.split(b"x\0\0\0m", 99).unwrap();
         cluster.settle(parent.id, parent.epoch.version, 5);
         assert_eq!(cluster.collectable(DEFAULT), 5);
+
         // The lower half has no old locks, but the upper half, which is not in the map yet, may have some.
         cluster.settle(low.id, low.epoch.version, 9);
         assert_eq!(cluster.collectable(DEFAULT), 5);

@@ -198,15 +198,26 @@ impl Databases for DatabaseService {
     }
 }
 
+/// How much a keyspace holds, as its regions' leaders last reported it.
+pub(crate) struct Usage {
+    pub(crate) bytes: u64,
+    regions: u32,
+}
+
 impl Cluster {
     /// Returns the names and IDs of the built-in keyspaces and the enabled databases.
     pub(crate) fn keyspaces(&self) -> Vec<(String, KeyspaceId)> {
         let built_in = BUILT_IN.iter().map(|(name, id)| ((*name).to_owned(), *id));
-        let tenant_databases = self.databases.iter();
-        let tenant_databases = tenant_databases.filter(|(_, record)| record.stage() == Stage::Enabled);
-        built_in
-            .chain(tenant_databases.map(|(id, record)| (record.name.clone(), *id)))
-            .collect()
+        let tenant_databases = self
+            .enabled_databases()
+            .map(|(id, record)| (record.name.clone(), *id));
+        built_in.chain(tenant_databases).collect()
+    }
+
+    fn enabled_databases(&self) -> impl Iterator<Item = (&KeyspaceId, &DatabaseRecord)> {
+        self.databases
+            .iter()
+            .filter(|(_, record)| record.stage() == Stage::Enabled)
     }
 
     /// Fails when the name is taken or there are too many databases.
@@ -251,17 +262,16 @@ impl Cluster {
     /// Marks the databases that now have their own regions as ready. This changes the rules, which include
     /// each database's region count.
     pub(crate) fn update_ready_databases(&mut self) {
-        let tenant_databases = self.databases.iter();
-        let tenant_databases = tenant_databases
-            .filter(|(id, record)| record.stage() == Stage::Enabled && !self.ready.contains(id));
-        let ready = tenant_databases.filter(|(id, _)| self.regions.missing_splits(**id).is_empty());
-        let ready: Vec<KeyspaceId> = ready.map(|(id, _)| *id).collect();
-        self.rules_revision += ready.len() as u64;
-        self.ready.extend(ready);
+        let newly_ready: Vec<KeyspaceId> = self
+            .enabled_databases()
+            .map(|(id, _)| *id)
+            .filter(|id| !self.ready.contains(id) && self.regions.missing_splits(*id).is_empty())
+            .collect();
+        self.rules_revision += newly_ready.len() as u64;
+        self.ready.extend(newly_ready);
     }
 
-    /// Returns a keyspace's size in bytes and its number of regions, as last reported.
-    pub(crate) fn usage(&self, id: KeyspaceId) -> (u64, u32) {
+    pub(crate) fn usage(&self, id: KeyspaceId) -> Usage {
         let mut bytes = 0;
         let mut regions = 0;
         for mode in [Mode::Raw, Mode::Txn] {
@@ -271,12 +281,12 @@ impl Cluster {
                 regions += 1;
             }
         }
-        (bytes, regions)
+        Usage { bytes, regions }
     }
 
     fn database_view(&self, id: KeyspaceId) -> Option<Database> {
         let record = self.databases.get(&id)?;
-        let (used_bytes, regions) = self.usage(id);
+        let usage = self.usage(id);
         let state = match record.stage() {
             Stage::Gone => return None,
             Stage::Deleting => DatabaseState::Deleting,
@@ -290,8 +300,8 @@ impl Cluster {
             identities: record.identities.clone(),
             quota_bytes: record.quota_bytes,
             quota_rps: record.quota_rps,
-            used_bytes,
-            regions,
+            used_bytes: usage.bytes,
+            regions: usage.regions,
             created_at_ms: record.created_at_ms,
             state: state.into(),
             project: record
@@ -306,11 +316,11 @@ impl Cluster {
     /// Recomputes which databases have reached their size quota, and increments the rules revision if the set
     /// changed.
     pub(crate) fn update_full_databases(&mut self) {
-        let limited = self.databases.iter();
-        let limited =
-            limited.filter(|(_, record)| record.stage() == Stage::Enabled && record.quota_bytes > 0);
-        let full = limited.filter(|(id, record)| self.usage(**id).0 >= record.quota_bytes);
-        let full: BTreeSet<KeyspaceId> = full.map(|(id, _)| *id).collect();
+        let full: BTreeSet<KeyspaceId> = self
+            .enabled_databases()
+            .filter(|(id, record)| record.quota_bytes > 0 && self.usage(**id).bytes >= record.quota_bytes)
+            .map(|(id, _)| *id)
+            .collect();
         if full != self.full {
             self.full = full;
             self.rules_revision += 1;
@@ -319,16 +329,14 @@ impl Cluster {
 
     /// Returns the rules that the stores must enforce.
     pub(crate) fn rules(&self) -> Rules {
-        let enabled = self.databases.iter();
-        let enabled = enabled.filter(|(_, record)| record.stage() == Stage::Enabled);
-        let rules = enabled.map(|(id, record)| Rule {
+        let rules = self.enabled_databases().map(|(id, record)| Rule {
             keyspace: id.0,
             name: record.name.clone(),
             identities: record.allowed_identities(),
             quota_bytes: record.quota_bytes,
             quota_rps: record.quota_rps,
             full: self.full.contains(id),
-            regions: self.usage(*id).1,
+            regions: self.usage(*id).regions,
         });
         Rules {
             revision: self.rules_revision,
@@ -362,6 +370,13 @@ pub(crate) fn validate_create_request(request: &CreateRequest) -> Result<(), Sta
     let name = request.name.parse::<Name>();
     name.map_err(|error| Status::invalid_argument(error.to_string()))?;
     check_gc_life_time(request.gc_life_time_s)?;
+    validate_access(&request.identities, request.project.as_ref())
+}
+
+fn validate_change_request(request: &ChangeRequest) -> Result<(), Status> {
+    if let Some(seconds) = request.gc_life_time_s {
+        check_gc_life_time(seconds)?;
+    }
     validate_access(&request.identities, request.project.as_ref())
 }
 
@@ -480,10 +495,7 @@ impl StateOwner {
         &mut self,
         request: ChangeRequest,
     ) -> Result<Result<KeyspaceId, Status>, TermError> {
-        let validation = check_gc_life_time(request.gc_life_time_s.unwrap_or(0));
-        if let Err(status) =
-            validation.and_then(|()| validate_access(&request.identities, request.project.as_ref()))
-        {
+        if let Err(status) = validate_change_request(&request) {
             return Ok(Err(status));
         }
         let mut record = match self.find_database(&request.name) {

@@ -23,15 +23,14 @@ fn find_store<'a>(term: &Term, cluster: &'a Cluster, name_or_id: &str) -> Result
         .values()
         .filter(|store| store.record.name == name_or_id || name_or_id.parse() == Ok(store.record.id));
     let (live, unresponsive): (Vec<_>, Vec<_>) = named.partition(|store| term.store_view(store).alive);
-    let mut candidates = if unresponsive.is_empty() {
+    let candidates = if unresponsive.is_empty() {
         live
     } else {
         unresponsive
-    }
-    .into_iter();
-    match (candidates.next(), candidates.next()) {
-        (Some(only), None) => Ok(only),
-        (None, _) => Err(format!(
+    };
+    match candidates[..] {
+        [only] => Ok(only),
+        [] => Err(format!(
             "there is no store `{name_or_id}`; `hearth db status` lists them"
         )),
         _ => Err(format!(
@@ -61,7 +60,11 @@ fn validate_change(term: &Term, request: &ChangeStoreRequest) -> Result<(StoreRe
         .values()
         .filter(|store| !store.record.draining)
         .count();
-    let store_count = in_use.saturating_sub(usize::from(!term.store_view(store).alive));
+    let store_count = if term.store_view(store).alive {
+        in_use
+    } else {
+        in_use.saturating_sub(1)
+    };
     let name = &record.name;
     let needed = term.replicas_on(store_count);
     match request.change() {

@@ -1,4 +1,7 @@
 //! Advances the GC safe points, and manages the barriers that hold them back. See `flaredb_core::safepoint`.
+//!
+//! No client reads before a safe point. A barrier keeps a timestamp readable for a service such as a backup.
+//! A region is settled up to a timestamp once it holds no lock of a transaction that had started by then.
 
 use flaredb_client::wire::own::{SafePoint, SettleReply, SettleRequest};
 use flaredb_core::access::Access;
@@ -36,6 +39,19 @@ pub(crate) fn safe_point(cluster: &Cluster, keyspaces: Option<&[KeyspaceId]>) ->
         .iter()
         .map(|id| cluster.safe_point(*id));
     safe_points.min().unwrap_or(cluster.gc_safe_point)
+}
+
+/// Returns the name under which a barrier is stored: `SCOPE/SERVICE`, with the service in hexadecimal.
+fn barrier_name(keyspaces: Option<&[KeyspaceId]>, service: &[u8]) -> String {
+    let scope = match keyspaces {
+        None => "all".to_owned(),
+        Some(ids) => ids
+            .iter()
+            .map(|id| id.0.to_string())
+            .collect::<Vec<_>>()
+            .join(","),
+    };
+    format!("{scope}/{}", hex::encode(service))
 }
 
 /// Whether the barrier `name` (`SCOPE/SERVICE`) can be set or renewed beside the existing ones.
@@ -107,18 +123,12 @@ impl StateOwner {
             let message = format!("a service name must be 1 to {MAX_SERVICE_BYTES} bytes long");
             return Ok(Err(Status::invalid_argument(message)));
         }
-        let scope = match &request.keyspaces {
-            None => "all".to_owned(),
-            Some(ids) => ids
-                .iter()
-                .map(|id| id.0.to_string())
-                .collect::<Vec<_>>()
-                .join(","),
-        };
-        let name = format!("{scope}/{}", hex::encode(&service.service));
+        let name = barrier_name(request.keyspaces.as_deref(), &service.service);
         let now_ms = now_ms();
         self.delete_expired_barriers(now_ms).await?;
         let current_safe_point = safe_point(&self.term.cluster(), request.keyspaces.as_deref());
+
+        // A request without a lifetime removes the barrier.
         let ttl_ms = u64::try_from(service.ttl_s).unwrap_or(0).saturating_mul(1_000);
         if ttl_ms == 0 {
             if self.term.cluster().barriers.contains_key(&name) {
@@ -164,6 +174,23 @@ impl StateOwner {
         Ok(())
     }
 
+    /// Advances a safe point as far toward the timestamp `now` as its GC life time and its barriers allow.
+    async fn advance_with_clock(&self, keyspace: Option<KeyspaceId>, now: u64) -> Result<(), TermError> {
+        let next = {
+            let cluster = self.term.cluster();
+            let current = keyspace.map_or(cluster.gc_safe_point, |id| cluster.safe_point(id));
+            let barrier = cluster
+                .earliest_barrier(keyspace, now_ms())
+                .map(|earliest| earliest.ts);
+            let life_ms = cluster.gc_life_ms(keyspace, self.gc_life_ms);
+            safepoint::next_safe_point(now, life_ms, current, barrier)
+        };
+        if let Some(next) = next {
+            self.advance(keyspace, next).await?;
+        }
+        Ok(())
+    }
+
     /// Handles the start of a store's GC round: records how far its regions are settled, advances the safe
     /// points, and returns them. This is how safe points advance when no client moves them.
     pub(crate) async fn settle(
@@ -188,23 +215,9 @@ impl StateOwner {
             .iter()
             .map(|(_, id)| *id)
             .collect();
-        for keyspace in std::iter::once(None).chain(keyspaces.iter().copied().map(Some)) {
-            let next = {
-                let cluster = self.term.cluster();
-                let current = keyspace.map_or(cluster.gc_safe_point, |id| cluster.safe_point(id));
-                let barrier = cluster
-                    .earliest_barrier(keyspace, now_ms())
-                    .map(|earliest| earliest.ts);
-                safepoint::next_safe_point(
-                    now,
-                    cluster.gc_life_ms(keyspace, self.gc_life_ms),
-                    current,
-                    barrier,
-                )
-            };
-            if let Some(next) = next {
-                self.advance(keyspace, next).await?;
-            }
+        self.advance_with_clock(None, now).await?;
+        for keyspace in &keyspaces {
+            self.advance_with_clock(Some(*keyspace), now).await?;
         }
         let cluster = self.term.cluster();
         let all_stores_support_gc = self.term.min_feature_level(&cluster) >= GC_FEATURE_LEVEL;

@@ -60,12 +60,11 @@ impl PdService {
             ts: target,
             now: self.shared.timestamp().await?,
         };
-        Ok((
-            old,
-            self.shared
-                .submit(|reply| Event::GcSafePoint(request, reply))
-                .await?,
-        ))
+        let new = self
+            .shared
+            .submit(|reply| Event::GcSafePoint(request, reply))
+            .await?;
+        Ok((old, new))
     }
 
     pub(crate) fn gc_state(
@@ -80,8 +79,7 @@ impl PdService {
         let keyspace_id = request
             .keyspace_scope
             .map_or(NULL_KEYSPACE, |scope| scope.keyspace_id);
-        let visible = barriers(&cluster, &access).filter(|_| !request.exclude_gc_barriers);
-        let visible = visible.map(|barrier| pb::GcBarrierInfo {
+        let visible = barriers(&cluster, &access).map(|barrier| pb::GcBarrierInfo {
             barrier_id: barrier.service.clone(),
             barrier_ts: barrier.ts,
             ttl_seconds: barrier
@@ -95,7 +93,11 @@ impl PdService {
             is_keyspace_level_gc: keyspace_id != NULL_KEYSPACE,
             txn_safe_point: safe_point,
             gc_safe_point: safe_point,
-            gc_barriers: visible.collect(),
+            gc_barriers: if request.exclude_gc_barriers {
+                Vec::new()
+            } else {
+                visible.collect()
+            },
         })
     }
 }

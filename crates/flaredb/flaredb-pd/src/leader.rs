@@ -51,7 +51,10 @@ impl Leader {
                 () = self.tasks.stopping() => return,
                 ended = self.run_term(&mut events, &mut lease_id) => {
                     self.shared.set_term(None);
-                    let reason = ended.map_or_else(|e| e.to_string(), |()| "the lease is lost".to_owned());
+                    let reason = match ended {
+                        Ok(()) => "the lease is lost".to_owned(),
+                        Err(error) => error.to_string(),
+                    };
                     if last_reason != reason {
                         tracing::warn!(why = reason, "this placement driver is not the leader");
                     }
@@ -99,6 +102,8 @@ impl Leader {
             () = lease_keepalive.lost() => return Ok(()),
             won = election.campaign(&lease, &self.value) => won?,
         };
+
+        // The election is won. Load the state that earlier terms left.
         let storage = Storage::new(self.client.clone(), &leadership);
         let mut stored = storage.load().await?;
         restore::begin_term(&self.client, &storage, &mut stored, now_ms()).await?;
@@ -120,6 +125,8 @@ impl Leader {
         ));
         let gc_life_ms = u64::try_from(self.gc_life.as_millis()).unwrap_or(u64::MAX);
         let mut owner = StateOwner::new(storage.clone(), term.clone(), stored.next_id, gc_life_ms);
+
+        // Persist a timestamp window, and then let requests see the term.
         renew_window(&storage, &term).await?;
         self.shared.set_term(Some(term.clone()));
         tracing::info!(token = leadership.token(), "this placement driver is the leader");

@@ -179,11 +179,16 @@ impl<'a> Lookup<'a> {
         let read = |map: &RegionMap| {
             let mut entries = Vec::new();
             let mut is_complete = true;
+            // The key up to which regions were seen. `None` is the end of the key space.
             let mut covered_until = Some(&start);
             for entry in map.overlapping(&start, &end) {
                 is_complete &=
                     covered_until.is_some_and(|covered_until| entry.region.start <= *covered_until);
-                covered_until = Some(&entry.region.end).filter(|end| !end.is_empty());
+                covered_until = if entry.region.end.is_empty() {
+                    None
+                } else {
+                    Some(&entry.region.end)
+                };
                 if self.can_access(entry) {
                     entries.push(entry.clone());
                 }
@@ -191,11 +196,11 @@ impl<'a> Lookup<'a> {
                     return (entries, is_complete);
                 }
             }
-            (
-                entries,
-                is_complete
-                    && covered_until.is_none_or(|covered_until| !end.is_empty() && end <= *covered_until),
-            )
+            let reaches_end = match covered_until {
+                Some(key) => !end.is_empty() && end <= *key,
+                None => true,
+            };
+            (entries, is_complete && reaches_end)
         };
         self.read_when_complete(read).await
     }
@@ -207,8 +212,10 @@ impl<'a> Lookup<'a> {
         // Clients give up on a region without a leader, so name any voter. It redirects them once a leader is
         // elected.
         let first_voter = entry.region.replicas.iter().find(|replica| !replica.learner);
-        let store = Some(entry.leader).filter(|leader| *leader != 0);
-        let leader = store.or(first_voter.map(|replica| replica.store));
+        let leader = match entry.leader {
+            0 => first_voter.map(|replica| replica.store),
+            store => Some(store),
+        };
         Some(pb::Region {
             region: Some(region),
             leader: leader.map(|store| metapb::Peer {

@@ -54,36 +54,51 @@ fn survivor(entry: &Entry, lost: &BTreeSet<u64>) -> Option<u64> {
         .map(|replica| replica.store)
 }
 
-/// Returns the regions to replace, each with the store of its surviving replica (if any) and the store for
-/// its replacement.
-fn plan(
-    cluster: &Cluster,
-    lost: &BTreeSet<u64>,
-    dry_run: bool,
-) -> Result<Vec<(Region, Option<u64>, u64)>, Status> {
+/// The planned replacement of a region that lost its quorum.
+struct Replacement {
+    old: Region,
+    /// The store of the surviving replica, if there is one.
+    survivor: Option<u64>,
+    /// The store that gets the new region.
+    store: u64,
+}
+
+fn plan(cluster: &Cluster, lost: &BTreeSet<u64>, dry_run: bool) -> Result<Vec<Replacement>, Status> {
     let live_stores = cluster.stores.values().filter(|store| store.is_alive());
-    let fallback_store = live_stores
-        .min_by_key(|store| store.record.draining)
-        .map(|store| store.record.id)
+
+    // A region without a survivor starts empty on this store, which preferably is not draining.
+    let fallback_store = match live_stores.min_by_key(|store| store.record.draining) {
+        Some(store) => store.record.id,
         // A dry run creates no replicas, so it needs no running store.
-        .or(dry_run.then_some(0));
-    let fallback_store = fallback_store
-        .ok_or_else(|| Status::invalid_argument("no store is running; start one with `hearth up`"))?;
+        None if dry_run => 0,
+        None => {
+            return Err(Status::invalid_argument(
+                "no store is running; start one with `hearth up`",
+            ));
+        }
+    };
     let without_quorum = cluster
         .regions
         .iter()
         .filter(|entry| !has_quorum(&entry.region, lost));
-    without_quorum
-        .map(|entry| match survivor(entry, lost) {
-            Some(id) if !cluster.stores.get(&id).is_some_and(|store| store.is_alive()) => {
-                Err(Status::invalid_argument(format!(
-                    "store {id} has a replica of region {} and is not responding; start it, or name it as lost too",
-                    entry.region.id
-                )))
-            }
-            survivor => Ok((entry.region.clone(), survivor, survivor.unwrap_or(fallback_store))),
-        })
-        .collect()
+    let mut replacements = Vec::new();
+    for entry in without_quorum {
+        let survivor = survivor(entry, lost);
+        if let Some(id) = survivor
+            && !cluster.stores.get(&id).is_some_and(|store| store.is_alive())
+        {
+            return Err(Status::invalid_argument(format!(
+                "store {id} has a replica of region {} and is not responding; start it, or name it as lost too",
+                entry.region.id
+            )));
+        }
+        replacements.push(Replacement {
+            old: entry.region.clone(),
+            survivor,
+            store: survivor.unwrap_or(fallback_store),
+        });
+    }
+    Ok(replacements)
 }
 
 impl StateOwner {
@@ -108,7 +123,7 @@ impl StateOwner {
         if request.dry_run {
             return Ok(Ok(reply));
         }
-        for (old, _, store) in regions {
+        for Replacement { old, store, .. } in regions {
             match self.alloc(1).await? {
                 Ok(id) => self.replace_region(&old, id, store).await?,
                 Err(status) => return Ok(Err(status)),
@@ -161,11 +176,10 @@ impl StateOwner {
                 .regions
                 .iter()
                 .any(|entry| entry.region.replica(id).is_some());
-            cluster
-                .stores
-                .get(&id)
-                .filter(|_| is_listed)
-                .map(|store| store.record.clone())
+            match cluster.stores.get(&id) {
+                Some(store) if is_listed => Some(store.record.clone()),
+                _ => None,
+            }
         };
         if let Some(record) = referenced_record {
             return self
@@ -179,17 +193,13 @@ impl StateOwner {
     }
 }
 
-fn describe(
-    cluster: &Cluster,
-    lost: &BTreeSet<u64>,
-    regions: &[(Region, Option<u64>, u64)],
-) -> RecoverRegionsReply {
+fn describe(cluster: &Cluster, lost: &BTreeSet<u64>, replacements: &[Replacement]) -> RecoverRegionsReply {
     let keyspaces = cluster.keyspaces();
-    let regions = regions.iter().map(|(region, survivor, _)| {
-        let keyspace = region.keyspace().map(|(_, id)| id);
+    let regions = replacements.iter().map(|Replacement { old, survivor, .. }| {
+        let keyspace = old.keyspace().map(|(_, id)| id);
         let database = keyspaces.iter().find(|(_, id)| Some(*id) == keyspace);
         LostRegion {
-            region: region.id,
+            region: old.id,
             database: database.map(|(name, _)| name.clone()).unwrap_or_default(),
             survivor: survivor.unwrap_or(0),
         }

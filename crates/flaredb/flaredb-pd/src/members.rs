@@ -31,7 +31,9 @@ impl Member {
         for byte in self.name.bytes() {
             hash = (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         }
-        hash >> 1 | 1
+
+        // The ID is non-zero and fits a signed integer.
+        (hash >> 1) | 1
     }
 
     /// Returns the member's URL for clients of `api`, or `None` if it does not serve that API.

@@ -1,5 +1,8 @@
 //! The recovery service: stores report their rules, and the operator lists, adopts and deletes orphaned databases.
 //!
+//! An orphan is a keyspace that the stores have but the placement driver has no record of, for example after
+//! Chainfire was restored from a backup. The rules are each database's access and quotas.
+//!
 //! ```text
 //!   found on the stores --> orphan --adopt--> ready
 //!                              '----delete--> deleting --> gone
@@ -47,7 +50,7 @@ impl Recovery for DatabaseService {
             keyspace: id.0,
             name: record.name.clone(),
             project_id: record.project.clone().unwrap_or_default().id,
-            used_bytes: cluster.usage(*id).0,
+            used_bytes: cluster.usage(*id).bytes,
         });
         Ok(Response::new(ListOrphansReply {
             orphans: orphans.collect(),

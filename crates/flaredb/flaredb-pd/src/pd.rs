@@ -1,4 +1,5 @@
-//! kvproto's `PD` and `Keyspace` services.
+//! The `PD` and `Keyspace` gRPC services of kvproto, TiKV's protocol. Clients call them to get timestamps, to
+//! locate regions and stores, to move GC safe points and to look up keyspaces.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -457,6 +458,8 @@ impl PdApi for PdService {
             .is_some();
         let term = self.shared.term()?;
         let planned = term.planned(&term.cluster());
+
+        // An item with `held_s` describes a suspension of scheduling, not a step.
         let step = planned
             .into_iter()
             .find(|step| is_visible && step.region == region_id && step.held_s == 0);

@@ -63,15 +63,16 @@ impl Term {
             .stores
             .values()
             .filter(|store| !self.store_view(store).dead);
-        let (bytes, keys) = stores
-            .map(|store| (store.region_max_bytes, store.region_max_keys))
-            .reduce(|a, b| (a.0.min(b.0), a.1.min(b.1)))?;
-        let thresholds = MergeThresholds {
+        let bytes = stores.clone().map(|store| store.region_max_bytes).min()?;
+        let keys = stores.map(|store| store.region_max_keys).min()?;
+        if after_ms == 0 || self.min_feature_level(cluster) < MERGE_FEATURE_LEVEL {
+            return None;
+        }
+        Some(MergeThresholds {
             max_bytes: bytes / MERGE_THRESHOLD_DIVISOR,
             max_keys: keys / MERGE_THRESHOLD_DIVISOR,
             min_age_ms: after_ms,
-        };
-        (after_ms > 0 && self.min_feature_level(cluster) >= MERGE_FEATURE_LEVEL).then_some(thresholds)
+        })
     }
 
     /// Returns the target number of replicas per region. Dead stores count until they are drained; otherwise
@@ -89,16 +90,19 @@ impl Term {
     /// Returns the target number of replicas for a cluster with this many stores. An even number adds no
     /// availability, but with two stores a second replica survives the loss of a disk.
     pub(crate) fn replicas_on(&self, stores: usize) -> usize {
-        let useful = if stores == 2 {
-            2
-        } else {
-            stores.saturating_sub(1) | 1
+        let useful = match stores {
+            0 => 1,
+            2 => 2,
+            even if even.is_multiple_of(2) => even - 1,
+            odd => odd,
         };
         self.settings.replicas.min(useful)
     }
 
     fn plan(&self, cluster: &Cluster) -> Vec<schedule::Operator> {
         let stores = || cluster.stores.values();
+
+        // The scheduler identifies zones by number. Any numbers will do, provided that they are distinct.
         let zones: BTreeMap<&str, usize> = stores().map(|s| s.record.zone.as_str()).zip(0..).collect();
         let view = |store: &Store| StoreView {
             zone: zones[store.record.zone.as_str()],
@@ -150,6 +154,7 @@ impl Term {
                 Step::AddLearner(target_store) => (Act::AddLearnerOn(target_store), target_store),
                 Step::Promote(target_store) => (Act::PromoteOn(target_store), target_store),
                 Step::Remove(from) => (Act::RemoveFrom(from), from),
+                // A merge has no target store. No store has the ID 0, so the address stays empty.
                 Step::MergeInto(target) => (Act::MergeInto(target), 0),
             };
             let address = cluster

@@ -11,6 +11,8 @@
 //! | timestamps | They continue after every window that the lost terms can have opened. |
 //! | keyspace IDs | They continue after the last keyspace split that the regions' leaders report. |
 //! | certificate generations, owners | The newest rules on a store's disk replace those from the backup. |
+//!
+//! The rules are each database's access and quotas, of which every store keeps a copy.
 
 use chainfire_client::Client;
 use chainfire_client::wire::etcdserverpb::RangeRequest;
@@ -214,14 +216,13 @@ impl StateOwner {
         request: ReconcileRequest,
     ) -> Result<Result<Rules, Status>, TermError> {
         let store = request.store.clone().unwrap_or_default();
-        let (existing, readmit) = {
+        let (is_member, readmit) = {
             let cluster = self.term.cluster();
             let existing = cluster.stores.get(&store.store);
             let is_same_cluster = request.cluster == cluster.record.id && store.store != 0;
-            (
-                existing.is_some_and(|existing| existing.record.disk == store.disk),
-                is_same_cluster && existing.is_none() && cluster.may_readmit(&request, store.store),
-            )
+            let is_member = existing.is_some_and(|known| known.record.disk == store.disk);
+            let readmit = is_same_cluster && existing.is_none() && cluster.may_readmit(&request, store.store);
+            (is_member, readmit)
         };
         if readmit {
             tracing::warn!(
@@ -237,11 +238,19 @@ impl StateOwner {
                 draining: false,
             })
             .await?;
-        } else if !existing {
+        } else if !is_member {
             let message = format!("store {} is not part of this cluster", store.store);
             return Ok(Err(Status::invalid_argument(message)));
         }
         let rules = request.rules.unwrap_or_default();
+        self.record_unknown_databases(&rules).await?;
+        self.correct_restored_records(store.store, &rules).await?;
+        Ok(Ok(self.term.cluster().rules()))
+    }
+
+    /// Records the databases in `rules` that have no record as orphans, and completes the records of orphans
+    /// that have no name yet.
+    async fn record_unknown_databases(&self, rules: &Rules) -> Result<(), TermError> {
         for rule in &rules.databases {
             let existing = self
                 .term
@@ -259,17 +268,23 @@ impl StateOwner {
                 self.write_database(record).await?;
             }
         }
+        Ok(())
+    }
+
+    /// Corrects the records from a store's first report after a restore, if its rules are the newest so far.
+    /// The store is marked last, so after a crash its next report repeats the correction.
+    async fn correct_restored_records(&self, store: u64, rules: &Rules) -> Result<(), TermError> {
         let restore = self.term.cluster().restore.clone();
-        if restore.origin() != Origin::Fresh && !restore.reconciled_stores.contains(&store.store) {
-            if rules.revision > restore.newest_rules_revision {
-                let corrected = self.term.cluster().corrected_by(&rules);
-                for record in corrected {
-                    self.write_database(record).await?;
-                }
-            }
-            self.mark_store_reconciled(store.store, rules.revision).await?;
+        if restore.origin() == Origin::Fresh || restore.reconciled_stores.contains(&store) {
+            return Ok(());
         }
-        Ok(Ok(self.term.cluster().rules()))
+        if rules.revision > restore.newest_rules_revision {
+            let corrected = self.term.cluster().corrected_by(rules);
+            for record in corrected {
+                self.write_database(record).await?;
+            }
+        }
+        self.mark_store_reconciled(store, rules.revision).await
     }
 
     /// Marks a store as reconciled: its rules no longer correct the records, and it is never readmitted.
@@ -383,9 +398,9 @@ mod tests {
         };
         let rules = |record: Option<&DatabaseRecord>, revision| {
             let mut cluster = Cluster::default();
-            record
-                .into_iter()
-                .for_each(|record| cluster.set_database(record.clone()));
+            if let Some(record) = record {
+                cluster.set_database(record.clone());
+            }
             Rules {
                 revision,
                 ..cluster.rules()

@@ -34,15 +34,20 @@ impl Cluster {
     /// Counts the gaps in the region map. A gap is a region that was split off but not reported yet, so its
     /// replicas may be on any store.
     pub(crate) fn unreported_regions(&self) -> usize {
-        let starts = self
-            .regions
-            .iter()
-            .map(|entry| &entry.region.start[..])
-            .chain([&[][..]]);
-        let ends = [&[][..]]
-            .into_iter()
-            .chain(self.regions.iter().map(|entry| &entry.region.end[..]));
-        starts.zip(ends).filter(|(start, end)| start != end).count()
+        let mut gaps = 0;
+
+        // The empty key is both the start and the end of the key space.
+        let mut previous_end: &[u8] = &[];
+        for entry in self.regions.iter() {
+            if entry.region.start != previous_end {
+                gaps += 1;
+            }
+            previous_end = &entry.region.end;
+        }
+        if !previous_end.is_empty() {
+            gaps += 1;
+        }
+        gaps
     }
 }
 
@@ -116,6 +121,8 @@ fn decide_action(term: &Term, leaving: &BTreeSet<u64>) -> Result<(Action, usize)
         .all(|store| store.last_heartbeat.unwrap_or(term.started_at).elapsed() >= STORE_LOST_AFTER);
     let down_ids: BTreeSet<u64> = down_stores.iter().map(|store| store.record.id).collect();
     let down_names = Vec::from_iter(down_stores.iter().map(|store| store.record.name.as_str())).join(", ");
+
+    // A region without a quorum cannot move its replicas, so it must be recovered from a complete copy.
     let has_full_copy = |region: &&Region| {
         let voters = || region.replicas.iter().filter(|replica| !replica.learner);
         voters().count() == 2 && voters().any(|voter| !down_ids.contains(&voter.store))
@@ -138,6 +145,8 @@ fn decide_action(term: &Term, leaving: &BTreeSet<u64>) -> Result<(Action, usize)
         }
         return Ok((Action::Recover, region_count));
     }
+
+    // Every region has a quorum. Drain if enough live stores remain for the replicas.
     let remaining_stores = || {
         cluster
             .stores

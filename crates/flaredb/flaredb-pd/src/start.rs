@@ -35,6 +35,8 @@ use crate::version1::Api;
 const MAX_CONNECTIONS: usize = 4096;
 /// Maximum size of a gRPC request. The largest is the heartbeat of a store with many regions.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
+const MAX_REPLICAS: usize = 7;
+const MIN_DEAD_AFTER_S: u64 = 10;
 /// The identity that a placement driver's certificate must have.
 const PD_IDENTITY: &str = "service/flaredb-pd";
 
@@ -76,20 +78,16 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             return Err(ServerError::Identity { found });
         }
         let replicas = config.flaredb_pd.replicas;
-        if replicas.is_multiple_of(2) || replicas > 7 {
+        if replicas.is_multiple_of(2) || replicas > MAX_REPLICAS {
             return Err(ServerError::Replicas(replicas));
         }
         let port = Listener::bind_with(config.flaredb_pd.listen, config.service.address).await?;
         let txn_port = bind_v1(&config, config.flaredb_pd.v1_txn_port).await;
         let raw_port = bind_v1(&config, config.flaredb_pd.v1_raw_port).await;
         let client = Client::connect(&config.chainfire_client, Some(identity.clone()))?;
-        let mut grants = Grants::default();
-        for grant in &config.flaredb_pd.access {
-            for keyspace in &grant.keyspaces {
-                grants.add(&grant.identity, KeyspaceId(*keyspace));
-            }
-        }
-        let grants = Arc::new(grants);
+        let grants = Arc::new(configured_grants(&config));
+
+        // Join the leader election.
         let own_member = Member {
             name: config.flaredb_pd.name.clone(),
             address: config.flaredb_pd.address(config.service.address),
@@ -106,7 +104,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             settings: Settings {
                 replicas,
                 first_stores: config.flaredb_pd.first_stores.unwrap_or(replicas).max(1),
-                dead_after: Duration::from_secs(config.flaredb_pd.dead_after_s.max(10)),
+                dead_after: Duration::from_secs(config.flaredb_pd.dead_after_s.max(MIN_DEAD_AFTER_S)),
                 merge_after: Duration::from_secs(config.flaredb_pd.merge_after_s),
             },
             gc_life: Duration::from_secs(config.flaredb_pd.gc_life_time_s.max(1)),
@@ -118,6 +116,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             leader.run(events).await;
             Ok(())
         });
+
+        // Build the services. The main port has all of them; the V1 ports have only those for TiKV clients.
         let placement = PlacementService {
             shared: shared.clone(),
             client: client.clone(),
@@ -155,6 +155,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             };
             ports.push((port, client_routes(&service, &tasks).await, service));
         }
+
+        // Serve gRPC and HTTP on every port.
         let options = ServeOptions {
             plaintext_loopback: config.flaredb_pd.plaintext_loopback,
             max_connections: MAX_CONNECTIONS,
@@ -176,6 +178,16 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         tracing::info!(name = config.flaredb_pd.name, "placement driver started");
         Ok(())
     })
+}
+
+fn configured_grants(config: &Config) -> Grants {
+    let mut grants = Grants::default();
+    for grant in &config.flaredb_pd.access {
+        for keyspace in &grant.keyspaces {
+            grants.add(&grant.identity, KeyspaceId(*keyspace));
+        }
+    }
+    grants
 }
 
 /// The gRPC services that TiKV clients use.

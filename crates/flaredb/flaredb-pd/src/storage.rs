@@ -223,11 +223,8 @@ impl Storage {
     pub(crate) async fn save_regions(&self, changed: &[Region], removed: &[u64]) -> Result<(), TermError> {
         let mut ops: Vec<Op> = changed.iter().map(put_region).collect();
         ops.extend(removed.iter().map(|id| Op::delete(region_key(*id))));
-        let mut rest = ops.as_slice();
-        while !rest.is_empty() {
-            let (batch, remainder) = rest.split_at(rest.len().min(MAX_OPS));
+        for batch in ops.chunks(MAX_OPS) {
             self.write(batch.to_vec()).await?;
-            rest = remainder;
         }
         Ok(())
     }

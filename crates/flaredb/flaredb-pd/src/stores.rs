@@ -72,7 +72,8 @@ impl StateOwner {
             regions: store_regions
                 .filter(|entry| {
                     let epoch = entry.region.epoch;
-                    (epoch.version, epoch.conf_ver) == (1, 1) || epoch.conf_ver == REBUILT_CONF_VER
+                    let is_initial = epoch.version == 1 && epoch.conf_ver == 1;
+                    is_initial || epoch.conf_ver == REBUILT_CONF_VER
                 })
                 .map(|entry| Bytes::from(entry.region.encode_to_vec()))
                 .collect(),
@@ -82,13 +83,13 @@ impl StateOwner {
 
     /// Creates the initial regions once enough stores have joined.
     async fn bootstrap(&mut self) -> Result<(), TermError> {
-        let (record, stores) = {
+        let (mut record, stores) = {
             let cluster = self.term.cluster();
+            if cluster.record.bootstrapped {
+                return Ok(());
+            }
             let stores = cluster.first_stores(self.term.settings.first_stores);
-            (
-                cluster.record.clone(),
-                stores.filter(|_| !cluster.record.bootstrapped),
-            )
+            (cluster.record.clone(), stores)
         };
         let Some(stores) = stores else { return Ok(()) };
         let keyspaces = BUILT_IN.map(|(_, id)| id);
@@ -97,14 +98,15 @@ impl StateOwner {
             return Ok(());
         };
         let regions = initial_layout(&keyspaces, &stores, last + 1 - u64::from(count));
-        let mut record = record;
+
+        // One write saves the flag and the regions, so a crash leaves both or neither.
         record.bootstrapped = true;
         self.storage.save_cluster(&record, &regions).await?;
         let mut cluster = self.term.cluster();
         cluster.record = record;
-        regions
-            .into_iter()
-            .for_each(|region| cluster.regions.load(region));
+        for region in regions {
+            cluster.regions.load(region);
+        }
         tracing::info!(?stores, "bootstrapped the initial regions");
         Ok(())
     }
@@ -130,6 +132,8 @@ impl StateOwner {
             store.region_max_bytes = request.region_max_bytes;
             store.region_max_keys = request.region_max_keys;
         }
+
+        // Update the region map. A changed region is persisted before lookups can see it.
         for report in request.regions {
             let Some(entry) = entry_from_report(request.store, report, self.term.now_ms()) else {
                 return Ok(Err(Status::invalid_argument("cannot decode a region report")));
@@ -152,6 +156,8 @@ impl StateOwner {
             }
             self.term.cluster().regions.apply_report(entry);
         }
+
+        // Tell the store what to do next.
         let mut operators = self
             .split_operators(request.store, MAX_OPERATORS_PER_HEARTBEAT)
             .await?;

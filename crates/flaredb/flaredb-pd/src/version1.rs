@@ -1,9 +1,9 @@
 //! Determines a client's API version and mode. Region lookups do not carry that information, so API V2, V1
 //! raw and V1 transactional clients each have their own port.
 //!
-//! Release 0.1.0 had a single port and distinguished clients by the keys that they looked up. [`fallback`]
-//! keeps programs that rely on this working on the V2 port. It affects only routing: stores use the version
-//! in each request, and reject a request that was routed to the wrong region.
+//! Release 0.1.0 had a single port and distinguished clients by the keys that they looked up. The fallback
+//! ([`guess_v1_mode`]) keeps programs that rely on this working on the V2 port. It affects only routing:
+//! stores use the version in each request, and reject a request that was routed to the wrong region.
 
 use flaredb_core::access::Access;
 use flaredb_core::keys::{self, KeyspaceId, Mode};
@@ -35,13 +35,13 @@ pub(crate) fn guess_v1_mode(lookups: &[&[u8]], access: &Access, last_keyspace: K
     let Some(first) = decoded.first() else {
         // An empty key is the start of the whole key space. It counts as a V2 lookup only for a client that
         // may see the ranges between keyspaces.
-        return (!has_full_access).then_some(Mode::Raw);
+        return if has_full_access { None } else { Some(Mode::Raw) };
     };
     let keyspace = first
         .get(..keys::PREFIX_BYTES)
         .and_then(|prefix| keys::keyspace_of(prefix).ok());
     let is_v2 = keyspace.is_some_and(|(_, id)| id <= last_keyspace || has_full_access);
-    (!is_v2).then_some(Mode::Txn)
+    if is_v2 { None } else { Some(Mode::Txn) }
 }
 
 #[cfg(test)]

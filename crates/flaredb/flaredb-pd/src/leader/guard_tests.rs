@@ -64,6 +64,7 @@ fn set_stores(owner: &StateOwner, running: &[u64], draining: &[u64]) {
             draining: draining.contains(&id),
             ..StoreRecord::default()
         };
+
         // A heartbeat in the future keeps the store alive however slowly the test runs.
         let last_heartbeat = running
             .contains(&id)
@@ -100,6 +101,7 @@ async fn ids_and_timestamps_are_persisted_and_a_deposed_leader_issues_none() {
     assert!(stored.next_id > id);
     assert!(stored.tso_until_ms >= grant.physical_ms);
 
+    // Depose the leader.
     let client = chainfire.client("operator/root");
     client
         .txn(chainfire_client::Txn::new().then([chainfire_client::Op::delete(LEADER_KEY)]))
@@ -114,6 +116,7 @@ async fn ids_and_timestamps_are_persisted_and_a_deposed_leader_issues_none() {
     ));
     assert!(owner.term.oracle().grant(1, now_ms()).is_err());
 
+    // The successor loads the state, unless its format is unknown.
     client.put("/flaredb/v1/format", "2").await.unwrap();
     assert_eq!(successor.storage.load().await.unwrap().next_id, stored.next_id);
     client.put("/flaredb/v1/format", "99").await.unwrap();
@@ -220,6 +223,7 @@ async fn stores_and_databases_are_not_removed_while_they_may_hold_data() {
         );
     }
 
+    // Retiring a machine removes only an empty store.
     for (store, is_removed) in [(1, false), (4, true)] {
         set_stores(&owner, &[1, 2, 3, 4], &[]);
         let request = RetireRequest {
@@ -231,6 +235,7 @@ async fn stores_and_databases_are_not_removed_while_they_may_hold_data() {
         assert_eq!(!owner.term.cluster().stores.contains_key(&store), is_removed);
     }
 
+    // A recovery requires that the lost stores are down and the survivor is running.
     for (running, is_allowed) in [(&[3, 4][..], true), (&[2, 3, 4], false), (&[4], false)] {
         set_stores(&owner, running, &[]);
         let request = RecoverRegionsRequest {
@@ -248,6 +253,7 @@ async fn stores_and_databases_are_not_removed_while_they_may_hold_data() {
         );
     }
 
+    // A store cannot use its ID with another disk.
     for (disk, store, is_known) in [(1, 1, true), (9, 1, false)] {
         let request = JoinRequest {
             name: "store".to_owned(),
@@ -259,6 +265,7 @@ async fn stores_and_databases_are_not_removed_while_they_may_hold_data() {
         assert_eq!(owner.join(request).await.unwrap().is_ok(), is_known);
     }
 
+    // A live database can neither be deleted as an orphan nor marked as erased.
     let id = KeyspaceId(50);
     for (is_orphan, stage) in [(false, Stage::Enabled), (true, Stage::Gone)] {
         owner

@@ -157,6 +157,7 @@ async fn only_the_newest_rules_correct_a_database(owner: &mut StateOwner) {
         ..shop_record()
     };
     owner.write_database(from_backup).await.unwrap();
+
     // Store 3 has older rules than store 2, and only the first report of each store is used.
     for (store, revision, generation) in [(2, 200, 2), (3, 150, 3), (2, 300, 4)] {
         let rule = Rule {

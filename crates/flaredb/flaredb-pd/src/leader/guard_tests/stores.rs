@@ -236,6 +236,7 @@ async fn a_drain_needs_other_stores_and_an_unambiguous_name(owner: &mut StateOwn
     edit_store(owner, 4, |store| store.record.name = name.to_owned());
     drain(owner, name).await.unwrap_err();
     edit_store(owner, 1, |store| store.last_heartbeat = None);
+
     // A retired store with the same name does not hide the current ones.
     owner.term.cluster().record.retired = vec![name.to_owned()];
     drain(owner, name).await.unwrap();
