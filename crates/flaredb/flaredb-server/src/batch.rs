@@ -31,6 +31,7 @@ pub(crate) fn serve(
     caller: Extensions,
     incoming: Streaming<BatchCommandsRequest>,
 ) -> impl Stream<Item = Result<BatchCommandsResponse, Status>> + Send {
+    // Unpack each message into its requests, with the IDs by which the client matches the responses.
     let requests = incoming.flat_map(|message| {
         let batch: Vec<Result<(u64, batch_commands_request::Request), Status>> = match message {
             Ok(message) => message
@@ -62,21 +63,24 @@ pub(crate) fn serve(
     calls
         .buffer_unordered(MAX_CONCURRENT_REQUESTS)
         .ready_chunks(MAX_RESPONSES_PER_MESSAGE)
-        .map(|ready| {
-            let ready = ready.into_iter().collect::<Result<Vec<_>, Status>>()?;
-            // client-go reads the health feedback from the batch, not from the individual response.
-            let health_feedback = ready.iter().find_map(|(_, response)| match &response.cmd {
-                Some(ResponseCmd::GetHealthFeedback(response)) => response.health_feedback,
-                _ => None,
-            });
-            let (request_ids, responses) = ready.into_iter().unzip();
-            Ok(BatchCommandsResponse {
-                responses,
-                request_ids,
-                health_feedback,
-                ..Default::default()
-            })
-        })
+        .map(pack_responses)
+}
+
+/// Packs completed responses, each with its request's ID, into one message.
+fn pack_responses(ready: Vec<Result<(u64, Response), Status>>) -> Result<BatchCommandsResponse, Status> {
+    let ready = ready.into_iter().collect::<Result<Vec<_>, Status>>()?;
+    // client-go reads the health feedback from the batch, not from the individual response.
+    let health_feedback = ready.iter().find_map(|(_, response)| match &response.cmd {
+        Some(ResponseCmd::GetHealthFeedback(response)) => response.health_feedback,
+        _ => None,
+    });
+    let (request_ids, responses) = ready.into_iter().unzip();
+    Ok(BatchCommandsResponse {
+        responses,
+        request_ids,
+        health_feedback,
+        ..Default::default()
+    })
 }
 
 /// Takes a lock-waiter permit for a pessimistic lock request. If none is free, cuts the request's wait to the
@@ -105,6 +109,7 @@ fn is_refusal(status: &Status) -> bool {
     )
 }
 
+/// Expands to a `match` that passes each listed kind of command to its unary call.
 macro_rules! calls {
     ($service:ident, $caller:ident, $command:ident; $($name:ident => $call:ident,)*) => {
         match $command {

@@ -140,6 +140,8 @@ impl Collector {
         let Some(mut points) = self.exchange_safe_points().await else {
             return Ok(());
         };
+
+        // Settle each region up to its keyspace's safe point.
         let mut has_advanced = false;
         for (region, keyspace) in &led_regions {
             // A new version can mean other keys, so the progress is no longer valid.
@@ -164,6 +166,8 @@ impl Collector {
             points = newer;
         }
         self.update_metrics(&points, &led_regions);
+
+        // Collect up to the timestamp that all regions of the keyspace have settled.
         let mut command_budget = MAX_COMMANDS_PER_ROUND;
         for (region, keyspace) in &led_regions {
             let settled = points.get(keyspace).map_or(0, |point| point.settled);
@@ -260,14 +264,22 @@ impl Collector {
         let Ok(now) = self.store.pd.timestamp().await else {
             return false;
         };
+
+        // Commit timestamps by start timestamp. As in kvproto, 0 stands for a rollback.
         let mut outcomes: BTreeMap<u64, u64> = BTreeMap::new();
         let mut resolved_keys = Vec::new();
         for (key, primary, start_ts) in locks {
             if !outcomes.contains_key(&start_ts) && !running.contains(&start_ts) {
                 match self.txn_status(region, &primary, start_ts, now).await {
-                    Fate::Running => drop(running.insert(start_ts)),
-                    Fate::Committed(committed_ts) => drop(outcomes.insert(start_ts, committed_ts)),
-                    Fate::RolledBack => drop(outcomes.insert(start_ts, 0)),
+                    Fate::Running => {
+                        running.insert(start_ts);
+                    }
+                    Fate::Committed(committed_ts) => {
+                        outcomes.insert(start_ts, committed_ts);
+                    }
+                    Fate::RolledBack => {
+                        outcomes.insert(start_ts, 0);
+                    }
                 }
             }
             if outcomes.contains_key(&start_ts) {
@@ -527,7 +539,9 @@ fn split_into_batches(garbage: Vec<(Bytes, usize)>) -> Vec<Vec<Bytes>> {
             }
         }
     }
-    batches.extend((!batch.is_empty()).then_some(batch));
+    if !batch.is_empty() {
+        batches.push(batch);
+    }
     batches
 }
 
@@ -577,10 +591,12 @@ mod tests {
         };
         let first = scan_chunk_blocking(&tables, &region, b"b", 4, 6).unwrap();
         assert_eq!(first.keys, [("b".into(), 3), ("c".into(), 3)]);
-        assert_eq!((first.next_key, first.next_garbage_ts), (Some("d".into()), 5));
+        assert_eq!(first.next_key, Some("d".into()));
+        assert_eq!(first.next_garbage_ts, 5);
         let rest = scan_chunk_blocking(&tables, &region, b"d", 5, 6).unwrap();
         assert_eq!(rest.keys, [("d".into(), 4)]);
-        assert_eq!((rest.next_key, rest.next_garbage_ts), (None, u64::MAX));
+        assert_eq!(rest.next_key, None);
+        assert_eq!(rest.next_garbage_ts, u64::MAX);
     }
 
     #[test]
@@ -591,10 +607,13 @@ mod tests {
         progress.scan_started_ts = 200;
         progress.next_garbage_ts = u64::MAX;
         assert!(!progress.should_scan(1_000, 0));
+
         // Writes since the last scan become garbage once the safe point reaches the time of that scan.
-        assert!(!progress.should_scan(199, 1) && progress.should_scan(200, 1));
+        assert!(!progress.should_scan(199, 1));
+        assert!(progress.should_scan(200, 1));
         progress.next_garbage_ts = 101;
-        assert!(!progress.should_scan(149, 0) && progress.should_scan(150, 0));
+        assert!(!progress.should_scan(149, 0));
+        assert!(progress.should_scan(150, 0));
     }
 
     #[test]

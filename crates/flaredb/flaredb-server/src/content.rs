@@ -59,10 +59,12 @@ async fn read(store: &Store, access: &Access, request: ReadRequest) -> Result<Re
     };
     let view = store.read_view(Some(&context), access, mode).await?;
     store.check_keys(&view.region, [&request.start])?;
-    let (_, range_end) = keys::bounds(mode, keyspace);
-    let range_end = Some(request.end.clone())
-        .filter(|end| !end.is_empty() && *end < range_end)
-        .unwrap_or(range_end);
+    let (_, keyspace_end) = keys::bounds(mode, keyspace);
+    let range_end = if request.end.is_empty() {
+        keyspace_end
+    } else {
+        keyspace_end.min(request.end.clone())
+    };
     let (start, end) = view.region.clip(&request.start, &range_end);
     if start >= end {
         return Ok(ReadReply::default());

@@ -34,8 +34,11 @@ impl EarlyCommit {
         one_phase: bool,
         max_commit_ts: u64,
     ) -> Option<EarlyCommit> {
+        if !one_phase && !prewrite.async_commit {
+            return None;
+        }
         let locked = prewrite.mutations.iter().filter(|m| m.op() != Op::CheckAbsent);
-        (one_phase || prewrite.async_commit).then(|| EarlyCommit {
+        Some(EarlyCommit {
             keys: locked.map(|m| m.key.clone()).collect(),
             start_ts: prewrite.start_ts,
             max_commit_ts,
@@ -53,12 +56,13 @@ impl EarlyCommit {
         let keys = self.keys.clone();
         let start_ts = self.start_ts;
         if self.is_late(now_ts) {
+            if !self.is_async {
+                return None;
+            }
             // A reader that finds the primary lock sealed and these locks unsealed rolls the transaction
-            // back, so the client must not be allowed to commit it. Checking the secondaries as such a reader
-            // would rolls it back permanently, unless an earlier attempt has already sealed them.
-            return self
-                .is_async
-                .then_some(TxnAction::Secondaries(Rollback { keys, start_ts }));
+            // back, so the client must not be allowed to commit it. Make the same check as that reader. It
+            // rolls the transaction back permanently, unless an earlier attempt has already sealed the locks.
+            return Some(TxnAction::Secondaries(Rollback { keys, start_ts }));
         }
         let commit = Commit {
             keys,
@@ -86,18 +90,25 @@ impl EarlyCommit {
         if !self.is_late(now_ts) {
             return applied;
         }
+
+        // A late async commit succeeds only if an earlier attempt has sealed or committed its keys.
         let sealed_locks = applied.locks.iter().filter(|lock| lock.use_async_commit);
         let sealed_ts = sealed_locks.fold(applied.commit_ts, |latest, lock| latest.max(lock.min_commit_ts));
-        let too_late = (sealed_ts == 0).then(|| kv::KeyError {
+        if sealed_ts != 0 {
+            return TxnOutcome {
+                number: sealed_ts,
+                ..TxnOutcome::default()
+            };
+        }
+        let too_late = kv::KeyError {
             // The transaction's locks are gone. JuiceFS restarts a transaction only if the message contains
             // TiKV's name for this error.
             retryable: "the transaction could not be committed before its max_commit_ts; restart it (TxnLockNotFound)"
                 .to_owned(),
             ..Default::default()
-        });
+        };
         TxnOutcome {
-            number: sealed_ts,
-            errors: too_late.into_iter().collect(),
+            errors: vec![too_late],
             ..TxnOutcome::default()
         }
     }

@@ -189,7 +189,9 @@ impl GroupManager {
                     .leader(*id)
                     .is_some_and(|leader| needs_campaign(*leader.borrow()))
         });
-        self.campaigns.keys().for_each(|id| raft.campaign(*id));
+        for id in self.campaigns.keys() {
+            raft.campaign(*id);
+        }
     }
 
     async fn remove(&mut self, id: GroupId) -> bool {
@@ -226,10 +228,15 @@ impl GroupManager {
         );
         for id in leaderless.into_iter().chain(others) {
             match self.is_left_over(id).await {
-                Ok(true) => drop(self.remove(id).await),
+                Ok(true) => {
+                    self.remove(id).await;
+                }
                 Ok(false) => {}
                 // The next check retries.
-                Err(error) => return tracing::debug!(%error, "no look for leftovers"),
+                Err(error) => {
+                    tracing::debug!(%error, "no look for leftovers");
+                    return;
+                }
             }
         }
     }

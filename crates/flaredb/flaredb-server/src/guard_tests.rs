@@ -231,6 +231,7 @@ fn transaction_at_or_before_safe_point_is_rejected() {
         };
         for action in writes("d").into_iter().filter(starts_transaction) {
             let mut replica = Replica::new(&[region(1, "b", "m")]);
+            // The second, earlier safe point must not lower the region's timestamp again.
             for safe_point in [safe_point, 1] {
                 replica.apply(txn(TxnAction::Collect(Collect {
                     safe_point,
@@ -298,21 +299,29 @@ fn restore_rejects_incomplete_foreign_and_overlapping_snapshots() {
     };
     let complete = snapshot_of(region(1, "b", "m"));
     let mut invalid_snapshots = vec![
+        // Of another region.
         snapshot_of(region(3, "b", "c")),
+        // Overlapping the local region 2.
         snapshot_of(region(1, "b", "z")),
+        // With a trailing byte.
         [&complete[..], &[0]].concat(),
+        // With the end frame, which has 9 bytes, repeated.
         [&complete[..], &complete[complete.len() - 9..]].concat(),
     ];
+
+    // Truncated at every length.
     invalid_snapshots.extend((0..complete.len()).map(|length| complete[..length].to_vec()));
 
     let mut replica = Replica::new(&[region(1, "c", "m"), region(2, "m", "z")]);
     replica.apply(put("e", 0));
     for snapshot in &invalid_snapshots {
         replica.restore(snapshot).unwrap_err();
-        assert!(replica.has_key("e") && !replica.has_key("d"));
+        assert!(replica.has_key("e"));
+        assert!(!replica.has_key("d"));
     }
     replica.restore(&complete).unwrap();
-    assert!(replica.has_key("d") && !replica.has_key("e"));
+    assert!(replica.has_key("d"));
+    assert!(!replica.has_key("e"));
     assert_eq!(replica.disk.unsynced(), 0);
 }
 

@@ -1,5 +1,6 @@
 //! Sends this store's heartbeats to the placement driver and executes the operators (splits, merges, leader
-//! transfers and membership changes) in the responses.
+//! transfers and membership changes) in the responses. A response can also carry new rules: each database's
+//! access and quotas.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
@@ -48,9 +49,16 @@ const REPEATED_REPORTS: usize = 128;
 /// Timeout for the final heartbeat, which announces the shutdown.
 const FINAL_HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The values that determine whether a region's report has changed: epoch, term, key count, size in bytes,
-/// whether the size is measured, and load.
-type ReportFingerprint = (Epoch, u64, u64, u64, bool, u64);
+/// The values that determine whether a region's report has changed.
+#[derive(PartialEq, Eq)]
+struct ReportFingerprint {
+    epoch: Epoch,
+    term: u64,
+    keys: u64,
+    bytes: u64,
+    measured: bool,
+    load: u64,
+}
 
 /// The reports already sent to the placement driver, so that unchanged regions can be skipped.
 #[derive(Default)]
@@ -234,7 +242,14 @@ impl HeartbeatTask {
             let bytes = entry.estimated_bytes();
             let measured = entry.is_measured();
             let load = entry.load.rate();
-            let fingerprint = (entry.region.epoch, *term, keys, bytes, measured, load);
+            let fingerprint = ReportFingerprint {
+                epoch: entry.region.epoch,
+                term: *term,
+                keys,
+                bytes,
+                measured,
+                load,
+            };
             if position < REPEATED_REPORTS {
                 sent.last_repeated = *id;
             } else if reports.len() >= MAX_REPORTS || sent.regions.get(id) == Some(&fingerprint) {
@@ -257,6 +272,8 @@ impl HeartbeatTask {
             });
         }
         drop(regions);
+
+        // Forget the regions that this store no longer leads.
         if sent.regions.len() > led.len() {
             sent.regions
                 .retain(|id, _| led.binary_search_by_key(id, |(id, _)| *id).is_ok());
@@ -389,7 +406,7 @@ impl HeartbeatTask {
 
 /// Fails unless the region is in the state that the placement driver planned the operator for.
 fn check_current(region: &Region, operator: &Operator) -> Result<(), String> {
-    if (region.epoch.conf_ver, region.epoch.version) != (operator.conf_ver, operator.version) {
+    if region.epoch.conf_ver != operator.conf_ver || region.epoch.version != operator.version {
         return Err("the region has changed since".to_owned());
     }
     if region.merging.is_some() {

@@ -60,7 +60,8 @@ mod tests {
     fn identity_persists_and_a_corrupt_file_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let mut file = load(dir.path(), 7).unwrap();
-        assert_eq!((file.disk, file.store), (7, 0));
+        assert_eq!(file.disk, 7);
+        assert_eq!(file.store, 0);
         file.store = 3;
         file.cluster = 9;
         save(dir.path(), &file).unwrap();

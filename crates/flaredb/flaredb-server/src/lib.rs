@@ -18,7 +18,7 @@
 //! 6. An error of the engine or the Raft log terminates the process.
 //!
 //! ```text
-//!   Tikv service --> Store::reading / Store::write --> raft-host --> Machine (per region) --> engine
+//!   Tikv service --> Store::read_view / Store::write --> raft-host --> RegionMachine --> engine
 //!                                                         |
 //!   Peer service <-- other stores <---- Outbox <----------'          heartbeat --> placement driver
 //! ```

@@ -63,9 +63,12 @@ impl Load {
         let inside = self.samples.iter().filter(|key| region.contains(key));
         let mut keys: Vec<&Bytes> = inside.collect();
         keys.sort();
-        let median = *keys
-            .get(keys.len() / 2)
-            .filter(|_| keys.len() >= MAX_SAMPLES / 2)?;
+        if keys.len() < MAX_SAMPLES / 2 {
+            return None;
+        }
+        let median = *keys.get(keys.len() / 2)?;
+
+        // The lower half must get at least a quarter of the requests.
         let below = keys.iter().filter(|key| **key < median).count();
         let is_balanced = below * 4 >= keys.len() && median > &region.start;
         is_balanced.then(|| median.clone())
@@ -95,11 +98,13 @@ mod tests {
                 .map(|key| key[0])
         };
         assert_eq!(median((10..74).collect()), Some(42));
+
         // Old samples are evicted, samples outside the region are ignored, and too few samples give no
         // result.
         assert_eq!(median((20..180).collect()), Some(148));
         assert_eq!(median((200..=255).collect()), None);
         assert_eq!(median((10..30).collect()), None);
+
         // A single hot key cannot be split.
         assert_eq!(median(vec![50; 64]), None);
         assert_eq!(
@@ -116,7 +121,10 @@ mod tests {
         for window in 0..5 {
             load.tick(begin + RATE_WINDOW * window);
             rates.push(load.rate());
-            (0..if window < 2 { 5_000 } else { 0 }).for_each(|_| load.count_request());
+            let requests = if window < 2 { 5_000 } else { 0 };
+            for _ in 0..requests {
+                load.count_request();
+            }
         }
         assert_eq!(rates, [0, 500, 750, 375, 187]);
     }

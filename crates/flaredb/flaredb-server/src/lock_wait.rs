@@ -56,7 +56,11 @@ pub(crate) fn may_release(action: &TxnAction) -> Vec<u64> {
         TxnAction::Cleanup(request) => vec![request.start_ts],
         TxnAction::Unclaim(request) => vec![request.start_ts],
         TxnAction::Check(request) => vec![request.start_ts],
-        TxnAction::Resolve(request) => request.decisions.iter().map(|fate| fate.start_ts).collect(),
+        TxnAction::Resolve(request) => request
+            .decisions
+            .iter()
+            .map(|decision| decision.start_ts)
+            .collect(),
         TxnAction::Prewrite(_)
         | TxnAction::Claim(_)
         | TxnAction::HeartBeat(_)
@@ -80,9 +84,10 @@ pub(crate) fn deadline(wait_timeout: i64) -> Instant {
 /// Waits if a request failed only because keys are locked. Returns `true` if the first of those locks was
 /// released in time, in which case the caller should retry.
 pub(crate) async fn wait(store: &Store, errors: &[kv::KeyError], deadline: Instant) -> Result<bool, Refusal> {
-    let only_locked = errors.iter().all(|error| error.locked.is_some());
-    let first = errors.first().and_then(|error| error.locked.as_ref());
-    let Some(lock) = first.filter(|_| only_locked) else {
+    if errors.iter().any(|error| error.locked.is_none()) {
+        return Ok(false);
+    }
+    let Some(lock) = errors.first().and_then(|error| error.locked.as_ref()) else {
         return Ok(false);
     };
     while Instant::now() < deadline {

@@ -145,7 +145,9 @@ impl RegionRegistry {
             entry.written_bytes = entry.written_bytes.saturating_add(bytes);
             entry.written_keys = entry.written_keys.saturating_add(keys);
             entry.deleted_keys = entry.deleted_keys.saturating_add(deleted);
-            entry.writes += u64::from(keys > 0);
+            if keys > 0 {
+                entry.writes += 1;
+            }
         }
     }
 
@@ -572,6 +574,7 @@ impl RegionMachine {
         let next = match action {
             CommandAction::Freeze(merging) => region.freeze(*merging),
             CommandAction::Absorb(source) => region.absorb(source),
+            // `Thaw` and `Fence` have the same effect: an unfrozen region with the next version.
             _ => Ok(region.thaw()),
         };
         let next = match next {
@@ -705,7 +708,9 @@ impl StateMachine for RegionMachine {
             .map_err(|_| StorageError::Corrupt("snapshot (another machine's)"))?;
         let (region, merged) = sink.install(self.region.as_ref(), index, !self.bug_skips_restore_sync())?;
         self.applied = index;
-        merged.into_iter().for_each(|id| self.registry.mark_absorbed(id));
+        for id in merged {
+            self.registry.mark_absorbed(id);
+        }
         self.registry.set(&region);
         self.registry.invalidate_size(region.id);
         self.region = Some(region);
@@ -718,7 +723,9 @@ impl StateMachine for RegionMachine {
 
     fn remove(&mut self) -> Result<(), MachineError> {
         // The data of an absorbed region belongs to the merge target and must not be deleted.
-        if let Some(region) = self.region.as_ref().filter(|_| !self.has_ended()) {
+        if let Some(region) = &self.region
+            && !self.has_ended()
+        {
             let mut batch = Batch::new();
             self.tables.delete_data(&mut batch, &region.start, &region.end);
             self.tables.delete_region(&mut batch, region);

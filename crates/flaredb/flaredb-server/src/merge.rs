@@ -102,6 +102,7 @@ impl PeerClients {
                 requests.push(async move {
                     let reply = client.look(LookRequest { region }).await.ok()?.into_inner();
                     let state = Region::decode(reply.region).ok()?;
+                    // A store without the region sends an empty reply, which decodes to the ID 0.
                     (state.id != 0).then_some((*id, state))
                 });
             }
@@ -116,7 +117,8 @@ fn has_replica(reply: Result<&[u8], Code>, region: u64) -> Option<bool> {
     match reply {
         Ok(encoded) => Some(Region::decode(encoded).ok()?.id == region),
         // The store runs a release that predates merges.
-        Err(code) => (code == Code::Unimplemented).then_some(false),
+        Err(Code::Unimplemented) => Some(false),
+        Err(_) => None,
     }
 }
 
@@ -167,23 +169,9 @@ impl Merger {
         let frozen_since = *self.frozen_since.entry(source.id).or_insert_with(Instant::now);
         for _ in 0..MAX_POLLS {
             let target = self.find_target(source, merging.target).await;
-            let stores = target.iter().flat_map(|target| &target.replicas);
-            let stores: BTreeSet<u64> = stores.map(|replica| replica.store).collect();
-            // The target may absorb the source only when each of the target's stores has both the target and
-            // the frozen source on disk.
-            let states = self
-                .peers
-                .query_region(&self.store, &stores, merging.target)
-                .await;
-            let with_target = states.iter().filter(|(_, region)| region.id == merging.target);
-            let stores = with_target.map(|(store, _)| *store).collect();
-            let states = self.peers.query_region(&self.store, &stores, source.id).await;
-            let frozen = states
-                .iter()
-                .filter(|(_, region)| region.merging == source.merging);
-            let frozen = frozen.map(|(store, _)| *store).collect();
+            let ready_stores = self.ready_stores(source, merging.target, target.as_ref()).await;
             let overdue = frozen_since.elapsed() >= FREEZE_TIMEOUT;
-            let step = merge::next_action(source, target.as_ref(), &frozen, overdue);
+            let step = merge::next_action(source, target.as_ref(), &ready_stores, overdue);
             let (region, action) = match (step, &target) {
                 (MergeAction::Absorb, Some(target)) => (target, CommandAction::Absorb(source.clone())),
                 (MergeAction::Fence, Some(target)) => (target, CommandAction::Fence(Empty {})),
@@ -204,6 +192,39 @@ impl Merger {
             }
             return;
         }
+    }
+
+    /// Returns those of the target's stores that have both the target and the frozen source on disk. The target
+    /// may absorb the source only when all of its stores do.
+    async fn ready_stores(
+        &mut self,
+        source: &Region,
+        target_id: u64,
+        target: Option<&Region>,
+    ) -> BTreeSet<u64> {
+        let Some(target) = target else {
+            return BTreeSet::new();
+        };
+        let target_stores = target.replicas.iter().map(|replica| replica.store).collect();
+        let target_states = self
+            .peers
+            .query_region(&self.store, &target_stores, target_id)
+            .await;
+        let stores_with_target = target_states
+            .iter()
+            .filter(|(_, region)| region.id == target_id)
+            .map(|(store, _)| *store)
+            .collect();
+
+        let source_states = self
+            .peers
+            .query_region(&self.store, &stores_with_target, source.id)
+            .await;
+        source_states
+            .iter()
+            .filter(|(_, region)| region.merging == source.merging)
+            .map(|(store, _)| *store)
+            .collect()
     }
 
     /// Returns the local state of the merge target. Without a local replica, returns a state from another

@@ -142,7 +142,8 @@ impl MergedKeys {
                 (None, None) => return Ok(None),
                 (Some(_), None) => true,
                 (None, Some(_)) => false,
-                (Some(lock), Some(write)) => (lock < write) != self.reverse,
+                (Some(lock), Some(write)) if self.reverse => lock >= write,
+                (Some(lock), Some(write)) => lock < write,
             };
             let key = if lock_first {
                 self.next_lock.take()

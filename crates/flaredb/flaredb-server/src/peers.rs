@@ -63,16 +63,21 @@ impl Peer for PeerService {
         Ok(Response::new(Delivered {}))
     }
 
+    /// Returns a region's state on this store's disk, or an empty reply if the store does not have it.
     async fn look(&self, request: Request<LookRequest>) -> Result<Response<LookReply>, Status> {
         require_store_certificate(&request)?;
         let tables = self.tables.clone();
-        let region = request.into_inner().region;
-        let lookup = tokio::task::spawn_blocking(move || tables.durable_region(region)).await;
-        let lookup = lookup.map_err(|_| Status::internal("the lookup ended early"))?;
-        let lookup = lookup.map_err(|error| Status::data_loss(error.to_string()))?;
-        let region = lookup.map_or_else(Vec::new, |region| region.encode_to_vec());
+        let region_id = request.into_inner().region;
+        let region = tokio::task::spawn_blocking(move || tables.durable_region(region_id))
+            .await
+            .map_err(|_| Status::internal("the lookup ended early"))?
+            .map_err(|error| Status::data_loss(error.to_string()))?;
+        let encoded = match region {
+            Some(region) => region.encode_to_vec(),
+            None => Vec::new(),
+        };
         Ok(Response::new(LookReply {
-            region: region.into(),
+            region: encoded.into(),
         }))
     }
 }

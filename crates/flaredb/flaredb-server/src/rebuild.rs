@@ -79,8 +79,9 @@ fn pending_replacements(
 /// a store share its tables, so the data does not move.
 fn replace(tables: &Tables, new: &[Region], old: &[Region]) -> Result<(), StorageError> {
     let mut batch = Batch::new();
-    old.iter()
-        .for_each(|region| tables.delete_region(&mut batch, region));
+    for region in old {
+        tables.delete_region(&mut batch, region);
+    }
     for region in new {
         let collected = old
             .iter()
@@ -145,7 +146,9 @@ fn begin(store: &Store, reply: &JoinReply, directory: &Path) -> Result<(), Rebui
     }
     if !new.is_empty() {
         replace(&store.tables, &new, &[])?;
-        new.iter().for_each(|region| store.registry.set(region));
+        for region in &new {
+            store.registry.set(region);
+        }
     }
     Ok(())
 }
@@ -163,7 +166,8 @@ pub(crate) fn finish(directory: &Path, store: u64, tables: &Tables) -> Result<()
         max_proposal_bytes: MAX_ENTRY_BYTES,
         ..HostConfig::default()
     };
-    for region in pending_replacements(tables, &reply)?.1 {
+    let (_, old_replicas) = pending_replacements(tables, &reply)?;
+    for region in old_replicas {
         let group = groups::config(&region, tables, &Arc::default(), &Addresses::default())?;
         match offline::force_apply(&host, Arc::new(DefaultFileSystem), group) {
             Ok(_) | Err(OfflineError::NoGroup(_)) => {}

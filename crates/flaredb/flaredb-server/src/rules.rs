@@ -264,22 +264,25 @@ mod tests {
             }
         };
         let tenant = Access::Some(BTreeSet::from([KeyspaceId(3)]));
+
+        // Only the full database rejects writes, and not those of a caller with full access.
         let check_quota = |id, access| rules.check_size_quota(&region(id), access);
         assert!(
             matches!(check_quota(3, &tenant), Err(Refusal::LimitReached(message)) if message.contains("`db3`"))
         );
-        assert!(
-            check_quota(4, &tenant).is_ok()
-                && check_quota(0, &tenant).is_ok()
-                && check_quota(3, &Access::All).is_ok()
-        );
+        assert!(check_quota(4, &tenant).is_ok());
+        assert!(check_quota(0, &tenant).is_ok());
+        assert!(check_quota(3, &Access::All).is_ok());
+
+        // The rate limit has the same scope.
         let count = |id, access| {
             (0..10)
                 .filter(|_| rules.check_rate_limit(&region(id), access).is_ok())
                 .count()
         };
         assert!(count(3, &tenant) < 10);
-        assert_eq!((count(3, &Access::All), count(0, &tenant)), (10, 10));
+        assert_eq!(count(3, &Access::All), 10);
+        assert_eq!(count(0, &tenant), 10);
     }
 
     #[test]

@@ -31,7 +31,7 @@ impl TikvService {
 
 /// Builds the response from a handler's result. A region error goes into the `region_error` field, which
 /// tells the client to refresh its routing.
-macro_rules! answer {
+macro_rules! respond {
     ($outcome:expr, $kind:ident, |$value:pat_param| $reply:expr) => {
         match $outcome {
             Ok($value) => Ok(Response::new($reply)),
@@ -68,18 +68,14 @@ fn check_cf(cf: &str) -> Result<(), Status> {
 fn with_ttls(request: &kv::RawBatchPutRequest) -> Result<Vec<(Bytes, Bytes, u64)>, Status> {
     let ttls = &request.ttls;
     let pairs = &request.pairs;
-    if !(ttls.len() <= 1 || ttls.len() == pairs.len()) {
+    if ttls.len() > 1 && ttls.len() != pairs.len() {
         return Err(Status::invalid_argument(
             "send one TTL per pair, one for all pairs, or none",
         ));
     }
     let common_ttl = ttls.first().copied().unwrap_or(request.ttl);
     let with_ttl = |(index, pair): (usize, &kv::KvPair)| {
-        let ttl = if ttls.len() > 1 {
-            ttls.get(index).copied().unwrap_or(common_ttl)
-        } else {
-            common_ttl
-        };
+        let ttl = ttls.get(index).copied().unwrap_or(common_ttl);
         (pair.key.clone(), pair.value.clone(), ttl)
     };
     Ok(pairs.iter().enumerate().map(with_ttl).collect())
@@ -91,7 +87,7 @@ impl TikvService {
         let request = request.into_inner();
         check_cf(&request.cf)?;
         let result = raw::get(&self.store, &access, request.context.as_ref(), &request.key).await;
-        answer!(result, RawGetResponse, |value| kv::RawGetResponse {
+        respond!(result, RawGetResponse, |value| kv::RawGetResponse {
             not_found: value.is_none(),
             value: value.map(|v| v.value).unwrap_or_default(),
             ..Default::default()
@@ -107,7 +103,7 @@ impl TikvService {
         check_cf(&request.cf)?;
         check_batch(request.keys.len())?;
         let result = raw::batch_get(&self.store, &access, &request).await;
-        answer!(result, RawBatchGetResponse, |pairs| kv::RawBatchGetResponse {
+        respond!(result, RawBatchGetResponse, |pairs| kv::RawBatchGetResponse {
             pairs,
             ..Default::default()
         })
@@ -119,7 +115,7 @@ impl TikvService {
         check_cf(&request.cf)?;
         let put = vec![(request.key, request.value, request.ttl)];
         let result = raw::write(&self.store, &access, request.context.as_ref(), Vec::new(), put).await;
-        answer!(result, RawPutResponse, |()| kv::RawPutResponse::default())
+        respond!(result, RawPutResponse, |()| kv::RawPutResponse::default())
     }
 
     pub(crate) async fn raw_batch_put(
@@ -132,7 +128,7 @@ impl TikvService {
         check_batch(request.pairs.len())?;
         let puts = with_ttls(&request)?;
         let result = raw::write(&self.store, &access, request.context.as_ref(), Vec::new(), puts).await;
-        answer!(
+        respond!(
             result,
             RawBatchPutResponse,
             |()| kv::RawBatchPutResponse::default()
@@ -148,7 +144,7 @@ impl TikvService {
         check_cf(&request.cf)?;
         let keys = vec![request.key];
         let result = raw::write(&self.store, &access, request.context.as_ref(), keys, Vec::new()).await;
-        answer!(result, RawDeleteResponse, |()| kv::RawDeleteResponse::default())
+        respond!(result, RawDeleteResponse, |()| kv::RawDeleteResponse::default())
     }
 
     pub(crate) async fn raw_batch_delete(
@@ -161,7 +157,7 @@ impl TikvService {
         check_batch(request.keys.len())?;
         let context = request.context.as_ref();
         let result = raw::write(&self.store, &access, context, request.keys, Vec::new()).await;
-        answer!(result, RawBatchDeleteResponse, |()| {
+        respond!(result, RawBatchDeleteResponse, |()| {
             kv::RawBatchDeleteResponse::default()
         })
     }
@@ -174,7 +170,7 @@ impl TikvService {
         let request = request.into_inner();
         check_cf(&request.cf)?;
         let result = raw::scan(&self.store, &access, request).await;
-        answer!(result, RawScanResponse, |kvs| kv::RawScanResponse {
+        respond!(result, RawScanResponse, |kvs| kv::RawScanResponse {
             kvs,
             ..Default::default()
         })
@@ -188,7 +184,7 @@ impl TikvService {
         let request = request.into_inner();
         check_cf(&request.cf)?;
         let result = raw::batch_scan(&self.store, &access, request).await;
-        answer!(result, RawBatchScanResponse, |kvs| kv::RawBatchScanResponse {
+        respond!(result, RawBatchScanResponse, |kvs| kv::RawBatchScanResponse {
             kvs,
             ..Default::default()
         })
@@ -202,7 +198,7 @@ impl TikvService {
         let request = request.into_inner();
         check_cf(&request.cf)?;
         let result = raw::delete_range(&self.store, &access, &request).await;
-        answer!(result, RawDeleteRangeResponse, |()| {
+        respond!(result, RawDeleteRangeResponse, |()| {
             kv::RawDeleteRangeResponse::default()
         })
     }
@@ -218,7 +214,7 @@ impl TikvService {
         // that it never expires.
         let now = now_s();
         let result = raw::get(&self.store, &access, request.context.as_ref(), &request.key).await;
-        answer!(result, RawGetKeyTtlResponse, |value| kv::RawGetKeyTtlResponse {
+        respond!(result, RawGetKeyTtlResponse, |value| kv::RawGetKeyTtlResponse {
             not_found: value.is_none(),
             ttl: value.map_or(0, |value| value.ttl_s(now)),
             ..Default::default()
@@ -233,7 +229,7 @@ impl TikvService {
         let request = request.into_inner();
         check_cf(&request.cf)?;
         let result = raw::compare_and_swap(&self.store, &access, request).await;
-        answer!(result, RawCasResponse, |(succeed, previous)| kv::RawCasResponse {
+        respond!(result, RawCasResponse, |(succeed, previous)| kv::RawCasResponse {
             succeed,
             previous_not_exist: previous.is_none(),
             previous_value: previous.unwrap_or_default(),
@@ -247,7 +243,7 @@ impl TikvService {
     ) -> RpcResult<kv::RawChecksumResponse> {
         let access = self.access(&request)?;
         let result = checksum::checksum(&self.store, &access, request.into_inner()).await;
-        answer!(result, RawChecksumResponse, |response| response)
+        respond!(result, RawChecksumResponse, |response| response)
     }
 
     pub(crate) async fn split_region(
@@ -256,7 +252,7 @@ impl TikvService {
     ) -> RpcResult<kv::SplitRegionResponse> {
         let access = self.access(&request)?;
         let result = split_request::split(&self.store, &access, request.into_inner()).await;
-        answer!(result, SplitRegionResponse, |response| response)
+        respond!(result, SplitRegionResponse, |response| response)
     }
 
     pub(crate) async fn kv_prewrite(
@@ -352,7 +348,7 @@ impl TikvService {
     pub(crate) async fn kv_get(&self, request: Request<kv::GetRequest>) -> RpcResult<kv::GetResponse> {
         let access = self.access(&request)?;
         let result = txn::get(&self.store, &access, &request.into_inner()).await;
-        answer!(result, GetResponse, |lookup| match lookup {
+        respond!(result, GetResponse, |lookup| match lookup {
             Ok(value) => kv::GetResponse {
                 not_found: value.is_none(),
                 commit_ts: value.as_ref().map_or(0, |(_, commit_ts)| *commit_ts),
@@ -374,7 +370,7 @@ impl TikvService {
         let request = request.into_inner();
         check_batch(request.keys.len())?;
         let result = txn::batch_get(&self.store, &access, &request).await;
-        answer!(result, BatchGetResponse, |pairs| kv::BatchGetResponse {
+        respond!(result, BatchGetResponse, |pairs| kv::BatchGetResponse {
             pairs,
             ..Default::default()
         })
@@ -383,7 +379,7 @@ impl TikvService {
     pub(crate) async fn kv_scan(&self, request: Request<kv::ScanRequest>) -> RpcResult<kv::ScanResponse> {
         let access = self.access(&request)?;
         let result = txn::scan(&self.store, &access, request.into_inner()).await;
-        answer!(result, ScanResponse, |pairs| kv::ScanResponse {
+        respond!(result, ScanResponse, |pairs| kv::ScanResponse {
             pairs,
             ..Default::default()
         })
@@ -395,7 +391,7 @@ impl TikvService {
     ) -> RpcResult<kv::ScanLockResponse> {
         let access = self.access(&request)?;
         let result = txn::scan_lock(&self.store, &access, request.into_inner()).await;
-        answer!(result, ScanLockResponse, |locks| kv::ScanLockResponse {
+        respond!(result, ScanLockResponse, |locks| kv::ScanLockResponse {
             locks,
             ..Default::default()
         })
@@ -431,7 +427,7 @@ impl TikvService {
     ) -> RpcResult<kv::DeleteRangeResponse> {
         let access = self.access(&request)?;
         let result = txn::delete_range(&self.store, &access, &request.into_inner()).await;
-        answer!(
+        respond!(
             result,
             DeleteRangeResponse,
             |()| kv::DeleteRangeResponse::default()
@@ -444,7 +440,7 @@ impl TikvService {
     ) -> RpcResult<kv::UnsafeDestroyRangeResponse> {
         let access = self.access(&request)?;
         let result = txn::destroy_range(&self.store, &access, &request.into_inner()).await;
-        answer!(result, UnsafeDestroyRangeResponse, |()| {
+        respond!(result, UnsafeDestroyRangeResponse, |()| {
             kv::UnsafeDestroyRangeResponse::default()
         })
     }

@@ -87,6 +87,7 @@ impl RegionSnapshotSource {
                     None => self.current_table = None,
                 }
             }
+            // No table is being read. Open the next one, or end the snapshot.
             let table_index = self.next_table.unwrap_or(0);
             match self.tables.data_tables().get(table_index) {
                 None => {
@@ -157,10 +158,10 @@ impl RegionSnapshotSink {
         for chunk in snapshot.prefix(&self.tables.incoming, &self.region.to_be_bytes())? {
             buffer.extend_from_slice(&chunk?.1);
             if let Some((kind, _, value)) = take_frame(&mut buffer) {
-                let description = Region::decode(value).ok();
-                let description = description
-                    .filter(|description| kind == KIND_DESCRIPTION && description.id == self.region);
-                return description.ok_or(StorageError::Corrupt("snapshot"));
+                return match Region::decode(value) {
+                    Ok(region) if kind == KIND_DESCRIPTION && region.id == self.region => Ok(region),
+                    _ => Err(StorageError::Corrupt("snapshot")),
+                };
             }
         }
         Err(StorageError::Corrupt("snapshot"))
@@ -181,7 +182,33 @@ impl RegionSnapshotSink {
         let blocked = others
             .iter()
             .any(|other| other.overlaps(&description.start, &description.end));
-        Ok((!blocked).then_some(merged))
+        if blocked {
+            return Ok(None);
+        }
+        Ok(Some(merged))
+    }
+
+    /// Stages the deletion of everything that the snapshot of `description` replaces: the data in the region's
+    /// previous and new ranges, and the local regions that it has absorbed. Returns the IDs of those regions.
+    fn delete_replaced(
+        &self,
+        batch: &mut Batch,
+        previous: Option<&Region>,
+        description: &Region,
+    ) -> Result<Vec<u64>, StorageError> {
+        if let Some(previous) = previous {
+            self.tables.delete_data(batch, &previous.start, &previous.end);
+        }
+        self.tables
+            .delete_data(batch, &description.start, &description.end);
+        let absorbed = self
+            .absorbed_regions(description)?
+            .ok_or(StorageError::Corrupt("snapshot"))?;
+        for region in &absorbed {
+            self.tables.delete_data(batch, &region.start, &region.end);
+            self.tables.delete_region(batch, region);
+        }
+        Ok(absorbed.iter().map(|region| region.id).collect())
     }
 
     /// Replaces the local replica with the snapshot and syncs it. Everything is written in one batch, so a
@@ -211,18 +238,7 @@ impl RegionSnapshotSink {
                         if description.id != self.region {
                             return Err(damaged());
                         }
-                        if let Some(previous) = previous {
-                            self.tables
-                                .delete_data(&mut batch, &previous.start, &previous.end);
-                        }
-                        self.tables
-                            .delete_data(&mut batch, &description.start, &description.end);
-                        for absorbed in self.absorbed_regions(&description)?.ok_or_else(damaged)? {
-                            self.tables
-                                .delete_data(&mut batch, &absorbed.start, &absorbed.end);
-                            self.tables.delete_region(&mut batch, &absorbed);
-                            merged.push(absorbed.id);
-                        }
+                        merged = self.delete_replaced(&mut batch, previous, &description)?;
                         region = Some(description);
                     }
                     (KIND_END, Some(_)) => saw_end = true,
@@ -236,9 +252,11 @@ impl RegionSnapshotSink {
                 }
             }
         }
-        let region = region
-            .filter(|_| saw_end && buffer.is_empty())
-            .ok_or_else(damaged)?;
+        if !saw_end || !buffer.is_empty() {
+            return Err(damaged());
+        }
+
+        let region = region.ok_or_else(damaged)?;
         self.tables.put_region(&mut batch, &region);
         self.tables.put_applied(&mut batch, region.id, index);
         self.tables.clear_tombstone(&mut batch, region.id);

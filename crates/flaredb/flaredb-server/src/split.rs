@@ -17,6 +17,10 @@ use crate::tables::{StorageError, Tables, as_slices};
 
 /// Maximum number of splits of one region per check. The rest follow in the next check.
 const MAX_SPLIT_KEYS: usize = 128;
+/// A region near a split limit is measured again after writes of more than the limit divided by this.
+const REMEASURE_LIMIT_DIVISOR: u64 = 8;
+/// A region under a size quota is measured again after writes of more than the quota divided by this.
+const REMEASURE_QUOTA_DIVISOR: u64 = 16;
 
 /// The thresholds above which a region is split, and the interval between checks.
 #[derive(Clone, Copy, Debug)]
@@ -64,11 +68,16 @@ fn filter_led_regions<T>(store: &Store, pick: impl Fn(&RegionEntry) -> Option<T>
 
 /// Returns whether a region has changed enough since its last measurement to be measured again.
 fn needs_measurement(store: &Store, entry: &RegionEntry, limits: SplitLimits) -> bool {
-    entry.written_bytes.saturating_add(entry.bytes) > limits.bytes && entry.written_bytes > limits.bytes / 8
-        || entry.written_keys.saturating_add(entry.keys) > limits.keys && entry.written_keys > limits.keys / 8
-        // It may be small enough for a merge.
-        || entry.deleted_keys > 0 && entry.deleted_keys >= entry.keys / 2
-        || entry.written_keys > 0 && quota_needs_measurement(store, entry)
+    let may_exceed = |limit: u64, measured: u64, written: u64| {
+        written.saturating_add(measured) > limit && written > limit / REMEASURE_LIMIT_DIVISOR
+    };
+    let may_need_split = may_exceed(limits.bytes, entry.bytes, entry.written_bytes)
+        || may_exceed(limits.keys, entry.keys, entry.written_keys);
+    let may_allow_merge = entry.deleted_keys > 0 && entry.deleted_keys >= entry.keys / 2;
+    if may_need_split || may_allow_merge {
+        return true;
+    }
+    entry.written_keys > 0 && quota_needs_measurement(store, entry)
 }
 
 /// Returns the region and its median requested key if it exceeds the request limit.
@@ -83,8 +92,9 @@ fn hot_region_split(entry: &RegionEntry, limits: SplitLimits) -> Option<(Region,
 /// measurement discounts overwritten and deleted data.
 fn quota_needs_measurement(store: &Store, entry: &RegionEntry) -> bool {
     match store.rules.size_quota(&entry.region) {
-        Some((_, true)) => true,
-        Some((limit, false)) => entry.written_bytes > limit / 16,
+        Some((quota_bytes, is_full)) => {
+            is_full || entry.written_bytes > quota_bytes / REMEASURE_QUOTA_DIVISOR
+        }
         None => false,
     }
 }
@@ -163,16 +173,11 @@ async fn split_at(store: &Store, pd: &Pd, region: &Region, split_keys: Vec<Bytes
         let Some(current) = store.registry.get(region.id) else {
             return;
         };
-        match store
-            .write(
-                &current,
-                CommandAction::Split(Split {
-                    split_key,
-                    new_region_id: id,
-                }),
-            )
-            .await
-        {
+        let split = Split {
+            split_key,
+            new_region_id: id,
+        };
+        match store.write(&current, CommandAction::Split(split)).await {
             Ok(_) => tracing::info!(region = region.id, new = id, "a region was split"),
             Err(refusal) => {
                 tracing::info!(region = region.id, ?refusal, "a region was not split");
@@ -209,10 +214,8 @@ fn measure(tables: &Tables, region: &Region, limits: SplitLimits) -> Result<Meas
             } else {
                 key
             };
-            if (part_bytes >= max_part_bytes || part_keys >= max_part_keys)
-                && user_key != last_user_key
-                && user_key > region.start
-            {
+            let is_part_full = part_bytes >= max_part_bytes || part_keys >= max_part_keys;
+            if is_part_full && user_key != last_user_key && user_key > region.start {
                 if measurement.split_keys.len() < MAX_SPLIT_KEYS {
                     measurement.split_keys.push(user_key.clone());
                 }
@@ -270,7 +273,8 @@ mod tests {
         let measure_with = |bytes, keys| measure(&tables, &region, limits(bytes, keys)).unwrap();
         assert_eq!(measure_with(1 << 20, 100).split_keys, Vec::<Bytes>::new());
         let too_many_keys = measure_with(1 << 20, 40);
-        assert_eq!((too_many_keys.keys, too_many_keys.bytes), (100, 1_600));
+        assert_eq!(too_many_keys.keys, 100);
+        assert_eq!(too_many_keys.bytes, 1_600);
         assert_eq!(too_many_keys.split_keys, ["k00021", "k00042", "k00063", "k00084"]);
         assert_eq!(measure_with(1_599, 1 << 20).split_keys, ["k00050"]);
         assert_eq!(measure_with(1_600, 1 << 20).split_keys, Vec::<Bytes>::new());

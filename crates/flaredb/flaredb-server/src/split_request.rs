@@ -80,13 +80,11 @@ fn check_limit(store: &Store, region: &Region, count: usize) -> Result<u32, Refu
         ));
     };
     let existing = store.registry.matching(|other| database(other) == Some(id)).len();
-    let allowed = u32::try_from(count)
-        .ok()
-        .filter(|_| existing + count <= MAX_REGIONS);
-    allowed.ok_or_else(|| {
-        Refusal::LimitReached(format!(
+    match u32::try_from(count) {
+        Ok(allowed) if existing + count <= MAX_REGIONS => Ok(allowed),
+        _ => Err(Refusal::LimitReached(format!(
             "clients can split a database into at most {MAX_REGIONS} regions per store, and it has {existing}; use fewer \
              split keys: regions also split by size and load"
-        ))
-    })
+        ))),
+    }
 }

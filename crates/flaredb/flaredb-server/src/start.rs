@@ -57,6 +57,8 @@ const HEARTBEAT_TICKS: usize = 4;
 const LEASE_TICKS: u64 = 6;
 const REQUEST_TIMEOUT_TICKS: u64 = 25;
 const MEMTABLE_BYTES: u64 = 8 << 20;
+const MIN_SPLIT_CHECK_MS: u64 = 100;
+const MIN_SWEEP_MS: u64 = 1_000;
 
 /// An error that prevents a store from starting.
 #[derive(Debug, thiserror::Error)]
@@ -110,6 +112,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             return Err(ServerError::Identity { found });
         }
         let listener = Listener::bind_with(config.flaredb.listen, config.service.address).await?;
+
+        // Load the store's ID. A new store must get one from the placement driver first.
         let dir = config.service.data_dir.clone();
         let data_dir_error = |path: PathBuf| move |source| ServerError::DataDir { path, source };
         let mut file = identity::load(&dir, rand::random()).map_err(data_dir_error(dir.join("store")))?;
@@ -131,6 +135,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             identity::save(&dir, &file).map_err(data_dir_error(dir.join("store")))?;
             join.store = file.store;
         }
+
+        // Open the stored state.
         let (outbox, receivers) = Outbox::new(addresses.clone());
         let opened = open(&config, &file, outbox, &addresses).await?;
         let rules = Rules::load(&dir, &config.flaredb.access).map_err(data_dir_error(dir.join("rules")))?;
@@ -156,15 +162,17 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         store.metrics.register(&health);
         // Raft, the router and the listener must keep running during shutdown until leadership has been
         // transferred.
-        let foundation = tasks.dependency_group();
-        supervise_raft(&foundation, &store, &health);
+        let transport_tasks = tasks.dependency_group();
+        supervise_raft(&transport_tasks, &store, &health);
         let router = Router {
             sender,
             identity: identity.clone(),
             addresses: addresses.clone(),
             raft: store.raft.clone(),
-            tasks: foundation.clone(),
+            tasks: transport_tasks.clone(),
         };
+
+        // Start the background tasks, and then the services.
         let groups = GroupManager {
             store: store.clone(),
             addresses: addresses.clone(),
@@ -194,33 +202,17 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             async move { Ok(merger.run(stop).await?) },
         );
         spawn_cluster_tasks(&tasks, router, groups, heartbeat, receivers);
-        let limits = SplitLimits {
-            bytes: config.flaredb.region_max_bytes,
-            keys: config.flaredb.region_max_keys,
-            requests: config.flaredb.region_max_rps,
-            period: Duration::from_millis(config.flaredb.split_check_ms.max(100)),
-        };
-        let split_store = store.clone();
-        let stop = tasks.clone();
-        tasks.spawn("split", Kind::Critical, async move {
-            Ok(split::run(split_store, pd, limits, stop).await?)
-        });
-        let sweep_store = store.clone();
-        let stop = tasks.clone();
-        let period = Duration::from_millis(config.flaredb.sweep_ms.max(1_000));
-        tasks.spawn("sweep", Kind::Critical, async move {
-            Ok(sweep::run(sweep_store, period, stop).await?)
-        });
-        let reclaim_store = store.clone();
-        let stop = tasks.clone();
-        tasks.spawn("disk space", Kind::Critical, async move {
-            tokio::select! {
-                () = stop.stopping() => {}
-                () = crate::disk_space::run(&reclaim_store, period) => {}
-            }
-            Ok(())
-        });
-        spawn_server(&foundation, listener, &config, identity, store, sender, health).await;
+        spawn_maintenance_tasks(&tasks, &config, &store, pd);
+        spawn_server(
+            &transport_tasks,
+            listener,
+            &config,
+            identity,
+            store,
+            sender,
+            health,
+        )
+        .await;
         tracing::info!(
             store = file.store,
             name = config.flaredb.store,
@@ -392,6 +384,38 @@ fn spawn_cluster_tasks(
     let stop = tasks.clone();
     tasks.spawn("heartbeat", Kind::Critical, async move {
         Ok(heartbeat.run(stop).await?)
+    });
+}
+
+/// Spawns the periodic tasks that split regions, remove obsolete data and reclaim disk space.
+fn spawn_maintenance_tasks(tasks: &Tasks, config: &Config, store: &Store, pd: Pd) {
+    let limits = SplitLimits {
+        bytes: config.flaredb.region_max_bytes,
+        keys: config.flaredb.region_max_keys,
+        requests: config.flaredb.region_max_rps,
+        period: Duration::from_millis(config.flaredb.split_check_ms.max(MIN_SPLIT_CHECK_MS)),
+    };
+    let split_store = store.clone();
+    let stop = tasks.clone();
+    tasks.spawn("split", Kind::Critical, async move {
+        Ok(split::run(split_store, pd, limits, stop).await?)
+    });
+
+    let sweep_store = store.clone();
+    let stop = tasks.clone();
+    let period = Duration::from_millis(config.flaredb.sweep_ms.max(MIN_SWEEP_MS));
+    tasks.spawn("sweep", Kind::Critical, async move {
+        Ok(sweep::run(sweep_store, period, stop).await?)
+    });
+
+    let reclaim_store = store.clone();
+    let stop = tasks.clone();
+    tasks.spawn("disk space", Kind::Critical, async move {
+        tokio::select! {
+            () = stop.stopping() => {}
+            () = crate::disk_space::run(&reclaim_store, period) => {}
+        }
+        Ok(())
     });
 }
 

@@ -138,7 +138,9 @@ impl Store {
         mode: Mode,
     ) -> Result<Region, Refusal> {
         let context = context.ok_or_else(|| Status::invalid_argument("the request has no context"))?;
-        if ![0, self.cluster].contains(&context.cluster_id) {
+
+        // A cluster or store ID of 0 means that the client did not set it.
+        if context.cluster_id != 0 && context.cluster_id != self.cluster {
             let message = format!(
                 "the request is for cluster {}, but this store belongs to {}; restart the client",
                 context.cluster_id, self.cluster
@@ -171,7 +173,7 @@ impl Store {
             }
             // Reject a request whose term is more than one behind. A term of 0 means that the client did not
             // set it.
-            Ok(term) if (1..term.saturating_sub(1)).contains(&context.term) => {
+            Ok(term) if context.term != 0 && context.term < term.saturating_sub(1) => {
                 Err(convert::stale_command().into())
             }
             _ => Ok(region),
@@ -184,7 +186,11 @@ impl Store {
         let current = self.registry.get(region.id).unwrap_or_else(|| region.clone());
         let mut regions = vec![current.clone()];
         let next = self.registry.matching(|r| r.start == current.end).pop();
-        regions.extend(next.filter(|_| !current.end.is_empty()));
+        if let Some(next) = next
+            && !current.end.is_empty()
+        {
+            regions.push(next);
+        }
         convert::epoch_not_match(&regions).into()
     }
 

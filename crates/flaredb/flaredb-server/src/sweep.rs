@@ -23,9 +23,16 @@ const MAX_BATCH_KEYS: usize = 1_024;
 /// Maximum number of commands for one region per sweep. The remaining keys wait for the next sweep.
 const MAX_BATCHES: usize = 256;
 
-/// Regions that had no value with a TTL, each with its term, version and write count at the time of the scan.
-/// A region is not scanned again until one of these changes.
-type RegionsWithoutTtl = BTreeMap<u64, (u64, u64, u64)>;
+/// The regions that had no value with a TTL, by ID. A region is not scanned again until its state changes.
+type RegionsWithoutTtl = BTreeMap<u64, ScannedState>;
+
+/// The state of a region at the time of a scan.
+#[derive(PartialEq, Eq)]
+struct ScannedState {
+    term: u64,
+    version: u64,
+    writes: u64,
+}
 
 /// Sweeps the regions that this store leads once every `period`, until shutdown.
 pub(crate) async fn run(store: Store, period: Duration, tasks: Tasks) -> Result<(), StorageError> {
@@ -47,9 +54,21 @@ pub(crate) async fn run(store: Store, period: Duration, tasks: Tasks) -> Result<
                 .get(&id)
                 .map(|entry| (entry.region.clone(), entry.writes));
             let Some((region, writes)) = entry else { continue };
-            let state = (term, region.epoch.version, writes);
+            let state = ScannedState {
+                term,
+                version: region.epoch.version,
+                writes,
+            };
             let is_raw = region.keyspace().is_some_and(|(mode, _)| mode == Mode::Raw);
-            if is_raw && (previous.get(&id) == Some(&state) || !delete_expired(&store, &region).await?) {
+            if !is_raw {
+                continue;
+            }
+            if previous.get(&id) == Some(&state) {
+                without_ttl.insert(id, state);
+                continue;
+            }
+            let has_ttl = delete_expired(&store, &region).await?;
+            if !has_ttl {
                 without_ttl.insert(id, state);
             }
         }

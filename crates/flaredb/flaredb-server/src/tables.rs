@@ -24,6 +24,10 @@ use kv_engine::{Batch, Engine, EngineError, Keyspace, Snapshot};
 use prost::Message;
 
 const BOOTSTRAPPED_KEY: &[u8] = b"boot";
+// The first byte of each kind of per-region key in the `meta` table.
+const REGION_PREFIX: u8 = b'r';
+const APPLIED_PREFIX: u8 = b'a';
+const TOMBSTONE_PREFIX: u8 = b'g';
 
 /// The engine and its tables, which the engine calls keyspaces. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -58,10 +62,8 @@ fn meta_key(kind: u8, region: u64) -> Vec<u8> {
 }
 
 pub(crate) fn as_slices(bounds: &KeyBounds) -> (Bound<&[u8]>, Bound<&[u8]>) {
-    (
-        bounds.0.as_ref().map(AsRef::as_ref),
-        bounds.1.as_ref().map(AsRef::as_ref),
-    )
+    let (start, end) = bounds;
+    (start.as_ref().map(AsRef::as_ref), end.as_ref().map(AsRef::as_ref))
 }
 
 /// Returns the bounds of `start..end`. An empty key means that the range is unbounded on that side.
@@ -125,34 +127,42 @@ impl Tables {
     }
 
     pub(crate) fn put_region(&self, batch: &mut Batch, region: &Region) {
-        batch.put(&self.meta, meta_key(b'r', region.id), region.encode_to_vec());
+        batch.put(
+            &self.meta,
+            meta_key(REGION_PREFIX, region.id),
+            region.encode_to_vec(),
+        );
     }
 
     pub(crate) fn put_applied(&self, batch: &mut Batch, region: u64, index: u64) {
-        batch.put(&self.meta, meta_key(b'a', region), index.to_be_bytes().to_vec());
+        batch.put(
+            &self.meta,
+            meta_key(APPLIED_PREFIX, region),
+            index.to_be_bytes().to_vec(),
+        );
     }
 
     /// Replaces a replica's metadata with a tombstone, which prevents an outdated description from recreating
     /// the replica. The data is untouched: it either belongs to another region now, or the caller removes it
     /// with [`Tables::delete_data`].
     pub(crate) fn delete_region(&self, batch: &mut Batch, region: &Region) {
-        batch.delete(&self.meta, meta_key(b'r', region.id));
-        batch.delete(&self.meta, meta_key(b'a', region.id));
+        batch.delete(&self.meta, meta_key(REGION_PREFIX, region.id));
+        batch.delete(&self.meta, meta_key(APPLIED_PREFIX, region.id));
         batch.put(
             &self.meta,
-            meta_key(b'g', region.id),
+            meta_key(TOMBSTONE_PREFIX, region.id),
             region.epoch.encode_to_vec(),
         );
     }
 
     /// Removes the tombstone of a region that has a replica here again.
     pub(crate) fn clear_tombstone(&self, batch: &mut Batch, region: u64) {
-        batch.delete(&self.meta, meta_key(b'g', region));
+        batch.delete(&self.meta, meta_key(TOMBSTONE_PREFIX, region));
     }
 
     /// Returns the epoch at which the region's replica was removed from this store, if it was.
     pub(crate) fn tombstone(&self, region: u64) -> Result<Option<Epoch>, StorageError> {
-        let stored = self.engine.get(&self.meta, &meta_key(b'g', region))?;
+        let stored = self.engine.get(&self.meta, &meta_key(TOMBSTONE_PREFIX, region))?;
         stored
             .map(|bytes| Epoch::decode(bytes).map_err(|_| StorageError::Corrupt("epoch of a region")))
             .transpose()
@@ -162,7 +172,7 @@ impl Tables {
     pub(crate) fn tombstoned_regions(&self) -> Result<Vec<u64>, StorageError> {
         let snapshot = self.engine.snapshot()?;
         let mut ids = Vec::new();
-        for pair in snapshot.prefix(&self.meta, b"g")? {
+        for pair in snapshot.prefix(&self.meta, &[TOMBSTONE_PREFIX])? {
             let (key, _) = pair?;
             let id = key.get(1..).and_then(|id| id.try_into().ok());
             ids.push(u64::from_be_bytes(
@@ -184,7 +194,7 @@ impl Tables {
     }
 
     pub(crate) fn region_in(&self, snapshot: &Snapshot, id: u64) -> Result<Option<Region>, StorageError> {
-        let stored = snapshot.get(&self.meta, &meta_key(b'r', id))?;
+        let stored = snapshot.get(&self.meta, &meta_key(REGION_PREFIX, id))?;
         stored
             .map(|bytes| Region::decode(bytes).map_err(|_| StorageError::Corrupt("description of a region")))
             .transpose()
@@ -193,7 +203,7 @@ impl Tables {
     pub(crate) fn regions(&self) -> Result<Vec<Region>, StorageError> {
         let snapshot = self.engine.snapshot()?;
         let mut regions = Vec::new();
-        for pair in snapshot.prefix(&self.meta, b"r")? {
+        for pair in snapshot.prefix(&self.meta, &[REGION_PREFIX])? {
             let (_, bytes) = pair?;
             let region =
                 Region::decode(bytes).map_err(|_| StorageError::Corrupt("description of a region"))?;
@@ -203,7 +213,7 @@ impl Tables {
     }
 
     pub(crate) fn applied_index(&self, region: u64) -> Result<u64, StorageError> {
-        match self.engine.get(&self.meta, &meta_key(b'a', region))? {
+        match self.engine.get(&self.meta, &meta_key(APPLIED_PREFIX, region))? {
             None => Ok(0),
             Some(bytes) => {
                 let bytes = bytes.as_ref().try_into();
@@ -241,6 +251,7 @@ mod tests {
         let Some(scenario) = test_env::power_cut::begin() else {
             return;
         };
+
         // fjall writes this file while it creates a keyspace, which holds nothing yet.
         scenario.allow_any_order("keyspaces/*/current");
         let engine = Engine::open(&scenario.dir().join("state"), &EngineConfig::default()).unwrap();

@@ -137,7 +137,7 @@ pub(crate) async fn heart_beat(
     let primary = std::slice::from_ref(&request.primary_lock);
     let region = admit_keys(store, access, request.context.as_ref(), primary)?;
     let lock = store.read_applied(|mvcc| mvcc.lock(&request.primary_lock))?;
-    if lock.is_some_and(|lock| (1..request.min_commit_ts).contains(&lock.min_commit_ts)) {
+    if lock.is_some_and(|lock| lock.min_commit_ts != 0 && lock.min_commit_ts < request.min_commit_ts) {
         // Raise the lock's `min_commit_ts` by checking its status, as a reader just below the requested
         // timestamp would.
         let push = CheckStatus {
@@ -173,9 +173,12 @@ pub(crate) async fn check_status(
         verify_primary: request.verify_is_primary,
     });
     let status = propose_txn(store, &region, action.clone()).await?;
+    let lock_ttl_ms = status.number;
     let is_expired =
-        physical_ms(request.lock_ts).saturating_add(status.number) < physical_ms(request.current_ts);
-    if !(request.force_sync_commit && is_expired && status.locks.iter().any(|lock| lock.use_async_commit)) {
+        physical_ms(request.lock_ts).saturating_add(lock_ttl_ms) < physical_ms(request.current_ts);
+    let is_sealed = status.locks.iter().any(|lock| lock.use_async_commit);
+    let must_roll_back = request.force_sync_commit && is_expired && is_sealed;
+    if !must_roll_back {
         return Ok(status);
     }
     // `force_sync_commit` means that the caller has seen an ordinary lock of this transaction. The sealed
@@ -212,16 +215,21 @@ pub(crate) async fn resolve(
     request: kv::ResolveLockRequest,
 ) -> Result<TxnOutcome, Refusal> {
     let region = admit_keys(store, access, request.context.as_ref(), &request.keys)?;
-    let single = (request.start_version != 0).then_some(TxnDecision {
-        start_ts: request.start_version,
-        commit_ts: request.commit_version,
-    });
-    let batched = request.txn_infos.iter().map(|info| TxnDecision {
+
+    // A request can name one transaction in its own fields, and any number in `txn_infos`.
+    let mut decisions = Vec::new();
+    if request.start_version != 0 {
+        decisions.push(TxnDecision {
+            start_ts: request.start_version,
+            commit_ts: request.commit_version,
+        });
+    }
+    decisions.extend(request.txn_infos.iter().map(|info| TxnDecision {
         start_ts: info.txn,
         commit_ts: info.status,
-    });
+    }));
     let action = TxnAction::Resolve(Resolve {
-        decisions: single.into_iter().chain(batched).collect(),
+        decisions,
         keys: request.keys,
     });
     propose_txn(store, &region, action).await
@@ -234,7 +242,8 @@ pub(crate) async fn delete_range(
 ) -> Result<(), Refusal> {
     let region = store.admit(request.context.as_ref(), access, Mode::Txn)?;
     let (start, end) = region.clip(&request.start_key, &request.end_key);
-    if !end.is_empty() && start >= end || request.notify_only {
+    let is_empty_range = !end.is_empty() && start >= end;
+    if is_empty_range || request.notify_only {
         return Ok(());
     }
     propose_txn(store, &region, TxnAction::Destroy(KeyRange { start, end })).await?;
@@ -269,6 +278,8 @@ pub(crate) async fn destroy_range(
     if end > keyspace_end {
         return Err(Status::invalid_argument("the range goes beyond the keyspace").into());
     }
+
+    // The ID and version of each emptied region. A new version can mean other keys, so it is emptied again.
     let mut completed = BTreeSet::new();
     for _ in 0..MAX_DESTROY_PASSES {
         let regions = store.registry.all().into_iter();
@@ -293,7 +304,9 @@ pub(crate) async fn destroy_range(
         let mut needs_retry = false;
         while let Some((region, result)) = results.next().await {
             match result {
-                Ok(_) => drop(completed.insert((region.id, region.epoch.version))),
+                Ok(_) => {
+                    completed.insert((region.id, region.epoch.version));
+                }
                 // The region was split or has no leader at the moment. The next pass retries it.
                 Err(Refusal::Region(_)) => needs_retry = true,
                 Err(other) => return Err(other),

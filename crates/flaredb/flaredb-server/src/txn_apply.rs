@@ -11,29 +11,23 @@ use flaredb_core::txn::{
 
 use crate::mvcc::Mvcc;
 use crate::tables::StorageError;
-use crate::txn_record::{OptionalValue, Resolve, TxnAction, TxnOutcome};
+use crate::txn_record::{Commit, OptionalValue, Resolve, TxnAction, TxnOutcome};
 
 /// Maximum number of locks that one command resolves. Clients repeat the request until none are left.
 const MAX_RESOLVED_LOCKS: usize = 65_536;
+
+/// The changes that a command makes to the tables, and the outcome for its proposer.
+type Evaluation = (Vec<Change>, TxnOutcome);
 
 /// Returns the changes and the outcome of a command, or `None` if one of its keys is outside the region.
 pub(crate) fn evaluate(
     mvcc: &Mvcc<'_>,
     region: &Region,
     action: &TxnAction,
-) -> Result<Option<(Vec<Change>, TxnOutcome)>, StorageError> {
+) -> Result<Option<Evaluation>, StorageError> {
     if !keys_of(action).into_iter().all(|key| region.contains(key)) {
         return Ok(None);
     }
-    let succeeded = |changes| (changes, TxnOutcome::default());
-    let failed = |error: KeyError| {
-        let outcome = TxnOutcome {
-            errors: vec![error_to_wire(&error)],
-            ..TxnOutcome::default()
-        };
-        (Vec::new(), outcome)
-    };
-    let from_result = |result: Result<Vec<Change>, KeyError>| result.map_or_else(failed, succeeded);
     // Records at or before the garbage-collected timestamp may be gone, so conflicts of a transaction that
     // old cannot be detected.
     if let Some(start_ts) = locking_start_ts(action)
@@ -46,23 +40,7 @@ pub(crate) fn evaluate(
             Ok(changes) => succeeded(changes),
             Err(errors) => failed_all(&errors),
         },
-        TxnAction::Commit(request) => {
-            let result = txn::commit(mvcc, &request.keys, request.start_ts, request.commit_ts)?;
-            // The transaction may have been committed and its record garbage-collected, so do not report it
-            // as rolled back.
-            let result = result.map_err(|error| match error {
-                KeyError::NoLock(_, start_ts) if start_ts <= region.collected => too_old(region, start_ts),
-                other => other,
-            });
-            let (changes, mut outcome) = from_result(result);
-            // A repeated commit changes nothing and reports the original commit timestamp.
-            let earlier_commit_ts = match request.keys.first() {
-                Some(key) if changes.is_empty() => txn::committed_at(mvcc, key, request.start_ts)?,
-                _ => None,
-            };
-            outcome.commit_ts = earlier_commit_ts.unwrap_or(request.commit_ts);
-            (changes, outcome)
-        }
+        TxnAction::Commit(request) => commit(mvcc, region, request)?,
         TxnAction::Seal(request) => {
             match txn::seal(mvcc, &request.keys, request.start_ts, request.commit_ts)? {
                 Ok((latest, changes)) => {
@@ -88,21 +66,7 @@ pub(crate) fn evaluate(
                 result => from_result(result),
             }
         }
-        TxnAction::Claim(request) => match txn::pessimistic_lock(mvcc, request)? {
-            Ok(acquired) => {
-                let values = acquired.values.into_iter().map(|value| OptionalValue { value });
-                let outcome = TxnOutcome {
-                    values: values.collect(),
-                    number: match acquired.changes.first() {
-                        Some(Change::PutLock(_, lock)) => lock.for_update_ts,
-                        _ => 0,
-                    },
-                    ..TxnOutcome::default()
-                };
-                (acquired.changes, outcome)
-            }
-            Err(errors) => failed_all(&errors),
-        },
+        TxnAction::Claim(request) => pessimistic_lock(mvcc, request)?,
         TxnAction::Unclaim(request) => {
             let start_ts = request.start_ts;
             let for_update_ts = request.for_update_ts;
@@ -126,23 +90,7 @@ pub(crate) fn evaluate(
                 Err(error) => failed(error),
             }
         }
-        TxnAction::Check(request) => match txn::check_status(mvcc, request)? {
-            Ok(status) => {
-                let locks = status
-                    .lock
-                    .iter()
-                    .map(|lock| lock_to_wire(&request.primary, lock));
-                let outcome = TxnOutcome {
-                    number: status.lock.as_ref().map_or(0, |lock| lock.ttl_ms),
-                    locks: locks.collect(),
-                    action: action_to_wire(status.action).into(),
-                    commit_ts: status.commit_ts,
-                    ..TxnOutcome::default()
-                };
-                (status.changes, outcome)
-            }
-            Err(error) => failed(error),
-        },
+        TxnAction::Check(request) => check_status(mvcc, request)?,
         TxnAction::Secondaries(request) => {
             let secondaries = txn::check_secondaries(mvcc, &request.keys, request.start_ts)?;
             let locks = secondaries
@@ -160,6 +108,61 @@ pub(crate) fn evaluate(
         // transaction's keys.
         TxnAction::Destroy(_) | TxnAction::Collect(_) => succeeded(Vec::new()),
     }))
+}
+
+fn commit(mvcc: &Mvcc<'_>, region: &Region, request: &Commit) -> Result<Evaluation, StorageError> {
+    let (changes, mut outcome) = match txn::commit(mvcc, &request.keys, request.start_ts, request.commit_ts)?
+    {
+        // The transaction may have been committed and its record garbage-collected, so do not report it as
+        // rolled back.
+        Err(KeyError::NoLock(_, start_ts)) if start_ts <= region.collected => {
+            failed(too_old(region, start_ts))
+        }
+        result => from_result(result),
+    };
+    // A repeated commit changes nothing and reports the original commit timestamp.
+    let earlier_commit_ts = match request.keys.first() {
+        Some(key) if changes.is_empty() => txn::committed_at(mvcc, key, request.start_ts)?,
+        _ => None,
+    };
+    outcome.commit_ts = earlier_commit_ts.unwrap_or(request.commit_ts);
+    Ok((changes, outcome))
+}
+
+fn pessimistic_lock(mvcc: &Mvcc<'_>, request: &txn::PessimisticLock) -> Result<Evaluation, StorageError> {
+    let acquired = match txn::pessimistic_lock(mvcc, request)? {
+        Ok(acquired) => acquired,
+        Err(errors) => return Ok(failed_all(&errors)),
+    };
+    let values = acquired.values.into_iter().map(|value| OptionalValue { value });
+    let outcome = TxnOutcome {
+        values: values.collect(),
+        number: match acquired.changes.first() {
+            Some(Change::PutLock(_, lock)) => lock.for_update_ts,
+            _ => 0,
+        },
+        ..TxnOutcome::default()
+    };
+    Ok((acquired.changes, outcome))
+}
+
+fn check_status(mvcc: &Mvcc<'_>, request: &txn::CheckStatus) -> Result<Evaluation, StorageError> {
+    let status = match txn::check_status(mvcc, request)? {
+        Ok(status) => status,
+        Err(error) => return Ok(failed(error)),
+    };
+    let locks = status
+        .lock
+        .iter()
+        .map(|lock| lock_to_wire(&request.primary, lock));
+    let outcome = TxnOutcome {
+        number: status.lock.as_ref().map_or(0, |lock| lock.ttl_ms),
+        locks: locks.collect(),
+        action: action_to_wire(status.action).into(),
+        commit_ts: status.commit_ts,
+        ..TxnOutcome::default()
+    };
+    Ok((status.changes, outcome))
 }
 
 fn keys_of(action: &TxnAction) -> Vec<&Bytes> {
@@ -194,7 +197,22 @@ pub(crate) fn too_old(region: &Region, ts: u64) -> KeyError {
     }
 }
 
-fn failed_all(errors: &[KeyError]) -> (Vec<Change>, TxnOutcome) {
+fn from_result(result: Result<Vec<Change>, KeyError>) -> Evaluation {
+    match result {
+        Ok(changes) => succeeded(changes),
+        Err(error) => failed(error),
+    }
+}
+
+fn succeeded(changes: Vec<Change>) -> Evaluation {
+    (changes, TxnOutcome::default())
+}
+
+fn failed(error: KeyError) -> Evaluation {
+    failed_all(&[error])
+}
+
+fn failed_all(errors: &[KeyError]) -> Evaluation {
     let outcome = TxnOutcome {
         errors: errors.iter().map(error_to_wire).collect(),
         ..TxnOutcome::default()

@@ -25,11 +25,14 @@ fn to_response<T: Refused>(
 }
 
 fn take_first_error(outcome: &mut TxnOutcome) -> Option<kv::KeyError> {
-    (!outcome.errors.is_empty()).then(|| outcome.errors.remove(0))
+    if outcome.errors.is_empty() {
+        return None;
+    }
+    Some(outcome.errors.remove(0))
 }
 
 /// Expands to a closure that builds a response containing only a region error.
-macro_rules! refused {
+macro_rules! region_error {
     ($kind:ident) => {
         |error| kv::$kind {
             region_error: Some(error),
@@ -56,7 +59,7 @@ pub(crate) async fn prewrite(
         min_commit_ts: outcome.number,
         ..Default::default()
     };
-    to_response(handler_result, on_success, refused!(PrewriteResponse))
+    to_response(handler_result, on_success, region_error!(PrewriteResponse))
 }
 
 pub(crate) async fn pessimistic_lock(
@@ -88,7 +91,7 @@ pub(crate) async fn pessimistic_lock(
             ..Default::default()
         }
     };
-    to_response(handler_result, on_success, refused!(PessimisticLockResponse))
+    to_response(handler_result, on_success, region_error!(PessimisticLockResponse))
 }
 
 /// Builds the response for `WakeUpModeForceLock`, in which the key is locked even if it has a newer version.
@@ -127,7 +130,11 @@ pub(crate) async fn pessimistic_rollback(
         errors: outcome.errors,
         ..Default::default()
     };
-    to_response(handler_result, on_success, refused!(PessimisticRollbackResponse))
+    to_response(
+        handler_result,
+        on_success,
+        region_error!(PessimisticRollbackResponse),
+    )
 }
 
 pub(crate) async fn commit(
@@ -144,7 +151,7 @@ pub(crate) async fn commit(
             ..Default::default()
         }
     };
-    to_response(handler_result, on_success, refused!(CommitResponse))
+    to_response(handler_result, on_success, region_error!(CommitResponse))
 }
 
 pub(crate) async fn rollback(
@@ -157,7 +164,7 @@ pub(crate) async fn rollback(
         error: take_first_error(&mut outcome),
         ..Default::default()
     };
-    to_response(handler_result, on_success, refused!(BatchRollbackResponse))
+    to_response(handler_result, on_success, region_error!(BatchRollbackResponse))
 }
 
 pub(crate) async fn cleanup(
@@ -171,7 +178,7 @@ pub(crate) async fn cleanup(
         commit_version: outcome.commit_ts,
         ..Default::default()
     };
-    to_response(handler_result, on_success, refused!(CleanupResponse))
+    to_response(handler_result, on_success, region_error!(CleanupResponse))
 }
 
 pub(crate) async fn heart_beat(
@@ -185,7 +192,7 @@ pub(crate) async fn heart_beat(
         lock_ttl: outcome.number,
         ..Default::default()
     };
-    to_response(handler_result, on_success, refused!(TxnHeartBeatResponse))
+    to_response(handler_result, on_success, region_error!(TxnHeartBeatResponse))
 }
 
 pub(crate) async fn check_status(
@@ -202,7 +209,7 @@ pub(crate) async fn check_status(
         lock_info: outcome.locks.into_iter().next(),
         ..Default::default()
     };
-    to_response(handler_result, on_success, refused!(CheckTxnStatusResponse))
+    to_response(handler_result, on_success, region_error!(CheckTxnStatusResponse))
 }
 
 pub(crate) async fn check_secondaries(
@@ -217,7 +224,11 @@ pub(crate) async fn check_secondaries(
         commit_ts: outcome.commit_ts,
         ..Default::default()
     };
-    to_response(handler_result, on_success, refused!(CheckSecondaryLocksResponse))
+    to_response(
+        handler_result,
+        on_success,
+        region_error!(CheckSecondaryLocksResponse),
+    )
 }
 
 pub(crate) async fn resolve(
@@ -230,5 +241,5 @@ pub(crate) async fn resolve(
         error: take_first_error(&mut outcome),
         ..Default::default()
     };
-    to_response(handler_result, on_success, refused!(ResolveLockResponse))
+    to_response(handler_result, on_success, region_error!(ResolveLockResponse))
 }

@@ -276,9 +276,9 @@ impl ApiV1Adapter {
         let keyspace = access.v1_keyspace();
         let keyspace = keyspace.map_err(|error| Status::permission_denied(error.to_string()))?;
         // Reject regions outside the view: a scan there would return nothing and appear complete.
-        if let Some(region_keyspace) = store.keyspace_of(context)
-            && region_keyspace != (mode, keyspace)
-            && access.allows(Some(region_keyspace.1))
+        if let Some((region_mode, region_keyspace)) = store.keyspace_of(context)
+            && (region_mode != mode || region_keyspace != keyspace)
+            && access.allows(Some(region_keyspace))
         {
             return Err(Status::invalid_argument(match mode {
                 Mode::Raw => {
@@ -458,9 +458,11 @@ mod tests {
             };
             V1View { mode, keyspace }.translate_request(&mut scan);
             V1View { mode, keyspace }.translate_request(&mut batch);
-            assert_eq!((&scan.start_key, &scan.end_key), (start, end));
+            assert_eq!(&scan.start_key, start);
+            assert_eq!(&scan.end_key, end);
             let range = &batch.ranges[0];
-            assert_eq!((&range.start_key, &range.end_key), (start, end));
+            assert_eq!(&range.start_key, start);
+            assert_eq!(&range.end_key, end);
         }
     }
 }

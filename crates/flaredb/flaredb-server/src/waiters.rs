@@ -62,6 +62,8 @@ pub(crate) async fn detect_deadlock(
                 key: lock.key.clone(),
             }
         }
+
+        // A report without a holder tells the placement driver that the wait has ended.
         None if store.waiters.remove(waiter) => Waiting {
             waiter,
             ..Waiting::default()

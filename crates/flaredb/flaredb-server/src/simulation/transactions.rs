@@ -117,7 +117,10 @@ impl<L: Leader> Request<L> {
         let early = EarlyCommit::for_prewrite(&prewrite, one_phase, max_commit_ts);
         let start_ts = prewrite.start_ts;
         let outcome = self.propose_txn(TxnAction::Prewrite(prewrite)).await?;
-        let Some(early) = early.filter(|_| outcome.errors.is_empty()) else {
+        if !outcome.errors.is_empty() {
+            return Some(outcome);
+        }
+        let Some(early) = early else {
             return Some(outcome);
         };
         let now_ts = match self.planted {
@@ -137,7 +140,9 @@ impl<L: Leader> Request<L> {
         let tables = self.leader.read_barrier().await?.tables;
         let snapshot = tables.engine.snapshot().ok()?;
         let region = tables.region_in(&snapshot, self.region).ok()?;
-        region.filter(|region| region.epoch.version == self.version)?;
+        if region?.epoch.version != self.version {
+            return None;
+        }
         let mvcc = Mvcc::new(&tables, &snapshot);
         let mut result = txn::get(&mvcc, key, ts, ignored_locks).ok()?;
         if let (Err(txn::KeyError::Locked(_, lock)), Some(PlantedBug::ReadPastLocks)) =

@@ -30,10 +30,14 @@ pub(crate) async fn pessimistic_lock(
     let keys: Vec<Bytes> = request.mutations.iter().map(|m| m.key.clone()).collect();
     let region = admit_keys(store, access, request.context.as_ref(), &keys)?;
     check_same_keyspace(&region, [&request.primary_lock])?;
-    let absent = request.mutations.iter().zip(0u32..);
-    let absent = absent.filter(|(m, _)| m.op() == kv::Op::Insert || m.assertion() == kv::Assertion::NotExist);
+    let mut must_be_absent = Vec::new();
+    for (mutation, index) in request.mutations.iter().zip(0u32..) {
+        if mutation.op() == kv::Op::Insert || mutation.assertion() == kv::Assertion::NotExist {
+            must_be_absent.push(index);
+        }
+    }
     let lock_command = PessimisticLock {
-        must_be_absent: absent.map(|(_, index)| index).collect(),
+        must_be_absent,
         keys,
         primary: request.primary_lock.clone(),
         start_ts: request.start_version,
@@ -117,6 +121,8 @@ pub(crate) async fn pessimistic_rollback(
         let Some(last) = keys.last() else {
             return Ok(TxnOutcome::default());
         };
+
+        // Continue at the smallest key after `last`.
         from = [last, &[0][..]].concat();
         propose_txn(store, &view.region, release(keys)).await?;
     }

@@ -94,12 +94,16 @@ pub(crate) async fn prewrite(
     };
     let early = EarlyCommit::for_prewrite(&prewrite, request.try_one_pc, request.max_commit_ts);
     let mut outcome = write_locks(store, &region, &request, prewrite).await?;
-    if outcome.errors.is_empty() {
-        outcome
-            .errors
-            .extend(verify_conditions(store, &region, &request).await?);
+    if !outcome.errors.is_empty() {
+        return Ok(outcome);
     }
-    let Some(early) = early.filter(|_| outcome.errors.is_empty()) else {
+    if let Some(violation) = verify_conditions(store, &region, &request).await? {
+        outcome.errors.push(violation);
+        return Ok(outcome);
+    }
+
+    // The locks are in place. Only a one-phase or async commit has more to do.
+    let Some(early) = early else {
         return Ok(outcome);
     };
     let now_ts = store.pd.timestamp().await;
@@ -114,6 +118,7 @@ pub(crate) async fn prewrite(
 /// its locks on other keys.
 fn unchecked_keys(request: &kv::PrewriteRequest) -> BTreeSet<&Bytes> {
     let skips_check = |index| match request.for_update_ts {
+        // An optimistic transaction has no `for_update_ts`.
         0 => request.skip_constraint_check,
         _ => pessimistic_action(request, index) == Some(PessimisticAction::SkipPessimisticCheck),
     };
@@ -164,6 +169,7 @@ async fn write_locks(
         if outcome.errors.is_empty() {
             return Ok(outcome);
         } else if keys.len() < outcome.errors.len() {
+            // Another error makes a retry pointless.
             outcome
                 .errors
                 .retain(|error| ignorable_conflict_key(error).is_none());
@@ -209,6 +215,9 @@ fn find_violation(
     let asserted = request.mutations.iter().filter(|m| {
         checks_assertions && m.assertion() != kv::Assertion::None && m.op() != kv::Op::CheckNotExists
     });
+
+    // A constraint requires that its key is unchanged after a timestamp. An assertion, which has no timestamp,
+    // requires that its key exists or does not exist.
     let constrained = request.for_update_ts_constraints.iter().filter_map(|constraint| {
         Some((
             request.mutations.get(constraint.index as usize)?,
@@ -218,8 +227,11 @@ fn find_violation(
     for (mutation, unchanged_after) in constrained.chain(asserted.map(|mutation| (mutation, None))) {
         let key = mutation.key.clone();
         if mvcc.lock(&key)?.is_none_or(|lock| lock.start_ts != start_ts) {
-            let is_committed = txn::committed_at(mvcc, &key, start_ts)?.is_some();
-            return Ok((!is_committed).then(|| error_to_wire(&KeyError::NoLock(key, start_ts))));
+            // The lock was resolved in the meantime, so the transaction's outcome is already decided.
+            if txn::committed_at(mvcc, &key, start_ts)?.is_some() {
+                return Ok(None);
+            }
+            return Ok(Some(error_to_wire(&KeyError::NoLock(key, start_ts))));
         }
         if let Some(ts) = unchanged_after {
             if txn::changed_since(mvcc, &key, ts.saturating_add(1))? {
