@@ -130,6 +130,7 @@ async fn old_records_are_archived_and_writes_do_not_need_the_database() {
         assert_eq!(audit.paged_ids(limit, 10).await, Vec::from_iter((0..800).rev()));
     }
 
+    // Records can be written, and recent ones read, while the database is down.
     cluster.stores.iter_mut().for_each(Server::kill);
     audit.write_records(1).await;
     assert_eq!(audit.paged_ids(256, 1).await, Vec::from_iter((545..801).rev()));

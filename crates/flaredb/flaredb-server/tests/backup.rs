@@ -42,9 +42,10 @@ async fn transfer(db: &Txn, client: usize, stop: &AtomicBool, transfer_count: &A
             (account(client, to), balances[to]),
         ];
         let start_ts = db.now().await;
+        let (primary, _) = &updates[0];
         for (name, balance) in &updates {
             let mutation = put(name, &balance.to_string());
-            assert_eq!(db.prewrite(&mutation, &updates[0].0, start_ts, 120_000).await, []);
+            assert_eq!(db.prewrite(&mutation, primary, start_ts, 120_000).await, []);
         }
         let commit_ts = db.now().await;
         for (name, _) in &updates {
@@ -115,6 +116,8 @@ async fn backup_during_transfers_is_consistent_and_restorable() {
     let mut cluster = Cluster::start(&options);
     let raw = cluster.raw("tenant/a", "DEFAULT").await;
     let db = Txn::new(&cluster);
+
+    // Write raw keys with and without a TTL.
     for number in 0..150u32 {
         let key = format!("raw{number:03}");
         let value = number.to_string();
@@ -126,6 +129,8 @@ async fn backup_during_transfers_is_consistent_and_restorable() {
     retry_transient(|| raw.put(b"short", b"gone soon", 1))
         .await
         .unwrap();
+
+    // Open the accounts. Add a deleted key, a large value and the locks of crashed clients.
     let start_ts = db.now().await;
     for client in 0..CLIENTS {
         let names = (0..ACCOUNTS).map(|number| account(client, number));
@@ -140,9 +145,11 @@ async fn backup_during_transfers_is_consistent_and_restorable() {
     db.write(put("large", &"v".repeat(300_000))).await;
     abandon_transactions(&db).await;
 
+    // The backup file opens only if it is complete.
     let (header, totals, file) = back_up_under_load(&mut cluster, &db).await;
     let mut backup = Backup::open(Cursor::new(file.clone())).unwrap();
-    assert_eq!((backup.header(), backup.totals()), (&header, totals));
+    assert_eq!(backup.header(), &header);
+    assert_eq!(backup.totals(), totals);
     for length in [0, 40, file.len() / 2, file.len() - 1] {
         let truncated = Backup::open(Cursor::new(file[..length].to_vec()));
         assert!(
@@ -237,7 +244,8 @@ async fn back_up_under_load(cluster: &mut Cluster, db: &Txn) -> (Header, Totals,
         (header, totals, file)
     };
     let (_, (header, totals, file)) = tokio::join!(clients, work);
-    assert_eq!((header.name.as_str(), header.quota_bytes), ("DEFAULT", 1));
+    assert_eq!(header.name.as_str(), "DEFAULT");
+    assert_eq!(header.quota_bytes, 1);
     println!("{totals:?}, {} transfers", transfer_count.load(Ordering::Relaxed));
     (header, totals, file)
 }
@@ -264,9 +272,11 @@ async fn restore_and_verify(cluster: &Cluster, backup: &mut Backup<Cursor<Vec<u8
     }
     let already_present = backup.restore(&copy, |_| {}).await.unwrap();
     assert!(already_present >= 150, "{already_present}");
+
     // Repeating the restore changes nothing.
     assert!(backup.restore(&copy, |_| {}).await.unwrap() >= totals.pairs() - 1);
 
+    // The raw keys keep their TTLs, and each client's accounts keep their total.
     let items = read_all(&copy).await;
     let raw = by_key(&items, Mode::Raw);
     let accounts = by_key(&items, Mode::Txn);
@@ -277,10 +287,8 @@ async fn restore_and_verify(cluster: &Cluster, backup: &mut Backup<Cursor<Vec<u8
     }
     assert_eq!(accounts.len(), CLIENTS * ACCOUNTS + 3);
     assert_eq!(accounts["large"].len(), 300_000);
-    assert_eq!(
-        (accounts["half-1"].as_str(), accounts["half-2"].as_str()),
-        ("x", "x")
-    );
+    assert_eq!(accounts["half-1"].as_str(), "x");
+    assert_eq!(accounts["half-2"].as_str(), "x");
     for client in 0..CLIENTS {
         let balances = (0..ACCOUNTS).map(|number| accounts[&account(client, number)].parse::<i64>().unwrap());
         assert_eq!(

@@ -134,6 +134,8 @@ async fn one_client_outlives_splits_kills_and_restarts() {
     });
     drop(cluster.raw("tenant/a", "DEFAULT").await);
     let pd = cluster.pd();
+
+    // Start a client for each release and API version, each in its own keyspace.
     let databases =
         ["current-v1", "current-v2", "old-v1"].map(|name| create(&pd, create_request(name, 0, 0)));
     let identities: Vec<String> = futures::future::join_all(databases)
@@ -161,6 +163,7 @@ async fn one_client_outlives_splits_kills_and_restarts() {
         run_step(clients, step);
     }
 
+    // Kill each store in turn while the clients write.
     for index in 0..cluster.stores.len() {
         begin_step(clients, "write");
         cluster.stores[index].kill();
@@ -175,6 +178,7 @@ async fn one_client_outlives_splits_kills_and_restarts() {
     cluster.stores.iter_mut().for_each(|store| store.start());
     run_step(clients, "write");
 
+    // Restart the placement driver while the clients write.
     begin_step(clients, "write");
     cluster.pd.kill();
     cluster.pd.start();

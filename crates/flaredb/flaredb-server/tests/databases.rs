@@ -73,6 +73,8 @@ async fn tenant_database_is_isolated_limited_and_deletable() {
     let mut cluster = Cluster::start(&options);
     let default = cluster.raw("tenant/a", "DEFAULT").await;
     let pd = cluster.pd();
+
+    // `acme` has a size quota and `slow` has a rate limit. A name must be unused and valid.
     let created = create(&pd, create_request("acme", 64 << 10, 0)).await;
     assert_eq!(created.regions, 2);
     assert_eq!(created.identities, ["tenant/acme"]);
@@ -88,6 +90,7 @@ async fn tenant_database_is_isolated_limited_and_deletable() {
         );
     }
 
+    // A certificate opens only the databases that it was granted.
     let acme = open(&cluster, "tenant/acme", "acme").await.unwrap();
     retry_transient(|| acme.put(b"k", b"v", 0)).await.unwrap();
     assert_eq!(
@@ -116,6 +119,8 @@ async fn tenant_database_is_isolated_limited_and_deletable() {
     check_foreign_access_is_denied(&cluster, KeyspaceId(created.keyspace)).await;
     check_size_quota(&acme, &default).await;
     check_rate_limit(&cluster, KeyspaceId(slow.keyspace), &default).await;
+
+    // Revoking the credentials also locks out a client that is already connected.
     let revoked = open(&cluster, &client_identity_of(&slow), "slow").await.unwrap();
     assert_eq!(retry_transient(|| revoked.get(b"k")).await, Ok(None));
     check_update(&cluster, &pd).await;
@@ -125,6 +130,7 @@ async fn tenant_database_is_isolated_limited_and_deletable() {
     ));
     check_gc_holds(&cluster, &pd, KeyspaceId(slow.keyspace)).await;
 
+    // Deleting a database ends all access to it.
     let deleted = pd.delete_database("acme").await;
     assert!(
         !matches!(deleted, Err(Error::Invalid(_) | Error::Refused(_))),
@@ -141,6 +147,7 @@ async fn tenant_database_is_isolated_limited_and_deletable() {
         databases.iter().all(|database| database.name != "acme")
     })
     .await;
+
     // Reusing the name creates a new, empty database.
     let recreated = create(&pd, create_request("acme", 0, 0)).await;
     assert!(recreated.keyspace > slow.keyspace);
@@ -224,6 +231,7 @@ async fn check_rate_limit(cluster: &Cluster, keyspace: KeyspaceId, default: &Raw
         let pd = cluster.pd();
         let address = retry_transient(|| pd.store_address(store)).await.unwrap();
         let connection = channel(&address, Some(&identity), &ChannelOptions::default()).unwrap();
+
         // At one request per second, these would take twenty seconds.
         let requests = (0..20).map(|_| {
             let mut stub = TikvClient::new(connection.clone());
@@ -265,10 +273,8 @@ async fn check_update(cluster: &Cluster, pd: &Pd) {
         }
     })
     .await;
-    assert_eq!(
-        (changed.quota_rps, changed.identities),
-        (0, request.identities.clone())
-    );
+    assert_eq!(changed.quota_rps, 0);
+    assert_eq!(changed.identities, request.identities.clone());
     let slow = open(cluster, "tenant/new", "slow").await.unwrap();
     assert_eq!(retry_transient(|| slow.get(b"k")).await, Ok(None));
     let with_old_identity = open(cluster, "tenant/slow", "slow").await;
@@ -317,7 +323,7 @@ async fn check_gc_holds(cluster: &Cluster, pd: &Pd, keyspace: KeyspaceId) {
 async fn check_foreign_access_is_denied(cluster: &Cluster, keyspace: KeyspaceId) {
     let mut requests = Vec::new();
     for mode in [Mode::Raw, Mode::Txn] {
-        let (start, deadline) = bounds(mode, keyspace);
+        let (start, end) = bounds(mode, keyspace);
         let route = region(cluster, &start).await;
         let context = context(&route);
         let key: Bytes = [start.as_ref(), b"k"].concat().into();
@@ -334,7 +340,7 @@ async fn check_foreign_access_is_denied(cluster: &Cluster, keyspace: KeyspaceId)
         requests.push(Cmd::RawScan(kv::RawScanRequest {
             context: context.clone(),
             start_key: start.clone(),
-            end_key: deadline.clone(),
+            end_key: end.clone(),
             limit: 9,
             ..Default::default()
         }));
@@ -347,7 +353,7 @@ async fn check_foreign_access_is_denied(cluster: &Cluster, keyspace: KeyspaceId)
         requests.push(Cmd::Scan(kv::ScanRequest {
             context: context.clone(),
             start_key: start,
-            end_key: deadline,
+            end_key: end,
             limit: 9,
             version: u64::MAX,
             ..Default::default()
@@ -366,6 +372,7 @@ async fn check_foreign_access_is_denied(cluster: &Cluster, keyspace: KeyspaceId)
     for address in &cluster.store_addresses {
         let identity = cluster.identity("tenant/a");
         let connection = channel(address, Some(&identity), &ChannelOptions::default()).unwrap();
+
         // A lagging store may not have all of the regions yet.
         wait::until_async(
             &format!("{address} refuses everything"),
@@ -402,7 +409,9 @@ async fn count_denied(connection: &Channel, requests: &[Cmd]) -> Option<usize> {
             let text = format!("{:?}", response.cmd);
             let served = text.contains("region_error: None") && !text.contains("has no access");
             assert!(!served, "{text}");
-            denied += usize::from(text.contains("has no access to the keyspace"));
+            if text.contains("has no access to the keyspace") {
+                denied += 1;
+            }
         }
     }
     (response_count == requests.len() + 1).then_some(denied)

@@ -26,6 +26,8 @@ async fn stores_shrink_after_a_deletion() {
             .max()
             .unwrap()
     };
+
+    // Write 250 MiB that cannot be compressed.
     let value: Vec<u8> = rand::random_iter().take(1 << 19).collect();
     let keys = Vec::from_iter((0..500u32).map(u32::to_be_bytes));
     for key in &keys {
@@ -33,6 +35,8 @@ async fn stores_shrink_after_a_deletion() {
     }
     let full_mib = largest_mib();
     assert!(full_mib > 250);
+
+    // Delete all keys but the first.
     for key in &keys[1..] {
         retry_transient(|| db.delete(key)).await.unwrap();
     }
@@ -41,6 +45,8 @@ async fn stores_shrink_after_a_deletion() {
         "{full_mib} MiB with the data, {} MiB after its deletion",
         largest_mib()
     );
+
+    // Exactly that key remains after a restart.
     cluster.stores.iter_mut().for_each(|store| store.kill());
     cluster.stores.iter_mut().for_each(|store| store.start());
     assert_eq!(retry_transient(|| db.keys(b"", b"", 9)).await.unwrap().len(), 1);

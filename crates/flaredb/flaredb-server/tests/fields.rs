@@ -5,7 +5,7 @@ use flaredb_client::wire::kvrpcpb as kv;
 use flaredb_client::wire::pdpb::{self, pd_client::PdClient};
 use hearth_service::client::{ChannelOptions, channel};
 
-use crate::common::txn::{Txn, delete, key, put};
+use crate::common::txn::{NO_WAIT, Txn, delete, key, put};
 use crate::common::{Cluster, Options};
 
 /// Sends a request to the only region, keeping the context fields that the test has set. It is a macro
@@ -58,16 +58,17 @@ async fn a_rollback_without_keys_releases_only_that_transactions_pessimistic_loc
     let (_cluster, db) = start().await;
     let abandoned = db.now().await;
     let other = db.now().await;
+
     // These keys are too large for one log entry together.
     for n in 0..12 {
         assert_eq!(
-            db.pessimistic_lock(&format!("{n:030000}"), "a", abandoned, -1)
+            db.pessimistic_lock(&format!("{n:030000}"), "a", abandoned, NO_WAIT)
                 .await,
             []
         );
     }
     assert_eq!(db.prewrite(&put("written", "v"), "a", abandoned, 1).await, []);
-    assert_eq!(db.pessimistic_lock("other", "other", other, -1).await, []);
+    assert_eq!(db.pessimistic_lock("other", "other", other, NO_WAIT).await, []);
     for (for_update_ts, remaining_locks) in [(abandoned - 1, 13), (u64::MAX, 1)] {
         let rollback = kv::PessimisticRollbackRequest {
             start_version: abandoned,
@@ -88,7 +89,7 @@ async fn prewrite_checks_conflicts_only_on_the_requested_keys() {
     let (_cluster, db) = start().await;
     let start = db.now().await;
     db.write(put("index", "newer")).await;
-    assert_eq!(db.pessimistic_lock("row", "row", start, -1).await, []);
+    assert_eq!(db.pessimistic_lock("row", "row", start, NO_WAIT).await, []);
     let mut request = prewrite(start, &[put("row", "v"), put("index", "v")]);
     request.for_update_ts = start;
     for (action, is_retry, conflicts) in [
@@ -114,6 +115,7 @@ async fn prewrite_checks_conflicts_only_on_the_requested_keys() {
     assert_eq!(db.commit("index", start, db.now().await).await, None);
     assert_eq!(db.get("index", db.now().await).await, Ok(Some("v".into())));
 
+    // An optimistic transaction can skip the check too.
     let mut unchecked = prewrite(db.now().await, &[put("index", "blind")]);
     db.write(put("index", "newer")).await;
     unchecked.skip_constraint_check = true;
@@ -167,14 +169,15 @@ async fn a_forced_lock_reports_its_conflict() {
         lock.mutations[0].set_op(kv::Op::PessimisticLock);
         for _ in 0..2 {
             let result = call!(db.kv_pessimistic_lock(lock)).results.remove(0);
-            assert_eq!(
-                (result.locked_with_conflict_ts, result.value),
-                (newer, "newer".into())
-            );
+            assert_eq!(result.locked_with_conflict_ts, newer);
+            assert_eq!(result.value, "newer");
         }
+
+        // The prewrite succeeds only if it expects the timestamp at which the key was really locked.
         let mut request = prewrite(start, &[put(name, "v")]);
         request.for_update_ts = newer;
-        request.pessimistic_actions = vec![1];
+        request.pessimistic_actions =
+            vec![kv::prewrite_request::PessimisticAction::DoPessimisticCheck.into()];
         request.for_update_ts_constraints = vec![kv::prewrite_request::ForUpdateTsConstraint {
             index: 0,
             expected_for_update_ts: if expects_conflict_ts { newer } else { start },
@@ -202,6 +205,7 @@ async fn reads_follow_their_options() {
     let sampled = call!(db.kv_scan(scan)).pairs.into_iter().map(|pair| pair.key);
     assert_eq!(Vec::from_iter(sampled), [key("a"), key("c")]);
 
+    // Lock `a` and `b`. The reads below name that transaction as committed.
     let start = db.now().await;
     let long = "x".repeat(1_000);
     assert_eq!(
@@ -233,11 +237,11 @@ async fn reads_follow_their_options() {
             .locked
             .is_some()
     );
+
+    // `Rc` ignores locks. `RcCheckTs` fails on a pending or newer change.
     let read_committed = get("a", kv::IsolationLevel::Rc, true).await;
-    assert_eq!(
-        (read_committed.value, read_committed.commit_ts),
-        ("old".into(), written)
-    );
+    assert_eq!(read_committed.value, "old");
+    assert_eq!(read_committed.commit_ts, written);
     assert_eq!(get("c", kv::IsolationLevel::RcCheckTs, false).await.value, "old");
     db.write(put("c", "newer")).await;
     for name in ["a", "c"] {
@@ -268,6 +272,7 @@ async fn a_primary_is_pushed_by_heartbeats_and_expires_when_forced() {
     assert_eq!(call!(db.kv_txn_heart_beat(heartbeat)).error, None);
     assert_eq!(locks(&db, start).await[0].min_commit_ts, start + 9);
 
+    // An async-commit lock is rolled back only if it has expired and `force_sync_commit` is set.
     let lock_ts = db.now().await;
     let mut request = prewrite(lock_ts, &[put("b", "v")]);
     request.use_async_commit = true;
@@ -320,6 +325,8 @@ async fn unsupported_fields_are_rejected_by_name() {
             .contains("pipelined")
     );
     check_misrouted_request_is_rejected(&db).await;
+
+    // A request for another cluster is rejected.
     let (mut stub, mut context) = db.locate(&key("a")).await.unwrap();
     context.cluster_id = 1;
     let get = kv::GetRequest {
@@ -388,6 +395,8 @@ async fn a_client_advances_only_its_own_safe_point() {
         ..Default::default()
     };
     pd.update_service_gc_safe_point(hold).await.unwrap();
+
+    // Another keyspace is hidden. `u32::MAX` selects the client's own, where the barrier stops the advance.
     let advance = |keyspace_id| pdpb::AdvanceTxnSafePointRequest {
         header: None,
         keyspace_scope: Some(pdpb::KeyspaceScope { keyspace_id }),
@@ -401,8 +410,6 @@ async fn a_client_advances_only_its_own_safe_point() {
     assert_eq!(response.get_ref().new_txn_safe_point, barrier);
     let state = pd.get_gc_state(pdpb::GetGcStateRequest::default()).await.unwrap();
     let state = state.into_inner().gc_state.unwrap();
-    assert_eq!(
-        (state.txn_safe_point, state.gc_barriers[0].barrier_id.as_str()),
-        (barrier, "report")
-    );
+    assert_eq!(state.txn_safe_point, barrier);
+    assert_eq!(state.gc_barriers[0].barrier_id.as_str(), "report");
 }

@@ -112,12 +112,15 @@ async fn idle_regions_hibernate_and_wake_on_demand() {
     }
     wait_until_all_hibernate(&mut cluster).await;
     report_idle_usage(&cluster).await;
+
+    // A hibernating region serves requests, and then hibernates again.
     assert_eq!(
         retry_transient(|| db.get(b"k")).await.unwrap().as_deref(),
         Some(&b"1"[..])
     );
     retry_transient(|| db.put(b"k", b"2", 0)).await.unwrap();
     wait_until_all_hibernate(&mut cluster).await;
+
     // The leader of a hibernating region sends no heartbeats, but its failure must still be detected.
     let pd = cluster.pd();
     let (start, _) = bounds(Mode::Raw, DEFAULT);

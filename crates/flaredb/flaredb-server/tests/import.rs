@@ -24,6 +24,7 @@ pub(crate) async fn check_import_from_every_api(cluster: &Cluster, default: &Raw
         keyspace,
     };
     let copy = default.in_keyspace(keyspace);
+
     // Write more than one page of pairs.
     let pair = |number| Pair {
         key: format!("i{number:03}").into(),
@@ -34,6 +35,7 @@ pub(crate) async fn check_import_from_every_api(cluster: &Cluster, default: &Raw
     retry_transient(|| default.put(b"j", b"brief", 3_600))
         .await
         .unwrap();
+
     // Simulate two crashed clients: one after committing its primary key, and one before.
     let db = Txn::new(cluster);
     let start = db.now().await;
@@ -52,12 +54,15 @@ pub(crate) async fn check_import_from_every_api(cluster: &Cluster, default: &Raw
     ] {
         let original = default.kv(mode);
         let copy = copy.kv(mode);
+
+        // A conflicting key fails the import, which then changes nothing.
         let mut source = Source::new(vec![address.clone()], mode);
         let before = pairs(&copy, b"", b"").await;
         let result = run_import(&source, &target, OnConflict::Fail).await;
         assert!(matches!(result, Err(ImportError::Conflict(_))), "{result:?}");
         assert_eq!(pairs(&copy, b"", b"").await, before);
 
+        // The keys with this prefix do not conflict. Importing them again writes nothing.
         source.prefix = "i".into();
         assert_eq!(
             run_import(&source, &target, OnConflict::Fail)
@@ -67,8 +72,10 @@ pub(crate) async fn check_import_from_every_api(cluster: &Cluster, default: &Raw
             prefixed_count
         );
         let repeated = run_import(&source, &target, OnConflict::Fail).await.unwrap();
-        assert_eq!((repeated.written, repeated.unchanged), (0, prefixed_count));
+        assert_eq!(repeated.written, 0);
+        assert_eq!(repeated.unchanged, prefixed_count);
 
+        // A sync, here through API V2 with TLS, also deletes the keys that the source lacks.
         retry_transient(|| copy.set(b"extra", Some(b""), 0))
             .await
             .unwrap();
@@ -77,13 +84,16 @@ pub(crate) async fn check_import_from_every_api(cluster: &Cluster, default: &Raw
         source.api = ApiVersion::V2;
         source.tls = Some(SourceTls::load(&files.ca, Some((&files.cert, &files.key))).unwrap());
         let synced = run_import(&source, &target, OnConflict::Sync).await.unwrap();
-        assert_eq!((synced.deleted, synced.unchanged), (1, prefixed_count));
+        assert_eq!(synced.deleted, 1);
+        assert_eq!(synced.unchanged, prefixed_count);
         assert_eq!(pairs(&copy, b"", b"").await, pairs(&original, b"", b"").await);
 
         source.keyspace = "nothing".to_owned();
         let missing = Import::open(&source).await.unwrap_err().to_string();
         assert!(missing.contains("no keyspace `nothing`"), "{missing}");
     }
+
+    // The import preserves TTLs, and leaves no service safe point behind.
     let expiring = copy
         .kv(Mode::Raw)
         .scan(b"j", b"k")

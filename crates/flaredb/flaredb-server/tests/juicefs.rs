@@ -23,6 +23,7 @@ impl Drop for Mount {
 
 fn juicefs(args: &[&str]) -> Command {
     let mut command = Command::new("juicefs");
+
     // `JFS_SUPERVISOR` stops JuiceFS from running the mount in a child process.
     command
         .args(["--no-agent", "--verbose"])
@@ -59,6 +60,8 @@ async fn file_system_survives_restarts_and_garbage_collection() {
             "JuiceFS needs `juicefs` on PATH, which Debian and conda-forge lack, and /dev/fuse",
         );
     }
+
+    // Format a file system whose metadata is in a new database.
     let mut cluster = Cluster::start(&Options {
         region_max_keys: 300,
         ..Options::default()
@@ -85,6 +88,7 @@ async fn file_system_survives_restarts_and_garbage_collection() {
         "vol",
     ]);
 
+    // Mount it.
     let path = dir.join("mnt");
     let metrics = format!("127.0.0.1:{}", test_env::reserve_port().unwrap());
     fs::create_dir(&path).unwrap();
@@ -115,6 +119,7 @@ async fn file_system_survives_restarts_and_garbage_collection() {
     })
     .await;
 
+    // Write files with each store down in turn, and after a restart of the placement driver.
     write_files(&mount, "first");
     for index in 0..cluster.stores.len() {
         cluster.stores[index].kill();
@@ -126,6 +131,7 @@ async fn file_system_survives_restarts_and_garbage_collection() {
     write_files(&mount, "last");
     fs::remove_dir_all(mount.path.join("without-0")).unwrap();
 
+    // Garbage collection leaves the remaining files intact.
     let log = run(&["gc", "--delete", "--compact", &url]);
     assert!(
         log.contains("TiKV GC returns new safe point") && !log.contains("TiKV GC:"),

@@ -17,6 +17,8 @@ async fn a_leader_hands_over_before_its_machine_is_removed() {
         stores: 1,
         ..Options::default()
     });
+
+    // Rename the placement driver, because its name says which node it runs on.
     cluster.pd.kill();
     let path = &cluster.pd.config;
     let mut config: flaredb_pd::Config = toml::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
@@ -62,6 +64,7 @@ async fn a_leader_hands_over_before_its_machine_is_removed() {
         "draining does not move leadership"
     );
 
+    // Removing the leader's node makes the second placement driver take over.
     let before = pd.timestamp().await.unwrap();
     assert_eq!(leader_after("node01", true).await, "pd-2");
     assert!(pd.timestamp().await.unwrap() > before);
@@ -100,6 +103,7 @@ async fn a_leader_is_elected_again_after_chainfire_was_full() {
     let pd = cluster.pd();
     let before = pd.timestamp().await.unwrap();
 
+    // A failed write to Chainfire ends the leader's term.
     chainfire.alarm(no_space(AlarmAction::Activate)).await.unwrap();
     pd.create_database(&request).await.unwrap_err();
     chainfire.alarm(no_space(AlarmAction::Deactivate)).await.unwrap();

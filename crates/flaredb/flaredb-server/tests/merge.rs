@@ -95,6 +95,7 @@ async fn small_regions_merge_while_clients_write() {
         wait_for_full_coverage(&cluster).await;
         println!("round {round}: {} writes", write_count.load(Ordering::Relaxed));
     }
+
     // Every store has the fully merged region, so any two stores can serve it.
     for victim in 0..3 {
         cluster.stores[victim].kill();

@@ -33,6 +33,7 @@ async fn ports_serve_health_and_deny_unauthorized_administration() {
         (&mut cluster.pd, &cluster.pd_address),
     ];
     for (server, address) in servers {
+        // The health service responds with and without a certificate.
         let mut watches = Vec::new();
         for identity in [None, Some(&tenant)] {
             let mut health =
@@ -54,6 +55,7 @@ async fn ports_serve_health_and_deny_unauthorized_administration() {
             watches.push(watch);
         }
 
+        // An unknown path gets a 404 that names the request.
         let mut curl = Command::new("curl");
         curl.args([
             "-sSi",
@@ -67,6 +69,7 @@ async fn ports_serve_health_and_deny_unauthorized_administration() {
             "{response}"
         );
 
+        // A shutdown is announced to the watchers before their streams end.
         server.stop().await;
         for mut watch in watches {
             assert_eq!(

@@ -29,6 +29,7 @@ async fn python_client_runs_raw_and_transactional_operations() {
         .unwrap();
     if !pip.status.success() {
         let errors = String::from_utf8_lossy(&pip.stderr);
+
         // Check the system Python, so that another Python on PATH cannot cause a skip.
         let is_newer = Command::new("/usr/bin/python3")
             .args(["-c", "import sys; sys.exit(sys.version_info < (3, 12))"])
@@ -42,6 +43,8 @@ async fn python_client_runs_raw_and_transactional_operations() {
         );
         return;
     }
+
+    // Run the script, which prints one `ok` line for each step.
     let mut cluster = Cluster::start(&Options::one_store());
     let raw = cluster.raw("tenant/a", "DEFAULT").await;
     raw.put(b"k0", b"of version 2", 0).await.unwrap();
@@ -63,6 +66,7 @@ async fn python_client_runs_raw_and_transactional_operations() {
         STEPS,
         "{stdout_text}"
     );
+
     // The Python client's writes are visible to V2 clients in the keyspace DEFAULT.
     assert_eq!(raw.get(b"k6").await.unwrap().as_deref(), Some(&b"v6"[..]));
 }

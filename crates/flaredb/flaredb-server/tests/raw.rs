@@ -31,7 +31,8 @@ async fn raw_operations_work_and_access_is_enforced() {
 
     // Compare-and-swap succeeds only if the expected value matches.
     let swap = db.compare_and_swap(b"c", None, Some(b"1"), 0).await.unwrap();
-    assert!(swap.swapped && swap.previous.is_none());
+    assert!(swap.swapped);
+    assert!(swap.previous.is_none());
     let swap = db.compare_and_swap(b"c", None, Some(b"2"), 0).await.unwrap();
     assert!(!swap.swapped && swap.previous.as_deref() == Some(b"1"));
     assert!(
@@ -76,6 +77,7 @@ async fn check_access_control(cluster: &mut Cluster, db: &Raw) {
             "{caller} {keyspace}: {opened:?}"
         );
     }
+
     // Plaintext clients can access only DEFAULT.
     let plain = Raw::open(&endpoints, None, "DEFAULT").await.unwrap();
     assert_eq!(plain.get(b"c").await.unwrap().as_deref(), Some(&b"2"[..]));
@@ -83,6 +85,7 @@ async fn check_access_control(cluster: &mut Cluster, db: &Raw) {
         Raw::open(&endpoints, None, "iam").await,
         Err(Error::NoKeyspace(_))
     ));
+
     // A client that knows a region's route must still present the right certificate to the store.
     let iam = cluster.raw("service/aegis", "iam").await;
     iam.put(b"secret", b"x", 0).await.unwrap();
@@ -150,6 +153,7 @@ async fn nothing_acknowledged_is_lost_when_stores_are_killed() {
     let written = futures::future::join_all(writers);
     let killer = async {
         let seed = 7usize;
+
         // Three rounds kill each store, and the placement driver, once.
         for round in 0..test_env::size(3_usize, 6) {
             tokio::time::sleep(Duration::from_millis(1_500)).await;
@@ -162,6 +166,7 @@ async fn nothing_acknowledged_is_lost_when_stores_are_killed() {
             tokio::time::sleep(Duration::from_millis(1_500)).await;
             cluster.stores[victim].start();
         }
+
         // All stores are running again. Wait for a fixed number of writes, so that the test also works on
         // slow machines.
         wait::until_async("400 writes are done", WAIT_TIMEOUT, async || {
@@ -188,6 +193,7 @@ async fn write_without_quorum_reports_an_unknown_outcome() {
     let mut cluster = Cluster::start(&Options::default());
     let db = cluster.raw("tenant/a", "DEFAULT").await;
     let pd = cluster.pd();
+
     // Retry until a write reaches a store that still considers itself the leader. On a busy machine it may
     // have stepped down already.
     common::until("a write has an unknown outcome", async || {

@@ -70,6 +70,8 @@ async fn replicas_of_a_dead_store_are_recreated_elsewhere() {
     let mut cluster = Cluster::start(&options);
     let db = cluster.raw("tenant/a", "DEFAULT").await;
     write_keys(&db, 0, 150).await;
+
+    // Kill a store that has a replica of the first region.
     let status = cluster.pd().status().await.unwrap();
     let first = Region::decode(status.regions[0].region.clone()).unwrap();
     let victim = first.replicas[0].store;
@@ -81,11 +83,13 @@ async fn replicas_of_a_dead_store_are_recreated_elsewhere() {
     println!("{} regions repaired", regions.len());
     write_keys(&db, 300, 400).await;
     check_keys(&db, 400).await;
+
     // With a second store down, every quorum needs the new replicas.
     let other = (victim_index + 1) % 4;
     cluster.stores[other].kill();
     write_keys(&db, 400, 430).await;
     check_keys(&db, 430).await;
+
     // The second store is offline while the logs are truncated. It must catch up from snapshots, and then
     // form a quorum when a third store fails.
     write_keys(&db, 430, 600).await;

@@ -46,8 +46,9 @@ async fn backup(chainfire: &Client) -> Vec<KeyValue> {
         .iter_mut()
         .filter(|kv| kv.key_text().contains("/databases/"))
     {
-        kv.value =
-            prost::Message::encode_to_vec(&<OldRecord as prost::Message>::decode(&*kv.value).unwrap()).into();
+        // Decoding a record as an `OldRecord` drops the newer fields.
+        let old_record: OldRecord = prost::Message::decode(&*kv.value).unwrap();
+        kv.value = prost::Message::encode_to_vec(&old_record).into();
     }
     records
 }
@@ -81,6 +82,7 @@ async fn restore_reuses_no_ids_and_newer_databases_become_orphans() {
     let old = create(&pd, "old").await;
     let backup = backup(&chainfire).await;
 
+    // Make changes that the backup lacks: a revocation, two databases, a store, IDs and timestamps.
     let revoke = ChangeRequest {
         name: "old".to_owned(),
         revoke_credentials: true,
@@ -99,6 +101,7 @@ async fn restore_reuses_no_ids_and_newer_databases_become_orphans() {
     let last_id = retry_transient(|| pd.alloc_ids(5_000)).await.unwrap() + 5_000;
     let last_timestamp = retry_transient(|| pd.timestamp()).await.unwrap();
 
+    // Restore the backup while one store is down.
     cluster.pd.kill();
     cluster.stores[0].kill();
     for kv in chainfire.list("/flaredb/").await.unwrap().kvs {
@@ -132,6 +135,7 @@ async fn restore_reuses_no_ids_and_newer_databases_become_orphans() {
     )
     .await;
 
+    // The databases that the backup lacks are orphans, which a tenant may not list.
     let orphans = retry_transient(|| pd.orphans()).await.unwrap().orphans;
     let listed: Vec<_> = orphans.iter().map(|o| (o.keyspace, o.name.as_str())).collect();
     assert_eq!(listed, [(payroll.keyspace, "payroll"), (junk.keyspace, "junk")]);
@@ -141,6 +145,8 @@ async fn restore_reuses_no_ids_and_newer_databases_become_orphans() {
     )
     .unwrap();
     assert!(matches!(tenant.orphans().await, Err(Error::Refused(_))));
+
+    // An orphan can be adopted under a free name, and keeps its data.
     let adopt = |name: &str| AdoptOrphanRequest {
         keyspace: payroll.keyspace,
         name: name.to_owned(),
@@ -157,6 +163,8 @@ async fn restore_reuses_no_ids_and_newer_databases_become_orphans() {
         pd.delete_orphan(adopted.keyspace).await.is_err(),
         "an adopted database is no longer an orphan"
     );
+
+    // Deleting the other orphan erases it.
     pd.delete_orphan(junk.keyspace).await.unwrap();
     until("the deleted orphan is erased", async || {
         retry_transient(|| pd.databases()).await.unwrap().len() == 3

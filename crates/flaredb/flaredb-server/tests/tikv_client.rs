@@ -14,6 +14,7 @@ async fn upstream_integration_tests_pass() {
         return;
     }
     let program = build();
+
     // Ten keys per region, as in the TiKV configuration that the client's own tests use.
     run_tests(
         &program,
@@ -80,6 +81,8 @@ fn build() -> PathBuf {
     let current_exe = std::env::current_exe().unwrap();
     let target = current_exe.ancestors().nth(3).unwrap().join("compat/tikv-client");
     let source = target.join("source");
+
+    // Let cargo download the package, and copy it from there.
     let manifest = root.join("tests/compat/tikv-client/Cargo.toml");
     let metadata = run_checked(
         cargo()
@@ -100,6 +103,8 @@ fn build() -> PathBuf {
         let manifest = std::fs::read_to_string(source.join("Cargo.toml")).unwrap();
         std::fs::write(source.join("Cargo.toml"), format!("{manifest}\n[workspace]\n")).unwrap();
     }
+
+    // Build the tests, and find their binary in cargo's JSON messages.
     let build_messages = run_checked(
         cargo()
             .args([
@@ -122,11 +127,10 @@ fn build() -> PathBuf {
     );
     let mut programs = build_messages.lines().filter_map(|line| {
         let message: serde_json::Value = serde_json::from_str(line).ok()?;
-        let is_test_target = message["target"]["name"] == "integration_tests";
-        message["executable"]
-            .as_str()
-            .filter(|_| is_test_target)
-            .map(PathBuf::from)
+        if message["target"]["name"] != "integration_tests" {
+            return None;
+        }
+        message["executable"].as_str().map(PathBuf::from)
     });
     programs.next_back().unwrap()
 }

@@ -7,7 +7,7 @@ use flaredb_client::wire::kvrpcpb as kv;
 use flaredb_client::{DEFAULT, Mode, Raw};
 
 use crate::common;
-use crate::common::txn::{Txn, put};
+use crate::common::txn::{NO_WAIT, Txn, put};
 use crate::common::{Cluster, Options, WAIT_TIMEOUT};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -21,6 +21,7 @@ async fn one_phase_commit_lock_waits_and_deadlock_detection_work() {
     assert_eq!(db.get("a", earlier_read_ts).await, Ok(None));
     let mutations = [put("a", "1"), put("b", "1")];
     let commit_ts = db.commit_one_phase(&mutations, start).await.unwrap();
+
     // The commit timestamp is later than every read that did not see the write, and no second phase is
     // needed.
     assert!(commit_ts > earlier_read_ts);
@@ -28,6 +29,7 @@ async fn one_phase_commit_lock_waits_and_deadlock_detection_work() {
     for key in ["a", "b"] {
         assert_eq!(db.get(key, commit_ts).await.unwrap().as_deref(), Some(&b"1"[..]));
     }
+
     // Repeating the request returns the same commit timestamp. A transaction that started before the commit
     // conflicts.
     assert_eq!(db.commit_one_phase(&mutations, start).await, Ok(commit_ts));
@@ -58,10 +60,11 @@ async fn check_deadlock_detection(db: &Txn) {
         );
         starts.push(start);
     }
+
     // The detector expires waits unless they are repeated, as clients do. A slow machine may need several
     // rounds.
     let deadline = Instant::now() + WAIT_TIMEOUT;
-    let deadlock = 'found: loop {
+    let (member, report) = 'found: loop {
         assert!(Instant::now() < deadline, "no deadlock was reported");
         for (member, start) in starts.iter().enumerate() {
             let errors = db
@@ -73,7 +76,7 @@ async fn check_deadlock_detection(db: &Txn) {
             assert!(errors[0].locked.is_some(), "{errors:?}");
         }
     };
-    let (member, report) = deadlock;
+
     assert_eq!(report.lock_ts, starts[(member + 1) % MEMBERS]);
     assert_eq!(report.wait_chain.len(), MEMBERS);
     assert_eq!(report.deadlock_key, common::txn::key(&key(member)));
@@ -82,7 +85,7 @@ async fn check_deadlock_detection(db: &Txn) {
 /// A request for a held lock waits in the store until it times out or the holder releases the lock.
 async fn check_lock_waits(db: &Txn) {
     let holder = db.now().await;
-    assert_eq!(db.pessimistic_lock("w", "w", holder, -1).await, []);
+    assert_eq!(db.pessimistic_lock("w", "w", holder, NO_WAIT).await, []);
     let waiter = db.now().await;
     let started_at = Instant::now();
     assert!(
@@ -102,7 +105,7 @@ async fn check_lock_waits(db: &Txn) {
         let name = format!("w{round}");
         let holder = db.now().await;
         let waiter = db.now().await;
-        assert_eq!(db.pessimistic_lock(&name, &name, holder, -1).await, []);
+        assert_eq!(db.pessimistic_lock(&name, &name, holder, NO_WAIT).await, []);
         let key = &common::txn::key(&name);
         let release = async {
             tokio::time::sleep(Duration::from_millis(300)).await;
@@ -113,20 +116,13 @@ async fn check_lock_waits(db: &Txn) {
                     for_update_ts: holder,
                     keys: vec![key.clone()],
                 };
-                Ok((
-                    stub.kv_pessimistic_rollback(request)
-                        .await?
-                        .into_inner()
-                        .region_error,
-                    (),
-                ))
+                let reply = stub.kv_pessimistic_rollback(request).await?.into_inner();
+                Ok((reply.region_error, ()))
             })
             .await;
         };
-        if tokio::join!(db.pessimistic_lock(&name, &name, waiter, 0), release)
-            .0
-            .is_empty()
-        {
+        let (errors, ()) = tokio::join!(db.pessimistic_lock(&name, &name, waiter, 0), release);
+        if errors.is_empty() {
             return;
         }
     }
@@ -154,6 +150,7 @@ async fn check_read_at_max_timestamp(db: &Txn) {
         Ok((reply.region_error.take(), reply))
     });
     assert_eq!(status.await.action(), kv::Action::MinCommitTsPushed);
+
     // The minimum commit timestamp was not pushed to the maximum, so the transaction can still commit.
     assert_eq!(db.commit("n1", start, db.now().await).await, None);
 }
@@ -169,6 +166,7 @@ async fn check_single_key_operations(cluster: &Cluster, db: &Txn) {
             .unwrap(),
         "new"
     );
+
     // Leave a lock as a crashed client would.
     assert_eq!(db.prewrite(&put("n3", "lost"), "n3", db.now().await, 1).await, []);
     common::retry_transient(|| keys.set(b"n3", Some(b"1"), 0))

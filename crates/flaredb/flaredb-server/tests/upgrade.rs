@@ -41,16 +41,19 @@ async fn stores_upgrade_from_the_previous_release_and_roll_back_without_a_lost_w
     let writers = join_all((0..4).map(|writer| write_until(&raw, &stop, &write_count, writer, 50)));
     let steps = async {
         let mut versions = Vec::new();
+
         // Steps 0 to 2 upgrade the stores and steps 3 to 5 downgrade them. The last step makes the most
         // recently downgraded stores form the quorum.
         for step in 0..7 {
             let store = &mut cluster.stores[step % 3];
             store.kill();
+            // Write more entries than the log retains while the store is down.
             let target_count = write_count.load(Ordering::Relaxed) + 4 * RETAINED_LOG_ENTRIES;
             until("the other two stores accept writes", async || {
                 write_count.load(Ordering::Relaxed) > target_count
             })
             .await;
+            // Add a version and a lock record. All earlier versions must stay readable.
             let value = step.to_string();
             txn.write(put("row", &value)).await;
             let mut lock = put("row", "");

@@ -58,6 +58,7 @@ async fn v1_clients_use_arbitrary_keys_in_their_own_database() {
             check_arbitrary_keys(&client, &raw.in_keyspace(keyspace), mode).await;
             check_region_boundaries(&client, mode).await;
         }
+
         // Programs of release 0.1.0 use the main port.
         let old = V1Client::connect(&cluster, &cluster.pd_address, mode, None).await;
         assert_eq!(old.put(b"old", b"1").await, "");
@@ -112,6 +113,7 @@ async fn check_region_boundaries(client: &V1Client, mode: Mode) {
     })
     .await;
 
+    // A request with the old epoch gets the new boundaries, as the client sees them.
     let request = match mode {
         Mode::Raw => Request::RawGet(kv::RawGetRequest {
             context: stale_context,
@@ -133,8 +135,10 @@ async fn check_region_boundaries(client: &V1Client, mode: Mode) {
         other => panic!("{other:?}"),
     };
     let current = error.unwrap().epoch_not_match.unwrap().current_regions;
-    assert_eq!((&current[0].start_key, &current[0].end_key), (&unbounded, &low));
+    assert_eq!(&current[0].start_key, &unbounded);
+    assert_eq!(&current[0].end_key, &low);
 
+    // Split through the placement driver, which skips the boundary that already exists.
     let request = pdpb::SplitRegionsRequest {
         split_keys: vec![high.clone(), low.clone()],
         ..Default::default()
@@ -151,6 +155,7 @@ async fn check_region_boundaries(client: &V1Client, mode: Mode) {
     .await;
     assert_eq!(client.all().await, before);
 
+    // The other lookups translate boundaries too.
     let mut pd = client.pd.clone();
     let middle = pd
         .get_prev_region(client.lookup(KEYS[7]))
@@ -159,7 +164,8 @@ async fn check_region_boundaries(client: &V1Client, mode: Mode) {
         .into_inner()
         .region
         .unwrap();
-    assert_eq!((&middle.start_key, &middle.end_key), (&low, &high));
+    assert_eq!(&middle.start_key, &low);
+    assert_eq!(&middle.end_key, &high);
     assert_eq!(
         pd.get_prev_region(client.lookup(b"*id"))
             .await
@@ -231,11 +237,11 @@ async fn check_checksum(cluster: &Cluster) {
         check_region_error(&reply.region_error).map(|()| reply)
     })
     .await;
+
     // The published check value of CRC-64/XZ, which is that of "123456789".
-    assert_eq!(
-        (total.checksum, total.total_kvs, total.total_bytes),
-        (0x995d_c9bb_df19_39fa, 1, 9)
-    );
+    assert_eq!(total.checksum, 0x995d_c9bb_df19_39fa);
+    assert_eq!(total.total_kvs, 1);
+    assert_eq!(total.total_bytes, 9);
 }
 
 async fn check_member_list_and_http_api(cluster: &Cluster) {
@@ -308,6 +314,8 @@ async fn check_quota_and_revocation(cluster: &Cluster, shop: &Database) {
     let identity = cluster.identity("service/flaredb-pd");
     let config = chainfire_client::ClientConfig::new(vec![cluster.chainfire_address.clone()]);
     let chainfire = chainfire_client::Client::connect(&config, Some(identity)).unwrap();
+
+    // The storage format is version 2 only while a database has its own GC life time.
     let format = async || {
         chainfire
             .get("/flaredb/v1/format")
@@ -315,7 +323,8 @@ async fn check_quota_and_revocation(cluster: &Cluster, shop: &Database) {
             .unwrap()
             .map(|kv| kv.value)
     };
-    assert_eq!((shop.gc_life_time_s, format().await), (3_600, Some("2".into())));
+    assert_eq!(shop.gc_life_time_s, 3_600);
+    assert_eq!(format().await, Some("2".into()));
 
     let pd = cluster.pd();
     let tenant = client_identity_of(shop);
@@ -347,6 +356,7 @@ async fn check_quota_and_revocation(cluster: &Cluster, shop: &Database) {
             .is_some()
     );
 
+    // A client with revoked credentials fails when it connects.
     change.revoke_credentials = true;
     retry_transient(|| pd.change_database(&change)).await.unwrap();
     let connection = channel(

@@ -60,6 +60,7 @@ async fn old_versions_are_collected_without_affecting_readers() {
         }
     }
     wait_for_version_count(&cluster, |versions| versions > (KEYS * VERSIONS / 2) as u64).await;
+
     // Simulate a client that crashed after committing only the primary key of its transaction.
     let start = db.now().await;
     for key in ["half-a", "half-b"] {
@@ -83,16 +84,24 @@ async fn old_versions_are_collected_without_affecting_readers() {
     assert_eq!(db.commit("r", long_txn_ts, end).await, None);
 
     wait_for_keyspace(&cluster, |status| status.settled > end).await;
+
     // At most one version of each key remains, plus those of `r`, `half-a` and `half-b`.
     wait_for_version_count(&cluster, |versions| versions <= KEYS as u64 + 3).await;
     let now = db.now().await;
     for (key, versions) in &history {
         let newest = versions.values().next_back().unwrap();
+
         // A read at an old timestamp returns the correct result until the region has been collected, and an
         // error after that.
-        let rejection = wait::until_async(&format!("`{key}` is collected"), WAIT_TIMEOUT, async || {
-            let read = db.get(key, long_txn_ts).await;
-            read.map(|stored| assert_eq!(stored, None, "{key}")).err()
+        let rejection = wait::until_async(&format!("`{key}` is collected"), WAIT_TIMEOUT, async || match db
+            .get(key, long_txn_ts)
+            .await
+        {
+            Ok(stored) => {
+                assert_eq!(stored, None, "{key}");
+                None
+            }
+            Err(rejection) => Some(rejection),
         })
         .await;
         assert!(rejection.abort.contains("too old"), "{rejection:?}");
@@ -151,6 +160,7 @@ async fn check_service_safe_point(cluster: &Cluster, db: &Txn) {
     };
     assert_eq!(update_safe_point(600, old).await, old);
     db.write(put("k00", "new")).await;
+
     // Wait for twice the GC life time.
     wait::until_async("six seconds pass", WAIT_TIMEOUT, async || {
         physical_ms(db.now().await) >= physical_ms(old) + 6_000
@@ -163,6 +173,7 @@ async fn check_service_safe_point(cluster: &Cluster, db: &Txn) {
         "{keyspace:?}"
     );
     assert_eq!(db.get("k00", old).await.unwrap().as_deref(), Some(&b"old"[..]));
+
     // A service cannot move the safe point back to versions that are already collected.
     assert!(update_safe_point(600, 1).await > 1);
     update_safe_point(0, 0).await;

@@ -165,6 +165,8 @@ impl StateMachine for JournaledMachine {
             })
             .collect();
         let store_responses = self.inner.apply(&translated)?;
+
+        // Record what this replica applied, so that the simulator can compare the replicas.
         let shared_journal = self.journal.clone();
         let mut journal = shared_journal.lock();
         let mut responses = Vec::new();

@@ -60,6 +60,7 @@ where
     F: Future<Output = Result<T, Error>>,
 {
     let mut last = None;
+
     // On timeout, the caller gets the last error.
     let _ = wait::try_until_async("a definite response", WAIT_TIMEOUT, async || {
         let result = last.insert(call().await);
@@ -176,6 +177,8 @@ impl Cluster {
                 grants.replace("{table}", "flaredb_pd"),
             ),
         );
+
+        // Write each store's configuration.
         let mut store_addresses = Vec::new();
         let stores = (1..=options.stores).map(|number| {
             let name = format!("store-{number}");
@@ -312,6 +315,7 @@ pub async fn assert_forged_requests_denied(cluster: &Cluster) {
                     refused += 1;
                 };
             }
+            // Twelve kinds of request, which are sent to each store with and without a certificate.
             let pair = kv::KvPair {
                 key: key.clone(),
                 value: key.clone(),

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use flaredb_client::Pd;
 use flaredb_client::wire::tikvpb::tikv_client::TikvClient;
 use flaredb_client::wire::{errorpb, kvrpcpb as kv, metapb};
-use flaredb_core::keys::{DEFAULT, Mode, prefix};
+use flaredb_core::keys::{DEFAULT, Mode, PREFIX_BYTES, prefix};
 use hearth_service::client::{ChannelOptions, channel};
 use hearth_service::tls::Identity;
 use test_env::wait;
@@ -16,6 +16,9 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use super::{Cluster, WAIT_TIMEOUT, retry_transient};
+
+/// The `wait_ms` with which a pessimistic lock request fails at once if its key is locked.
+pub const NO_WAIT: i64 = -1;
 
 /// A client of the keyspace DEFAULT.
 pub struct Txn {
@@ -214,7 +217,7 @@ impl Txn {
 
     /// Runs a complete single-key transaction. Returns the commit timestamp.
     pub async fn write(&self, mutation: kv::Mutation) -> u64 {
-        let user_key = String::from_utf8(mutation.key[4..].to_vec()).unwrap();
+        let user_key = String::from_utf8(mutation.key[PREFIX_BYTES..].to_vec()).unwrap();
         let start_ts = self.now().await;
         let errors = self.prewrite(&mutation, &user_key, start_ts, 60_000).await;
         assert!(errors.is_empty(), "{errors:?}");

@@ -56,9 +56,10 @@ pub async fn batch(
 
 /// Converts a region error into a `Status`, so that the call is retried.
 pub fn check_region_error(error: &Option<errorpb::Error>) -> Result<(), Status> {
-    error
-        .as_ref()
-        .map_or(Ok(()), |error| Err(Status::unavailable(&error.message)))
+    match error {
+        Some(error) => Err(Status::unavailable(&error.message)),
+        None => Ok(()),
+    }
 }
 
 impl V1Client {
@@ -155,7 +156,7 @@ impl V1Client {
             .await?
             .into_inner();
         let timestamp = stream.message().await?.unwrap().timestamp.unwrap();
-        Ok((timestamp.physical << 18 | timestamp.logical).cast_unsigned())
+        Ok((timestamp.physical << flaredb_core::tso::LOGICAL_BITS | timestamp.logical).cast_unsigned())
     }
 
     /// Writes a key, raw or in a transaction. Returns the store's error message, which is empty on success.
@@ -242,13 +243,15 @@ impl V1Client {
                 .into_iter()
                 .map(|region| (region.start_key, region.end_key))
                 .collect();
-            let starts = ranges.iter().map(|region| &region.0);
-            let ends = ranges.iter().map(|region| &region.1);
+            let starts = ranges.iter().map(|(start, _)| start);
+            let ends = ranges.iter().map(|(_, end)| end);
+            // Each end must equal the next start. The last end and the first start are both empty.
             let is_contiguous =
                 !ranges.is_empty() && starts.cycle().skip(1).zip(ends).all(|(start, end)| start == end);
-            is_contiguous
-                .then_some(ranges)
-                .ok_or_else(|| Status::unavailable("the region map has a gap"))
+            if !is_contiguous {
+                return Err(Status::unavailable("the region map has a gap"));
+            }
+            Ok(ranges)
         })
         .await
     }
@@ -267,10 +270,10 @@ impl V1Client {
                 check_region_error(&error)?;
                 entries.extend(pairs.into_iter().map(|pair| (pair.key, pair.value)));
             }
-            let stable = regions == self.regions().await;
-            stable
-                .then_some(entries)
-                .ok_or_else(|| Status::unavailable("a region was split"))
+            if regions != self.regions().await {
+                return Err(Status::unavailable("a region was split"));
+            }
+            Ok(entries)
         })
         .await
     }

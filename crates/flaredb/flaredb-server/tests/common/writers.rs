@@ -68,12 +68,13 @@ pub async fn write_paced_until(
                 state.insert(key, (number, number));
             }
             Err(Error::Unknown(_) | Error::Unavailable(_)) => {
-                if let Some(entry) = state.get_mut(&key) {
-                    entry.1 = number;
+                if let Some((_, last_attempted)) = state.get_mut(&key) {
+                    *last_attempted = number;
                 }
             }
             Err(error) => panic!("{error}"),
         }
+
         // Read-your-writes: a writer must see its last acknowledged write, or a later one.
         if number.is_multiple_of(16)
             && let Some((key, (last_acked, _))) = state.iter().next_back()

@@ -1,4 +1,4 @@
-//! The faults that the nemesis injects into a cluster.
+//! The faults that the nemesis (Jepsen's name for the fault injector) injects into a cluster of four stores.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -98,6 +98,7 @@ impl<'a> Nemesis<'a> {
         let victim = usize::try_from(self.rng.below(4)).unwrap();
         let fault_duration = sleep(Duration::from_millis(self.rng.between(2_000, 5_000)));
         match (fault, self.namespace) {
+            // Without a namespace, network and disk faults are replaced by a kill.
             (Fault::Kill, _) | (Fault::Isolate | Fault::BlockInbound | Fault::FullDisks, None) => {
                 cluster.stores[victim].kill();
                 fault_duration.await;
@@ -114,9 +115,10 @@ impl<'a> Nemesis<'a> {
                         .cut(other.group, port(&cluster.store_addresses[victim]))
                         .unwrap();
                 }
-                let others = cluster.store_addresses.iter().chain([&cluster.pd_address]);
-                for other in others.filter(|_| fault == Fault::Isolate) {
-                    namespace.cut(cluster.stores[victim].group, port(other)).unwrap();
+                if fault == Fault::Isolate {
+                    for other in cluster.store_addresses.iter().chain([&cluster.pd_address]) {
+                        namespace.cut(cluster.stores[victim].group, port(other)).unwrap();
+                    }
                 }
                 fault_duration.await;
                 println!("{} packets dropped", namespace.heal().unwrap());

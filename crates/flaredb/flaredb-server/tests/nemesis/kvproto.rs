@@ -80,7 +80,7 @@ impl Store {
                     ..response_from_errors(reply.error)
                 }
             }
-            TxnCall::PessimisticLock(claim) => self.pessimistic_lock(claim).await?,
+            TxnCall::PessimisticLock(lock_request) => self.pessimistic_lock(lock_request).await?,
             TxnCall::Prewrite(prewrite, one_phase, max_commit_ts) => {
                 self.prewrite(prewrite, one_phase, max_commit_ts).await?
             }
@@ -119,7 +119,7 @@ impl Store {
         })
     }
 
-    async fn pessimistic_lock(mut self, claim: PessimisticLock) -> Option<TxnCallResponse> {
+    async fn pessimistic_lock(mut self, lock_request: PessimisticLock) -> Option<TxnCallResponse> {
         let mutation = kv::Mutation {
             op: kv::Op::PessimisticLock.into(),
             key: self.key,
@@ -127,11 +127,11 @@ impl Store {
         };
         let mut reply = call!(self.kv_pessimistic_lock(PessimisticLockRequest {
             mutations: vec![mutation],
-            primary_lock: claim.primary,
-            start_version: claim.start_ts,
-            lock_ttl: claim.ttl_ms,
-            for_update_ts: claim.for_update_ts,
-            min_commit_ts: claim.min_commit_ts,
+            primary_lock: lock_request.primary,
+            start_version: lock_request.start_ts,
+            lock_ttl: lock_request.ttl_ms,
+            for_update_ts: lock_request.for_update_ts,
+            min_commit_ts: lock_request.min_commit_ts,
             wait_timeout: 1,
             return_values: true
         }));

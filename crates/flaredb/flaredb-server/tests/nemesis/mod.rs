@@ -123,7 +123,9 @@ async fn churn(db: &Raw, pd: Pd, merge_count: &Cell<usize>, stop: &Cell<bool>) {
             let _ = db.put_all(&pairs, 3).await;
         }
         if let Ok(status) = pd.status().await {
-            merge_count.set(merge_count.get() + usize::from(status.regions.len() < previous_region_count));
+            if status.regions.len() < previous_region_count {
+                merge_count.set(merge_count.get() + 1);
+            }
             previous_region_count = status.regions.len();
         }
         sleep(Duration::from_secs(1)).await;
@@ -155,6 +157,8 @@ async fn run_workloads_with_faults(namespace: Option<&IsolatedNamespace>) {
     let raw = cluster.raw("tenant/a", "DEFAULT").await;
     let txn = Txn::new(&cluster);
     check_late_async_prewrite_fails_permanently(&txn).await;
+
+    // Three workloads run at once: bank transfers, raw registers, and writes that cause splits and merges.
     let bank = RefCell::<History>::default();
     let stop = Cell::new(false);
     let started_at = Instant::now();
@@ -171,8 +175,11 @@ async fn run_workloads_with_faults(namespace: Option<&IsolatedNamespace>) {
     let registers = (0..3).map(|client| run_register_client(&raw, client, started_at, &stop));
     let merge_count = Cell::new(0);
     let churning = churn(&raw, cluster.pd(), &merge_count, &stop);
+
+    // Inject the faults one at a time. The bank must make progress after each.
     let faults = async {
-        for (_, fault) in (0..test_env::size(FAULTS.len(), 40)).zip(FAULTS.into_iter().cycle()) {
+        let fault_count = test_env::size(FAULTS.len(), 40);
+        for fault in FAULTS.into_iter().cycle().take(fault_count) {
             println!("{:.1?}: {fault:?}", started_at.elapsed());
             // A store notices a full disk only after it has used up the space that its files have reserved.
             is_paced.set(test_env::size(fault != Fault::FullDisks, false));
@@ -185,6 +192,8 @@ async fn run_workloads_with_faults(namespace: Option<&IsolatedNamespace>) {
         stop.set(true);
     };
     let (_, records, (), ()) = tokio::join!(join_all(bank_clients), join_all(registers), churning, faults);
+
+    // Read the final state, and check both histories.
     let mut auditor = Client::new(&txn, &bank, seed);
     until("the last audit", async || auditor.audit_all().await).await;
     writers::wait_for_full_coverage(&cluster).await;
@@ -199,7 +208,8 @@ async fn run_workloads_with_faults(namespace: Option<&IsolatedNamespace>) {
         bank.event_counts()
     );
     assert!(records.iter().any(|record| record.returned_at.is_some()));
-    assert_eq!((history::check(&records), bank.check()), (Ok(()), Ok(())));
+    assert_eq!(history::check(&records), Ok(()));
+    assert_eq!(bank.check(), Ok(()));
 }
 
 /// Checks that an async-commit prewrite that misses its `max_commit_ts` fails permanently. A reader may roll
@@ -233,6 +243,7 @@ async fn check_late_async_prewrite_fails_permanently(db: &Txn) {
     };
     let min_commit_ts = send("early", prewrite("early", 0)).await.min_commit_ts;
     assert!(min_commit_ts > start_ts);
+
     // Repeating a prewrite that succeeded in time returns the same result, even past `max_commit_ts`.
     assert_eq!(
         send("early", prewrite("early", start_ts)).await.min_commit_ts,

@@ -44,14 +44,11 @@ async fn add_fourth_store(cluster: &mut Cluster, pd: &Pd) {
                 .filter(|region| region.replica(store).is_some())
                 .count()
         });
-        let mut placements = regions.iter().map(|region| {
-            (
-                region.replicas.len(),
-                pair.map(|store| region.replica(store).is_some()),
-            )
+        let is_placed_correctly = regions.iter().all(|region| {
+            let [is_on_first, is_on_fourth] = pair.map(|store| region.replica(store).is_some());
+            region.replicas.len() == 3 && is_on_first != is_on_fourth
         });
-        replica_counts[0].abs_diff(replica_counts[1]) < 2
-            && placements.all(|(replicas, [first, fourth])| replicas == 3 && first != fourth)
+        replica_counts[0].abs_diff(replica_counts[1]) < 2 && is_placed_correctly
     })
     .await;
     println!(

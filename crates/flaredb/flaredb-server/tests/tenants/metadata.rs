@@ -90,6 +90,7 @@ pub(super) async fn safe_points_and_sizes_are_hidden_from_other_tenants(
         .update_service_gc_safe_point(hold.clone())
         .await
         .unwrap();
+
     // Service IDs are scoped per tenant, so this does not release the other tenant's safe point.
     let release = pdpb::UpdateServiceGcSafePointRequest { ttl: 0, ..hold };
     pd_as("tenant/own")

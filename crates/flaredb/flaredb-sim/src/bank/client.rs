@@ -21,6 +21,14 @@ const RETRY_DELAY_MS: u64 = 100;
 /// Maximum lock TTL. It is short, so that many locks expire while their clients are still running.
 const MAX_TTL_MS: u64 = 800;
 
+// The probabilities of the client's random choices.
+const AUDIT_PER_MILLE: u64 = 300;
+const PESSIMISTIC_PER_MILLE: u64 = 250;
+const STALL_PER_MILLE: u64 = 30;
+const SECONDARY_FIRST_PER_MILLE: u64 = 300;
+const CRASH_PER_MILLE: u64 = 30;
+const SEND_COMMIT_PER_MILLE: u64 = 850;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CommitProtocol {
     TwoPhases,
@@ -59,7 +67,7 @@ impl<'a, D: Database> Client<'a, D> {
     /// Runs one random transaction: a transfer, or an audit of the current branch.
     pub async fn run_transaction(&mut self) {
         let branch = self.history.borrow().transaction_count() / TRANSACTIONS_PER_BRANCH;
-        if self.rng.chance(300) {
+        if self.rng.chance(AUDIT_PER_MILLE) {
             self.audit(branch).await;
             return;
         }
@@ -108,7 +116,7 @@ impl<'a, D: Database> Client<'a, D> {
 
     /// Sends a call, sometimes after a random stall, and retries it until there is a response.
     async fn call(&mut self, key: &Bytes, call: TxnCall) -> Option<TxnCallResponse> {
-        if self.rng.chance(30) {
+        if self.rng.chance(STALL_PER_MILLE) {
             self.database.pause(self.rng.below(MAX_TTL_MS)).await;
         }
         for _ in 0..MAX_ATTEMPTS {
@@ -197,11 +205,12 @@ impl<'a, D: Database> Client<'a, D> {
 
     async fn transfer(&mut self, txn_id: i64, accounts: [u64; 2]) -> Option<TxnOutcome> {
         let start_ts = self.timestamp().await;
-        let is_pessimistic = self.rng.chance(250);
+        let is_pessimistic = self.rng.chance(PESSIMISTIC_PER_MILLE);
         let mut prewrite = Prewrite {
             primary: account_key(accounts[0]),
             secondaries: vec![account_key(accounts[1])],
             start_ts,
+            // The random shift makes short TTLs more likely.
             ttl_ms: self.rng.between(1, MAX_TTL_MS) >> self.rng.below(3),
             min_commit_ts: start_ts + 1,
             ..Prewrite::default()
@@ -263,6 +272,8 @@ impl<'a, D: Database> Client<'a, D> {
             0..=2 => CommitProtocol::Asynchronous,
             _ => CommitProtocol::TwoPhases,
         };
+
+        // The limit is often so close that the commit misses it.
         let max_commit_ts = self.timestamp().await + compose(MAX_TTL_MS >> self.rng.below(6), 0);
         let mut batches: Vec<_> = transfer
             .mutations
@@ -273,7 +284,9 @@ impl<'a, D: Database> Client<'a, D> {
             })
             .collect();
         // Real clients send the prewrites concurrently, so the secondary sometimes arrives first.
-        batches.rotate_left(self.rng.chance(300).into());
+        if self.rng.chance(SECONDARY_FIRST_PER_MILLE) {
+            batches.rotate_left(1);
+        }
         let mut min_commit_timestamps = Vec::new();
         for batch in batches {
             let prewrite = Prewrite {
@@ -292,7 +305,7 @@ impl<'a, D: Database> Client<'a, D> {
             }
             min_commit_timestamps.push(response.min_commit_ts);
             // Sometimes simulate a client crash after a prewrite.
-            if self.rng.chance(30) {
+            if self.rng.chance(CRASH_PER_MILLE) {
                 return None;
             }
         }
@@ -306,7 +319,8 @@ impl<'a, D: Database> Client<'a, D> {
         };
         for mutation in &transfer.mutations {
             // Skip some commits, so that other clients find the locks and resolve them.
-            if let (TxnOutcome::Committed(commit_ts), true) = (outcome, self.rng.chance(850)) {
+            let sends_commit = self.rng.chance(SEND_COMMIT_PER_MILLE);
+            if sends_commit && let TxnOutcome::Committed(commit_ts) = outcome {
                 self.call(&mutation.key, TxnCall::Commit(*start_ts, commit_ts))
                     .await;
             }

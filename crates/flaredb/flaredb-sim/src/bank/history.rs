@@ -5,6 +5,8 @@
 //! - Each read sees exactly the transfers that committed at or before its timestamp.
 //! - The dependency graph has no cycle that snapshot isolation forbids (Adya's thesis, 4.3). The `adya` crate
 //!   checks this without using timestamps.
+//!
+//! An audit is a read-only transaction that reads all accounts of a branch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -140,11 +142,12 @@ impl History {
     fn check_snapshots(&self) -> Result<(), String> {
         let mut appends_by_account: BTreeMap<u64, Vec<(i64, TxnOutcome)>> = BTreeMap::new();
         for txn in self.transactions.values() {
+            let Some(outcome) = txn.outcome else { continue };
             for (account, element) in &txn.appends {
                 appends_by_account
                     .entry(*account)
                     .or_default()
-                    .extend(txn.outcome.map(|outcome| (*element, outcome)));
+                    .push((*element, outcome));
             }
         }
         for read in self.transactions.values().flat_map(|txn| &txn.reads) {
@@ -166,8 +169,9 @@ impl History {
         let events = self.events.iter().chain(unfinished.map(|(txn_id, _)| txn_id));
         let operation = |txn_id: &i64| {
             let txn = &self.transactions[txn_id];
+            let is_first_event = begun.insert(*txn_id);
             let kind = match txn.outcome {
-                _ if begun.insert(*txn_id) => "invoke",
+                _ if is_first_event => "invoke",
                 Some(TxnOutcome::Committed(_)) => "ok",
                 Some(TxnOutcome::Aborted) => "fail",
                 None => "info",
@@ -213,9 +217,9 @@ mod tests {
     fn audited_history(outcome: Option<TxnOutcome>, lists: [&[i64]; 2]) -> History {
         let mut history = History::default();
         let transfer = history.begin(Some([0, 1]));
-        outcome
-            .into_iter()
-            .for_each(|outcome| history.end(transfer, outcome));
+        if let Some(outcome) = outcome {
+            history.end(transfer, outcome);
+        }
         let audit = history.begin(None);
         for (account, list) in (0..).zip(lists) {
             history.record_read(audit, account, 10, list.to_vec());

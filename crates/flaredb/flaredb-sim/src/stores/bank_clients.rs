@@ -21,6 +21,8 @@ use crate::bank::{Client, Database, History, TxnCall, TxnCallResponse};
 const REQUEST_TIMEOUT_US: u64 = 1_500 * MS;
 /// Maximum amount by which a placement driver's clock is ahead.
 const MAX_SKEW_MS: u64 = 2_000;
+/// The probability that a timestamp request meets a new placement driver.
+const FAILOVER_PER_MILLE: u64 = 3;
 
 /// What a client asks the simulator to do.
 enum SimRequest {
@@ -28,7 +30,7 @@ enum SimRequest {
     Timestamp,
     Route(Bytes),
     Propose(NodeId, GroupId, Bytes),
-    Confirm(NodeId, GroupId),
+    ReadBarrier(NodeId, GroupId),
 }
 
 /// Shared between a client and the simulator. The client puts its request here, and the simulator puts the
@@ -70,7 +72,11 @@ impl Database for &Mailbox {
     async fn attempt(&self, key: &Bytes, call: &TxnCall) -> Option<TxnCallResponse> {
         let (store, region) = self.submit(SimRequest::Route(key.clone())).await.route.take()?;
         let request = Request {
-            leader: LeaderHandle(self, store, region.id),
+            leader: LeaderHandle {
+                mailbox: self,
+                store,
+                region: region.id,
+            },
             region: region.id,
             version: region.epoch.version,
             planted: self.planted,
@@ -79,28 +85,26 @@ impl Database for &Mailbox {
     }
 }
 
-/// A client's handle to the leader of a region: its mailbox, the store and the region ID.
-struct LeaderHandle<'a>(&'a Mailbox, NodeId, GroupId);
+/// A client's handle to the leader of a region.
+struct LeaderHandle<'a> {
+    mailbox: &'a Mailbox,
+    store: NodeId,
+    region: GroupId,
+}
 
 impl Leader for LeaderHandle<'_> {
     async fn propose(&self, entry: Bytes) -> Option<Bytes> {
-        self.0
-            .submit(SimRequest::Propose(self.1, self.2, entry))
-            .await
-            .response
-            .take()
+        let request = SimRequest::Propose(self.store, self.region, entry);
+        self.mailbox.submit(request).await.response.take()
     }
 
     async fn read_barrier(&self) -> Option<SimulatedStore> {
-        self.0
-            .submit(SimRequest::Confirm(self.1, self.2))
-            .await
-            .store
-            .take()
+        let request = SimRequest::ReadBarrier(self.store, self.region);
+        self.mailbox.submit(request).await.store.take()
     }
 
     async fn timestamp(&self) -> u64 {
-        self.0.timestamp().await
+        self.mailbox.timestamp().await
     }
 }
 
@@ -173,9 +177,9 @@ impl BankClients {
     }
 
     pub(super) fn close(&self) {
-        self.clients
-            .iter()
-            .for_each(|bank_client| bank_client.mailbox.is_closing.set(true));
+        for bank_client in &self.clients {
+            bank_client.mailbox.is_closing.set(true);
+        }
     }
 }
 
@@ -183,7 +187,7 @@ impl BankClients {
 /// clock.
 fn timestamp(world: &mut World<'_, Stores>) -> Option<u64> {
     let bank = &mut world.service.bank_clients;
-    if !world.healed && bank.rng.chance(3) {
+    if !world.healed && bank.rng.chance(FAILOVER_PER_MILLE) {
         let ignores_window = world.service.bug == Some(Bug::ForgottenWindow);
         bank.oracle = Oracle::new(if ignores_window {
             1
@@ -212,9 +216,13 @@ pub(super) fn resume(world: &mut World<'_, Stores>, client: u32, request_id: u64
     };
     bank_client.pending_request_id += 1;
     let mut context = Context::from_waker(Waker::noop());
-    bank_client
-        .future
-        .take_if(|life| life.as_mut().poll(&mut context).is_ready());
+    if let Some(future) = &mut bank_client.future
+        && future.as_mut().poll(&mut context).is_ready()
+    {
+        bank_client.future = None;
+    }
+
+    // Start the request that the client has posted, and schedule its completion or timeout.
     let mailbox = bank_client.mailbox.clone();
     let requester = Requester::BankClient(client, request_id + 1);
     let round_trip_us = world.service.bank_clients.rng.between(50, 3_000);
@@ -232,7 +240,7 @@ pub(super) fn resume(world: &mut World<'_, Stores>, client: u32, request_id: u64
             mailbox.route.set(clients::route_admitted(world, &key));
             round_trip_us
         }
-        Some(SimRequest::Propose(store, ..) | SimRequest::Confirm(store, _))
+        Some(SimRequest::Propose(store, ..) | SimRequest::ReadBarrier(store, _))
             if world.view(store).is_none() =>
         {
             round_trip_us
@@ -241,7 +249,7 @@ pub(super) fn resume(world: &mut World<'_, Stores>, client: u32, request_id: u64
             world.send_request(store, requester, |id| Input::Propose { group, id, data });
             REQUEST_TIMEOUT_US
         }
-        Some(SimRequest::Confirm(store, group)) => {
+        Some(SimRequest::ReadBarrier(store, group)) => {
             world.send_request(store, requester, |id| Input::ReadIndex { group, id });
             REQUEST_TIMEOUT_US
         }

@@ -17,6 +17,10 @@ const OPERATION_TIMEOUT_US: u64 = 3_500 * MS;
 /// outcomes would otherwise accumulate on a key and slow down the linearizability check.
 const ACTIVE_KEYS: u64 = 4;
 const KEY_EPOCH_US: u64 = 4_000 * MS;
+/// Minimum pause after an operation that failed or could not be routed.
+const RETRY_DELAY_US: u64 = 50 * MS;
+/// The probability that a client routes by the driver's map instead of a store's view.
+const DRIVER_ROUTE_PER_MILLE: u64 = 700;
 
 #[derive(Clone, Copy, Debug)]
 enum RawRequest {
@@ -114,7 +118,7 @@ fn encode_value(value: u64) -> Bytes {
 fn route(world: &mut World<'_, Stores>, key: &Bytes) -> Option<(NodeId, Region)> {
     let running_stores = world.running_nodes();
     let rng = &mut world.service.clients.rng;
-    if rng.chance(700) {
+    if rng.chance(DRIVER_ROUTE_PER_MILLE) {
         let entry = world.service.driver.map.find(key)?;
         return Some((entry.leader, entry.region.clone()));
     }
@@ -137,8 +141,8 @@ pub(super) fn route_admitted(world: &mut World<'_, Stores>, key: &Bytes) -> Opti
 
 /// Starts a random operation for `client`, unless it already has one in flight.
 pub(super) fn start_operation(world: &mut World<'_, Stores>, client: u32) {
-    let slots = &world.service.clients.pending;
-    if world.service.is_quiescing || slots.get(client as usize).is_none_or(Option::is_some) {
+    let is_idle = matches!(world.service.clients.pending.get(client as usize), Some(None));
+    if world.service.is_quiescing || !is_idle {
         return;
     }
     let clients = &mut world.service.clients;
@@ -146,8 +150,10 @@ pub(super) fn start_operation(world: &mut World<'_, Stores>, client: u32) {
     let key = world.now / KEY_EPOCH_US * ACTIVE_KEYS + slot;
     let bytes = raw_key(key);
     let Some((store, region)) = route_admitted(world, &bytes) else {
-        return schedule_next_operation(world, client, world.now + 50 * MS);
+        return schedule_next_operation(world, client, world.now + RETRY_DELAY_US);
     };
+
+    // Choose the operation. A write uses the operation's ID as its value, so every value is unique.
     let clients = &mut world.service.clients;
     let op = clients.next_op;
     clients.next_op += 1;
@@ -170,6 +176,8 @@ pub(super) fn start_operation(world: &mut World<'_, Stores>, client: u32) {
         });
     }
     world.schedule(world.now + OPERATION_TIMEOUT_US, Event::ClientTimeout(client, op));
+
+    // A write goes through the log. A read waits for a read index.
     let command = match request {
         RawRequest::Get => None,
         RawRequest::Put(value) => Some(RegionCommand::Put(bytes, encode_value(value))),
@@ -262,7 +270,7 @@ pub(super) fn handle_reply(
         },
         // The operation definitely failed. It is not recorded, so the history check fails if its value is
         // ever read.
-        _ => return schedule_next_operation(world, client, at + 50 * MS),
+        _ => return schedule_next_operation(world, client, at + RETRY_DELAY_US),
     };
     match completed {
         Some(op) => record_success(world, client, pending, op, at),
@@ -279,5 +287,5 @@ pub(super) fn abandon_operation(world: &mut World<'_, Stores>, client: u32, op: 
     };
     let was_recorded = world.service.clients.record_unknown(client, pending);
     world.faults.add(Fault::OutcomeUnknown, u64::from(was_recorded));
-    schedule_next_operation(world, client, world.now + 50 * MS);
+    schedule_next_operation(world, client, world.now + RETRY_DELAY_US);
 }

@@ -26,6 +26,8 @@ const MERGE_TIMEOUT_US: u64 = 1_000 * MS;
 const MAX_LAG_ENTRIES: u64 = 10;
 /// No more splits are started at this number of regions.
 const MAX_REGIONS: usize = 12;
+const LOST_HEARTBEAT_PER_MILLE: u64 = 100;
+const LATE_MERGE_STEP_PER_MILLE: u64 = 100;
 
 /// The placement driver's view of the cluster.
 #[derive(Debug)]
@@ -96,7 +98,7 @@ fn chance(world: &mut World<'_, Stores>, per_mille: u64) -> bool {
 pub(super) fn send_heartbeat(world: &mut World<'_, Stores>, node: NodeId) {
     let delay = world.service.rng.between(200, 600) * MS;
     world.schedule(world.now + delay, Event::Heartbeat(node));
-    let is_dropped = !world.healed && chance(world, 100);
+    let is_dropped = !world.healed && chance(world, LOST_HEARTBEAT_PER_MILLE);
     if is_dropped || world.free_at(node) > world.now {
         return;
     }
@@ -127,6 +129,12 @@ pub(super) fn send_heartbeat(world: &mut World<'_, Stores>, node: NodeId) {
     }
     world.service.driver.last_heartbeat.insert(node, now);
     remove_stale_replicas(world, node);
+    run_scheduler(world, node, now);
+}
+
+/// Runs the scheduler, and then those of its operators that are addressed to `node`.
+fn run_scheduler(world: &mut World<'_, Stores>, node: NodeId, now: u64) {
+    // No sizes are reported, so every pair of regions is below these thresholds.
     let merge_threshold = MergeThresholds {
         max_bytes: 1,
         max_keys: 1,
@@ -170,6 +178,7 @@ fn remove_stale_replicas(world: &mut World<'_, Stores>, node: NodeId) {
                 let region_at_start = map.find(&local_region.start).map(|entry| &entry.region);
                 let has_newer_version = mapped_region
                     .is_some_and(|mapped_region| mapped_region.epoch.version > local_region.epoch.version);
+                // A frozen replica waits for its local merge target, unless the region was thawed since.
                 (has_newer_version || target.is_none())
                     && merge::is_leftover(&local_region, node, mapped_region, region_at_start)
             }
@@ -313,7 +322,10 @@ pub(super) fn handle_reply(world: &mut World<'_, Stores>, event_kind: &'static s
 fn query_region(world: &World<'_, Stores>, node: NodeId, remote: NodeId, region: GroupId) -> Option<Region> {
     let is_reachable =
         world.connected(node, remote) && world.connected(remote, node) && world.free_at(remote) <= world.now;
-    let view = world.view(remote).filter(|_| is_reachable || remote == node)?;
+    if !is_reachable && remote != node {
+        return None;
+    }
+    let view = world.view(remote)?;
     if world.service.bug == Some(Bug::UnsyncedAnswer) {
         return view.store.region(region);
     }
@@ -323,8 +335,8 @@ fn query_region(world: &World<'_, Stores>, node: NodeId, remote: NodeId, region:
 /// Chooses the next merge step for each frozen region that `node` leads, and schedules it after a random
 /// delay.
 pub(super) fn plan_merge_steps(world: &mut World<'_, Stores>, node: NodeId) {
-    let next = world.service.rng.between(20, 150) * MS;
-    world.schedule(world.now + next, Event::PlanMergeSteps(node));
+    let interval = world.service.rng.between(20, 150) * MS;
+    world.schedule(world.now + interval, Event::PlanMergeSteps(node));
     if world.free_at(node) > world.now {
         return;
     }
@@ -364,17 +376,19 @@ pub(super) fn plan_merge_steps(world: &mut World<'_, Stores>, node: NodeId) {
                 || view.is_some_and(|view| view.merging == source.merging)
         };
         let ready_stores: BTreeSet<NodeId> = stores.filter(is_frozen).collect();
-        let mut next = merge::next_action(&source, target.as_ref(), &ready_stores, overdue);
-        if next == MergeAction::Fence && world.service.bug == Some(Bug::HastyThaw) {
-            next = MergeAction::Thaw;
+
+        // Choose the step, and delay it so that it can race with other changes.
+        let mut action = merge::next_action(&source, target.as_ref(), &ready_stores, overdue);
+        if action == MergeAction::Fence && world.service.bug == Some(Bug::HastyThaw) {
+            action = MergeAction::Thaw;
         }
-        let (region, command, event_kind) = match (next, target) {
+        let (region, command, event_kind) = match (action, target) {
             (MergeAction::Absorb, Some(target)) => (target, RegionCommand::Absorb(source), "Absorbed"),
             (MergeAction::Fence, Some(target)) => (target, RegionCommand::Fence, "Fenced"),
             (MergeAction::Thaw, _) => (source, RegionCommand::Thaw, "Thawed"),
             _ => continue,
         };
-        let is_late = chance(world, 100);
+        let is_late = chance(world, LATE_MERGE_STEP_PER_MILLE);
         let delay = world.service.rng.below(if is_late { 3_000 } else { 30 }) * MS;
         let step = DelayedMergeStep {
             node,
@@ -419,6 +433,8 @@ pub(super) fn start_random_operation(world: &mut World<'_, Stores>) {
     if world.view(leader).is_none() {
         return;
     }
+
+    // Of ten choices, six are splits, two are leader transfers and two are replica moves.
     match choice {
         0..=5 if regions_with_leader.len() < MAX_REGIONS => {
             let id = world.service.driver.next_id;

@@ -3,7 +3,7 @@
 //! ```text
 //!   clients --route by the driver's map or a store's own view--> region leader: put, compare-and-swap, read
 //!   driver:  heartbeats --> RegionMap --> flaredb_core::schedule --> operators;  plus random splits, transfers, moves
-//!   leaders of frozen regions --flaredb_core::merge::next--> absorb, fence, thaw;  delayed, and possibly repeated
+//!   leaders of frozen regions --merge::next_action--> absorb, fence, thaw;  delayed, and possibly repeated
 //! ```
 //! Odd seeds run transactions ([`crate::bank`]) instead of raw operations. In every other pair of seeds, idle
 //! regions sleep.
@@ -40,6 +40,7 @@ const REPLICAS: usize = 3;
 const SLEEP_TICKS: u64 = 2;
 /// Simulated time allowed at the end of a run for moves to finish and replicas to converge.
 const CONVERGENCE_TIMEOUT_MS: u64 = 60_000;
+const CONVERGENCE_CHECK_INTERVAL_US: u64 = 200 * MS;
 
 /// Kinds of events that a run of many seeds must contain.
 pub const KINDS: &[&str] = &[
@@ -153,8 +154,14 @@ pub struct Stores {
     initial_region: Region,
     /// Set at the end of a run, when no new operations or merges may start.
     is_quiescing: bool,
-    /// The time of the next convergence check, and the result of the last one.
-    convergence_check: RefCell<(u64, Option<String>)>,
+    convergence_check: RefCell<ConvergenceCheck>,
+}
+
+/// Caches the result of [`find_divergence`], which reads all data of all stores.
+#[derive(Debug, Default)]
+struct ConvergenceCheck {
+    next_check_at: u64,
+    divergence: Option<String>,
 }
 
 /// The state of a store while its process is running.
@@ -315,6 +322,8 @@ fn find_divergence(world: &World<'_, Stores>) -> Option<String> {
             }
         }
     }
+
+    // No store may still run a region that it does not belong to.
     world.running_nodes().into_iter().find_map(|store| {
         let view = world.view(store)?;
         let leftovers = view.running_groups.iter().copied().filter(|id| {
@@ -392,7 +401,7 @@ impl Service for Stores {
             Event::BankClient(client, request_id) => bank_clients::resume(world, client, request_id),
             Event::Heartbeat(node) => driver::send_heartbeat(world, node),
             Event::PlanMergeSteps(node) => driver::plan_merge_steps(world, node),
-            Event::ProposeMergeStep(carry) => driver::propose_merge_step(world, *carry),
+            Event::ProposeMergeStep(step) => driver::propose_merge_step(world, *step),
             Event::RandomOperation => driver::start_random_operation(world),
         }
     }
@@ -439,10 +448,11 @@ impl Service for Stores {
             return Some(busy.to_owned());
         }
         let mut check = world.service.convergence_check.borrow_mut();
-        if world.now >= check.0 {
-            *check = (world.now + 200 * MS, find_divergence(world));
+        if world.now >= check.next_check_at {
+            check.next_check_at = world.now + CONVERGENCE_CHECK_INTERVAL_US;
+            check.divergence = find_divergence(world);
         }
-        check.1.clone()
+        check.divergence.clone()
     }
 
     fn digest(_view: &RunningStore) -> Result<u64, String> {
@@ -499,7 +509,11 @@ pub fn run(seed: u64, stores: u64, bug: Option<Bug>) -> std::io::Result<Report> 
         agree_ms: CONVERGENCE_TIMEOUT_MS,
         ..Options::from_seed(seed, stores)
     };
-    let mode = bug.map_or(if seed % 2 == 1 { Mode::Txn } else { Mode::Raw }, Bug::mode);
+    let mode = match bug {
+        Some(bug) => bug.mode(),
+        None if seed % 2 == 1 => Mode::Txn,
+        None => Mode::Raw,
+    };
     let bank_client_count = if mode == Mode::Txn { options.clients } else { 0 };
     sim::run(&options, |options, mut rng| Stores {
         bug,
