@@ -70,7 +70,10 @@ impl Alarms {
             _ => false,
         };
         let is_out_of_space = self.0.iter().any(|alarm| alarm.kind == AlarmKind::NoSpace);
-        (adds_data && is_out_of_space).then_some(OpError::NoSpace)
+        if adds_data && is_out_of_space {
+            return Some(OpError::NoSpace);
+        }
+        None
     }
 }
 

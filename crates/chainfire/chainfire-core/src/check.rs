@@ -111,6 +111,7 @@ impl WriteSet<'_> {
 /// overlap. So may the two branches of a nested transaction, because only one of them runs.
 fn collect_writes(ops: &[Op]) -> Result<WriteSet<'_>, OpError> {
     let mut writes = WriteSet::default();
+    // Deletes are collected first, so that a put also conflicts with a delete that follows it.
     for op in ops {
         if let Op::Delete(delete) = op {
             writes.deletes.push(&delete.keys);
@@ -127,7 +128,8 @@ fn collect_writes(ops: &[Op]) -> Result<WriteSet<'_>, OpError> {
         }
         writes.puts.extend(&success.puts);
         for key in &failure.puts {
-            if (writes.puts.contains(key) && !success.puts.contains(key)) || writes.is_deleted(key) {
+            let is_put_outside_nested = writes.puts.contains(key) && !success.puts.contains(key);
+            if is_put_outside_nested || writes.is_deleted(key) {
                 return Err(OpError::DuplicateKey);
             }
         }

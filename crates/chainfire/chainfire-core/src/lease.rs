@@ -41,7 +41,8 @@ pub struct LeaseRef {
 
 impl LeaseRef {
     fn matches(self, lease: &Lease) -> bool {
-        self.generation.is_none_or(|life| life == lease.generation)
+        self.generation
+            .is_none_or(|generation| generation == lease.generation)
     }
 }
 

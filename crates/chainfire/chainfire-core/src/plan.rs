@@ -250,10 +250,7 @@ fn build_outcome<S: RevisionReader>(
     };
     // Sorting by value needs every value, so in that case the limit applies only after fetching.
     let value_order = sort(range, &mut entries);
-    if value_order.is_none() {
-        entries.truncate(limit.saturating_add(1));
-    }
-    let mut more = entries.len() > limit;
+    let more = entries.len() > limit;
     if value_order.is_none() {
         entries.truncate(limit);
     }
@@ -274,7 +271,6 @@ fn build_outcome<S: RevisionReader>(
         Some(_) => kvs.sort_by(|a, b| a.value.cmp(&b.value)),
         None => {}
     }
-    more |= kvs.len() > limit;
     kvs.truncate(limit);
     if range.keys_only {
         kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
@@ -339,8 +335,8 @@ fn sort(range: &Range, entries: &mut [(Bytes, Version)]) -> Option<SortOrder> {
         (order, _) => order,
     };
     let sort_by_field = |field: fn(&Version) -> i64, entries: &mut [(Bytes, Version)]| match order {
-        SortOrder::Descend => entries.sort_by_key(|entry| std::cmp::Reverse(field(&entry.1))),
-        _ => entries.sort_by_key(|entry| field(&entry.1)),
+        SortOrder::Descend => entries.sort_by_key(|(_, version)| std::cmp::Reverse(field(version))),
+        _ => entries.sort_by_key(|(_, version)| field(version)),
     };
     match range.sort_target {
         SortTarget::Key if order == SortOrder::Descend => entries.reverse(),

@@ -26,9 +26,12 @@ pub fn obsolete_events(
     compacted: i64,
 ) -> impl Iterator<Item = EventRevision> {
     assert!(at.main <= compacted, "only what is compacted is reclaimed");
-    let obsolete_tombstone = (event.kind == EventKind::Delete && at.main < compacted
-        || planted::is(Bug::CompactsTooMuch))
-    .then_some(at);
+    let is_old_tombstone = event.kind == EventKind::Delete && at.main < compacted;
+    let obsolete_tombstone = if is_old_tombstone || planted::is(Bug::CompactsTooMuch) {
+        Some(at)
+    } else {
+        None
+    };
     let replaced = event.prev.filter(|prev| prev.main < compacted);
     replaced.into_iter().chain(obsolete_tombstone)
 }

@@ -287,12 +287,12 @@ impl<S: RevisionStore> Store<S> {
             Command::LeaseGrant {
                 id,
                 ttl_s,
-                generation: life,
-            } => match self.leases.grant(*id, *ttl_s, *life) {
+                generation,
+            } => match self.leases.grant(*id, *ttl_s, *generation) {
                 Ok(ttl_s) => {
                     applied.granted = Some(SavedLease {
                         id: *id,
-                        generation: *life,
+                        generation: *generation,
                         ttl_s,
                         remaining_s: 0,
                     });
@@ -315,8 +315,8 @@ impl<S: RevisionStore> Store<S> {
             Command::LeaseExpire { leases } => {
                 let mut ended = 0;
                 for lease in leases {
-                    if self.leases.contains(*lease) {
-                        ended += u64::from(self.end_lease(lease.id, &mut applied)?);
+                    if self.leases.contains(*lease) && self.end_lease(lease.id, &mut applied)? {
+                        ended += 1;
                     }
                 }
                 Ok(Reply::Expired { ended })
@@ -398,14 +398,21 @@ impl<S: RevisionStore> Store<S> {
     /// Raises or clears an alarm. Returns the alarms to list in the reply: the alarm itself, unless the
     /// command cleared one that was not active.
     fn change_alarms(&mut self, change: AlarmChange, applied: &mut ApplyOutcome) -> Vec<Alarm> {
-        let (alarm, is_raised, changed) = match change {
-            AlarmChange::Raise(alarm) => (alarm, true, self.alarms.raise(alarm)),
-            AlarmChange::Clear(alarm) => (alarm, false, self.alarms.clear(alarm)),
-        };
-        if changed {
-            applied.alarms.push((alarm, is_raised));
+        match change {
+            AlarmChange::Raise(alarm) => {
+                if self.alarms.raise(alarm) {
+                    applied.alarms.push((alarm, true));
+                }
+                vec![alarm]
+            }
+            AlarmChange::Clear(alarm) => {
+                if !self.alarms.clear(alarm) {
+                    return Vec::new();
+                }
+                applied.alarms.push((alarm, false));
+                vec![alarm]
+            }
         }
-        (changed || is_raised).then_some(alarm).into_iter().collect()
     }
 
     /// Ends a lease and deletes its keys in one revision. Returns `false` if the lease does not exist.
@@ -447,7 +454,11 @@ pub(crate) struct Writer<'a, S> {
 impl<S: RevisionStore> Writer<'_, S> {
     /// Returns the revision that reads see: the new revision once something has been written.
     pub(crate) fn visible_revision(&self) -> i64 {
-        self.store.revision + i64::from(!self.events.is_empty())
+        if self.events.is_empty() {
+            self.store.revision
+        } else {
+            self.store.revision + 1
+        }
     }
 
     pub(crate) fn check_lease(&self, id: i64) -> Result<(), OpError> {
@@ -501,7 +512,7 @@ impl<S: RevisionStore> Writer<'_, S> {
         self.record(EventKind::Put, kv, old)?;
         Ok(PutOutcome {
             revision,
-            prev_kv: prev.filter(|_| put.prev_kv),
+            prev_kv: if put.prev_kv { prev } else { None },
         })
     }
 

@@ -48,7 +48,9 @@ pub enum Renewal {
 #[derive(Debug, Default, Clone)]
 pub struct LeaseTimers {
     timers: BTreeMap<i64, Timer>,
+    /// Pairs of deadline and lease ID. A lease is left out while its expiry is being proposed.
     by_deadline: BTreeSet<(u64, i64)>,
+    /// Pairs of next checkpoint time and lease ID.
     by_checkpoint: BTreeSet<(u64, i64)>,
 }
 

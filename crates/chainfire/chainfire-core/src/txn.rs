@@ -110,29 +110,25 @@ fn check_each_op<'a>(
     path: &BranchPath,
     check: &mut impl FnMut(&'a Op) -> Result<(), OpError>,
 ) -> Result<(), OpError> {
-    let mut nested = path.nested.iter();
-    for op in branch(txn, path) {
+    for (op, nested_path) in ops_with_paths(txn, path) {
         check(op)?;
-        if let (Op::Txn(txn), Some(path)) = (op, nested.next_if_txn(op)) {
-            check_each_op(txn, path, check)?;
+        if let (Op::Txn(nested), Some(nested_path)) = (op, nested_path) {
+            check_each_op(nested, nested_path, check)?;
         }
     }
     Ok(())
 }
 
-/// Advances an iterator over nested paths only if the operation is a transaction.
-trait NextIfTxn<'p> {
-    fn next_if_txn(&mut self, op: &Op) -> Option<&'p BranchPath>;
-}
-
-impl<'p> NextIfTxn<'p> for std::slice::Iter<'p, BranchPath> {
-    fn next_if_txn(&mut self, op: &Op) -> Option<&'p BranchPath> {
-        if matches!(op, Op::Txn(_)) {
-            self.next()
-        } else {
-            None
-        }
-    }
+/// Iterates over the operations of the chosen branch. A nested transaction comes with its own path.
+fn ops_with_paths<'t, 'p>(
+    txn: &'t Txn,
+    path: &'p BranchPath,
+) -> impl Iterator<Item = (&'t Op, Option<&'p BranchPath>)> {
+    let mut nested_paths = path.nested.iter();
+    branch(txn, path).iter().map(move |op| match op {
+        Op::Txn(_) => (op, nested_paths.next()),
+        _ => (op, None),
+    })
 }
 
 fn check_range<S: RevisionStore>(store: &Store<S>, range: &Range) -> Result<(), OpError> {
@@ -171,9 +167,8 @@ fn read_ops<S: RevisionStore>(
         succeeded: path.succeeded,
         ..TxnOutcome::default()
     };
-    let mut nested = path.nested.iter();
-    for op in branch(txn, path) {
-        outcome.replies.push(match (op, nested.next_if_txn(op)) {
+    for (op, nested_path) in ops_with_paths(txn, path) {
+        outcome.replies.push(match (op, nested_path) {
             (Op::Range(range), _) => OpReply::Range(store.range(range)?),
             (Op::Txn(txn), Some(path)) => OpReply::Txn(read_ops(store, txn, path)?),
             _ => unreachable!("a reading transaction has no other operation"),
@@ -225,9 +220,8 @@ impl<S: RevisionStore> Writer<'_, S> {
             succeeded: path.succeeded,
             ..TxnOutcome::default()
         };
-        let mut nested = path.nested.iter();
-        for op in branch(txn, path) {
-            let reply = match (op, nested.next_if_txn(op)) {
+        for (op, nested_path) in ops_with_paths(txn, path) {
+            let reply = match (op, nested_path) {
                 (Op::Range(range), _) => OpReply::Range(self.store.range_at(range, self.read_revision())?),
                 (Op::Put(put), _) => OpReply::Put(self.put(put)?),
                 (Op::Delete(delete), _) => OpReply::Delete(self.delete(delete)?),

@@ -116,7 +116,10 @@ impl Auth {
     /// Checks that the principal may write every key attached to a lease, because ending the lease deletes
     /// them.
     pub fn may_end_lease(&self, principal: &Principal, leases: &Leases, id: i64) -> Result<(), OpError> {
-        let Some(lease) = leases.get(id).filter(|_| self.enabled) else {
+        if !self.enabled {
+            return Ok(());
+        }
+        let Some(lease) = leases.get(id) else {
             return Ok(());
         };
         for key in &lease.keys {

@@ -19,6 +19,7 @@ use crate::KeyRange;
 /// An index from keys to the watchers of those keys. `W` identifies a watcher.
 #[derive(Debug)]
 pub struct Matcher<W> {
+    /// Maps each watched single key to the slot of its group in `groups`.
     single_keys: HashMap<Bytes, usize>,
     ranges: IntervalTree,
     groups: Vec<Group<W>>,
@@ -49,10 +50,11 @@ impl<W> Default for Matcher<W> {
 impl<W: Copy + Ord + std::hash::Hash> Matcher<W> {
     /// Adds a watcher, replacing any with the same ID. `keys` must not be empty.
     pub fn insert(&mut self, watcher: W, keys: &KeyRange) {
-        assert!(!keys.is_empty(), "nobody watches nothing");
+        assert!(!keys.is_empty(), "a watcher's key range must not be empty");
         self.remove(watcher);
         // Copy the keys: they are slices of a whole request, and would keep that buffer alive.
         let keys = keys.to_owned_bytes();
+        // Find the group of these keys. If there is none, the keys are assigned the next unused slot.
         let next_slot = self.free.last().copied().unwrap_or(self.groups.len());
         let group = if keys.is_single() {
             *self.single_keys.entry(keys.start().clone()).or_insert(next_slot)
@@ -124,20 +126,19 @@ impl<W: Copy + Ord + std::hash::Hash> Matcher<W> {
             };
             for event in change.events.iter() {
                 let key = &event.kv.key;
-                self.single_keys
-                    .get(key)
-                    .copied()
-                    .into_iter()
-                    .for_each(&mut touch);
+                if let Some(group) = self.single_keys.get(key) {
+                    touch(*group);
+                }
                 self.ranges.for_each_containing(key, &mut touch);
             }
         }
-        for (group, mark) in touched {
-            let members = self.groups.get(group).map(|group| &group.members);
-            members
-                .into_iter()
-                .flatten()
-                .for_each(|watcher| on_match(*watcher, mark));
+        for (slot, mark) in touched {
+            let Some(group) = self.groups.get(slot) else {
+                continue;
+            };
+            for watcher in &group.members {
+                on_match(*watcher, mark);
+            }
         }
     }
 }
@@ -346,29 +347,29 @@ mod tests {
         ) {
             let mut matcher = Matcher::default();
             let mut naive: BTreeMap<u16, KeyRange> = BTreeMap::new();
-            for (who, start, end, keep) in steps {
+            for (watcher, start, end, keep) in steps {
                 let keys = range(start, end);
                 if keep && !keys.is_empty() {
-                    matcher.insert(who, &keys);
-                    naive.insert(who, keys);
+                    matcher.insert(watcher, &keys);
+                    naive.insert(watcher, keys);
                 } else {
-                    prop_assert_eq!(matcher.remove(who), naive.remove(&who).is_some());
+                    prop_assert_eq!(matcher.remove(watcher), naive.remove(&watcher).is_some());
                 }
                 prop_assert_eq!(matcher.len(), naive.len());
             }
             let changes: Vec<Change> = (10..).zip(&written).map(|(revision, keys)| change(revision, keys)).collect();
             let mut found = BTreeMap::new();
-            matcher.for_each_affected(&changes, |who, mark| {
-                assert!(found.insert(who, mark).is_none(), "each watcher is reported only once");
+            matcher.for_each_affected(&changes, |watcher, mark| {
+                assert!(found.insert(watcher, mark).is_none(), "each watcher is reported only once");
             });
             let mut expected = BTreeMap::new();
-            for (who, keys) in &naive {
+            for (watcher, keys) in &naive {
                 let touching = changes
                     .iter()
                     .filter(|change| change.events.iter().any(|event| keys.contains(&event.kv.key)))
                     .map(|change| Mark { first: change.revision, last: change.revision });
                 if let Some(mark) = touching.reduce(Mark::join) {
-                    expected.insert(*who, mark);
+                    expected.insert(*watcher, mark);
                 }
             }
             prop_assert_eq!(found, expected);

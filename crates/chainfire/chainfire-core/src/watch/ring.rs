@@ -73,8 +73,11 @@ impl EventRing {
             .take_while(|change| change.revision <= until)
             .cloned()
             .collect();
-        let last_of_full_page = changes.last().filter(|_| changes.len() == limit);
-        let through = last_of_full_page.map_or(until, |last| last.revision);
+        let through = match changes.last() {
+            // A full page may have been cut short of `until`.
+            Some(last) if changes.len() == limit => last.revision,
+            _ => until,
+        };
         Some(Page { changes, through })
     }
 }

@@ -10,7 +10,7 @@
 //! The stream does not match events to watchers. The member's hub does that, and reports each match as a
 //! [`Mark`]. After [`Stream::confirm_registration`] is called with the revision `matched`, the hub must mark every later
 //! event on the watcher's keys, in revision order, before it passes the event's revision to
-//! [`Stream::published`].
+//! [`Stream::set_published`].
 //!
 //! Invariants:
 //! 1. A watcher receives every matching event from its start revision on, exactly once and in order.
@@ -340,7 +340,10 @@ impl Stream {
         if request.watch_id != 0 && self.watchers.contains_key(&request.watch_id) {
             return Some("mvcc: duplicate watch ID provided on the WatchStream");
         }
-        (self.watchers.len() >= self.limits.watchers).then_some(OpError::TooManyRequests.text())
+        if self.watchers.len() >= self.limits.watchers {
+            return Some(OpError::TooManyRequests.text());
+        }
+        None
     }
 
     fn allocate_id(&mut self) -> i64 {
@@ -373,7 +376,7 @@ impl Stream {
     /// Cancels a watcher at the client's request.
     pub fn cancel(&mut self, id: i64, store_revision: i64) {
         if self.remove(id) {
-            self.queue_cancellation(id, store_revision, "", 0);
+            self.queue_cancellation(id, store_revision, "");
         }
     }
 
@@ -387,7 +390,7 @@ impl Stream {
             .collect();
         for id in denied {
             self.remove(id);
-            self.queue_cancellation(id, store_revision, OpError::PermissionDenied.text(), 0);
+            self.queue_cancellation(id, store_revision, OpError::PermissionDenied.text());
         }
     }
 
@@ -395,7 +398,11 @@ impl Stream {
     /// event up to that revision has been delivered.
     pub fn request_progress(&mut self, store_revision: i64) {
         // As in etcd, a stream without watchers gets no progress notification.
-        self.progress_requested_at = (!self.watchers.is_empty()).then_some(store_revision);
+        self.progress_requested_at = if self.watchers.is_empty() {
+            None
+        } else {
+            Some(store_revision)
+        };
     }
 
     /// Ends a progress interval, and queues a notification for each idle watcher that enabled them.
@@ -481,19 +488,19 @@ impl Stream {
             let Some(id) = self.memory_queue.pop_front() else {
                 return Ok(PullOutcome::Idle);
             };
-            let Some((from, until, is_at_start)) = self.pending_range(id) else {
+            let Some(watcher) = self.lagging_watcher(id) else {
                 continue;
             };
             // A start revision that has been compacted must fail, even if the ring still has it. The storage
             // path cancels the watcher.
-            let compacted = is_at_start && from < source.compacted();
-            match source.recent(from, until).filter(|_| !compacted) {
-                None => self.storage_queue.push_back(id),
-                Some(page) => {
+            let is_start_compacted = watcher.is_at_start && watcher.next < source.compacted();
+            match source.recent(watcher.next, watcher.until) {
+                Some(page) if !is_start_compacted => {
                     if let Some(response) = self.deliver_page(id, &page, source)? {
                         return Ok(PullOutcome::Response(response));
                     }
                 }
+                _ => self.storage_queue.push_back(id),
             }
         }
         Ok(PullOutcome::Again)
@@ -505,13 +512,13 @@ impl Stream {
         let Some(id) = self.storage_queue.pop_front() else {
             return Ok(None);
         };
-        let Some((from, until, _)) = self.pending_range(id) else {
+        let Some(watcher) = self.lagging_watcher(id) else {
             return Ok(None);
         };
-        let page = if from < source.compacted() {
+        let page = if watcher.next < source.compacted() {
             None
         } else {
-            source.stored(from, until)?
+            source.stored(watcher.next, watcher.until)?
         };
         match page {
             Some(page) => self.deliver_page(id, &page, source),
@@ -531,15 +538,11 @@ impl Stream {
         }
     }
 
-    /// Returns the first and last revision that a watcher still has to read, and whether it is at its start.
-    /// Returns `None` if it has nothing to read.
-    fn pending_range(&self, id: i64) -> Option<(i64, i64, bool)> {
-        let watcher = self.watchers.get(&id)?;
-        (watcher.is_registered && watcher.is_behind()).then_some((
-            watcher.next,
-            watcher.until,
-            watcher.is_at_start,
-        ))
+    /// Returns the watcher if it is registered and still has revisions to read.
+    fn lagging_watcher(&self, id: i64) -> Option<&Watcher> {
+        self.watchers
+            .get(&id)
+            .filter(|watcher| watcher.is_registered && watcher.is_behind())
     }
 
     /// Builds a response from as much of `page` as fits, and advances the watcher. A watcher that is still
@@ -636,14 +639,19 @@ impl Stream {
         {
             self.pending_starts.pop_first();
         }
-        (delivered >= self.max_sent_revision && self.pending_starts.is_empty()).then_some(delivered)
+        if delivered < self.max_sent_revision || !self.pending_starts.is_empty() {
+            return None;
+        }
+        Some(delivered)
     }
 
     fn remove(&mut self, id: i64) -> bool {
         let Some(watcher) = self.watchers.remove(&id) else {
             return false;
         };
-        self.unregistered_count -= usize::from(!watcher.is_registered);
+        if !watcher.is_registered {
+            self.unregistered_count -= 1;
+        }
         self.pending_starts.remove(&(watcher.start, id));
         if self.behind.remove(&(watcher.next, id)) {
             // The ID may be reused, so no queue entry of this watcher may remain.
@@ -662,16 +670,10 @@ impl Stream {
         });
     }
 
-    fn queue_cancellation(
-        &mut self,
-        id: i64,
-        store_revision: i64,
-        reason: &'static str,
-        compact_revision: i64,
-    ) {
+    fn queue_cancellation(&mut self, id: i64, store_revision: i64, reason: &'static str) {
         let kind = ResponseKind::Canceled {
             reason,
-            compact_revision,
+            compact_revision: 0,
         };
         self.queue_response(id, store_revision, kind);
     }
