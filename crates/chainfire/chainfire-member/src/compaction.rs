@@ -12,11 +12,7 @@ use chainfire_core::OpError;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::state::error::StorageError;
-use crate::{
-    config::{Chainfire, CompactionMode},
-    node::Node,
-    state::record::LogBody,
-};
+use crate::{config::Retention, node::Node, state::record::LogBody};
 
 /// How often the current revision is sampled, unless a short retention needs more frequent samples.
 const MAX_SAMPLE_INTERVAL: Duration = Duration::from_secs(300);
@@ -24,34 +20,7 @@ const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// How much history an on-demand compaction leaves for paginated lists and lagging watchers.
 const SHORTEST_RETENTION: Duration = Duration::from_secs(5);
 
-/// The minimum amount of history that stays readable.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Retention {
-    Time(Duration),
-    Revisions(i64),
-}
-
 impl Retention {
-    /// Parses the settings as etcd does. Returns `None` if automatic compaction is disabled.
-    pub(crate) fn from_config(config: &Chainfire) -> Result<Option<Retention>, &'static str> {
-        let text = config.auto_compaction_retention.trim();
-        Ok(match (config.auto_compaction_mode, text.parse::<u32>()) {
-            (_, Ok(0)) => None,
-            (CompactionMode::Revision, Ok(count)) => Some(Retention::Revisions(count.into())),
-            (CompactionMode::Revision, Err(_)) => {
-                return Err("in revision mode it must be a number of revisions");
-            }
-            (CompactionMode::Periodic, Ok(hours)) => {
-                Some(Retention::Time(Duration::from_hours(hours.into())))
-            }
-            (CompactionMode::Periodic, Err(_)) => {
-                let time = humantime::parse_duration(text)
-                    .map_err(|_| "it must be a number of hours, or a duration such as 30m")?;
-                (!time.is_zero()).then_some(Retention::Time(time))
-            }
-        })
-    }
-
     fn sample_interval(self) -> Duration {
         match self {
             Retention::Time(time) => (time / 10).clamp(MIN_SAMPLE_INTERVAL, MAX_SAMPLE_INTERVAL),
@@ -182,6 +151,7 @@ pub(crate) async fn reclaim(node: &Node) -> Result<(), StorageError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::{Chainfire, CompactionMode};
 
     const HOUR: Retention = Retention::Time(Duration::from_hours(1));
 

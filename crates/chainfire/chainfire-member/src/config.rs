@@ -11,10 +11,7 @@ use hearth_service::config::{ServiceConfig, TlsConfig};
 use raft_host::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    auth::{self, TokenConfig, TokenConfigError},
-    compaction::Retention,
-};
+use crate::auth::{self, TokenConfig, TokenConfigError};
 
 /// The name of every standalone cluster. Their incarnations distinguish them.
 pub const STANDALONE_CLUSTER: &str = "(standalone)";
@@ -451,6 +448,35 @@ impl Chainfire {
     /// Returns the cluster ID that is sent to clients and peers.
     pub fn cluster_id(&self) -> u64 {
         fnv(&[self.cluster.as_bytes()])
+    }
+}
+
+/// The minimum amount of history that stays readable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Retention {
+    Time(Duration),
+    Revisions(i64),
+}
+
+impl Retention {
+    /// Parses the settings as etcd does. Returns `None` if automatic compaction is disabled.
+    pub(crate) fn from_config(config: &Chainfire) -> Result<Option<Retention>, &'static str> {
+        let text = config.auto_compaction_retention.trim();
+        Ok(match (config.auto_compaction_mode, text.parse::<u32>()) {
+            (_, Ok(0)) => None,
+            (CompactionMode::Revision, Ok(count)) => Some(Retention::Revisions(count.into())),
+            (CompactionMode::Revision, Err(_)) => {
+                return Err("in revision mode it must be a number of revisions");
+            }
+            (CompactionMode::Periodic, Ok(hours)) => {
+                Some(Retention::Time(Duration::from_hours(hours.into())))
+            }
+            (CompactionMode::Periodic, Err(_)) => {
+                let time = humantime::parse_duration(text)
+                    .map_err(|_| "it must be a number of hours, or a duration such as 30m")?;
+                (!time.is_zero()).then_some(Retention::Time(time))
+            }
+        })
     }
 }
 

@@ -84,45 +84,6 @@ impl Collector for DbSizeCollector {
     }
 }
 
-/// Counts this member's proposals.
-#[derive(Debug, Default)]
-pub(crate) struct ProposalMetrics {
-    pending: IntGauge,
-    failed: Counter,
-}
-
-/// Tracks a pending proposal. If it is dropped before the proposal is applied, the proposal counts as failed:
-/// it was refused, timed out or was abandoned.
-pub(crate) struct ProposalGuard<'a> {
-    metrics: &'a ProposalMetrics,
-    is_applied: bool,
-}
-
-impl ProposalMetrics {
-    pub(crate) fn begin(&self) -> ProposalGuard<'_> {
-        self.pending.inc();
-        ProposalGuard {
-            metrics: self,
-            is_applied: false,
-        }
-    }
-}
-
-impl ProposalGuard<'_> {
-    pub(crate) fn mark_applied(mut self) {
-        self.is_applied = true;
-    }
-}
-
-impl Drop for ProposalGuard<'_> {
-    fn drop(&mut self) {
-        self.metrics.pending.dec();
-        if !self.is_applied {
-            self.metrics.failed.inc();
-        }
-    }
-}
-
 /// Registers the metrics that other components update, and the constant ones.
 fn register_other_metrics(registry: &mut Registry, node: &Node) {
     registry.register_collector(Box::new(ProcessMetrics::new()));

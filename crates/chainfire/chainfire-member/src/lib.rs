@@ -32,6 +32,7 @@ pub mod auth;
 mod compaction;
 pub mod config;
 mod continuations;
+pub mod data_dir;
 pub mod disk_space;
 pub mod error;
 mod etcd_metrics;
@@ -46,6 +47,7 @@ mod metrics;
 pub mod node;
 pub mod peer;
 pub mod process;
+mod proposal_metrics;
 mod quota;
 pub mod reserve;
 #[cfg(feature = "simulation")]

@@ -16,7 +16,7 @@ use hearth_service::SyncArc;
 use hearth_service::clock::next_tick;
 use hearth_service::tasks::Tasks;
 use prost::Message;
-use raft_host::{GroupId, HostHandle, LeaderInfo, Membership, NodeId, ProposeError, ReadError, Role};
+use raft_host::{HostHandle, LeaderInfo, Membership, NodeId, ProposeError, ReadError, Role};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
@@ -29,10 +29,10 @@ use crate::{
     auth::{Caller, TokenProvider, record::CallerRecord},
     config::Chainfire,
     continuations::Continuations,
-    etcd_metrics::ProposalMetrics,
     grpc::slow::Warnings,
     leaderless::LeaderlessTimer,
     peer::outbox::Peers,
+    proposal_metrics::ProposalMetrics,
     state::{
         error::StorageError,
         machine::SharedState,
@@ -42,8 +42,8 @@ use crate::{
     tuning::Tuning,
 };
 
-/// The ID of Chainfire's only Raft group.
-pub const GROUP: GroupId = 1;
+pub use crate::peer::wire::GROUP;
+
 /// Delay before retrying a proposal that was definitely not applied.
 const PROPOSE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// A range with more pairs than this is fetched on a blocking thread.

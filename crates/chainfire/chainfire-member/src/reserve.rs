@@ -21,7 +21,7 @@ use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::statvfs::statvfs;
 use nix::unistd::{Whence, lseek};
 
-use crate::members::bootstrap::{LOG_DIR, STATE_DIR};
+use crate::data_dir::{LOG_DIR, STATE_DIR};
 
 const RESERVE_FILE: &str = "reserve";
 const FULL_SIZE_BYTES: u64 = 64 << 20;

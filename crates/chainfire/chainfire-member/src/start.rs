@@ -15,13 +15,13 @@ use raft_host::{DefaultFileSystem, FileSystem, GroupConfig, HostConfig, HostHand
 use tonic::service::Routes;
 use tonic_health::server::HealthReporter;
 
+use crate::data_dir::{LOG_DIR, STATE_DIR};
 use crate::error::ServerError;
 use crate::{
     auth::{TokenConfig, TokenProvider},
     compaction,
     config::Config,
     continuations::Continuations,
-    etcd_metrics::ProposalMetrics,
     grpc::{
         call_metrics::{self, CallMetrics},
         direct::DirectKv,
@@ -48,10 +48,11 @@ use crate::{
         consistency,
         dialer::Dialer,
         outbox::{MAX_FRAME_BYTES, Outbox, Peers},
+        round_trip,
         service::PeerService,
-        traffic,
         wire::{Sender, peer_server::PeerServer},
     },
+    proposal_metrics::ProposalMetrics,
     quota,
     state::{
         machine::{Machine, SharedState},
@@ -222,7 +223,7 @@ async fn open_state_and_log(
     let ring_bytes = config.chainfire.watch_ring_bytes;
     let initial = bootstrap::initial_peers(&config.chainfire, identity);
     let open_task = tokio::task::spawn_blocking(move || {
-        let state_dir = data_dir.join(bootstrap::STATE_DIR);
+        let state_dir = data_dir.join(STATE_DIR);
         bootstrap::ensure_dir(&state_dir)?;
         let (machine, shared) = Machine::on_disk(&state_dir, ring_bytes)?;
         let group = GroupConfig {
@@ -244,7 +245,7 @@ fn host_config(config: &Config, member_id: NodeId) -> HostConfig {
     let ticks = |ms: u64| ms / settings.heartbeat_interval_ms;
     HostConfig {
         node: member_id,
-        log_dir: config.service.data_dir.join(bootstrap::LOG_DIR),
+        log_dir: config.service.data_dir.join(LOG_DIR),
         incarnation: rand::random(),
         seed: rand::random(),
         keep_entries: settings.keep_log_entries,
@@ -297,7 +298,7 @@ fn spawn_membership_tasks(tasks: &Tasks, node: &Node, file: MemberFile) {
     tasks.spawn("peer probes", Kind::Critical, async move {
         tokio::select! {
             () = prober.tasks.stopping() => {}
-            () = traffic::probe(&prober) => {}
+            () = round_trip::probe(&prober) => {}
         }
         Ok(())
     });

@@ -11,6 +11,7 @@ use super::{
     identity::{self, MemberFile},
     join,
 };
+use crate::data_dir::LOG_DIR;
 use crate::{
     config::{Chainfire, Config, InitialState},
     error::ServerError,
@@ -38,7 +39,7 @@ pub(crate) async fn learn_incarnation(config: &Config, dialer: &Dialer) -> Resul
     let path = directory.join(incarnation::FILE);
     let has_data = path.exists()
         || MemberFile::read(directory)?.is_some()
-        || identity::has_log(&directory.join(bootstrap::LOG_DIR));
+        || identity::has_log(&directory.join(LOG_DIR));
     if settings.initial_cluster_state != InitialState::Existing || has_data {
         return Ok(());
     }

@@ -14,6 +14,7 @@ use hearth_disk::durable;
 use raft_host::{NodeId, Peer};
 use tokio::time::{Instant, sleep};
 
+use crate::data_dir::LOG_DIR;
 use crate::members::{
     identity::{self, MemberFile},
     join::{self, KnownIds},
@@ -25,10 +26,6 @@ use crate::{
     peer::{dialer::Dialer, outbox::PeerRejection},
 };
 
-/// Directory of the Raft log, relative to the data directory.
-pub const LOG_DIR: &str = "raft";
-/// Directory of the state, relative to the data directory.
-pub const STATE_DIR: &str = "state";
 /// How many election timeouts a removed member keeps voting. An election starts within two; four leave time
 /// for a second election.
 const CONFIRMATION_ELECTION_TIMEOUTS: u32 = 4;

@@ -3,6 +3,7 @@
 pub(crate) mod consistency;
 pub mod dialer;
 pub(crate) mod outbox;
+pub(crate) mod round_trip;
 pub(crate) mod service;
 pub(crate) mod traffic;
 pub mod wire;

@@ -26,7 +26,7 @@ use tonic::{Code, Status, metadata::MetadataValue, transport::Channel};
 
 use crate::{
     config::MAX_REQUEST_BYTES,
-    node::GROUP,
+    peer::wire::GROUP,
     peer::{
         dialer::Dialer,
         traffic::Traffic,

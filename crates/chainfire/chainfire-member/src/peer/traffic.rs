@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
-use hearth_service::clock::next_tick;
 use prometheus_client::{
     metrics::{
         counter::Counter,
@@ -13,12 +11,6 @@ use prometheus_client::{
     registry::Registry,
 };
 use raft_host::NodeId;
-use tokio::time::{Instant, timeout};
-use tonic::Code;
-
-use crate::{node::Node, peer::wire::StateHashRequest};
-
-const PROBE_PERIOD: Duration = Duration::from_secs(5);
 
 type PeerLabel = [(&'static str, String); 1];
 
@@ -82,42 +74,14 @@ impl Traffic {
         self.send_failures.get_or_create(&destination_label(peer)).clone()
     }
 
+    pub(crate) fn record_round_trip(&self, peer: NodeId, time: Duration) {
+        self.round_trips
+            .get_or_create(&destination_label(peer))
+            .observe(time.as_secs_f64());
+    }
+
     pub(crate) fn record_received(&self, peer: NodeId, bytes: usize) {
         let from = [("From", format!("{peer:x}"))];
         self.received_bytes.get_or_create(&from).inc_by(bytes as u64);
-    }
-}
-
-/// Periodically measures the round-trip time to every peer. Never returns.
-pub(crate) async fn probe(node: &Node) {
-    loop {
-        next_tick(PROBE_PERIOD).await;
-        let ids: Vec<NodeId> = node
-            .membership
-            .borrow()
-            .members
-            .iter()
-            .map(|member| member.id)
-            .collect();
-        join_all(ids.into_iter().map(|id| probe_one(node, id))).await;
-    }
-}
-
-async fn probe_one(node: &Node, id: NodeId) {
-    let Some(mut peer) = node.peers.get(id) else {
-        return;
-    };
-    let start = Instant::now();
-    // Unlike `Hello`, this call does not wait for the peer's disk.
-    let reply = timeout(
-        PROBE_PERIOD,
-        peer.state_hash(StateHashRequest { index: u64::MAX }),
-    )
-    .await;
-    if reply.is_ok_and(|reply| reply.err().is_none_or(|error| error.code() == Code::NotFound)) {
-        let times = &node.peers.traffic().round_trips;
-        times
-            .get_or_create(&destination_label(id))
-            .observe(start.elapsed().as_secs_f64());
     }
 }

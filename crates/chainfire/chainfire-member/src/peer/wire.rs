@@ -11,5 +11,8 @@
 
 include!("../../generated/chainfire.peer.v1.rs");
 
+/// The ID of Chainfire's only Raft group.
+pub const GROUP: raft_host::GroupId = 1;
+
 /// The certificate identity that every member presents.
 pub const MEMBER_IDENTITY: &str = "service/chainfire";

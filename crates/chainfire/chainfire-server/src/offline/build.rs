@@ -4,11 +4,9 @@ use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf, sync::Arc};
 
 use chainfire_member::{
     config::Config,
+    data_dir::{LOG_DIR, STATE_DIR},
     incarnation,
-    members::{
-        bootstrap::{LOG_DIR, STATE_DIR},
-        identity::MemberFile,
-    },
+    members::identity::MemberFile,
     node::GROUP,
     state::{
         clock::Clock,

@@ -5,11 +5,9 @@ use std::{path::PathBuf, sync::Arc};
 use chainfire_client::{Client, ClientConfig};
 use chainfire_member::{
     config::{Config, Member},
+    data_dir::{LOG_DIR, STATE_DIR},
     incarnation,
-    members::{
-        bootstrap::{LOG_DIR, STATE_DIR},
-        urls,
-    },
+    members::urls,
     node::GROUP,
     state::{machine::ENGINE_CONFIG, tables::Tables},
 };

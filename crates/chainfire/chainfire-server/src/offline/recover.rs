@@ -8,10 +8,7 @@
 use std::{fs, path::PathBuf, sync::Arc};
 
 use chainfire_member::{
-    config::Config,
-    incarnation,
-    members::{bootstrap::LOG_DIR, identity::MemberFile},
-    node::GROUP,
+    config::Config, data_dir::LOG_DIR, incarnation, members::identity::MemberFile, node::GROUP,
     state::tables::Tables,
 };
 use raft_host::{DefaultFileSystem, GroupConfig, HostConfig};
