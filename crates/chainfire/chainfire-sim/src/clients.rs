@@ -10,38 +10,11 @@ use raft_host::{Input, ProposeError, Reply};
 use testkit::sim::{Fault, GROUP, MS, SimRng, World};
 
 use crate::ops::{ClientRequest, OpGenerator};
+use crate::records::{Outcome, Record, revision_of};
 use crate::{Bug, Chainfire, Event, PendingRequest};
 
 /// A client abandons an operation after this time, and records its outcome as unknown.
 const OPERATION_TIMEOUT_US: u64 = 3_500 * MS;
-
-/// The result of an operation, as the client observed it.
-#[derive(Clone, Debug)]
-pub(crate) enum Outcome {
-    Wrote(CommandResponse),
-    Range(pb::RangeResponse),
-    Read(pb::TxnResponse),
-    Refused(OpError),
-    /// The operation was rejected before it was committed, and will never be applied.
-    Dropped,
-    /// The operation may or may not have been applied.
-    Unknown,
-}
-
-/// A finished operation in the history. Times are microseconds of true time.
-#[derive(Clone, Debug)]
-pub(crate) struct Record {
-    pub(crate) client: u32,
-    pub(crate) node: u64,
-    /// The incarnation of the node's process, which increases with each restart.
-    pub(crate) incarnation: u64,
-    pub(crate) request: ClientRequest,
-    pub(crate) called_at: u64,
-    pub(crate) returned_at: u64,
-    pub(crate) outcome: Outcome,
-    /// The operation's log index if it was applied, successfully or not. Otherwise 0.
-    pub(crate) index: u64,
-}
 
 #[derive(Debug)]
 struct InFlightOp {
@@ -116,21 +89,6 @@ impl Clients {
             }
         }
     }
-}
-
-/// Returns the revision in the response's header, if the outcome has a response.
-pub(crate) fn revision_of(outcome: &Outcome) -> Option<i64> {
-    let header = match outcome {
-        Outcome::Wrote(CommandResponse::Done(revision)) => return Some(*revision),
-        Outcome::Wrote(CommandResponse::Put(reply)) => &reply.header,
-        Outcome::Wrote(CommandResponse::Delete(reply)) => &reply.header,
-        Outcome::Wrote(CommandResponse::Txn(reply)) => &reply.header,
-        Outcome::Wrote(CommandResponse::Granted(reply)) => &reply.header,
-        Outcome::Range(reply) => &reply.header,
-        Outcome::Read(reply) => &reply.header,
-        Outcome::Refused(_) | Outcome::Dropped | Outcome::Unknown => return None,
-    };
-    header.as_ref().map(|header| header.revision)
 }
 
 /// Starts a client's next operation, unless the client is busy or the run is ending.

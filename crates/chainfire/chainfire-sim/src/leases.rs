@@ -7,6 +7,7 @@ use chainfire_member::simulation::{Command, LeaseStep};
 use raft_host::{Input, LeaderInfo, Reply, Role};
 use testkit::sim::{GROUP, MS, SimRng, World};
 
+use crate::records::{Lease, Renewal};
 use crate::{Bug, Chainfire, Event, PendingRequest};
 
 /// Maximum time between two checks of the leader's lease timers.
@@ -15,21 +16,6 @@ const MAX_TIMER_CHECK_INTERVAL_US: u64 = 150 * MS;
 const RENEWAL_RETRY_DELAY_US: u64 = 100 * MS;
 const MAX_RENEWAL_RETRIES: u64 = 20;
 
-/// One grant of a lease, from its owner's point of view. An id can be granted again after a revocation.
-#[derive(Debug)]
-pub(crate) struct Lease {
-    pub(crate) id: i64,
-    pub(crate) ttl_s: i64,
-    pub(crate) grant_called_at: u64,
-    pub(crate) grant_acknowledged_at: u64,
-    pub(crate) renewals: Vec<Renewal>,
-    /// Time between renewals: either a third of the TTL, or a random value up to 90 % of it.
-    renewal_interval: u64,
-    /// The owner has stopped renewing the lease, or has learned that it no longer exists.
-    pub(crate) is_abandoned: bool,
-    pub(crate) revoked: bool,
-}
-
 /// A lease expiry or checkpoint that a leader has proposed.
 #[derive(Debug)]
 pub(crate) struct LeaseProposal {
@@ -37,14 +23,6 @@ pub(crate) struct LeaseProposal {
     term: u64,
     command: Command,
     ids: Vec<i64>,
-}
-
-/// One renewal of a lease.
-#[derive(Debug)]
-pub(crate) struct Renewal {
-    pub(crate) called_at: u64,
-    /// When the owner received the confirmation, if it did.
-    pub(crate) acknowledged_at: Option<u64>,
 }
 
 /// A renewal in flight.

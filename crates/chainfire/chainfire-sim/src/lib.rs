@@ -32,6 +32,8 @@ mod clients;
 mod leases;
 mod model;
 mod ops;
+mod records;
+mod replay;
 mod watchers;
 
 use std::sync::Arc;
@@ -43,8 +45,9 @@ use kv_engine::Engine;
 use raft_host::{GroupConfig, LeaderInfo, Reply, Role};
 use testkit::sim::{self, BootContext, Fault, MS, Options, Report, Service, SimRng, Summary, Totals, World};
 
+use crate::records::{Outcome, Record, RunHistory};
 use audit::{AuditedMachine, SharedAudit};
-use clients::{Clients, Outcome};
+use clients::Clients;
 use leases::{LeaseProposal, Leases, RenewalAttempt};
 use watchers::Watchers;
 
@@ -345,11 +348,28 @@ impl Service for Chainfire {
         let now = world.now;
         world.service.clients.finish(now);
         world.service.watchers.finish();
-        check::check_run(world)
+
+        let log = world.service.audit.log.lock().clone();
+        let replay = replay::replay(log)?;
+        world
+            .faults
+            .add_service_event("LeaseExpired", replay.expired_lease_count());
+
+        let service = &world.service;
+        let history = RunHistory {
+            operations: &service.clients.records,
+            dropped: &service.clients.dropped,
+            watchers: &service.watchers.all,
+            leases: &service.leases.all,
+            leaders: &service.leases.leaders,
+            timer_starts: &service.leases.timer_starts,
+            healed_at: service.healed_at,
+        };
+        check::check_run(world, &history, &replay)
     }
 
     fn totals(&self) -> Totals {
-        let unknown = |record: &&clients::Record| matches!(record.outcome, Outcome::Unknown);
+        let unknown = |record: &&Record| matches!(record.outcome, Outcome::Unknown);
         Totals {
             operations: self.clients.records.len() as u64,
             unknown_outcomes: self.clients.records.iter().filter(unknown).count() as u64,

@@ -12,6 +12,7 @@ use chainfire_core::watch::{
 };
 use testkit::sim::{MS, SimRng, World};
 
+use crate::records::{WatchSpec, Watcher};
 use crate::{Chainfire, Event};
 
 const CLIENT_COUNT: usize = 3;
@@ -24,32 +25,6 @@ const LIMITS: Limits = Limits {
 };
 /// Maximum number of pulls before a stream's task yields.
 const MAX_PULLS_PER_PUMP: usize = 64;
-
-/// The keys and options of a watch, which stay the same across reconnections.
-#[derive(Clone, Debug)]
-pub(crate) struct WatchSpec {
-    pub(crate) key: Bytes,
-    pub(crate) range_end: Bytes,
-    pub(crate) no_put: bool,
-    pub(crate) no_delete: bool,
-    pub(crate) prev_kv: bool,
-    pub(crate) fragment: bool,
-    pub(crate) progress_notify: bool,
-}
-
-/// A watcher on one connection, with every response that it received.
-#[derive(Debug)]
-pub(crate) struct Watcher {
-    pub(crate) spec: WatchSpec,
-    pub(crate) node: u64,
-    pub(crate) session: u64,
-    /// The requested start revision, or 0 to receive only new events.
-    pub(crate) start: i64,
-    /// Each response with its arrival time, including creation, progress and cancellation responses.
-    pub(crate) responses: Vec<(u64, Response)>,
-    /// Whether the watcher was still open at the end of the run.
-    pub(crate) open: bool,
-}
 
 /// A client's watch, which is resumed with a new [`Watcher`] on each connection.
 #[derive(Debug)]

@@ -6,26 +6,26 @@ use std::collections::BTreeMap;
 
 use chainfire_core::OpError;
 
-use super::Replay;
-use crate::clients::{Clients, Outcome, Record, revision_of};
 use crate::ops::ClientRequest;
+use crate::records::{Outcome, Record, RunHistory, revision_of};
+use crate::replay::Replay;
 
-pub(super) fn check(clients: &Clients, replay: &Replay) -> Result<(), String> {
-    check_dropped_not_applied(clients, replay)?;
-    for record in &clients.records {
+pub(super) fn check(history: &RunHistory<'_>, replay: &Replay) -> Result<(), String> {
+    check_dropped_not_applied(history, replay)?;
+    for record in history.operations {
         check_response(record, replay).map_err(|reason| format!("{reason}: {record:?}"))?;
     }
-    check_real_time_order(&clients.records)?;
-    check_monotonic_reads(&clients.records)
+    check_real_time_order(history.operations)?;
+    check_monotonic_reads(history.operations)
 }
 
 /// Checks that no command that was reported as dropped appears in the log.
-fn check_dropped_not_applied(clients: &Clients, replay: &Replay) -> Result<(), String> {
+fn check_dropped_not_applied(history: &RunHistory<'_>, replay: &Replay) -> Result<(), String> {
     for (index, entry) in &replay.log {
         if entry
             .command
             .as_ref()
-            .is_some_and(|command| clients.dropped.contains(command))
+            .is_some_and(|command| history.dropped.contains(command))
         {
             return Err(format!(
                 "entry {index} was applied although it was reported as dropped"

@@ -1,10 +1,9 @@
 //! Checks lease expiry: no lease expires before its TTL has passed, and none survives long after it.
 
-use testkit::sim::{MS, World};
+use testkit::sim::{MS, Service, World};
 
-use super::Replay;
-use crate::Chainfire;
-use crate::leases::Lease;
+use crate::records::{Lease, RunHistory};
+use crate::replay::Replay;
 
 /// How long after its call a renewal whose response was lost may still have taken effect.
 const MAX_RENEWAL_DELAY_US: u64 = 8_000 * MS;
@@ -15,14 +14,20 @@ const MAX_EXPIRY_DELAY_US: u64 = 3_000 * MS;
 const MAX_ELECTION_US: u64 = 8_000 * MS;
 
 /// Returns the length of one second of a member's local clock, in microseconds of true time.
-fn local_second_us(world: &World<'_, Chainfire>, node: u64) -> u64 {
+fn local_second_us(world: &World<'_, impl Service>, node: u64) -> u64 {
     world.tick_us(node) * 10
 }
 
 /// Returns the shortest and the longest local second among `leader` and all members that led between `from`
 /// and `to`.
-fn leader_second_bounds(world: &World<'_, Chainfire>, leader: u64, from: u64, to: u64) -> (u64, u64) {
-    let leaders = &world.service.leases.leaders;
+fn leader_second_bounds(
+    world: &World<'_, impl Service>,
+    history: &RunHistory<'_>,
+    leader: u64,
+    from: u64,
+    to: u64,
+) -> (u64, u64) {
+    let leaders = history.leaders;
     // Include the member that was already the leader at `from`.
     let first = leaders
         .iter()
@@ -57,8 +62,12 @@ fn end_of(lease: &Lease, replay: &Replay) -> Option<(u64, Option<u64>)> {
 
 /// Checks that no lease expires less than one TTL after its grant or its last acknowledged renewal. The TTL
 /// is converted to true time with the fastest clock among the leaders involved.
-pub(super) fn check_no_early_expiry(world: &World<'_, Chainfire>, replay: &Replay) -> Result<(), String> {
-    for lease in &world.service.leases.all {
+pub(super) fn check_no_early_expiry(
+    world: &World<'_, impl Service>,
+    history: &RunHistory<'_>,
+    replay: &Replay,
+) -> Result<(), String> {
+    for lease in history.leases {
         let Some((at, Some(term))) = end_of(lease, replay) else {
             continue;
         };
@@ -75,15 +84,16 @@ pub(super) fn check_no_early_expiry(world: &World<'_, Chainfire>, replay: &Repla
             .unwrap_or(0)
             .max(lease.grant_called_at);
         // Any leader since the last renewal may have measured part of the TTL.
-        let ttl_us = lease.ttl_s.cast_unsigned() * leader_second_bounds(world, leader, last_renewal, at).0;
+        let ttl_us =
+            lease.ttl_s.cast_unsigned() * leader_second_bounds(world, history, leader, last_renewal, at).0;
         // Clocks are read in whole milliseconds.
         if at + 2 * MS < last_renewal + ttl_us {
-            let history: Vec<String> = replay.lease_history(lease.id);
+            let log_entries = replay.lease_history(lease.id);
             return Err(format!(
                 "lease {} of {} s was ended at {at} us in term {term} of node {leader}, though it was renewed at {last_renewal} us; the log: {}",
                 lease.id,
                 lease.ttl_s,
-                history.join(", ")
+                log_entries.join(", ")
             ));
         }
     }
@@ -91,11 +101,15 @@ pub(super) fn check_no_early_expiry(world: &World<'_, Chainfire>, replay: &Repla
 }
 
 /// Checks that, once the faults have ended, a lease without renewals expires within its TTL plus a margin.
-pub(super) fn check_timely_expiry(world: &World<'_, Chainfire>, replay: &Replay) -> Result<(), String> {
+pub(super) fn check_timely_expiry(
+    world: &World<'_, impl Service>,
+    history: &RunHistory<'_>,
+    replay: &Replay,
+) -> Result<(), String> {
     if let Some((id, _)) = replay.model.leases.iter().next() {
         return Err(format!("lease {id} never ended"));
     }
-    for lease in &world.service.leases.all {
+    for lease in history.leases {
         let Some((at, Some(term))) = end_of(lease, replay) else {
             continue;
         };
@@ -108,21 +122,17 @@ pub(super) fn check_timely_expiry(world: &World<'_, Chainfire>, replay: &Replay)
                 .acknowledged_at
                 .unwrap_or(renewal.called_at + MAX_RENEWAL_DELAY_US)
         });
-        let leases = &world.service.leases;
-        let election_times = leases.leaders.iter().map(|(since, _)| *since);
+        let election_times = history.leaders.iter().map(|(since, _)| *since);
         let timer_resets = election_times
-            .chain(leases.timer_starts.iter().copied())
+            .chain(history.timer_starts.iter().copied())
             .filter(|since| *since <= at);
         let last_reset = renewals
-            .chain([
-                lease.grant_acknowledged_at,
-                world.service.healed_at + MAX_ELECTION_US,
-            ])
+            .chain([lease.grant_acknowledged_at, history.healed_at + MAX_ELECTION_US])
             .chain(timer_resets)
             .max()
             .unwrap_or(0);
         let deadline = last_reset
-            + lease.ttl_s.cast_unsigned() * leader_second_bounds(world, leader, 0, at).1
+            + lease.ttl_s.cast_unsigned() * leader_second_bounds(world, history, leader, 0, at).1
             + MAX_EXPIRY_DELAY_US;
         if at > deadline {
             return Err(format!(
@@ -131,9 +141,9 @@ pub(super) fn check_timely_expiry(world: &World<'_, Chainfire>, replay: &Replay)
                 lease.id,
                 lease.ttl_s,
                 lease.grant_acknowledged_at,
-                world.service.healed_at,
+                history.healed_at,
                 lease.renewals,
-                leases.leaders,
+                history.leaders,
                 replay.lease_history(lease.id).join(", ")
             ));
         }

@@ -9,8 +9,8 @@ use chainfire_client::wire::etcdserverpb::{compare::TargetUnion, request_op::Req
 use chainfire_member::simulation::{Command, CommandResponse};
 use testkit::sim::registers::history::{self, Op};
 
-use crate::clients::{Outcome, Record};
 use crate::ops::ClientRequest;
+use crate::records::{Outcome, Record};
 
 pub(super) fn check(records: &[Record]) -> Result<(), String> {
     // The history checker works on integers, so each distinct key and value gets a number.

@@ -5,18 +5,17 @@
 use chainfire_client::wire::mvccpb::{Event as PbEvent, KeyValue as PbKeyValue, event::EventType};
 use chainfire_core::watch::{Response, ResponseKind, WatchEvent};
 use chainfire_core::{EventKind, KeyValue};
-use testkit::sim::{Mode, World};
+use testkit::sim::Mode;
 
-use super::Replay;
-use crate::Chainfire;
 use crate::model::in_range;
-use crate::watchers::{WatchSpec, Watcher};
+use crate::records::{WatchSpec, Watcher};
+use crate::replay::Replay;
 
-pub(super) fn check(world: &World<'_, Chainfire>, replay: &Replay) -> Result<(), String> {
-    for (number, watcher) in world.service.watchers.all.iter().enumerate() {
+pub(super) fn check(watchers: &[Watcher], replay: &Replay, mode: Mode) -> Result<(), String> {
+    for (number, watcher) in watchers.iter().enumerate() {
         // In safety mode all faults have ended, so a watcher that is still open must have received every
         // event.
-        let complete = watcher.open && world.options().mode == Mode::Safety;
+        let complete = watcher.open && mode == Mode::Safety;
         check_watcher(watcher, replay, complete).map_err(|reason| {
             format!(
                 "watcher {number} on session {} at node {} from {} ({:?}): {reason}",
