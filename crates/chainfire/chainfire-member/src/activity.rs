@@ -35,17 +35,23 @@ impl Default for Timings {
 impl Timings {
     pub fn start(&self) -> Timer {
         self.running.inc();
-        Timer(self.clone(), Instant::now())
+        Timer {
+            timings: self.clone(),
+            started: Instant::now(),
+        }
     }
 }
 
 /// Records the duration of an operation when it is dropped.
-pub struct Timer(Timings, Instant);
+pub struct Timer {
+    timings: Timings,
+    started: Instant,
+}
 
 impl Drop for Timer {
     fn drop(&mut self) {
-        self.0.running.dec();
-        self.0.seconds.observe(self.1.elapsed().as_secs_f64());
+        self.timings.running.dec();
+        self.timings.seconds.observe(self.started.elapsed().as_secs_f64());
     }
 }
 

@@ -9,6 +9,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use chainfire_client::wire::etcdserverpb::CompactionRequest;
 use chainfire_core::OpError;
+use hearth_types::Backoff;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::state::error::StorageError;
@@ -73,23 +74,27 @@ async fn compact_on_demand(node: &Node) {
     let quota = node.config.quota_bytes;
     // Usage at the last compaction, lowered when space is reclaimed.
     let mut baseline_bytes = 0;
-    let mut backoff = Duration::ZERO;
+    let mut backoff = Backoff::new(SHORTEST_RETENTION, MAX_SAMPLE_INTERVAL);
+    let mut retry_delay = Duration::ZERO;
     let mut last_compaction = Instant::now();
     loop {
         node.needs_space.notified().await;
         let used_bytes = node.shared.live_bytes();
-        if used_bytes + quota / 100 < baseline_bytes {
+        let has_shrunk = used_bytes + quota / 100 < baseline_bytes;
+        if has_shrunk {
             baseline_bytes = used_bytes;
-            backoff = Duration::ZERO;
+            backoff.reset();
+            retry_delay = Duration::ZERO;
         }
-        if used_bytes > baseline_bytes + quota / 20
-            || (used_bytes > quota / 10 * 7 && last_compaction.elapsed() >= backoff)
-        {
+
+        let has_grown = used_bytes > baseline_bytes + quota / 20;
+        let is_nearly_full = used_bytes > quota / 10 * 7;
+        if has_grown || (is_nearly_full && last_compaction.elapsed() >= retry_delay) {
             let revision = node.shared.store().revision();
             tokio::time::sleep(SHORTEST_RETENTION).await;
             compact(node, revision).await;
             baseline_bytes = used_bytes;
-            backoff = (backoff * 2).clamp(SHORTEST_RETENTION, MAX_SAMPLE_INTERVAL);
+            retry_delay = backoff.next_delay();
             last_compaction = Instant::now();
         }
     }
@@ -169,9 +174,8 @@ mod tests {
         }
         assert_eq!(parse(CompactionMode::Periodic, "0s"), Ok(None));
         assert_eq!(parse(CompactionMode::Revision, "0"), Ok(None));
-        assert!(
-            parse(CompactionMode::Revision, "1h").is_err() && parse(CompactionMode::Periodic, "-1").is_err()
-        );
+        assert!(parse(CompactionMode::Revision, "1h").is_err());
+        assert!(parse(CompactionMode::Periodic, "-1").is_err());
         let thousand = parse(CompactionMode::Revision, "1000").unwrap().unwrap();
         let mut samples = RevisionSamples::default();
         assert_eq!(samples.record(Instant::now(), 1000, thousand), None);

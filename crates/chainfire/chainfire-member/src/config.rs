@@ -328,7 +328,9 @@ impl Chainfire {
             return Err(ChainfireConfigError::NoOtherMembers);
         }
         let is_digest = |text: &String| text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit());
-        if !self.join_token_sha256.as_ref().is_none_or(is_digest) {
+        if let Some(digest) = &self.join_token_sha256
+            && !is_digest(digest)
+        {
             return Err(ChainfireConfigError::JoinTokenDigest);
         }
         if self.backup_dir.is_some() && (self.backup_every_s == 0 || self.backup_keep == 0) {
@@ -342,9 +344,10 @@ impl Chainfire {
             return Err(ChainfireConfigError::BcryptCost(self.bcrypt_cost));
         }
         TokenConfig::parse(&self.auth_token)?;
-        self.invalid_setting().map_or(Ok(()), |(key, reason)| {
-            Err(ChainfireConfigError::Setting(key, reason))
-        })
+        if let Some((key, reason)) = self.invalid_setting() {
+            return Err(ChainfireConfigError::Setting(key, reason));
+        }
+        Ok(())
     }
 
     /// Returns the name of the first invalid limit or timing setting, and the reason.
@@ -394,6 +397,11 @@ impl Chainfire {
         Retention::from_config(self)
             .err()
             .map(|reason| ("auto_compaction_retention", reason.to_owned()))
+    }
+
+    /// Iterates over the configured members, except this one.
+    pub(crate) fn other_members(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| member.name != self.member)
     }
 
     /// Whether the member runs outside a Hearth cluster.

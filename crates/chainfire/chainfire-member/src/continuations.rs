@@ -52,7 +52,10 @@ impl Continuations {
 
     /// Caches the count of the keys that follow `page`.
     pub(crate) fn cache_remainder(&self, range: &Range, page: &RangeOutcome) {
-        let Some(last) = page.kvs.last().filter(|_| page.more && is_page(range)) else {
+        if !page.more || !is_page(range) {
+            return;
+        }
+        let Some(last) = page.kvs.last() else {
             return;
         };
         let rest = Continuation {

@@ -48,7 +48,7 @@ pub async fn defragment(node: &Node) -> Result<(), Status> {
         node.raft.trim_log().await;
     }
     let work = tokio::task::spawn_blocking(move || {
-        let _turn = guard;
+        let _guard = guard;
         let _timer = shared.activity.defragmentation.start();
         shared.tables.engine.reclaim(ReclaimMode::Now)
     });

@@ -121,10 +121,11 @@ impl Socket {
                     SocketAddr::new(remote.ip().to_canonical(), remote.port()),
                 ))
             }
-            Socket::Unix(listener) => Ok((
-                Box::new(listener.accept().await?.0),
-                (Ipv4Addr::LOCALHOST, 0).into(),
-            )),
+            Socket::Unix(listener) => {
+                let (stream, _) = listener.accept().await?;
+                // A Unix socket has no IP address, so its client is reported as loopback.
+                Ok((Box::new(stream), (Ipv4Addr::LOCALHOST, 0).into()))
+            }
         }
     }
 }
@@ -192,14 +193,17 @@ impl Service {
         // A one-byte buffer is enough to peek at the first byte. Later, larger reads bypass it.
         let mut stream = BufReader::with_capacity(1, stream);
         let encrypted = *stream.fill_buf().await.ok()?.first()? == TLS_HANDSHAKE_RECORD;
-        let (stream, common_name): (Box<dyn Stream>, _) = match self.tls.as_ref().filter(|_| port.tls) {
-            Some(tls) if encrypted || !port.plaintext => {
+        let (stream, common_name): (Box<dyn Stream>, _) = match &self.tls {
+            Some(tls) if port.tls && (encrypted || !port.plaintext) => {
                 let stream = TlsAcceptor::from(tls.server_config()).accept(stream).await;
                 let stream = stream
                     .inspect_err(|error| log_failed_handshake(&remote, error))
                     .ok()?;
-                let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-                let name = leaf.filter(|_| self.common_name_users).and_then(common_name);
+                let (_, session) = stream.get_ref();
+                let name = match session.peer_certificates() {
+                    Some([leaf, ..]) if self.common_name_users => common_name(leaf),
+                    _ => None,
+                };
                 (Box::new(stream), name)
             }
             _ if !encrypted && port.plaintext => (Box::new(stream), None),

@@ -5,6 +5,7 @@ use std::{sync::atomic::AtomicI64, time::Duration};
 use hearth_service::clock::next_tick;
 use hearth_service::health::Health;
 use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
 use tonic_health::{ServingStatus, server::HealthReporter};
 
 use crate::{
@@ -30,6 +31,52 @@ struct Gauges {
     cluster_level: Gauge<i64, AtomicI64>,
 }
 
+impl Gauges {
+    fn register(self, registry: &mut Registry) {
+        let registry = registry.sub_registry_with_prefix("chainfire");
+        registry.register(
+            "revision",
+            "Revision of the last change applied here",
+            self.revision,
+        );
+        registry.register("has_leader", "1 when a leader is known", self.has_leader);
+        registry.register("is_leader", "1 when this member is the leader", self.is_leader);
+        registry.register(
+            "raft_applied_index",
+            "Last log entry applied here",
+            self.raft_applied,
+        );
+        registry.register(
+            "raft_log_bytes",
+            "Bytes of the log still needed",
+            self.raft_log_bytes,
+        );
+        registry.register(
+            "fsync_p50_us",
+            "Median duration of the last 128 log syncs, in microseconds",
+            self.fsync_p50_us,
+        );
+        registry.register(
+            "fsync_p99_us",
+            "99th percentile of the last 128 log syncs, in microseconds",
+            self.fsync_p99_us,
+        );
+        registry.register(
+            "fsync_worst_us",
+            "Slowest of the last 128 log syncs, microseconds",
+            self.fsync_worst_us,
+        );
+        registry.register("keys", "Live keys", self.keys);
+        registry.register("leases", "Leases", self.leases);
+        registry.register("is_learner", "1 when this member is a learner", self.is_learner);
+        registry.register(
+            "cluster_level",
+            "Feature level that all members support; 0 until all have reported theirs",
+            self.cluster_level,
+        );
+    }
+}
+
 fn saturating_i64(value: impl TryInto<i64>) -> i64 {
     value.try_into().unwrap_or(i64::MAX)
 }
@@ -45,58 +92,9 @@ fn percentile_us(sorted: &[Duration], percent: usize) -> i64 {
 pub(crate) async fn run(node: &Node, health: &Health, reporter: &HealthReporter) {
     let mut etcd_metrics = None;
     let gauges = Gauges::default();
-    let exported = gauges.clone();
     health.register(|registry| {
         etcd_metrics = Some(EtcdMetrics::new(registry, node));
-        let registry = registry.sub_registry_with_prefix("chainfire");
-        registry.register(
-            "revision",
-            "Revision of the last change applied here",
-            exported.revision,
-        );
-        registry.register("has_leader", "1 when a leader is known", exported.has_leader);
-        registry.register(
-            "is_leader",
-            "1 when this member is the leader",
-            exported.is_leader,
-        );
-        registry.register(
-            "raft_applied_index",
-            "Last log entry applied here",
-            exported.raft_applied,
-        );
-        registry.register(
-            "raft_log_bytes",
-            "Bytes of the log still needed",
-            exported.raft_log_bytes,
-        );
-        registry.register(
-            "fsync_p50_us",
-            "Median duration of the last 128 log syncs, in microseconds",
-            exported.fsync_p50_us,
-        );
-        registry.register(
-            "fsync_p99_us",
-            "99th percentile of the last 128 log syncs, in microseconds",
-            exported.fsync_p99_us,
-        );
-        registry.register(
-            "fsync_worst_us",
-            "Slowest of the last 128 log syncs, microseconds",
-            exported.fsync_worst_us,
-        );
-        registry.register("keys", "Live keys", exported.keys);
-        registry.register("leases", "Leases", exported.leases);
-        registry.register(
-            "is_learner",
-            "1 when this member is a learner",
-            exported.is_learner,
-        );
-        registry.register(
-            "cluster_level",
-            "Feature level that all members support; 0 until all have reported theirs",
-            exported.cluster_level,
-        );
+        gauges.clone().register(registry);
     });
     let mut leader = node.leader.clone();
     loop {

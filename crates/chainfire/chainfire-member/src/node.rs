@@ -74,7 +74,7 @@ pub struct NodeInner {
     /// Becomes true once the member has the cluster's state.
     pub(crate) caught_up: watch::Sender<bool>,
     pub peers: Peers,
-    /// The tasks that serve clients. Raft and the peer connections run in this group's foundation, so they
+    /// The tasks that serve clients. Raft and the peer connections run in their dependency group, and so
     /// stop only after these tasks have ended.
     pub tasks: Tasks,
     pub(crate) is_disk_full: AtomicBool,
@@ -322,10 +322,13 @@ impl Node {
     /// The state machine enforces the `NoSpace` alarm as well. Checking here avoids a trip through the log,
     /// and keeps writers from getting far beyond the quota before the alarm is raised.
     pub(crate) fn check_space(&self, may_use_reserve: bool, bytes: usize) -> Result<(), OpError> {
-        let is_full = (self.disk_full()
-            && !(may_use_reserve && crate::reserve::make_room(&self.data_dir, bytes)))
-            || self.shared.live_bytes() > self.config.quota_bytes
-            || self.shared.has_no_space_alarm();
+        if self.disk_full() {
+            let fits_in_reserve = may_use_reserve && crate::reserve::make_room(&self.data_dir, bytes);
+            if !fits_in_reserve {
+                return Err(OpError::NoSpace);
+            }
+        }
+        let is_full = self.shared.live_bytes() > self.config.quota_bytes || self.shared.has_no_space_alarm();
         if is_full { Err(OpError::NoSpace) } else { Ok(()) }
     }
 
@@ -355,7 +358,8 @@ impl Node {
                 Ok(stat) => {
                     let free = stat.blocks_available() * stat.fragment_size();
                     let is_low = free < MIN_FREE_BYTES;
-                    if is_low != self.is_disk_full.swap(is_low, Ordering::Relaxed) {
+                    let was_low = self.is_disk_full.swap(is_low, Ordering::Relaxed);
+                    if is_low != was_low {
                         if is_low {
                             tracing::error!(dir = %self.data_dir.display(), free, "the disk is full: writes are refused until there is space again");
                         } else {

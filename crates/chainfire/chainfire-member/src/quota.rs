@@ -56,7 +56,7 @@ pub(crate) fn alarm_request(action: AlarmAction, alarm: Alarm) -> LogBody {
 /// Raises or clears this member's alarm as needed. Returns `true` if the alarm is inactive and needs no
 /// change.
 pub(crate) async fn update(node: &Node) -> bool {
-    let _turn = node.updating_alarm.lock().await;
+    let _guard = node.updating_alarm.lock().await;
     let quota = node.config.quota_bytes;
     let alarm = Alarm {
         kind: AlarmKind::NoSpace,
@@ -71,7 +71,9 @@ pub(crate) async fn update(node: &Node) -> bool {
     };
     // A member of an earlier release would stop on this log entry, so propose it only if every member
     // supports it.
-    if let Some(action) = action.filter(|_| node.shared.members().level() >= MEMBER_ENTRIES_LEVEL) {
+    if let Some(action) = action
+        && node.shared.members().level() >= MEMBER_ENTRIES_LEVEL
+    {
         match node.propose(alarm_request(action, alarm)).await {
             Ok(_) if action == AlarmAction::Activate => {
                 tracing::error!(
@@ -92,7 +94,8 @@ pub(crate) async fn run(node: &Node) {
     let mut revisions = node.shared.revisions();
     loop {
         revisions.mark_unchanged();
-        if update(node).await {
+        let is_idle = update(node).await;
+        if is_idle {
             tokio::select! {
                 Ok(()) = revisions.changed() => {}
                 () = next_tick(IDLE_CHECK_INTERVAL) => continue,

@@ -33,6 +33,8 @@ const LAST_RESORT_BYTES: u64 = 12 << 20;
 /// Largest write that may rely on preallocated space. Larger writes soon make the engine create new files,
 /// which have none.
 const SMALL_WRITE_BYTES: usize = 32 << 10;
+/// The unit in which `stat` counts a file's blocks.
+const STAT_BLOCK_BYTES: u64 = 512;
 /// The Raft log grows in steps of this size.
 const LOG_GROWTH_BYTES: u64 = 2 << 20;
 /// Minimum preallocated space in each file.
@@ -70,11 +72,11 @@ const FOR_START: ReleasePolicy = ReleasePolicy {
 impl ReleasePolicy {
     /// Returns the size that the reserve should have, given its current size and the free space.
     fn target_size(self, size: u64, free: u64) -> u64 {
-        let released = self
-            .target_free_bytes
-            .saturating_sub(free)
-            .min(size.saturating_sub(self.min_reserve_bytes));
-        (size - released + free.saturating_sub(GROW_THRESHOLD_BYTES)).min(FULL_SIZE_BYTES)
+        let shortfall = self.target_free_bytes.saturating_sub(free);
+        let releasable = size.saturating_sub(self.min_reserve_bytes);
+        let released = shortfall.min(releasable);
+        let growth = free.saturating_sub(GROW_THRESHOLD_BYTES);
+        (size - released + growth).min(FULL_SIZE_BYTES)
     }
 
     /// Resizes the reserve in `dir`. Errors are only logged, because not every file system supports
@@ -148,21 +150,22 @@ fn preallocate(dir: &Path) -> io::Result<()> {
         let file = open_newest(&dir.join(subdirectory), extension)?;
         // The file is longer than its data, so find the first hole. The call fails for an empty file.
         let data_end = lseek(&file, 0, Whence::SeekHole).unwrap_or(0);
-        let preallocated = (file.metadata()?.blocks() * 512).saturating_sub(data_end.cast_unsigned());
+        let preallocated =
+            (file.metadata()?.blocks() * STAT_BLOCK_BYTES).saturating_sub(data_end.cast_unsigned());
         if preallocated >= MIN_PREALLOCATED_BYTES {
             continue;
         }
         // On a full disk, take the space from the reserve, because other processes need what is still free.
         let target_bytes = MIN_PREALLOCATED_BYTES + LOG_GROWTH_BYTES;
-        let free = free_bytes(dir)?.clamp(FOR_SERVICES.target_free_bytes, MIN_PREALLOCATED_BYTES)
-            + target_bytes
-            - preallocated;
+        let missing_bytes = target_bytes - preallocated;
+        let bytes_to_leave_free =
+            free_bytes(dir)?.clamp(FOR_SERVICES.target_free_bytes, MIN_PREALLOCATED_BYTES);
         ReleasePolicy {
-            target_free_bytes: free,
+            target_free_bytes: bytes_to_leave_free + missing_bytes,
             min_reserve_bytes: LAST_RESORT_BYTES,
         }
         .apply(dir);
-        if free_bytes(dir)? < target_bytes - preallocated + FOR_PID_FILE.target_free_bytes {
+        if free_bytes(dir)? < missing_bytes + FOR_PID_FILE.target_free_bytes {
             return Err(io::ErrorKind::StorageFull.into());
         }
         fallocate(

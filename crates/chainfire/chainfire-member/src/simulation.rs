@@ -391,7 +391,10 @@ impl ChangeSource for Member {
             }
         }
         let page_is_full = changes.len() == PAGE_REVISIONS;
-        let last = changes.last().map(|(revision, _)| *revision);
+        let through = match changes.last() {
+            Some((revision, _)) if page_is_full => *revision,
+            _ => until.max(from),
+        };
         Ok(Some(Page {
             changes: changes
                 .into_iter()
@@ -400,7 +403,7 @@ impl ChangeSource for Member {
                     events: events.into(),
                 })
                 .collect(),
-            through: last.filter(|_| page_is_full).unwrap_or(until.max(from)),
+            through,
         }))
     }
 

@@ -261,47 +261,53 @@ fn host_config(config: &Config, member_id: NodeId) -> HostConfig {
 
 /// Spawns the tasks that track cluster membership, leadership and peer connectivity.
 fn spawn_membership_tasks(tasks: &Tasks, node: &Node, file: MemberFile) {
-    let follower = node.clone();
-    let foundation = tasks.dependency_group();
-    let stop = foundation.clone();
-    foundation.spawn("peers", Kind::Critical, async move {
-        let changes = follower.membership.clone();
-        let raft = &follower.raft;
-        let shared = &follower.shared;
-        follower.peers.follow(changes, raft, shared, &stop).await;
+    let member = node.clone();
+    let dependency_tasks = tasks.dependency_group();
+    let stop = dependency_tasks.clone();
+    dependency_tasks.spawn("peers", Kind::Critical, async move {
+        let changes = member.membership.clone();
+        let raft = &member.raft;
+        let shared = &member.shared;
+        member.peers.follow(changes, raft, shared, &stop).await;
         Ok(())
     });
-    let joiner = node.clone();
+
+    let member = node.clone();
     tasks.spawn("catch up", Kind::Background, async move {
         tokio::select! {
-            () = joiner.tasks.stopping() => {}
-            () = catch_up::run(&joiner) => {}
+            () = member.tasks.stopping() => {}
+            () = catch_up::run(&member) => {}
         }
         Ok(())
     });
-    let publisher = node.clone();
+
+    let member = node.clone();
     tasks.spawn("publish", Kind::Critical, async move {
-        publish::run(&publisher).await;
+        publish::run(&member).await;
         Ok(())
     });
-    let leader = node.clone();
+
+    let member = node.clone();
     tasks.spawn("slow disk", Kind::Critical, async move {
-        handover::run(&leader).await;
+        handover::run(&member).await;
         Ok(())
     });
-    let follower = node.clone();
+
+    let member = node.clone();
     tasks.spawn("leaderless", Kind::Critical, async move {
-        leaderless::track_leader(&follower.leaderless, follower.leader.clone(), &follower.tasks).await;
+        leaderless::track_leader(&member.leaderless, member.leader.clone(), &member.tasks).await;
         Ok(())
     });
-    let prober = node.clone();
+
+    let member = node.clone();
     tasks.spawn("peer probes", Kind::Critical, async move {
         tokio::select! {
-            () = prober.tasks.stopping() => {}
-            () = round_trip::probe(&prober) => {}
+            () = member.tasks.stopping() => {}
+            () = round_trip::probe(&member) => {}
         }
         Ok(())
     });
+
     let member = node.clone();
     tasks.spawn("membership", Kind::Critical, async move {
         Ok(bootstrap::watch_for_removal(&member, file).await?)
@@ -339,9 +345,9 @@ pub fn with_metrics(node: &Node, routes: Routes, health: &Health) -> Result<(Rou
 
 /// Spawns the task that transfers leadership at shutdown.
 fn spawn_shutdown_handover(tasks: &Tasks, node: &Node, timeout: Duration) {
-    let leader = node.clone();
+    let member = node.clone();
     tasks.spawn("last hand-over", Kind::Critical, async move {
-        handover::transfer_at_shutdown(&leader, timeout).await;
+        handover::transfer_at_shutdown(&member, timeout).await;
         Ok(())
     });
 }
@@ -376,9 +382,9 @@ fn spawn_lessor(tasks: &Tasks, lessor: &Lessor, renewals: Renewals) {
 /// metrics.
 fn spawn_maintenance_tasks(tasks: &Tasks, node: &Node, health: &Health, reporter: &HealthReporter) {
     let raft = node.raft.clone();
-    let foundation = tasks.dependency_group();
-    let stop = foundation.clone();
-    foundation.spawn("raft host", Kind::Critical, async move {
+    let dependency_tasks = tasks.dependency_group();
+    let stop = dependency_tasks.clone();
+    dependency_tasks.spawn("raft host", Kind::Critical, async move {
         let mut failed = raft.failed();
         tokio::select! {
             () = stop.stopping() => {}
@@ -396,43 +402,48 @@ fn spawn_maintenance_tasks(tasks: &Tasks, node: &Node, health: &Health, reporter
         while failed.changed().await.is_ok() {}
         Ok(())
     });
-    let watcher = node.clone();
+
+    let member = node.clone();
     tasks.spawn("disk space", Kind::Critical, async move {
-        watcher.watch_space().await;
+        member.watch_space().await;
         Ok(())
     });
-    let comparer = node.clone();
+
+    let member = node.clone();
     let stop = tasks.clone();
     tasks.spawn("state hash", Kind::Critical, async move {
         tokio::select! {
             () = stop.stopping() => Ok(()),
-            diverged = consistency::run(&comparer) => Err(diverged.into()),
+            diverged = consistency::run(&member) => Err(diverged.into()),
         }
     });
-    let counter = node.clone();
+
+    let member = node.clone();
     let stop = tasks.clone();
     tasks.spawn("quota", Kind::Critical, async move {
         tokio::select! {
             () = stop.stopping() => {}
-            () = quota::run(&counter) => {}
+            () = quota::run(&member) => {}
         }
         Ok(())
     });
-    let worker = node.clone();
+
+    let member = node.clone();
     let stop = tasks.clone();
     tasks.spawn("reclaim", Kind::Critical, async move {
         tokio::select! {
             () = stop.stopping() => Ok(()),
-            Err(error) = compaction::reclaim(&worker) => Err(error.into()),
+            Err(error) = compaction::reclaim(&member) => Err(error.into()),
         }
     });
-    let compactor = node.clone();
+
+    let member = node.clone();
     let stop = tasks.clone();
     tasks.spawn("history", Kind::Critical, async move {
         tokio::select! {
             () = stop.stopping() => {}
-            () = compaction::run(&compactor) => {}
-            () = crate::disk_space::run(&compactor) => {}
+            () = compaction::run(&member) => {}
+            () = crate::disk_space::run(&member) => {}
         }
         Ok(())
     });

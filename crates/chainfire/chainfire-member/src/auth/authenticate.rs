@@ -17,11 +17,11 @@ impl Node {
     /// Resolves a credential against this member's current auth state.
     pub async fn caller(&self, credential: &Credential) -> Result<Caller, OpError> {
         credential.access.check_known_identity()?;
-        let (principal, since, auth) = self.resolve_principal(credential).await?;
+        let (principal, credential_revision, auth) = self.resolve_principal(credential).await?;
         let caller = Caller {
             credential: credential.clone(),
             principal,
-            user_since: since,
+            credential_revision,
             auth,
             state: self.shared.auth.clone(),
         };
@@ -37,8 +37,8 @@ impl Node {
         self.caller(credential).await
     }
 
-    /// Returns the principal, the user's `since` revision (token callers only), and the auth state that both
-    /// were resolved against.
+    /// Returns the principal, the user's credential revision (token callers only), and the auth state that
+    /// both were resolved against.
     async fn resolve_principal(
         &self,
         credential: &Credential,
@@ -72,10 +72,10 @@ impl Node {
         let (name, revision) = match &self.tokens {
             TokenProvider::Simple => {
                 let owner = state.tokens.lookup_and_refresh(token, Instant::now());
-                let (owner, owner_since) = owner.ok_or(OpError::InvalidAuthToken)?;
+                let (owner, issued_for_revision) = owner.ok_or(OpError::InvalidAuthToken)?;
                 let user = auth
                     .user(&owner)
-                    .filter(|user| user.credential_revision == owner_since);
+                    .filter(|user| user.credential_revision == issued_for_revision);
                 let user = user.ok_or(OpError::InvalidAuthToken)?;
                 (user.name.clone(), auth.revision())
             }
@@ -92,7 +92,7 @@ impl Node {
                 (username, token_revision)
             }
         };
-        let since = auth.user(&name).map(|user| user.credential_revision);
-        Ok((Principal::User { name, revision }, since, auth))
+        let credential_revision = auth.user(&name).map(|user| user.credential_revision);
+        Ok((Principal::User { name, revision }, credential_revision, auth))
     }
 }

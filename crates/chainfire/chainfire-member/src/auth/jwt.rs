@@ -53,13 +53,14 @@ pub struct Jwt {
 impl Jwt {
     /// Parses the options of `auth_token` and reads the key files that they name.
     pub fn load(options: &[(String, String)]) -> Result<Jwt, JwtConfigError> {
-        let mut keys: [Option<Vec<u8>>; 2] = [None, None];
+        let mut public = None;
+        let mut private = None;
         let mut method = "";
         let mut ttl = Duration::from_secs(DEFAULT_TTL_S);
         for (name, value) in options {
             match name.as_str() {
-                "pub-key" => keys[0] = read_key_file(value)?,
-                "priv-key" => keys[1] = read_key_file(value)?,
+                "pub-key" => public = read_key_file(value)?,
+                "priv-key" => private = read_key_file(value)?,
                 "sign-method" => method = value,
                 "ttl" if value.is_empty() => {}
                 "ttl" => ttl = parse_go_duration(value).ok_or_else(|| JwtConfigError::Ttl(value.clone()))?,
@@ -69,7 +70,6 @@ impl Jwt {
         let algorithm: Algorithm = method
             .parse()
             .map_err(|_| JwtConfigError::Method(method.to_owned()))?;
-        let [public, private] = keys;
         Jwt::new(algorithm, public.as_deref(), private.as_deref(), ttl)
     }
 

@@ -182,8 +182,8 @@ mod tests {
 
     #[test]
     fn local_users_and_tenants_stay_out_of_the_last_fifth_of_the_quota() {
-        let caller = |rights, is_outside_reserve| Credential {
-            access: rights,
+        let caller = |access, is_outside_reserve| Credential {
+            access,
             token: None,
             common_name: None,
             is_outside_reserve,

@@ -93,7 +93,7 @@ pub struct Caller {
     principal: Principal,
     /// For token callers: the auth revision at which the user was created or last changed password. If it
     /// changes, the token is no longer valid.
-    user_since: Option<u64>,
+    credential_revision: Option<u64>,
     /// Snapshot of the auth state at the time of authentication.
     auth: Arc<Auth>,
     state: Arc<AuthState>,
@@ -198,7 +198,7 @@ impl Caller {
     /// returns false, resolve the caller again and repeat the read.
     pub(crate) fn is_auth_unchanged(&self) -> bool {
         let latest = self.state.current();
-        (latest.enabled(), latest.revision()) == (self.auth.enabled(), self.auth.revision())
+        latest.enabled() == self.auth.enabled() && latest.revision() == self.auth.revision()
     }
 
     /// Checks that an established watcher may still read `keys`. Only the user's current permissions count,
@@ -212,13 +212,14 @@ impl Caller {
         if !auth.enabled() {
             return Ok(());
         }
+        // Revision 0 means that the watcher was created without a user, while auth was disabled.
         if *revision == 0 {
             return Err(OpError::UserEmpty);
         }
         let user = auth.user(name).ok_or(OpError::PermissionDenied)?;
         if self
-            .user_since
-            .is_some_and(|since| since != user.credential_revision)
+            .credential_revision
+            .is_some_and(|at_sign_in| at_sign_in != user.credential_revision)
         {
             return Err(OpError::InvalidAuthToken);
         }

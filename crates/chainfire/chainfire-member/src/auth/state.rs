@@ -51,13 +51,13 @@ impl AuthState {
                 AuthChange::Disabled => self.tokens.clear(),
                 AuthChange::Token {
                     user,
-                    credential_revision: since,
+                    credential_revision,
                     token,
                 } => {
                     // The index tells a lagging member which entry to wait for before it looks up the token.
                     let token = format!("{token}.{index}");
                     self.tokens
-                        .insert(token.clone(), user.clone(), *since, Instant::now());
+                        .insert(token.clone(), user.clone(), *credential_revision, Instant::now());
                     issued_token = Some(token);
                 }
                 _ => {}

@@ -354,7 +354,8 @@ mod tests {
     #[test]
     fn kindling_may_change_members_but_not_administer() {
         let kindling = AccessClass::from_identity("service/kindling");
-        assert!(kindling.check_change_members().is_ok() && kindling.check_admin().is_err());
+        assert!(kindling.check_change_members().is_ok());
+        assert!(kindling.check_admin().is_err());
         assert!(kindling.check_write(&keys("/kindling/v1/machines/n1")).is_ok());
         assert!(kindling.check_read(&keys("/plasmavmc/v1/vms/p/v")).is_err());
         for other in ["service/aegis", "node/n1", "service/unknown"] {

@@ -69,9 +69,9 @@ fn auth_state(enabled: bool) -> Arc<AuthState> {
 fn caller(access: &AccessClass, user: Option<&str>, state: &Arc<AuthState>) -> Caller {
     let auth = state.current();
     let principal = match user {
-        _ if !auth.enabled() && (user.is_some() || !access.is_hearth_identity()) => Principal::ANONYMOUS,
         None if access.is_hearth_identity() => Principal::System,
         None => Principal::ANONYMOUS,
+        Some(_) if !auth.enabled() => Principal::ANONYMOUS,
         Some(name) => Principal::User {
             name: name.into(),
             revision: auth.revision(),
@@ -85,7 +85,7 @@ fn caller(access: &AccessClass, user: Option<&str>, state: &Arc<AuthState>) -> C
             common_name: None,
         },
         principal,
-        user_since: None,
+        credential_revision: None,
         auth,
         state: state.clone(),
     }
@@ -125,7 +125,7 @@ fn authorization_matrix() {
         ("tool", &AccessClass::Tool, None),
         ("tool + alice", &AccessClass::Tool, Some("alice")),
         ("tool + root", &AccessClass::Tool, Some("root")),
-        ("tool + nobody's name", &AccessClass::Tool, Some("mallory")),
+        ("tool + unknown user", &AccessClass::Tool, Some("mallory")),
         ("no certificate", &AccessClass::Anonymous, None),
         ("no certificate + alice", &AccessClass::Anonymous, Some("alice")),
         ("unknown identity", &AccessClass::Denied, None),
@@ -200,7 +200,7 @@ fn authorization_matrix() {
 fn watcher_is_rejected_when_it_loses_permission() {
     let state = auth_state(true);
     let mut watcher = caller(&AccessClass::Tool, Some("alice"), &state);
-    watcher.user_since = state.current().user("alice").map(|user| user.credential_revision);
+    watcher.credential_revision = state.current().user("alice").map(|user| user.credential_revision);
     let allowed_range = range("a", "c");
     let denied_range = range("a", "d");
     assert_eq!(watcher.recheck_read(&allowed_range), Ok(()));
@@ -226,7 +226,7 @@ fn watcher_is_rejected_when_it_loses_permission() {
         watcher.recheck_read(&allowed_range),
         Err(OpError::InvalidAuthToken)
     );
-    watcher.user_since = None;
+    watcher.credential_revision = None;
     assert_eq!(
         watcher.recheck_read(&allowed_range),
         Ok(()),

@@ -47,10 +47,12 @@ impl TokenConfig {
         let kind = parts.next().unwrap_or_default();
         let mut options: Vec<(String, String)> = Vec::new();
         for part in parts {
-            let pair = part.split_once('=').filter(|(name, value)| {
-                !value.contains('=') && options.iter().all(|(seen_name, _)| seen_name != name)
-            });
-            let (name, value) = pair.ok_or_else(|| TokenConfigError::Option(part.to_owned()))?;
+            let invalid_option = || TokenConfigError::Option(part.to_owned());
+            let (name, value) = part.split_once('=').ok_or_else(invalid_option)?;
+            let is_repeated = options.iter().any(|(seen_name, _)| seen_name == name);
+            if is_repeated || value.contains('=') {
+                return Err(invalid_option());
+            }
             options.push((name.to_owned(), value.to_owned()));
         }
         match kind {
@@ -93,7 +95,7 @@ pub(crate) fn token_index(token: &str) -> Option<u64> {
     index.parse().ok()
 }
 
-/// The simple tokens that this member knows, each with its user and that user's `since` revision.
+/// The simple tokens that this member knows, each with its user and that user's credential revision.
 ///
 /// Tokens are issued through the log, so every member learns them. Each member tracks expiry on its own clock
 /// and keeps the tokens only in memory. After a restart, clients authenticate again automatically.
@@ -110,7 +112,7 @@ struct TokenTable {
 #[derive(Debug)]
 struct Token {
     user: String,
-    since: u64,
+    credential_revision: u64,
     expires_at: Instant,
 }
 
@@ -135,7 +137,7 @@ impl Tokens {
     }
 
     /// Stores a token, evicting expired ones and, if the table is full, the one closest to expiry.
-    pub(crate) fn insert(&self, token: String, user: String, since: u64, now: Instant) {
+    pub(crate) fn insert(&self, token: String, user: String, credential_revision: u64, now: Instant) {
         let mut table = self.lock();
         let sweep_due = table
             .last_sweep
@@ -155,13 +157,13 @@ impl Tokens {
             token,
             Token {
                 user,
-                since,
+                credential_revision,
                 expires_at,
             },
         );
     }
 
-    /// Returns the user and `since` revision of an unexpired token, and restarts its TTL.
+    /// Returns the user and credential revision of an unexpired token, and restarts its TTL.
     pub fn lookup_and_refresh(&self, token: &str, now: Instant) -> Option<(String, u64)> {
         let mut table = self.lock();
         let ttl = table.ttl;
@@ -170,7 +172,7 @@ impl Tokens {
             .get_mut(token)
             .filter(|token| token.expires_at > now)?;
         entry.expires_at = now + ttl;
-        Some((entry.user.clone(), entry.since))
+        Some((entry.user.clone(), entry.credential_revision))
     }
 
     /// Invalidates all tokens.

@@ -63,7 +63,9 @@ pub fn router(routes: &Routes, node: &Node, policy: Policy) -> Result<Router, De
         let service = pool.get_service_by_name(endpoint.service);
         let method =
             service.and_then(|service| service.methods().find(|method| method.name() == endpoint.method));
-        methods_by_path.extend(method.map(|method| (endpoint.path, method)));
+        if let Some(method) = method {
+            methods_by_path.insert(endpoint.path, method);
+        }
     }
     let gateway = Gateway {
         routes: routes.clone(),
@@ -82,9 +84,11 @@ pub fn router(routes: &Routes, node: &Node, policy: Policy) -> Result<Router, De
 
 async fn handle_request(State(gateway): State<Arc<Gateway>>, request: Request) -> Response {
     let (mut parts, body) = request.into_parts();
+    // Strip the version prefix, `/v3/` or `/v3beta/`.
     let path = parts.uri.path().splitn(3, '/').nth(2).unwrap_or_default();
-    let Some(method) = gateway.methods.get(path).filter(|_| gateway.policy.enabled) else {
-        return error_reply(&Status::not_found("Not Found"));
+    let method = match gateway.methods.get(path) {
+        Some(method) if gateway.policy.enabled => method,
+        _ => return error_reply(&Status::not_found("Not Found")),
     };
     let cors = match gateway.policy.check(&parts) {
         Ok(cors) => cors,
@@ -226,14 +230,15 @@ impl Call<'_> {
             .spawn("gateway answers", Kind::Background, async move {
                 let mut next = Ok(first);
                 loop {
-                    let (line, is_last) = match next.and_then(|message| {
-                        message
-                            .map(|message| json::to_json(&descriptor, message))
-                            .transpose()
-                    }) {
-                        Ok(Some(text)) => (result_line(&text), false),
+                    let text = match next {
+                        Ok(Some(message)) => json::to_json(&descriptor, message),
                         Ok(None) => return Ok(()),
-                        Err(status) => (error_line(&status), true),
+                        Err(status) => Err(status),
+                    };
+                    let is_last = text.is_err();
+                    let line = match text {
+                        Ok(text) => result_line(&text),
+                        Err(status) => error_line(&status),
                     };
                     if lines.send(Ok(line)).await.is_err() || is_last {
                         return Ok(());

@@ -27,6 +27,12 @@ pub(super) fn is_requested(request: &Parts) -> bool {
     upgrade.is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
+fn token_from_subprotocols(request: &Parts) -> Option<HeaderValue> {
+    let offered = request.headers.get(header::SEC_WEBSOCKET_PROTOCOL)?;
+    let token = offered.to_str().ok()?.strip_prefix(BEARER)?.strip_prefix(',')?;
+    HeaderValue::from_str(token.trim()).ok()
+}
+
 pub(super) async fn accept(gateway: Arc<Gateway>, method: MethodDescriptor, mut request: Parts) -> Response {
     let upgrade = match WebSocketUpgrade::from_request_parts(&mut request, &()).await {
         Ok(upgrade) => upgrade
@@ -34,9 +40,7 @@ pub(super) async fn accept(gateway: Arc<Gateway>, method: MethodDescriptor, mut 
             .max_message_size(gateway.max_json_bytes),
         Err(rejection) => return rejection.into_response(),
     };
-    let offered = request.headers.get(header::SEC_WEBSOCKET_PROTOCOL);
-    let token = offered.and_then(|offered| offered.to_str().ok()?.strip_prefix(BEARER)?.strip_prefix(','));
-    if let Some(Ok(token)) = token.map(|token| HeaderValue::from_str(token.trim())) {
+    if let Some(token) = token_from_subprotocols(&request) {
         request.headers.insert(header::AUTHORIZATION, token);
     }
     upgrade.on_upgrade(move |socket| relay(socket, gateway, method, request))
@@ -51,9 +55,10 @@ async fn relay(socket: WebSocket, gateway: Arc<Gateway>, method: MethodDescripto
         let mut requests = Some(requests);
         while let Some(Ok(message)) = incoming.next().await {
             let is_data = matches!(message, Message::Text(_) | Message::Binary(_));
-            if let Some(sender) = requests.as_ref().filter(|_| is_data) {
+            if is_data && let Some(sender) = &requests {
                 let result = sender.send(Ok(message.into_data())).await;
                 if result.is_err() || !method.is_client_streaming() {
+                    // Dropping the sender ends the request body. The loop continues, to notice a disconnect.
                     requests = None;
                 }
             }

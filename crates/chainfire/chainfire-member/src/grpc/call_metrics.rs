@@ -150,7 +150,10 @@ impl TrackedCall {
             .received_bytes
             .inc_by((MESSAGE_PREFIX_BYTES + request_bytes) as u64);
         self.metrics.sent_bytes.inc_by(response_bytes as u64);
-        self.end(reply.as_ref().map_or_else(Status::code, |_| Code::Ok));
+        match reply {
+            Ok(_) => self.end(Code::Ok),
+            Err(status) => self.end(status.code()),
+        }
     }
 
     /// Records the call's result if these headers or trailers contain a gRPC status.
@@ -194,7 +197,8 @@ pub(crate) async fn count(State(metrics): State<CallMetrics>, request: Request, 
     })
 }
 
-type Labels<'a> = [(&'static str, &'a str); 4];
+/// The name and value of a metric label.
+type Label<'a> = (&'static str, &'a str);
 
 impl Collector for CallMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
@@ -208,7 +212,7 @@ impl Collector for CallMetrics {
             MetricType::Counter,
         )?;
         for method in &methods {
-            let labels = &labels(method, "")[1..];
+            let labels = method_labels(method);
             let count = ConstCounter::new(method.started.load(Ordering::Relaxed));
             count.encode(started.encode_family(&labels)?)?;
         }
@@ -221,7 +225,7 @@ impl Collector for CallMetrics {
         for method in &methods {
             for (code, count) in CODE_NAMES.iter().zip(&method.handled) {
                 let count = ConstCounter::new(count.load(Ordering::Relaxed));
-                count.encode(handled.encode_family(&labels(method, code))?)?;
+                count.encode(handled.encode_family(&labels_with_code(method, code))?)?;
             }
         }
         let mut seconds = encoder.encode_descriptor(
@@ -236,7 +240,7 @@ impl Collector for CallMetrics {
         {
             method
                 .seconds
-                .encode(seconds.encode_family(&&labels(method, "")[1..])?)?;
+                .encode(seconds.encode_family(&method_labels(method))?)?;
         }
         for (name, help, bytes) in [
             (
@@ -256,9 +260,13 @@ impl Collector for CallMetrics {
     }
 }
 
-fn labels<'a>(method: &'a MethodMetrics, code: &'a str) -> Labels<'a> {
+fn labels_with_code<'a>(method: &'a MethodMetrics, code: &'a str) -> [Label<'a>; 4] {
+    let [name, service, kind] = method_labels(method);
+    [("grpc_code", code), name, service, kind]
+}
+
+fn method_labels(method: &MethodMetrics) -> [Label<'_>; 3] {
     [
-        ("grpc_code", code),
         ("grpc_method", &method.name),
         ("grpc_service", &method.service),
         ("grpc_type", method.kind),

@@ -36,7 +36,7 @@ impl KvService {
 }
 
 /// The error for a reply whose type does not match the command, which indicates a bug.
-fn unexpected_reply() -> Status {
+pub(super) fn unexpected_reply() -> Status {
     Status::internal("the state machine returned an unexpected response")
 }
 

@@ -9,6 +9,7 @@ use tokio::sync::mpsc;
 use tokio_stream::{Stream, wrappers::ReceiverStream};
 use tonic::{Request, Response, Status, Streaming};
 
+use super::kv::unexpected_reply;
 use crate::{
     auth::Credential,
     lease::{lessor::Lessor, queue::PendingRenewal},
@@ -23,8 +24,12 @@ const REPLY_QUEUE_CAPACITY: usize = 16;
 /// Maximum number of renewals in flight on one stream.
 const MAX_IN_FLIGHT_RENEWALS: usize = 256;
 
-/// A renewal in flight: the response header, the lease id and the pending result.
-type InFlightRenewal = (Option<pb::ResponseHeader>, i64, PendingRenewal);
+/// A renewal that has been submitted, with the data that its response needs.
+struct InFlightRenewal {
+    header: Option<pb::ResponseHeader>,
+    id: i64,
+    pending: PendingRenewal,
+}
 
 /// Submits each request of a keep-alive stream to the lessor, without waiting for its result.
 async fn submit_renewals(
@@ -42,7 +47,12 @@ async fn submit_renewals(
             Ok(()) => lessor.renew(request.id).await,
             Err(error) => PendingRenewal::failed(error),
         };
-        if in_flight.send((header, request.id, pending)).await.is_err() {
+        let renewal = InFlightRenewal {
+            header,
+            id: request.id,
+            pending,
+        };
+        if in_flight.send(renewal).await.is_err() {
             return;
         }
     }
@@ -53,7 +63,7 @@ async fn send_replies(
     mut in_flight: mpsc::Receiver<InFlightRenewal>,
     replies: &mpsc::Sender<Result<pb::LeaseKeepAliveResponse, Status>>,
 ) {
-    while let Some((header, id, pending)) = in_flight.recv().await {
+    while let Some(InFlightRenewal { header, id, pending }) = in_flight.recv().await {
         let reply = match pending.wait().await {
             Ok(ttl) => Ok(pb::LeaseKeepAliveResponse { header, id, ttl }),
             Err(error) => Err(status(error)),
@@ -120,9 +130,7 @@ impl Lease for LeaseService {
                     return Ok(Response::new(reply));
                 }
                 Ok(_) => {
-                    return Err(Status::internal(
-                        "the state machine returned an unexpected response",
-                    ));
+                    return Err(unexpected_reply());
                 }
                 // The generated id is already in use; retry with another.
                 Err(OpError::LeaseExists) if generate_id => {}
@@ -153,9 +161,7 @@ impl Lease for LeaseService {
         let command = LogBody::Revoke(message);
         let reply = self.node.propose_for(&caller, command).await.map_err(status)?;
         let ReplyBody::Done(revision) = reply else {
-            return Err(Status::internal(
-                "the state machine returned an unexpected response",
-            ));
+            return Err(unexpected_reply());
         };
         Ok(Response::new(pb::LeaseRevokeResponse {
             header: self.node.header_at(revision),
@@ -182,9 +188,15 @@ impl Lease for LeaseService {
             .tasks
             .spawn("lease keep-alive stream", Kind::Background, async move {
                 let (in_flight, in_flight_rx) = mpsc::channel(MAX_IN_FLIGHT_RENEWALS);
+                // Pending responses are still sent after the client closes its side of the stream.
+                let serve = async {
+                    tokio::join!(
+                        submit_renewals(node, lessor, credential, requests, in_flight),
+                        send_replies(in_flight_rx, &replies)
+                    );
+                };
                 tokio::select! {
-                    // Pending responses are still sent after the client closes its side of the stream.
-                    () = async { tokio::join!(submit_renewals(node, lessor, credential, requests, in_flight), send_replies(in_flight_rx, &replies)); } => {}
+                    () = serve => {}
                     () = stop.stopping() => drop(replies.try_send(Err(status(OpError::Stopped)))),
                     () = leader_lost => drop(replies.try_send(Err(status(OpError::NoLeader)))),
                     () = replies.closed() => {}

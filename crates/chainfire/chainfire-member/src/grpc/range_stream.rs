@@ -87,14 +87,23 @@ async fn stream_chunks(node: &Node, caller: &Caller, range: Range, sender: &mpsc
             caller.recheck_read(&cursor.range.keys).map_err(status)?;
             Ok(chunk)
         });
-        let (chunk, is_last) = match chunk {
-            Ok((chunk, is_last)) => (Ok(chunk), is_last),
-            Err(error) => (Err(error), true),
+        let is_last = match &chunk {
+            Ok(chunk) => chunk.is_last,
+            Err(_) => true,
         };
-        if sender.send(chunk).await.is_err() || is_last {
+        let response = chunk.map(|chunk| pb::RangeStreamResponse {
+            range_response: Some(chunk.reply),
+        });
+        if sender.send(response).await.is_err() || is_last {
             return;
         }
     }
+}
+
+/// One message of the stream.
+struct Chunk {
+    reply: pb::RangeResponse,
+    is_last: bool,
 }
 
 /// The progress of one streamed range.
@@ -114,18 +123,17 @@ struct RangeCursor<'a> {
 }
 
 impl RangeCursor<'_> {
-    /// Returns the next chunk, and whether it is the last.
-    async fn next(&mut self) -> Result<(pb::RangeStreamResponse, bool), Status> {
+    async fn next(&mut self) -> Result<Chunk, Status> {
         if self.range.count_only {
             let outcome = self.count(self.range.keys.clone()).await?;
             self.header_revision = outcome.revision;
-            return Ok((self.final_chunk(Vec::new(), false, outcome.count), true));
+            return Ok(self.final_chunk(Vec::new(), false, outcome.count));
         }
         // A sort target without an order implies ascending order, which requires reading all pairs at once.
         if self.range.sort_target != SortTarget::Key {
             let all = self.node.read(&self.range).await?;
             self.header_revision = all.revision;
-            return Ok((self.final_chunk(all.kvs, all.more, all.count), true));
+            return Ok(self.final_chunk(all.kvs, all.more, all.count));
         }
         let (kvs, more) = self.page().await?;
         let pairs = u64::try_from(kvs.len()).unwrap_or(u64::MAX);
@@ -139,14 +147,17 @@ impl RangeCursor<'_> {
                 kvs: kvs.into_iter().map(convert::kv).collect(),
                 ..Default::default()
             };
-            return Ok((chunk_response(reply), false));
+            return Ok(Chunk {
+                reply,
+                is_last: false,
+            });
         }
         let unsent = if more {
             self.count(self.remaining_keys.clone()).await?.count
         } else {
             0
         };
-        Ok((self.final_chunk(kvs, more, self.sent_pairs + unsent), true))
+        Ok(self.final_chunk(kvs, more, self.sent_pairs + unsent))
     }
 
     /// Counts the keys of a range at the stream's revision.
@@ -184,18 +195,13 @@ impl RangeCursor<'_> {
         fetched.await?.ok_or_else(|| status(OpError::Compacted))
     }
 
-    fn final_chunk(&self, kvs: Vec<KeyValue>, more: bool, count: i64) -> pb::RangeStreamResponse {
-        chunk_response(pb::RangeResponse {
+    fn final_chunk(&self, kvs: Vec<KeyValue>, more: bool, count: i64) -> Chunk {
+        let reply = pb::RangeResponse {
             header: self.node.header_at(self.header_revision),
             kvs: kvs.into_iter().map(convert::kv).collect(),
             more,
             count,
-        })
-    }
-}
-
-fn chunk_response(reply: pb::RangeResponse) -> pb::RangeStreamResponse {
-    pb::RangeStreamResponse {
-        range_response: Some(reply),
+        };
+        Chunk { reply, is_last: true }
     }
 }

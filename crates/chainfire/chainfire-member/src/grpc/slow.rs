@@ -1,7 +1,7 @@
 //! Warns about slow key-value requests, with the messages that alerts on etcd's log look for.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_service::clock::now_s;
@@ -34,6 +34,24 @@ impl<'a> SlowRequestTimer<'a> {
             started: Instant::now(),
         }
     }
+
+    fn warn_if_slow(&self, took: Duration, expected: Duration, last_logged_s: &AtomicU64, message: &str) {
+        // Only standalone members log these. In Hearth, keys contain the names of tenants' resources, and
+        // health checks already report slow disks.
+        if took <= expected || !self.node.config.is_standalone() {
+            return;
+        }
+        let was_logged_this_second = last_logged_s.swap(now_s(), Ordering::Relaxed) == now_s();
+        if was_logged_this_second {
+            return;
+        }
+        let key = self
+            .key
+            .get(..MAX_LOGGED_KEY_BYTES)
+            .unwrap_or(&self.key)
+            .escape_ascii();
+        tracing::warn!(?took, "expected-duration" = ?expected, request = self.request, %key, "{message}");
+    }
 }
 
 impl Drop for SlowRequestTimer<'_> {
@@ -43,31 +61,17 @@ impl Drop for SlowRequestTimer<'_> {
         if took > node.tuning.slow_apply {
             node.shared.activity.slow_applies.inc();
         }
-        for (expected, last_s, message) in [
-            (
-                node.tuning.slow_apply,
-                &node.warnings.apply_s,
-                "apply request took too long",
-            ),
-            (
-                node.tuning.slow_request,
-                &node.warnings.request_s,
-                "request stats",
-            ),
-        ] {
-            // Only standalone members log these. In Hearth, keys contain the names of tenants' resources, and
-            // health checks already report slow disks.
-            if took > expected
-                && node.config.is_standalone()
-                && last_s.swap(now_s(), Ordering::Relaxed) != now_s()
-            {
-                let key = self
-                    .key
-                    .get(..MAX_LOGGED_KEY_BYTES)
-                    .unwrap_or(&self.key)
-                    .escape_ascii();
-                tracing::warn!(?took, "expected-duration" = ?expected, request = self.request, %key, "{message}");
-            }
-        }
+        self.warn_if_slow(
+            took,
+            node.tuning.slow_apply,
+            &node.warnings.apply_s,
+            "apply request took too long",
+        );
+        self.warn_if_slow(
+            took,
+            node.tuning.slow_request,
+            &node.warnings.request_s,
+            "request stats",
+        );
     }
 }

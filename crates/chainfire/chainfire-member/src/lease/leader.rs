@@ -1,7 +1,7 @@
 //! The leader's decisions about leases, as non-blocking steps. [`crate::lease::lessor`] drives them.
 //!
 //! ```text
-//!   elected ──barrier──> begin_leading ──> due / renew / remaining ... ──deposed──> end_leading
+//!   elected ──barrier──> begin_leading ──> next_lease_action / renew / remaining ... ──deposed──> end_leading
 //! ```
 //! Renewals and TTL queries are answered only after a read barrier in the same term.
 //!
@@ -69,7 +69,10 @@ impl LeaderLeases {
     /// Builds the entry that clears the checkpoints of leases whose renewal is waiting, if there are any.
     fn next_clear(&self, leases: &Leases) -> Option<CheckpointLeases> {
         let ids: Vec<i64> = self.to_clear.iter().take(MAX_LEASES_PER_CLEAR).copied().collect();
-        (!ids.is_empty()).then(|| CheckpointLeases {
+        if ids.is_empty() {
+            return None;
+        }
+        Some(CheckpointLeases {
             remaining_s: vec![0; ids.len()],
             grant_indexes: grant_indexes(leases, &ids),
             ids,
@@ -149,8 +152,10 @@ impl SharedState {
                 ids,
             });
         }
-        let checkpoint = leading.next_clear(store.leases());
-        if let Some(checkpoint) = checkpoint.or_else(|| leading.next_checkpoint(store.leases(), now_ms)) {
+        if let Some(clear) = leading.next_clear(store.leases()) {
+            return LeaseAction::Checkpoint(clear);
+        }
+        if let Some(checkpoint) = leading.next_checkpoint(store.leases(), now_ms) {
             return LeaseAction::Checkpoint(checkpoint);
         }
         let wait = leading.next_due_ms().map_or(MAX_WAIT, |next| {
@@ -231,8 +236,10 @@ impl SharedState {
             .as_ref()
             .filter(|leading| info.role == Role::Leader && leading.term == info.term)
             .ok_or(OpError::NotLeader)?;
-        let ttl_s = leading.timers.remaining_s(id, now_ms).filter(|_| exists);
-        Ok(ttl_s.unwrap_or(-1))
+        match leading.timers.remaining_s(id, now_ms) {
+            Some(ttl_s) if exists => Ok(ttl_s),
+            _ => Ok(-1),
+        }
     }
 }
 
@@ -385,20 +392,16 @@ mod tests {
         // The leader fails at 35 s, and its successor takes over at 40 s.
         fixture.set_time(40);
         fixture.shared.begin_leading(2);
-        assert_eq!(
-            (fixture.remaining_ttl(2, 7), fixture.remaining_ttl(2, 8)),
-            (30, 60)
-        );
+        assert_eq!(fixture.remaining_ttl(2, 7), 30);
+        assert_eq!(fixture.remaining_ttl(2, 8), 60);
         fixture.set_time(55);
         assert_eq!(fixture.checkpoint(2), [(7, 15)]);
         // The member restarts and immediately leads again.
         fixture.machine.persist().unwrap();
         (fixture.machine, fixture.shared) = open(&fixture.disk, &fixture.clock);
         fixture.shared.begin_leading(3);
-        assert_eq!(
-            (fixture.remaining_ttl(3, 7), fixture.remaining_ttl(3, 8)),
-            (15, 60)
-        );
+        assert_eq!(fixture.remaining_ttl(3, 7), 15);
+        assert_eq!(fixture.remaining_ttl(3, 8), 60);
         fixture.set_time(69);
         assert!(fixture.expired().is_empty());
         fixture.set_time(70);
@@ -481,7 +484,8 @@ mod tests {
         };
         fixture.apply(2, stale.into());
         let lease = fixture.shared.store().leases().get(7).cloned().unwrap();
-        assert_eq!((lease.ttl_s, lease.remaining_s), (10, 0));
+        assert_eq!(lease.ttl_s, 10);
+        assert_eq!(lease.remaining_s, 0);
         assert_eq!(fixture.shared.renew(&[7], leader(2)), Err(OpError::NotLeader));
         let follower = LeaderInfo {
             role: Role::Follower,

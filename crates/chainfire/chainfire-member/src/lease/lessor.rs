@@ -59,7 +59,7 @@ impl Lessor {
                 }
             };
             // Keep the timers for the whole term, because proposals in flight rely on their state.
-            let deposed = leader.wait_for(|latest| (latest.role, latest.term) != (info.role, info.term));
+            let deposed = leader.wait_for(|latest| latest.role != info.role || latest.term != info.term);
             tokio::select! {
                 () = self.node.tasks.stopping() => return,
                 () = lead => {}

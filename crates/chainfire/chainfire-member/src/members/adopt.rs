@@ -1,4 +1,5 @@
-//! Discovers the incarnation of the cluster that a member is joining.
+//! Discovers the incarnation of the cluster that a member is joining. An incarnation is the suffix that a
+//! restore or a recovery adds to the cluster's name.
 //!
 //! The cluster id is derived from the incarnation, so a member that does not know it would be rejected as
 //! belonging to another cluster.
@@ -32,6 +33,11 @@ pub(crate) fn cluster_mismatch_status(settings: &Chainfire) -> Status {
     status
 }
 
+/// Returns the cluster name that [`cluster_mismatch_status`] put into a rejection.
+fn cluster_name(status: &Status) -> Option<&str> {
+    status.metadata().get(CLUSTER_NAME_KEY)?.to_str().ok()
+}
+
 /// If this member has no data and is about to join a cluster, fetches and stores that cluster's incarnation.
 pub(crate) async fn learn_incarnation(config: &Config, dialer: &Dialer) -> Result<(), ServerError> {
     let directory = &config.service.data_dir;
@@ -48,26 +54,18 @@ pub(crate) async fn learn_incarnation(config: &Config, dialer: &Dialer) -> Resul
         token: join::read_token(settings.join_token_file.as_deref())?,
         ..JoinRequest::default()
     };
-    for member in settings
-        .members
-        .iter()
-        .filter(|member| member.name != settings.member)
-    {
+    for member in settings.other_members() {
         let Err(status) = join::send_request(&member.peer, dialer, &request).await else {
             continue;
         };
-        let Some(name) = status
-            .metadata()
-            .get(CLUSTER_NAME_KEY)
-            .and_then(|name| name.to_str().ok())
-        else {
+        let Some(name) = cluster_name(&status) else {
             continue;
         };
         let cluster_incarnation = name
             .strip_prefix(&settings.cluster)
             .and_then(|rest| rest.strip_prefix('#'));
-        if let Some(cluster_incarnation) =
-            cluster_incarnation.filter(|cluster_incarnation| incarnation::is_valid(cluster_incarnation))
+        if let Some(cluster_incarnation) = cluster_incarnation
+            && incarnation::is_valid(cluster_incarnation)
         {
             bootstrap::ensure_dir(directory)?;
             durable::write(&path, cluster_incarnation.as_bytes(), 0o666)
@@ -84,10 +82,14 @@ pub(crate) async fn learn_incarnation(config: &Config, dialer: &Dialer) -> Resul
 /// added again.
 pub async fn is_added_again(config: &Config, dialer: &Dialer) -> Result<bool, ServerError> {
     let settings = &config.chainfire;
-    let file = MemberFile::read(&config.service.data_dir)?;
-    let Some(file) = file.filter(|_| settings.initial_cluster_state == InitialState::Existing) else {
+    let Some(file) = MemberFile::read(&config.service.data_dir)? else {
         return Ok(false);
     };
+    if settings.initial_cluster_state != InitialState::Existing {
+        return Ok(false);
+    }
+
+    // The cluster must reject the old identity, and accept a member without an id at the same address.
     let old_member_request = JoinRequest {
         address: join::own_address(settings),
         member: file.id,
@@ -95,18 +97,11 @@ pub async fn is_added_again(config: &Config, dialer: &Dialer) -> Result<bool, Se
         level: FEATURE_LEVEL,
         ..JoinRequest::default()
     };
-    for member in settings
-        .members
-        .iter()
-        .filter(|member| member.name != settings.member)
-    {
+    for member in settings.other_members() {
         let Err(status) = join::send_request(&member.peer, dialer, &old_member_request).await else {
             continue;
         };
-        let name = status
-            .metadata()
-            .get(CLUSTER_NAME_KEY)
-            .and_then(|name| name.to_str().ok());
+        let name = cluster_name(&status);
         let cluster = match (PeerRejection::from_status(&status), name) {
             (Some(PeerRejection::Removed), _) => file.cluster,
             (Some(PeerRejection::WrongCluster), Some(name)) => Chainfire {

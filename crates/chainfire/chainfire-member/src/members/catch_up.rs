@@ -46,7 +46,11 @@ impl Node {
 pub(crate) async fn run(node: &Node) {
     let cannot_publish = || node.shared.members().level() < FEATURE_LEVEL;
     let barrier = async {
-        while !(cannot_publish() && node.read_barrier().await.is_ok() && cannot_publish()) {
+        loop {
+            // The level is checked again, because the entries that the barrier waits for may raise it.
+            if cannot_publish() && node.read_barrier().await.is_ok() && cannot_publish() {
+                break;
+            }
             sleep(POLL_INTERVAL).await;
         }
     };

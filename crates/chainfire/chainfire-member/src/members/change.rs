@@ -111,7 +111,7 @@ impl MembershipChanger {
 
     /// Validates and proposes a change. Fails with `NotLeader` unless this member is the leader.
     pub(crate) async fn change_as_leader(&self, change: &Change) -> Result<ChangeOutcome, OpError> {
-        let _turn = self.change_lock.lock().await;
+        let _guard = self.change_lock.lock().await;
         let deadline = Instant::now() + CHANGE_TIMEOUT;
         if let Change::Remove(id) = change {
             self.raise_level_without(*id, deadline).await?;
@@ -155,14 +155,15 @@ impl MembershipChanger {
     /// have responded. Without this step, an initial member that never starts could not be removed.
     async fn raise_level_without(&self, id: NodeId, deadline: Instant) -> Result<(), OpError> {
         let has_level = || self.node.shared.members().level() >= MEMBER_ENTRIES_LEVEL;
-        if has_level()
-            || !self
-                .view()
-                .await?
-                .members
-                .iter()
-                .any(|member| member.id == id && !member.active)
-        {
+        if has_level() {
+            return Ok(());
+        }
+        let view = self.view().await?;
+        let is_inactive = view
+            .members
+            .iter()
+            .any(|member| member.id == id && !member.active);
+        if !is_inactive {
             return Ok(());
         }
         let members = self.node.membership.borrow().clone();

@@ -61,6 +61,7 @@ fn admit(request: &JoinRequest, table: &MemberTable, members: &Membership) -> Re
     if table.is_removed(request.member) {
         return Err(PeerRejection::Removed.to_status());
     }
+    // A member that joins for the first time sends the id 0, and is matched by its address alone.
     let matching_member = members.members.iter().find(|member| {
         (request.member == 0 || member.id == request.member)
             && urls::overlap(&member.address, &request.address)
@@ -127,11 +128,7 @@ pub(crate) async fn join_cluster(
     let started = Instant::now();
     loop {
         let mut failures = Vec::new();
-        for member in config
-            .members
-            .iter()
-            .filter(|member| member.name != config.member)
-        {
+        for member in config.other_members() {
             match send_request(&member.peer, dialer, &request).await {
                 Ok(reply) => {
                     let members = reply.members.into_iter().map(|m| (m.id, m.address)).collect();
@@ -150,23 +147,19 @@ pub(crate) async fn join_cluster(
         {
             return Err(error);
         }
-        let time_limit = if not_added {
-            NOT_ADDED_TIMEOUT
-        } else {
-            JOIN_TIMEOUT
-        };
-        if started.elapsed() >= time_limit {
-            return Err(if not_added {
-                ServerError::NotAdded {
-                    member: config.member.clone(),
-                    peer: address,
-                }
-            } else {
-                let messages = failures
-                    .iter()
-                    .map(|(peer, error)| format!("{peer}: {}", chain(error)));
-                ServerError::JoinFailed(messages.collect::<Vec<_>>().join("; "))
+        let elapsed = started.elapsed();
+        if not_added && elapsed >= NOT_ADDED_TIMEOUT {
+            return Err(ServerError::NotAdded {
+                member: config.member.clone(),
+                peer: address,
             });
+        }
+        if elapsed >= JOIN_TIMEOUT {
+            let messages: Vec<String> = failures
+                .iter()
+                .map(|(peer, error)| format!("{peer}: {}", chain(error)))
+                .collect();
+            return Err(ServerError::JoinFailed(messages.join("; ")));
         }
         sleep(RETRY_INTERVAL).await;
     }
@@ -184,8 +177,13 @@ fn permanent_error(error: &Status, address: &str) -> Option<ServerError> {
         }
         Some(PeerRejection::UnknownMember) | None => {}
     }
-    matches!(error.code(), Code::Unauthenticated | Code::FailedPrecondition)
-        .then(|| ServerError::JoinFailed(format!("{address} is refused: {}", error.message())))
+    match error.code() {
+        Code::Unauthenticated | Code::FailedPrecondition => Some(ServerError::JoinFailed(format!(
+            "{address} is refused: {}",
+            error.message()
+        ))),
+        _ => None,
+    }
 }
 
 pub(super) async fn send_request(

@@ -97,7 +97,7 @@ impl LeaderView {
             return Ok(());
         }
         // The remaining active voters must form a majority of the remaining voters.
-        if self.active_voters() - 1 < 1 + (self.voters().count() - 1) / 2 {
+        if self.active_voters() - 1 < majority(self.voters().count() - 1) {
             return Err(OpError::Unhealthy);
         }
         Ok(())
@@ -106,8 +106,8 @@ impl LeaderView {
     /// Checks that this member can move to `address`.
     pub(crate) fn check_update(&self, id: NodeId, address: &str) -> Result<(), OpError> {
         self.get(id).ok_or(OpError::MemberNotFound)?;
-        let conflicts = |member: &&MemberStatus| member.id != id && urls::overlap(&member.address, address);
-        if self.members.iter().any(|member| conflicts(&member)) {
+        let conflicts = |member: &MemberStatus| member.id != id && urls::overlap(&member.address, address);
+        if self.members.iter().any(conflicts) {
             return Err(OpError::PeerUrlExists);
         }
         Ok(())

@@ -32,9 +32,10 @@ fn is_peer_url(url: &str) -> bool {
     };
     let bracketed = host.starts_with('[') && host.ends_with(']');
     let is_host_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
-    url.len() <= MAX_URL_BYTES
-        && port.parse::<u16>().is_ok_and(|port| port > 0)
-        && (bracketed && host.len() > 2 || !host.is_empty() && host.chars().all(is_host_char))
+    let is_ipv6 = bracketed && host.len() > "[]".len();
+    let is_name_or_ipv4 = !host.is_empty() && host.chars().all(is_host_char);
+    let is_valid_port = port.parse::<u16>().is_ok_and(|port| port > 0);
+    url.len() <= MAX_URL_BYTES && is_valid_port && (is_ipv6 || is_name_or_ipv4)
 }
 
 /// Splits an address into URLs for display. A bare `host:port` gets the scheme `https`.
@@ -105,6 +106,7 @@ mod tests {
             ["http://a:1", "https://b:2"]
         );
         assert_eq!(endpoints("http://a:1,b:2").collect::<Vec<_>>(), ["a:1", "b:2"]);
-        assert!(overlap("a:1", "https://b:2,http://a:1") && !overlap("a:1", "a:2"));
+        assert!(overlap("a:1", "https://b:2,http://a:1"));
+        assert!(!overlap("a:1", "a:2"));
     }
 }

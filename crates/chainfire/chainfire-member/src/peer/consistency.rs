@@ -38,6 +38,10 @@ const TIE_ATTEMPTS: usize = 10;
 const TIE_RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// How long to wait for the alarm to be committed. A diverged member stops afterwards in any case.
 const ALARM_TIMEOUT: Duration = Duration::from_secs(5);
+/// Requests the hash at a member's last applied index, because a higher index is capped to that.
+const LAST_APPLIED: u64 = u64::MAX;
+/// The member ID in an alarm whose cause cannot be attributed to one member.
+const UNKNOWN_MEMBER: NodeId = 0;
 
 /// This member's state has diverged from the majority's.
 #[derive(Debug, thiserror::Error)]
@@ -124,7 +128,7 @@ pub(crate) async fn run(node: &Node) -> Diverged {
         next_tick(CHECK_INTERVAL).await;
         let index = node
             .shared
-            .state_hash_at(u64::MAX)
+            .state_hash_at(LAST_APPLIED)
             .map(|state_hash| state_hash.index);
         // Nothing has been applied since all members last agreed.
         if index == last_agreed_index {
@@ -151,7 +155,7 @@ pub(crate) async fn run(node: &Node) -> Diverged {
                     "the members' states differ and no majority agrees: writes are refused until the alarm CORRUPT \
                      is disarmed"
                 );
-                raise_corrupt_alarm(node, 0).await;
+                raise_corrupt_alarm(node, UNKNOWN_MEMBER).await;
             }
             Some((index, Verdict::Agree)) => last_agreed_index = Some(index),
             Some((_, Verdict::Incomparable)) | None => {}
@@ -169,9 +173,10 @@ async fn check(node: &Node) -> Option<(u64, Verdict)> {
         .map(|member| member.id)
         .filter(|id| *id != node.id)
         .collect();
-    let mut newest = fetch_hashes(node, &others, u64::MAX).await;
+    // First round: find an index that a majority has applied.
+    let mut newest = fetch_hashes(node, &others, LAST_APPLIED).await;
     let all_responded = newest.len() == others.len();
-    let own_hash = node.shared.state_hash_at(u64::MAX)?;
+    let own_hash = node.shared.state_hash_at(LAST_APPLIED)?;
     newest.insert(node.id, own_hash);
     let index = common_index(own_hash.index, &newest, &voters)?;
     if newest
@@ -183,6 +188,7 @@ async fn check(node: &Node) -> Option<(u64, Verdict)> {
         }
         return Some((index, Verdict::Incomparable));
     }
+    // Second round: compare the hashes at that index.
     let caught_up: Vec<NodeId> = others
         .into_iter()
         .filter(|id| newest.get(id).is_some_and(|state_hash| state_hash.index >= index))

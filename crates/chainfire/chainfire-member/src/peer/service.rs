@@ -35,6 +35,7 @@ use crate::{
 
 /// Refuses a sender of another cluster, a removed member, and a member that has lost its disk.
 fn check_identity(sender: &Sender, cluster: u64, table: &MemberTable) -> Result<(), PeerRejection> {
+    // Earlier releases send no cluster id, which arrives as 0.
     if sender.cluster != 0 && sender.cluster != cluster {
         return Err(PeerRejection::WrongCluster);
     }
@@ -134,11 +135,11 @@ impl Peer for PeerService {
         check_member(&request)?;
         let mut frames = request.into_inner();
         let mut sender = None;
-        let foundation = self.node.tasks.dependency_group();
+        let peer_tasks = self.node.tasks.dependency_group();
         loop {
             let frame = tokio::select! {
                 frame = frames.message() => frame?,
-                () = foundation.stopping() => return Err(status(OpError::Stopped)),
+                () = peer_tasks.stopping() => return Err(status(OpError::Stopped)),
             };
             let Some(frame) = frame else { break };
             self.handle_frame(frame, &mut sender)?;

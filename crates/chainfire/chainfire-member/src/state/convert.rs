@@ -145,11 +145,11 @@ fn compare(message: pb::Compare) -> Result<Compare, OpError> {
 }
 
 /// Pairs each lease id with the log index of its grant, if the entry records one.
-fn lease_refs(ids: Vec<i64>, lives: Vec<u64>) -> impl Iterator<Item = LeaseRef> {
-    let mut lives = lives.into_iter();
+fn lease_refs(ids: Vec<i64>, grant_indexes: Vec<u64>) -> impl Iterator<Item = LeaseRef> {
+    let mut grant_indexes = grant_indexes.into_iter();
     ids.into_iter().map(move |id| LeaseRef {
         id,
-        generation: lives.next(),
+        generation: grant_indexes.next(),
     })
 }
 

@@ -70,21 +70,20 @@ mod tests {
             digest: Digest::resume(index * 7),
         };
         let mut digests = Digests::new(hash(5));
-        assert_eq!(
-            (digests.at(5), digests.at(4), digests.at(6)),
-            (Some(hash(5)), None, None)
-        );
+        assert_eq!(digests.at(5), Some(hash(5)));
+        assert_eq!(digests.at(4), None);
+        assert_eq!(digests.at(6), None);
         let last = 5 + MAX_RETAINED_HASHES as u64;
         for index in 6..=last {
             digests.push(hash(index));
         }
-        assert_eq!(
-            (digests.newest(), digests.at(last)),
-            (hash(last), Some(hash(last)))
-        );
-        assert_eq!((digests.at(5), digests.at(6)), (None, Some(hash(6))));
+        assert_eq!(digests.newest(), hash(last));
+        assert_eq!(digests.at(last), Some(hash(last)));
+        assert_eq!(digests.at(5), None);
+        assert_eq!(digests.at(6), Some(hash(6)));
         digests.push(hash(last + 2));
-        assert_eq!((digests.at(last), digests.at(last + 1)), (None, None));
+        assert_eq!(digests.at(last), None);
+        assert_eq!(digests.at(last + 1), None);
         assert_eq!(digests.at(last + 2), Some(hash(last + 2)));
     }
 }

@@ -97,6 +97,8 @@ fn add_versions(
 ) -> Result<(), StorageError> {
     let all_keys = KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
     let mut key = Vec::new();
+    // The current key's latest version so far at or before `compacted`. It is hashed only once the scan has
+    // passed all such versions.
     let mut compacted_version: Option<(EventRevision, HistoryRecord)> = None;
     let add = |digest: &mut Digest, key: &[u8], (position, record): (EventRevision, HistoryRecord)| {
         digest.add_version(key, &record.version(position), record.value_crc);

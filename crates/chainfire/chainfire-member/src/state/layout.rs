@@ -18,7 +18,7 @@ use std::ops::Bound;
 use chainfire_core::{EventRevision, KeyRange};
 
 /// Size of an encoded revision and sub-revision.
-const ENCODED_REVISION_BYTES: usize = 12;
+pub(crate) const ENCODED_REVISION_BYTES: usize = 12;
 /// Marks the end of an escaped key.
 const KEY_TERMINATOR: [u8; 2] = [0, 1];
 
@@ -69,8 +69,8 @@ pub(crate) fn history_key(key: &[u8], position: EventRevision) -> Vec<u8> {
 
 /// Splits a `history` key into its prefix and its revision.
 pub(crate) fn split_history_key(key: &[u8]) -> Option<(&[u8], EventRevision)> {
-    let (prefix, point) = key.split_at_checked(key.len().checked_sub(ENCODED_REVISION_BYTES)?)?;
-    Some((prefix, decode_revision(point)?))
+    let (prefix, position) = key.split_at_checked(key.len().checked_sub(ENCODED_REVISION_BYTES)?)?;
+    Some((prefix, decode_revision(position)?))
 }
 
 /// The inverse of [`history_prefix`]. Returns `None` if the prefix is malformed.
@@ -113,13 +113,15 @@ mod tests {
 
     #[test]
     fn encoded_revisions_sort_and_round_trip() {
-        let points = [(1, 0), (1, 1), (1, 256), (2, 0), (300, 0), (i64::MAX, u32::MAX)];
-        let points = points.map(|(main, sub)| EventRevision { main, sub });
-        let keys: Vec<[u8; ENCODED_REVISION_BYTES]> =
-            points.iter().map(|position| encode_revision(*position)).collect();
+        let positions = [(1, 0), (1, 1), (1, 256), (2, 0), (300, 0), (i64::MAX, u32::MAX)];
+        let positions = positions.map(|(main, sub)| EventRevision { main, sub });
+        let keys: Vec<[u8; ENCODED_REVISION_BYTES]> = positions
+            .iter()
+            .map(|position| encode_revision(*position))
+            .collect();
         assert!(keys.is_sorted());
-        for (point, key) in points.iter().zip(&keys) {
-            assert_eq!(decode_revision(key), Some(*point));
+        for (position, key) in positions.iter().zip(&keys) {
+            assert_eq!(decode_revision(key), Some(*position));
         }
         assert_eq!(decode_revision(b"short"), None);
     }
@@ -130,7 +132,7 @@ mod tests {
         prop::collection::vec(prop::sample::select(vec![0, 1, 2, b'a', 0xFE, 0xFF]), 1..6)
     }
 
-    fn point() -> impl Strategy<Value = EventRevision> {
+    fn position() -> impl Strategy<Value = EventRevision> {
         (0i64..1 << 62, any::<u32>()).prop_map(|(main, sub)| EventRevision { main, sub })
     }
 
@@ -146,16 +148,17 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 2000, ..ProptestConfig::default() })]
 
         #[test]
-        fn versions_sort_by_key_and_then_by_point(a in key(), b in key(), at_a in point(), at_b in point()) {
+        fn versions_sort_by_key_and_then_by_point(a in key(), b in key(), at_a in position(), at_b in position()) {
             let (first, second) = (history_key(&a, at_a), history_key(&b, at_b));
             prop_assert_eq!(first.cmp(&second), (&a, at_a).cmp(&(&b, at_b)));
             let (prefix, at) = split_history_key(&first).unwrap();
-            prop_assert_eq!((unescape(prefix), at), (Some(a.clone()), at_a));
+            prop_assert_eq!(unescape(prefix), Some(a.clone()));
+            prop_assert_eq!(at, at_a);
             prop_assert_eq!(first.starts_with(&history_prefix(&b)), a == b);
         }
 
         #[test]
-        fn bounds_hold_exactly_the_keys_of_the_range(start in key(), end in key(), kind in 0u8..3, k in key(), at in point()) {
+        fn bounds_hold_exactly_the_keys_of_the_range(start in key(), end in key(), kind in 0u8..3, k in key(), at in position()) {
             let end = match kind {
                 0 => Bytes::new(),
                 1 => Bytes::from_static(b"\0"),

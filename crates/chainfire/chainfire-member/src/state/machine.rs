@@ -2,6 +2,9 @@
 //!
 //! The Raft thread owns [`Machine`] and is the only writer. Services read [`SharedState`]: the index under a short lock,
 //! values from the engine without the lock, and recent changes from the ring.
+//!
+//! Each batch of entries is written atomically with its applied index. A crash may lose batches that were not
+//! synced yet; Raft then replays exactly those entries.
 
 use std::{
     any::Any,
@@ -561,31 +564,32 @@ impl StateMachine for Machine {
         let mut members = self.shared.members_mut();
         #[cfg(feature = "planted-bugs")]
         let applied_before = self.applied;
+        // Apply the entries in memory, and stage their writes.
         for entry in entries {
-            replies.push(
-                match apply_entry(&mut store, &mut members, entry, &mut state_hash)? {
-                    EntryOutcome::Nothing => Bytes::new(),
-                    EntryOutcome::Members(body) => ReplyRecord { body: Some(body) }.encode_to_vec().into(),
-                    EntryOutcome::Command(applied) => {
-                        if !applied.auth.is_empty() {
-                            last_auth_index = Some(entry.index);
-                        }
-                        self.shared.activity.record_applied(&applied);
-                        compacted |= applied.compacted.is_some();
-                        changes.extend(applied.changes);
-                        lease_changes.extend(applied.granted.map(LeaseChange::Granted));
-                        lease_changes.extend(applied.ended_leases.into_iter().map(LeaseChange::Ended));
-                        match self.apply_auth_changes(&mut store, entry.index, &applied.auth) {
-                            Some(token) => token_reply(token, store.revision()),
-                            None => encode_reply(applied.reply, store.revision()),
-                        }
+            let reply = match apply_entry(&mut store, &mut members, entry, &mut state_hash)? {
+                EntryOutcome::Nothing => Bytes::new(),
+                EntryOutcome::Members(body) => ReplyRecord { body: Some(body) }.encode_to_vec().into(),
+                EntryOutcome::Command(applied) => {
+                    if !applied.auth.is_empty() {
+                        last_auth_index = Some(entry.index);
                     }
-                },
-            );
+                    self.shared.activity.record_applied(&applied);
+                    compacted |= applied.compacted.is_some();
+                    changes.extend(applied.changes);
+                    lease_changes.extend(applied.granted.map(LeaseChange::Granted));
+                    lease_changes.extend(applied.ended_leases.into_iter().map(LeaseChange::Ended));
+                    match self.apply_auth_changes(&mut store, entry.index, &applied.auth) {
+                        Some(token) => token_reply(token, store.revision()),
+                        None => encode_reply(applied.reply, store.revision()),
+                    }
+                }
+            };
+            replies.push(reply);
             state_hash.index = entry.index;
             hashes.push(state_hash);
             self.applied = entry.index;
         }
+        // Commit the staged writes together with the applied index.
         let revision = store.revision();
         let meta = meta_record(&store, state_hash);
         #[cfg(feature = "planted-bugs")]
@@ -608,6 +612,7 @@ impl StateMachine for Machine {
         self.shared.cache_no_space_alarm(&store);
         drop(members);
         drop(store);
+        // Wake the reclaimer and the watchers, which do not need the locks.
         self.shared.record_batch(meta.stored_bytes, hashes, compacted);
         self.shared.publish(changes, revision);
         Ok(replies)

@@ -147,9 +147,10 @@ impl MemberTable {
     fn publish(&mut self, publish: Publish) -> Result<Vec<MemberWrite>, OpError> {
         // An initial member of a restored cluster has no record yet, although the level is already set.
         let existing = self.records.entry(publish.id).or_default();
-        let Some(mut record) = publish.record.filter(|_| !existing.removed) else {
+        if existing.removed {
             return Err(OpError::MemberNotFound);
-        };
+        }
+        let mut record = publish.record.ok_or(OpError::MemberNotFound)?;
         // A member that reuses its id with a new disk has lost the votes and entries that it acknowledged.
         if existing.disk != 0 && record.disk != existing.disk {
             return Err(OpError::MemberExists);
@@ -284,8 +285,12 @@ mod tests {
             Err(OpError::MemberNotFound),
             "removed"
         );
-        assert!(table.is_removed(3) && !table.is_removed(2) && table.get(4).is_none());
-        assert_eq!((table.level(), table.disk(1), table.disk(2)), (1, Some(7), None));
+        assert!(table.is_removed(3));
+        assert!(!table.is_removed(2));
+        assert!(table.get(4).is_none());
+        assert_eq!(table.level(), 1);
+        assert_eq!(table.disk(1), Some(7));
+        assert_eq!(table.disk(2), None);
         write(table.apply_membership(&membership(&[1, 2, 3])));
         assert!(table.is_removed(3), "a removed id stays removed");
         write(table.apply(publish(8, 1)).unwrap());

@@ -83,7 +83,7 @@ impl Reclaimer {
 
     /// Runs one step. Returns false if there is nothing more to do until the next compaction.
     pub(crate) fn step(&self) -> Result<bool, StorageError> {
-        let _gate = self.pause();
+        let _guard = self.pause();
         let compacted = self.tables.meta()?.map_or(-1, |meta| meta.compacted);
         let mut record = self.tables.reclaim_progress()?;
         if record.done >= compacted {

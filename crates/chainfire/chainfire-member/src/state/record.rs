@@ -386,7 +386,8 @@ mod tests {
         };
         for (bytes, lease) in [(24, lease(15, 9)), (16, lease(15, 0))] {
             let value = encode_lease(&lease);
-            assert_eq!((value.len(), decode_lease(7, &value)), (bytes, Some(lease)));
+            assert_eq!(value.len(), bytes);
+            assert_eq!(decode_lease(7, &value), Some(lease));
         }
         assert_eq!(decode_lease(7, &60_i64.to_be_bytes()), Some(lease(0, 0)));
         for bad in [&b""[..], b"1234567", b"123456789"] {

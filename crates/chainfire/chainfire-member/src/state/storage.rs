@@ -134,7 +134,10 @@ impl RevisionReader for EngineStore {
     }
 
     fn scan(&self, from: EventRevision, limit: usize) -> Result<Vec<(EventRevision, Event)>, StorageError> {
-        assert!(self.staged.is_empty(), "nobody scans in the middle of a round");
+        assert!(
+            self.staged.is_empty(),
+            "a scan must not run while writes are staged"
+        );
         self.tables.scan(from, limit)
     }
 

@@ -16,7 +16,8 @@ use crate::{
     auth,
     state::{
         layout::{
-            decode_revision, encode_revision, history_bounds, history_prefix, split_history_key, unescape,
+            ENCODED_REVISION_BYTES, decode_revision, encode_revision, history_bounds, history_prefix,
+            split_history_key, unescape,
         },
         members::MemberTable,
         record::{
@@ -289,7 +290,7 @@ impl Tables {
             }
             if should_seek {
                 key_scan.latest_visible = self.last_version(snapshot, &key_scan.prefix, revision)?;
-                start = Bound::Excluded([&key_scan.prefix[..], &[0xFF; 12]].concat());
+                start = Bound::Excluded([&key_scan.prefix[..], &[0xFF; ENCODED_REVISION_BYTES]].concat());
             }
             if key_scan.emit(visit)?.is_break() || !should_seek {
                 return Ok(());

@@ -90,10 +90,8 @@ fn all_keys() -> KeyRange {
 /// Asserts that reads at every revision return the same as the model.
 fn assert_matches_model(member: &Member, model: &Store<MemoryStore>) {
     let store = member.shared.store();
-    assert_eq!(
-        (store.revision(), store.compacted()),
-        (model.revision(), model.compacted())
-    );
+    assert_eq!(store.revision(), model.revision());
+    assert_eq!(store.compacted(), model.compacted());
     let keys = [
         all_keys(),
         KeyRange::new(Bytes::from_static(b"a"), Bytes::from_static(b"b")),
@@ -286,31 +284,31 @@ proptest! {
 
         // Every checksum must match that of a member that only applied the log, however far each has
         // reclaimed.
-        let mut straight = Member::new();
-        straight.log = member.log.clone();
-        straight.catch_up();
+        let mut reference = Member::new();
+        reference.log = member.log.clone();
+        reference.catch_up();
         if model.revision() > 1 {
             for revision in model.compacted().max(1)..=model.revision() {
                 prop_assert_eq!(
                     hash_kv(&member.shared.tables, revision).unwrap(),
-                    hash_kv(&straight.shared.tables, revision).unwrap()
+                    hash_kv(&reference.shared.tables, revision).unwrap()
                 );
             }
             prop_assert_eq!(
                 member.shared.state_hash_at(u64::MAX).unwrap(),
-                straight.shared.state_hash_at(u64::MAX).unwrap()
+                reference.shared.state_hash_at(u64::MAX).unwrap()
             );
         }
-        let hash = hash_all(&straight.shared.tables).unwrap();
+        let hash = hash_all(&reference.shared.tables).unwrap();
         member.reclaim();
-        straight.reclaim();
+        reference.reclaim();
         assert_matches_model(&member, &model);
-        prop_assert_eq!(hash_all(&straight.shared.tables).unwrap(), hash);
+        prop_assert_eq!(hash_all(&reference.shared.tables).unwrap(), hash);
         prop_assert_eq!(hash_all(&member.shared.tables).unwrap(), hash);
         // The bytes counted against the quota equal the bytes stored.
         let stored = stored_bytes(&member);
         prop_assert_eq!(member.shared.live_bytes(), stored);
-        prop_assert_eq!(straight.shared.live_bytes(), stored);
+        prop_assert_eq!(reference.shared.live_bytes(), stored);
 
         // A state from an earlier release is migrated, even if crashes interrupt the migration.
         if member.machine.applied_index() > 0 {

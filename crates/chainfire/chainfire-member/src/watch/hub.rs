@@ -69,11 +69,16 @@ impl Mailbox {
     }
 }
 
+struct StreamEntry {
+    mailbox: Arc<Mailbox>,
+    watch_ids: BTreeSet<i64>,
+}
+
 /// All registered streams and watchers. The matcher is keyed by stream id and watch id.
 #[derive(Default)]
 struct WatcherIndex {
     matcher: Matcher<(u64, i64)>,
-    streams: HashMap<u64, (Arc<Mailbox>, BTreeSet<i64>)>,
+    streams: HashMap<u64, StreamEntry>,
     next_stream: u64,
     /// All changes up to this revision have been marked.
     matched: i64,
@@ -146,7 +151,13 @@ impl Hub {
         let mut index = self.index();
         index.next_stream += 1;
         let stream = index.next_stream;
-        index.streams.insert(stream, (mailbox.clone(), BTreeSet::new()));
+        index.streams.insert(
+            stream,
+            StreamEntry {
+                mailbox: mailbox.clone(),
+                watch_ids: BTreeSet::new(),
+            },
+        );
         self.update_gauges(&index);
         drop(index);
         StreamRegistration {
@@ -202,8 +213,8 @@ impl Hub {
         index
             .matcher
             .for_each_affected(&page.changes, |(stream, id), mark| {
-                if let Some((mailbox, _)) = index.streams.get(&stream) {
-                    mailbox.mark(id, mark);
+                if let Some(entry) = index.streams.get(&stream) {
+                    entry.mailbox.mark(id, mark);
                 }
             });
         index.matched = page.through;
@@ -216,7 +227,7 @@ impl Hub {
         index
             .streams
             .values()
-            .for_each(|(mailbox, _)| mailbox.mark_all(mark));
+            .for_each(|entry| entry.mailbox.mark_all(mark));
         index.matched = mark.last;
         drop(index);
         self.0.matched.send_replace(mark.last);
@@ -245,8 +256,8 @@ impl StreamRegistration {
     pub(super) fn add_watcher(&self, id: i64, keys: &KeyRange) -> i64 {
         let mut index = self.hub.index();
         index.matcher.insert((self.stream, id), keys);
-        if let Some((_, ids)) = index.streams.get_mut(&self.stream) {
-            ids.insert(id);
+        if let Some(entry) = index.streams.get_mut(&self.stream) {
+            entry.watch_ids.insert(id);
         }
         self.hub.update_gauges(&index);
         index.matched
@@ -255,8 +266,8 @@ impl StreamRegistration {
     pub(super) fn remove_watcher(&self, id: i64) {
         let mut index = self.hub.index();
         index.matcher.remove((self.stream, id));
-        if let Some((_, ids)) = index.streams.get_mut(&self.stream) {
-            ids.remove(&id);
+        if let Some(entry) = index.streams.get_mut(&self.stream) {
+            entry.watch_ids.remove(&id);
         }
         self.hub.update_gauges(&index);
     }
@@ -296,8 +307,8 @@ impl StreamRegistration {
 impl Drop for StreamRegistration {
     fn drop(&mut self) {
         let mut index = self.hub.index();
-        if let Some((_, ids)) = index.streams.remove(&self.stream) {
-            for id in ids {
+        if let Some(entry) = index.streams.remove(&self.stream) {
+            for id in entry.watch_ids {
                 index.matcher.remove((self.stream, id));
             }
         }

@@ -1,4 +1,5 @@
-//! One watch stream: drives the pure core and sends the responses that it produces.
+//! One watch stream: drives the stream's state machine in `chainfire-core` (the core), and sends the
+//! responses that it produces. A mark is the hub's notice that a watcher's keys have changed.
 //!
 //! A client that does not read uses at most [`QUEUE_BYTES`] in the queue, one pending response
 //! ([`PAGE_BYTES`], or one revision if that is larger), and the connection's buffers (one encoded response
@@ -47,7 +48,7 @@ const QUEUE_BYTES: usize = 64 << 10;
 const MIN_RESPONSE_COST: usize = 512;
 /// The stream's requests are not read while this many control responses, such as create and cancel
 /// acknowledgements, are waiting to be sent.
-const MAX_ANNOUNCEMENTS: usize = 128;
+const MAX_CONTROL_RESPONSES: usize = 128;
 /// Delay before each page from storage, taken while holding the catch-up permit. It leaves CPU time for
 /// writes and for the client to process the previous page. Without it, server and client would use all CPUs
 /// until the watcher has caught up.
@@ -123,7 +124,7 @@ impl Session {
             responses,
         };
         // The queue space is released when the connection takes the response.
-        let response_stream = ReceiverStream::new(queue).map(|(response, _share)| match response {
+        let response_stream = ReceiverStream::new(queue).map(|(response, _permit)| match response {
             Ok(response) => Ok(*response),
             Err(status) => Err(*status),
         });
@@ -185,7 +186,8 @@ impl Session {
                     catch_up_permit
                 }));
             }
-            let accepts_requests = requests_open && self.core.queued_response_count() < MAX_ANNOUNCEMENTS;
+            let accepts_requests = requests_open && self.core.queued_response_count() < MAX_CONTROL_RESPONSES;
+            let can_pull = self.pending_response.is_none();
             tokio::select! {
                 request = requests.next(), if accepts_requests => match request.transpose() {
                     Ok(Some(request)) => self.handle_request(request).await,
@@ -193,15 +195,16 @@ impl Session {
                     Ok(None) => requests_open = false,
                     Err(_) => return Err(StreamEnded),
                 },
-                share = reserve_queue_space(&self.queue_space, self.pending_response.as_ref()) => self.send(share)?,
+                permit = reserve_queue_space(&self.queue_space, self.pending_response.as_ref()) => self.send(permit)?,
                 () = self.registration.wait_for_mark() => self.needs_poll = true,
                 // While a response is pending the core gets no marks, so this branch would be ready again
                 // immediately.
-                () = self.registration.wait_for_revision(self.core.awaited_revision()), if self.pending_response.is_none() => self.needs_poll = true,
-                held = async { catch_up_permit.as_mut()?.await }, if catch_up_permit.is_some() && self.pending_response.is_none() => {
+                () = self.registration.wait_for_revision(self.core.awaited_revision()), if can_pull => {
+                    self.needs_poll = true;
+                }
+                permit = async { catch_up_permit.as_mut()?.await }, if catch_up_permit.is_some() && can_pull => {
                     catch_up_permit = None;
-                    let Some(held) = held else { return Err(StreamEnded) };
-                    self.catch_up(held).await?;
+                    self.catch_up(permit.ok_or(StreamEnded)?).await?;
                 }
                 signal = signals.next() => match signal {
                     Some(Signal::ProgressDue) => {
@@ -352,7 +355,7 @@ impl Session {
             let has_watcher_events = |response: &mut Response| {
                 response.watch_id == id && matches!(response.kind, ResponseKind::Events { .. })
             };
-            let _kept_back = self.pending_response.take_if(has_watcher_events);
+            let _discarded = self.pending_response.take_if(has_watcher_events);
         }
     }
 
