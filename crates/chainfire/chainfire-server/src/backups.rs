@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use chainfire_member::state::machine::SharedState;
 use chainfire_member::{
     node::{GROUP, Node},
     state::error::StorageError,
@@ -99,37 +100,45 @@ async fn create_backup(node: &Node, dir: &Path) -> Result<(PathBuf, BackupInfo),
     };
     let shared = node.shared.clone();
     let dir = dir.to_owned();
-    let work = move || {
-        let snapshot = capture_snapshot(&shared, origin)?;
-        let seconds = hearth_service::clock::now_s();
-        // The timestamp has ten digits until the year 2286, so names sort by age.
-        let name = format!(
-            "{}-{seconds}-r{}.{EXTENSION}",
-            snapshot.header.member, snapshot.header.revision
-        );
-        let path = dir.join(&name);
-        let part_path = dir.join(name + ".part");
-        let write_error = |source| ScheduleError::Write {
-            path: part_path.clone(),
-            source,
-        };
-        durable::create_dir_all(&dir, durable::DEFAULT_DIR_MODE).map_err(write_error)?;
-        let mut file = File::create(&part_path).map_err(write_error)?;
-        let write_outcome = snapshot.write(|bytes| file.write_all(bytes));
-        let write_result = match write_outcome {
-            Ok(()) => Ok(()),
-            Err(BackupWriteError::Engine(error)) => Err(ScheduleError::State(error.to_string())),
-            Err(BackupWriteError::Sink(error)) => Err(write_error(error)),
-        };
-        let check_result = write_result.and_then(|()| Ok(check_backup(&part_path)?));
-        let info = check_result.inspect_err(|_| drop(fs::remove_file(&part_path)))?;
-        let commit_result = durable::commit(&file, &part_path, &path).map_err(write_error);
-        commit_result.inspect_err(|_| drop(fs::remove_file(&part_path)))?;
-        Ok((path, info))
-    };
-    tokio::task::spawn_blocking(work)
+    tokio::task::spawn_blocking(move || write_backup(&shared, origin, &dir))
         .await
         .unwrap_or(Err(ScheduleError::Stopping))
+}
+
+/// The blocking part of [`create_backup`].
+fn write_backup(
+    shared: &SharedState,
+    origin: BackupOrigin,
+    dir: &Path,
+) -> Result<(PathBuf, BackupInfo), ScheduleError> {
+    let snapshot = capture_snapshot(shared, origin)?;
+    let seconds = hearth_service::clock::now_s();
+    // The timestamp has ten digits until the year 2286, so names sort by age.
+    let name = format!(
+        "{}-{seconds}-r{}.{EXTENSION}",
+        snapshot.header.member, snapshot.header.revision
+    );
+    let path = dir.join(&name);
+    let part_path = dir.join(name + ".part");
+    let write_error = |source| ScheduleError::Write {
+        path: part_path.clone(),
+        source,
+    };
+
+    durable::create_dir_all(dir, durable::DEFAULT_DIR_MODE).map_err(write_error)?;
+    let mut file = File::create(&part_path).map_err(write_error)?;
+    let write_outcome = snapshot.write(|bytes| file.write_all(bytes));
+    let write_result = match write_outcome {
+        Ok(()) => Ok(()),
+        Err(BackupWriteError::Engine(error)) => Err(ScheduleError::State(error.to_string())),
+        Err(BackupWriteError::Sink(error)) => Err(write_error(error)),
+    };
+
+    let check_result = write_result.and_then(|()| Ok(check_backup(&part_path)?));
+    let info = check_result.inspect_err(|_| drop(fs::remove_file(&part_path)))?;
+    let commit_result = durable::commit(&file, &part_path, &path).map_err(write_error);
+    commit_result.inspect_err(|_| drop(fs::remove_file(&part_path)))?;
+    Ok((path, info))
 }
 
 /// Removes all but the newest `keep` backups of this member.

@@ -77,16 +77,23 @@ fn query_values<'a>(query: Option<&'a str>, param: &str) -> BTreeSet<&'a str> {
         .collect()
 }
 
-async fn read(node: &Node, linearizable: bool) -> Result<(), String> {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Consistency {
+    Linearizable,
+    Serializable,
+}
+
+/// Reads one key, to prove that the member can serve reads.
+async fn read(node: &Node, consistency: Consistency) -> Result<(), String> {
     let read = async {
-        if linearizable {
+        if consistency == Consistency::Linearizable {
             node.read_barrier()
                 .await
                 .map_err(|error| error.text().to_owned())?;
         }
         let range = Range::for_keys(KeyRange::single("health".into()));
-        let read = node.read(&range).await;
-        read.map(drop).map_err(|error| error.message().to_owned())
+        let result = node.read(&range).await;
+        result.map(drop).map_err(|error| error.message().to_owned())
     };
     timeout(READ_TIMEOUT, read)
         .await
@@ -115,8 +122,8 @@ impl Check {
                 }
             }
             Check::LinearizableRead if !node.has_state() => Err(NO_STATE_MESSAGE.to_owned()),
-            Check::LinearizableRead => read(node, true).await,
-            Check::SerializableRead => read(node, false).await,
+            Check::LinearizableRead => read(node, Consistency::Linearizable).await,
+            Check::SerializableRead => read(node, Consistency::Serializable).await,
             Check::NonLearner => {
                 let status = node.raft.status(GROUP).await.ok_or("the member stops")?;
                 let member = status.membership.get(node.id);
@@ -148,8 +155,13 @@ async fn health(State(node): State<Node>, RawQuery(query): RawQuery) -> Response
     } else if !node.has_state() {
         Some(NO_STATE_MESSAGE.to_owned())
     } else {
-        let read = read(&node, !serializable).await;
-        read.err().map(|error| format!("RANGE ERROR:{error}"))
+        let consistency = if serializable {
+            Consistency::Serializable
+        } else {
+            Consistency::Linearizable
+        };
+        let result = read(&node, consistency).await;
+        result.err().map(|error| format!("RANGE ERROR:{error}"))
     };
     let reason = failure.clone().unwrap_or_default();
     let healthy = failure.is_none();

@@ -99,10 +99,10 @@ async fn run_with(config: Config, tasks: Tasks, storage: LogStorage) -> Result<(
         max_connections: MAX_PEERS,
         ..ServeOptions::tls(identity, ClientAuth::Required)
     };
-    let foundation = tasks.dependency_group();
+    let peer_tasks = tasks.dependency_group();
     let peer_port = peer_port.with_dispatch(Dispatch::Inline);
-    let peers = serve(peer_port, started.peer_router, options, foundation.clone());
-    foundation.spawn("peer port", Kind::Critical, async move { Ok(peers.await?) });
+    let peers = serve(peer_port, started.peer_router, options, peer_tasks.clone());
+    peer_tasks.spawn("peer port", Kind::Critical, async move { Ok(peers.await?) });
     Ok(())
 }
 
@@ -137,7 +137,7 @@ pub(crate) struct StartedMember {
     pub(crate) client_dispatch: Dispatch,
     /// Serves only the probes and metrics.
     pub(crate) probe_router: Router,
-    /// Must be served in the foundation task group (`Tasks::dependency_group`).
+    /// Must be served in the tasks that stop last (`Tasks::dependency_group`).
     pub(crate) peer_router: Router,
     pub(crate) max_clients: usize,
     /// How long in-flight client calls may take to finish at shutdown.

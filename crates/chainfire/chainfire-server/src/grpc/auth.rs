@@ -166,8 +166,8 @@ impl AuthRpc for AuthService {
         let message = request.into_inner();
         self.node.read_barrier().await.map_err(status)?;
         for _ in 0..MAX_PASSWORD_CHECKS {
-            let revision = self.check_password(&message.name, &message.password).await?;
-            if let Some((revision, token)) = self.issue_token(&message.name, revision).await? {
+            let auth_revision = self.check_password(&message.name, &message.password).await?;
+            if let Some((revision, token)) = self.issue_token(&message.name, auth_revision).await? {
                 return Ok(Response::new(pb::AuthenticateResponse {
                     header: self.node.header_at(revision),
                     token,

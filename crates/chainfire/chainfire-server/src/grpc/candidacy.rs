@@ -151,17 +151,17 @@ impl Candidate {
             lease,
             ..Default::default()
         };
-        let extra_read = extra_read.map(|range| op(Op::RequestRange(range)));
+        let mut success = vec![op(Op::RequestPut(put))];
+        let mut failure = vec![op(Op::RequestRange(get_key_request(&key)))];
+        if let Some(range) = extra_read {
+            success.push(op(Op::RequestRange(range.clone())));
+            failure.push(op(Op::RequestRange(range)));
+        }
         let txn = pb::TxnRequest {
+            // A create revision of 0 means that the key does not exist.
             compare: vec![created_at(&key, 0)],
-            success: [op(Op::RequestPut(put))]
-                .into_iter()
-                .chain(extra_read.clone())
-                .collect(),
-            failure: [op(Op::RequestRange(get_key_request(&key)))]
-                .into_iter()
-                .chain(extra_read)
-                .collect(),
+            success,
+            failure,
         };
         let reply = local.kv().txn(txn).await.map_err(relay_status)?.into_inner();
         let revision = if reply.succeeded {
@@ -321,7 +321,9 @@ mod tests {
         assert_eq!(candidate_key(b"my lock", 0x22_09a2), "my lock/2209a2");
         assert_eq!(candidate_key(b"", -1), "/-1");
         let (first, end) = candidate_range(b"a");
-        assert!(first < candidate_key(b"a", 1) && candidate_key(b"a", i64::MAX) < end);
-        assert!(end > first && candidate_key(b"aa", 1) > end);
+        assert!(first < candidate_key(b"a", 1));
+        assert!(candidate_key(b"a", i64::MAX) < end);
+        assert!(end > first);
+        assert!(candidate_key(b"aa", 1) > end);
     }
 }

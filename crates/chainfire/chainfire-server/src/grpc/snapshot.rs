@@ -109,18 +109,21 @@ struct Chunker<'a> {
 impl Chunker<'_> {
     fn push(&mut self, mut bytes: &[u8]) -> Result<(), String> {
         while !bytes.is_empty() {
-            let before_trailer = usize::try_from(self.remaining.saturating_sub(self.trailer_bytes))
-                .ok()
-                .filter(|bytes| *bytes > 0);
-            let capacity = (CHUNK_BYTES - self.buffer.len()).min(before_trailer.unwrap_or(usize::MAX));
+            let mut capacity = CHUNK_BYTES - self.buffer.len();
+            // A chunk must not span the start of the trailer.
+            let before_trailer = self.remaining.saturating_sub(self.trailer_bytes);
+            if before_trailer > 0 {
+                capacity = capacity.min(usize::try_from(before_trailer).unwrap_or(usize::MAX));
+            }
             let (head, tail) = bytes.split_at(capacity.min(bytes.len()));
             self.buffer.extend_from_slice(head);
             self.remaining = self.remaining.saturating_sub(head.len() as u64);
             bytes = tail;
-            if self.buffer.len() == CHUNK_BYTES || self.remaining == self.trailer_bytes || self.remaining == 0
-            {
+            let is_end_of_section = self.remaining == self.trailer_bytes || self.remaining == 0;
+            if self.buffer.len() == CHUNK_BYTES || is_end_of_section {
+                let is_trailer = self.remaining < self.trailer_bytes;
                 let chunk = pb::SnapshotResponse {
-                    header: self.header.filter(|_| self.remaining >= self.trailer_bytes),
+                    header: if is_trailer { None } else { self.header },
                     remaining_bytes: self.remaining,
                     blob: std::mem::replace(&mut self.buffer, Vec::with_capacity(CHUNK_BYTES)).into(),
                     version: ETCD_VERSION.to_owned(),

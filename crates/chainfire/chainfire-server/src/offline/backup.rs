@@ -102,10 +102,10 @@ pub(crate) fn check_with(path: &Path, checksum: Checksum) -> Result<BackupInfo, 
     }
     let mut check = chainfire_member::state::record_check::RecordCheck::default();
     let info = read_backup(path, |exported| {
-        let pairs = exported.pairs.iter();
-        pairs
-            .into_iter()
-            .try_for_each(|(key, value)| check.check_record(&exported.keyspace, key, value))
+        for (key, value) in &exported.pairs {
+            check.check_record(&exported.keyspace, key, value)?;
+        }
+        Ok(())
     })?;
     check
         .check_header(info.revision, info.raft_index)
@@ -146,6 +146,18 @@ pub(crate) fn read_backup(
         bytes: file.length,
         sha256,
     })
+}
+
+/// Whether a file starts with the signature of a common compression format.
+fn is_compressed(start: &[u8]) -> bool {
+    const GZIP: &[u8] = b"\x1f\x8b";
+    const ZIP: &[u8] = b"PK\x03\x04";
+    const ZSTD: &[u8] = b"\x28\xb5\x2f\xfd";
+    const XZ: &[u8] = b"\xfd7z";
+    const BZIP2: &[u8] = b"BZh";
+    [GZIP, ZIP, ZSTD, XZ, BZIP2]
+        .iter()
+        .any(|signature| start.starts_with(signature))
 }
 
 /// A backup file reader that hashes the bytes as it reads them.
@@ -208,13 +220,10 @@ impl HashingReader {
         self.read_exact(&mut prefix)?;
         let (magic, rest) = prefix.split_at(MAGIC.len());
         if magic != MAGIC {
-            let reason = match magic {
-                [0x1f, 0x8b, ..]
-                | [b'P', b'K', 3, 4, ..]
-                | [0x28, 0xb5, 0x2f, 0xfd, ..]
-                | [0xfd, b'7', b'z', ..]
-                | [b'B', b'Z', b'h', ..] => "it is compressed; unpack it first",
-                _ => "its header is unknown, and it is no snapshot of etcd (a bbolt file) either",
+            let reason = if is_compressed(magic) {
+                "it is compressed; unpack it first"
+            } else {
+                "its header is unknown, and it is no snapshot of etcd (a bbolt file) either"
             }
             .to_owned();
             let path = self.path.clone();

@@ -114,6 +114,7 @@ pub(crate) fn swap_in(dir: &Path, stamp: &str) -> Result<Option<PathBuf>, DataDi
             return Ok(Some(name));
         }
     }
+    // After an exchange, the old data is at the staging path.
     let mut old_data_dir = None;
     if staging.exists() {
         if is_empty(&staging)? {
@@ -171,7 +172,9 @@ pub(crate) fn copy(from: &Path, to: &Path) -> Result<(), DataDirError> {
     fs::create_dir_all(to).map_err(io_error("create the directory", to))?;
     for entry in fs::read_dir(from).map_err(io_error("inspect", from))? {
         let path = entry.map_err(io_error("inspect", from))?.path();
-        if let (true, Some(name)) = (path.is_file(), path.file_name()) {
+        if path.is_file()
+            && let Some(name) = path.file_name()
+        {
             fs::copy(&path, to.join(name)).map_err(io_error("copy", &path))?;
         }
     }

@@ -144,9 +144,9 @@ fn read_state_and_log(config: &Config, inspection: &mut Inspection) -> Result<()
         .collect();
     // The log must continue the state without a gap, and the state must not be ahead of the log. A state that
     // was never written is valid as long as the log still starts at its beginning.
-    if inspection.applied + 1 < log.first_index && log.first_index > super::build::FIRST_ENTRY + 1
-        || inspection.applied > log.last_index
-    {
+    let is_log_truncated = log.first_index > super::build::FIRST_ENTRY + 1;
+    let has_gap = is_log_truncated && inspection.applied + 1 < log.first_index;
+    if has_gap || inspection.applied > log.last_index {
         return Err(OfflineError::State {
             member: member.clone(),
             reason: format!(
@@ -217,7 +217,8 @@ fn unlisted_members(config: &Config) -> Vec<Member> {
             .all(|member| !urls::overlap(&member.peer, peer))
     };
     let member = |peer: String| {
-        let name = urls::endpoints(&peer).next()?.rsplit_once(':')?.0.to_owned();
+        let (host, _port) = urls::endpoints(&peer).next()?.rsplit_once(':')?;
+        let name = host.to_owned();
         Some(Member {
             client: format!("{name}:{}", settings.listen_client.port()),
             name,

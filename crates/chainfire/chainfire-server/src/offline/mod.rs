@@ -12,7 +12,7 @@
 //! 1. The result is a new cluster with new IDs. Unless the revision bump is 0, its revision jumps far ahead
 //!    and all earlier history is compacted.
 //! 2. Old data is never modified or deleted. A new data directory is built next to the old one and then
-//!    swapped in (see `folder`). Recovery replays the log on a copy.
+//!    swapped in (see `data_dir`). Recovery replays the log on a copy.
 //! 3. All members of the new cluster start with identical state and the same first log entry.
 
 mod backup;

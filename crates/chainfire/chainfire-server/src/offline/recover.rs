@@ -74,7 +74,12 @@ pub struct RecoveryReport {
 pub fn recover(configs: &[Config], options: &RecoverOptions) -> Result<RecoveryReport, OfflineError> {
     build::check_configs(configs)?;
     if let Some(incarnation) = interrupted_incarnation(configs)? {
-        return finish(configs, &incarnation, options, true);
+        let mut report = finish(configs, &incarnation, options)?;
+        report.resumed = true;
+        if let Some(config) = configs.first() {
+            report.revision = stored_revision(config)?;
+        }
+        return Ok(report);
     }
     for config in configs {
         data_dir::remove_marker(&config.service.data_dir)?;
@@ -93,11 +98,13 @@ pub fn recover(configs: &[Config], options: &RecoverOptions) -> Result<RecoveryR
         .iter()
         .map(|config| config.chainfire.member.clone())
         .collect();
+    // Build the new state from a copy of the survivor's state and log.
     let survivor_build = DataDirBuilder::begin(survivor)?;
     survivor_build.copy_from(&survivor_state)?;
     let replayed = replay(survivor, &survivor_build)?;
     let revision = survivor_build.rebase(options.bump)?;
     survivor_build.begin_log(&options.incarnation, &names)?;
+    // Every other member starts with a copy of that state.
     let mut builds = Vec::new();
     for other in others {
         let build = DataDirBuilder::begin(other)?;
@@ -109,7 +116,7 @@ pub fn recover(configs: &[Config], options: &RecoverOptions) -> Result<RecoveryR
     for build in builds {
         build.complete(&options.incarnation)?;
     }
-    let recovered = finish(configs, &options.incarnation, options, false)?;
+    let recovered = finish(configs, &options.incarnation, options)?;
     Ok(RecoveryReport {
         survivor: Some(survivor.chainfire.member.clone()),
         inspections,
@@ -145,12 +152,19 @@ fn interrupted_incarnation(configs: &[Config]) -> Result<Option<String>, Offline
     Ok(Some(token))
 }
 
-/// Swaps in all staging directories and builds the report.
+fn stored_revision(config: &Config) -> Result<i64, OfflineError> {
+    let meta = open_state(config)?
+        .meta()
+        .map_err(|error| OfflineError::storage(&config.chainfire.member, &error))?;
+    Ok(meta.map_or(0, |meta| meta.revision))
+}
+
+/// Swaps in all staging directories and builds the report. The caller adds the revision and what it knows
+/// about the survivor.
 fn finish(
     configs: &[Config],
     incarnation: &str,
     options: &RecoverOptions,
-    resumed: bool,
 ) -> Result<RecoveryReport, OfflineError> {
     let mut old_data_dirs = Vec::new();
     for config in configs {
@@ -163,13 +177,6 @@ fn finish(
     let first = configs.first().map(|config| &config.chainfire);
     let configured = first.into_iter().flat_map(|first| &first.members);
     let configured = configured.map(|member| member.name.clone());
-    let revision = match configs.first() {
-        Some(config) if resumed => open_state(config)?
-            .meta()
-            .map_err(|error| OfflineError::storage(&config.chainfire.member, &error))?
-            .map_or(0, |meta| meta.revision),
-        _ => 0,
-    };
     Ok(RecoveryReport {
         survivor: None,
         inspections: Vec::new(),
@@ -179,10 +186,10 @@ fn finish(
         cluster_id: first.map_or(0, |first| {
             incarnation::apply_to_config(first, incarnation).cluster_id()
         }),
-        revision,
+        revision: 0,
         replayed: 0,
         old_data_dirs,
-        resumed,
+        resumed: false,
     })
 }
 
@@ -229,22 +236,25 @@ pub(super) fn choose_survivor<'a>(
             .find(|config| config.chainfire.member == best.member)
     })
     .ok_or_else(|| OfflineError::NoSurvivor {
-        details: inspections
-            .iter()
-            .map(|inspection| {
-                let reason = inspection
-                    .problem
-                    .clone()
-                    .unwrap_or_else(|| format!("{:?}", inspection.condition));
-                format!(
-                    "  {}: {}: {reason}",
-                    inspection.member,
-                    inspection.data_dir.display()
-                )
-            })
-            .collect::<Vec<_>>()
-            .join("\n"),
+        details: describe_problems(inspections),
     })
+}
+
+/// Returns one line for each data directory, with its problem or else its condition.
+fn describe_problems(inspections: &[Inspection]) -> String {
+    let mut lines = Vec::new();
+    for inspection in inspections {
+        let reason = match &inspection.problem {
+            Some(problem) => problem.clone(),
+            None => format!("{:?}", inspection.condition),
+        };
+        lines.push(format!(
+            "  {}: {}: {reason}",
+            inspection.member,
+            inspection.data_dir.display()
+        ));
+    }
+    lines.join("\n")
 }
 
 /// Opens, and thereby locks, the states of the members that are about to be replaced. Unusable states are
@@ -272,10 +282,10 @@ fn replay(survivor: &Config, build: &DataDirBuilder<'_>) -> Result<u64, OfflineE
     let machine = build.open_state_machine()?;
     let applied_before = raft_host::StateMachine::applied_index(&machine);
     let member_file = MemberFile::read(dir).map_err(|error| OfflineError::state(member, &error))?;
-    let own_id = member_file.map_or_else(
-        || incarnation::apply_to_config(&survivor.chainfire, &old_incarnation).node_id(member),
-        |file| file.id,
-    );
+    let own_id = match member_file {
+        Some(file) => file.id,
+        None => incarnation::apply_to_config(&survivor.chainfire, &old_incarnation).node_id(member),
+    };
     let host = HostConfig {
         node: own_id,
         log_dir: copy.clone(),

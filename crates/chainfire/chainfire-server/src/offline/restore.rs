@@ -82,22 +82,10 @@ pub fn restore_with(
         .unwrap_or_default();
     let incarnation = incarnation_of(&info, options, configs)?;
     for config in configs {
-        let dir = &config.service.data_dir;
-        match data_dir::read_marker(&data_dir::staging_path(dir))? {
-            Marker::Complete(token) if token != incarnation => {
-                return Err(OfflineError::Interrupted {
-                    path: data_dir::staging_path(dir),
-                });
-            }
-            _ => {}
-        }
-        if !is_already_restored(config, &incarnation) && !data_dir::is_empty(dir)? {
-            return Err(OfflineError::NotEmpty {
-                member: config.chainfire.member.clone(),
-                path: dir.clone(),
-            });
-        }
+        check_target(config, &incarnation)?;
     }
+
+    // Build every staging directory before the first one is swapped in.
     let mut members = Vec::new();
     let mut already_restored = Vec::new();
     for config in configs {
@@ -115,6 +103,7 @@ pub fn restore_with(
     for config in configs {
         data_dir::swap_in(&config.service.data_dir, "restore")?;
     }
+
     let is_restored = |name: &String| members.contains(name) || already_restored.contains(name);
     Ok(RestoreReport {
         cluster_id: first.map_or(0, |first| {
@@ -164,6 +153,26 @@ pub(crate) fn replace_with_etcd_database(
         0,
     )?;
     Ok(data_dir::swap_in(dir, "restore")?)
+}
+
+/// Checks that a restore would overwrite neither data nor the result of another, interrupted run.
+fn check_target(config: &Config, incarnation: &str) -> Result<(), OfflineError> {
+    let dir = &config.service.data_dir;
+    match data_dir::read_marker(&data_dir::staging_path(dir))? {
+        Marker::Complete(token) if token != incarnation => {
+            return Err(OfflineError::Interrupted {
+                path: data_dir::staging_path(dir),
+            });
+        }
+        _ => {}
+    }
+    if !is_already_restored(config, incarnation) && !data_dir::is_empty(dir)? {
+        return Err(OfflineError::NotEmpty {
+            member: config.chainfire.member.clone(),
+            path: dir.clone(),
+        });
+    }
+    Ok(())
 }
 
 fn build_data_dir(

@@ -74,7 +74,9 @@ pub(super) fn member_config(settings: &Settings, format: Format) -> Result<Confi
     }
     if etcd == EtcdData::Used && has_set_data_aside(settings) {
         return Err(StandaloneError::Missing(config.service.data_dir));
-    } else if has_data || is_restored || etcd == EtcdData::Used {
+    }
+    if has_data || is_restored || etcd == EtcdData::Used {
+        // A member that has data, or is about to import some, never joins, whatever the flags say.
         config.chainfire.initial_cluster_state = InitialState::New;
     } else if config.chainfire.initial_cluster_state == InitialState::New && has_set_data_aside(settings) {
         return Err(StandaloneError::Missing(config.service.data_dir));

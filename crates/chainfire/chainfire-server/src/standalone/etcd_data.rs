@@ -53,11 +53,10 @@ pub(super) enum EtcdData {
 
 fn wal_dir(settings: &Settings, directory: &Path) -> PathBuf {
     let default_dir = directory.join("wal");
-    settings
-        .wal_dir
-        .clone()
-        .filter(|_| !default_dir.exists())
-        .unwrap_or(default_dir)
+    match &settings.wal_dir {
+        Some(configured) if !default_dir.exists() => configured.clone(),
+        _ => default_dir,
+    }
 }
 
 fn restored_cluster(
@@ -98,15 +97,31 @@ pub(super) fn inspect(settings: &Settings, has_data: bool) -> Result<EtcdData, S
         modified(&member.join(DATABASE)) <= modified(&chainfire_dir.join(incarnation::FILE));
     let was_migrated =
         fs::read_to_string(settings.data_dir.join(MIGRATED_FILE)).is_ok_and(|recorded| recorded == current);
-    match fs::read_to_string(chainfire_dir.join(FINGERPRINT_FILE)).ok() {
-        _ if current.is_empty() && settings.data_dir.join(PENDING_IMPORT_DIR).exists() => {
-            Ok(EtcdData::Restored)
+    let recorded = fs::read_to_string(chainfire_dir.join(FINGERPRINT_FILE)).ok();
+
+    let has_etcd_database = !current.is_empty();
+    if !has_etcd_database {
+        // An import was interrupted after its first rename.
+        if settings.data_dir.join(PENDING_IMPORT_DIR).exists() {
+            return Ok(EtcdData::Restored);
         }
-        _ if current.is_empty() && (has_data || !member.exists()) => Ok(EtcdData::Absent),
-        // Startup always moves a restored directory away, so this one was created since the last start.
-        recorded if is_restored && (recorded.is_some() || !has_data) => Ok(EtcdData::Restored),
-        _ if !has_data && was_migrated => Err(StandaloneError::Missing(chainfire_dir.clone())),
-        _ if !has_data => Ok(EtcdData::Used),
+        if has_data || !member.exists() {
+            return Ok(EtcdData::Absent);
+        }
+    }
+    // Startup always moves a restored directory away, so this one was created since the last start.
+    if is_restored && (recorded.is_some() || !has_data) {
+        return Ok(EtcdData::Restored);
+    }
+    if !has_data {
+        if was_migrated {
+            return Err(StandaloneError::Missing(chainfire_dir.clone()));
+        }
+        return Ok(EtcdData::Used);
+    }
+
+    // Both have data. Only earlier releases leave Chainfire's data without a fingerprint.
+    match recorded {
         Some(recorded) if recorded == current => Ok(EtcdData::Superseded),
         None if !is_restored || predates_migration => Ok(EtcdData::Superseded),
         _ => Err(StandaloneError::NewerEtcdData(settings.data_dir.clone())),
@@ -125,11 +140,12 @@ pub(super) fn record_fingerprint(settings: &Settings) -> Result<(), StandaloneEr
         );
     }
     let current = fingerprint(&member)?;
-    let migrated = (!current.is_empty()).then(|| settings.data_dir.join(MIGRATED_FILE));
-    for path in migrated
-        .into_iter()
-        .chain([settings.config.service.data_dir.join(FINGERPRINT_FILE)])
-    {
+    let mut paths = Vec::new();
+    if !current.is_empty() {
+        paths.push(settings.data_dir.join(MIGRATED_FILE));
+    }
+    paths.push(settings.config.service.data_dir.join(FINGERPRINT_FILE));
+    for path in paths {
         if !fs::read_to_string(&path).is_ok_and(|recorded| recorded == current) {
             durable::write(&path, current.as_bytes(), 0o600)
                 .map_err(io_error(format!("write `{}`", path.display())))?;

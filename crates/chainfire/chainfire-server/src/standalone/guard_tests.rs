@@ -9,6 +9,8 @@ use super::etcd_data::{self, EtcdData};
 use super::{StandaloneError, data_dir, options::Options, settings::Settings};
 
 const FORMAT: Format = Format::new("the data directory", 1);
+const HAS_CHAINFIRE_DATA: bool = true;
+const NO_CHAINFIRE_DATA: bool = false;
 
 fn settings(dir: &Path) -> Settings {
     Settings::new(&Options::read(&["--data-dir", dir.to_str().unwrap()], &[]).unwrap()).unwrap()
@@ -32,18 +34,24 @@ fn etcd_data_is_imported_once_and_the_import_markers_survive_a_power_cut() {
     let database = settings.data_dir.join("member/snap/db");
     write(&database, "etcd's data");
     scenario.assume_durable();
-    assert_eq!(etcd_data::inspect(&settings, false).unwrap(), EtcdData::Used);
+    assert_eq!(
+        etcd_data::inspect(&settings, NO_CHAINFIRE_DATA).unwrap(),
+        EtcdData::Used
+    );
     etcd_data::record_fingerprint(&settings).unwrap();
     scenario.acknowledge("remember the import");
 
-    assert_eq!(etcd_data::inspect(&settings, true).unwrap(), EtcdData::Superseded);
+    assert_eq!(
+        etcd_data::inspect(&settings, HAS_CHAINFIRE_DATA).unwrap(),
+        EtcdData::Superseded
+    );
     assert!(matches!(
-        etcd_data::inspect(&settings, false),
+        etcd_data::inspect(&settings, NO_CHAINFIRE_DATA),
         Err(StandaloneError::Missing(_))
     ));
     write(&database, "etcd has run again");
     assert!(matches!(
-        etcd_data::inspect(&settings, true),
+        etcd_data::inspect(&settings, HAS_CHAINFIRE_DATA),
         Err(StandaloneError::NewerEtcdData(_))
     ));
 }
@@ -53,17 +61,20 @@ fn traces_of_earlier_data_prevent_an_empty_start() {
     for (files, is_refused) in [
         (&[][..], false),
         (&["member/snap/db"], false),
-        (&["OWN/state/file"], true),
-        (&["OWN/raft/1.raftlog"], true),
-        (&["OWN.before-restore/member"], true),
-        (&["OWN.before-restore/member", "member/snap/db"], true),
+        (&["CHAINFIRE_DIR/state/file"], true),
+        (&["CHAINFIRE_DIR/raft/1.raftlog"], true),
+        (&["CHAINFIRE_DIR.before-restore/member"], true),
+        (&["CHAINFIRE_DIR.before-restore/member", "member/snap/db"], true),
         (&["member"], true),
     ] {
         let dir = tempfile::tempdir().unwrap();
         let settings = settings(dir.path());
         let chainfire_dir = settings.config.service.data_dir.to_str().unwrap();
         for file in files {
-            write(&dir.path().join(file.replace("OWN", chainfire_dir)), "data");
+            write(
+                &dir.path().join(file.replace("CHAINFIRE_DIR", chainfire_dir)),
+                "data",
+            );
         }
         let error = data_dir::member_config(&settings, FORMAT).err();
         let is_data_error = matches!(

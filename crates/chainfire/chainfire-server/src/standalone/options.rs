@@ -67,21 +67,21 @@ impl Options {
                 self.operands.push(argument.to_owned());
                 continue;
             };
-            let (name, inline_value) = word
-                .split_once('=')
-                .map_or((word, None), |(name, text)| (name, Some(text)));
+            let (name, inline_value) = match word.split_once('=') {
+                Some((name, text)) => (name, Some(text)),
+                None => (word, None),
+            };
             let Some(flag) = flags::find(name) else {
                 return invalid(format!(
                     "unknown flag `--{name}`; `hearthd etcd --help` lists the flags"
                 ));
             };
-            let Some(text) = inline_value.or_else(|| {
-                if flag.is_boolean {
-                    Some("true")
-                } else {
-                    arguments.next()
-                }
-            }) else {
+            let value = match inline_value {
+                Some(text) => Some(text),
+                None if flag.is_boolean => Some("true"),
+                None => arguments.next(),
+            };
+            let Some(text) = value else {
                 return invalid(format!("`--{name}` needs a value"));
             };
             self.set(flag, text, format!("`--{name}`"));

@@ -79,10 +79,8 @@ impl Settings {
             ("client-cert-auth", &client_ports),
             ("peer-client-cert-auth", &peer_ports),
         ] {
-            if let Some(port) = ports
-                .iter()
-                .find(|port| port.plaintext)
-                .filter(|_| options.is_on(flag).is_ok_and(|on| on))
+            if let Some(port) = ports.iter().find(|port| port.plaintext)
+                && matches!(options.is_on(flag), Ok(true))
             {
                 warnings.push(format!(
                     "{} does not apply to plain text on {}",
@@ -103,11 +101,14 @@ impl Settings {
             renew_certificate_at: None,
             address: None,
         };
-        let (ca, cert, key) = Default::default();
         Ok(Settings {
             config: Config {
                 service,
-                tls: TlsConfig { ca, cert, key },
+                tls: TlsConfig {
+                    ca: PathBuf::new(),
+                    cert: PathBuf::new(),
+                    key: PathBuf::new(),
+                },
                 chainfire: apply_member_flags(options, Chainfire::new(name, STANDALONE_CLUSTER, members))?,
             },
             data_dir,
@@ -201,15 +202,29 @@ fn advertised_urls(
     if !explicit.is_empty() {
         return Ok(explicit);
     }
-    let replace_wildcard = |url: &Url| match url.port.filter(|_| url.is_wildcard()) {
-        Some(port) => Url::parse(&format!(
-            "http{}://localhost:{port}",
-            if url.tls { "s" } else { "" }
-        )),
-        None => Ok(url.clone()),
+    let replace_wildcard = |url: &Url| match url.port {
+        Some(port) if url.is_wildcard() => {
+            let scheme = if url.tls { "https" } else { "http" };
+            Url::parse(&format!("{scheme}://localhost:{port}"))
+        }
+        _ => Ok(url.clone()),
     };
     let urls: Result<_, _> = listening.iter().map(replace_wildcard).collect();
     urls.map_err(StandaloneError::Invalid)
+}
+
+/// Returns the peer URLs of each member in `--initial-cluster`.
+fn parse_initial_cluster(options: &Options) -> Result<BTreeMap<String, Vec<Url>>, StandaloneError> {
+    let mut peers: BTreeMap<String, Vec<Url>> = BTreeMap::new();
+    for entry in options.list("initial-cluster") {
+        let invalid = |reason| options.invalid("initial-cluster", reason);
+        let (member, url) = entry
+            .split_once('=')
+            .ok_or_else(|| invalid(format!("`{entry}` is not NAME=URL")))?;
+        let url = Url::parse(url.trim()).map_err(invalid)?;
+        peers.entry(member.trim().to_owned()).or_default().push(url);
+    }
+    Ok(peers)
 }
 
 /// Returns the members in `--initial-cluster`, sorted by name. If the flag is unset, returns only this
@@ -229,15 +244,7 @@ fn initial_members(
     }
     let own_client = urls::join(&advertised_urls(options, CLIENT_FLAG, client_urls, warnings)?);
     let own_peer = advertised_urls(options, PEER_FLAG, peer_urls, warnings)?;
-    let mut peers: BTreeMap<String, Vec<Url>> = BTreeMap::new();
-    for entry in options.list("initial-cluster") {
-        let invalid = |reason| options.invalid("initial-cluster", reason);
-        let (member, url) = entry
-            .split_once('=')
-            .ok_or_else(|| invalid(format!("`{entry}` is not NAME=URL")))?;
-        let url = Url::parse(url.trim()).map_err(invalid)?;
-        peers.entry(member.trim().to_owned()).or_default().push(url);
-    }
+    let mut peers = parse_initial_cluster(options)?;
     if peers.is_empty() {
         peers.insert(name.to_owned(), own_peer.clone());
     }
@@ -250,6 +257,7 @@ fn initial_members(
             "{source} differs from this member's URLs in --initial-cluster, which apply"
         ));
     }
+
     let mut members: Vec<Member> = Vec::new();
     for (member, urls) in peers {
         let texts: Vec<String> = urls::join(&urls).split(',').map(str::to_owned).collect();
@@ -350,7 +358,10 @@ fn apply_member_flags(options: &Options, mut config: Chainfire) -> Result<Chainf
         Some(_) => return Err(options.invalid("initial-cluster-state", "expected new or existing")),
     };
     match config.invalid_setting() {
-        Some((key, reason)) => Err(options.invalid(&key.trim_end_matches("_ms").replace('_', "-"), reason)),
+        Some((key, reason)) => {
+            let flag = key.trim_end_matches("_ms").replace('_', "-");
+            Err(options.invalid(&flag, reason))
+        }
         None => Ok(config),
     }
 }

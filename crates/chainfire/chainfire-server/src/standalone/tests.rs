@@ -57,10 +57,8 @@ fn flags_variables_and_yaml_give_the_same_settings() {
     .unwrap();
     let config = &flags.config.chainfire;
     assert_eq!(flags.client_ports, [tcp("0.0.0.0:2379", true, true)]);
-    assert_eq!(
-        (config.watch_progress_notify_interval_ms, config.quota_bytes),
-        (5000, 8_589_934_593)
-    );
+    assert_eq!(config.watch_progress_notify_interval_ms, 5000);
+    assert_eq!(config.quota_bytes, 8_589_934_593);
     assert_eq!(config.auto_compaction_mode, CompactionMode::Revision);
     assert_eq!(config.members[0].client, "https://db:2379");
     let variables = read(
@@ -79,11 +77,10 @@ fn flags_variables_and_yaml_give_the_same_settings() {
     let windows = format!("\u{feff}---\n{yaml}").replace('\n', "\r\n");
     for other in [variables, read_yaml(yaml, ""), read_yaml(windows, "")] {
         let other = other.unwrap();
-        assert_eq!((&other.config, &other.tls), (&flags.config, &flags.tls));
-        assert_eq!(
-            (&other.client_ports, &other.peer_ports),
-            (&flags.client_ports, &flags.peer_ports)
-        );
+        assert_eq!(&other.config, &flags.config);
+        assert_eq!(&other.tls, &flags.tls);
+        assert_eq!(&other.client_ports, &flags.client_ports);
+        assert_eq!(&other.peer_ports, &flags.peer_ports);
     }
 }
 

@@ -59,12 +59,16 @@ impl Tls<TlsSettings> {
         warnings: &mut Vec<String>,
     ) -> Result<Self, StandaloneError> {
         let common = protocol_settings(options, warnings)?;
-        let client_ports = clients_use_tls
-            .then(|| port_settings(options, &CLIENT_FLAGS, &common))
-            .transpose()?;
-        let peer_ports = peers_use_tls
-            .then(|| port_settings(options, &PEER_FLAGS, &common))
-            .transpose()?;
+        let client_ports = if clients_use_tls {
+            Some(port_settings(options, &CLIENT_FLAGS, &common)?)
+        } else {
+            None
+        };
+        let peer_ports = if peers_use_tls {
+            Some(port_settings(options, &PEER_FLAGS, &common)?)
+        } else {
+            None
+        };
         let peer_client_key_pair = key_pair(options, "peer-client-cert-file", "peer-client-key-file")?;
         let to_peers = TlsSettings {
             key_pair: peer_client_key_pair.or(key_pair(options, PEER_FLAGS.cert, PEER_FLAGS.key)?),
@@ -144,17 +148,20 @@ fn port_settings(
         .into_iter()
         .flatten()
         .find(|flag| options.text(flag).is_some());
-    let flag_requiring_ca = options
-        .is_on(flags.cert_auth)?
-        .then_some(flags.cert_auth)
-        .or(restriction);
-    match flag_requiring_ca.filter(|_| settings.ca.is_none()) {
-        Some(flag) => Err(missing_flag_error(
+    let flag_requiring_ca = if options.is_on(flags.cert_auth)? {
+        Some(flags.cert_auth)
+    } else {
+        restriction
+    };
+    if let Some(flag) = flag_requiring_ca
+        && settings.ca.is_none()
+    {
+        return Err(missing_flag_error(
             &options.source(flag),
             &format!("--{}", flags.ca),
-        )),
-        None => Ok(settings),
+        ));
     }
+    Ok(settings)
 }
 
 /// Returns the protocol versions and cipher suites, which apply to all connections.

@@ -31,7 +31,11 @@ impl Url {
                     .bytes()
                     .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
                 let ipv6 = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-                let host = ipv6.or(is_name.then_some(host)).ok_or_else(malformed)?;
+                let host = match ipv6 {
+                    Some(address) => address,
+                    None if is_name => host,
+                    None => return Err(malformed()),
+                };
                 (rest, host, Some(port.parse().map_err(|_| malformed())?))
             }
             _ => return Err(malformed()),

@@ -14,6 +14,21 @@ use super::bolt::{
 /// Maximum tree depth. A deeper tree could not fit on any disk, so it indicates corruption.
 const MAX_DEPTH: usize = 48;
 
+/// Byte offsets of the fields that [`super::bolt`] describes.
+mod offsets {
+    pub(super) const PAGE_ID: usize = 0;
+    pub(super) const PAGE_KIND: usize = 8;
+    pub(super) const PAGE_ELEMENT_COUNT: usize = 10;
+    pub(super) const PAGE_OVERFLOW: usize = 12;
+    pub(super) const BRANCH_CHILD: usize = 8;
+    pub(super) const META_MAGIC: usize = 0;
+    pub(super) const META_VERSION: usize = 4;
+    pub(super) const META_PAGE_SIZE: usize = 8;
+    pub(super) const META_ROOT: usize = 16;
+    pub(super) const META_PAGES: usize = 40;
+    pub(super) const META_TRANSACTION: usize = 48;
+}
+
 /// An error from reading a bbolt file.
 #[derive(Debug)]
 pub(super) enum ReadError {
@@ -72,13 +87,13 @@ impl Meta {
         file.read_exact_at(&mut body, offset + PAGE_HEADER_BYTES as u64)
             .ok()?;
         let meta = Meta {
-            page_size: read_le::<4>(&body, 8)?,
-            root: read_le::<8>(&body, 16)?,
-            pages: read_le::<8>(&body, 40)?,
-            transaction: read_le::<8>(&body, 48)?,
+            page_size: read_le::<4>(&body, offsets::META_PAGE_SIZE)?,
+            root: read_le::<8>(&body, offsets::META_ROOT)?,
+            pages: read_le::<8>(&body, offsets::META_PAGES)?,
+            transaction: read_le::<8>(&body, offsets::META_TRANSACTION)?,
         };
-        let valid = read_le::<4>(&body, 0)? == u64::from(MAGIC)
-            && read_le::<4>(&body, 4)? == u64::from(VERSION)
+        let valid = read_le::<4>(&body, offsets::META_MAGIC)? == u64::from(MAGIC)
+            && read_le::<4>(&body, offsets::META_VERSION)? == u64::from(VERSION)
             && read_le::<8>(&body, META_BYTES)? == fnv(&[&body[..META_BYTES]])
             && (512..=1 << 20).contains(&meta.page_size);
         valid.then_some(meta)
@@ -114,8 +129,11 @@ impl Reader {
         };
         let mut visit = |_, key, value| visit(key, value);
         let root_offset = self.meta.root * self.meta.page_size;
-        // A root page of 0 means that the bucket's only page is stored inline, after its header.
-        match read_le::<8>(&bucket, 0).filter(|_| bucket.len() >= BUCKET_HEADER_BYTES) {
+        let root = bucket
+            .get(..BUCKET_HEADER_BYTES)
+            .and_then(|header| read_le::<8>(header, 0));
+        match root {
+            // A root page of 0 means that the bucket's only page is stored inline, after its header.
             Some(0) => self.walk().visit_elements(
                 &bucket.slice(BUCKET_HEADER_BYTES..),
                 root_offset,
@@ -155,8 +173,8 @@ impl TreeWalk<'_> {
         }
         let mut header = [0; PAGE_HEADER_BYTES];
         file.read_exact_at(&mut header, offset).map_err(ReadError::Io)?;
-        let pages = 1 + read_le::<4>(&header, 12).ok_or_else(invalid)?;
-        if read_le::<8>(&header, 0) != Some(id) || id + pages > meta.pages {
+        let pages = 1 + read_le::<4>(&header, offsets::PAGE_OVERFLOW).ok_or_else(invalid)?;
+        if read_le::<8>(&header, offsets::PAGE_ID) != Some(id) || id + pages > meta.pages {
             return Err(invalid());
         }
         self.pages_left = self.pages_left.checked_sub(pages).ok_or_else(invalid)?;
@@ -173,33 +191,41 @@ impl TreeWalk<'_> {
         visit: VisitElement<'_>,
     ) -> Result<(), ReadError> {
         let invalid = || damaged(offset, "a page is invalid");
-        let (kind, count) = read_le::<2>(page, 8)
-            .zip(read_le::<2>(page, 10))
-            .ok_or_else(invalid)?;
+        let kind = read_le::<2>(page, offsets::PAGE_KIND).ok_or_else(invalid)?;
+        let count = read_le::<2>(page, offsets::PAGE_ELEMENT_COUNT).ok_or_else(invalid)?;
+        if kind != u64::from(BRANCH_PAGE) && kind != u64::from(LEAF_PAGE) {
+            return Err(invalid());
+        }
         for at in (0..count as usize).map(|index| PAGE_HEADER_BYTES + index * ELEMENT_BYTES) {
             if kind == u64::from(BRANCH_PAGE) {
-                self.visit_page(read_le::<8>(page, at + 8).ok_or_else(invalid)?, depth + 1, visit)?;
-            } else if kind == u64::from(LEAF_PAGE) {
+                self.visit_page(
+                    read_le::<8>(page, at + offsets::BRANCH_CHILD).ok_or_else(invalid)?,
+                    depth + 1,
+                    visit,
+                )?;
+            } else {
                 let (flags, key, value) = leaf_element(page, at).ok_or_else(invalid)?;
                 visit(flags, key, value)?;
             }
         }
-        let is_known_kind = [BRANCH_PAGE, LEAF_PAGE].map(u64::from).contains(&kind);
-        is_known_kind.then_some(()).ok_or_else(invalid)
+        Ok(())
     }
 }
 
+/// Returns the flags, key and value of the element at offset `at`. An element is four `u32` fields: its
+/// flags, the offset of its key, the key's length and the value's length.
 fn leaf_element(page: &Bytes, at: usize) -> Option<(u32, Bytes, Bytes)> {
     let field = |index: usize| usize::try_from(read_le::<4>(page, at + 4 * index)?).ok();
     let key_start = at + field(1)?;
     let value_start = key_start + field(2)?;
     let end = value_start + field(3)?;
     let flags = u32::try_from(field(0)?).ok()?;
-    (end <= page.len()).then(|| {
-        (
-            flags,
-            page.slice(key_start..value_start),
-            page.slice(value_start..end),
-        )
-    })
+    if end > page.len() {
+        return None;
+    }
+    Some((
+        flags,
+        page.slice(key_start..value_start),
+        page.slice(value_start..end),
+    ))
 }

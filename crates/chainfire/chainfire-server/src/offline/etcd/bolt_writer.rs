@@ -31,6 +31,12 @@ impl Layout {
     }
 }
 
+/// A finished page, as its parent branch refers to it.
+struct ChildPage {
+    first_key: Vec<u8>,
+    id: u64,
+}
+
 /// A file being written. Buckets are written one after the other, each with [`Writer::put`] and [`Writer::end_bucket`].
 pub(super) struct Writer<'a> {
     sink: Sink<'a>,
@@ -39,8 +45,8 @@ pub(super) struct Writer<'a> {
     leaf: Vec<(Vec<u8>, Vec<u8>)>,
     leaf_bytes: usize,
     leaf_flags: u32,
-    /// The first key and page ID of each finished leaf of the current bucket.
-    leaves: Vec<(Vec<u8>, u64)>,
+    /// The finished leaves of the current bucket.
+    leaves: Vec<ChildPage>,
     buckets: Vec<(&'static str, u64)>,
 }
 
@@ -61,12 +67,15 @@ impl<'a> Writer<'a> {
         };
         for transaction in 0..2 {
             let mut meta = Vec::new();
-            for number in [MAGIC, VERSION, to_u32(PAGE_SIZE)?, 0] {
-                meta.put_u32_le(number);
-            }
-            for number in [layout.root, 0, FREELIST_PAGE_ID, layout.pages, transaction] {
-                meta.put_u64_le(number);
-            }
+            meta.put_u32_le(MAGIC);
+            meta.put_u32_le(VERSION);
+            meta.put_u32_le(to_u32(PAGE_SIZE)?);
+            meta.put_u32_le(0); // flags
+            meta.put_u64_le(layout.root);
+            meta.put_u64_le(0); // the root bucket's sequence
+            meta.put_u64_le(FREELIST_PAGE_ID);
+            meta.put_u64_le(layout.pages);
+            meta.put_u64_le(transaction);
             meta.put_u64_le(fnv(&[&meta]));
             writer.write_page(META_PAGE, 0, &meta)?;
         }
@@ -119,8 +128,8 @@ impl<'a> Writer<'a> {
         }
         body.append(&mut data);
         let id = self.write_page(LEAF_PAGE, elements.len(), &body)?;
-        let first = elements.into_iter().next().unwrap_or_default();
-        self.leaves.push((first.0, id));
+        let (first_key, _) = elements.into_iter().next().unwrap_or_default();
+        self.leaves.push(ChildPage { first_key, id });
         Ok(())
     }
 
@@ -129,7 +138,7 @@ impl<'a> Writer<'a> {
         self.end_leaf()?;
         let mut level = std::mem::take(&mut self.leaves);
         while level.len() > 1 {
-            let longest_key = level.iter().map(|(key, _)| key.len()).max().unwrap_or(0);
+            let longest_key = level.iter().map(|page| page.first_key.len()).max().unwrap_or(0);
             // bbolt requires at least two children per branch. Splitting the level evenly with a fan-out of
             // at least three guarantees that.
             let fan_out = ((PAGE_SIZE - PAGE_HEADER_BYTES) / (ELEMENT_BYTES + longest_key)).max(3);
@@ -140,23 +149,24 @@ impl<'a> Writer<'a> {
                 .map(|index| self.write_branch(children_of(index)))
                 .collect::<Result<_, _>>()?;
         }
-        Ok(level[0].1)
+        Ok(level[0].id)
     }
 
-    fn write_branch(&mut self, children: &[(Vec<u8>, u64)]) -> Result<(Vec<u8>, u64), String> {
+    fn write_branch(&mut self, children: &[ChildPage]) -> Result<ChildPage, String> {
         let mut body = Vec::new();
         let mut keys = Vec::new();
-        for (index, (key, page)) in children.iter().enumerate() {
+        for (index, child) in children.iter().enumerate() {
+            let key = &child.first_key;
             body.put_u32_le(to_u32((children.len() - index) * ELEMENT_BYTES + keys.len())?);
             body.put_u32_le(to_u32(key.len())?);
-            body.put_u64_le(*page);
+            body.put_u64_le(child.id);
             keys.extend_from_slice(key);
         }
         body.append(&mut keys);
-        Ok((
-            children[0].0.clone(),
-            self.write_page(BRANCH_PAGE, children.len(), &body)?,
-        ))
+        Ok(ChildPage {
+            first_key: children[0].first_key.clone(),
+            id: self.write_page(BRANCH_PAGE, children.len(), &body)?,
+        })
     }
 
     fn write_page(&mut self, kind: u16, count: usize, body: &[u8]) -> Result<u64, String> {
@@ -235,7 +245,9 @@ mod tests {
         for at in (0..file.len()).filter(|at| at % PAGE_SIZE < 48) {
             let mut damaged = file.clone();
             damaged[at] = damaged[at].wrapping_add(if at % 2 == 0 { 1 } else { 0x80 });
-            rejected += usize::from(read(&damaged).is_err());
+            if read(&damaged).is_err() {
+                rejected += 1;
+            }
         }
         assert!(rejected > 100, "{rejected}");
         assert!(read(&file[..file.len() - 1]).is_err());

@@ -127,7 +127,10 @@ impl<'a> Export<'a> {
     fn write_database(&self, sink: Sink<'_>) -> Result<Layout, String> {
         let mut writer = Writer::begin(sink, self.layout)?;
         (self.records)(&mut |ExportedPairs { keyspace, pairs }| {
-            for (key, value) in pairs.into_iter().filter(|_| keyspace == "revisions") {
+            if keyspace != "revisions" {
+                return Ok(());
+            }
+            for (key, value) in pairs {
                 let (at, event) = decode_stored_event(&key, value)?;
                 if !self.compacted_away.contains(&at) {
                     let (key, value) = schema::encode_event(at, event);
@@ -235,6 +238,7 @@ fn write_file(backup: &Path, compacted: i64, path: &Path) -> Result<(), OfflineE
                 .map(drop)
                 .map_err(|error| error.to_string())
         };
+        // The sink can only return a string. Keep the I/O error, so that it is not blamed on the backup.
         let mut write_error = None;
         let mut sink = |bytes: &[u8]| {
             file.write_all(bytes)

@@ -79,7 +79,15 @@ pub(super) fn decode_revision(key: &[u8]) -> Option<(EventRevision, bool)> {
         main: i64::from_be_bytes(*main),
         sub: u32::try_from(u64::from_be_bytes(*sub)).ok()?,
     };
-    (at.main >= 0 && matches!(mark, [] | [TOMBSTONE])).then_some((at, !mark.is_empty()))
+    if at.main < 0 {
+        return None;
+    }
+    let is_deletion = match mark {
+        [] => false,
+        [TOMBSTONE] => true,
+        _ => return None,
+    };
+    Some((at, is_deletion))
 }
 
 /// Encodes an event as a key and value of the [`KEYS`] bucket.

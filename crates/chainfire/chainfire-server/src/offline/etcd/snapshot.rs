@@ -65,6 +65,13 @@ fn get_string(bucket: &Bucket, key: &[u8]) -> Option<String> {
     Some(String::from_utf8_lossy(bucket.get(key)?).into_owned())
 }
 
+fn parse_major_minor(version: &str) -> Option<(u32, u32)> {
+    let mut parts = version.split('.');
+    let major = parts.next()?.parse().ok()?;
+    let minor = parts.next()?.parse().ok()?;
+    Some((major, minor))
+}
+
 impl Snapshot {
     pub(super) fn open(path: &Path) -> Result<Snapshot, ReadError> {
         let reader = Reader::open(File::open(path).map_err(ReadError::Io)?)?;
@@ -73,16 +80,14 @@ impl Snapshot {
             meta: Bucket::new(),
         };
         snapshot.meta = snapshot.load_bucket(schema::META)?;
-        if let Some(version) = get_string(&snapshot.meta, schema::STORAGE_VERSION) {
-            let mut parts = version.split('.').map(|part| part.parse::<u32>().ok());
-            let major_minor = parts.next().flatten().zip(parts.next().flatten());
-            if major_minor.is_none_or(|major_minor| major_minor > NEWEST_VERSION) {
-                let (major, minor) = NEWEST_VERSION;
-                return Err(ReadError::Content(format!(
-                    "it has etcd's storage version {version:?}, but this release reads up to {major}.{minor}; \
-                     upgrade Hearth, or run `etcdctl downgrade` before taking the snapshot"
-                )));
-            }
+        if let Some(version) = get_string(&snapshot.meta, schema::STORAGE_VERSION)
+            && parse_major_minor(&version).is_none_or(|major_minor| major_minor > NEWEST_VERSION)
+        {
+            let (major, minor) = NEWEST_VERSION;
+            return Err(ReadError::Content(format!(
+                "it has etcd's storage version {version:?}, but this release reads up to {major}.{minor}; \
+                 upgrade Hearth, or run `etcdctl downgrade` before taking the snapshot"
+            )));
         }
         Ok(snapshot)
     }

@@ -25,6 +25,8 @@ const ENTRY: i64 = 2;
 const STATE: i64 = 3;
 const CHECKSUM: i64 = 4;
 const SNAPSHOT: i64 = 5;
+/// `raftpb.EntryNormal`.
+const NORMAL_ENTRY: i32 = 0;
 /// `raftpb.EntryConfChange`.
 const CONF_CHANGE: i32 = 1;
 
@@ -118,7 +120,8 @@ fn next_record(wal: &mut impl BufRead) -> io::Result<Option<Record>> {
         length @ ..MAX_RECORD_BYTES => usize::try_from(length).map_err(io::Error::other)?,
         _ => return Err(io::Error::other("a record's length is corrupt")),
     };
-    let mut frame = vec![0; length + usize::from(header[7] & 7)];
+    let padding_bytes = usize::from(header[7] & 0b111);
+    let mut frame = vec![0; length + padding_bytes];
     wal.read_exact(&mut frame)?;
     frame.truncate(length);
     Ok(Some(Record::decode(Bytes::from(frame))?))
@@ -162,14 +165,18 @@ fn parse_restored_wal(mut wal: &[u8]) -> Option<RestoredCluster> {
     (last_kind == SNAPSHOT && lists_itself).then_some(cluster)
 }
 
+/// Returns the index of a WAL file's first entry, from its name `SEQUENCE-INDEX.wal`.
+fn first_index(path: &Path) -> Option<u64> {
+    let (_sequence, index) = path.file_stem()?.to_str()?.split_once('-')?;
+    u64::from_str_radix(index, 16).ok()
+}
+
 /// Checks that a database with the applied index `applied` contains every change in the WAL. Returns the
 /// cluster, without its members.
 ///
 /// Entries that appear uncommitted count too, because the commit index in the WAL may be stale.
 pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<RestoredCluster> {
-    // Files are named SEQUENCE-INDEX.wal, where INDEX is that of their first entry.
-    let first_index =
-        |path: &Path| u64::from_str_radix(path.file_stem()?.to_str()?.split_once('-')?.1, 16).ok();
+    // Start with the last file that begins at or before the applied entry.
     let files = wal_files(wal_dir)?;
     let start = files
         .iter()
@@ -184,6 +191,7 @@ pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<Restored
         let mut wal = BufReader::new(File::open(path)?);
         while let Some(record) = next_record(&mut wal)? {
             // The CRC is cumulative, so continue from the previous record's value.
+            // Undoing the CRC's final inversion and bit reflection yields its internal state.
             let mut digest = castagnoli.digest_with_initial((!previous_crc).reverse_bits());
             digest.update(&record.data);
             previous_crc = record.crc;
@@ -235,8 +243,11 @@ pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<Restored
 /// Whether an entry may change keys, leases, users or members. Unknown entries are assumed to.
 fn changes_data(entry: &Entry) -> bool {
     use prost::encoding::{DecodeContext, decode_key, skip_field};
+    if entry.kind != NORMAL_ENTRY {
+        return true;
+    }
     let mut data = entry.data.clone();
-    while entry.kind == 0 && !data.is_empty() {
+    while !data.is_empty() {
         // Match on the field tags of `InternalRaftRequest`.
         match decode_key(&mut data) {
             // Skip the ID and the header.
@@ -248,7 +259,7 @@ fn changes_data(entry: &Entry) -> bool {
             _ => return true,
         }
     }
-    entry.kind != 0
+    false
 }
 
 #[cfg(test)]
