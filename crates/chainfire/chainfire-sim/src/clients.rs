@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 
-use chainfire_client::wire::etcdserverpb as pb;
 use chainfire_core::OpError;
 use chainfire_member::simulation::{Command, CommandResponse};
 use raft_host::{Input, ProposeError, Reply};
@@ -15,6 +14,8 @@ use crate::{Bug, Chainfire, Event, PendingRequest};
 
 /// A client abandons an operation after this time, and records its outcome as unknown.
 const OPERATION_TIMEOUT_US: u64 = 3_500 * MS;
+/// The log index recorded for an operation that is not known to have a log entry.
+const NOT_APPLIED: u64 = 0;
 
 #[derive(Debug)]
 struct InFlightOp {
@@ -85,7 +86,7 @@ impl Clients {
     pub(crate) fn finish(&mut self, now: u64) {
         for client in 0..self.count() {
             if let Some(running) = self.running.get_mut(client as usize).and_then(Option::take) {
-                self.record(client, running, now, Outcome::Unknown, 0);
+                self.record(client, running, now, Outcome::Unknown, NOT_APPLIED);
             }
         }
     }
@@ -102,7 +103,10 @@ pub(crate) fn start_operation(world: &mut World<'_, Chainfire>, client: u32) {
     let leader = world.leader();
     let now = world.now;
     let clients = &mut world.service.clients;
-    let preferred_node = leader.filter(|_| clients.generator.rng().chance(400));
+    let preferred_node = match leader {
+        Some(leader) if clients.generator.rng().chance(400) => Some(leader),
+        _ => None,
+    };
     let Some(node) = preferred_node.or_else(|| clients.generator.rng().pick(&up).copied()) else {
         world.schedule(now + 100 * MS, Event::Client { client });
         return;
@@ -140,7 +144,7 @@ fn submit(world: &mut World<'_, Chainfire>, client: u32, op: u64, node: u64, req
                 id,
                 data,
             }),
-            Err(error) => complete(world, client, op, world.now, Outcome::Refused(error), 0),
+            Err(error) => complete(world, client, op, world.now, Outcome::Refused(error), NOT_APPLIED),
         },
         ClientRequest::Range(range) if range.serializable || has_stale_read_bug => {
             read(world, client, op, node, world.now)
@@ -173,7 +177,14 @@ fn read(world: &mut World<'_, Chainfire>, client: u32, op: u64, node: u64, at: u
         ClientRequest::Read(txn) => view.member.read_txn(txn).map(Outcome::Read),
         ClientRequest::Write(_) => return,
     };
-    complete(world, client, op, at, outcome.unwrap_or_else(Outcome::Refused), 0);
+    complete(
+        world,
+        client,
+        op,
+        at,
+        outcome.unwrap_or_else(Outcome::Refused),
+        NOT_APPLIED,
+    );
 }
 
 /// Records an operation's outcome, and schedules the client's next one. Does nothing if the operation has
@@ -187,7 +198,9 @@ fn complete(world: &mut World<'_, Chainfire>, client: u32, op: u64, at: u64, out
         _ => world.service.clients.generator.rng().below(40) * MS,
     };
     let has_result = !matches!(outcome, Outcome::Unknown | Outcome::Dropped);
-    world.service.clients.successes += u64::from(has_result);
+    if has_result {
+        world.service.clients.successes += 1;
+    }
     world.record_trace(&[
         u64::from(client),
         op,
@@ -261,11 +274,11 @@ pub(crate) fn on_reply(
         Reply::Proposed(_, Err(ProposeError::Unknown | ProposeError::Stopped)) => {
             on_no_reply(world, client, op)
         }
-        _ => complete(world, client, op, at, Outcome::Dropped, 0),
+        _ => complete(world, client, op, at, Outcome::Dropped, NOT_APPLIED),
     }
 }
 
 /// Completes an operation with an unknown outcome, because it timed out or its reply was lost.
 pub(crate) fn on_no_reply(world: &mut World<'_, Chainfire>, client: u32, op: u64) {
-    complete(world, client, op, world.now, Outcome::Unknown, 0);
+    complete(world, client, op, world.now, Outcome::Unknown, NOT_APPLIED);
 }

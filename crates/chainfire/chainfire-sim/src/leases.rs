@@ -1,7 +1,8 @@
 //! Simulates lease owners, which renew their leases through any member, and the leader's task that expires
 //! leases.
 //!
-//! All times are microseconds of true time.
+//! All times are microseconds of true time: the simulator's clock, from which the members' clocks drift. An
+//! incarnation counts the restarts of a member's process. `rng.chance(n)` is true n times in 1000.
 
 use chainfire_member::simulation::{Command, LeaseStep};
 use raft_host::{Input, LeaderInfo, Reply, Role};
@@ -91,12 +92,7 @@ pub(crate) fn on_granted(world: &mut World<'_, Chainfire>, id: i64, ttl_s: i64, 
 
 /// Records that a client has revoked a lease.
 pub(crate) fn on_revoked(world: &mut World<'_, Chainfire>, id: i64) {
-    world
-        .service
-        .clients
-        .generator
-        .leases
-        .retain(|other| *other != id);
+    world.service.clients.generator.stop_using_lease(id);
     world.service.clients.generator.revoked_leases.push(id);
     if let Some(lease) = world.service.leases.latest_grant(id) {
         lease.is_abandoned = true;
@@ -132,19 +128,14 @@ pub(crate) fn keep_alive(world: &mut World<'_, Chainfire>, lease: usize) {
     if is_draining || should_abandon {
         state.is_abandoned = true;
         let id = state.id;
-        world
-            .service
-            .clients
-            .generator
-            .leases
-            .retain(|other| *other != id);
+        world.service.clients.generator.stop_using_lease(id);
         return;
     }
     state.renewals.push(Renewal {
         called_at: now,
         acknowledged_at: None,
     });
-    let mut attempt = RenewalAttempt {
+    let attempt = RenewalAttempt {
         lease,
         renewal_index: state.renewals.len() - 1,
         via: None,
@@ -152,7 +143,14 @@ pub(crate) fn keep_alive(world: &mut World<'_, Chainfire>, lease: usize) {
     };
     let renewal_interval = state.renewal_interval;
     world.schedule(now + renewal_interval, Event::KeepAlive { lease });
-    let Some(node) = node else { return };
+    if let Some(node) = node {
+        send_renewal(world, node, attempt);
+    }
+}
+
+/// Sends a renewal to `node`, which forwards it unless it considers itself the leader.
+fn send_renewal(world: &mut World<'_, Chainfire>, node: u64, mut attempt: RenewalAttempt) {
+    let now = world.now;
     let Some(leader) = world.leader_of(node).and_then(|info| info.leader) else {
         return;
     };
@@ -268,12 +266,7 @@ pub(crate) fn on_renewed(world: &mut World<'_, Chainfire>, attempt: RenewalAttem
         }
     }
     if let Some(id) = abandoned_id {
-        world
-            .service
-            .clients
-            .generator
-            .leases
-            .retain(|other| *other != id);
+        world.service.clients.generator.stop_using_lease(id);
     }
     world
         .faults
@@ -324,9 +317,7 @@ pub(crate) fn observe_leader_change(world: &mut World<'_, Chainfire>, node: u64,
 
 /// Starts the read barrier that a new leader must pass before it runs lease timers.
 pub(crate) fn start_leader_barrier(world: &mut World<'_, Chainfire>, node: u64, incarnation: u64, term: u64) {
-    let is_leader = world
-        .view(node)
-        .is_some_and(|view| view.observed_role == (term, Role::Leader));
+    let is_leader = world.view(node).is_some_and(|view| view.leads_term(term));
     if is_leader && world.generation(node) == incarnation {
         let pending = PendingRequest::LeaderBarrier { incarnation, term };
         world.send_request(node, pending, |id| Input::ReadIndex { group: GROUP, id });
@@ -353,10 +344,7 @@ pub(crate) fn on_leader_barrier(
         );
     }
     crate::set_clock(world, node);
-    if let Some(view) = world
-        .view(node)
-        .filter(|view| view.observed_role == (term, Role::Leader))
-    {
+    if let Some(view) = world.view(node).filter(|view| view.leads_term(term)) {
         view.member.begin_leading(term);
         world.service.leases.timer_starts.push(at);
         world.schedule(
@@ -384,10 +372,7 @@ pub(crate) fn check_timers(world: &mut World<'_, Chainfire>, node: u64, incarnat
         return world.schedule(world.free_at(node), next_check);
     }
     crate::set_clock(world, node);
-    let Some(view) = world
-        .view(node)
-        .filter(|view| view.observed_role == (term, Role::Leader))
-    else {
+    let Some(view) = world.view(node).filter(|view| view.leads_term(term)) else {
         return;
     };
     match view.member.next_lease_step() {
@@ -405,13 +390,15 @@ pub(crate) fn check_timers(world: &mut World<'_, Chainfire>, node: u64, incarnat
             }
             let pause_us = rng.chance(120).then(|| rng.between(1_000, 4_000) * MS);
             let at = world.now + delay;
-            if let Some(pause_us) = pause_us.filter(|_| !world.healed) {
+            if let Some(pause_us) = pause_us
+                && !world.healed
+            {
                 // Pause the process at the worst moment: after the decision, but before the proposal.
                 world.pause(node, pause_us);
             }
             world.schedule(
                 at,
-                Event::Expire {
+                Event::ProposeLeaseCommand {
                     node,
                     incarnation,
                     term,
@@ -424,7 +411,7 @@ pub(crate) fn check_timers(world: &mut World<'_, Chainfire>, node: u64, incarnat
             world.faults.add_service_event("LeaseCheckpoint", 1);
             world.schedule(
                 world.now,
-                Event::Expire {
+                Event::ProposeLeaseCommand {
                     node,
                     incarnation,
                     term,
@@ -446,9 +433,7 @@ pub(crate) fn propose_lease_command(
     ids: Vec<i64>,
 ) {
     // Once the task has noticed that it is no longer the leader, it drops its pending work.
-    let is_leader = world
-        .view(node)
-        .is_some_and(|view| view.observed_role == (term, Role::Leader));
+    let is_leader = world.view(node).is_some_and(|view| view.leads_term(term));
     if world.generation(node) != incarnation || !is_leader {
         return;
     }
@@ -456,7 +441,7 @@ pub(crate) fn propose_lease_command(
         let at = world.free_at(node);
         return world.schedule(
             at,
-            Event::Expire {
+            Event::ProposeLeaseCommand {
                 node,
                 incarnation,
                 term,
@@ -472,7 +457,7 @@ pub(crate) fn propose_lease_command(
         command,
         ids,
     };
-    let pending = PendingRequest::Expire { proposal };
+    let pending = PendingRequest::LeaseCommand { proposal };
     world.send_request(node, pending, |id| Input::Propose {
         group: GROUP,
         id,
@@ -492,9 +477,7 @@ pub(crate) fn on_lease_command_reply(
         incarnation, term, ..
     } = *proposal;
     // A task that has noticed a loss of leadership or a new term no longer waits for this reply.
-    let is_waiting = world
-        .view(node)
-        .is_some_and(|view| view.observed_role == (term, Role::Leader));
+    let is_waiting = world.view(node).is_some_and(|view| view.leads_term(term));
     if world.generation(node) != incarnation || !is_waiting {
         return;
     }

@@ -82,6 +82,13 @@ pub struct MemberView {
     observed_role: (u64, Role),
 }
 
+impl MemberView {
+    /// Whether the member's lease task believes that the member is the leader of `term`.
+    fn leads_term(&self, term: u64) -> bool {
+        self.observed_role == (term, Role::Leader)
+    }
+}
+
 /// An event on the simulator's timeline.
 ///
 /// Events of a member's lease task carry the incarnation of its process, so that they are ignored after a
@@ -112,7 +119,7 @@ pub enum Event {
     /// The leader checks its lease timers.
     CheckLeaseTimers { node: u64, incarnation: u64, term: u64 },
     /// The leader proposes a lease expiry or checkpoint.
-    Expire {
+    ProposeLeaseCommand {
         node: u64,
         incarnation: u64,
         term: u64,
@@ -122,7 +129,7 @@ pub enum Event {
     /// A watch client takes its next action.
     Watch { client: usize },
     /// A member finishes registering a watcher.
-    Enrolled {
+    WatcherRegistered {
         client: usize,
         session: u64,
         watch_id: i64,
@@ -150,13 +157,14 @@ pub enum PendingRequest {
     /// The read barrier after which a new leader starts its lease timers.
     LeaderBarrier { incarnation: u64, term: u64 },
     /// The proposal of a lease expiry or checkpoint.
-    Expire { proposal: LeaseProposal },
+    LeaseCommand { proposal: LeaseProposal },
 }
 
 /// Updates the shared true time, and the local clock of `node`.
 fn set_clock(world: &World<'_, Chainfire>, node: u64) {
     world.service.audit.now.store(world.now, Ordering::Relaxed);
     if let Some(view) = world.view(node) {
+        // A member counts each of its ticks as 100 ms, however long the tick is in true time.
         let local_ms = world.now * 100_000 / world.tick_us(node).max(1) / MS;
         view.clock.store(local_ms, Ordering::Relaxed);
     }
@@ -247,7 +255,7 @@ impl Service for Chainfire {
                 incarnation,
                 term,
             } => leases::check_timers(world, node, incarnation, term),
-            Event::Expire {
+            Event::ProposeLeaseCommand {
                 node,
                 incarnation,
                 term,
@@ -255,11 +263,11 @@ impl Service for Chainfire {
                 ids,
             } => leases::propose_lease_command(world, node, incarnation, term, command, ids),
             Event::Watch { client } => watchers::step_client(world, client),
-            Event::Enrolled {
+            Event::WatcherRegistered {
                 client,
                 session,
                 watch_id,
-            } => watchers::on_enrolled(world, client, session, watch_id),
+            } => watchers::on_registered(world, client, session, watch_id),
             Event::Pump { client, session } => watchers::pump(world, client, session),
             Event::StorageReadDone { client, session } => watchers::on_storage_read(world, client, session),
             Event::WatchResponseArrived {
@@ -286,7 +294,7 @@ impl Service for Chainfire {
             PendingRequest::LeaderBarrier { incarnation, term } => {
                 leases::on_leader_barrier(world, node, incarnation, term, &reply, at)
             }
-            PendingRequest::Expire { proposal } => {
+            PendingRequest::LeaseCommand { proposal } => {
                 leases::on_lease_command_reply(world, node, &proposal, &reply, at)
             }
         }

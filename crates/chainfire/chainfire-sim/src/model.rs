@@ -61,23 +61,30 @@ struct Draft {
 impl Draft {
     /// The revision that reads see: the new one after the first write, and the previous one until then.
     fn visible_revision(&self) -> i64 {
-        self.revision - i64::from(self.events.is_empty())
+        if self.events.is_empty() {
+            self.revision - 1
+        } else {
+            self.revision
+        }
     }
 
     fn put(&mut self, put: &pb::PutRequest) -> pb::PutResponse {
         let old = self.state.get(&put.key).cloned();
-        let value = old
-            .as_ref()
-            .filter(|_| put.ignore_value)
-            .map(|kv| kv.value.clone());
-        let lease = old.as_ref().filter(|_| put.ignore_lease).map(|kv| kv.lease);
+        let value = match &old {
+            Some(old) if put.ignore_value => old.value.clone(),
+            _ => put.value.clone(),
+        };
+        let lease = match &old {
+            Some(old) if put.ignore_lease => old.lease,
+            _ => put.lease,
+        };
         let kv = KeyValue {
             key: put.key.clone(),
             create_revision: old.as_ref().map_or(self.revision, |kv| kv.create_revision),
             mod_revision: self.revision,
             version: old.as_ref().map_or(1, |kv| kv.version + 1),
-            value: value.unwrap_or_else(|| put.value.clone()),
-            lease: lease.unwrap_or(put.lease),
+            value,
+            lease,
         };
         self.state.insert(put.key.clone(), kv.clone());
         self.events.push(Event {
@@ -87,7 +94,7 @@ impl Draft {
         });
         pb::PutResponse {
             header: header(self.revision),
-            prev_kv: old.filter(|_| put.prev_kv),
+            prev_kv: if put.prev_kv { old } else { None },
         }
     }
 
@@ -171,7 +178,8 @@ impl Model {
         let mut draft = self.draft();
         let response = match command {
             Command::Put(put) => {
-                self.check_put(&draft.state, put, true)?;
+                self.check_lease_exists(put)?;
+                Model::check_key_exists(&draft.state, put)?;
                 CommandResponse::Put(draft.put(put))
             }
             Command::Delete(delete) => CommandResponse::Delete(draft.delete(delete)),
@@ -250,16 +258,19 @@ impl Model {
         true
     }
 
-    /// Validates a put. If both its lease and its key are missing, `lease_first` selects the error to report.
-    fn check_put(&self, state: &State, put: &pb::PutRequest, lease_first: bool) -> Result<(), OpError> {
-        let no_lease = put.lease != 0 && !self.leases.contains_key(&put.lease);
-        let no_key = (put.ignore_value || put.ignore_lease) && !state.contains_key(&put.key);
-        match (no_lease, no_key) {
-            (true, true) if lease_first => Err(OpError::LeaseNotFound),
-            (_, true) => Err(OpError::KeyNotFound),
-            (true, false) => Err(OpError::LeaseNotFound),
-            (false, false) => Ok(()),
+    fn check_lease_exists(&self, put: &pb::PutRequest) -> Result<(), OpError> {
+        if put.lease != 0 && !self.leases.contains_key(&put.lease) {
+            return Err(OpError::LeaseNotFound);
         }
+        Ok(())
+    }
+
+    /// Checks that a put that keeps the old value or lease has a key to keep it from.
+    fn check_key_exists(state: &State, put: &pb::PutRequest) -> Result<(), OpError> {
+        if (put.ignore_value || put.ignore_lease) && !state.contains_key(&put.key) {
+            return Err(OpError::KeyNotFound);
+        }
+        Ok(())
     }
 
     /// Whether all conditions hold on `state`.
@@ -300,7 +311,9 @@ impl Model {
         let selected = Model::selected_ops(&before, txn);
         for op in &selected {
             if let Some(Request::RequestPut(put)) = &op.request {
-                self.check_put(&before, put, false)?;
+                // Unlike a single put, a transaction reports a missing key before a missing lease.
+                Model::check_key_exists(&before, put)?;
+                self.check_lease_exists(put)?;
             }
         }
         for op in &selected {
@@ -375,9 +388,11 @@ impl Model {
         } else {
             current_revision
         };
+        if read_revision > current_revision {
+            return None;
+        }
         Some(evaluate_range(
-            self.state(read_revision)
-                .filter(|_| read_revision <= current_revision)?,
+            self.state(read_revision)?,
             range,
             current_revision,
         ))
@@ -433,31 +448,20 @@ fn evaluate_range(state: &State, range: &pb::RangeRequest, current_revision: i64
                 range.max_create_revision,
             )
     });
-    if range.sort_order() != SortOrder::None {
-        match range.sort_target() {
-            SortTarget::Key => kvs.sort_by(|a, b| a.key.cmp(&b.key)),
-            SortTarget::Version => kvs.sort_by_key(|kv| kv.version),
-            SortTarget::Create => kvs.sort_by_key(|kv| kv.create_revision),
-            SortTarget::Mod => kvs.sort_by_key(|kv| kv.mod_revision),
-            SortTarget::Value => kvs.sort_by(|a, b| a.value.cmp(&b.value)),
-        }
-        if range.sort_order() == SortOrder::Descend {
-            // Ties stay in ascending key order.
-            kvs.reverse();
-            let key = |kv: &KeyValue| match range.sort_target() {
-                SortTarget::Key => 0,
-                SortTarget::Version => kv.version,
-                SortTarget::Create => kv.create_revision,
-                SortTarget::Mod => kv.mod_revision,
-                SortTarget::Value => 0,
-            };
-            if !matches!(range.sort_target(), SortTarget::Key | SortTarget::Value) {
-                kvs.sort_by(|a, b| key(b).cmp(&key(a)).then_with(|| a.key.cmp(&b.key)));
-            } else if range.sort_target() == SortTarget::Value {
-                kvs.sort_by(|a, b| b.value.cmp(&a.value).then_with(|| a.key.cmp(&b.key)));
-            }
-        }
+    // The pairs are in key order and the sort is stable, so ties stay in ascending key order.
+    let compare = |a: &KeyValue, b: &KeyValue| match range.sort_target() {
+        SortTarget::Key => a.key.cmp(&b.key),
+        SortTarget::Version => a.version.cmp(&b.version),
+        SortTarget::Create => a.create_revision.cmp(&b.create_revision),
+        SortTarget::Mod => a.mod_revision.cmp(&b.mod_revision),
+        SortTarget::Value => a.value.cmp(&b.value),
+    };
+    match range.sort_order() {
+        SortOrder::None => {}
+        SortOrder::Ascend => kvs.sort_by(compare),
+        SortOrder::Descend => kvs.sort_by(|a, b| compare(b, a)),
     }
+
     let limit = usize::try_from(range.limit)
         .ok()
         .filter(|limit| *limit > 0)

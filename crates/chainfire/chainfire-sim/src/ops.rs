@@ -1,4 +1,4 @@
-//! Generates the random operations of the simulated clients.
+//! Generates the random operations of the simulated clients. `rng.chance(n)` is true n times in 1000.
 
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb::{
@@ -25,6 +25,12 @@ pub(crate) enum ClientRequest {
     Range(pb::RangeRequest),
     /// A linearizable, read-only transaction.
     Read(pb::TxnRequest),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TxnKind {
+    ReadOnly,
+    ReadWrite,
 }
 
 /// Generates operations from recently observed revisions, leases and values.
@@ -65,14 +71,22 @@ impl OpGenerator {
         &mut self.rng
     }
 
+    /// Stops attaching keys to a lease and revoking it.
+    pub(crate) fn stop_using_lease(&mut self, id: i64) {
+        self.leases.retain(|other| *other != id);
+    }
+
     /// Generates the next operation. `now` is the true time, in microseconds.
     pub(crate) fn next(&mut self, now: u64) -> ClientRequest {
         match self.rng.below(100) {
             0..=15 => ClientRequest::Write(Command::Put(self.put())),
             16..=21 => ClientRequest::Write(Command::Delete(self.delete())),
             22..=35 => self.txn_or_read(),
-            36..=57 => ClientRequest::Range(self.range(false)),
-            58..=65 => ClientRequest::Range(self.range(true)),
+            36..=57 => ClientRequest::Range(self.range()),
+            58..=65 => ClientRequest::Range(pb::RangeRequest {
+                serializable: true,
+                ..self.range()
+            }),
             66..=68 => ClientRequest::Write(Command::Compact(self.compaction())),
             69..=74 => ClientRequest::Write(self.grant()),
             75..=76 => self.revoke(),
@@ -140,12 +154,11 @@ impl OpGenerator {
         (self.revision - distance + 2).max(1)
     }
 
-    fn range(&mut self, serializable: bool) -> pb::RangeRequest {
+    fn range(&mut self) -> pb::RangeRequest {
         let (key, range_end) = self.key_range();
         let mut range = pb::RangeRequest {
             key,
             range_end,
-            serializable,
             keys_only: self.rng.chance(100),
             count_only: self.rng.chance(80),
             ..Default::default()
@@ -227,19 +240,19 @@ impl OpGenerator {
         }
     }
 
-    fn ops(&mut self, depth: u64, writes: bool) -> Vec<pb::RequestOp> {
+    fn ops(&mut self, depth: u64, kind: TxnKind) -> Vec<pb::RequestOp> {
         let count = self.rng.below(4);
         let mut key_number = self.rng.below(KEY_COUNT);
         let ops = (0..count).map(|_| {
             let request = match self.rng.below(10) {
-                0..=4 if writes => {
+                0..=4 if kind == TxnKind::ReadWrite => {
                     // Write consecutive keys to make duplicates rare, because a transaction may write each
                     // key only once.
                     key_number += 1;
                     let key = key(key_number % KEY_COUNT);
                     Request::RequestPut(pb::PutRequest { key, ..self.put() })
                 }
-                5..=6 if writes => {
+                5..=6 if kind == TxnKind::ReadWrite => {
                     key_number += 1;
                     Request::RequestDeleteRange(pb::DeleteRangeRequest {
                         key: key(key_number % KEY_COUNT),
@@ -247,9 +260,9 @@ impl OpGenerator {
                         prev_kv: self.rng.chance(300),
                     })
                 }
-                7 if depth < 2 => Request::RequestTxn(self.txn(depth + 1, writes)),
+                7 if depth < 2 => Request::RequestTxn(self.txn(depth + 1, kind)),
                 _ => {
-                    let mut range = self.range(false);
+                    let mut range = self.range();
                     range.revision = 0;
                     Request::RequestRange(range)
                 }
@@ -261,11 +274,11 @@ impl OpGenerator {
         ops.collect()
     }
 
-    fn txn(&mut self, depth: u64, writes: bool) -> pb::TxnRequest {
+    fn txn(&mut self, depth: u64, kind: TxnKind) -> pb::TxnRequest {
         pb::TxnRequest {
             compare: (0..self.rng.below(3)).map(|_| self.compare()).collect(),
-            success: self.ops(depth, writes),
-            failure: self.ops(depth, writes),
+            success: self.ops(depth, kind),
+            failure: self.ops(depth, kind),
         }
     }
 
@@ -297,8 +310,8 @@ impl OpGenerator {
     fn txn_or_read(&mut self) -> ClientRequest {
         let txn = match self.rng.below(10) {
             0..=1 => self.put_then_nested_compare(),
-            2 => self.txn(0, false),
-            _ => self.txn(0, true),
+            2 => self.txn(0, TxnKind::ReadOnly),
+            _ => self.txn(0, TxnKind::ReadWrite),
         };
         if chainfire_member::simulation::Member::is_read_only(&txn) {
             ClientRequest::Read(txn)

@@ -19,10 +19,18 @@ pub(crate) struct Replay {
     pub(crate) revision_times: Vec<u64>,
     /// The time and revision of each compaction.
     pub(crate) compactions: Vec<(u64, i64)>,
-    /// For each lease that ended: its id, the time, and the term of its expiry (`None` if it was revoked).
-    pub(crate) lease_ends: Vec<(i64, u64, Option<u64>)>,
+    pub(crate) lease_ends: Vec<LeaseEnd>,
     /// The id and time of each lease grant.
     pub(crate) lease_grants: Vec<(i64, u64)>,
+}
+
+/// The revocation or expiry of a lease.
+#[derive(Clone, Copy)]
+pub(crate) struct LeaseEnd {
+    pub(crate) id: i64,
+    pub(crate) at: u64,
+    /// The term in which the lease expired, or `None` if it was revoked.
+    pub(crate) expiry_term: Option<u64>,
 }
 
 /// Replays the log on the model, and checks that each result of the members equals the model's.
@@ -95,7 +103,11 @@ impl Replay {
             .into_iter()
             .filter(|id| !self.model.leases.contains_key(id))
         {
-            self.lease_ends.push((id, entry.applied_at, expiry_term));
+            self.lease_ends.push(LeaseEnd {
+                id,
+                at: entry.applied_at,
+                expiry_term,
+            });
         }
         self.results.insert(index, expected);
         Ok(())
@@ -104,7 +116,7 @@ impl Replay {
     pub(crate) fn expired_lease_count(&self) -> u64 {
         self.lease_ends
             .iter()
-            .filter(|(_, _, expiry_term)| expiry_term.is_some())
+            .filter(|end| end.expiry_term.is_some())
             .count() as u64
     }
 

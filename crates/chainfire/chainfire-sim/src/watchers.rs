@@ -1,5 +1,6 @@
 //! Simulated watch clients. Each opens a stream with several watchers on a random member, reads at a varying
-//! speed, and resumes its watchers when the connection breaks.
+//! speed, and resumes its watchers when the connection breaks. A pump is one run of the server's task for a
+//! stream. `rng.chance(n)` is true n times in 1000.
 //!
 //! ```text
 //!   published revisions ──> Session (the server's real stream) ──pull──> responses in flight ──> client records them
@@ -47,7 +48,7 @@ pub(crate) struct Session {
     notified_revision: i64,
     in_flight: usize,
     /// Number of watchers that the member has not finished registering.
-    enrolling: usize,
+    pending_registrations: usize,
     /// When the last response arrives. Later responses arrive after it, which keeps them in order.
     last_arrival: u64,
     /// When the stream's task is next scheduled to run.
@@ -92,9 +93,18 @@ impl Watchers {
         self.clients.len()
     }
 
+    fn current_session(&self, client: usize) -> Option<&Session> {
+        self.clients.get(client)?.session.as_ref()
+    }
+
+    fn current_session_mut(&mut self, client: usize) -> Option<&mut Session> {
+        self.clients.get_mut(client)?.session.as_mut()
+    }
+
+    /// Returns the client's session, unless the session with this number has been closed.
     fn session(&mut self, client: usize, session_number: u64) -> Option<&mut Session> {
-        let session = self.clients.get_mut(client)?.session.as_mut()?;
-        (session.number == session_number).then_some(session)
+        self.current_session_mut(client)
+            .filter(|session| session.number == session_number)
     }
 
     /// Whether any watcher may still receive a response.
@@ -102,7 +112,7 @@ impl Watchers {
         self.clients.iter().any(|client| {
             client.session.as_ref().is_none_or(|session| {
                 session.in_flight > 0
-                    || session.enrolling > 0
+                    || session.pending_registrations > 0
                     || session.pump_at.is_some()
                     || session.storage_read_at.is_some()
                     || published(session.node).is_none_or(|revision| revision > session.notified_revision)
@@ -171,7 +181,11 @@ pub(crate) fn step_client(world: &mut World<'_, Chainfire>, client: usize) {
     create_missing_watchers(world, client);
     let watchers = &mut world.service.watchers;
     let roll = watchers.rng.below(100);
-    if let Some(session) = watchers.clients.get_mut(client).and_then(|c| c.session.as_mut()) {
+    if let Some(session) = watchers
+        .clients
+        .get_mut(client)
+        .and_then(|state| state.session.as_mut())
+    {
         // Vary the client's read speed over time.
         session.max_read_delay_us = match watchers.rng.below(6) {
             0 if !is_draining => 900 * MS,
@@ -182,25 +196,20 @@ pub(crate) fn step_client(world: &mut World<'_, Chainfire>, client: usize) {
     match roll {
         0..=9 if !is_draining => drop_session(world, client),
         10..=15 if !is_draining => replace_subscription(world, client),
-        16..=45 => trigger_progress(world, client, true),
-        46..=65 => trigger_progress(world, client, false),
+        16..=45 => trigger_progress(world, client, ProgressKind::Requested),
+        46..=65 => trigger_progress(world, client, ProgressKind::Periodic),
         _ => {}
     }
 }
 
 fn is_connected(world: &World<'_, Chainfire>, client: usize) -> bool {
-    let session = world
-        .service
-        .watchers
-        .clients
-        .get(client)
-        .and_then(|c| c.session.as_ref());
+    let session = world.service.watchers.current_session(client);
     let is_draining = world.service.clients.is_draining;
-    session.is_some_and(|s| {
+    session.is_some_and(|session| {
         // At the end of a run, clients leave a member that has been removed but has not noticed.
-        world.view(s.node).is_some()
-            && world.generation(s.node) == s.incarnation
-            && (!is_draining || world.is_member(s.node))
+        world.view(session.node).is_some()
+            && world.generation(session.node) == session.incarnation
+            && (!is_draining || world.is_member(session.node))
     })
 }
 
@@ -247,7 +256,7 @@ fn connect(world: &mut World<'_, Chainfire>, client: usize) {
         stream,
         notified_revision,
         in_flight: 0,
-        enrolling: 0,
+        pending_registrations: 0,
         last_arrival: now,
         pump_at: None,
         storage_read_at: None,
@@ -261,13 +270,8 @@ fn connect(world: &mut World<'_, Chainfire>, client: usize) {
 
 /// Creates a watcher for each of the client's subscriptions that has none on the current connection.
 fn create_missing_watchers(world: &mut World<'_, Chainfire>, client: usize) {
-    let session = world
-        .service
-        .watchers
-        .clients
-        .get(client)
-        .and_then(|c| c.session.as_ref());
-    let Some((node, session_number)) = session.map(|s| (s.node, s.number)) else {
+    let session = world.service.watchers.current_session(client);
+    let Some((node, session_number)) = session.map(|session| (session.node, session.number)) else {
         return;
     };
     let Some(revision) = world.view(node).map(|view| view.member.revision()) else {
@@ -278,14 +282,13 @@ fn create_missing_watchers(world: &mut World<'_, Chainfire>, client: usize) {
     let Some(client_state) = watchers.clients.get_mut(client) else {
         return;
     };
-    let mut enrolled = Vec::new();
+    let mut registrations = Vec::new();
     let mut resumed = 0;
     for subscription in &mut client_state.subscriptions {
-        let Some(session) = client_state
-            .session
-            .as_mut()
-            .filter(|_| subscription.current.is_none())
-        else {
+        if subscription.current.is_some() {
+            continue;
+        }
+        let Some(session) = client_state.session.as_mut() else {
             continue;
         };
         subscription.current = Some(watchers.all.len());
@@ -303,7 +306,9 @@ fn create_missing_watchers(world: &mut World<'_, Chainfire>, client: usize) {
             fragment: spec.fragment,
             progress_notify: spec.progress_notify,
         };
-        resumed += u64::from(subscription.resume_revision > 0);
+        if subscription.resume_revision > 0 {
+            resumed += 1;
+        }
         watchers.all.push(Watcher {
             spec: spec.clone(),
             node,
@@ -312,17 +317,17 @@ fn create_missing_watchers(world: &mut World<'_, Chainfire>, client: usize) {
             responses: Vec::new(),
             open: false,
         });
-        if let Some(enrol) = session.stream.create(create, revision, Ok(())) {
+        if let Some(registration) = session.stream.create(create, revision, Ok(())) {
             let run_at = at + watchers.rng.below(5 * MS);
-            session.enrolling += 1;
-            enrolled.push((run_at, enrol.watch_id));
+            session.pending_registrations += 1;
+            registrations.push((run_at, registration.watch_id));
         }
     }
     world.faults.add_service_event("WatchResumed", resumed);
-    for (run_at, watch_id) in enrolled {
+    for (run_at, watch_id) in registrations {
         world.schedule(
             run_at,
-            Event::Enrolled {
+            Event::WatcherRegistered {
                 client,
                 session: session_number,
                 watch_id,
@@ -359,35 +364,30 @@ fn replace_subscription(world: &mut World<'_, Chainfire>, client: usize) {
     create_missing_watchers(world, client);
 }
 
-/// Triggers a progress notification: one that the client requests, or else a periodic one.
-fn trigger_progress(world: &mut World<'_, Chainfire>, client: usize, is_requested: bool) {
-    let session = world
-        .service
-        .watchers
-        .clients
-        .get(client)
-        .and_then(|c| c.session.as_ref());
+/// The cause of a progress notification.
+#[derive(Clone, Copy)]
+enum ProgressKind {
+    Requested,
+    Periodic,
+}
+
+fn trigger_progress(world: &mut World<'_, Chainfire>, client: usize, kind: ProgressKind) {
+    let session = world.service.watchers.current_session(client);
     let revision = session
-        .and_then(|s| world.view(s.node))
+        .and_then(|session| world.view(session.node))
         .map(|view| view.member.revision());
-    let session = world
-        .service
-        .watchers
-        .clients
-        .get_mut(client)
-        .and_then(|c| c.session.as_mut());
+    let session = world.service.watchers.current_session_mut(client);
     if let (Some(session), Some(revision)) = (session, revision) {
-        if is_requested {
-            session.stream.request_progress(revision);
-        } else {
-            session.stream.notify_progress();
+        match kind {
+            ProgressKind::Requested => session.stream.request_progress(revision),
+            ProgressKind::Periodic => session.stream.notify_progress(),
         }
     }
     schedule_pump(world, client, world.now);
 }
 
 /// Completes the registration of a watcher on its member.
-pub(crate) fn on_enrolled(
+pub(crate) fn on_registered(
     world: &mut World<'_, Chainfire>,
     client: usize,
     session_number: u64,
@@ -396,7 +396,7 @@ pub(crate) fn on_enrolled(
     notify_published(world, client, session_number);
     if let Some(session) = world.service.watchers.session(client, session_number) {
         let notified_revision = session.notified_revision;
-        session.enrolling -= 1;
+        session.pending_registrations -= 1;
         session.stream.confirm_registration(watch_id, notified_revision);
     }
     schedule_pump(world, client, world.now);
@@ -408,13 +408,8 @@ pub(crate) fn after_round(world: &mut World<'_, Chainfire>, node: u64, at: u64) 
         return;
     };
     for client in 0..world.service.watchers.count() {
-        let session = world
-            .service
-            .watchers
-            .clients
-            .get(client)
-            .and_then(|c| c.session.as_ref());
-        if session.is_some_and(|s| s.node == node && s.notified_revision < published) {
+        let session = world.service.watchers.current_session(client);
+        if session.is_some_and(|session| session.node == node && session.notified_revision < published) {
             let run_at = at + world.service.watchers.rng.below(3 * MS);
             schedule_pump(world, client, run_at);
         }
@@ -423,12 +418,7 @@ pub(crate) fn after_round(world: &mut World<'_, Chainfire>, node: u64, at: u64) 
 
 /// Schedules the stream's task to run at `at`, unless it is already scheduled for that time or earlier.
 fn schedule_pump(world: &mut World<'_, Chainfire>, client: usize, at: u64) {
-    let session = world
-        .service
-        .watchers
-        .clients
-        .get_mut(client)
-        .and_then(|c| c.session.as_mut());
+    let session = world.service.watchers.current_session_mut(client);
     let Some(session) = session.filter(|session| session.pump_at.is_none_or(|scheduled| at < scheduled))
     else {
         return;
@@ -660,9 +650,14 @@ impl Subscription {
             }
             ResponseKind::Events { events, fragment } => {
                 let last = events.last().map_or(0, |event| event.event.kv.mod_revision);
-                // After a fragment, the revision is incomplete, so a reconnection must request it again.
-                self.resume_revision = last + i64::from(!*fragment);
-                if *fragment { "WatchFragment" } else { "WatchEvents" }
+                if *fragment {
+                    // The revision is incomplete, so a reconnection must request it again.
+                    self.resume_revision = last;
+                    "WatchFragment"
+                } else {
+                    self.resume_revision = last + 1;
+                    "WatchEvents"
+                }
             }
             ResponseKind::Canceled { compact_revision, .. } => {
                 self.current = None;

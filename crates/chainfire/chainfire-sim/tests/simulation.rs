@@ -8,7 +8,8 @@ use chainfire_sim::Bug;
 fn clusters_of_three_and_five_pass_all_checks() {
     for members in [3, 5] {
         let summary = chainfire_sim::run_many(0, 3, members, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
-        assert_eq!((summary.seeds, summary.repeated), (3, 1));
+        assert_eq!(summary.seeds, 3);
+        assert_eq!(summary.repeated, 1);
         assert!(summary.operations > 500, "{summary:?}");
     }
 }
@@ -22,33 +23,39 @@ fn lost_watch_events_and_stale_reads_are_found() {
     }
 }
 
+fn assert_seed_passes(seed: u64, members: u64) {
+    let seeds = 1;
+    let jobs = 1;
+    chainfire_sim::run_many(seed, seeds, members, jobs, |_| {}).unwrap_or_else(|e| panic!("{e}"));
+}
+
 #[test]
 fn regression_seeds_pass() {
     // The result of a proposal from an earlier term reached the lease timers of a later term (a bug in the
     // simulation).
-    chainfire_sim::run_many(100_154, 1, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
+    assert_seed_passes(100_154, 3);
     // The run ended between a watcher's creation and its registration (a bug in the checker).
-    chainfire_sim::run_many(1147, 1, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
+    assert_seed_passes(1147, 3);
     // A new leader first had to send a large snapshot to the only other member, which the checker did not
     // allow for.
-    chainfire_sim::run_many(1930, 1, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
+    assert_seed_passes(1930, 3);
     // After a power cut, a member had an older membership than it had acted on, and needed the votes of
     // removed members.
-    chainfire_sim::run_many(4338, 1, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
+    assert_seed_passes(4338, 3);
     // After a power cut, the log's `MARK` file was far behind, so a flipped bit in the last record looked
     // like a torn write.
-    chainfire_sim::run_many(4584, 1, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
+    assert_seed_passes(4584, 3);
     // A lease was revoked and granted again with the same id before the expiry of the first grant was
     // applied.
-    chainfire_sim::run_many(581, 1, 5, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
-    chainfire_sim::run_many(5420, 1, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
+    assert_seed_passes(581, 5);
+    assert_seed_passes(5420, 3);
     // Snapshot chunks that arrived out of order were discarded, and resent only after a delay.
-    chainfire_sim::run_many(4749, 1, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
+    assert_seed_passes(4749, 3);
     // A damaged learner was being promoted when the permanent fault began, leaving two of four voters (a bug
     // in the checker).
-    chainfire_sim::run_many(1284, 1, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
-    chainfire_sim::run_many(6077, 1, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
+    assert_seed_passes(1284, 3);
+    assert_seed_passes(6077, 3);
     // A watcher started at the compaction revision, which had put and deleted one key. The put had already
     // been reclaimed.
-    chainfire_sim::run_many(3736, 1, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
+    assert_seed_passes(3736, 3);
 }

@@ -3,7 +3,7 @@
 use testkit::sim::{MS, Service, World};
 
 use crate::records::{Lease, RunHistory};
-use crate::replay::Replay;
+use crate::replay::{LeaseEnd, Replay};
 
 /// How long after its call a renewal whose response was lost may still have taken effect.
 const MAX_RENEWAL_DELAY_US: u64 = 8_000 * MS;
@@ -15,7 +15,8 @@ const MAX_ELECTION_US: u64 = 8_000 * MS;
 
 /// Returns the length of one second of a member's local clock, in microseconds of true time.
 fn local_second_us(world: &World<'_, impl Service>, node: u64) -> u64 {
-    world.tick_us(node) * 10
+    const TICKS_PER_SECOND: u64 = 10;
+    world.tick_us(node) * TICKS_PER_SECOND
 }
 
 /// Returns the shortest and the longest local second among `leader` and all members that led between `from`
@@ -48,16 +49,13 @@ fn leader_second_bounds(
     })
 }
 
-/// Returns when this grant of a lease ended, if it did, and the term of its expiry (`None` if it was
-/// revoked).
-fn end_of(lease: &Lease, replay: &Replay) -> Option<(u64, Option<u64>)> {
-    let is_this_grant =
-        |(id, at, _): &&(i64, u64, Option<u64>)| *id == lease.id && *at >= lease.grant_called_at;
+/// Returns the end of this grant of a lease, if it has ended.
+fn end_of(lease: &Lease, replay: &Replay) -> Option<LeaseEnd> {
     replay
         .lease_ends
         .iter()
-        .find(is_this_grant)
-        .map(|(_, at, expiry_term)| (*at, *expiry_term))
+        .copied()
+        .find(|end| end.id == lease.id && end.at >= lease.grant_called_at)
 }
 
 /// Checks that no lease expires less than one TTL after its grant or its last acknowledged renewal. The TTL
@@ -68,7 +66,12 @@ pub(super) fn check_no_early_expiry(
     replay: &Replay,
 ) -> Result<(), String> {
     for lease in history.leases {
-        let Some((at, Some(term))) = end_of(lease, replay) else {
+        let Some(LeaseEnd {
+            at,
+            expiry_term: Some(term),
+            ..
+        }) = end_of(lease, replay)
+        else {
             continue;
         };
         let Some(leader) = world.leader_of_term(term) else {
@@ -84,8 +87,8 @@ pub(super) fn check_no_early_expiry(
             .unwrap_or(0)
             .max(lease.grant_called_at);
         // Any leader since the last renewal may have measured part of the TTL.
-        let ttl_us =
-            lease.ttl_s.cast_unsigned() * leader_second_bounds(world, history, leader, last_renewal, at).0;
+        let (shortest_second_us, _) = leader_second_bounds(world, history, leader, last_renewal, at);
+        let ttl_us = lease.ttl_s.cast_unsigned() * shortest_second_us;
         // Clocks are read in whole milliseconds.
         if at + 2 * MS < last_renewal + ttl_us {
             let log_entries = replay.lease_history(lease.id);
@@ -110,7 +113,12 @@ pub(super) fn check_timely_expiry(
         return Err(format!("lease {id} never ended"));
     }
     for lease in history.leases {
-        let Some((at, Some(term))) = end_of(lease, replay) else {
+        let Some(LeaseEnd {
+            at,
+            expiry_term: Some(term),
+            ..
+        }) = end_of(lease, replay)
+        else {
             continue;
         };
         let Some(leader) = world.leader_of_term(term) else {
@@ -131,9 +139,8 @@ pub(super) fn check_timely_expiry(
             .chain(timer_resets)
             .max()
             .unwrap_or(0);
-        let deadline = last_reset
-            + lease.ttl_s.cast_unsigned() * leader_second_bounds(world, history, leader, 0, at).1
-            + MAX_EXPIRY_DELAY_US;
+        let (_, longest_second_us) = leader_second_bounds(world, history, leader, 0, at);
+        let deadline = last_reset + lease.ttl_s.cast_unsigned() * longest_second_us + MAX_EXPIRY_DELAY_US;
         if at > deadline {
             return Err(format!(
                 "lease {} of {} s ended at {at} us only, in term {term} of node {leader}; it should have been gone by \

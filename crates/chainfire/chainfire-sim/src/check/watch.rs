@@ -184,11 +184,11 @@ impl WatchChecker<'_> {
         let kv = expected_event.event.kv.clone().unwrap_or_default();
         let created = expected_event.event.r#type() == EventType::Put && kv.version == 1;
         // As in etcd, this is the pair before the whole revision, even if the revision changes the key twice.
-        let expected_prev = self
-            .replay
-            .model
-            .pair_at(&kv.key, expected_event.revision - 1)
-            .filter(|_| !created);
+        let expected_prev = if created {
+            None
+        } else {
+            self.replay.model.pair_at(&kv.key, expected_event.revision - 1)
+        };
         match (&actual.prev, expected_prev) {
             (None, None) => Ok(()),
             (Some(actual), Some(expected_prev))
