@@ -116,7 +116,9 @@ mod tests {
             kind: AlarmKind::NoSpace,
             member,
         };
-        assert!(alarms.raise(no_space(7)) && alarms.raise(no_space(8)) && !alarms.raise(no_space(8)));
+        assert!(alarms.raise(no_space(7)));
+        assert!(alarms.raise(no_space(8)));
+        assert!(!alarms.raise(no_space(8)));
         for command in [&put, &nested, &grant] {
             assert_eq!(alarms.rejection_for(command), Some(OpError::NoSpace));
         }
@@ -127,7 +129,8 @@ mod tests {
         ] {
             assert_eq!(alarms.rejection_for(command), None);
         }
-        assert!(alarms.clear(no_space(7)) && !alarms.clear(no_space(7)));
+        assert!(alarms.clear(no_space(7)));
+        assert!(!alarms.clear(no_space(7)));
         assert_eq!(
             alarms.rejection_for(&put),
             Some(OpError::NoSpace),

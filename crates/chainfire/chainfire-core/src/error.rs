@@ -141,7 +141,8 @@ mod tests {
     fn table_matches_the_errors_and_messages_are_unique() {
         let mut texts = std::collections::BTreeSet::new();
         for (error, code, text) in TABLE {
-            assert_eq!((error.code(), error.text()), (*code, *text));
+            assert_eq!(error.code(), *code);
+            assert_eq!(error.text(), *text);
             assert!(text.starts_with("etcdserver: "), "{text}");
             assert!(texts.insert(text), "{text} is used twice");
         }

@@ -172,10 +172,14 @@ mod tests {
 
     #[test]
     fn contains_respects_each_kind_of_end() {
-        assert!(range(b"a", b"").contains(b"a") && !range(b"a", b"").contains(b"aa"));
-        assert!(range(b"a", b"\0").contains(b"zzz") && !range(b"b", b"\0").contains(b"a"));
-        assert!(range(b"a", b"b").contains(b"azz") && !range(b"a", b"b").contains(b"b"));
-        assert!(range(b"b", b"a").is_empty() && !range(b"b", b"a").contains(b"b"));
+        assert!(range(b"a", b"").contains(b"a"));
+        assert!(!range(b"a", b"").contains(b"aa"));
+        assert!(range(b"a", b"\0").contains(b"zzz"));
+        assert!(!range(b"b", b"\0").contains(b"a"));
+        assert!(range(b"a", b"b").contains(b"azz"));
+        assert!(!range(b"a", b"b").contains(b"b"));
+        assert!(range(b"b", b"a").is_empty());
+        assert!(!range(b"b", b"a").contains(b"b"));
     }
 
     #[test]

@@ -179,11 +179,8 @@ fn admin_commands_match_etcd_errors_and_revisions() {
     let mut store = store_after([]);
     for (n, (command, error, revision)) in table.into_iter().enumerate() {
         let actual_error = apply(&mut store, command.clone()).err();
-        assert_eq!(
-            (actual_error, store.auth().revision()),
-            (error, revision),
-            "{n}: {command:?}"
-        );
+        assert_eq!(actual_error, error, "{n}: {command:?}");
+        assert_eq!(store.auth().revision(), revision, "{n}: {command:?}");
     }
 }
 
@@ -237,13 +234,29 @@ fn store_with_alice(permissions: &[(Access, &str, &str)]) -> TestStore {
     store
 }
 
-fn put(key: &str, lease: i64, prev_kv: bool) -> Command {
-    Command::Put(Put {
+fn put_request(key: &str) -> Put {
+    Put {
         key: bytes(key),
         value: bytes("v"),
-        lease,
-        prev_kv,
         ..Put::default()
+    }
+}
+
+fn put(key: &str) -> Command {
+    Command::Put(put_request(key))
+}
+
+fn put_with_lease(key: &str, lease: i64) -> Command {
+    Command::Put(Put {
+        lease,
+        ..put_request(key)
+    })
+}
+
+fn put_with_prev_kv(key: &str) -> Command {
+    Command::Put(Put {
+        prev_kv: true,
+        ..put_request(key)
     })
 }
 
@@ -263,11 +276,11 @@ fn permissions_are_checked_again_when_a_command_is_applied() {
     use OpError as E;
     let mut store = store_with_alice(&[(Access::Write, "a", "c"), (Access::Read, "a", "")]);
     let alice = as_user(&store, "alice");
-    assert_eq!(refusal(&mut store, &alice, &put("a", 0, false)), None);
-    assert_eq!(refusal(&mut store, &alice, &put("a", 0, true)), None);
+    assert_eq!(refusal(&mut store, &alice, &put("a")), None);
+    assert_eq!(refusal(&mut store, &alice, &put_with_prev_kv("a")), None);
     let denied = Some(E::PermissionDenied);
-    assert_eq!(refusal(&mut store, &alice, &put("b", 0, true)), denied);
-    assert_eq!(refusal(&mut store, &alice, &put("c", 0, false)), denied);
+    assert_eq!(refusal(&mut store, &alice, &put_with_prev_kv("b")), denied);
+    assert_eq!(refusal(&mut store, &alice, &put("c")), denied);
     let delete = |key: &str, end: &str, prev_kv| {
         Command::Delete(DeleteRange {
             keys: keys(key, end),
@@ -278,11 +291,11 @@ fn permissions_are_checked_again_when_a_command_is_applied() {
     assert_eq!(refusal(&mut store, &alice, &delete("a", "c", true)), denied);
     assert_eq!(refusal(&mut store, &alice, &delete("a", "d", false)), denied);
     assert_eq!(
-        refusal(&mut store, &Principal::ANONYMOUS, &put("a", 0, false)),
+        refusal(&mut store, &Principal::ANONYMOUS, &put("a")),
         Some(E::UserEmpty)
     );
     let mallory = as_user(&store, "mallory");
-    assert_eq!(refusal(&mut store, &mallory, &put("a", 0, false)), denied);
+    assert_eq!(refusal(&mut store, &mallory, &put("a")), denied);
     let administration = Command::Auth(add_user("x"));
     assert_eq!(refusal(&mut store, &alice, &administration), denied);
     assert_eq!(
@@ -294,20 +307,14 @@ fn permissions_are_checked_again_when_a_command_is_applied() {
     let old_root = as_user(&store, "root");
     assert_eq!(refusal(&mut store, &root, &administration), None);
     let old_revision = Some(E::AuthOldRevision);
-    assert_eq!(refusal(&mut store, &alice, &put("a", 0, false)), old_revision);
+    assert_eq!(refusal(&mut store, &alice, &put("a")), old_revision);
     assert_eq!(
         refusal(&mut store, &old_root, &Command::Auth(add_user("y"))),
         old_revision
     );
-    assert_eq!(
-        refusal(&mut store, &Principal::System, &put("zzz", 0, false)),
-        None
-    );
+    assert_eq!(refusal(&mut store, &Principal::System, &put("zzz")), None);
     apply(&mut store, C::Disable).unwrap();
-    assert_eq!(
-        refusal(&mut store, &Principal::ANONYMOUS, &put("zzz", 0, false)),
-        None
-    );
+    assert_eq!(refusal(&mut store, &Principal::ANONYMOUS, &put("zzz")), None);
 }
 
 #[test]
@@ -321,12 +328,12 @@ fn a_lease_with_another_users_keys_cannot_be_used_or_revoked() {
         };
         store.apply(&lease_grant).unwrap();
     }
-    store.apply(&put("x", 1, false)).unwrap();
+    store.apply(&put_with_lease("x", 1)).unwrap();
     let alice = as_user(&store, "alice");
     let root = as_user(&store, "root");
     let denied = Some(OpError::PermissionDenied);
-    assert_eq!(refusal(&mut store, &alice, &put("a", 1, false)), denied);
-    assert_eq!(refusal(&mut store, &alice, &put("a", 2, false)), None);
+    assert_eq!(refusal(&mut store, &alice, &put_with_lease("a", 1)), denied);
+    assert_eq!(refusal(&mut store, &alice, &put_with_lease("a", 2)), None);
     let leases = store.leases().clone();
     assert_eq!(
         store.auth().may_see_leases(&alice, &leases),
@@ -478,16 +485,16 @@ fn ending_a_lease_needs_write_access_to_each_of_its_keys() {
         generation: 0,
     };
     store.apply(&lease_grant).unwrap();
-    store.apply(&put("a", 1, false)).unwrap();
+    store.apply(&put_with_lease("a", 1)).unwrap();
     let alice = as_user(&store, "alice");
     assert_eq!(store.auth().may_end_lease(&alice, store.leases(), 1), Ok(()));
 
-    store.apply(&put("b", 1, false)).unwrap();
+    store.apply(&put_with_lease("b", 1)).unwrap();
     let denied = Err(OpError::PermissionDenied);
     assert_eq!(store.auth().may_end_lease(&alice, store.leases(), 1), denied);
     assert_eq!(store.auth().may_see_leases(&alice, store.leases()), Ok(()));
 
-    store.apply(&put("c", 1, false)).unwrap();
+    store.apply(&put_with_lease("c", 1)).unwrap();
     assert_eq!(store.auth().may_see_leases(&alice, store.leases()), denied);
 }
 
@@ -526,25 +533,25 @@ proptest! {
     #[test]
     fn merged_ranges_cover_what_the_naive_model_covers(
         permitted in prop::collection::vec(arb_range(), 0..7),
-        asked in arb_range(),
+        (start, end) in arb_range(),
     ) {
         let permitted: Vec<KeyRange> = permitted.iter().map(|(key, end)| keys(key, end)).collect();
-        let asked = keys(&asked.0, &asked.1);
+        let requested = keys(&start, &end);
         let set = RangeSet::union(&permitted);
-        prop_assert_eq!(set.covers(&asked), naive_covers(&permitted, &asked));
+        prop_assert_eq!(set.covers(&requested), naive_covers(&permitted, &requested));
     }
 
     /// Permissions on single keys never cover a range that contains any other key.
     #[test]
     fn single_keys_never_make_a_range(
         permitted in prop::collection::vec(arb_key(), 0..6),
-        asked in arb_range(),
+        (start, end) in arb_range(),
         other in arb_key(),
     ) {
         let singles: Vec<KeyRange> = permitted.iter().map(|key| keys(key, "")).collect();
-        let asked = keys(&asked.0, &asked.1);
+        let requested = keys(&start, &end);
         let set = RangeSet::union(&singles);
-        let holds_another = !permitted.contains(&other) && asked.contains(other.as_bytes());
-        prop_assert!(!(holds_another && set.covers(&asked)));
+        let holds_another = !permitted.contains(&other) && requested.contains(other.as_bytes());
+        prop_assert!(!(holds_another && set.covers(&requested)));
     }
 }

@@ -169,12 +169,17 @@ fn step(model: &mut Model, command: &Command, reply: &Reply) {
         Command::Put(put) => match model.put_error(put) {
             Some(error) => assert_eq!(*reply, Reply::Refused(error)),
             None => {
-                let prev = pairs.get(&put.key).cloned().filter(|_| put.prev_kv);
+                let prev = if put.prev_kv {
+                    pairs.get(&put.key).cloned()
+                } else {
+                    None
+                };
                 Model::put(&mut pairs, put, next_revision);
                 let Reply::Put(outcome) = reply else {
                     panic!("{reply:?}")
                 };
-                assert_eq!((outcome.revision, &outcome.prev_kv), (next_revision, &prev));
+                assert_eq!(outcome.revision, next_revision);
+                assert_eq!(&outcome.prev_kv, &prev);
             }
         },
         Command::Delete(delete) => {
@@ -187,7 +192,8 @@ fn step(model: &mut Model, command: &Command, reply: &Reply) {
             let Reply::Delete(outcome) = reply else {
                 panic!("{reply:?}")
             };
-            assert_eq!((outcome.deleted, &outcome.prev_kvs), (deleted, &prev));
+            assert_eq!(outcome.deleted, deleted);
+            assert_eq!(&outcome.prev_kvs, &prev);
         }
         Command::Txn(txn) => step_txn(model, &mut pairs, txn, reply),
         Command::Compact { revision } => {
@@ -291,10 +297,8 @@ fn compare_history(store: &Store<MemoryStore>, model: &Model, keys: &KeyRange, l
             expected.len().min(limit as usize)
         };
         assert_eq!(read.kvs, expected[..returned]);
-        assert_eq!(
-            (read.count, read.more),
-            (expected.len() as i64, returned < expected.len())
-        );
+        assert_eq!(read.count, expected.len() as i64);
+        assert_eq!(read.more, returned < expected.len());
     }
 }
 
@@ -306,12 +310,12 @@ proptest! {
         commands in prop::collection::vec(command(), 1..40),
         keys in keys(),
         limit in 0i64..3,
-        reclaimed in prop::collection::vec(0usize..4, 40),
+        reclaim_limits in prop::collection::vec(0usize..4, 40),
     ) {
         let mut store = Store::new(MemoryStore::default());
         let mut model = Model { history: vec![Pairs::new()], compacted: -1, leases: vec![] };
-        let mut mark = ReclaimProgress { next: EventRevision { main: 0, sub: 0 }, target: 0, completed: -1 };
-        for (command, walk) in commands.iter().zip(reclaimed) {
+        let mut progress = ReclaimProgress { next: EventRevision { main: 0, sub: 0 }, target: 0, completed: -1 };
+        for (command, reclaim_limit) in commands.iter().zip(reclaim_limits) {
             if let Command::Txn(txn) = command && check::txn(txn).is_err() {
                 continue;
             }
@@ -327,12 +331,12 @@ proptest! {
                 for event in events {
                     prop_assert_eq!(event.kv.mod_revision, *revision);
                     prop_assert_eq!(event.kind == EventKind::Delete, event.kv.version == 0);
-                    let before = &model.history[*revision as usize - 2];
-                    prop_assert_eq!(event.prev.map(|at| at.main), before.get(&event.kv.key).map(|kv| kv.mod_revision));
+                    let old_pairs = &model.history[*revision as usize - 2];
+                    prop_assert_eq!(event.prev.map(|at| at.main), old_pairs.get(&event.kv.key).map(|kv| kv.mod_revision));
                 }
             }
             // Reclamation lags behind the commands by a random amount.
-            reclaim(&mut store, &mut mark, walk);
+            reclaim(&mut store, &mut progress, reclaim_limit);
             compare_history(&store, &model, &keys, limit);
         }
         compare_history(&store, &model, &keys, limit);
@@ -342,24 +346,40 @@ proptest! {
         }
 
         // After full reclamation, storage holds only the events that a read or a watcher can still see.
-        while reclaim(&mut store, &mut mark, 1) {}
+        while reclaim(&mut store, &mut progress, 1) {}
         compare_history(&store, &model, &keys, limit);
         prop_assert_eq!(store.storage().len(), count_visible_events(&store, &model));
 
         // The storage, the saved state and the live keys are enough to rebuild the same store.
-        let saved = SavedState {
-            revision: store.revision(),
-            compacted: store.compacted(),
-            leases: store.leases().iter().map(|(id, lease)| SavedLease { id, generation: lease.generation, ttl_s: lease.ttl_s, remaining_s: lease.remaining_s }).collect(),
-            alarms: vec![],
-        };
-        let everything = KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
-        let live: Vec<(Bytes, Version)> =
-            store.index().range(&everything).map(|(key, version)| (key.clone(), version)).collect();
-        let again = Store::open(store.storage().clone(), saved, live.into_iter().map(Ok)).unwrap();
-        compare_history(&again, &model, &keys, limit);
-        prop_assert_eq!(again.leases().iter().collect::<Vec<_>>(), store.leases().iter().collect::<Vec<_>>());
+        let reopened = reopen(&store);
+        compare_history(&reopened, &model, &keys, limit);
+        prop_assert_eq!(reopened.leases().iter().collect::<Vec<_>>(), store.leases().iter().collect::<Vec<_>>());
     }
+}
+
+fn reopen(store: &Store<MemoryStore>) -> Store<MemoryStore> {
+    let saved = SavedState {
+        revision: store.revision(),
+        compacted: store.compacted(),
+        leases: store
+            .leases()
+            .iter()
+            .map(|(id, lease)| SavedLease {
+                id,
+                generation: lease.generation,
+                ttl_s: lease.ttl_s,
+                remaining_s: lease.remaining_s,
+            })
+            .collect(),
+        alarms: vec![],
+    };
+    let everything = KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
+    let live: Vec<(Bytes, Version)> = store
+        .index()
+        .range(&everything)
+        .map(|(key, version)| (key.clone(), version))
+        .collect();
+    Store::open(store.storage().clone(), saved, live.into_iter().map(Ok)).unwrap()
 }
 
 /// The progress of space reclamation. A compaction that happens during a pass is handled by the next pass.
@@ -455,11 +475,8 @@ fn nested_conditions_see_the_state_before_the_first_write_and_reads_see_the_writ
     let OpReply::Range(range) = &nested.replies[0] else {
         panic!("{nested:?}")
     };
-    assert_eq!(
-        (range.kvs.len(), range.revision),
-        (1, 2),
-        "the read sees the write"
-    );
+    assert_eq!(range.kvs.len(), 1, "the read sees the write");
+    assert_eq!(range.revision, 2, "the read sees the write");
 }
 
 #[test]
@@ -480,10 +497,9 @@ fn an_invalid_read_aborts_a_transaction_without_writes() {
     };
     let applied = store.apply(&Command::Txn(txn)).unwrap();
     assert_eq!(applied.reply, Reply::Refused(OpError::FutureRevision));
-    assert_eq!(
-        (store.revision(), store.storage().len(), applied.changes.len()),
-        (1, 0, 0)
-    );
+    assert_eq!(store.revision(), 1);
+    assert_eq!(store.storage().len(), 0);
+    assert_eq!(applied.changes.len(), 0);
 }
 
 #[test]

@@ -12,7 +12,7 @@
 //!   tick                            end a progress interval
 //!   recheck PREFIX                  restrict the client to reading PREFIX
 //!   pull                            collect all responses that need no storage
-//!   deep                            read one page from storage
+//!   pull_stored                     read one page from storage
 //! ```
 use std::{collections::BTreeMap, convert::Infallible};
 
@@ -45,10 +45,10 @@ impl History {
             .filter(|change| (from..=until).contains(&change.revision));
         let changes: Vec<Change> = in_range.take(PAGE_CHANGES).cloned().collect();
         let is_full = changes.len() == PAGE_CHANGES;
-        let through = changes
-            .last()
-            .filter(|_| is_full)
-            .map_or(until, |change| change.revision);
+        let through = match changes.last() {
+            Some(last) if is_full => last.revision,
+            _ => until,
+        };
         Page { changes, through }
     }
 
@@ -115,9 +115,10 @@ impl ChangeSource for History {
 
     fn prev_kv(&self, event: &Event) -> Result<Option<KeyValue>, Infallible> {
         let previous_revision = event.kv.mod_revision - 1;
-        Ok(self
-            .value_at(&event.kv.key, previous_revision)
-            .filter(|_| previous_revision >= self.compacted))
+        if previous_revision < self.compacted {
+            return Ok(None);
+        }
+        Ok(self.value_at(&event.kv.key, previous_revision))
     }
 }
 
@@ -230,7 +231,7 @@ impl Fixture {
                 .stream
                 .recheck_permissions(now, |keys| keys.within_prefix(words[1].as_bytes())),
             "pull" => return self.pull(),
-            "deep" => return self.pull_from_storage(),
+            "pull_stored" => return self.pull_from_storage(),
             other => panic!("{other}"),
         }
         self.unregister_removed();
@@ -303,7 +304,7 @@ fn check(script: &str, expected: Expect) {
             transcript += &format_response(&response);
             transcript.push('\n');
         }
-        if line == "pull" || line == "deep" {
+        if line == "pull" || line == "pull_stored" {
             transcript += "--\n";
         }
     }
@@ -441,7 +442,7 @@ fn compacted_history_ends_a_watcher() {
          watch 1 a from=2
          watch 2 a from=3
          pull
-         deep
+         pull_stored
          pull",
         expect![[r#"
             1 at 4: created
@@ -470,7 +471,7 @@ fn compacted_history_ends_a_watcher() {
          ring 6
          compact 5
          pull
-         deep
+         pull_stored
          pull",
         expect![[r#"
             1 at 1: created
@@ -496,18 +497,18 @@ fn nothing_follows_a_cancellation_even_while_catching_up() {
          ring 9
          watch 1 a from=2
          pull
-         deep
+         pull_stored
          cancel 1
          cancel 1
-         deep
+         pull_stored
          pull
          watch 1 a from=6
          put a=6
          hub
          pull
-         deep
+         pull_stored
          pull
-         deep",
+         pull_stored",
         expect![[r#"
             1 at 6: created
             --
@@ -573,9 +574,9 @@ fn progress_never_overtakes_an_event() {
          pull
          put b=6
          hub
-         deep
+         pull_stored
          pull
-         deep
+         pull_stored
          pull",
         expect![[r#"
             1 at 1: created
@@ -705,13 +706,13 @@ fn a_lagging_watcher_does_not_delay_others_on_its_stream() {
          put b
          hub
          pull
-         deep
+         pull_stored
          put b
          hub
          pull
-         deep
+         pull_stored
          pull
-         deep
+         pull_stored
          pull",
         expect![[r#"
             1 at 6: created
@@ -764,8 +765,12 @@ fn arb_actions() -> impl Strategy<Value = Vec<Action>> {
     proptest::collection::vec(action, 1..60)
 }
 
-/// A watcher's keys, its start revision, and the revision and key of each event that it received.
-type WatcherLog = (KeyRange, i64, Vec<(i64, Bytes)>);
+struct WatcherLog {
+    keys: KeyRange,
+    from: i64,
+    /// The revision and key of each event that the watcher received.
+    received: Vec<(i64, Bytes)>,
+}
 
 /// A model client that checks the responses against the stream's guarantees.
 #[derive(Default)]
@@ -793,7 +798,8 @@ impl Client {
                 }
             }
             ResponseKind::Events { events, .. } => {
-                assert!(self.created.contains(&id) && !self.canceled.contains(&id));
+                assert!(self.created.contains(&id));
+                assert!(!self.canceled.contains(&id));
                 for delivered in events {
                     let kv = &delivered.event.kv;
                     assert!(
@@ -803,7 +809,7 @@ impl Client {
                         "progress has overtaken an event"
                     );
                     let watcher = self.watchers.get_mut(&id).unwrap();
-                    watcher.2.push((kv.mod_revision, kv.key.clone()));
+                    watcher.received.push((kv.mod_revision, kv.key.clone()));
                 }
                 let last = events.last().unwrap().event.kv.mod_revision;
                 assert!(response.revision >= last);
@@ -813,7 +819,7 @@ impl Client {
 
     /// Asserts that the watcher received exactly the events on its keys up to `revision`.
     fn assert_complete(&self, id: i64, revision: i64, history: &History) {
-        let (keys, from, received) = &self.watchers[&id];
+        let WatcherLog { keys, from, received } = &self.watchers[&id];
         let expected: Vec<(i64, Bytes)> = history
             .changes
             .iter()
@@ -831,61 +837,89 @@ impl Client {
     }
 }
 
+/// Performs the actions on a new stream, and checks every response with a model [`Client`].
+fn check_actions(actions: Vec<Action>) {
+    let mut fixture = Fixture::new(Limits {
+        watchers: 100,
+        page_bytes: 150,
+    });
+    let mut client = Client::default();
+    let mut next_id = 1;
+    for action in actions.into_iter().chain([Action::Hub]) {
+        let now = fixture.history.revision();
+        let responses = match action {
+            Action::Write(changes) => {
+                let changes: Vec<_> = changes
+                    .iter()
+                    .map(|(key, put)| (KEYS[usize::from(*key)], put.then_some("v")))
+                    .collect();
+                fixture.history.write(&changes);
+                Vec::new()
+            }
+            Action::Hub => {
+                fixture.run_hub();
+                Vec::new()
+            }
+            Action::Ring(back) => {
+                fixture.history.ring_from = fixture.history.ring_from.max(now - back);
+                Vec::new()
+            }
+            Action::Watch(range, from, fragment) => {
+                let from = (now + from).max(1);
+                let flag = if fragment { "fragment" } else { "" };
+                let line = format!("watch {next_id} {} from={from} {flag}", RANGES[range]);
+                let words: Vec<&str> = line.split_whitespace().collect();
+                let create = parse_create_request(&words);
+                client.watchers.insert(
+                    next_id,
+                    WatcherLog {
+                        keys: create.filter.keys.clone(),
+                        from,
+                        received: Vec::new(),
+                    },
+                );
+                fixture.create(create, Ok(()));
+                next_id += 1;
+                Vec::new()
+            }
+            Action::Cancel(index) => {
+                if let Some(id) = fixture.registered.keys().nth(index).copied() {
+                    fixture.stream.cancel(id, now);
+                    fixture.unregister_removed();
+                }
+                Vec::new()
+            }
+            Action::Progress => {
+                fixture.stream.request_progress(now);
+                Vec::new()
+            }
+            Action::Pull => fixture.pull(),
+            Action::PullFromStorage => fixture.pull_from_storage(),
+        };
+        responses
+            .iter()
+            .for_each(|response| client.check_response(response, &fixture.history));
+    }
+    // Once the stream is drained, every watcher must have received all of its events.
+    loop {
+        let mut responses = fixture.pull();
+        let needs_storage = fixture.stream.needs_storage();
+        responses.extend(fixture.pull_from_storage());
+        responses
+            .iter()
+            .for_each(|response| client.check_response(response, &fixture.history));
+        if !needs_storage {
+            break;
+        }
+    }
+    for id in client.created.iter().filter(|id| !client.canceled.contains(id)) {
+        client.assert_complete(*id, fixture.history.revision(), &fixture.history);
+    }
+}
+
 proptest! {
     #[test]
-    fn every_watcher_hears_everything_once_in_order_whatever_happens(acts in arb_actions()) {
-        let mut world = Fixture::new(Limits { watchers: 100, page_bytes: 150 });
-        let mut client = Client::default();
-        let mut next_id = 1;
-        for act in acts.into_iter().chain([Action::Hub]) {
-            let now = world.history.revision();
-            let said = match act {
-                Action::Write(changes) => {
-                    let changes: Vec<_> = changes.iter().map(|(key, put)| (KEYS[usize::from(*key)], put.then_some("v"))).collect();
-                    world.history.write(&changes);
-                    Vec::new()
-                }
-                Action::Hub => { world.run_hub(); Vec::new() }
-                Action::Ring(back) => {
-                    world.history.ring_from = world.history.ring_from.max(now - back);
-                    Vec::new()
-                }
-                Action::Watch(range, from, fragment) => {
-                    let from = (now + from).max(1);
-                    let flag = if fragment { "fragment" } else { "" };
-                    let line = format!("watch {next_id} {} from={from} {flag}", RANGES[range]);
-                    let words: Vec<&str> = line.split_whitespace().collect();
-                    let create = parse_create_request(&words);
-                    client.watchers.insert(next_id, (create.filter.keys.clone(), from, Vec::new()));
-                    world.create(create, Ok(()));
-                    next_id += 1;
-                    Vec::new()
-                }
-                Action::Cancel(place) => {
-                    if let Some(id) = world.registered.keys().nth(place).copied() {
-                        world.stream.cancel(id, now);
-                        world.unregister_removed();
-                    }
-                    Vec::new()
-                }
-                Action::Progress => { world.stream.request_progress(now); Vec::new() }
-                Action::Pull => world.pull(),
-                Action::PullFromStorage => world.pull_from_storage(),
-            };
-            said.iter().for_each(|response| client.check_response(response, &world.history));
-        }
-        // Once the stream is drained, every watcher must have received all of its events.
-        loop {
-            let mut said = world.pull();
-            let deep = world.stream.needs_storage();
-            said.extend(world.pull_from_storage());
-            said.iter().for_each(|response| client.check_response(response, &world.history));
-            if !deep {
-                break;
-            }
-        }
-        for id in client.created.iter().filter(|id| !client.canceled.contains(id)) {
-            client.assert_complete(*id, world.history.revision(), &world.history);
-        }
+    fn every_watcher_hears_everything_once_in_order_whatever_happens(actions in arb_actions()) {
+        check_actions(actions);
     }
 }

@@ -139,6 +139,8 @@ fn create_users_and_roles(ctl: &Etcdctl<'_>) {
         "etcdserver: user name already exists",
     );
     assert_eq!(ctl.ok(&["user", "list"]), "alice\nbob\nroot\n");
+
+    // Create roles with each kind of key range.
     assert_eq!(ctl.ok(&["role", "add", "reader"]), "Role reader created\n");
     assert_eq!(ctl.ok(&["role", "add", "writer"]), "Role writer created\n");
     ctl.fails(&["role", "add", "reader"], "etcdserver: role name already exists");
@@ -162,6 +164,8 @@ fn create_users_and_roles(ctl: &Etcdctl<'_>) {
         &["role", "grant-permission", "reader", "read", "b", "a"],
         "etcdserver: invalid auth management",
     );
+
+    // Grant the roles to the users.
     ctl.fails(
         &["user", "grant-role", "alice", "none"],
         "etcdserver: role name not found",
@@ -176,6 +180,7 @@ fn create_users_and_roles(ctl: &Etcdctl<'_>) {
     );
     ctl.ok(&["user", "grant-role", "bob", "writer"]);
     assert_eq!(ctl.ok(&["user", "get", "alice"]), "User: alice\nRoles: reader\n");
+
     ctl.ok(&["put", "k", "1"]);
     ctl.ok(&["put", "p1", "1"]);
     ctl.ok(&["put", "q", "1"]);
@@ -203,6 +208,8 @@ fn check_permissions_are_enforced(ctl: &Etcdctl<'_>) {
         let args: Vec<&str> = forbidden.into_iter().filter(|arg| !arg.is_empty()).collect();
         alice.fails(&args, denied);
     }
+
+    // A user sees only itself and its own roles, and cannot administer the cluster.
     assert_eq!(
         alice.ok(&["user", "get", "alice"]),
         "User: alice\nRoles: reader\n"
@@ -215,6 +222,8 @@ fn check_permissions_are_enforced(ctl: &Etcdctl<'_>) {
     alice.ok(&["member", "list"]);
     alice.ok(&["endpoint", "status"]);
     alice.fails(&["auth", "disable"], denied);
+
+    // A wrong password, an unknown user and a user without a password get the same error.
     let failed = "etcdserver: authentication failed, invalid user ID or password";
     ctl.user("alice:wrong").fails(&["get", "k"], failed);
     ctl.user("nobody:a").fails(&["get", "k"], failed);
@@ -241,6 +250,8 @@ fn check_auth_changes_take_effect(ctl: &Etcdctl<'_>) {
         &["user", "revoke-role", "root", "root"],
         "etcdserver: invalid auth management",
     );
+
+    // Revoking a permission or a role denies the next request.
     root.ok(&["role", "revoke-permission", "reader", "k"]);
     root.fails(
         &["role", "revoke-permission", "reader", "k"],
@@ -255,11 +266,15 @@ fn check_auth_changes_take_effect(ctl: &Etcdctl<'_>) {
     alice.fails(&["get", "p1"], denied);
     // Even root may not write keys that belong to Hearth's services.
     root.fails(&["put", "/aegis/x", "1"], denied);
+
+    // Deleting a role takes it from its users.
     root.ok(&["user", "grant-role", "alice", "writer"]);
     assert_eq!(alice.ok(&["put", "w2", "1"]), "OK\n");
     root.ok(&["role", "delete", "writer"]);
     assert_eq!(root.ok(&["user", "get", "alice"]), "User: alice\nRoles:\n");
     alice.fails(&["put", "w2", "1"], denied);
+
+    // A password stops working when it is changed, or when its user is deleted.
     let mut passwd = root.cluster.etcdctl_command();
     passwd
         .args(&root.tls)
@@ -271,6 +286,13 @@ fn check_auth_changes_take_effect(ctl: &Etcdctl<'_>) {
     assert_eq!(root.ok(&["user", "delete", "alice"]), "User alice deleted\n");
     ctl.user("alice:new")
         .fails(&["get", "p1"], "authentication failed");
+}
+
+/// The parts of an error status that the tests compare.
+#[derive(Debug, PartialEq)]
+struct Refusal {
+    code: Code,
+    message: String,
 }
 
 /// A plain-text gRPC client for one member, with an optional auth token.
@@ -382,7 +404,7 @@ impl RawClient {
     }
 
     /// Puts a key. Returns an error as its code and message.
-    async fn put(&self, key: &'static str) -> Result<(), (Code, String)> {
+    async fn put(&self, key: &'static str) -> Result<(), Refusal> {
         let message = pb::PutRequest {
             key: key.into(),
             ..Default::default()
@@ -390,9 +412,10 @@ impl RawClient {
         let reply = KvClient::new(self.channel.clone())
             .put(self.request(message))
             .await;
-        reply
-            .map(drop)
-            .map_err(|status| (status.code(), status.message().to_owned()))
+        reply.map(drop).map_err(|status| Refusal {
+            code: status.code(),
+            message: status.message().to_owned(),
+        })
     }
 
     async fn get(&self, key: &'static str, end: &'static str) -> Result<usize, String> {
@@ -438,8 +461,11 @@ async fn next_response(stream: &mut tonic::Streaming<pb::WatchResponse>) -> pb::
         .expect("the watch stream ended")
 }
 
-fn refused(code: Code, text: &str) -> Result<(), (Code, String)> {
-    Err((code, text.to_owned()))
+fn refused(code: Code, text: &str) -> Result<(), Refusal> {
+    Err(Refusal {
+        code,
+        message: text.to_owned(),
+    })
 }
 
 /// The line that a member logs when it installs a snapshot.
@@ -463,7 +489,8 @@ async fn a_watch_is_canceled_when_its_permission_is_revoked() {
     for (key, end) in [("a", "d"), ("a", "\0"), ("c", ""), ("\0", "\0")] {
         let refused = next_response(&mut alice.watch(key, end).await).await;
         assert!(refused.created && refused.canceled, "{key} {end}: {refused:?}");
-        assert_eq!((refused.watch_id, refused.cancel_reason.as_str()), (-1, DENIED));
+        assert_eq!(refused.watch_id, -1);
+        assert_eq!(refused.cancel_reason.as_str(), DENIED);
     }
     let anonymous = next_response(&mut client.watch("a", "").await).await;
     assert_eq!(anonymous.cancel_reason, "etcdserver: user name is empty");
@@ -473,7 +500,8 @@ async fn a_watch_is_canceled_when_its_permission_is_revoked() {
     root.grant_permission("r", "x", "").await;
     let mut range_watch = alice.watch("a", "c").await;
     let mut key_watch = alice.watch("x", "").await;
-    assert!(next_response(&mut range_watch).await.created && next_response(&mut key_watch).await.created);
+    assert!(next_response(&mut range_watch).await.created);
+    assert!(next_response(&mut key_watch).await.created);
     root.put("b").await.unwrap();
     assert_eq!(next_response(&mut range_watch).await.events.len(), 1);
     root.revoke_permission("r", "a", "c").await;
@@ -507,20 +535,34 @@ async fn simple_tokens_survive_their_issuer_and_users_survive_a_full_restart() {
         assert_eq!(client.with_token(&token).put("a").await, Ok(()));
         assert_eq!(client.with_token(&token).get("a", "c").await, Ok(1));
         assert_eq!(client.with_token(&token).get("a", "d").await, Err(DENIED.into()));
-        assert_eq!(client.put("a").await.unwrap_err().0, Code::InvalidArgument);
+        assert_eq!(client.put("a").await.unwrap_err().code, Code::InvalidArgument);
         let bad_token = client.with_token("abc.1").put("a").await;
         assert_eq!(bad_token, refused(Code::Unauthenticated, INVALID_TOKEN));
     }
+
+    // The token outlives the member that issued it.
     cluster.members[0].kill();
     for client in &clients[1..] {
         // As in etcd, a write that was forwarded to the dead leader times out.
         common::eventually("a new leader is elected", async || {
             let put = client.with_token(&token).put("b").await;
-            assert!(matches!(put, Ok(()) | Err((Code::Unavailable, _))), "{put:?}");
+            assert!(
+                matches!(
+                    put,
+                    Ok(())
+                        | Err(Refusal {
+                            code: Code::Unavailable,
+                            ..
+                        })
+                ),
+                "{put:?}"
+            );
             put.is_ok()
         })
         .await;
     }
+
+    // Users and roles outlive a restart of all members.
     for member in &mut cluster.members[1..] {
         member.kill();
     }
@@ -578,6 +620,8 @@ async fn a_member_that_missed_the_log_gets_users_and_roles_with_the_snapshot() {
     client.set_up().await;
     let root = client.with_token(&client.authenticate("root").await.unwrap());
     root.revoke_permission("old", "a", "z").await;
+
+    // Write enough to truncate the log, so that the member needs a snapshot.
     let writes = (0..400).map(|_| root.put("filler"));
     for result in futures::future::join_all(writes).await {
         result.unwrap();
@@ -597,7 +641,7 @@ async fn a_member_that_missed_the_log_gets_users_and_roles_with_the_snapshot() {
     assert_eq!(alice.put("b").await, Ok(()));
     assert_eq!(alice.put("c").await, refused(Code::PermissionDenied, DENIED));
     assert_eq!(
-        lagging.put("a").await.unwrap_err().1,
+        lagging.put("a").await.unwrap_err().message,
         "etcdserver: user name is empty"
     );
     let mallory = lagging.with_token(&lagging.authenticate("mallory").await.unwrap());
@@ -629,6 +673,8 @@ async fn signed_tokens_are_valid_on_every_member_until_auth_changes() {
             refused(Code::PermissionDenied, DENIED)
         );
     }
+
+    // Any auth change makes the signed tokens stale.
     let root = clients[1].with_token(&clients[1].authenticate("root").await.unwrap());
     root.add_role("another").await;
     let old_revision_error = "etcdserver: revision of auth store is old";
@@ -816,6 +862,8 @@ async fn a_client_with_credentials_signs_in_and_renews_its_token() {
         }
         assert_eq!(alice.get("a").await.unwrap().unwrap().value, "3");
     }
+
+    // Errors other than an expired token reach the caller.
     let denied = alice.put("z", "1").await.unwrap_err();
     assert_eq!(denied, Error::PermissionDenied);
     let wrong_password = connect_user("alice", "guessed").put("a", "1").await.unwrap_err();

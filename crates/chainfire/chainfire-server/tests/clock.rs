@@ -78,6 +78,8 @@ async fn wall_clock_jumps_do_not_affect_leases_or_writes() {
         println!("SKIPPED: libfaketime is not installed (apt install --no-install-recommends faketime)");
         return;
     }
+
+    // Restart each member under libfaketime, with its own offset file.
     let mut cluster = Cluster::start(3).await;
     let mut files: Vec<PathBuf> = Vec::new();
     for member in &mut cluster.members {
@@ -97,6 +99,7 @@ async fn wall_clock_jumps_do_not_affect_leases_or_writes() {
             member.name
         );
     }
+
     let client = cluster.plain();
     let renewed = client.lease_grant(6).await.unwrap();
     client.put_with_lease("kept", "x", renewed.id()).await.unwrap();
@@ -106,6 +109,8 @@ async fn wall_clock_jumps_do_not_affect_leases_or_writes() {
     let first = client.put("k", "begin").await.unwrap().revision;
     let mut watcher = client.watch("k", first);
     let mut puts = 1;
+
+    // After each jump, renewals and writes succeed, and an unrenewed lease expires on time.
     for jump in CLOCK_OFFSETS_S {
         for (file, offset_s) in files.iter().zip(jump) {
             set_offset(file, offset_s);
@@ -136,6 +141,8 @@ async fn wall_clock_jumps_do_not_affect_leases_or_writes() {
             "{remaining_s} s are left of 600"
         );
     }
+
+    // The watch has received every put exactly once.
     let mut seen = 0;
     while seen < puts {
         let update = timeout(WAIT_TIMEOUT, watcher.next())

@@ -34,6 +34,8 @@ async fn every_member_serves_requests_and_a_killed_member_catches_up() {
     let mut watcher = root.watch("load/", 0);
     // Poll the watcher so that its stream is open before the writes start.
     assert!(timeout(Duration::from_millis(500), watcher.next()).await.is_err());
+
+    // Write while one member is down. Every other round kills the leader.
     let mut acknowledged = BTreeMap::new();
     for round in 0..6 {
         let victim = if round % 2 == 0 {
@@ -182,6 +184,8 @@ async fn permissions_apply_to_reads_writes_transactions_and_watches() {
     aegis.put("/aegis/v1/secret/x", "1").await.unwrap();
     assert_eq!(aegis.put("/plasmavmc/x", "1").await, Err(Error::PermissionDenied));
     assert_eq!(aegis.list("").await, Err(Error::PermissionDenied));
+
+    // A node may access only its own keys, however it names the others.
     node.put("/plasmavmc/v1/sessions/node01", "up").await.unwrap();
     assert_eq!(
         node.put("/plasmavmc/v1/sessions/node011", "up").await,
@@ -206,6 +210,8 @@ async fn permissions_apply_to_reads_writes_transactions_and_watches() {
         timeout(WAIT_TIMEOUT, watcher.next()).await.unwrap(),
         Err(Error::PermissionDenied)
     );
+
+    // A plain-text client may read the services' keys, but not write them.
     assert!(plain.get("/aegis/v1/secret/x").await.unwrap().is_some());
     assert_eq!(
         plain.put("/aegis/v1/secret/x", "2").await,

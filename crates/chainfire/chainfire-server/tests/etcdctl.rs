@@ -223,6 +223,8 @@ fn keys(ctl: &Etcdctl<'_>) {
     assert_eq!(ctl.ok(&["get", "a", "--consistency=s"]), "a\n2\n");
     assert_eq!(ctl.ok(&["del", "ab", "--prev-kv"]), "1\nab\n3\n");
     assert_eq!(ctl.ok(&["del", "--prefix", "nothing"]), "0\n");
+
+    // etcdctl prints etcd's message for each invalid request.
     ctl.ok(&["put", "later", "1"]);
     ctl.ok(&["compact", &format!("{}", revision + 1)]);
     assert!(
@@ -245,6 +247,8 @@ fn keys(ctl: &Etcdctl<'_>) {
         ctl.fails(&["put", "/aegis/x", "1"])
             .contains("etcdserver: permission denied")
     );
+
+    // An oversized value is passed on standard input, because it is too long for an argument.
     let big = ctl
         .command(&["put", "big"])
         .stdin(Stdio::piped())
@@ -304,6 +308,7 @@ fn watches(ctl: &Etcdctl<'_>) {
             .map(ToString::to_string)
             .collect::<Vec<_>>()
     );
+
     let compacted_watch = ctl
         .command(&["watch", "w", "--rev=2"])
         .stdout(Stdio::null())
@@ -330,6 +335,8 @@ fn leases(ctl: &Etcdctl<'_>) {
         "{ttl_output}"
     );
     assert!(ctl.ok(&["lease", "list"]).contains(id));
+
+    // Revoking the lease deletes its key.
     assert_eq!(ctl.ok(&["lease", "revoke", id]), format!("lease {id} revoked\n"));
     assert_eq!(ctl.ok(&["get", "leased"]), "");
     assert_eq!(
@@ -403,6 +410,7 @@ fn interactive(ctl: &Etcdctl<'_>) {
     seen.sort();
     assert_eq!(seen, ["PUT", "PUT", "i1", "i22", "x", "y"]);
 
+    // Without `--once`, the keep-alive renews until it is killed.
     let granted = ctl.ok(&["lease", "grant", "2"]);
     let id = granted.split_whitespace().nth(1).unwrap();
     let mut keep_alive = ctl
@@ -445,6 +453,7 @@ fn elections(ctl: &Etcdctl<'_>) {
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         (child, lines)
     };
+
     let (first, mut first_lines) = candidate("one");
     assert!(first_lines.next().unwrap().unwrap().starts_with("post/"));
     assert_eq!(first_lines.next().unwrap().unwrap(), "one");
@@ -500,7 +509,8 @@ fn snapshots(ctl: &Etcdctl<'_>) {
     let save = ["snapshot", "save", file.to_str().unwrap()];
     assert!(member_ctl.ok(&save).contains("Snapshot saved at"));
     let info = chainfire_server::offline::check_backup(&file).unwrap();
-    assert_eq!((info.member.as_str(), info.revision), ("m0", revision));
+    assert_eq!(info.member.as_str(), "m0");
+    assert_eq!(info.revision, revision);
     assert_eq!(info.members.len(), 3);
 }
 

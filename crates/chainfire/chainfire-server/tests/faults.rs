@@ -53,6 +53,7 @@ async fn lagging_member_catches_up_from_a_snapshot_with_watch_history() {
     timeout(WAIT_TIMEOUT * 4, futures::future::join_all(workers))
         .await
         .expect("too slow");
+
     let expected = survivor_client.list("k/").await.unwrap();
     cluster.members[lagging].start();
     cluster.ready().await;
@@ -85,10 +86,10 @@ async fn lagging_member_catches_up_from_a_snapshot_with_watch_history() {
 
 #[test]
 fn leader_faults_cause_no_stale_reads_or_lost_writes() {
-    IsolatedNamespace::run(|island| {
+    IsolatedNamespace::run(|namespace| {
         tokio::runtime::Runtime::new()
             .unwrap()
-            .block_on(increment_counter_under_faults(island))
+            .block_on(increment_counter_under_faults(namespace))
     })
     .unwrap();
 }
@@ -128,21 +129,21 @@ async fn pause_until_deposed(cluster: &mut Cluster, leader: usize) {
     }
 }
 
-async fn inject_fault(cluster: &mut Cluster, island: Option<&IsolatedNamespace>, fault: Fault) {
+async fn inject_fault(cluster: &mut Cluster, namespace: Option<&IsolatedNamespace>, fault: Fault) {
     let leader = cluster.leader().await;
-    match (fault, island) {
+    match (fault, namespace) {
         (Fault::Paused, _) => pause_until_deposed(cluster, leader).await,
         (Fault::Killed, _) | (_, None) => {
             cluster.members[leader].kill();
             sleep(Duration::from_secs(1)).await;
             cluster.members[leader].start();
         }
-        (Fault::Isolated | Fault::InboundBlocked, Some(island)) => {
+        (Fault::Isolated | Fault::InboundBlocked, Some(namespace)) => {
             let leader_port = cluster.members[leader].peer_port();
             for member_port in cluster.members.iter().map(common::Member::peer_port) {
-                island.cut(member_port.into(), leader_port).unwrap();
+                namespace.cut(member_port.into(), leader_port).unwrap();
                 if fault == Fault::Isolated {
-                    island.cut(leader_port.into(), member_port).unwrap();
+                    namespace.cut(leader_port.into(), member_port).unwrap();
                 }
             }
             let client = |member: usize| {
@@ -160,7 +161,7 @@ async fn inject_fault(cluster: &mut Cluster, island: Option<&IsolatedNamespace>,
                 isolated_client.get("cut").await.is_err(),
                 "the partitioned leader served a read"
             );
-            assert!(island.heal().unwrap() > 0, "no packet was dropped");
+            assert!(namespace.heal().unwrap() > 0, "no packet was dropped");
             cluster.ready().await;
         }
     }
@@ -168,7 +169,7 @@ async fn inject_fault(cluster: &mut Cluster, island: Option<&IsolatedNamespace>,
 
 /// Increments a counter by compare-and-swap while faults are injected. Every read must return at least the
 /// value that was acknowledged before the read began.
-async fn increment_counter_under_faults(island: Option<&IsolatedNamespace>) {
+async fn increment_counter_under_faults(namespace: Option<&IsolatedNamespace>) {
     let mut cluster = Cluster::start(3).await;
     let tasks = Tasks::new();
     let acknowledged = Arc::new(AtomicI64::new(0));
@@ -180,8 +181,10 @@ async fn increment_counter_under_faults(island: Option<&IsolatedNamespace>) {
         .client("operator/root")
         .with_deadline(Duration::from_secs(4));
     root.put("counter", "0").await.unwrap();
+
+    // One writer increments the counter, and publishes each acknowledged value.
     let stop = tasks.clone();
-    let floor = acknowledged.clone();
+    let last_acknowledged = acknowledged.clone();
     let write_count = writes.clone();
     tasks.spawn("writer", Kind::Background, async move {
         while !stop.is_stopping() {
@@ -195,7 +198,7 @@ async fn increment_counter_under_faults(island: Option<&IsolatedNamespace>) {
                 .then([Op::put("counter", (value + 1).to_string())]);
             match root.txn(swap).await {
                 Ok(outcome) if outcome.succeeded => {
-                    floor.fetch_max(value + 1, Ordering::SeqCst);
+                    last_acknowledged.fetch_max(value + 1, Ordering::SeqCst);
                     write_count.fetch_add(1, Ordering::Relaxed);
                 }
                 Ok(_) | Err(Error::UnknownOutcome { .. } | Error::NoLeader | Error::Unavailable { .. }) => {}
@@ -204,18 +207,20 @@ async fn increment_counter_under_faults(island: Option<&IsolatedNamespace>) {
         }
         Ok(())
     });
+
+    // One reader for each member checks its reads against that value.
     for member in 0..3 {
         let member_client = cluster
             .client_of(member, "operator/root")
             .with_deadline(Duration::from_secs(2));
         let stop = tasks.clone();
-        let floor = acknowledged.clone();
+        let last_acknowledged = acknowledged.clone();
         let saw_stale_read = saw_stale_read.clone();
         let reads = reads.clone();
         tasks.spawn("reader", Kind::Background, async move {
             while !stop.is_stopping() {
                 common::pace().await;
-                let minimum = floor.load(Ordering::SeqCst);
+                let minimum = last_acknowledged.load(Ordering::SeqCst);
                 if let Ok(Some(kv)) = member_client.get("counter").await {
                     let value: i64 = String::from_utf8_lossy(&kv.value).parse()?;
                     reads.fetch_add(1, Ordering::Relaxed);
@@ -228,6 +233,7 @@ async fn increment_counter_under_faults(island: Option<&IsolatedNamespace>) {
             Ok(())
         });
     }
+
     for fault in [
         Fault::Paused,
         Fault::Killed,
@@ -236,13 +242,16 @@ async fn increment_counter_under_faults(island: Option<&IsolatedNamespace>) {
         Fault::Killed,
         Fault::InboundBlocked,
     ] {
-        inject_fault(&mut cluster, island, fault).await;
-        let before = (writes.load(Ordering::Relaxed), reads.load(Ordering::Relaxed));
+        inject_fault(&mut cluster, namespace, fault).await;
+        let writes_before = writes.load(Ordering::Relaxed);
+        let reads_before = reads.load(Ordering::Relaxed);
         eventually("reads and writes resume", async || {
-            writes.load(Ordering::Relaxed) >= before.0 + 20 && reads.load(Ordering::Relaxed) >= before.1 + 60
+            writes.load(Ordering::Relaxed) >= writes_before + 20
+                && reads.load(Ordering::Relaxed) >= reads_before + 60
         })
         .await;
     }
+
     tasks.stop("end of test");
     assert!(tasks.finished(WAIT_TIMEOUT).await);
     let reads = reads.load(Ordering::Relaxed);

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use crate::common::{Cluster, run_with_stdin};
 
+const ROOT_UID: u32 = 0;
 const OTHER_UID: u32 = 54_321;
 const SECRET: &str = "/aegis/v1/secret/key";
 
@@ -87,6 +88,8 @@ impl User {
         let message = DynamicMessage::deserialize(method.input(), request)
             .unwrap()
             .encode_to_vec();
+
+        // A gRPC frame is a compression flag, the message's length and the message.
         let frame = [
             &[0],
             &u32::try_from(message.len()).unwrap().to_be_bytes()[..],
@@ -147,9 +150,10 @@ async fn etcdctl_as_the_owner_and_as_another_user() {
     let Some((cluster, service_lease)) = start("bcrypt_cost = 4").await else {
         return;
     };
-    let root = User::new(0, &cluster);
+    let root = User::new(ROOT_UID, &cluster);
     let other = User::new(OTHER_UID, &cluster);
 
+    // Another user may use its own keys, but can neither administer nor reach the services' keys.
     other.ok("put /app/a 1");
     assert_eq!(other.ok("get --prefix /app/"), "/app/a\n1\n");
     other.ok("endpoint health");
@@ -339,7 +343,7 @@ async fn another_user_is_restricted_in_every_method_and_the_gateway() {
         let response = other.post(path, &[], body.as_bytes());
         assert!(response.contains(expected), "{path}: {response}");
     }
-    let response = User::new(0, &cluster).post("/v3/kv/range", &[], read.as_bytes());
+    let response = User::new(ROOT_UID, &cluster).post("/v3/kv/range", &[], read.as_bytes());
     assert!(response.contains(&base64("sealed")), "{response}");
 }
 

@@ -33,6 +33,15 @@ impl Admin {
         Admin(ClusterClient::new(channel))
     }
 
+    async fn add_voter(&mut self, peer: &str) -> Result<(u64, Members), Status> {
+        self.add(peer, false).await
+    }
+
+    async fn add_learner(&mut self, peer: &str) -> Result<(u64, Members), Status> {
+        self.add(peer, true).await
+    }
+
+    /// Returns the new member's id and the member list.
     async fn add(&mut self, peer: &str, learner: bool) -> Result<(u64, Members), Status> {
         let request = pb::MemberAddRequest {
             peer_ur_ls: vec![peer.to_owned()],
@@ -68,6 +77,13 @@ impl Admin {
 
 fn peer_url(cluster: &Cluster, member: usize) -> String {
     format!("https://{}", cluster.members[member].peer)
+}
+
+#[track_caller]
+fn assert_start_fails(member: &common::Member, expected_message: &str) {
+    let (code, log) = member.run_to_exit();
+    assert_ne!(code, Some(0), "{log}");
+    assert!(log.contains(expected_message), "{log}");
 }
 
 fn error_message<T: std::fmt::Debug>(outcome: Result<T, Status>) -> String {
@@ -118,11 +134,11 @@ async fn promote(cluster: &Cluster, via: usize, id: u64) {
 }
 
 /// Adds a member as a learner, starts it, and promotes it to a voter.
-async fn add_voter(cluster: &mut Cluster, member: usize, via: usize) -> u64 {
+async fn join_and_promote(cluster: &mut Cluster, member: usize, via: usize) -> u64 {
     let mut admin = Admin::connect(cluster, via).await;
     // The request is refused until the previously added member has been in contact.
     let (id, _) = wait::until_async("the member is added", WAIT_TIMEOUT, async || {
-        let added = admin.add(&peer_url(cluster, member), true).await;
+        let added = admin.add_learner(&peer_url(cluster, member)).await;
         added.map_err(|error| format!("{error}\n{}", cluster.logs()))
     })
     .await;
@@ -196,11 +212,8 @@ impl Appender {
                 stored.len()
             );
             for (n, (key, value)) in stored.iter().enumerate() {
-                assert_eq!(
-                    (key, value),
-                    (&format!("load/{n:06}"), &n.to_string()),
-                    "member {member}"
-                );
+                assert_eq!(key, &format!("load/{n:06}"), "member {member}");
+                assert_eq!(value, &n.to_string(), "member {member}");
             }
         }
         println!("{} appends acknowledged", self.count());
@@ -219,26 +232,28 @@ async fn a_cluster_grows_from_one_to_five_under_load() {
     let mut admin = Admin::connect(&cluster, 0).await;
 
     // Add the first member step by step, and check the requests that must be refused at each step.
-    let (id, members) = admin.add(&peer_url(&cluster, 1), true).await.unwrap();
+    let (id, members) = admin.add_learner(&peer_url(&cluster, 1)).await.unwrap();
     let added = members.iter().find(|member| member.id == id).unwrap();
-    assert!(added.is_learner && added.name.is_empty() && added.client_ur_ls.is_empty());
+    assert!(added.is_learner);
+    assert!(added.name.is_empty());
+    assert!(added.client_ur_ls.is_empty());
     assert_eq!(added.peer_ur_ls, [peer_url(&cluster, 1)]);
-    let second_learner = admin.add(&peer_url(&cluster, 2), true).await;
+    let second_learner = admin.add_learner(&peer_url(&cluster, 2)).await;
     assert_eq!(
         error_message(second_learner),
         "etcdserver: too many learner members in cluster"
     );
     let not_ready = "etcdserver: can only promote a learner member which is in sync with leader";
     assert_eq!(error_message(admin.promote(id).await), not_ready);
+
+    // A running learner serves neither writes nor linearizable reads.
     cluster.configure_joining(1, "");
     cluster.members[1].start();
     let root = cluster.client("operator/root");
     let member_client = cluster.client_of(1, "operator/root");
     eventually("the learner responds", async || {
-        member_client.status().await[0]
-            .1
-            .as_ref()
-            .is_ok_and(|status| status.raft_applied_index > 1)
+        let (_, status) = &member_client.status().await[0];
+        status.as_ref().is_ok_and(|status| status.raft_applied_index > 1)
     })
     .await;
     let is_learner_error =
@@ -253,9 +268,10 @@ async fn a_cluster_grows_from_one_to_five_under_load() {
         "etcdserver: can only promote a learner member"
     );
     cluster.ready().await;
+
     for member in 2..5 {
         // Any member accepts the request, not only the leader.
-        add_voter(&mut cluster, member, member - 1).await;
+        join_and_promote(&mut cluster, member, member - 1).await;
         appender.wait_for_progress().await;
     }
     let names = wait_until_published(&cluster, 4).await;
@@ -283,7 +299,7 @@ async fn every_member_is_replaced_in_turn_under_load() {
     let appender = Appender::start(cluster.endpoints());
     for old in 0..3 {
         let new = old + 3;
-        let new_id = add_voter(&mut cluster, new, old).await;
+        let new_id = join_and_promote(&mut cluster, new, old).await;
         assert!(!ids.values().any(|id| *id == new_id));
         // Each member is asked to remove itself. If it is the leader, it transfers leadership first.
         let old_id = ids[&format!("m{old}")];
@@ -296,11 +312,7 @@ async fn every_member_is_replaced_in_turn_under_load() {
         assert!(members.iter().all(|member| member.id != old_id));
         let log = cluster.members[old].wait_for_exit().await;
         assert!(log.contains("was removed from the cluster"), "{log}");
-        let (code, log) = cluster.members[old].run_to_exit();
-        assert!(
-            code != Some(0) && log.contains("was removed from the cluster"),
-            "{log}"
-        );
+        assert_start_fails(&cluster.members[old], "was removed from the cluster");
         let second_removal = Admin::connect(&cluster, new).await.remove(old_id).await;
         assert_eq!(error_message(second_removal), "etcdserver: member not found");
         appender.wait_for_progress().await;
@@ -318,16 +330,13 @@ async fn member_that_lost_its_disk_exits_and_rejoins_with_a_new_id() {
     let via = (lost + 1) % 3;
     cluster.members[lost].kill();
     std::fs::remove_dir_all(cluster.members[lost].dir.join("data")).unwrap();
-    let (code, log) = cluster.members[lost].run_to_exit();
-    assert!(
-        code != Some(0) && log.contains("is not the one that the cluster knows"),
-        "{log}"
-    );
+    assert_start_fails(&cluster.members[lost], "is not the one that the cluster knows");
     eventually("the cluster accepts writes", async || {
         root.put("k", "2").await.is_ok()
     })
     .await;
 
+    // Once it is removed, the member can join again with a new id.
     let mut admin = Admin::connect(&cluster, via).await;
     let old = ids[&cluster.members[lost].name];
     eventually("the dead member is removed", async || {
@@ -335,7 +344,7 @@ async fn member_that_lost_its_disk_exits_and_rejoins_with_a_new_id() {
     })
     .await;
     std::fs::remove_dir_all(cluster.members[lost].dir.join("data")).unwrap();
-    let new = add_voter(&mut cluster, lost, via).await;
+    let new = join_and_promote(&mut cluster, lost, via).await;
     assert_ne!(new, old);
     cluster.ready().await;
     let member_client = cluster.client_of(lost, "operator/root");
@@ -344,11 +353,7 @@ async fn member_that_lost_its_disk_exits_and_rejoins_with_a_new_id() {
     wait_until_published(&cluster, via).await;
     cluster.members[lost].kill();
     std::fs::remove_dir_all(cluster.members[lost].dir.join("data")).unwrap();
-    let (code, log) = cluster.members[lost].run_to_exit();
-    assert!(
-        code != Some(0) && log.contains("is not the one that the cluster knows"),
-        "{log}"
-    );
+    assert_start_fails(&cluster.members[lost], "is not the one that the cluster knows");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -360,15 +365,17 @@ async fn unsafe_membership_changes_are_refused_and_peer_url_can_change() {
     let spare = cluster.add_spare();
     let ids = wait_until_published(&cluster, 0).await;
     let mut admin = Admin::connect(&cluster, 0).await;
+
+    // Invalid requests get etcd's errors.
     let invalid_url = "etcdserver: given member URLs are invalid";
-    assert_eq!(error_message(admin.add("nonsense", false).await), invalid_url);
+    assert_eq!(error_message(admin.add_voter("nonsense").await), invalid_url);
     assert_eq!(
         error_message(admin.update(ids["m1"], "https://a/b:1").await),
         invalid_url
     );
     let duplicate_url = "etcdserver: Peer URLs already exists";
     assert_eq!(
-        error_message(admin.add(&peer_url(&cluster, 1), false).await),
+        error_message(admin.add_voter(&peer_url(&cluster, 1)).await),
         duplicate_url
     );
     assert_eq!(
@@ -384,14 +391,12 @@ async fn unsafe_membership_changes_are_refused_and_peer_url_can_change() {
 
     // Joining fails without the token, fails with it until the member has been added, and then succeeds.
     cluster.configure_joining(spare, "");
-    let (code, log) = cluster.members[spare].run_to_exit();
-    assert!(code != Some(0) && log.contains("join token"), "{log}");
+    assert_start_fails(&cluster.members[spare], "join token");
     let file = cluster.members[spare].dir.join("token");
     std::fs::write(&file, format!("{token}\n")).unwrap();
     cluster.configure_joining(spare, &format!("join_token_file = \"{}\"", file.display()));
-    let (code, log) = cluster.members[spare].run_to_exit();
-    assert!(code != Some(0) && log.contains("member add m3"), "{log}");
-    let (id, _) = admin.add(&peer_url(&cluster, spare), true).await.unwrap();
+    assert_start_fails(&cluster.members[spare], "member add m3");
+    let (id, _) = admin.add_learner(&peer_url(&cluster, spare)).await.unwrap();
     cluster.members[spare].start();
     promote(&cluster, 0, id).await;
     cluster.ready().await;
@@ -422,7 +427,7 @@ async fn unsafe_membership_changes_are_refused_and_peer_url_can_change() {
     let unhealthy = "etcdserver: unhealthy cluster";
     eventually("the failure is detected", async || {
         admin
-            .add("https://127.0.0.1:1", false)
+            .add_voter("https://127.0.0.1:1")
             .await
             .is_err_and(|error| error.message() == unhealthy)
     })
@@ -432,15 +437,11 @@ async fn unsafe_membership_changes_are_refused_and_peer_url_can_change() {
     admin.remove(ids["m1"]).await.unwrap();
     root.put("k", "2").await.unwrap();
     // The member was down when it was removed, so it learns of its removal from the others.
-    let (code, log) = cluster.members[1].run_to_exit();
-    assert!(
-        code != Some(0) && log.contains("was removed from the cluster"),
-        "{log}"
-    );
+    assert_start_fails(&cluster.members[1], "was removed from the cluster");
     // A member can be removed and added again within one term. It gets a new id.
     std::fs::remove_dir_all(cluster.members[1].dir.join("data")).unwrap();
     cluster.configure_joining(1, &format!("join_token_file = \"{}\"", file.display()));
-    let (id, _) = admin.add(&peer_url(&cluster, 1), false).await.unwrap();
+    let (id, _) = admin.add_voter(&peer_url(&cluster, 1)).await.unwrap();
     cluster.members[1].start();
     cluster.ready().await;
     assert_ne!(id, ids["m1"]);
@@ -457,7 +458,7 @@ async fn restarted_member_follows_a_leader_added_while_it_was_down() {
     let offline = (cluster.leader().await + 1) % 4;
     let via = (offline + 1) % 4;
     cluster.members[offline].kill();
-    let id = add_voter(&mut cluster, spare, via).await;
+    let id = join_and_promote(&mut cluster, spare, via).await;
     eventually("the new member is the leader", async || {
         let leader = cluster.leader().await;
         let endpoint = format!("http://{}", cluster.members[leader].client);
@@ -494,8 +495,8 @@ async fn second_voter_joins_a_single_member_cluster() {
     let root = cluster.client_of(0, "operator/root");
     root.put("k", "1").await.unwrap();
     let mut admin = Admin::connect(&cluster, 0).await;
-    admin.add(&peer_url(&cluster, spare), false).await.unwrap();
-    let third = admin.add("https://127.0.0.1:1", false).await;
+    admin.add_voter(&peer_url(&cluster, spare)).await.unwrap();
+    let third = admin.add_voter("https://127.0.0.1:1").await;
     let message = error_message(third);
     assert!(
         message == "etcdserver: re-configuration failed due to not enough started members"
@@ -584,9 +585,11 @@ async fn large_snapshot_transfer_survives_restarts_with_bounded_memory() {
         root.txn(Txn::new().then(puts)).await.unwrap();
     }
     let mut admin = Admin::connect(&cluster, 0).await;
-    let (id, _) = admin.add(&peer_url(&cluster, spare), true).await.unwrap();
+    let (id, _) = admin.add_learner(&peer_url(&cluster, spare)).await.unwrap();
     cluster.configure_joining(spare, "");
     cluster.members[spare].start();
+
+    // Interrupt the transfer twice: first kill the receiver, then the sender.
     wait_for_snapshot_progress(&cluster, spare, mib / 6).await;
     cluster.members[spare].kill();
     cluster.members[spare].start();
@@ -602,13 +605,15 @@ async fn large_snapshot_transfer_survives_restarts_with_bounded_memory() {
         member_client.get("big/00000/00").await.is_ok()
     })
     .await;
+
     for n in [0, mib / 2, mib - 1] {
         let kv = member_client
             .get(format!("big/{n:05}/63"))
             .await
             .unwrap()
             .unwrap();
-        assert!(kv.value.starts_with(format!("{n} ").as_bytes()) && kv.value.len() > 16 << 10);
+        assert!(kv.value.starts_with(format!("{n} ").as_bytes()));
+        assert!(kv.value.len() > 16 << 10);
     }
     let peak = peak_mib(cluster.members[spare].pid());
     println!("{mib} MiB arrived in at most {peak} MiB of memory");
@@ -647,6 +652,7 @@ async fn slow_disk_transfers_leadership_and_failing_disk_stops_the_member() {
     std::fs::remove_file(&fault).unwrap();
     appender.wait_for_progress().await;
 
+    // A failed sync stops the new leader, and the others continue.
     std::fs::write(cluster.members[leader].dir.join(FAULT_FILE_NAME), "fail").unwrap();
     let exit_log = cluster.members[leader].wait_for_exit().await;
     assert!(exit_log.contains("raft"), "{exit_log}");

@@ -88,7 +88,7 @@ fn install(dir: &Path) -> Result<(), String> {
 /// block the command.
 fn run_with_timeout(mut command: Command, dir: &Path, limit: Duration) -> Result<Output, String> {
     let name = command.get_program().to_string_lossy().into_owned();
-    let stdout_file = dir.join("said");
+    let stdout_file = dir.join("stdout");
     let stderr_file = dir.join("errors");
     let mut child = command
         .stdin(Stdio::null())
@@ -99,9 +99,9 @@ fn run_with_timeout(mut command: Command, dir: &Path, limit: Duration) -> Result
     let Ok(status) = wait::try_until(&name, limit, || child.try_wait().unwrap()) else {
         let _ = child.kill();
         let _ = child.wait();
-        let stdout_file = std::fs::read_to_string(&stdout_file).unwrap();
+        let output = std::fs::read_to_string(&stdout_file).unwrap();
         return Err(format!(
-            "{name} did not finish within {limit:?}; output: {stdout_file}"
+            "{name} did not finish within {limit:?}; output: {output}"
         ));
     };
     Ok(Output {

@@ -77,6 +77,7 @@ async fn every_page_has_the_keys_and_the_count_of_the_first_revision() {
         }
     }
 
+    // A compaction past the list's revision makes the next page fail.
     let page = kv.range(first_page()).await.unwrap().into_inner();
     let compaction = CompactionRequest {
         revision: put(&mut kv, key(0), "new").await,

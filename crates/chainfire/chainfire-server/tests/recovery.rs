@@ -70,7 +70,7 @@ const RESTORE_OPTIONS: RestoreOptions = RestoreOptions {
 };
 
 /// Runs an offline operation on the blocking pool, because it reads files and opens storage engines.
-async fn offline<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     tokio::task::spawn_blocking(work).await.unwrap()
 }
 
@@ -94,7 +94,7 @@ async fn backup(client: &Client, file: &Path) -> BackupInfo {
     assert_eq!(bytes.len() % 512, 32, "etcd's clients require this length");
     std::fs::write(file, bytes).unwrap();
     let file = file.to_owned();
-    offline(move || check_backup(&file).unwrap()).await
+    run_blocking(move || check_backup(&file).unwrap()).await
 }
 
 async fn open_accounts(client: &Client) {
@@ -199,18 +199,23 @@ async fn backups_under_load_are_consistent_and_restore_one_or_three_members() {
             Ok(())
         });
     }
+
+    // Take two backups from each member while the transfers run.
     let dir = tempfile::tempdir().unwrap();
-    let mut infos = Vec::new();
+    let mut backups = Vec::new();
     for n in 0..6 {
         sleep(Duration::from_millis(150)).await;
         let file = dir.path().join(format!("{n}.backup"));
         let info = backup(&cluster.client_of(n % 3, "operator/root"), &file).await;
-        assert_eq!((info.keys, info.leases), (ACCOUNTS as u64 + 1, 1));
-        infos.push((file, info));
+        assert_eq!(info.keys, ACCOUNTS as u64 + 1);
+        assert_eq!(info.leases, 1);
+        backups.push((file, info));
     }
     stop.store(true, Ordering::Relaxed);
+    let (_, first_info) = &backups[0];
+    let (last_file, last_info) = backups.last().unwrap();
     assert!(
-        infos.last().unwrap().1.revision > infos[0].1.revision,
+        last_info.revision > first_info.revision,
         "writes were committed between the backups"
     );
     let id_before = cluster_id(&cluster).await;
@@ -219,13 +224,14 @@ async fn backups_under_load_are_consistent_and_restore_one_or_three_members() {
     let newest = root.put("after", "x").await.unwrap().revision;
     kill_all(&mut cluster);
 
-    for (round, (file, info)) in infos.iter().enumerate().step_by(5) {
+    // Restore the first and the last backup.
+    for (round, (file, info)) in backups.iter().enumerate().step_by(5) {
         for n in 0..3 {
             let _ = std::fs::remove_dir_all(data_dir(&cluster, n));
         }
         let all_configs = configs(&cluster);
         let backup_file = file.clone();
-        let restored = offline(move || {
+        let restored = run_blocking(move || {
             // Restore each member separately, as an operator would on three hosts.
             let mut last = None;
             for member_config in all_configs {
@@ -244,6 +250,7 @@ async fn backups_under_load_are_consistent_and_restore_one_or_three_members() {
             "backup {round}"
         );
         assert!(root.get("after").await.unwrap().is_none());
+
         let lease_status = root.lease_time_to_live(lease.id()).await.unwrap();
         assert!(
             (500..=600).contains(&lease_status.ttl) && lease_status.granted_ttl == 600,
@@ -255,24 +262,27 @@ async fn backups_under_load_are_consistent_and_restore_one_or_three_members() {
         assert!(root.put("new", "x").await.unwrap().revision > info.revision + i64::from(DEFAULT_BUMP));
         wait_for_equal_state_hashes(&cluster).await;
         let id = cluster_id(&cluster).await;
-        assert!(id != id_before && id == restored.cluster_id);
+        assert!(id != id_before);
+        assert!(id == restored.cluster_id);
         kill_all(&mut cluster);
     }
-    assert_restore_is_idempotent(&cluster, &infos[5].0).await;
+    assert_restore_is_idempotent(&cluster, last_file).await;
+    assert_restores_a_single_member(last_file).await;
+}
 
-    // Restore the same backup into a single-member cluster.
+async fn assert_restores_a_single_member(file: &Path) {
     let mut single = Cluster::start(1).await;
     kill_all(&mut single);
     let member_config = configs(&single);
-    let backup_file = infos[5].0.clone();
+    let backup_file = file.to_owned();
     let result = {
         let member_config = member_config.clone();
         let backup_file = backup_file.clone();
-        offline(move || offline::restore(&backup_file, &member_config, &RESTORE_OPTIONS)).await
+        run_blocking(move || offline::restore(&backup_file, &member_config, &RESTORE_OPTIONS)).await
     };
     assert!(matches!(result, Err(OfflineError::NotEmpty { .. })), "{result:?}");
     std::fs::remove_dir_all(data_dir(&single, 0)).unwrap();
-    offline(move || offline::restore(&backup_file, &member_config, &RESTORE_OPTIONS).unwrap()).await;
+    run_blocking(move || offline::restore(&backup_file, &member_config, &RESTORE_OPTIONS).unwrap()).await;
     start_all(&mut single);
     single.ready().await;
     assert_eq!(
@@ -285,15 +295,16 @@ async fn assert_restore_is_idempotent(cluster: &Cluster, file: &Path) {
     let all_configs = configs(cluster);
     let backup_file = file.to_owned();
     let repeated =
-        offline(move || offline::restore(&backup_file, &all_configs, &RESTORE_OPTIONS).unwrap()).await;
-    assert_eq!((repeated.members.len(), repeated.already_restored.len()), (0, 3));
+        run_blocking(move || offline::restore(&backup_file, &all_configs, &RESTORE_OPTIONS).unwrap()).await;
+    assert_eq!(repeated.members.len(), 0);
+    assert_eq!(repeated.already_restored.len(), 3);
     let all_configs = configs(cluster);
     let backup_file = file.to_owned();
     let other_token = RestoreOptions {
         token: Some("second".into()),
         ..RESTORE_OPTIONS
     };
-    let result = offline(move || offline::restore(&backup_file, &all_configs, &other_token)).await;
+    let result = run_blocking(move || offline::restore(&backup_file, &all_configs, &other_token)).await;
     assert!(matches!(result, Err(OfflineError::NotEmpty { .. })), "{result:?}");
 }
 
@@ -310,7 +321,7 @@ async fn any_corruption_of_a_backup_is_detected() {
     backup(&root, &file).await;
     let intact = std::fs::read(&file).unwrap();
     let corrupt_file = dir.path().join("bad");
-    offline(move || {
+    run_blocking(move || {
         let assert_rejected = |bytes: &[u8], description: &str| {
             std::fs::write(&corrupt_file, bytes).unwrap();
             let error = check_backup(&corrupt_file).expect_err(description).to_string();
@@ -360,7 +371,8 @@ async fn recovery_after_losing_two_of_three_disks_keeps_acknowledged_writes() {
     }
 
     let all_configs = configs(&cluster);
-    let recovered = offline(move || offline::recover(&all_configs, &recover_options("life2")).unwrap()).await;
+    let recovered =
+        run_blocking(move || offline::recover(&all_configs, &recover_options("life2")).unwrap()).await;
     assert_eq!(
         recovered.survivor.as_deref(),
         Some(cluster.members[leader].name.as_str())
@@ -405,8 +417,9 @@ async fn recovery_after_losing_two_of_three_disks_keeps_acknowledged_writes() {
     kill_all(&mut cluster);
     let single_config = vec![config(&cluster, wiped)];
     let recovered =
-        offline(move || offline::recover(&single_config, &recover_options("life3")).unwrap()).await;
-    assert_eq!((recovered.members.len(), recovered.missing.len()), (1, 2));
+        run_blocking(move || offline::recover(&single_config, &recover_options("life3")).unwrap()).await;
+    assert_eq!(recovered.members.len(), 1);
+    assert_eq!(recovered.missing.len(), 2);
     cluster.members[wiped].start();
     cluster.ready().await;
     let single = cluster.client_of(wiped, "operator/root");
@@ -461,7 +474,7 @@ async fn recovery_is_refused_unless_a_majority_is_lost_and_a_member_survives() {
     let mut cluster = Cluster::start(3).await;
     cluster.client("operator/root").put("k", "v").await.unwrap();
     let all_configs = configs(&cluster);
-    let while_running = offline(move || offline::recover(&all_configs, &recover_options("x"))).await;
+    let while_running = run_blocking(move || offline::recover(&all_configs, &recover_options("x"))).await;
     assert!(
         matches!(while_running, Err(OfflineError::Running { .. })),
         "{while_running:?}"
@@ -476,8 +489,10 @@ async fn recovery_is_refused_unless_a_majority_is_lost_and_a_member_survives() {
             .len(),
         0
     );
+
+    // All members are stopped, but their data is intact.
     let all_configs = configs(&cluster);
-    let with_majority = offline(move || offline::recover(&all_configs, &recover_options("x"))).await;
+    let with_majority = run_blocking(move || offline::recover(&all_configs, &recover_options("x"))).await;
     assert!(
         matches!(
             with_majority,
@@ -489,7 +504,7 @@ async fn recovery_is_refused_unless_a_majority_is_lost_and_a_member_survives() {
         "{with_majority:?}"
     );
     for n in 0..3 {
-        let inspected = offline({
+        let inspected = run_blocking({
             let config = config(&cluster, n);
             move || offline::inspect(&config)
         })
@@ -501,8 +516,10 @@ async fn recovery_is_refused_unless_a_majority_is_lost_and_a_member_survives() {
         );
         std::fs::remove_dir_all(data_dir(&cluster, n)).unwrap();
     }
+
+    // No data is left.
     let all_configs = configs(&cluster);
-    let without_survivor = offline(move || offline::recover(&all_configs, &recover_options("x"))).await;
+    let without_survivor = run_blocking(move || offline::recover(&all_configs, &recover_options("x"))).await;
     assert!(
         matches!(without_survivor, Err(OfflineError::NoSurvivor { .. })),
         "{without_survivor:?}"
@@ -589,7 +606,7 @@ async fn a_recovery_killed_at_any_moment_is_completed_by_the_next() {
         kills += 1;
         // The survivor's data directory is always intact, in either its old or its new version.
         let survivor = config(&cluster, leader);
-        let inspected = offline(move || offline::inspect(&survivor)).await;
+        let inspected = run_blocking(move || offline::inspect(&survivor)).await;
         assert_eq!(
             inspected.condition,
             Condition::Sound,
@@ -614,8 +631,9 @@ async fn etcdctl_saves_a_snapshot_that_our_tool_reads() {
         return;
     };
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
-    let info = offline(move || check_backup(&file).unwrap()).await;
-    assert_eq!((info.revision, info.keys), (2, 1));
+    let info = run_blocking(move || check_backup(&file).unwrap()).await;
+    assert_eq!(info.revision, 2);
+    assert_eq!(info.keys, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -646,6 +664,7 @@ async fn scheduled_backups_are_valid_and_rotated() {
     .await;
     drop(cluster);
     let newest = backups().last().unwrap().clone();
-    let info = offline(move || check_backup(&newest).unwrap()).await;
-    assert_eq!((info.revision, info.keys), (2, 1));
+    let info = run_blocking(move || check_backup(&newest).unwrap()).await;
+    assert_eq!(info.revision, 2);
+    assert_eq!(info.keys, 1);
 }

@@ -60,9 +60,12 @@ fn cpu_time(pid: u32) -> Duration {
     let Ok(text) = std::fs::read_to_string(format!("/proc/{pid}/stat")) else {
         return Duration::ZERO;
     };
-    let fields: Vec<&str> = text.rsplit_once(')').unwrap().1.split_whitespace().collect();
-    let ticks: u64 = fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap();
-    Duration::from_millis(ticks * 10)
+    // The fields are counted from the one after the command name, and a tick is 10 ms; see proc_pid_stat(5).
+    let (_, after_name) = text.rsplit_once(')').unwrap();
+    let fields: Vec<&str> = after_name.split_whitespace().collect();
+    let user_ticks: u64 = fields[11].parse().unwrap();
+    let system_ticks: u64 = fields[12].parse().unwrap();
+    Duration::from_millis((user_ticks + system_ticks) * 10)
 }
 
 /// Formats the p50 and p99 of `times`.
@@ -204,8 +207,8 @@ async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory()
     let watchers = size_for_level(500, 10_000);
     let backlog = size_for_level(5_000, 500_000);
     let puts = size_for_level(300, 3_000);
-    let stuck = watchers / 100 / WATCHERS_PER_STREAM;
-    let stuck = stuck.max(2);
+    // One stream in a hundred never reads.
+    let stuck = (watchers / 100 / WATCHERS_PER_STREAM).max(2);
     let cluster = Cluster::start(1).await;
     let address = cluster.members[0].client.clone();
     let pid = cluster.members[0].pid();
@@ -214,9 +217,10 @@ async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory()
     write_history(&address, backlog).await;
     println!("{backlog} revisions written in {:.1?}", start.elapsed());
     let mut kv = KvClient::new(connect(&address));
-    let (mut idle, _) = timed_puts(&mut kv, puts, start, |n| format!("quiet/{n}")).await;
+    let (mut idle_latencies, _) = timed_puts(&mut kv, puts, start, |n| format!("quiet/{n}")).await;
     let baseline_kib = resident_kib(pid);
 
+    // Create the healthy watchers: one for each key, and one for the whole prefix.
     let received = Arc::new(ReceivedEvents::default());
     let mut channels = Vec::new();
     for first in (0..watchers).step_by(WATCHERS_PER_STREAM) {
@@ -277,11 +281,15 @@ async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory()
         }
         Ok(())
     });
+
+    // Write to the watched keys while the lagging watcher catches up.
     let puts_during_catch_up = AtomicUsize::new(0);
-    let (mut loaded, written) = timed_puts(&mut kv, puts, start, |n| {
+    let (mut loaded_latencies, written) = timed_puts(&mut kv, puts, start, |n| {
         if caught_up.load(Ordering::SeqCst) < backlog {
             puts_during_catch_up.store(n, Ordering::SeqCst);
         }
+
+        // The prime factor scatters consecutive puts over the watchers.
         format!("w/{}", n * 7919 % watchers)
     })
     .await;
@@ -306,16 +314,21 @@ async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory()
         })
     })
     .await;
-    println!("put without watchers: {}", format_percentiles(&mut idle));
+
+    // Print the measurements, and check the memory budget.
+    println!(
+        "put without watchers: {}",
+        format_percentiles(&mut idle_latencies)
+    );
     let puts_during_catch_up = puts_during_catch_up.into_inner();
     println!(
         "put beside {watchers} watchers while one catches up: {}, after it: {}",
-        format_percentiles(&mut loaded[..puts_during_catch_up].to_vec()),
-        format_percentiles(&mut loaded[puts_during_catch_up..].to_vec())
+        format_percentiles(&mut loaded_latencies[..puts_during_catch_up].to_vec()),
+        format_percentiles(&mut loaded_latencies[puts_during_catch_up..].to_vec())
     );
     println!(
         "put beside {watchers} watchers: {}",
-        format_percentiles(&mut loaded)
+        format_percentiles(&mut loaded_latencies)
     );
     println!(
         "event: {}",
@@ -417,10 +430,10 @@ async fn renew_leases(
             let mut next_send = Instant::now();
             for index in indices.iter().cycle() {
                 in_flight.lock().unwrap().push_back((*index, Instant::now()));
-                let send_renewal = pb::LeaseKeepAliveRequest {
+                let request = pb::LeaseKeepAliveRequest {
                     id: renewed_lease_id(*index),
                 };
-                if requests.send(send_renewal).await.is_err() {
+                if requests.send(request).await.is_err() {
                     return;
                 }
                 next_send += interval;
@@ -480,6 +493,19 @@ async fn paced_puts(cluster: &Cluster) -> Vec<Duration> {
     times
 }
 
+/// Measures the CPU cost of the renewals in the steady state.
+async fn print_renewal_cpu_cost(cluster: &Cluster, tracker: &RenewalTracker) {
+    let members: Vec<u32> = cluster.members.iter().map(|member| member.pid()).collect();
+    let total_cpu_time = |members: &[u32]| members.iter().map(|pid| cpu_time(*pid)).sum::<Duration>();
+    let window = Duration::from_secs(size_for_level(2, 20) as u64);
+    let cpu_before = total_cpu_time(&members);
+    let renewals_before = tracker.renewals.load(Ordering::Relaxed);
+    sleep(window).await;
+    let renewals = tracker.renewals.load(Ordering::Relaxed) - renewals_before;
+    let percent = (total_cpu_time(&members) - cpu_before).as_secs_f64() / window.as_secs_f64() * 100.0;
+    println!("{renewals} renewals in {window:?}: {percent:.1} % of a core, three members together");
+}
+
 async fn has_expired(address: &str, id: i64) -> bool {
     let mut stub = LeaseClient::new(connect(address));
     let request = stub.lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys: false });
@@ -506,7 +532,7 @@ async fn leases_survive_leader_changes_and_expire_without_renewal() {
     let mut cluster = Cluster::start(3).await;
     let endpoints = cluster.endpoints();
     let tasks = Tasks::new();
-    let mut idle = paced_puts(&cluster).await;
+    let mut idle_latencies = paced_puts(&cluster).await;
 
     let granting = Instant::now();
     let ttl_i64 = i64::try_from(ttl_s).unwrap();
@@ -534,7 +560,7 @@ async fn leases_survive_leader_changes_and_expire_without_renewal() {
         let stop = tasks.clone();
         let endpoints = endpoints.clone();
         let tracker = tracker.clone();
-        tasks.spawn("keeper", Kind::Background, async move {
+        tasks.spawn("lease renewer", Kind::Background, async move {
             tokio::select! {
                 () = stop.stopping() => {}
                 () = renew_leases(endpoints, renewer, indices, tracker) => {}
@@ -544,17 +570,8 @@ async fn leases_survive_leader_changes_and_expire_without_renewal() {
     }
     println!("{renewed_count} leases granted in {:.1?}", granting.elapsed());
 
-    // Measure the CPU cost of the renewals in the steady state.
-    let members: Vec<u32> = cluster.members.iter().map(|member| member.pid()).collect();
-    let total_cpu_time = |members: &[u32]| members.iter().map(|pid| cpu_time(*pid)).sum::<Duration>();
-    let window = Duration::from_secs(size_for_level(2, 20) as u64);
-    let cpu_before = total_cpu_time(&members);
-    let renewals = tracker.renewals.load(Ordering::Relaxed);
-    sleep(window).await;
-    let renewals = tracker.renewals.load(Ordering::Relaxed) - renewals;
-    let percent = (total_cpu_time(&members) - cpu_before).as_secs_f64() / window.as_secs_f64() * 100.0;
-    println!("{renewals} renewals in {window:?}: {percent:.1} % of a core, three members together");
-    let mut loaded = paced_puts(&cluster).await;
+    print_renewal_cpu_cost(&cluster, &tracker).await;
+    let mut loaded_latencies = paced_puts(&cluster).await;
 
     // Grant leases that are never renewed. Then kill one leader, and pause the next one for twice the TTL.
     grant(
@@ -572,6 +589,8 @@ async fn leases_survive_leader_changes_and_expire_without_renewal() {
     let leader = cluster.leader().await;
     println!("leader {leader} is paused for {:?}", ttl * 2);
     cluster.members[leader].signal(Signal::SIGSTOP);
+
+    // Measure puts through another member, until the pause is over and the abandoned leases are gone.
     let other = endpoints[(leader + 1) % 3].clone();
     let paused = Instant::now();
     let mut all_expired_after = None;
@@ -606,10 +625,10 @@ async fn leases_survive_leader_changes_and_expire_without_renewal() {
     sleep(ttl / 2).await;
     cluster.ready().await;
 
-    println!("put beside no lease: {}", format_percentiles(&mut idle));
+    println!("put beside no lease: {}", format_percentiles(&mut idle_latencies));
     println!(
         "put beside {renewed_count} kept leases: {}",
-        format_percentiles(&mut loaded)
+        format_percentiles(&mut loaded_latencies)
     );
     println!(
         "put from the pause of the leader on, elections and expiry included: {}; {failed} failed",

@@ -91,6 +91,7 @@ async fn locks_are_granted_in_order_and_cancelled_waiters_are_removed() {
     })
     .await;
 
+    // Unlocking passes the lock to the waiter.
     let mut waiter = locks.clone();
     let waiting = async { waiter.lock(request(second)).await.unwrap().into_inner() };
     let release = async {
@@ -113,10 +114,8 @@ async fn locks_are_granted_in_order_and_cancelled_waiters_are_removed() {
     assert!(token >= revision(released.into_inner().header));
 
     let unknown_lease = locks.lock(request(12345)).await.unwrap_err();
-    assert_eq!(
-        (unknown_lease.code(), unknown_lease.message()),
-        (Code::Unknown, "etcdserver: requested lease not found")
-    );
+    assert_eq!(unknown_lease.code(), Code::Unknown);
+    assert_eq!(unknown_lease.message(), "etcdserver: requested lease not found");
     // With lease 0, the server creates a lease.
     let session = LockRequest {
         name: "session".into(),
@@ -150,12 +149,12 @@ async fn locks_and_gateway_use_the_callers_permissions() {
     let error = locks.unlock(unlock).await.unwrap_err();
     assert_eq!(error.message(), "etcdserver: permission denied");
     let key = "L2FlZ2lzL3g="; // /aegis/x
-    let (status, text) = curl(
+    let HttpResponse { status, body } = curl(
         &cluster.members[0].client,
         "/v3/kv/put",
         &format!("{{\"key\":\"{key}\"}}"),
     );
-    assert_eq!(status, 403, "{text}");
+    assert_eq!(status, 403, "{body}");
 }
 
 async fn leader(elections: &mut ElectionClient<Channel>) -> Result<Bytes, Status> {
@@ -170,10 +169,8 @@ async fn an_election_has_one_leader_after_another() {
     let channel = channel(&cluster.members[1].client);
     let mut elections = ElectionClient::new(channel.clone());
     let no_leader = leader(&mut elections).await.unwrap_err();
-    assert_eq!(
-        (no_leader.code(), no_leader.message()),
-        (Code::Unknown, "election: no leader")
-    );
+    assert_eq!(no_leader.code(), Code::Unknown);
+    assert_eq!(no_leader.message(), "election: no leader");
     let campaign = |lease, value: &'static str| epb::CampaignRequest {
         name: "e".into(),
         lease,
@@ -216,6 +213,7 @@ async fn an_election_has_one_leader_after_another() {
     elections.proclaim(proclaim(&leader_key, "1c")).await.unwrap();
     assert_eq!(next().await, "1c");
 
+    // When the leader resigns, the waiting candidate takes over.
     let mut second = elections.clone();
     let waiting = async {
         second
@@ -247,10 +245,8 @@ async fn an_election_has_one_leader_after_another() {
         .proclaim(proclaim(&leader_key, "late"))
         .await
         .unwrap_err();
-    assert_eq!(
-        (stale_proclaim.code(), stale_proclaim.message()),
-        (Code::Unknown, "election: not leader")
-    );
+    assert_eq!(stale_proclaim.code(), Code::Unknown);
+    assert_eq!(stale_proclaim.message(), "election: not leader");
     let empty = elections
         .resign(epb::ResignRequest { leader: None })
         .await
@@ -325,10 +321,11 @@ async fn streamed_range_equals_unary_range() {
         let merged = pb::RangeResponse { kvs, ..last };
         assert!(merged == unary, "{request:?}");
     }
+
     let invalid_requests = [
         (
             pb::RangeRequest {
-                sort_order: 2,
+                sort_order: pb::range_request::SortOrder::Descend.into(),
                 ..all.clone()
             },
             Code::Unimplemented,
@@ -353,8 +350,11 @@ async fn streamed_range_equals_unary_range() {
     ];
     for (request, code, text) in invalid_requests {
         let error = kv.range_stream(request).await.unwrap_err();
-        assert_eq!((error.code(), error.message()), (code, text));
+        assert_eq!(error.code(), code);
+        assert_eq!(error.message(), text);
     }
+
+    // A future revision is reported in the stream, not when the stream is opened.
     let future = pb::RangeRequest {
         revision: 9999,
         ..all
@@ -370,13 +370,28 @@ async fn streamed_range_equals_unary_range() {
     assert_eq!(error.code(), Code::OutOfRange);
 }
 
+#[derive(Debug, PartialEq)]
+struct HttpResponse {
+    status: u16,
+    body: String,
+}
+
+impl HttpResponse {
+    fn ok(body: &str) -> HttpResponse {
+        HttpResponse {
+            status: 200,
+            body: body.to_owned(),
+        }
+    }
+}
+
 /// Posts JSON, and returns the HTTP status and the response body. A streaming response is read for two
 /// seconds.
-fn curl(address: &str, path: &str, body: &str) -> (u16, String) {
+fn curl(address: &str, path: &str, body: &str) -> HttpResponse {
     curl_with(address, path, &["-d", body])
 }
 
-fn curl_with(address: &str, path: &str, extra_args: &[&str]) -> (u16, String) {
+fn curl_with(address: &str, path: &str, extra_args: &[&str]) -> HttpResponse {
     let out = Command::new("curl")
         .args(["-s", "-N", "-m", "2", "-w", "\n%{http_code}"])
         .args(extra_args)
@@ -385,7 +400,10 @@ fn curl_with(address: &str, path: &str, extra_args: &[&str]) -> (u16, String) {
         .unwrap();
     let text = String::from_utf8(out.stdout).unwrap();
     let (body, code) = text.rsplit_once('\n').unwrap();
-    (code.parse().unwrap(), body.to_owned())
+    HttpResponse {
+        status: code.parse().unwrap(),
+        body: body.to_owned(),
+    }
 }
 
 struct Etcd(Child);
@@ -563,7 +581,7 @@ async fn gateway_responses_match_etcd() {
         None => println!("SKIPPED: the comparison, etcd is not installed (apt install etcd-server)"),
         Some((_, etcd_address)) => {
             eventually("etcd serves", async || {
-                curl(etcd_address, "/v3/kv/range", r#"{"key":"YQ=="}"#).0 == 200
+                curl(etcd_address, "/v3/kv/range", r#"{"key":"YQ=="}"#).status == 200
             })
             .await;
             let mut differences = Vec::new();
@@ -571,11 +589,13 @@ async fn gateway_responses_match_etcd() {
                 let path = format!("/v3/{path}");
                 let actual = curl(chainfire_address, &path, body);
                 let mut expected = curl(etcd_address, &path, body);
-                if expected.0 == 412 {
+                if expected.status == 412 {
                     // etcd 3.4 maps "failed precondition" to 412, and 3.6 maps it to 400.
-                    expected.0 = 400;
+                    expected.status = 400;
                 }
-                if (actual.0, strip_server_ids(&actual.1)) != (expected.0, strip_server_ids(&expected.1)) {
+                if actual.status != expected.status
+                    || strip_server_ids(&actual.body) != strip_server_ids(&expected.body)
+                {
                     differences.push(format!(
                         "{path} {body}\n  ours   {actual:?}\n  etcd's {expected:?}"
                     ));
@@ -584,13 +604,17 @@ async fn gateway_responses_match_etcd() {
             assert!(differences.is_empty(), "{}", differences.join("\n"));
         }
     }
-    let (code, text) = curl(chainfire_address, "/v3/kv/range", r#"{"key":5}"#);
-    assert!(code == 400 && text.contains("\"code\":3"), "{code} {text}");
-    assert_eq!(curl(chainfire_address, "/v3/kv/nothing", "{}").0, 404);
-    assert_eq!(curl_with(chainfire_address, "/v3/kv/range", &[]).0, 405);
+    let HttpResponse { status, body } = curl(chainfire_address, "/v3/kv/range", r#"{"key":5}"#);
+    assert_eq!(status, 400, "{body}");
+    assert!(body.contains("\"code\":3"), "{body}");
+    assert_eq!(curl(chainfire_address, "/v3/kv/nothing", "{}").status, 404);
+    assert_eq!(curl_with(chainfire_address, "/v3/kv/range", &[]).status, 405);
     let cross_origin = ["-d", "{\"key\":\"YQ==\"}", "-H", "Origin: http://evil.example"];
-    assert_eq!(curl_with(chainfire_address, "/v3/kv/range", &cross_origin).0, 403);
-    let (_, status) = curl(chainfire_address, "/v3/maintenance/status", "{}");
+    assert_eq!(
+        curl_with(chainfire_address, "/v3/kv/range", &cross_origin).status,
+        403
+    );
+    let status = curl(chainfire_address, "/v3/maintenance/status", "{}").body;
     assert!(status.contains("\"version\":\"3.6."), "{status}");
 }
 
@@ -599,24 +623,21 @@ async fn health_probes_are_compatible_with_etcd() {
     let mut cluster = Cluster::start(3).await;
     let address = cluster.members[0].client.clone();
     let get = |path: &str| curl_with(&address, path, &[]);
-    let healthy = (200, "{\"health\":\"true\",\"reason\":\"\"}".to_owned());
+    let healthy = HttpResponse::ok("{\"health\":\"true\",\"reason\":\"\"}");
     assert_eq!(get("/health"), healthy);
-    assert_eq!(curl_with(&address, "/health", &["-d", "x"]).0, 405);
+    assert_eq!(curl_with(&address, "/health", &["-d", "x"]).status, 405);
     assert_eq!(
         get("/livez?verbose"),
-        (200, "[+]serializable_read ok\nok\n".to_owned())
+        HttpResponse::ok("[+]serializable_read ok\nok\n")
     );
-    assert_eq!(get("/readyz"), (200, "ok\n".to_owned()));
+    assert_eq!(get("/readyz"), HttpResponse::ok("ok\n"));
     assert_eq!(
         get("/readyz?verbose&exclude=non_learner"),
-        (
-            200,
-            "[+]data_corruption ok\n[+]linearizable_read ok\n[+]serializable_read ok\nok\n".to_owned()
-        )
+        HttpResponse::ok("[+]data_corruption ok\n[+]linearizable_read ok\n[+]serializable_read ok\nok\n")
     );
-    assert_eq!(get("/readyz/linearizable_read"), (200, "ok\n".to_owned()));
-    assert_eq!(get("/livez/linearizable_read").0, 404);
-    let (_, version) = get("/version");
+    assert_eq!(get("/readyz/linearizable_read"), HttpResponse::ok("ok\n"));
+    assert_eq!(get("/livez/linearizable_read").status, 404);
+    let version = get("/version").body;
     for part in [
         "\"etcdserver\":\"3.6.",
         "\"etcdcluster\":\"3.6.0\"",
@@ -624,7 +645,7 @@ async fn health_probes_are_compatible_with_etcd() {
     ] {
         assert!(version.contains(part), "{version}");
     }
-    let (_, metrics) = get("/metrics");
+    let metrics = get("/metrics").body;
     assert!(metrics.contains("etcd_server_has_leader 1"), "{metrics}");
     // The reads that waited for the cluster to be ready must have been counted, with their status code.
     let reads = "grpc_server_handled_total{grpc_code=\"OK\",grpc_method=\"Range\",grpc_service=\"etcdserverpb.KV\",\
@@ -635,15 +656,15 @@ async fn health_probes_are_compatible_with_etcd() {
     cluster.members[1].kill();
     cluster.members[2].kill();
     eventually("the member is not ready without a quorum", async || {
-        get("/readyz/linearizable_read").0 != 200
+        get("/readyz/linearizable_read").status != 200
     })
     .await;
     eventually("the member is unhealthy without a quorum", async || {
-        get("/health").1.contains("\"health\":\"false\"")
+        get("/health").body.contains("\"health\":\"false\"")
     })
     .await;
     assert_eq!(get("/health?serializable=true"), healthy);
-    assert_eq!(get("/livez").0, 200);
+    assert_eq!(get("/livez").status, 200);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -140,8 +140,12 @@ async fn member_without_cluster_state_refuses_requests() {
 /// Returns the CPU ticks and the resident memory, in KiB, of a process.
 fn resource_usage(pid: u32) -> (u64, u64) {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
+    // The fields are counted from the one after the command name; see proc_pid_stat(5).
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap().split_whitespace().collect();
-    let ticks = fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap();
+    let user_ticks: u64 = fields[11].parse().unwrap();
+    let system_ticks: u64 = fields[12].parse().unwrap();
+    let ticks = user_ticks + system_ticks;
+
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let rss = status
         .lines()
@@ -161,9 +165,10 @@ async fn idle_member_uses_little_memory_and_cpu() {
         .collect();
     let seconds = 10;
     tokio::time::sleep(Duration::from_secs(seconds)).await;
-    for (member, before) in cluster.members.iter().zip(before) {
+    for (member, (ticks_before, _)) in cluster.members.iter().zip(before) {
         let (ticks, rss_kib) = resource_usage(member.pid());
-        let percent = (ticks - before.0) as f64 / seconds as f64;
+        // A second has 100 ticks, so ticks per second are a percentage.
+        let percent = (ticks - ticks_before) as f64 / seconds as f64;
         println!(
             "{}: {:.1} MiB, {percent:.1} % of a core (unoptimised build)",
             member.name,
@@ -209,6 +214,7 @@ async fn a_disk_that_fills_up_refuses_writes_and_recovers() {
     cluster.ready().await;
     let root = cluster.client("operator/root");
     root.put("k", "before").await.unwrap();
+    // Leave 32 MiB free, which is below the member's threshold for a full disk.
     let filler = data.join("filler");
     let stat = nix::sys::statvfs::statvfs(&data).unwrap();
     let free = stat.blocks_available() * stat.fragment_size();
@@ -221,15 +227,16 @@ async fn a_disk_that_fills_up_refuses_writes_and_recovers() {
     .await;
     assert!(root.get("k").await.unwrap().is_some(), "reads must still succeed");
     root.delete("k").await.unwrap();
+    let (_, status) = &root.status().await[0];
     assert!(
-        root.status().await[0]
-            .1
+        status
             .as_ref()
             .unwrap()
             .errors
             .iter()
             .any(|error| error.contains("NOSPACE"))
     );
+    // Freeing the space is enough; the member needs no restart.
     std::fs::remove_file(&filler).unwrap();
     eventually("writes are accepted again", async || {
         root.put("k", "after").await.is_ok()

@@ -89,6 +89,7 @@ async fn hash_and_size(cluster: &Cluster, member: usize) -> (u32, i64) {
 async fn kill_during_reclamation_keeps_data_and_reclamation_resumes() {
     let mut cluster = Cluster::start(1).await;
     let mut kv = kv(&cluster, 0).await;
+    // Build a history in which most versions are overwritten or deleted.
     for round in 0..8 {
         fill(&kv, 500, |n| format!("k/{:03}", n % 300), &[b'0' + round; 100]).await;
     }
@@ -115,6 +116,7 @@ async fn kill_during_reclamation_keeps_data_and_reclamation_resumes() {
         pairs(&mut kv, last).await,
     ]
     .into();
+    // Kill the member at varying times after a compaction, while it reclaims space.
     let (_, initial_size) = hash_and_size(&cluster, 0).await;
     let mut previous_size = initial_size;
     for (round, delay_ms) in [0, 2, 5, 10, 0].into_iter().enumerate() {
@@ -155,10 +157,10 @@ async fn kill_during_reclamation_keeps_data_and_reclamation_resumes() {
         revision: last,
         physical: true,
     };
-    let before = hash_and_size(&cluster, 0).await;
+    let (later_hash, _) = hash_and_size(&cluster, 0).await;
     kv.compact(compaction).await.unwrap();
     let (_, reclaimed) = hash_and_size(&cluster, 0).await;
-    assert_eq!(before.0, hash);
+    assert_eq!(later_hash, hash);
     // Of about 4 100 changes, 200 live keys remain, plus the deletion at the compaction revision.
     assert!(reclaimed < 201 * 220, "{reclaimed} bytes are still counted");
     assert!(pairs(&mut kv, last).await == expected[2]);
@@ -184,10 +186,8 @@ async fn delete_and_compact_recover_from_an_exhausted_quota() {
         assert!(written < 2000, "the quota was not enforced");
     };
     let no_space_message = "etcdserver: mvcc: database space exceeded";
-    assert_eq!(
-        (quota_error.code(), quota_error.message()),
-        (tonic::Code::ResourceExhausted, no_space_message)
-    );
+    assert_eq!(quota_error.code(), tonic::Code::ResourceExhausted);
+    assert_eq!(quota_error.message(), no_space_message);
     assert!(written > 400, "{written} of a quota of about 475");
     let list = AlarmRequest {
         action: AlarmAction::Get.into(),
@@ -291,6 +291,7 @@ async fn only_the_member_with_corrupt_state_stops() {
         cluster.logs()
     );
 
+    // After the tampering, the transaction takes another branch on this member, so its hash diverges.
     cluster.members[corrupt].kill();
     tamper(
         &cluster.members[corrupt].dir.join("data/state"),

@@ -145,7 +145,8 @@ async fn members_restart_one_by_one_and_no_call_fails() {
             .with_deadline(WAIT_TIMEOUT);
         let workload = workload.clone();
         tasks.spawn("client", Kind::Background, async move {
-            if n < 4 {
+            let is_writer = n < 4;
+            if is_writer {
                 workload.write(client, n.to_string()).await;
             } else {
                 workload.read(client).await;
@@ -179,9 +180,10 @@ async fn members_restart_one_by_one_and_no_call_fails() {
         assert!(failed.is_empty(), "{failed:#?}\n{}", cluster.logs());
     }
     workload.stop.store(true, Ordering::SeqCst);
-    tasks.stop("used enough");
+    tasks.stop("the workload is finished");
     assert!(tasks.finished(WAIT_TIMEOUT).await);
 
+    // Every acknowledged write must be stored, and must have reached the watch.
     let written = workload.written.lock().unwrap().clone();
     let stored = root.list("r/").await.unwrap();
     let stored: Vec<String> = stored.kvs.iter().map(|kv| kv.key_text().into_owned()).collect();
@@ -245,6 +247,7 @@ async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_
         Ok(())
     });
 
+    // Upgrade the followers first and the leader last.
     let leader = cluster.leader().await;
     let order: Vec<usize> = (0..3).filter(|n| *n != leader).chain([leader]).collect();
     for (done, n) in order.into_iter().enumerate() {
@@ -271,7 +274,7 @@ async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_
     })
     .await;
     written.stop.store(true, Ordering::SeqCst);
-    tasks.stop("written enough");
+    tasks.stop("the upgrade is finished");
     assert!(tasks.finished(WAIT_TIMEOUT).await);
     let unknown = written.unknown.load(Ordering::SeqCst);
     assert!(

@@ -74,8 +74,11 @@ impl Stream {
         while lines.len() < count {
             let reply = self.next().await;
             let mut flags = String::new();
-            for (flag, set) in [("created ", reply.created), ("canceled ", reply.canceled)] {
-                flags += if set { flag } else { "" };
+            if reply.created {
+                flags += "created ";
+            }
+            if reply.canceled {
+                flags += "canceled ";
             }
             if reply.compact_revision != 0 {
                 flags += &format!("compacted {} ", reply.compact_revision);
@@ -166,7 +169,7 @@ async fn run_script(channel: Channel) -> Vec<String> {
         .create("a1", |create| {
             create.watch_id = 9;
             create.start_revision = 2;
-            create.filters = vec![0];
+            create.filters = vec![pb::watch_create_request::FilterType::Noput.into()];
         })
         .await;
     transcript.extend(stream.lines(1).await);
@@ -376,13 +379,15 @@ async fn large_revision_is_fragmented_only_on_request() {
             create.fragment = true;
         })
         .await;
-    assert!(stream.next().await.created && stream.next().await.created);
+    assert!(stream.next().await.created);
+    assert!(stream.next().await.created);
     let all = pb::DeleteRangeRequest {
         key: Bytes::from_static(b"k"),
         range_end: end,
         prev_kv: false,
     };
     kv.delete_range(all).await.unwrap();
+    // Read until both watchers have all 3 * 64 delete events.
     let mut unfragmented = Vec::new();
     let mut fragments = Vec::new();
     while unfragmented.iter().sum::<usize>() < 192
@@ -396,9 +401,9 @@ async fn large_revision_is_fragmented_only_on_request() {
     }
     assert_eq!(unfragmented, [192], "all events of a revision in one response");
     assert!(fragments.len() > 1, "{fragments:?}");
-    let (last, before) = fragments.split_last().unwrap();
+    let ((_, last_is_fragment), before) = fragments.split_last().unwrap();
     assert!(
-        !last.1 && before.iter().all(|(_, fragment)| *fragment),
+        !*last_is_fragment && before.iter().all(|(_, fragment)| *fragment),
         "{fragments:?}"
     );
 }

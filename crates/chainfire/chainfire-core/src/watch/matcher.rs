@@ -393,6 +393,7 @@ mod tests {
         };
         assert!(depth(&matcher) < 80, "{}", depth(&matcher));
         (1..20_000).for_each(|n| assert!(matcher.remove(n)));
-        assert!(matcher.is_empty() && matcher.ranges.root.is_none());
+        assert!(matcher.is_empty());
+        assert!(matcher.ranges.root.is_none());
     }
 }

@@ -222,7 +222,7 @@ async fn every_call_checks_the_certificate_and_the_user() {
         .user_change_password(root.request(change))
         .await
         .unwrap();
-    assert_eq!(alice.put("a").await.unwrap_err().0, Code::Unauthenticated);
+    assert_eq!(alice.put("a").await.unwrap_err().code, Code::Unauthenticated);
 }
 
 #[tokio::test(flavor = "multi_thread")]

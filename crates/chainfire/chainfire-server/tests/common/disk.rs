@@ -45,7 +45,7 @@ impl FileHandle for FaultyHandle {
     fn sync(&self) -> Result<()> {
         let fault = std::fs::read_to_string(&self.fault_file).unwrap_or_default();
         if fault.trim() == "fail" {
-            return Err(Error::from_raw_os_error(5));
+            return Err(Error::from_raw_os_error(nix::libc::EIO));
         }
         if let Some(ms) = fault.strip_prefix("slow ") {
             std::thread::sleep(Duration::from_millis(ms.trim().parse().unwrap()));

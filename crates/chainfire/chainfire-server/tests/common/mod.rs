@@ -77,9 +77,9 @@ impl Cluster {
             );
         }
         for member in &mut cluster.members {
-            member
-                .environment
-                .extend(bug.map(|bug| (MEMBER_BUG_ENV_VAR, bug.to_owned())));
+            if let Some(bug) = bug {
+                member.environment.push((MEMBER_BUG_ENV_VAR, bug.to_owned()));
+            }
             member.release.clone_from(&release);
             member.start();
         }

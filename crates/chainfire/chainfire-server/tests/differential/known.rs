@@ -16,31 +16,38 @@ use super::{
 
 /// The major and minor version of the etcd under comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Version(u32, u32);
+pub struct Version {
+    major: u32,
+    minor: u32,
+}
 
 /// The first etcd release that validates the permissions granted to a role.
-pub const STRICT_ROLES: Version = Version(3, 5);
+pub const STRICT_ROLES: Version = Version::new(3, 5);
 
 impl fmt::Display for Version {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.0, self.1)
+        write!(f, "{}.{}", self.major, self.minor)
     }
 }
 
 impl Version {
+    const fn new(major: u32, minor: u32) -> Version {
+        Version { major, minor }
+    }
+
     pub fn parse(text: &str) -> Version {
         let mut numbers = text.split('.').map(|number| number.parse().unwrap_or(0));
-        Version(numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
+        Version::new(numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
     }
 
     pub fn has_range_stream(self) -> bool {
-        self >= Version(3, 7)
+        self >= Version::new(3, 7)
     }
 
     /// Whether compaction drops a deletion at the compaction revision itself. A watcher may start at that
     /// revision, and then misses the deletion. Later etcd releases keep it, as Chainfire does.
     pub fn drops_deletion_at_compact_revision(self) -> bool {
-        self < Version(3, 5)
+        self < Version::new(3, 5)
     }
 }
 
@@ -88,7 +95,7 @@ pub fn explain_difference(
         clear_leases(&mut etcd);
         chainfire == etcd || equal_ignoring_ties(step, &chainfire, &etcd)
     };
-    if version >= Version(3, 7) && equal_without_leases() {
+    if version >= Version::new(3, 7) && equal_without_leases() {
         return Some("etcd 3.7 serves keys_only from its index, which does not store the keys' leases");
     }
     if equal_ignoring_ties(step, chainfire, etcd) {
@@ -105,13 +112,13 @@ pub fn explain_difference(
              Chainfire requires permission for the attached keys",
         );
     }
-    if version >= Version(3, 6) && refused_for_two_reasons(chainfire, etcd) {
+    if version >= Version::new(3, 6) && refused_for_two_reasons(chainfire, etcd) {
         return Some(
             "a transaction has two errors: etcd 3.6 checks its ranges first, 3.4 and Chainfire its puts",
         );
     }
     let has_error = |response: &StepResponse, error: OpError| matches!(response, StepResponse::Refused(_, text) if text == error.text());
-    if version >= Version(3, 7)
+    if version >= Version::new(3, 7)
         && has_error(chainfire, OpError::KeyNotFound)
         && has_error(etcd, OpError::LeaseNotFound)
         && matches!(step, Step::Txn(txn) if needs_key_and_lease(txn))
@@ -211,11 +218,17 @@ fn same_txn(request: &pb::TxnRequest, chainfire: &pb::TxnResponse, etcd: &pb::Tx
         &request.failure
     };
     let replies = chainfire.responses.iter().zip(&etcd.responses);
-    let same_op = |(op, (chainfire, etcd)): (&pb::RequestOp, (&pb::ResponseOp, &pb::ResponseOp))| match (
-        &op.request,
-        &chainfire.response,
-        &etcd.response,
-    ) {
+    chainfire.succeeded == etcd.succeeded
+        && chainfire.header == etcd.header
+        && chainfire.responses.len() == etcd.responses.len()
+        && ops
+            .iter()
+            .zip(replies)
+            .all(|(op, (chainfire, etcd))| same_op(op, chainfire, etcd))
+}
+
+fn same_op(op: &pb::RequestOp, chainfire: &pb::ResponseOp, etcd: &pb::ResponseOp) -> bool {
+    match (&op.request, &chainfire.response, &etcd.response) {
         (
             Some(Request::RequestRange(request)),
             Some(Response::ResponseRange(chainfire)),
@@ -227,10 +240,7 @@ fn same_txn(request: &pb::TxnRequest, chainfire: &pb::TxnResponse, etcd: &pb::Tx
             Some(Response::ResponseTxn(etcd)),
         ) => same_txn(request, chainfire, etcd),
         _ => chainfire == etcd,
-    };
-    (chainfire.succeeded, &chainfire.header, chainfire.responses.len())
-        == (etcd.succeeded, &etcd.header, etcd.responses.len())
-        && ops.iter().zip(replies).all(same_op)
+    }
 }
 
 /// Whether two responses have the same pairs, in an order that the request allows. If the limit was reached,
@@ -249,7 +259,9 @@ fn same_range(request: &pb::RangeRequest, chainfire: &pb::RangeResponse, etcd: &
     };
     chainfire.count >= MIN_UNSTABLE_SORT_LEN
         && request.sort_target() != SortTarget::Key
-        && (&chainfire.header, chainfire.more, chainfire.count) == (&etcd.header, etcd.more, etcd.count)
+        && chainfire.header == etcd.header
+        && chainfire.more == etcd.more
+        && chainfire.count == etcd.count
         && sort_keys(request.sort_target(), chainfire) == sort_keys(request.sort_target(), etcd)
         && (chainfire.more || sorted(chainfire) == sorted(etcd))
 }

@@ -134,6 +134,8 @@ impl ServerPair {
             if affects_watchers || n % WATCH_COMPARE_INTERVAL == WATCH_COMPARE_INTERVAL - 1 {
                 watchers.compare(revision).await.map_err(with_context)?;
             }
+
+            // Watch steps go to the two watch streams, and have no response to compare.
             match &step {
                 Step::Watch(create) => {
                     let mut create = create.clone();
@@ -167,6 +169,8 @@ impl ServerPair {
                 }
                 _ => {}
             }
+
+            // Every other step goes to both servers.
             let responses = async {
                 tokio::join!(
                     known::reference_step(&step).run(&mut self.etcd),
@@ -185,7 +189,9 @@ impl ServerPair {
             {
                 compacted = compaction.revision;
             }
-            refused += usize::from(etcd.is_refusal());
+            if etcd.is_refusal() {
+                refused += 1;
+            }
             revision = etcd.revision().unwrap_or(revision).max(revision);
         }
         watchers.compare(revision).await?;

@@ -29,6 +29,7 @@ impl Random {
     }
 
     pub fn below(&mut self, end: u64) -> u64 {
+        // xorshift64
         self.state ^= self.state << 13;
         self.state ^= self.state >> 7;
         self.state ^= self.state << 17;
@@ -193,6 +194,7 @@ impl Random {
     }
 
     fn ops(&mut self, newest: i64, depth: u64) -> Vec<pb::RequestOp> {
+        // Occasionally exceed the limit of 128 operations.
         let count = if self.one_in(150) { 130 } else { self.below(4) };
         (0..count)
             .map(|_| {

@@ -240,6 +240,7 @@ impl Step {
             }),
             348..=363 => {
                 let ttl = if random.one_in(10) {
+                    // One second more than the maximum TTL.
                     9_000_000_001
                 } else {
                     50_000 + random.number(100)

@@ -299,7 +299,8 @@ impl ServerPair {
             }
             // Root sends most of the administration requests, and other users send most of the data requests.
             let is_admin_request = random.one_in(2);
-            let by_root = random.below(10) < if is_admin_request { 8 } else { 1 };
+            let root_share_in_ten = if is_admin_request { 8 } else { 1 };
+            let by_root = random.below(10) < root_share_in_ten;
             let login = if by_root {
                 root.clone()
             } else {
@@ -310,6 +311,7 @@ impl ServerPair {
             let with_context = |request: String, detail: String| {
                 format!("seed {seed}, step {n}, as `{}`: {request}\n{detail}", login.name)
             };
+
             if !is_admin_request {
                 let step = Step::random_for_auth(&mut random, revision, !login.name.is_empty());
                 let (chainfire, etcd) = tokio::join!(
@@ -325,12 +327,16 @@ impl ServerPair {
                     ));
                 }
                 if !by_root {
-                    counts.allowed += usize::from(!etcd.is_refusal());
-                    counts.denied += usize::from(etcd.is_refusal());
+                    if etcd.is_refusal() {
+                        counts.denied += 1;
+                    } else {
+                        counts.allowed += 1;
+                    }
                 }
                 revision = etcd.revision().unwrap_or(revision).max(revision);
                 continue;
             }
+
             let mut auth_request = AuthRequest::random(&mut random);
             if self.version < known::STRICT_ROLES {
                 auth_request.adapt_to_old_etcd();
@@ -347,7 +353,11 @@ impl ServerPair {
                     format!("Chainfire {chainfire:?}\netcd      {etcd:?}"),
                 ));
             }
-            counts.administered += usize::from(matches!(etcd, Outcome::Done(_)));
+            if matches!(etcd, Outcome::Done(_)) {
+                counts.administered += 1;
+            }
+
+            // Keep new tokens for later steps, and make sure that root stays signed in.
             match (&auth_request, chainfire, etcd) {
                 (
                     AuthRequest::Authenticate(request),
@@ -381,7 +391,11 @@ impl ServerPair {
 #[tokio::test(flavor = "multi_thread")]
 async fn authorization_decisions_match_etcd() {
     let steps = STEPS;
-    for seed in chosen_seed().map_or(1..=test_env::size(2, 13), |seed| seed..=seed) {
+    let seeds = match chosen_seed() {
+        Some(seed) => seed..=seed,
+        None => 1..=test_env::size(2, 13),
+    };
+    for seed in seeds {
         let started = Instant::now();
         let Some(mut pair) = ServerPair::start(None).await else {
             println!("SKIPPED: etcd is not installed (apt install etcd-server)");

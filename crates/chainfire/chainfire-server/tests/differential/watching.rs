@@ -244,22 +244,16 @@ impl WatchStreams {
         if chainfire.watchers != etcd.watchers {
             return Ok(false);
         }
-        self.events += chainfire
-            .watchers
-            .values()
-            .map(|watcher_log| watcher_log.events.len())
-            .sum::<usize>();
-        let canceled = |watcher_log: &WatcherLog| {
-            watcher_log
+        for (id, watcher_log) in &chainfire.watchers {
+            self.events += watcher_log.events.len();
+            if watcher_log
                 .control
                 .iter()
                 .any(|line| line.contains("canceled true"))
-        };
-        let canceled = chainfire
-            .watchers
-            .iter()
-            .filter(|(_, watcher_log)| canceled(watcher_log));
-        self.canceled.extend(canceled.map(|(id, _)| *id));
+            {
+                self.canceled.insert(*id);
+            }
+        }
         chainfire.watchers.clear();
         etcd.watchers.clear();
         Ok(true)

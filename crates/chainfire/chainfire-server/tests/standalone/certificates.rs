@@ -65,6 +65,8 @@ fn certificates_accepted_by_etcd_work_and_refusals_are_logged() {
             .run(&format!("{CHAINFIRE_COMMAND} check {flags}"))
             .contains("is valid")
     );
+
+    // Every valid certificate works with both TLS versions.
     let mut server = work_dir.start(&format!("{CHAINFIRE_COMMAND} {flags}"));
     let curl = format!(
         "curl -sSf --cacert ca.crt {}/v3/kv/put -d '{{\"key\":\"YQ==\"}}'",
@@ -82,6 +84,8 @@ fn certificates_accepted_by_etcd_work_and_refusals_are_logged() {
             assert_eq!(put(name, version).map(drop), Ok(()), "{name} {version}");
         }
     }
+
+    // Each refusal is logged with its reason.
     for (name, reason) in [
         ("foreign", "not signed by a trusted CA"),
         ("foreign-v1", "not signed by a trusted CA"),
@@ -93,7 +97,8 @@ fn certificates_accepted_by_etcd_work_and_refusals_are_logged() {
         assert!(put(name, "").is_err(), "{name}");
         server.wait_for_log(reason);
     }
-    assert!(work_dir.try_run(&curl).is_err() && work_dir.try_run(&curl.replace("https:", "http:")).is_err());
+    assert!(work_dir.try_run(&curl).is_err());
+    assert!(work_dir.try_run(&curl.replace("https:", "http:")).is_err());
     server.wait_for_log("sent no certificate");
     server.wait_for_log("plain text to a TLS port");
 
@@ -115,7 +120,8 @@ fn certificates_accepted_by_etcd_work_and_refusals_are_logged() {
     ));
     work_dir.assert_fails_with(&format!("{} get a", etcdctl("spiffe")), "permission denied");
     work_dir.assert_fails_with(&format!("{} get a", etcdctl("nameless")), "user name is empty");
-    assert!(put("root", "").is_ok() && put("root", "-H 'Origin: https://example.org'").is_err());
+    assert!(put("root", "").is_ok());
+    assert!(put("root", "-H 'Origin: https://example.org'").is_err());
 
     // A new CA and certificate are used without a restart.
     work_dir.run(&format!(
@@ -129,7 +135,7 @@ fn certificates_accepted_by_etcd_work_and_refusals_are_logged() {
 fn a_hearth_member_with_a_foreign_certificate_is_pointed_to_standalone_mode() {
     let Some(work_dir) = WorkDir::new() else { return };
     work_dir.run(CA_SCRIPT);
-    let dir = work_dir.0.path().display();
+    let dir = work_dir.dir.path().display();
     let text = format!(
         "service = {{ name = 'a', data_dir = '{dir}/a' }}\n\
          tls = {{ ca = '{dir}/ca.crt', cert = '{dir}/server.crt', key = '{dir}/server.key' }}\n\

@@ -71,6 +71,8 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
             .iter()
             .all(|m| list.contains(&format!("{}, {}, {}", m.name, m.peer, m.client)))
     });
+
+    // A certificate from the right CA, but with another common name, cannot use the peer port.
     let intruder = format!(
         "curl -sS --cacert ca.crt --cert server.crt --key server.key {}",
         a.peer
@@ -78,6 +80,7 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
     assert!(work_dir.try_run(&intruder).is_err());
     first.wait_for_log(r#"the common name \"server\" is not allowed"#);
 
+    // The metrics port serves etcd's metrics and the probes, but not the API.
     let metrics = || work_dir.run(&format!("curl -sSf {probes}/metrics"));
     wait_until("round trips and syncs are measured", || {
         let metrics = metrics();
@@ -113,6 +116,7 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
     ));
     work_dir.assert_fails_with(&format!("curl -sSf {probes}/v3/kv/range -d '{{}}'"), "404");
 
+    // Losing the quorum ends a keep-alive stream that requires a leader, and shows in the metrics.
     let lease = work_dir.run(&format!(
         "curl -sSf {}/v3/lease/grant -d '{{\"TTL\":600}}' | jq -c '{{ID}}'",
         a.client
@@ -155,6 +159,7 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
     work_dir.assert_fails_with(&format!("curl -sSf {probes}/health"), "503");
     drop(first);
 
+    // The survivor continues alone, even if the flag is left in place for another start.
     for _ in 0..2 {
         let _single_member = work_dir.start(&command(&a, &format!("{initial_flags} --force-new-cluster")));
         assert_eq!(

@@ -30,6 +30,8 @@ fn a_directory_is_imported_once_and_only_if_it_is_complete() {
     // Start etcd once more. It appends its election and its published attributes to the WAL, and neither
     // changes the data.
     work_dir.start(&format!("etcd {flags}")).terminate();
+
+    // A copy is refused if its database is behind its WAL, or if its WAL is damaged.
     for (damage, reason) in [
         ("cp ../../old.db snap/db", "may lack entry"),
         ("sed -i s/peerURLs/peerURLz/ wal/*.wal", "is corrupt"),
@@ -45,6 +47,7 @@ fn a_directory_is_imported_once_and_only_if_it_is_complete() {
         );
     }
 
+    // The first start imports the data, and the second keeps later writes. Neither changes etcd's files.
     let before = work_dir.run(CHECKSUM_COMMAND);
     for value in ["newer", "newest"] {
         let _chainfire = work_dir.start(&format!("{CHAINFIRE_COMMAND} {flags}"));
@@ -76,6 +79,8 @@ fn members_of_a_stopped_etcd_cluster_form_a_chainfire_cluster() {
     );
     work_dir.run(&format!("{} put k v", members[0].etcdctl()));
     let expected = members.each_ref().map(|member| dump(&work_dir, member));
+
+    // A rolling replacement is refused.
     let [first, others @ ..] = etcd;
     first.terminate();
     work_dir.assert_fails_with(

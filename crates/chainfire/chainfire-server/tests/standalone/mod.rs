@@ -40,7 +40,9 @@ fn process() {
 }
 
 /// A temporary working directory in which shell scripts and servers run.
-struct WorkDir(tempfile::TempDir);
+struct WorkDir {
+    dir: tempfile::TempDir,
+}
 
 /// A running server; killed when dropped.
 struct Server(Process);
@@ -54,8 +56,12 @@ struct Member {
 
 impl Member {
     fn new(name: &'static str, scheme: &str) -> Member {
-        let [client, peer] = [(); 2].map(|()| format!("{scheme}://127.0.0.1:{}", free_ports(1)[0]));
-        Member { name, client, peer }
+        let new_url = || format!("{scheme}://127.0.0.1:{}", free_ports(1)[0]);
+        Member {
+            name,
+            client: new_url(),
+            peer: new_url(),
+        }
     }
 
     fn flags(&self) -> String {
@@ -88,7 +94,9 @@ impl WorkDir {
     /// Creates the directory, with a wrapper script for the program under test. Returns `None` if a required
     /// program is missing.
     fn new() -> Option<WorkDir> {
-        let work_dir = WorkDir(tempfile::tempdir().unwrap());
+        let work_dir = WorkDir {
+            dir: tempfile::tempdir().unwrap(),
+        };
         if work_dir
             .try_run("command -v etcd && command -v etcdctl && command -v openssl && command -v curl && command -v jq")
             .is_err()
@@ -113,14 +121,14 @@ impl WorkDir {
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.0.path().join(name)
+        self.dir.path().join(name)
     }
 
     fn shell(&self, script: &str) -> Command {
         let mut command = Command::new("bash");
         command
             .args(["-euo", "pipefail", "-c", script])
-            .current_dir(self.0.path());
+            .current_dir(self.dir.path());
         command.env("ETCDCTL_API", "3").env("no_proxy", "*");
         command
     }
@@ -153,7 +161,7 @@ impl WorkDir {
     }
 
     fn spawn(&self, command: &str) -> Server {
-        let (_, log) = tempfile::NamedTempFile::new_in(self.0.path())
+        let (_, log) = tempfile::NamedTempFile::new_in(self.dir.path())
             .unwrap()
             .keep()
             .unwrap();

@@ -1,4 +1,6 @@
 //! Checks that logs and counters have the format that etcd's operators expect.
+//!
+//! In the shell scripts, `$CTL` is etcdctl with the member's endpoint.
 
 use super::{CHAINFIRE_COMMAND, Member, WorkDir, sample};
 
@@ -9,7 +11,7 @@ fn logs_are_json_and_slow_requests_are_reported() {
     let start_command = format!("{CHAINFIRE_COMMAND} {}", member.flags());
     let server = work_dir.start(&format!("{start_command} --log-outputs stderr,etcd.log --warning-apply-duration 1ns --warning-unary-request-duration 1h"));
     let metrics = work_dir.run(&format!(
-        "C='{}'; $C put first secret; $C put k v; $C get k; $C del k; $C lease grant 99; curl -sSf {}/metrics",
+        "CTL='{}'; $CTL put first secret; $CTL put k v; $CTL get k; $CTL del k; $CTL lease grant 99; curl -sSf {}/metrics",
         member.etcdctl(),
         member.client
     ));

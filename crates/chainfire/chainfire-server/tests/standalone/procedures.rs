@@ -1,10 +1,12 @@
 //! Tests of etcd's operational procedures: adding and removing members, restoring snapshots, and
 //! defragmenting.
+//!
+//! In the shell scripts, `$CTL` is etcdctl with the member's endpoint.
 
 use super::{CHAINFIRE_COMMAND, Member, WorkDir, initial_cluster, wait_until};
 
 const ENABLE_AUTH: &str =
-    "$C user add root:pw; $C user grant-role root root; $C user add guest:pw; $C auth enable";
+    "$CTL user add root:pw; $CTL user grant-role root root; $CTL user add guest:pw; $CTL auth enable";
 
 /// Reads the key `k` from a member.
 fn read_value(work_dir: &WorkDir, member: &Member) -> String {
@@ -18,7 +20,7 @@ fn joining_member_responds_only_after_it_has_the_cluster_state() {
     let _first = work_dir.start(&format!("{CHAINFIRE_COMMAND} {}", a.flags()));
     // No retry is needed: a member that reports ready must accept a membership change.
     work_dir.run(&format!(
-        "C='{}'; $C member add b --learner --peer-urls {}; $C put k v; {ENABLE_AUTH}",
+        "CTL='{}'; $CTL member add b --learner --peer-urls {}; $CTL put k v; {ENABLE_AUTH}",
         a.etcdctl(),
         b.peer
     ));
@@ -41,7 +43,7 @@ fn only_root_compacts_and_hashes() {
     let a = Member::new("a", "http");
     let _server = work_dir.start(&format!("{CHAINFIRE_COMMAND} {}", a.flags()));
     work_dir.run(&format!(
-        "C='{}'; $C put k 1; $C put k 2; {ENABLE_AUTH}",
+        "CTL='{}'; $CTL put k 1; $CTL put k 2; {ENABLE_AUTH}",
         a.etcdctl()
     ));
     for (path, body) in [("maintenance/hash", "{}"), ("kv/compaction", r#"{"revision":2}"#)] {
@@ -65,6 +67,8 @@ fn a_directory_that_etcds_tools_restored_is_imported_once() {
     let etcdctl = a.etcdctl();
     let mut server = work_dir.start(&start);
     work_dir.run(&format!("{etcdctl} put k good; {etcdctl} snapshot save s.db"));
+
+    // A restored `member` directory replaces the data each time that it is put in place.
     for _ in 0..2 {
         work_dir.run(&format!("{etcdctl} put k bad"));
         drop(server);
@@ -72,6 +76,8 @@ fn a_directory_that_etcds_tools_restored_is_imported_once() {
         server = work_dir.start(&start);
         assert_eq!(read_value(&work_dir, &a), "good");
     }
+
+    // A plain restart keeps later writes, and the data that an import replaced is still usable.
     work_dir.run(&format!("{etcdctl} put k later"));
     drop(server);
     work_dir.run("mkdir kept; mv a.etcd/chainfire.before-restore kept/chainfire; etcdctl snapshot restore s.db --data-dir new");
@@ -82,6 +88,8 @@ fn a_directory_that_etcds_tools_restored_is_imported_once() {
     // Starting etcd in the directory after the migration makes Chainfire refuse to start.
     drop(work_dir.start(&format!("etcd {}", a.flags())));
     work_dir.assert_fails_with(&format!("timeout 60 {start}"), "from after the migration");
+
+    // A member that has lost part or all of its data refuses to start.
     for part in ["raft", "state"] {
         work_dir.run(&format!("mv new/chainfire/{part} away"));
         work_dir.assert_fails_with(
@@ -128,6 +136,7 @@ fn restored_members_form_a_cluster_and_a_removed_one_is_added_again() {
     servers.iter_mut().for_each(super::Server::wait_until_ready);
     assert_eq!(read_value(&work_dir, c), "good");
 
+    // Stop `c`, then follow etcd's procedure: remove it, add it again, and delete `member`.
     servers.pop();
     let remove = format!(
         "{etcdctl} member remove $({etcdctl} member list | grep {} | cut -d , -f 1)",
@@ -159,7 +168,7 @@ fn initial_member_that_never_started_can_be_removed() {
     });
     servers.iter_mut().for_each(super::Server::wait_until_ready);
     let remaining = work_dir.run(&format!(
-        "C='{}'; $C member remove $($C member list | grep {} | cut -d , -f 1) >&2; $C member list | wc -l",
+        "CTL='{}'; $CTL member remove $($CTL member list | grep {} | cut -d , -f 1) >&2; $CTL member list | wc -l",
         a.etcdctl(),
         c.peer
     ));
@@ -174,16 +183,19 @@ fn a_full_member_raises_the_alarm_at_once_and_defragmentation_shrinks_it() {
         "{CHAINFIRE_COMMAND} {} --quota-backend-bytes 6000000",
         a.flags()
     ));
-    let run = |script: &str| work_dir.run(&format!("C='{}'; {script}", a.etcdctl()));
+    let run = |script: &str| work_dir.run(&format!("CTL='{}'; {script}", a.etcdctl()));
     let size = || {
-        run("$C endpoint status -w json | jq '.[0].Status.dbSize'")
+        run("$CTL endpoint status -w json | jq '.[0].Status.dbSize'")
             .parse::<u64>()
             .unwrap()
     };
-    let alarms =
-        run("$C put k kept; while head -c 1000000 /dev/urandom | $C put large; do :; done; $C alarm list");
+
+    // Write until the quota is exceeded.
+    let alarms = run(
+        "$CTL put k kept; while head -c 1000000 /dev/urandom | $CTL put large; do :; done; $CTL alarm list",
+    );
     assert!(alarms.contains("NOSPACE") && size() > 6_000_000, "{alarms}");
-    run("$C compact $($C del large -w json | jq .header.revision); $C defrag");
+    run("$CTL compact $($CTL del large -w json | jq .header.revision); $CTL defrag");
     assert!(size() < 100_000, "{}", size());
     assert_eq!(run("find a.etcd/chainfire/state/keyspaces -size +500k"), "");
     drop(server);

@@ -58,6 +58,8 @@ fn limits_timing_and_compaction_are_configurable() {
     };
     work_dir.run(&put(2_900_000));
     work_dir.assert_fails_with(&put(3_100_000), "request is too large");
+
+    // The minimum TTL is one and a half election timeouts, rounded up.
     assert!(
         work_dir
             .run(&format!("{etcdctl} lease grant 1"))
@@ -80,6 +82,8 @@ async fn old_clients_browsers_and_websockets_are_served() {
     let flags = "--cors https://ui.example --host-whitelist 127.0.0.1";
     let _server = work_dir.start(&format!("{CHAINFIRE_COMMAND} {} {flags}", member.flags()));
     let url = &member.client;
+
+    // The request has an empty gRPC message, and an authority that is not a valid host.
     let status = work_dir.run(&format!(
         "printf '\\0\\0\\0\\0\\0' | curl -sS --http2-prior-knowledge -H 'Host: #initially=[127.0.0.1:2379]' -H 'te: trailers' \
          -H 'content-type: application/grpc' --data-binary @- -D - -o /dev/null {url}/etcdserverpb.Maintenance/Status"

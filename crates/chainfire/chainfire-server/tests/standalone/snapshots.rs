@@ -1,29 +1,31 @@
 //! Tests of migrating data from etcd to Chainfire and back, through snapshots.
+//!
+//! In the shell scripts, `$CTL` is etcdctl with the member's endpoint.
 
 use super::{CHAINFIRE_COMMAND, Member, WorkDir};
 
 /// Shell script that writes the test data: history with a compaction at a deletion, large values, binary
 /// keys, a lease, users and roles.
 const FILL_SCRIPT: &str = r#"
-    for n in 1 2 3; do $C put /a $n; done; $C put /gone x; $C del /gone; $C compact 6
-    $C put /a 4; $C put /b ''; $C put $'\xff\x01' binary; head -c 300000 /dev/zero | tr '\0' v | $C put /large
-    for n in 1 2 3; do { echo; for k in $(seq 120); do echo "put /many/$n/$k $(printf %0900d $k)"; done; echo; echo; } | $C txn; done
-    $C del --prefix /many/2/
-    $C put /leased x --lease "$($C lease grant 3600 | cut -d ' ' -f 2)"
-    $C user add root:secret; $C user grant-role root root; $C user add alice:pw; $C user add bot --no-password
-    $C role add reader; $C role grant-permission reader read --prefix /a; $C user grant-role alice reader; $C auth enable
+    for n in 1 2 3; do $CTL put /a $n; done; $CTL put /gone x; $CTL del /gone; $CTL compact 6
+    $CTL put /a 4; $CTL put /b ''; $CTL put $'\xff\x01' binary; head -c 300000 /dev/zero | tr '\0' v | $CTL put /large
+    for n in 1 2 3; do { echo; for k in $(seq 120); do echo "put /many/$n/$k $(printf %0900d $k)"; done; echo; echo; } | $CTL txn; done
+    $CTL del --prefix /many/2/
+    $CTL put /leased x --lease "$($CTL lease grant 3600 | cut -d ' ' -f 2)"
+    $CTL user add root:secret; $CTL user grant-role root root; $CTL user add alice:pw; $CTL user add bot --no-password
+    $CTL role add reader; $CTL role grant-permission reader read --prefix /a; $CTL user grant-role alice reader; $CTL auth enable
 "#;
 
 /// Shell script that prints everything that clients can see of the test data, except for cluster and member
 /// ids.
 const DUMP_SCRIPT: &str = r#"
-    R="$C --user root:secret"
-    for revision in 0 6 7 12; do $R get '' --prefix --rev $revision -w json | jq -c '[.header.revision, .kvs]'; done
-    { $R get /a --rev 5 2>&1 || true; } | tail -n 1
-    lease=$($R lease list | tail -n 1); echo "$lease"; $R lease timetolive --keys "$lease" | sed 's/remaining([0-9]*s)//'
-    $R user list; $R user get alice; $R role get reader; $C --user alice:pw get /a
-    { $C --user alice:pw put /a 5 2>&1 || true; } | tail -n 1
-    { $R watch --prefix /a --rev 7 --prev-kv -- sh -c 'kill $PPID' || true; }
+    AS_ROOT="$CTL --user root:secret"
+    for revision in 0 6 7 12; do $AS_ROOT get '' --prefix --rev $revision -w json | jq -c '[.header.revision, .kvs]'; done
+    { $AS_ROOT get /a --rev 5 2>&1 || true; } | tail -n 1
+    lease=$($AS_ROOT lease list | tail -n 1); echo "$lease"; $AS_ROOT lease timetolive --keys "$lease" | sed 's/remaining([0-9]*s)//'
+    $AS_ROOT user list; $AS_ROOT user get alice; $AS_ROOT role get reader; $CTL --user alice:pw get /a
+    { $CTL --user alice:pw put /a 5 2>&1 || true; } | tail -n 1
+    { $AS_ROOT watch --prefix /a --rev 7 --prev-kv -- sh -c 'kill $PPID' || true; }
 "#;
 
 #[test]
@@ -32,14 +34,14 @@ fn data_moves_from_etcd_and_back() {
     let member = Member::new("one", "http");
     let flags = member.flags();
     let etcdctl = member.etcdctl();
-    let with_client = |script: &str| work_dir.run(&format!("C='{etcdctl}'\n{script}"));
+    let with_client = |script: &str| work_dir.run(&format!("CTL='{etcdctl}'\n{script}"));
     let etcd = work_dir.start(&format!("etcd {flags}"));
     with_client(FILL_SCRIPT);
     let original = with_client(DUMP_SCRIPT);
     for expected in ["has been compacted", "[/leased]", "permission denied"] {
         assert!(original.contains(expected), "etcd did not show `{expected}`");
     }
-    with_client("$C --user root:secret snapshot save etcd.db");
+    with_client("$CTL --user root:secret snapshot save etcd.db");
     let other_ports_flags = Member::new("one", "http").flags();
     work_dir.assert_fails_with(
         &format!("timeout 60 {CHAINFIRE_COMMAND} {other_ports_flags}"),
@@ -47,6 +49,7 @@ fn data_moves_from_etcd_and_back() {
     );
     drop(etcd);
 
+    // Chainfire restores etcd's snapshot, shows the same data, and continues its revisions.
     let restore = format!("{CHAINFIRE_COMMAND} restore etcd.db {flags}");
     assert!(
         work_dir
@@ -59,15 +62,16 @@ fn data_moves_from_etcd_and_back() {
         with_client(DUMP_SCRIPT) == original,
         "Chainfire's data differs from etcd's"
     );
-    with_client("$C --user root:secret snapshot save back.db; $C --user root:secret put /after 1");
+    with_client("$CTL --user root:secret snapshot save back.db; $CTL --user root:secret put /after 1");
     drop(chainfire);
     let chainfire = work_dir.start(&format!("{CHAINFIRE_COMMAND} {flags}"));
     assert_eq!(
-        with_client("$C --user root:secret get /after -w json | jq '.kvs[0].mod_revision'"),
+        with_client("$CTL --user root:secret get /after -w json | jq '.kvs[0].mod_revision'"),
         "16"
     );
     drop(chainfire);
 
+    // etcd restores Chainfire's snapshot.
     let peer = &member.peer;
     work_dir.run(&format!(
         "etcdctl snapshot status back.db; etcdctl snapshot restore back.db --data-dir back --name one \
@@ -79,7 +83,9 @@ fn data_moves_from_etcd_and_back() {
         "etcd's data differs after the round trip"
     );
     // These commands make etcd rewrite and rebalance the exported tree.
-    with_client("R=\"$C --user root:secret\"; $R del --prefix /many/; $R compact --physical 16; $R defrag");
+    with_client(
+        "AS_ROOT=\"$CTL --user root:secret\"; $AS_ROOT del --prefix /many/; $AS_ROOT compact --physical 16; $AS_ROOT defrag",
+    );
 }
 
 /// Saved from etcd 3.7.5 after `etcdutl snapshot restore --bump-revision 1000 --mark-compacted` and two more writes.
