@@ -13,7 +13,8 @@ use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::Value;
 
-use super::{TIMEOUT_S, lock};
+use super::mutex::lock;
+use super::polling::TIMEOUT_S;
 
 /// A connection that has been idle for longer is not reused, because the server may be closing it.
 const MAX_IDLE: Duration = Duration::from_secs(2);

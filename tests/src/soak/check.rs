@@ -11,9 +11,9 @@ use super::api::{Api, text};
 use super::disk::Disk;
 use super::guest::Guest;
 use super::model::{Model, Power, Storage, Vm};
+use super::polling::{TIMEOUT_S, poll};
 use super::project::Project;
 use super::records::resolve;
-use super::{TIMEOUT_S, poll};
 use crate::machines::Machine;
 
 /// How long a disk file may be unreadable from outside while a merge is changing it.

@@ -12,8 +12,10 @@ use serde_json::json;
 
 use super::api::{Api, Credentials, text};
 use super::disk::Disk;
+use super::guest;
+use super::mutex::lock;
+use super::polling::{TIMEOUT_S, poll};
 use super::report::Journal;
-use super::{TIMEOUT_S, guest, lock, poll};
 use crate::machines::{Machine, Machines};
 
 pub(super) const PROXY_PORT: u16 = 8440;

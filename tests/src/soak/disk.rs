@@ -4,8 +4,7 @@ use std::ops::Range;
 
 use anyhow::{Result, bail};
 use rand::RngExt;
-
-use super::Rng;
+use rand_chacha::ChaCha8Rng;
 
 pub(super) const MIB: usize = 1 << 20;
 /// A quarter of a qcow2 cluster, so that most writes need copy-on-write.
@@ -63,7 +62,7 @@ impl Disk {
 
     /// Returns two random writes: one zeroes or trims a range, and the other fills a range with data. Both
     /// avoid the first cluster, which holds the guest's program.
-    pub(super) fn random_writes(&self, rng: &mut Rng) -> [Write; 2] {
+    pub(super) fn random_writes(&self, rng: &mut ChaCha8Rng) -> [Write; 2] {
         let clear = [Fill::Zero, Fill::Trim, Fill::Trim, Fill::Data(0)][rng.random_range(0..4)];
         [clear, Fill::Data(rng.random())].map(|fill| {
             let (unit, count) = match fill {

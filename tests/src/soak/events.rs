@@ -4,63 +4,19 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use clap::ValueEnum;
 use nix::sys::statvfs::statvfs;
 
 use super::action::Action;
 use super::api::text;
 use super::check::{Listing, download, read_disk_file};
 use super::cluster::{PLASMAVMC_PORT, PROXY_PORT, node_name, repository_options};
+use super::polling::{TIMEOUT_S, poll};
 use super::runner::Runner;
-use super::script::{Line, Step};
-use super::{TIMEOUT_S, poll};
+use super::script::{Event, Line, Step};
 use crate::machines::{MEMORY_DISK_BYTES, Machine};
 
 /// Number of the machine that restore drills use.
 pub(super) const SPARE_MACHINE: u8 = 4;
-
-/// Each fault is repaired before the next line. An event that does not apply to its machine does nothing.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum Event {
-    Join,
-    JoinCompute,
-    Remove,
-    Reboot,
-    PowerCut,
-    MissingMount,
-    FullDisk,
-    Drill,
-    Upgrade,
-    Install,
-    LinkFlap,
-    RoutesDeleted,
-    SysctlsReset,
-    RulesetFlushed,
-    RulesetStale,
-    ForwardDrop,
-    ArpFiltered,
-    TapDeleted,
-    CablePulled,
-}
-
-impl Event {
-    /// The faults of a host's network.
-    pub(super) const HOST_NETWORK_FAULTS: [Event; 9] = [
-        Event::LinkFlap,
-        Event::RoutesDeleted,
-        Event::SysctlsReset,
-        Event::RulesetFlushed,
-        Event::RulesetStale,
-        Event::ForwardDrop,
-        Event::ArpFiltered,
-        Event::TapDeleted,
-        Event::CablePulled,
-    ];
-
-    pub(super) fn is_join(self) -> bool {
-        matches!(self, Event::Join | Event::JoinCompute)
-    }
-}
 
 impl Runner<'_> {
     /// Runs an event on machine `number`, and checks that the cluster recovers. `next` is the script's next

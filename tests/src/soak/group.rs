@@ -14,10 +14,10 @@ use super::api::text;
 use super::check::{Listing, download};
 use super::disk::Disk;
 use super::model::{Model, Request};
+use super::polling::{TIMEOUT_S, poll};
 use super::project::Project;
 use super::requests::{Outcome, Pending};
 use super::script::{Item, name};
-use super::{TIMEOUT_S, poll};
 
 impl Project<'_> {
     pub(super) fn run_group(&mut self, items: &[Item]) -> Result<()> {

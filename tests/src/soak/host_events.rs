@@ -9,10 +9,10 @@ use serde_json::json;
 
 use super::api::{Api, text};
 use super::cluster::{Cluster, IMAGE, PROXY_PORT, node_name};
-use super::events::Event;
 use super::guest::{CONTROL_PORT, Guest, SERVICE_PORT};
+use super::polling::{TIMEOUT_S, poll};
 use super::runner::Runner;
-use super::{TIMEOUT_S, poll, script};
+use super::script::{self, Event};
 use crate::Cmd;
 use crate::machines::Machine;
 use crate::sandbox::send_signal;

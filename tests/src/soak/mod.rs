@@ -18,7 +18,9 @@ mod guest;
 mod host_events;
 mod interrupt;
 mod model;
+mod mutex;
 mod pairs;
+mod polling;
 mod project;
 mod random;
 mod records;
@@ -32,28 +34,21 @@ pub mod writer;
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Parser, Subcommand};
 
 use self::cluster::{Cluster, PROXY_PORT};
-use self::events::{Event, SPARE_MACHINE};
+use self::events::SPARE_MACHINE;
+use self::polling::should_stop;
 use self::records::Records;
 use self::report::{Failure, Journal};
 use self::runner::Runner;
-use self::script::{Line, Step};
+use self::script::{Event, Line, Step};
 pub use self::upgrade::{Scenario, run_from};
 use crate::machines::Machines;
 use crate::{Cmd, Requirement, store};
-
-type Rng = rand_chacha::ChaCha8Rng;
-
-/// Minimum interval between polls. Polling is a large part of the cost of a run.
-const MIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Timeout of waits and requests, long enough that only a hang reaches it.
-const TIMEOUT_S: u64 = 120;
 
 /// The soak's command line.
 #[derive(Debug, Parser)]
@@ -299,26 +294,4 @@ impl Args {
         }
         Ok([joins, &rest].concat())
     }
-}
-
-/// Retries `attempt` with a growing interval until it succeeds. On timeout or Ctrl-C, returns the last error
-/// unchanged.
-fn poll<T>(timeout_s: u64, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    let start = Instant::now();
-    loop {
-        match attempt() {
-            Err(_) if !should_stop(start + Duration::from_secs(timeout_s)) => {
-                std::thread::sleep((start.elapsed() / 2).clamp(MIN_POLL_INTERVAL, Duration::from_secs(1)));
-            }
-            outcome => return outcome,
-        }
-    }
-}
-
-fn should_stop(deadline: Instant) -> bool {
-    Instant::now() >= deadline || interrupt::is_requested()
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

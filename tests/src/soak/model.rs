@@ -3,8 +3,8 @@
 
 use clap::ValueEnum;
 use rand::SeedableRng;
+use rand_chacha::ChaCha8Rng;
 
-use super::Rng;
 use super::action::Action;
 use super::disk::{Disk, MIB};
 
@@ -208,7 +208,7 @@ impl Model {
         let mut upload = Disk::default();
         if action == Action::Upload {
             upload.grow_to(MIB / 2);
-            for write in upload.random_writes(&mut Rng::seed_from_u64(serial.into())) {
+            for write in upload.random_writes(&mut ChaCha8Rng::seed_from_u64(serial.into())) {
                 upload.apply(&write);
             }
         }

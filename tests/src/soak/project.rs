@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
 use rand::SeedableRng;
+use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 
 use super::action::Action;
@@ -13,8 +14,8 @@ use super::cluster::{Cluster, IMAGE, PLASMAVMC_PORT};
 use super::disk::{Fill, MIB};
 use super::guest::{CONTROL_PORT, SERVICE_PORT};
 use super::model::{Model, Power, Storage};
+use super::polling::{TIMEOUT_S, poll};
 use super::script::{Item, Line, Step};
-use super::{Rng, TIMEOUT_S, poll};
 
 pub(super) struct Project<'a> {
     pub(super) cluster: &'a Cluster<'a>,
@@ -124,7 +125,7 @@ impl<'a> Project<'a> {
             return Ok(());
         }
         let mut guest = self.guest(&self.model.vm)?;
-        let mut rng = Rng::seed_from_u64(seed.into());
+        let mut rng = ChaCha8Rng::seed_from_u64(seed.into());
         let vm = &mut self.model.vm;
         let volumes = vm.volumes.iter_mut().filter(|volume| volume.is_attached);
         let volumes = volumes.map(|volume| {

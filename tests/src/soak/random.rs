@@ -4,12 +4,11 @@
 use clap::ValueEnum;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
 
-use super::Rng;
 use super::action::Action;
-use super::events::Event;
 use super::model::{Model, Power, Storage};
-use super::script::{Item, Line, Step};
+use super::script::{Event, Item, Line, Step};
 
 const LANES: [(&str, Storage); 4] = [
     ("a", Storage::Mixed),
@@ -24,7 +23,7 @@ const STEPS_BETWEEN_EVENTS: usize = 5;
 /// shrinks to one machine and grows again.
 pub(super) fn script(seed: u64, has_events: bool) -> Vec<Line> {
     let mut generator = Generator {
-        rng: Rng::seed_from_u64(seed),
+        rng: ChaCha8Rng::seed_from_u64(seed),
         serial: 0,
     };
     let mut script = vec![Line::Event(Event::Join, 2), Line::Event(Event::Join, 3)];
@@ -58,7 +57,7 @@ pub(super) fn script(seed: u64, has_events: bool) -> Vec<Line> {
 /// Generates steps on the assumption that every request succeeds. If one fails, some later requests are
 /// refused, which tests the refusals too.
 struct Generator {
-    rng: Rng,
+    rng: ChaCha8Rng,
     serial: u32,
 }
 

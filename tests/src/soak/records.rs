@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use super::api::Api;
-use super::{TIMEOUT_S, poll};
+use super::polling::{TIMEOUT_S, poll};
 use crate::machines::Machine;
 
 const ZONE: &str = "soak.test";

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Instant;
 
-use super::lock;
+use super::mutex::lock;
 use super::script::Line;
 
 #[derive(Debug, Clone)]

@@ -10,8 +10,8 @@ use super::action::Action;
 use super::api::{Response, text};
 use super::cluster::IMAGE;
 use super::model::{Request, Storage};
+use super::polling::{MIN_POLL_INTERVAL, TIMEOUT_S, poll};
 use super::project::Project;
-use super::{MIN_POLL_INTERVAL, TIMEOUT_S, poll};
 
 /// How long an upload delays its body, so that the next request arrives while the upload is running.
 const UPLOAD_DELAY: Duration = Duration::from_millis(100);

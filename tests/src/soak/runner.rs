@@ -8,11 +8,12 @@ use anyhow::Result;
 
 use super::cluster::{Cluster, PROXY_PORT};
 use super::host_events::HostFaultFixture;
+use super::interrupt;
 use super::model::Storage;
+use super::mutex::lock;
 use super::project::Project;
 use super::records::Records;
 use super::script::{Line, Step};
-use super::{interrupt, lock};
 
 pub(super) struct Runner<'a> {
     pub(super) cluster: &'a Cluster<'a>,

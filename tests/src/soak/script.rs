@@ -8,7 +8,6 @@ use anyhow::{Context, Error, Result, anyhow, bail};
 use clap::ValueEnum;
 
 use super::action::Action;
-use super::events::Event;
 use super::model::{Power, Storage};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,6 +49,49 @@ pub(super) struct Pair {
     pub(super) first: Action,
     pub(super) second: Action,
     pub(super) overlaps: bool,
+}
+
+/// Each fault is repaired before the next line. An event that does not apply to its machine does nothing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum Event {
+    Join,
+    JoinCompute,
+    Remove,
+    Reboot,
+    PowerCut,
+    MissingMount,
+    FullDisk,
+    Drill,
+    Upgrade,
+    Install,
+    LinkFlap,
+    RoutesDeleted,
+    SysctlsReset,
+    RulesetFlushed,
+    RulesetStale,
+    ForwardDrop,
+    ArpFiltered,
+    TapDeleted,
+    CablePulled,
+}
+
+impl Event {
+    /// The faults of a host's network.
+    pub(super) const HOST_NETWORK_FAULTS: [Event; 9] = [
+        Event::LinkFlap,
+        Event::RoutesDeleted,
+        Event::SysctlsReset,
+        Event::RulesetFlushed,
+        Event::RulesetStale,
+        Event::ForwardDrop,
+        Event::ArpFiltered,
+        Event::TapDeleted,
+        Event::CablePulled,
+    ];
+
+    pub(super) fn is_join(self) -> bool {
+        matches!(self, Event::Join | Event::JoinCompute)
+    }
 }
 
 impl From<Action> for Step {

@@ -6,11 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Result, anyhow, ensure};
 use rand::SeedableRng;
+use rand_chacha::ChaCha8Rng;
 
 use super::api::text;
 use super::disk::{Disk, Fill, Write};
 use super::guest::{self, Guest};
-use super::{Rng, TIMEOUT_S, poll};
+use super::polling::{TIMEOUT_S, poll};
 use crate::Platform;
 
 /// Maximum number of blocks in one write request to the guest.
@@ -23,7 +24,7 @@ pub struct Contents(BTreeMap<String, Disk>);
 /// A guest that runs the image `writer` and writes to its disks on request.
 pub struct Writer {
     guest: Guest,
-    rng: Rng,
+    rng: ChaCha8Rng,
     /// The disk contents after every write that the guest has acknowledged.
     pub expected: Contents,
 }
@@ -61,7 +62,7 @@ impl Writer {
         guest.mark()?;
         Ok(Self {
             guest,
-            rng: Rng::seed_from_u64(1),
+            rng: ChaCha8Rng::seed_from_u64(1),
             expected: Contents(disks),
         })
     }

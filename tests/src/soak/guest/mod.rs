@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 
 use super::disk::{BLOCK_BYTES, Disk, Fill, Write, words};
-use super::{TIMEOUT_S, poll};
+use super::polling::{TIMEOUT_S, poll};
 use crate::Cmd;
 
 /// Every security group of the soak allows this port.
