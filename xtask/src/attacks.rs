@@ -12,8 +12,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Result, ensure};
 use serde::Deserialize;
 
-use crate::mutants::copy_dir;
-use crate::root;
+use crate::workspace::{copy_dir, root};
 
 const AEGIS_DIR: &str = "crates/aegis";
 /// Environment variable that holds the number of the group whose defence is disabled.

@@ -9,7 +9,6 @@
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
@@ -20,6 +19,7 @@ mod mutants;
 mod sim;
 mod soak;
 mod tidy;
+mod workspace;
 
 #[derive(Parser)]
 #[command(about = "Checks and tools of the Hearth project")]
@@ -71,14 +71,8 @@ fn main() -> Result<std::process::ExitCode> {
 
 /// Replaces this process with a script from the workspace. Returns only if `exec` fails.
 fn exec(script: &str, args: &[OsString]) -> anyhow::Error {
-    std::process::Command::new(root().join(script))
+    std::process::Command::new(workspace::root().join(script))
         .args(args)
         .exec()
         .into()
-}
-
-/// The workspace's root directory.
-fn root() -> PathBuf {
-    let manifest_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
-    manifest_dir.parent().unwrap_or(manifest_dir).to_path_buf()
 }

@@ -4,16 +4,11 @@
 //! differential test must fail with each bug and pass without any. It needs NSD, Knot or BIND, and takes a
 //! few seconds per bug. `./test --full --part mutants` runs it.
 
-use std::{
-    fs,
-    os::unix::fs::symlink,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::{fs, os::unix::fs::symlink, path::Path, process::Command};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::root;
+use crate::workspace::{copy_dir, root};
 
 const CRATE_DIR: &str = "crates/flashdns/flashdns-core";
 /// The base crates, which are the only workspace crates that a core crate may depend on.
@@ -185,20 +180,6 @@ fn mutated_source(bug: &Bug) -> Result<String> {
         "`{name}` matches {matches} places in {file}; update its entry"
     );
     Ok(code.replace(before, after))
-}
-
-pub(crate) fn copy_dir(from: &Path, to: &Path) -> Result<()> {
-    fs::create_dir_all(to)?;
-    for entry in fs::read_dir(from)? {
-        let entry = entry?;
-        let target: PathBuf = to.join(entry.file_name());
-        if entry.file_type()?.is_dir() {
-            copy_dir(&entry.path(), &target)?;
-        } else {
-            fs::copy(entry.path(), target)?;
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -41,7 +41,7 @@ fn build() -> Result<()> {
             profile,
         ])
         .env("CARGO_TARGET_DIR", target)
-        .current_dir(crate::root())
+        .current_dir(crate::workspace::root())
         .status()
         .context("starting cargo")?;
     ensure!(status.success(), "cannot build `hearth` and `hearthd`");

@@ -1,7 +1,7 @@
-//! Starts etcd and Chainfire clusters on the same disk, and measures their CPU and memory usage.
+//! Starts etcd and Chainfire clusters on the same disk, and connects clients to them.
 
 use std::net::Ipv4Addr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -11,57 +11,26 @@ use hearth_service::pki::{Authority, LEAF_LIFETIME, LeafRequest};
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 
-use super::{Product, loads};
+use super::procfs::{Usage, usage};
+use super::programs::Programs;
 
 /// Number of client connections, spread over the members.
 const CONNECTIONS: usize = 10;
 /// Maximum time for a cluster to start serving.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// The key that is read to see whether a member serves. It need not exist.
+const PROBE_KEY: &str = "bench/00000000";
 /// Maximum response size. It fits a range of 1000 pairs and a snapshot of many events.
 pub(super) const MAX_RESPONSE_BYTES: usize = 64 << 20;
-
-/// Paths of the binaries under comparison.
-#[derive(Debug)]
-pub(super) struct Programs {
-    pub(super) etcd: PathBuf,
-    pub(super) hearthd: PathBuf,
-    /// Directory that holds the data of both products.
-    pub(super) dir: PathBuf,
-}
 
 pub(super) fn free_ports(count: usize) -> Result<Vec<u16>> {
     (0..count).map(|_| Ok(test_env::reserve_port()?)).collect()
 }
 
-/// Returns the CPU time that a process has used so far, including that of its exited children.
-pub(super) fn process_cpu_time(pid: u32) -> Result<Duration> {
-    let ticks = nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK)?.unwrap_or(100);
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // The command name can contain spaces, so fields are counted from its closing parenthesis. The four that
-    // are summed are `utime`, `stime`, `cutime` and `cstime`.
-    let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
-    let tick_counts = fields
-        .skip(11)
-        .take(4)
-        .filter_map(|text| text.parse::<f64>().ok());
-    Ok(Duration::from_secs_f64(tick_counts.sum::<f64>() / ticks as f64))
-}
-
-/// Reads the size on the line of `/proc/<pid>/<file>` that starts with `prefix`, in MiB.
-pub(super) fn proc_field_mib(pid: u32, file: &str, prefix: &str) -> Result<f64> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/{file}"))?;
-    let line = text.lines().find_map(|line| line.strip_prefix(prefix));
-    let kib = line.and_then(|line| line.split_whitespace().next());
-    Ok(kib.with_context(|| format!("no {prefix}"))?.parse::<f64>()? / 1024.0)
-}
-
-/// Combined resource usage of a cluster's servers.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Usage {
-    /// CPU time since the servers started.
-    pub(super) cpu: Duration,
-    /// Current resident memory.
-    pub(super) memory_mib: f64,
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Product {
+    Etcd,
+    Chainfire,
 }
 
 /// A running cluster. Dropping it kills the servers and deletes their data.
@@ -70,19 +39,6 @@ pub(super) struct Cluster {
     children: Vec<Child>,
     client_ports: Vec<u16>,
     dir: TempDir,
-}
-
-/// Returns the combined resource usage of the processes.
-pub(super) fn usage(pids: &[u32]) -> Result<Usage> {
-    let mut usage = Usage::default();
-    for pid in pids {
-        usage.cpu += process_cpu_time(*pid)?;
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-        let kib = resident.and_then(|rest| rest.split_whitespace().next()?.parse::<f64>().ok());
-        usage.memory_mib += kib.unwrap_or(0.0) / 1024.0;
-    }
-    Ok(usage)
 }
 
 /// Issues a certificate for one process, writes it to `dir`, and returns the `[tls]` configuration table that
@@ -248,7 +204,7 @@ impl Cluster {
             let mut kv = KvClient::new(channel.clone());
             while let Err(status) = kv
                 .range(RangeRequest {
-                    key: loads::key(0),
+                    key: PROBE_KEY.into(),
                     ..Default::default()
                 })
                 .await

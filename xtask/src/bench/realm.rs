@@ -8,8 +8,8 @@ use anyhow::{Result, ensure};
 use hearth_tests::Platform;
 use serde_json::{Value, json};
 
-use super::cluster::{proc_field_mib, process_cpu_time};
-use super::{BenchArgs, load_average};
+use super::args::BenchArgs;
+use super::procfs::{load_average, proc_field_mib, process_cpu_time};
 
 fn user(n: usize) -> Value {
     let credential = |kind, data: Value| {

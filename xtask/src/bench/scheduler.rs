@@ -16,6 +16,8 @@ use plasmavmc_core::{
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
+use super::procfs::load_average;
+
 /// Cluster sizes to measure.
 const NODE_COUNTS: [usize; 3] = [100, 1000, 5000];
 const GIB: u64 = 1 << 30;
@@ -27,7 +29,7 @@ pub(super) fn run(seconds: u64) -> Result<()> {
             measure(nodes, name, constrained, Duration::from_secs(seconds))?;
         }
     }
-    println!("load average {:.2}", super::load_average());
+    println!("load average {:.2}", load_average());
     Ok(())
 }
 

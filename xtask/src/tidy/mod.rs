@@ -11,7 +11,7 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context, Result, bail};
 
 use self::finding::Finding;
-use crate::root;
+use crate::workspace::root;
 
 mod coverage;
 mod cycles;

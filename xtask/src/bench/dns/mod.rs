@@ -27,26 +27,20 @@ use nix::{
     unistd::Pid,
 };
 
-use super::summary::{
-    SCALE_FACTOR,
-    table::{Sample, Table},
-};
-use super::{
-    BenchArgs,
-    cluster::{Cluster, Programs},
-    load_average,
-    table::median,
-};
 use load::{Editor, Latency, Load, Rate};
-use servers::{DnsEnv, Product, Server};
+use servers::{DnsEnv, Product, SETTLE_TIME, Server};
+
+use crate::bench::args::BenchArgs;
+use crate::bench::cluster::{self, Cluster};
+use crate::bench::measurement::median;
+use crate::bench::procfs::load_average;
+use crate::bench::programs::{Programs, resolve_programs};
+use crate::bench::summary::table::{SCALE_FACTOR, Sample, Table};
 
 /// Default zone sizes, in records.
 const ZONE_SIZES: [usize; 3] = [1_000, 100_000, 1_000_000];
 /// The largest zone with at most this many records is also measured during edits.
 const MAX_EDITED_ZONE_RECORDS: usize = 100_000;
-/// Time for background work to finish after a server starts answering. FlashDNS uses it to sync with
-/// Chainfire.
-const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// The core that runs everything except the server under test.
 const CLIENT_CORE: usize = 1;
 /// Required programs, each with its Debian package.
@@ -104,7 +98,7 @@ pub(super) fn summarize(
         (MAX_EDITED_ZONE_RECORDS, rounds),
         (MAX_EDITED_ZONE_RECORDS * SCALE_FACTOR, 1),
     ] {
-        let store = Cluster::start(super::Product::Chainfire, 1, programs)?;
+        let store = Cluster::start(cluster::Product::Chainfire, 1, programs)?;
         runtime.block_on(store.connect())?;
         let env = DnsEnv::new(&store, programs, &[records])?;
         servers::copy_zones(&env, &runtime)?;
@@ -128,7 +122,7 @@ pub(super) fn summarize(
 
 pub(super) fn run(args: &BenchArgs) -> Result<()> {
     check_programs()?;
-    let programs = super::resolve_programs(args)?;
+    let programs = resolve_programs(args)?;
     // This benchmark enters new namespaces, so it runs on its own thread to keep the main thread out of them.
     let thread_result = std::thread::scope(|scope| scope.spawn(|| primary::run(args, &programs)).join());
     thread_result.map_err(|_| anyhow::anyhow!("the benchmark of primary zones panicked"))??;
@@ -144,7 +138,7 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let _entered = runtime.enter();
     stored::run(&programs, &runtime, sizes.iter().copied().max().unwrap_or(1))?;
-    let store = Cluster::start(super::Product::Chainfire, 1, &programs)?;
+    let store = Cluster::start(cluster::Product::Chainfire, 1, &programs)?;
     runtime.block_on(store.connect())?;
     let env = DnsEnv::new(&store, &programs, &sizes)?;
     servers::copy_zones(&env, &runtime)?;

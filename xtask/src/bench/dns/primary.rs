@@ -18,12 +18,10 @@ use super::{
     load::completed_queries,
     servers::{scattered_index, versions},
 };
-use crate::bench::{
-    BenchArgs,
-    cluster::{Programs, process_cpu_time},
-    load_average,
-    table::median,
-};
+use crate::bench::args::BenchArgs;
+use crate::bench::measurement::median;
+use crate::bench::procfs::{load_average, process_cpu_time};
+use crate::bench::programs::Programs;
 
 const NAME_COUNT: usize = 100_000;
 const TSIG_SECRET: &str = "YmVuY2htYXJrLWJlbmNobWFyay1iZW5jaG1hcmstMzI=";

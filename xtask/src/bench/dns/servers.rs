@@ -20,7 +20,13 @@ use nix::{
 use tokio::runtime::Runtime;
 
 use super::load::Load;
-use crate::bench::cluster::{Cluster, Programs, proc_field_mib, process_cpu_time};
+use crate::bench::cluster::Cluster;
+use crate::bench::procfs::{proc_field_mib, process_cpu_time};
+use crate::bench::programs::Programs;
+
+/// Time for background work to finish after a server starts answering. FlashDNS uses it to sync with
+/// Chainfire.
+pub(super) const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 /// The core reserved for the server under test.
 const SERVER_CORE: &str = "0";

@@ -4,11 +4,9 @@ use anyhow::Result;
 use chainfire_client::{Op, Txn};
 use tokio::runtime::Runtime;
 
-use super::servers::{DnsEnv, Product, Server};
-use crate::bench::{
-    self,
-    cluster::{Cluster, Programs},
-};
+use super::servers::{DnsEnv, Product, SETTLE_TIME, Server};
+use crate::bench::cluster::{self, Cluster};
+use crate::bench::programs::Programs;
 
 /// The API's limit on names per zone.
 const NAMES_PER_PROJECT: usize = 10_000;
@@ -32,7 +30,7 @@ fn put(n: usize) -> Op {
 /// Starts FlashDNS with `names` names in Chainfire, and then restarts it with the state that it saved to
 /// disk.
 pub(super) fn run(programs: &Programs, runtime: &Runtime, names: usize) -> Result<()> {
-    let cluster = Cluster::start(bench::Product::Chainfire, 1, programs)?;
+    let cluster = Cluster::start(cluster::Product::Chainfire, 1, programs)?;
     runtime.block_on(cluster.connect())?;
     let env = DnsEnv::new(&cluster, programs, &[])?;
     let store = env.chainfire_client()?;
@@ -53,7 +51,7 @@ pub(super) fn run(programs: &Programs, runtime: &Runtime, names: usize) -> Resul
     };
     let first = Server::start(Product::FlashDns, &env)?;
     report(&first, 0, "first start")?;
-    std::thread::sleep(super::SETTLE_TIME);
+    std::thread::sleep(SETTLE_TIME);
     report(&first, 0, "and until it has saved them")?;
     drop(first);
     runtime.block_on(store.txn(Txn::new().then([put(names)])))?;

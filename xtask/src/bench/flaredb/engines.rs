@@ -12,8 +12,8 @@ use kv_engine::{Batch, Engine, EngineConfig};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use super::super::table::median;
 use super::ycsb::VALUE_BYTES;
+use crate::bench::measurement::median;
 
 const DB_BENCH: &str = "/usr/bin/db_bench";
 const LOADS: [&str; 3] = ["fillrandom", "readrandom", "seekrandom"];

@@ -17,13 +17,16 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use super::cluster::{Cluster, Programs};
-use super::summary::table::{Sample, Table};
-use super::table::median;
-use super::{BenchArgs, Measurement, Product, load_average};
 use postgres::Postgres;
-use servers::FlareDbCluster;
+use servers::{FlareDbCluster, Servers};
 use ycsb::{Database, Workload};
+
+use crate::bench::args::BenchArgs;
+use crate::bench::cluster::{Cluster, Product};
+use crate::bench::measurement::{Measurement, median};
+use crate::bench::procfs::load_average;
+use crate::bench::programs::Programs;
+use crate::bench::summary::table::{Sample, Table};
 
 /// Default number of concurrent clients.
 const DEFAULT_CLIENTS: usize = 64;
@@ -139,21 +142,6 @@ pub(super) fn summarize(
         }
         Ok(())
     })
-}
-
-/// The server processes of a database, which are stopped on drop.
-enum Servers {
-    Etcd(Cluster),
-    FlareDb(FlareDbCluster),
-}
-
-impl Servers {
-    fn pids(&self) -> Vec<u32> {
-        match self {
-            Servers::Etcd(cluster) => cluster.pids(),
-            Servers::FlareDb(stores) => stores.pids(),
-        }
-    }
 }
 
 async fn start(system: System, programs: &Programs) -> Result<(Database, Option<Servers>)> {

@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use tempfile::TempDir;
 
-use super::super::cluster::{Programs, Usage, free_ports, usage};
-use super::super::loads::{SETTLE_TIME, summarize_latencies};
 use super::ycsb::{MAX_SCAN, OperationKind, RECORDS, VALUE_BYTES, Workload};
-use super::{Measurement, load_average};
+use crate::bench::cluster::free_ports;
+use crate::bench::measurement::{Measurement, SETTLE_TIME, summarize_latencies};
+use crate::bench::procfs::{Usage, load_average, usage};
+use crate::bench::programs::Programs;
 
 /// The user that runs the server, because PostgreSQL refuses to run as root.
 const USER: &str = "postgres";

@@ -8,8 +8,9 @@ use flaredb_client::Raw;
 use hearth_service::pki::Authority;
 use tempfile::TempDir;
 
-use super::super::cluster::{Programs, free_ports, write_certificate};
 use super::ycsb::Database;
+use crate::bench::cluster::{Cluster, free_ports, write_certificate};
+use crate::bench::programs::Programs;
 
 /// Number of clients, each with its own connections. It equals the number of connections in the etcd
 /// benchmark.
@@ -128,5 +129,20 @@ impl FlareDbCluster {
             }
         }
         Ok(Database::FlareDb(clients))
+    }
+}
+
+/// The server processes of a database, which are stopped on drop.
+pub(super) enum Servers {
+    Etcd(Cluster),
+    FlareDb(FlareDbCluster),
+}
+
+impl Servers {
+    pub(super) fn pids(&self) -> Vec<u32> {
+        match self {
+            Servers::Etcd(cluster) => cluster.pids(),
+            Servers::FlareDb(stores) => stores.pids(),
+        }
     }
 }

@@ -14,9 +14,10 @@ use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
 use tonic::transport::Channel;
 
-use super::super::cluster::{Usage, usage};
-use super::super::loads::{SETTLE_TIME, micros_since, summarize_latencies};
-use super::{Measurement, Servers, load_average};
+use super::servers::Servers;
+use crate::bench::cluster::MAX_RESPONSE_BYTES;
+use crate::bench::measurement::{Measurement, SETTLE_TIME, micros_since, summarize_latencies};
+use crate::bench::procfs::{Usage, load_average, usage};
 
 /// Number of records that are loaded before a workload starts.
 pub(super) const RECORDS: u64 = 50_000;
@@ -173,8 +174,7 @@ impl Database {
         Ok(match self {
             Database::Etcd(channels) => {
                 let channel = channels[number % channels.len()].clone();
-                let stub = KvClient::new(channel)
-                    .max_decoding_message_size(super::super::cluster::MAX_RESPONSE_BYTES);
+                let stub = KvClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
                 Client::Etcd(Box::new(stub))
             }
             Database::FlareDb(clients) => Client::FlareDb(clients[number % clients.len()].clone()),

@@ -11,10 +11,9 @@ use chainfire_client::{Op, Txn, prefix_end};
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use tonic::transport::Channel;
 
-use super::SCALE_FACTOR;
-use super::table::{Sample, Table};
-use crate::bench::Product;
-use crate::bench::cluster::{Cluster, Programs};
+use crate::bench::cluster::{Cluster, Product};
+use crate::bench::programs::Programs;
+use crate::bench::summary::table::{SCALE_FACTOR, Sample, Table};
 
 /// Number of keys written before the workloads start.
 const KEY_COUNT: usize = 20_000;

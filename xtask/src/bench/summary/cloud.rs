@@ -18,8 +18,10 @@ use plasmavmc_client::{PlasmaClient, StaticToken, tls_from_ca};
 use tokio::task::JoinSet;
 
 use super::agent::{self, Progress};
-use super::table::{Sample, Table};
-use crate::bench::cluster::{Programs, proc_field_mib, process_cpu_time, write_certificate};
+use crate::bench::cluster::write_certificate;
+use crate::bench::procfs::{proc_field_mib, process_cpu_time};
+use crate::bench::programs::Programs;
+use crate::bench::summary::table::{Sample, Table};
 
 const AGENTS: usize = 1000;
 /// Number of agents that connect concurrently.

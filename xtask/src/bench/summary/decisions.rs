@@ -11,10 +11,9 @@ use iam_client::{Authorizer, AuthorizerConfig, DEFAULT_AUDIENCE, Snapshot};
 use rcgen::PublicKeyData as _;
 use uuid::Uuid;
 
-use super::SCALE_FACTOR;
-use super::table::{Sample, Table};
-use crate::bench::cluster::proc_field_mib;
-use crate::bench::table::median;
+use crate::bench::measurement::median;
+use crate::bench::procfs::proc_field_mib;
+use crate::bench::summary::table::{SCALE_FACTOR, Sample, Table};
 
 const BINDINGS: usize = 10_000;
 /// Number of decisions in one round.

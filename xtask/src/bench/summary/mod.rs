@@ -13,30 +13,19 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use super::{BenchArgs, dns, flaredb};
-use table::Table;
-
-/// Data size multiplier for the rows that show how time and memory scale. Those rows are measured once.
-pub(super) const SCALE_FACTOR: usize = 10;
+use super::{dns, flaredb};
+use crate::bench::args::{BenchArgs, SummaryPart};
+use crate::bench::procfs::load_average;
+use crate::bench::programs::{etcd_version, resolve_programs};
+use crate::bench::summary::table::Table;
 
 /// Default duration of a FlareDB round. Shorter rounds would inflate FlareDB's ratios.
 const FLAREDB_SECONDS: u64 = 10;
 
-/// A part of the table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum Part {
-    Chainfire,
-    Flaredb,
-    Dns,
-    Aegis,
-    /// An idle one-node cloud, then VM creation. Needs root.
-    Cloud,
-}
-
 pub(super) fn run(args: &BenchArgs) -> Result<()> {
-    let mut programs = super::resolve_programs(args)?;
+    let mut programs = resolve_programs(args)?;
     let tools = args.dir.canonicalize()?.join("etcd");
-    if args.part != [Part::Cloud] {
+    if args.part != [SummaryPart::Cloud] {
         let status = Command::new("go")
             .args(["build", "-gcflags=all=", "-o"])
             .arg(tools.join(""))
@@ -52,19 +41,19 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
     let duration = Duration::from_secs(args.seconds());
     let flaredb_duration = Duration::from_secs(args.seconds.unwrap_or(FLAREDB_SECONDS));
     let mut table = Table::default();
-    for part in <Part as clap::ValueEnum>::value_variants() {
+    for part in <SummaryPart as clap::ValueEnum>::value_variants() {
         if !args.part.is_empty() && !args.part.contains(part) {
             continue;
         }
-        eprintln!("{part:?}, load average {:.2}", super::load_average());
+        eprintln!("{part:?}, load average {:.2}", load_average());
         let measure = || match part {
-            Part::Chainfire => {
+            SummaryPart::Chainfire => {
                 chainfire::measure(&mut table, &programs, &tools.join("benchmark"), rounds, duration)
             }
-            Part::Flaredb => flaredb::summarize(&mut table, &programs, rounds, flaredb_duration),
-            Part::Dns => dns::summarize(&mut table, &programs, rounds, duration),
-            Part::Aegis => decisions::measure(&mut table, rounds),
-            Part::Cloud => cloud::measure(&mut table, &programs, rounds, duration),
+            SummaryPart::Flaredb => flaredb::summarize(&mut table, &programs, rounds, flaredb_duration),
+            SummaryPart::Dns => dns::summarize(&mut table, &programs, rounds, duration),
+            SummaryPart::Aegis => decisions::measure(&mut table, rounds),
+            SummaryPart::Cloud => cloud::measure(&mut table, &programs, rounds, duration),
         };
         // Each part runs on its own thread, because it may pin the thread to a core or move it into new
         // namespaces.
@@ -76,7 +65,7 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
     }
     println!(
         "medians of {rounds} rounds of {duration:?}, for FlareDB {flaredb_duration:?}; {}\n\n{table}",
-        super::etcd_version(&programs)
+        etcd_version(&programs)
     );
     if args.check {
         let specification = std::fs::read_to_string(hearth_tests::root().join("docs/benchmarks.md"))?;

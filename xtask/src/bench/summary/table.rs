@@ -2,7 +2,10 @@
 
 use std::fmt;
 
-use crate::bench::table::median;
+use crate::bench::measurement::median;
+
+/// Data size multiplier for the rows that show how time and memory scale. Those rows are measured once.
+pub(in crate::bench) const SCALE_FACTOR: usize = 10;
 
 /// A ratio below this fraction of the documented ratio is a regression.
 const REGRESSION_THRESHOLD: f64 = 0.75;

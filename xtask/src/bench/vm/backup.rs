@@ -15,7 +15,8 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::Value;
 
-use super::{CleanupGuard, Hearth, NAME, Vm, percentile};
+use super::cli::{CleanupGuard, Hearth, NAME, Vm};
+use crate::bench::measurement::percentile;
 
 /// Amount of data that the guest changes before each incremental backup.
 const CHANGES_MIB: [u32; 2] = [32, 256];
@@ -158,7 +159,10 @@ fn run_round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Measurements
     ))
     .arg(directory.join("hearth"))
     .ok()?;
-    let _target = CleanupGuard(hearth, format!("backup target delete {NAME}"));
+    let _target = CleanupGuard {
+        hearth,
+        args: format!("backup target delete {NAME}"),
+    };
     command(format!("volume create {NAME} --size {gib}GiB --wait")).ok()?;
     let volume = CleanupGuard::volume(hearth);
     command(format!("volume upload {NAME} disk --raw")).ok()?;

@@ -10,7 +10,8 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use super::bare::BareQemu;
-use super::{Hearth, percentile};
+use super::cli::Hearth;
+use crate::bench::measurement::percentile;
 
 pub(super) fn run(hearth: Hearth<'_>, bare: &BareQemu, rounds: usize) -> Result<()> {
     let (mut hearth_ms, mut bare_ms): (Vec<Vec<f64>>, Vec<f64>) = Default::default();

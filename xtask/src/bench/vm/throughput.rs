@@ -7,7 +7,8 @@ use hearth_tests::Cmd;
 use hearth_tests::guest::Console;
 
 use super::bare::{self, BareQemu};
-use super::{CleanupGuard, Hearth, NAME, percentile};
+use super::cli::{CleanupGuard, Hearth, NAME};
+use crate::bench::measurement::percentile;
 
 /// Size of the block of random data in the guest's memory that is written repeatedly.
 const BLOCK_MIB: u32 = 32;

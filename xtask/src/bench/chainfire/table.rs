@@ -1,12 +1,13 @@
 //! Prints the Chainfire benchmark's results as a table, with the caveats that apply to them.
 
-use super::{BenchArgs, Measurement, Measurements, Product};
+use std::collections::BTreeMap;
 
-pub(super) fn median<T>(samples: &[T], value_of: impl Fn(&T) -> f64) -> f64 {
-    let mut values: Vec<f64> = samples.iter().map(value_of).collect();
-    values.sort_by(f64::total_cmp);
-    values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
-}
+use super::loads::BenchCase;
+use crate::bench::args::BenchArgs;
+use crate::bench::cluster::Product;
+use crate::bench::measurement::{Measurement, median};
+
+pub(super) type Measurements = BTreeMap<(BenchCase, Product), Vec<Measurement>>;
 
 /// Returns one product's median rate and its formatted columns of a row.
 fn product_columns(measurements: &[Measurement]) -> (f64, String) {

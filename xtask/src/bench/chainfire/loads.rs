@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb::{
     Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
@@ -15,22 +15,30 @@ use chainfire_client::wire::etcdserverpb::{
 };
 use tonic::transport::Channel;
 
-use super::cluster::{Cluster, Usage};
-use super::{BenchCase, Load, Measurement, load_average};
+use crate::bench::args::Load;
+use crate::bench::cluster::{Cluster, MAX_RESPONSE_BYTES};
+use crate::bench::measurement::{Measurement, SETTLE_TIME, micros_since, summarize_latencies};
+use crate::bench::procfs::{Usage, load_average};
 
 const VALUE_BYTES: usize = 256;
 /// Number of keys that the workloads cycle through.
 const KEY_COUNT: usize = 10_000;
 /// Number of keys in one range read.
 const RANGE_KEYS: usize = 1000;
-/// Idle time before each measurement.
-pub(super) const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// Maximum time to wait for outstanding watch events after the last write.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Capacity of a watch's request stream, in messages.
 const REQUEST_QUEUE_CAPACITY: usize = 4;
 
-pub(super) fn key(n: usize) -> Bytes {
+/// The parameters of one measurement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct BenchCase {
+    pub(super) members: usize,
+    pub(super) load: Load,
+    pub(super) clients: usize,
+}
+
+fn key(n: usize) -> Bytes {
     Bytes::from(format!("bench/{:08}", n % KEY_COUNT))
 }
 
@@ -87,42 +95,13 @@ pub(super) async fn measure(
     summarize_latencies(latencies_us, elapsed, resources, load_average)
 }
 
-/// Computes a measurement from the request latencies and the servers' resource usage over the same period.
-pub(super) fn summarize_latencies(
-    mut latencies_us: Vec<u32>,
-    elapsed: Duration,
-    resources: Usage,
-    load_average: f64,
-) -> Result<Measurement> {
-    ensure!(!latencies_us.is_empty(), "no request was answered");
-    latencies_us.sort_unstable();
-    let percentile = |percent: usize| {
-        latencies_us
-            .get((latencies_us.len() - 1) * percent / 100)
-            .copied()
-            .unwrap_or(0)
-    };
-    Ok(Measurement {
-        per_second: latencies_us.len() as f64 / elapsed.as_secs_f64(),
-        p50_us: percentile(50),
-        p99_us: percentile(99),
-        cpu_us: resources.cpu.as_secs_f64() * 1e6 / latencies_us.len() as f64,
-        memory_mib: resources.memory_mib,
-        load_average,
-    })
-}
-
-pub(super) fn micros_since(sent_at: Instant) -> u32 {
-    u32::try_from(sent_at.elapsed().as_micros()).unwrap_or(u32::MAX)
-}
-
 /// Runs closed-loop clients, which each send the next request as soon as the previous one completes. Returns
 /// all latencies in microseconds.
 async fn run_clients(channels: &[Channel], case: BenchCase, duration: Duration) -> Result<Vec<u32>> {
     let deadline = Instant::now() + duration;
     let workers = (0..case.clients).map(|worker| {
         let mut kv = KvClient::new(channels[worker % channels.len()].clone())
-            .max_decoding_message_size(super::cluster::MAX_RESPONSE_BYTES);
+            .max_decoding_message_size(MAX_RESPONSE_BYTES);
         // Each client is spawned as a separate task, so that the load generator can use every core.
         async move {
             let mut latencies_us = Vec::new();

@@ -1,0 +1,58 @@
+//! Reads the CPU time and memory of processes, and the host's load, from `/proc`.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+
+/// Combined resource usage of a cluster's servers.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Usage {
+    /// CPU time since the servers started.
+    pub(super) cpu: Duration,
+    /// Current resident memory.
+    pub(super) memory_mib: f64,
+}
+
+/// Returns the combined resource usage of the processes.
+pub(super) fn usage(pids: &[u32]) -> Result<Usage> {
+    let mut usage = Usage::default();
+    for pid in pids {
+        usage.cpu += process_cpu_time(*pid)?;
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+        let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+        let kib = resident.and_then(|rest| rest.split_whitespace().next()?.parse::<f64>().ok());
+        usage.memory_mib += kib.unwrap_or(0.0) / 1024.0;
+    }
+    Ok(usage)
+}
+
+/// Returns the CPU time that a process has used so far, including that of its exited children.
+pub(super) fn process_cpu_time(pid: u32) -> Result<Duration> {
+    let ticks = nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK)?.unwrap_or(100);
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    // The command name can contain spaces, so fields are counted from its closing parenthesis. The four that
+    // are summed are `utime`, `stime`, `cutime` and `cstime`.
+    let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
+    let tick_counts = fields
+        .skip(11)
+        .take(4)
+        .filter_map(|text| text.parse::<f64>().ok());
+    Ok(Duration::from_secs_f64(tick_counts.sum::<f64>() / ticks as f64))
+}
+
+/// Reads the size on the line of `/proc/<pid>/<file>` that starts with `prefix`, in MiB.
+pub(super) fn proc_field_mib(pid: u32, file: &str, prefix: &str) -> Result<f64> {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/{file}"))?;
+    let line = text.lines().find_map(|line| line.strip_prefix(prefix));
+    let kib = line.and_then(|line| line.split_whitespace().next());
+    Ok(kib.with_context(|| format!("no {prefix}"))?.parse::<f64>()? / 1024.0)
+}
+
+/// Returns the one-minute load average.
+pub(super) fn load_average() -> f64 {
+    let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
+    text.split_whitespace()
+        .next()
+        .and_then(|first| first.parse().ok())
+        .unwrap_or(f64::NAN)
+}
