@@ -88,7 +88,7 @@ impl Console {
             }
             Ok(None)
         });
-        result.with_context(|| format!("output so far:\n{}\nerrors:\n{}", self.text(), self.stderr_text()))
+        result.with_context(|| self.describe_output())
     }
 
     /// Waits for the login prompt of host `name` and logs in as `root`. The tiny image needs no password on
@@ -109,15 +109,11 @@ impl Console {
                 .iter()
                 .filter_map(|end| text.rfind(end))
                 .max();
-            ensure!(
-                text.get(last_boundary.unwrap_or(0)..)
-                    .unwrap_or_default()
-                    .contains(prompt),
-                "not yet"
-            );
+            let since_boot = &text[last_boundary.unwrap_or(0)..];
+            ensure!(since_boot.contains(prompt), "the prompt has not appeared");
             Ok(())
         });
-        result.with_context(|| format!("output so far:\n{}\nerrors:\n{}", self.text(), self.stderr_text()))
+        result.with_context(|| self.describe_output())
     }
 
     /// Runs one line in the guest's shell, and returns its trimmed output.
@@ -141,11 +137,13 @@ impl Console {
         // An earlier attempt whose begin marker was lost may already have printed the end marker.
         let result = wait::until(&format!("`{end_marker}` on the console"), 90, || {
             let text = self.text();
-            let after = text.split_once(&begin_marker).map_or("", |(_, after)| after);
-            let output = after.split_once(&end_marker).map(|(output, _)| output);
-            Ok(output.and_then(|output| Some(output.rsplit(&begin_marker).next()?.trim().to_owned())))
+            Ok(between_markers(&text, &begin_marker, &end_marker).map(str::to_owned))
         });
-        result.with_context(|| format!("output so far:\n{}\nerrors:\n{}", self.text(), self.stderr_text()))
+        result.with_context(|| self.describe_output())
+    }
+
+    fn describe_output(&self) -> String {
+        format!("output so far:\n{}\nerrors:\n{}", self.text(), self.stderr_text())
     }
 
     fn stderr_text(&self) -> String {
@@ -155,6 +153,13 @@ impl Console {
         bytes.truncate(count);
         String::from_utf8_lossy(&bytes).into_owned()
     }
+}
+
+/// Returns the trimmed text between the first adjacent pair of `begin` and `end`.
+fn between_markers<'a>(text: &'a str, begin: &str, end: &str) -> Option<&'a str> {
+    let (_, rest) = text.split_once(begin)?;
+    let (output, _) = rest.split_once(end)?;
+    output.rsplit(begin).next().map(str::trim)
 }
 
 impl Drop for Console {

@@ -31,6 +31,7 @@ pub fn idle_image() -> Result<PathBuf> {
         let raw = file.with_extension("raw");
         let partial = file.with_extension("part");
         let mut disk = BOOT_CODE.to_vec();
+        // A boot sector ends with this two-byte signature.
         disk.resize(510, 0);
         disk.extend([0x55, 0xaa]);
         disk.resize(1 << 20, 0);
@@ -45,7 +46,11 @@ pub fn idle_image() -> Result<PathBuf> {
 /// Returns the image for tests that never look inside a guest. It is [`idle_image`], which avoids booting
 /// Linux under emulation, except that `--full` uses [`tiny_image`].
 pub fn light_image() -> Result<PathBuf> {
-    test_env::size(idle_image as fn() -> Result<PathBuf>, tiny_image)()
+    if test_env::is_full() {
+        tiny_image()
+    } else {
+        idle_image()
+    }
 }
 
 /// Returns the directory in which images are cached between runs.
@@ -172,7 +177,10 @@ pub fn metal_image_for_updates() -> Result<(PathBuf, PathBuf)> {
 }
 
 fn release_programs() -> Result<PathBuf> {
-    std::env::var_os("HEARTH_RELEASE_PROGRAMS").map_or_else(programs_dir, |dir| Ok(root().join(dir)))
+    match std::env::var_os("HEARTH_RELEASE_PROGRAMS") {
+        Some(dir) => Ok(root().join(dir)),
+        None => programs_dir(),
+    }
 }
 
 fn build_metal_image(name: &str, flags: &str, options: &[&OsStr]) -> Result<PathBuf> {
@@ -191,14 +199,9 @@ fn build_metal_image_from(programs: &Path, name: &str, flags: &str, options: &[&
     for name in ["hearth", "hearthd", "kindling-installer"] {
         find_newer_inputs = find_newer_inputs.arg(programs.join(name));
     }
-    if !archive.is_file()
-        || !find_newer_inputs
-            .words("-newer")
-            .arg(&archive)
-            .ok()?
-            .stdout
-            .is_empty()
-    {
+    let find_newer_inputs = find_newer_inputs.arg("-newer").arg(&archive);
+    let is_current = archive.is_file() && find_newer_inputs.ok()?.stdout.is_empty();
+    if !is_current {
         let build = Cmd::new(root().join("images/metal/build.sh"))
             .words(flags)
             .arg("--fast");

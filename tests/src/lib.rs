@@ -24,6 +24,7 @@ pub mod backup_target;
 pub mod booted;
 mod cmd;
 pub mod exec;
+pub mod exit_code;
 pub mod guest;
 mod image;
 mod kvm_verdict;

@@ -109,8 +109,10 @@ impl Machines {
     /// Gives each machine the cached result of the KVM probe, so that it skips the probe. This creates the
     /// machines' data directories.
     pub fn share_kvm_verdict(&self) -> Result<()> {
-        let mut machines = self.machines.iter();
-        machines.try_for_each(|machine| kvm_verdict::load(&machine.data))
+        for machine in &self.machines {
+            kvm_verdict::load(&machine.data)?;
+        }
+        Ok(())
     }
 
     /// Returns a machine by its number, starting at 1.
@@ -142,14 +144,12 @@ fn mount_storage(directory: &Path, mount_point: &Path) -> Result<()> {
         .arg(&image)
         .arg("8G")
         .ok()?;
-    if Cmd::new("mount")
+    let loop_mount = Cmd::new("mount")
         .words("-o loop,nobarrier,noinit_itable")
         .arg(&image)
         .arg(mount_point)
-        .run()?
-        .code
-        != Some(0)
-    {
+        .run()?;
+    if loop_mount.code != Some(0) {
         Cmd::new("mount")
             .arg("--bind")
             .arg(directory)
@@ -186,9 +186,7 @@ impl Machine {
             namespace_holder,
         };
         let ready_marker = machine.home.join("anchor.up");
-        wait::until("the machine's namespaces", 30, || {
-            Ok(ready_marker.exists().then_some(()))
-        })?;
+        wait::until_true("the machine's namespaces", 30, || Ok(ready_marker.exists()))?;
         let pid = machine.namespace_holder.id();
         Cmd::new("ip")
             .words(&format!(
@@ -328,7 +326,7 @@ impl Machine {
     /// Simulates a power cut by killing all of the machine's processes.
     pub fn cut_power(&self, machines: &Machines) -> Result<()> {
         let data_prefix = self.home.display().to_string() + "/d";
-        wait::until("everything on the machine has ended", 30, || {
+        wait::until_true("everything on the machine has ended", 30, || {
             let mut remaining = machines.processes();
             remaining.retain(|(pid, line)| line.contains(&data_prefix) && is_running(*pid));
             // Kill supervisors first, so that they cannot restart the other processes.
@@ -336,7 +334,7 @@ impl Machine {
             for (pid, _) in &remaining {
                 send_signal(*pid, nix::sys::signal::Signal::SIGKILL);
             }
-            Ok(remaining.is_empty().then_some(()))
+            Ok(remaining.is_empty())
         })
     }
 

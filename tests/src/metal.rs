@@ -117,6 +117,7 @@ impl MetalMachine {
     /// is on. The last disk is the boot disk.
     pub fn power_on(&mut self, disks: &[&str]) -> Result<()> {
         self.cut_power();
+
         let uefi = "-device virtio-rng-pci -fw_cfg name=opt/org.tianocore/IPv6Support,string=no";
         let (rom, firmware) = match self.firmware {
             Firmware::Bios => ("", "-boot reboot-timeout=1000".to_owned()),
@@ -134,6 +135,7 @@ impl MetalMachine {
                 )
             }
         };
+
         let mut qemu = Cmd::new("qemu-system-x86_64")
             .words("-nodefaults -no-user-config -display none -machine q35 -accel tcg,thread=single")
             .words(&format!("-cpu {CPU} -smp {} -m 2560", self.cpus));
@@ -144,6 +146,7 @@ impl MetalMachine {
             ));
         }
         qemu = qemu.words(&firmware).words(&self.devices).words("-serial stdio");
+
         for serial in disks {
             let boot_index = if disks.last() == Some(serial) {
                 ",bootindex=1"
@@ -166,6 +169,7 @@ impl MetalMachine {
             let device = format!("{kind},drive={serial},serial={serial}{boot_index}");
             qemu = qemu.arg("-drive").arg(drive).arg("-device").arg(device);
         }
+
         self.qemu = Some(
             qemu.into_command()
                 .stdin(Stdio::piped())

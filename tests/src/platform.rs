@@ -28,7 +28,10 @@ impl Platform {
     /// Runs `scenario` on a platform that has not been started yet, and prints the tails of its logs if the
     /// scenario fails. Prints `SKIPPED:` if this host cannot run the test.
     pub fn scenario(needs: &[Requirement], scenario: impl FnOnce(&Platform) -> Result<()>) -> Result<()> {
-        Platform::enter(needs)?.map_or(Ok(()), |platform| platform.run(scenario))
+        match Platform::enter(needs)? {
+            Some(platform) => platform.run(scenario),
+            None => Ok(()),
+        }
     }
 
     /// Like [`Platform::scenario`], but registers [`light_image`] as `tiny`.
@@ -51,7 +54,10 @@ impl Platform {
         hearth: PathBuf,
         scenario: impl FnOnce(&Platform) -> Result<()>,
     ) -> Result<()> {
-        Platform::enter_with(hearth, &[])?.map_or(Ok(()), |platform| platform.run(scenario))
+        match Platform::enter_with(hearth, &[])? {
+            Some(platform) => platform.run(scenario),
+            None => Ok(()),
+        }
     }
 
     fn run(&self, scenario: impl FnOnce(&Platform) -> Result<()>) -> Result<()> {
@@ -228,8 +234,8 @@ impl Platform {
         let old_pid = self.pid(service)?;
         println!("{signal} to {service}");
         send_signal(old_pid, signal);
-        wait::until(&format!("{service} is restarted"), 60, || {
-            Ok((self.pid(service)? != old_pid).then_some(()))
+        wait::until_true(&format!("{service} is restarted"), 60, || {
+            Ok(self.pid(service)? != old_pid)
         })?;
         self.wait_until_healthy(90)
     }

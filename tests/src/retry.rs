@@ -4,11 +4,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::{Cmd, Output};
+use crate::{Cmd, Output, exit_code};
 
 const MAX_ATTEMPTS: u32 = 30;
-/// Exit codes of transient errors: unavailable, deadline exceeded, conflict and failed precondition.
-const TRANSIENT_EXIT_CODES: [i32; 4] = [10, 11, 7, 8];
+const TRANSIENT_EXIT_CODES: [i32; 4] = [
+    exit_code::UNAVAILABLE,
+    exit_code::DEADLINE_EXCEEDED,
+    exit_code::CONFLICT,
+    exit_code::FAILED_PRECONDITION,
+];
 
 /// Runs a command until it succeeds, and returns the number of retries. `already_applied` identifies a failure which
 /// shows that an earlier attempt took effect; such a failure counts as success.
@@ -23,11 +27,9 @@ pub fn retry_transient(command: impl Fn() -> Cmd, already_applied: impl Fn(&Outp
             return Ok(attempt);
         }
         let code = output.code.context("ended by a signal")?;
+        let has_message = output.stderr.contains("error: ") || output.stderr.contains(r#"{"error":"#);
         ensure!(
-            TRANSIENT_EXIT_CODES.contains(&code)
-                && ["error: ", r#"{"error":"#]
-                    .iter()
-                    .any(|form| output.stderr.contains(form)),
+            TRANSIENT_EXIT_CODES.contains(&code) && has_message,
             "not a transient error with a message: {output}"
         );
         last_output = Some(output);

@@ -44,7 +44,7 @@ impl Sandbox {
         let private = MsFlags::MS_REC | MsFlags::MS_PRIVATE;
         mount(None::<&str>, "/", None::<&str>, private, None::<&str>)
             .context("cannot make the mounts private")?;
-        // Hide the watchdog, because tests stop and kill guards, which must not reset the real host.
+        // Hide the watchdog, because tests stop and kill fencing agents, which must not reset the real host.
         if Path::new("/dev/watchdog").exists() {
             mount(
                 Some("/dev/null"),
@@ -182,12 +182,9 @@ pub fn send_signal(pid: u32, signal: Signal) {
 #[must_use]
 pub fn is_running(pid: u32) -> bool {
     fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| {
-        !stat
-            .rsplit(')')
-            .next()
-            .unwrap_or("")
-            .trim_start()
-            .starts_with('Z')
+        // The state follows the command name, which is in parentheses.
+        let fields = stat.rsplit(')').next().unwrap_or_default();
+        !fields.trim_start().starts_with('Z')
     })
 }
 

@@ -55,9 +55,9 @@ impl Workload {
     pub fn wait_for_progress(&self) -> Result<()> {
         let counts = || self.completed.iter().map(|count| count.load(SeqCst));
         let before: Vec<_> = counts().collect();
-        wait::until("every client completes a step", 300, || {
+        wait::until_true("every client completes a step", 300, || {
             let advanced = counts().zip(&before).all(|(now, before)| now > *before);
-            Ok((advanced || self.stopped.load(SeqCst)).then_some(()))
+            Ok(advanced || self.stopped.load(SeqCst))
         })?;
         ensure!(!self.stopped.load(SeqCst), "a client has failed");
         Ok(())

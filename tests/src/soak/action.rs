@@ -72,8 +72,18 @@ impl Action {
         Delete, Attach, Detach, Resize, Upload, Download, CopyVolume, MoveVolume, Cancel,
     ];
 
+    pub(super) fn method(self) -> &'static str {
+        let (method, _) = self.route();
+        method
+    }
+
+    pub(super) fn path_template(self) -> &'static str {
+        let (_, path) = self.route();
+        path
+    }
+
     /// Returns the HTTP method and the project-relative path, as written in the OpenAPI document.
-    pub(super) fn route(self) -> (&'static str, &'static str) {
+    fn route(self) -> (&'static str, &'static str) {
         match self {
             Start => ("POST", "vms/{vm}/start"),
             Stop | ForceStop => ("POST", "vms/{vm}/stop"),

@@ -47,8 +47,17 @@ pub(super) struct Response {
 }
 
 impl Response {
+    pub(super) fn is_success(&self) -> bool {
+        (200..300).contains(&self.status)
+    }
+
+    pub(super) fn is_client_error(&self) -> bool {
+        (400..500).contains(&self.status)
+    }
+
+    /// Returns the body of a successful response.
     pub(super) fn bytes(self) -> Result<Vec<u8>> {
-        ensure!(self.status / 100 == 2, "{}", self.error());
+        ensure!(self.is_success(), "{}", self.error());
         Ok(self.body)
     }
 
@@ -78,6 +87,7 @@ pub(super) struct Api {
     credentials: Credentials,
     server: SocketAddr,
     prefix: String,
+    /// The keep-alive connection, and when it was last used.
     idle: Arc<Mutex<Option<(Stream, Instant)>>>,
 }
 
@@ -192,6 +202,7 @@ pub(super) struct Exchange {
     api: Api,
     stream: Stream,
     request: String,
+    /// The last status that was read, or 0 before the first.
     status: u16,
     /// `None` for a chunked body.
     length: Option<usize>,
@@ -226,6 +237,7 @@ impl Exchange {
     }
 
     pub(super) fn finish(mut self) -> Result<Response> {
+        // Skip interim responses such as 100 Continue.
         while self.status < 200 {
             self.read_head()?;
         }
@@ -235,7 +247,7 @@ impl Exchange {
         };
         // Reuse the connection only after a success, because after an error the server may not have read the
         // request body.
-        if self.status / 100 == 2 {
+        if (200..300).contains(&self.status) {
             *lock(&self.api.idle) = Some((self.stream, Instant::now()));
         }
         Ok(Response {

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::api::{Api, text};
 use super::disk::Disk;
-use super::guest::Guest;
+use super::guest::{Guest, ROOT_SERIAL};
 use super::model::{Model, Power, Storage, Vm};
 use super::polling::{TIMEOUT_S, poll};
 use super::project::Project;
@@ -49,23 +49,9 @@ impl Listing {
         find_by_name(&self.volumes, name)
     }
 
-    pub(super) fn check(&self, model: &Model) -> Result<()> {
-        let mut expected = BTreeSet::new();
+    /// Describes each listed VM and volume in one line, for comparison with [`describe_model`].
+    fn describe(&self, model: &Model) -> BTreeSet<String> {
         let mut actual = BTreeSet::new();
-        let vm_line = |name: &str, state: &str, is_rescue: bool, size: Value| {
-            format!(
-                "VM {name} {state}{} with {size} bytes",
-                if is_rescue { " in rescue mode" } else { "" }
-            )
-        };
-        for vm in model.vms() {
-            expected.insert(vm_line(
-                &vm.name,
-                &super::script::name(&vm.power),
-                vm.is_rescue,
-                vm.root.size().into(),
-            ));
-        }
         for vm in &self.vms {
             let state = if vm["paused"] == true {
                 "paused"
@@ -84,18 +70,6 @@ impl Listing {
                 size.clone(),
             ));
         }
-        for volume in model.volumes() {
-            let attached_vm = model.vms().find(|vm| {
-                vm.attached()
-                    .any(|attached_volume| attached_volume.name == volume.name)
-            });
-            let (state, vm) = attached_vm.map_or(("available", ""), |vm| ("attached", &vm.name));
-            expected.insert(format!(
-                "volume {} {state} {vm} with {} bytes",
-                volume.name,
-                volume.disk.size()
-            ));
-        }
         for volume in &self.volumes {
             let [name, state, vm] = ["name", "state", "vm"].map(|field| text(&volume[field]));
             // Ignore boot volumes. One can still be listed as `deleting` after its VM is gone.
@@ -108,6 +82,13 @@ impl Listing {
                 ));
             }
         }
+        actual
+    }
+
+    /// Checks that the listed VMs and volumes have the names, states and sizes that the model expects.
+    pub(super) fn check(&self, model: &Model) -> Result<()> {
+        let expected = describe_model(model);
+        let actual = self.describe(model);
         let reasons = self
             .vms
             .iter()
@@ -122,6 +103,30 @@ impl Listing {
         );
         Ok(())
     }
+}
+
+fn vm_line(name: &str, state: &str, is_rescue: bool, size: Value) -> String {
+    let mode = if is_rescue { " in rescue mode" } else { "" };
+    format!("VM {name} {state}{mode} with {size} bytes")
+}
+
+/// Describes each of the model's VMs and volumes in one line.
+fn describe_model(model: &Model) -> BTreeSet<String> {
+    let mut lines = BTreeSet::new();
+    for vm in model.vms() {
+        let state = super::script::name(&vm.power);
+        lines.insert(vm_line(&vm.name, &state, vm.is_rescue, vm.root.size().into()));
+    }
+    for volume in model.volumes() {
+        let name = &volume.name;
+        let size = volume.disk.size();
+        let (state, vm) = match model.vms().find(|vm| vm.has_attached(name)) {
+            Some(vm) => ("attached", vm.name.as_str()),
+            None => ("available", ""),
+        };
+        lines.insert(format!("volume {name} {state} {vm} with {size} bytes"));
+    }
+    lines
 }
 
 pub(super) fn download(api: &Api, volume: &str) -> Result<Disk> {
@@ -147,6 +152,15 @@ pub(super) fn read_disk_file(machine: &Machine, directory: &Path) -> Result<Disk
     Ok(Disk::from_bytes(&fs::read(raw.path())?))
 }
 
+/// The part of a guest's report that must equal the model.
+#[derive(Debug, PartialEq)]
+struct GuestDevices {
+    is_rescue: bool,
+    volumes: usize,
+    nics: usize,
+    is_port_open: bool,
+}
+
 impl Project<'_> {
     pub(super) fn guest(&self, vm: &Vm) -> Result<Guest> {
         let actual = self.listing.vm(&vm.name);
@@ -168,8 +182,9 @@ impl Project<'_> {
         self.check_contents()
     }
 
-    pub(super) fn check_contents(&mut self) -> Result<()> {
-        for vm in self.model.copies.iter_mut().chain([&mut self.model.vm]) {
+    /// Updates the parts of the model that the requests alone do not determine.
+    fn update_model_from_listing(&mut self) {
+        for vm in self.model.all_vms_mut() {
             let actual = self.listing.vm(&vm.name);
             let node = text(&actual["node"]);
             let previous_host = self.hosts.insert(
@@ -187,18 +202,17 @@ impl Project<'_> {
                 vm.has_booted = None;
             }
         }
+    }
+
+    /// Checks every guest and disk, and the DNS record of the VM under test.
+    pub(super) fn check_contents(&mut self) -> Result<()> {
+        self.update_model_from_listing();
         for vm in self.model.vms().filter(|vm| vm.power == Power::Running) {
             self.check_guest(vm)?;
         }
         poll(MERGE_TIMEOUT_S, || self.check_files())?;
         poll(TIMEOUT_S, || self.check_dns_record(&self.model.vm))?;
-        for vm in self
-            .model
-            .copies
-            .iter_mut()
-            .chain([&mut self.model.vm])
-            .filter(|vm| vm.power == Power::Running)
-        {
+        for vm in self.model.all_vms_mut().filter(|vm| vm.power == Power::Running) {
             vm.has_booted = Some(false);
         }
         Ok(())
@@ -206,15 +220,20 @@ impl Project<'_> {
 
     pub(super) fn check_guest(&self, vm: &Vm) -> Result<()> {
         let mut guest = self.guest(vm)?;
-        let expected = (
-            vm.is_rescue,
-            vm.attached().count(),
-            1 + usize::from(vm.has_second_nic),
-            vm.is_port_open,
-        );
+        let expected = GuestDevices {
+            is_rescue: vm.is_rescue,
+            volumes: vm.attached().count(),
+            nics: if vm.has_second_nic { 2 } else { 1 },
+            is_port_open: vm.is_port_open,
+        };
         let info = poll(TIMEOUT_S, || {
             let info = guest.info()?;
-            let actual = (info.is_rescue, info.volumes, info.nics, info.is_port_open);
+            let actual = GuestDevices {
+                is_rescue: info.is_rescue,
+                volumes: info.volumes,
+                nics: info.nics,
+                is_port_open: info.is_port_open,
+            };
             ensure!(
                 actual == expected,
                 "wrong devices or ports: {info:?} instead of {expected:?}"
@@ -256,7 +275,10 @@ impl Project<'_> {
                 &volume.disk,
             )
         });
-        for (description, serial, disk) in [("a root disk", "", &vm.root)].into_iter().chain(volumes) {
+        for (description, serial, disk) in [("a root disk", ROOT_SERIAL, &vm.root)]
+            .into_iter()
+            .chain(volumes)
+        {
             let actual = guest.read(serial)?;
             disk.check(&actual, description)?;
             ensure!(
@@ -272,10 +294,9 @@ impl Project<'_> {
     /// Checks the disks that no running guest can read, by reading their files.
     fn check_files(&self) -> Result<()> {
         let is_read_by_guest = |name: &String| {
-            self.model.vms().any(|vm| {
-                vm.power == Power::Running
-                    && vm.attached().any(|attached_volume| attached_volume.name == *name)
-            })
+            self.model
+                .vms()
+                .any(|vm| vm.power == Power::Running && vm.has_attached(name))
         };
         for volume in self
             .model
@@ -318,10 +339,10 @@ impl Project<'_> {
             self.cluster.server(self.number)?,
             &format!("{}.p{}.hearth.internal", vm.name, self.number),
         )?;
-        let address = text(&self.listing.vm(&vm.name)["address"])
-            .parse()
-            .ok()
-            .filter(|_| vm.power != Power::Stopped);
+        let address = match vm.power {
+            Power::Stopped => None,
+            Power::Running | Power::Paused => text(&self.listing.vm(&vm.name)["address"]).parse().ok(),
+        };
         ensure!(
             actual == address,
             "wrong DNS record of a VM: {actual:?} instead of {address:?}"

@@ -65,6 +65,7 @@ impl Disk {
     pub(super) fn random_writes(&self, rng: &mut ChaCha8Rng) -> [Write; 2] {
         let clear = [Fill::Zero, Fill::Trim, Fill::Trim, Fill::Data(0)][rng.random_range(0..4)];
         [clear, Fill::Data(rng.random())].map(|fill| {
+            // The range starts at a multiple of `unit` blocks, and is `count` units long.
             let (unit, count) = match fill {
                 // qcow2 ignores a discard of less than a cluster.
                 Fill::Trim => (CLUSTER_BLOCKS, rng.random_range(2..6)),
@@ -112,6 +113,7 @@ pub(super) fn words(bytes: &[u8]) -> impl Iterator<Item = u32> {
 /// Returns the word that a block repeats, or a hash of the block if it is not uniform.
 fn digest(block: &[u8]) -> u32 {
     let first = words(block).next().unwrap_or(0);
+    // A block that equals itself shifted by one word consists of a single repeated word.
     if block.get(4..).is_some_and(|rest| block.starts_with(rest)) {
         return first;
     }

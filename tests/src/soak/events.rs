@@ -24,7 +24,9 @@ impl Runner<'_> {
     pub(super) fn run_event(&mut self, event: Event, number: usize, next: Option<&Line>) -> Result<()> {
         let cluster = self.cluster;
         let removes_last_control_plane = event == Event::Remove && cluster.control_plane() == [number];
-        if cluster.members().contains(&number) == event.is_join() || removes_last_control_plane {
+        let is_member = cluster.members().contains(&number);
+        let is_applicable = if event.is_join() { !is_member } else { is_member };
+        if !is_applicable || removes_last_control_plane {
             return Ok(());
         }
         let machine = cluster.machines.get(number)?;
@@ -46,48 +48,8 @@ impl Runner<'_> {
                 self.check_status(number)?;
                 cluster.boot(number)?;
             }
-            Event::MissingMount => {
-                // Only this machine's mount namespace sees the empty directory.
-                let directory = cluster.agent_directory(&node_name(number))?;
-                machine.hearth_ok("down")?;
-                machine
-                    .run("mount")
-                    .words("-t tmpfs -o mode=700 empty")
-                    .arg(&directory)
-                    .ok()?;
-                cluster.boot(number)?;
-                self.check_status(number)?;
-                machine.hearth_ok("down")?;
-                machine.run("umount").arg(&directory).ok()?;
-                cluster.boot(number)?;
-            }
-            Event::FullDisk => {
-                // Agents purge the trash when the disk is full, so later steps must not depend on its
-                // contents.
-                for project in self.projects.values_mut() {
-                    if project
-                        .model
-                        .copies
-                        .iter()
-                        .any(|vm| vm.is_deleted || vm.deleted_volume.is_some())
-                    {
-                        project.run(&Step::Prune)?;
-                    }
-                    project.run_if_allowed(&[Action::UndeleteVolume, Action::Undelete])?;
-                    project.model.vm.deleted_volume = None;
-                }
-                let disk = statvfs(machine.data())?;
-                machine
-                    .resize_disk((disk.blocks() - disk.blocks_free()) * disk.fragment_size() + (32 << 20))?;
-                let filler = machine.data().with_file_name("filler");
-                ensure!(
-                    fs::write(&filler, vec![1; 256 << 20]).is_err(),
-                    "the disk did not fill up"
-                );
-                self.check_status(number)?;
-                fs::remove_file(filler)?;
-                machine.resize_disk(MEMORY_DISK_BYTES)?;
-            }
+            Event::MissingMount => self.boot_without_mount(machine, number)?,
+            Event::FullDisk => self.fill_disk(machine, number)?,
             Event::Drill => self.drill(number).context("in a restore drill")?,
             Event::Upgrade => self.upgrade(number).context("in the upgrade")?,
             Event::Install => machine.install(crate::program("hearth")?),
@@ -100,6 +62,56 @@ impl Runner<'_> {
         }
         cluster.journal.count("events");
         self.check_recovered()
+    }
+
+    /// Boots a machine with an empty agent directory, as if its data disk were not mounted, and then normally.
+    fn boot_without_mount(&mut self, machine: &Machine, number: usize) -> Result<()> {
+        // Only this machine's mount namespace sees the empty directory.
+        let directory = self.cluster.agent_directory(&node_name(number))?;
+        machine.hearth_ok("down")?;
+        machine
+            .run("mount")
+            .words("-t tmpfs -o mode=700 empty")
+            .arg(&directory)
+            .ok()?;
+        self.cluster.boot(number)?;
+        self.check_status(number)?;
+
+        machine.hearth_ok("down")?;
+        machine.run("umount").arg(&directory).ok()?;
+        self.cluster.boot(number)
+    }
+
+    /// Fills a machine's disk, checks the status, and frees the space again.
+    fn fill_disk(&mut self, machine: &Machine, number: usize) -> Result<()> {
+        const FREE_BYTES: u64 = 32 << 20;
+        const FILLER_BYTES: usize = 256 << 20;
+
+        // Agents purge the trash when the disk is full, so later steps must not depend on its contents.
+        for project in self.projects.values_mut() {
+            let copies = &project.model.copies;
+            if copies
+                .iter()
+                .any(|vm| vm.is_deleted || vm.deleted_volume.is_some())
+            {
+                project.run(&Step::Prune)?;
+            }
+            project.run_if_allowed(&[Action::UndeleteVolume, Action::Undelete])?;
+            project.model.vm.deleted_volume = None;
+        }
+
+        let disk = statvfs(machine.data())?;
+        let used_bytes = (disk.blocks() - disk.blocks_free()) * disk.fragment_size();
+        machine.resize_disk(used_bytes + FREE_BYTES)?;
+        let filler = machine.data().with_file_name("filler");
+        ensure!(
+            fs::write(&filler, vec![1; FILLER_BYTES]).is_err(),
+            "the disk did not fill up"
+        );
+        self.check_status(number)?;
+
+        fs::remove_file(filler)?;
+        machine.resize_disk(MEMORY_DISK_BYTES)
     }
 
     /// Checks that, with no fault active, everything matches the models and `hearth status` is green.

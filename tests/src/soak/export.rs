@@ -7,32 +7,43 @@ use super::disk::Disk;
 use super::model::Vm;
 use super::project::Project;
 
+const METADATA_OFFSET: usize = 8;
 const ALIGNMENT: usize = 1 << 20;
 
-/// Decodes a sparse VM export and returns its disks.
-///
-/// The body has a 16-byte header that ends with the stream's length, followed by extents: an 8-byte offset, a
-/// 4-byte length, and the data. An extent of length zero ends the list. The decoded stream has NUL-terminated
-/// JSON metadata at offset 8, and then the disks, each aligned to `ALIGNMENT`.
-fn decode_disks(body: &[u8]) -> Result<Vec<Disk>> {
-    let bytes = |position: usize, length: usize| {
-        body.get(position..position + length)
-            .context("the export is truncated")
-    };
-    let read_be_int = |position, length| {
-        anyhow::Ok(
-            bytes(position, length)?
-                .iter()
-                .fold(0, |sum, byte| (sum << 8) | usize::from(*byte)),
-        )
-    };
-    let mut stream = vec![0; read_be_int(8, 8)?];
-    let mut position = 16;
-    while let (offset, length @ 1..) = (read_be_int(position, 8)?, read_be_int(position + 8, 4)?) {
-        stream[offset..offset + length].copy_from_slice(bytes(position + 12, length)?);
-        position += 12 + length;
+/// Removes the first `length` bytes from `input`, and returns them.
+fn take<'a>(input: &mut &'a [u8], length: usize) -> Result<&'a [u8]> {
+    input.split_off(..length).context("the export is truncated")
+}
+
+fn take_u64(input: &mut &[u8]) -> Result<u64> {
+    Ok(u64::from_be_bytes(take(input, 8)?.try_into()?))
+}
+
+fn take_u32(input: &mut &[u8]) -> Result<u32> {
+    Ok(u32::from_be_bytes(take(input, 4)?.try_into()?))
+}
+
+/// Expands a sparse stream. It has a 16-byte header that ends with the stream's length, followed by extents:
+/// an offset, a length, and the data. An extent of length zero ends the list.
+fn expand_sparse(mut body: &[u8]) -> Result<Vec<u8>> {
+    let _magic = take_u64(&mut body)?;
+    let mut stream = vec![0; take_u64(&mut body)? as usize];
+    loop {
+        let offset = take_u64(&mut body)? as usize;
+        let length = take_u32(&mut body)? as usize;
+        if length == 0 {
+            return Ok(stream);
+        }
+        stream[offset..offset + length].copy_from_slice(take(&mut body, length)?);
     }
-    let vm: Value = serde_json::from_slice(stream[8..].split(|byte| *byte == 0).next().unwrap_or_default())?;
+}
+
+/// Returns the disks of a sparse VM export. The expanded stream has NUL-terminated JSON metadata, and then
+/// the disks, each aligned to `ALIGNMENT`.
+fn decode_disks(body: &[u8]) -> Result<Vec<Disk>> {
+    let stream = expand_sparse(body)?;
+    let metadata = stream[METADATA_OFFSET..].split(|byte| *byte == 0).next();
+    let vm: Value = serde_json::from_slice(metadata.unwrap_or_default())?;
     let mut disks = vec![];
     let mut start = ALIGNMENT;
     for disk in vm["disks"].as_array().context("the export has no disks")? {

@@ -19,6 +19,28 @@ use super::project::Project;
 use super::requests::{Outcome, Pending};
 use super::script::{Item, name};
 
+/// Checks the disk contents that an export or a download returned.
+fn check_response_body(model: &Model, request: &Request, body: &[u8]) -> Result<()> {
+    match request.action {
+        Action::Export => super::export::check(&model.vm, body),
+        Action::Download => {
+            let volume = model
+                .vm
+                .volume(&request.volume)
+                .context("a deleted volume was downloaded")?;
+            volume.disk.check(&Disk::from_bytes(body), "a download")
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Makes the next check accept the guest whether or not it has restarted.
+fn allow_restart(candidates: &mut [Model]) {
+    for model in candidates {
+        model.vm.has_booted = None;
+    }
+}
+
 impl Project<'_> {
     pub(super) fn run_group(&mut self, items: &[Item]) -> Result<()> {
         let node = text(&self.listing.vm(&self.model.vm.name)["node"]).to_owned();
@@ -68,7 +90,9 @@ impl Project<'_> {
                     let request = expected.request(action, choice, self.next_serial());
                     let previous = submitted.last().map(|(_, pending)| pending);
                     let pending = self.submit(&request, previous)?;
-                    if previous.map_or(Ok(false), |previous| self.is_unfinished(previous))? {
+                    if let Some(previous) = previous
+                        && self.is_unfinished(previous)?
+                    {
                         self.cluster.journal.count("requests answered during another");
                     }
                     if !matches!(pending, Pending::Ended(Outcome::Refused(_))) {
@@ -89,10 +113,10 @@ impl Project<'_> {
         for (index, (request, outcome)) in results.iter().enumerate() {
             let action = request.action;
             let action_name = name(&request.action);
-            let must_succeed = !crashed
-                && candidates.iter().all(|model| model.allows(request))
-                && (!matches!(action, Action::Migrate | Action::Replicate)
-                    || self.cluster.members().len() > 1);
+            let lacks_second_node =
+                matches!(action, Action::Migrate | Action::Replicate) && self.cluster.members().len() <= 1;
+            let is_allowed = candidates.iter().all(|model| model.allows(request));
+            let must_succeed = is_allowed && !crashed && !lacks_second_node;
             let mut later = results[index + 1..]
                 .iter()
                 .filter(|(_, outcome)| !matches!(outcome, Outcome::Refused(_)));
@@ -111,7 +135,7 @@ impl Project<'_> {
                         .into_iter()
                         .filter_map(|mut model| model.apply(request).map(|()| model));
                     candidates.extend(carried_out);
-                    candidates.iter_mut().for_each(|model| model.vm.has_booted = None);
+                    allow_restart(&mut candidates);
                 }
                 Outcome::Failed(_) if action == Action::Detach && may_be_aborted => {
                     self.may_drop_volume = true
@@ -120,9 +144,11 @@ impl Project<'_> {
                 // so even a failed one may have restarted the guest.
                 Outcome::Failed(_) if action == Action::Overwrite => {
                     let mut restarted = candidates.clone();
-                    restarted.iter_mut().for_each(|model| model.vm.restart_if_on());
+                    for model in &mut restarted {
+                        model.vm.restart_if_on();
+                    }
                     candidates.extend(restarted);
-                    candidates.iter_mut().for_each(|model| model.vm.has_booted = None);
+                    allow_restart(&mut candidates);
                 }
                 Outcome::Refused(_) | Outcome::Failed(_) => {}
                 Outcome::Done(body) => {
@@ -130,22 +156,13 @@ impl Project<'_> {
                     let model = candidates.first().with_context(|| {
                         format!("`{action_name}` is reported as done, but was impossible")
                     })?;
-                    if action == Action::Export {
-                        super::export::check(&model.vm, body)?;
-                    }
-                    if action == Action::Download {
-                        let volume = model
-                            .vm
-                            .volume(&request.volume)
-                            .context("a deleted volume was downloaded")?;
-                        volume.disk.check(&Disk::from_bytes(body), "a download")?;
-                    }
+                    check_response_body(model, request, body)?;
                 }
             }
             root_disks.push(candidates[0].vm.root.clone());
         }
         if crashed {
-            candidates.iter_mut().for_each(|model| model.vm.has_booted = None);
+            allow_restart(&mut candidates);
         }
         // These operations complete when the data is restored, without waiting for the node to report the
         // VM's state, so the listing can lag behind.
@@ -155,17 +172,14 @@ impl Project<'_> {
                 Action::Overwrite | Action::Undelete | Action::UndeleteVolume
             )
         });
-        poll(
-            if crashed || restores || self.may_drop_volume {
-                TIMEOUT_S
-            } else {
-                0
-            },
-            || self.adopt_matching_model(&candidates),
-        )?;
+        let listing_may_lag = crashed || restores || self.may_drop_volume;
+        let timeout_s = if listing_may_lag { TIMEOUT_S } else { 0 };
+        poll(timeout_s, || self.adopt_matching_model(&candidates))?;
         self.check_node(results, node)?;
         self.check_contents()?;
-        self.check_artifacts(results, &root_disks)
+        self.check_images_and_exports(results, &root_disks)?;
+        self.check_snapshots(results)?;
+        self.check_backups(results)
     }
 
     /// Makes the first candidate that matches the API's listing the current model.
@@ -173,9 +187,11 @@ impl Project<'_> {
         self.listing = Listing::read(&self.api)?;
         let matching = candidates.iter().find(|model| self.listing.check(model).is_ok());
         self.model = matching.unwrap_or(&candidates[0]).clone();
-        matching.map_or_else(|| self.listing.check(&self.model), |_| Ok(()))
+        // If no candidate matches, this reports how the first one differs.
+        self.listing.check(&self.model)
     }
 
+    /// Checks that the VM has changed its node if, and only if, a migration succeeded.
     fn check_node(&self, results: &[(Request, Outcome)], previous_node: &str) -> Result<()> {
         let is_move = |(request, outcome): &&(Request, Outcome)| {
             request.action == Action::Migrate && matches!(outcome, Outcome::Done(_))
@@ -190,9 +206,8 @@ impl Project<'_> {
         Ok(())
     }
 
-    /// Checks created images and exports, and the lists of snapshots and backups. `roots` holds the expected
-    /// root disk after each request.
-    fn check_artifacts(&mut self, results: &[(Request, Outcome)], roots: &[Disk]) -> Result<()> {
+    /// `roots` holds the expected root disk after each request.
+    fn check_images_and_exports(&self, results: &[(Request, Outcome)], roots: &[Disk]) -> Result<()> {
         for ((request, outcome), root) in results.iter().zip(roots) {
             if let (Action::Export, Outcome::Done(body)) = (request.action, outcome) {
                 self.check_import(&request.new_name, body)?;
@@ -208,36 +223,49 @@ impl Project<'_> {
                 self.api.delete(&format!("images/{image}"))?;
             }
         }
-        let uses_route = |word| {
-            results
-                .iter()
-                .any(|(request, _)| request.action.route().1.contains(word))
-        };
+        Ok(())
+    }
+
+    fn check_snapshots(&mut self, results: &[(Request, Outcome)]) -> Result<()> {
+        let has_snapshot_request = results
+            .iter()
+            .any(|(request, _)| request.action.path_template().contains("snapshots"));
         let vm = &mut self.model.vm;
-        if !vm.is_deleted && (uses_route("snapshots") || !vm.snapshots.is_empty()) {
-            let listed = self.api.list(&format!("vms/{}/snapshots", vm.name))?;
-            for volume in std::mem::take(&mut vm.changed_in_trash) {
-                for saved in &mut vm.snapshots {
-                    let listed_item = listed
-                        .iter()
-                        .find(|listed_item| listed_item["name"] == saved.name)
-                        .and_then(|listed_item| listed_item["volumes"].as_array());
-                    let is_kept = listed_item.is_some_and(|listed_item| listed_item.contains(&json!(volume)));
-                    saved.volumes.retain(|old| old.name != volume || is_kept);
+        if vm.is_deleted || (!has_snapshot_request && vm.snapshots.is_empty()) {
+            return Ok(());
+        }
+        let listed = self.api.list(&format!("vms/{}/snapshots", vm.name))?;
+
+        // A volume that changed while the VM was in the trash may have left its snapshots. Follow the API.
+        for volume in std::mem::take(&mut vm.changed_in_trash) {
+            for saved in &mut vm.snapshots {
+                let is_included = listed
+                    .iter()
+                    .find(|snapshot| snapshot["name"] == saved.name)
+                    .and_then(|snapshot| snapshot["volumes"].as_array())
+                    .is_some_and(|volumes| volumes.contains(&json!(volume)));
+                if !is_included {
+                    saved.volumes.retain(|old| old.name != volume);
                 }
             }
-            let is_ready = |name: &String| {
-                listed
-                    .iter()
-                    .any(|listed_item| listed_item["name"] == *name && listed_item["state"] == "ready")
-            };
-            let names = Vec::from_iter(vm.snapshots.iter().map(|saved| &saved.name));
-            ensure!(
-                listed.len() == names.len() && names.iter().copied().all(is_ready),
-                "wrong snapshots: {} instead of {names:?}",
-                json!(listed)
-            );
         }
+
+        let is_ready = |name: &String| {
+            listed
+                .iter()
+                .any(|snapshot| snapshot["name"] == *name && snapshot["state"] == "ready")
+        };
+        let names = Vec::from_iter(vm.snapshots.iter().map(|saved| &saved.name));
+        ensure!(
+            listed.len() == names.len() && names.iter().copied().all(is_ready),
+            "wrong snapshots: {} instead of {names:?}",
+            json!(listed)
+        );
+        Ok(())
+    }
+
+    fn check_backups(&self, results: &[(Request, Outcome)]) -> Result<()> {
+        let vm = &self.model.vm;
         for (request, _) in results {
             let backup = match request.action {
                 Action::Backup => &request.new_name,

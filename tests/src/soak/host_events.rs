@@ -50,7 +50,7 @@ impl Runner<'_> {
         let Some(other) = self.cluster.members().into_iter().find(|other| *other != number) else {
             return Ok(());
         };
-        let mut fixture = match self.scene.take() {
+        let mut fixture = match self.host_fault_fixture.take() {
             Some(fixture) => fixture,
             None => HostFaultFixture::new(self.cluster, number, other)?,
         };
@@ -60,7 +60,7 @@ impl Runner<'_> {
         if !keep_fixture {
             return fixture.delete();
         }
-        self.scene = Some(fixture);
+        self.host_fault_fixture = Some(fixture);
         Ok(())
     }
 }
@@ -97,16 +97,15 @@ impl<'a> HostFaultFixture<'a> {
                 "name": name, "image": IMAGE, "memory_bytes": 64 << 20, "disk_bytes": self.cluster.image.size(),
                 "security_groups": ["closed"], "nics": [{ "network": "back" }], "labels": { "soak": name },
             });
-            let for_other_nodes = |verb: &str| {
-                self.cluster
-                    .members()
-                    .into_iter()
-                    .filter(|number| *number != host)
-                    .try_for_each(|number| {
+            // Cordon the other nodes, so that the VM is placed on `host`.
+            let for_other_nodes = |verb: &str| -> Result<()> {
+                for number in self.cluster.members() {
+                    if number != host {
                         self.observer
-                            .hearth_ok(&format!("node {verb} {}", node_name(number)))
-                            .map(drop)
-                    })
+                            .hearth_ok(&format!("node {verb} {}", node_name(number)))?;
+                    }
+                }
+                Ok(())
             };
             for_other_nodes("cordon")?;
             let created = self.api.post("vms", &vm)?;
@@ -135,15 +134,17 @@ impl<'a> HostFaultFixture<'a> {
             );
             Ok(())
         })?;
-        ["networks/back", "security-groups/open", "security-groups/closed"]
-            .iter()
-            .try_for_each(|path| self.api.delete(path).map(drop))
+        for path in ["networks/back", "security-groups/open", "security-groups/closed"] {
+            self.api.delete(path)?;
+        }
+        Ok(())
     }
 
     fn probe(&mut self) -> Result<()> {
-        self.guests
-            .iter_mut()
-            .try_for_each(|guest| guest.info().map(drop))
+        for guest in &mut self.guests {
+            guest.info()?;
+        }
+        Ok(())
     }
 
     fn shell(&self, script: &str) -> Result<()> {

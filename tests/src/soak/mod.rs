@@ -1,6 +1,9 @@
 //! The soak test: runs combinations of requests and faults on a real cluster, and checks the results against
 //! a model. See `docs/guides/soak.md`.
 //!
+//! A script consists of events, which affect a machine, and of lanes. A lane is a sequence of steps on one VM
+//! in a project of its own, and runs in parallel with the other lanes.
+//!
 //! ```text
 //!  pairs, random ──script──> runner ──steps──> project ──> group ──requests──> the API
 //!                              └──> events                   └──> check: model == API, guest, files, DNS
@@ -99,59 +102,62 @@ pub fn run_with<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<()> 
 pub fn run(args: &Args) -> Result<()> {
     interrupt::listen()?;
     let output = output_directory()?;
-    let mut failures = vec![];
-    match &args.mode {
-        Mode::Pairs(selection) => {
-            // Join the other machines as compute-only, because one control-plane node causes a third of the
-            // load of three.
-            let mut script = vec![
-                Line::Event(Event::JoinCompute, 2),
-                Line::Event(Event::JoinCompute, 3),
-            ];
-            let batches = selection.batches();
-            ensure!(
-                !batches.is_empty(),
-                "no pair matches; choose other actions or states"
-            );
-            println!("{} pairs", batches.concat().len());
-            for (index, batch) in batches.into_iter().enumerate() {
-                let steps = [Step::Create(selection.storage)]
-                    .into_iter()
-                    .chain(batch.into_iter().map(Step::Pair));
-                // Lanes start in name order, so the `index % 7` prefix varies which actions run at the same
-                // time.
-                script.extend(steps.map(|step| Line::Lane(format!("{}-{index}", index % 7), step)));
-            }
-            failures = args.execute(&script, Some(&output))?;
-        }
+    let failures = match &args.mode {
+        Mode::Pairs(selection) => args.execute(&pairs_script(selection)?, Some(&output))?,
         Mode::Random {
             seed,
             minutes,
             no_events,
         } => {
             let deadline = Instant::now() + Duration::from_secs(60 * minutes);
-            for seed in seed.unwrap_or_else(|| rand::random::<u32>().into()).. {
+            let first_seed = seed.unwrap_or_else(|| rand::random::<u32>().into());
+            let mut failures = vec![];
+            for seed in first_seed.. {
                 println!("seed {seed}");
-                let seed_failures = args.execute(
-                    &random::script(seed, !no_events),
-                    Some(&output.join(seed.to_string())),
-                )?;
-                failures.extend(seed_failures.into_iter().map(|failure| Failure {
-                    step: format!("seed {seed}, {}", failure.step),
-                    ..failure
-                }));
+                let script = random::script(seed, !no_events);
+                let logs = output.join(seed.to_string());
+                for mut failure in args.execute(&script, Some(&logs))? {
+                    failure.step = format!("seed {seed}, {}", failure.step);
+                    failures.push(failure);
+                }
                 if should_stop(deadline) {
                     break;
                 }
             }
+            failures
         }
         Mode::Replay { script } => {
             let text =
                 fs::read_to_string(script).with_context(|| format!("cannot read {}", script.display()))?;
-            failures = args.execute(&script::parse(&text)?, Some(&output))?;
+            args.execute(&script::parse(&text)?, Some(&output))?
+        }
+    };
+    args.report(&failures, &output)
+}
+
+/// Returns a script with one lane for each batch of the selected pairs.
+fn pairs_script(selection: &pairs::Selection) -> Result<Vec<Line>> {
+    // Join the other machines as compute-only, because one control-plane node causes a third of the load of
+    // three.
+    let mut script = vec![
+        Line::Event(Event::JoinCompute, 2),
+        Line::Event(Event::JoinCompute, 3),
+    ];
+    let batches = selection.batches();
+    ensure!(
+        !batches.is_empty(),
+        "no pair matches; choose other actions or states"
+    );
+    println!("{} pairs", batches.concat().len());
+    for (index, batch) in batches.into_iter().enumerate() {
+        // Lanes start in name order, so the `index % 7` prefix varies which actions run at the same time.
+        let lane = format!("{}-{index}", index % 7);
+        script.push(Line::Lane(lane.clone(), Step::Create(selection.storage)));
+        for pair in batch {
+            script.push(Line::Lane(lane.clone(), Step::Pair(pair)));
         }
     }
-    args.report(&failures, &output)
+    Ok(script)
 }
 
 fn output_directory() -> Result<PathBuf> {
@@ -210,7 +216,9 @@ impl Args {
             }
             failures = cluster.journal.take_failures();
             cluster.journal.print_counts();
-            if let Some(logs) = logs.filter(|_| !failures.is_empty()) {
+            if let Some(logs) = logs
+                && !failures.is_empty()
+            {
                 fs::create_dir_all(logs)?;
                 let copy = Cmd::new("sh").arg("-c").arg(r#"cp -r --parents m*/d/log "$0""#);
                 copy.arg(logs).dir(cluster.machines.path()).ok()?;
@@ -275,8 +283,10 @@ impl Args {
             self.with_cluster(|runner| {
                 runner.run(joins)?;
                 let mut fails = |lines: &[Line]| {
-                    (!should_stop(deadline) && runner.run(lines).is_ok())
-                        .then(|| is_same_failure(runner.cluster.journal.take_failures()))
+                    if should_stop(deadline) || runner.run(lines).is_err() {
+                        return None;
+                    }
+                    Some(is_same_failure(runner.cluster.journal.take_failures()))
                 };
                 if requests == rest || fails(&requests) == Some(true) {
                     rest = shorten::shorten(requests, fails);
@@ -287,10 +297,13 @@ impl Args {
         }
         if needs_events {
             let attempt = |lines: &[Line]| {
-                self.execute(&[joins, lines].concat(), None)
-                    .is_ok_and(is_same_failure)
+                if should_stop(deadline) {
+                    return None;
+                }
+                let outcome = self.execute(&[joins, lines].concat(), None);
+                Some(outcome.is_ok_and(is_same_failure))
             };
-            rest = shorten::shorten(rest, |lines| (!should_stop(deadline)).then(|| attempt(lines)));
+            rest = shorten::shorten(rest, attempt);
         }
         Ok([joins, &rest].concat())
     }

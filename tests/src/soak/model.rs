@@ -110,6 +110,10 @@ impl Vm {
         self.volumes.iter().filter(|volume| volume.is_attached)
     }
 
+    pub(super) fn has_attached(&self, name: &str) -> bool {
+        self.attached().any(|volume| volume.name == name)
+    }
+
     pub(super) fn volume(&self, name: &str) -> Option<&Volume> {
         self.volumes.iter().find(|volume| volume.name == name)
     }
@@ -132,6 +136,17 @@ impl Vm {
     fn power_off(&mut self) {
         self.power = Power::Stopped;
         self.has_booted = Some(true);
+    }
+
+    fn move_to_trash(&mut self) {
+        self.power_off();
+        self.is_deleted = true;
+        self.is_rescue = false;
+        self.is_replicated = false;
+        self.former_volumes = self.attached().map(|volume| volume.name.clone()).collect();
+        for volume in &mut self.volumes {
+            volume.is_attached = false;
+        }
     }
 
     fn boot(&mut self) {
@@ -166,7 +181,7 @@ impl Model {
         }
     }
 
-    /// Returns the state that a lane starts in, for planning steps without running them.
+    /// Returns the state of a new project, for planning steps without running them.
     pub(super) fn for_planning(storage: Storage) -> Model {
         let mut model = Model::new(storage, &Disk::zeros(MIB));
         for action in [Action::CreateVolume, Action::Attach] {
@@ -178,6 +193,11 @@ impl Model {
     /// Returns the VMs that are not in the trash.
     pub(super) fn vms(&self) -> impl Iterator<Item = &Vm> {
         self.copies.iter().chain([&self.vm]).filter(|vm| !vm.is_deleted)
+    }
+
+    /// Returns all VMs, including those in the trash.
+    pub(super) fn all_vms_mut(&mut self) -> impl Iterator<Item = &mut Vm> {
+        self.copies.iter_mut().chain([&mut self.vm])
     }
 
     pub(super) fn volumes(&self) -> impl Iterator<Item = &Volume> {
@@ -246,6 +266,7 @@ impl Model {
                 vm.deleted_volume.is_some() && self.volumes().all(|volume| volume.name != request.volume)
             }
             Undelete => vm.is_deleted,
+            // The remaining actions need the VM to exist under the requested name.
             _ if vm.is_deleted || vm.name != request.vm => false,
             Start => vm.power == Power::Stopped,
             Stop | ForceStop | Reboot | Reset => vm.power != Power::Stopped,
@@ -274,7 +295,10 @@ impl Model {
     /// Returns the model after an action, or `None` if the action is not guaranteed to succeed.
     pub(super) fn after(&self, action: Action, choice: u32, serial: u32) -> Option<Model> {
         let request = self.request(action, choice, serial);
-        let mut next = self.allows(&request).then(|| self.clone())?;
+        if !self.allows(&request) {
+            return None;
+        }
+        let mut next = self.clone();
         next.apply(&request)?;
         Some(next)
     }
@@ -325,17 +349,9 @@ impl Model {
                     volume.is_attached = vm.former_volumes.contains(&volume.name);
                 }
             }
+            // The remaining actions are impossible on a VM in the trash.
             _ if vm.is_deleted => return None,
-            Delete => {
-                vm.power_off();
-                vm.is_deleted = true;
-                vm.is_rescue = false;
-                vm.is_replicated = false;
-                vm.former_volumes = vm.attached().map(|volume| volume.name.clone()).collect();
-                vm.volumes
-                    .iter_mut()
-                    .for_each(|volume| volume.is_attached = false);
-            }
+            Delete => vm.move_to_trash(),
             Start | Resume => vm.power = Power::Running,
             Stop | ForceStop => vm.power_off(),
             Pause => vm.power = Power::Paused,
@@ -378,15 +394,14 @@ impl Model {
         self.vm.restart_if_on();
         self.vm.root.replace(&saved.root);
         for old in saved.volumes {
-            let position = |is_same: &dyn Fn(&Volume) -> bool| {
-                self.vm
-                    .volumes
-                    .iter()
-                    .position(|current| current.is_attached && is_same(current))
-            };
-            match position(&|current| current.name == old.name)
-                .or_else(|| position(&|current| current.origin == old.origin))
-            {
+            let volumes = &self.vm.volumes;
+            let by_name = volumes
+                .iter()
+                .position(|current| current.is_attached && current.name == old.name);
+            let by_origin = volumes
+                .iter()
+                .position(|current| current.is_attached && current.origin == old.origin);
+            match by_name.or(by_origin) {
                 Some(index) => self.vm.volumes[index].disk.replace(&old.disk),
                 None => self.vm.volumes.push(self.recreated(&self.vm.name, old)),
             }

@@ -13,6 +13,8 @@ use super::script::{Item, Pair, Step};
 /// Maximum number of pairs that share one VM. A larger batch would save little time and would lengthen the
 /// script of a failure.
 const MAX_PAIRS_PER_BATCH: usize = 24;
+/// A small selection is split into about this many batches, so that they run in parallel.
+const TARGET_BATCHES: usize = 8;
 /// Serial number for requests that are only simulated on the model. It is higher than that of any real name.
 const SIMULATED_SERIAL: u32 = 1 << 30;
 
@@ -39,15 +41,22 @@ pub(super) struct Selection {
     pub(super) storage: Storage,
     /// Only the Kth of N equal shares
     #[arg(long, value_name = "K/N", default_value = "1/1", value_parser = parse_shard)]
-    shard: (usize, usize),
+    shard: Shard,
 }
 
-fn parse_shard(text: &str) -> Result<(usize, usize)> {
+#[derive(Clone, Copy, Debug)]
+struct Shard {
+    /// Counts from 1.
+    index: usize,
+    count: usize,
+}
+
+fn parse_shard(text: &str) -> Result<Shard> {
     let (index, count) = text.split_once('/').context("expected K/N")?;
     let index = index.parse()?;
     let count = count.parse()?;
     ensure!((1..=count).contains(&index), "K must be from 1 to N");
-    Ok((index, count))
+    Ok(Shard { index, count })
 }
 
 impl Selection {
@@ -63,33 +72,71 @@ impl Selection {
             [&self.first, &self.second].map(|selected| if selected.is_empty() { default } else { selected });
         let initial_model = Model::for_planning(self.storage);
         let mut pairs = vec![];
-        for (&first, &power) in firsts
-            .iter()
-            .flat_map(|first| self.state.iter().map(move |power| (first, power)))
-        {
-            let pair = |second, overlaps| Pair {
-                power,
-                first,
-                second,
-                overlaps,
-            };
-            if plan_preparation(&initial_model, pair(first, false)).is_some() {
-                pairs.extend(
-                    seconds
-                        .iter()
-                        .flat_map(|&second| [pair(second, false), pair(second, true)]),
-                );
+        for &first in firsts {
+            for &power in &self.state {
+                let repeated = Pair {
+                    power,
+                    first,
+                    second: first,
+                    overlaps: false,
+                };
+                if plan_preparation(&initial_model, repeated).is_none() {
+                    continue;
+                }
+                for &second in seconds {
+                    for overlaps in [false, true] {
+                        pairs.push(Pair {
+                            power,
+                            first,
+                            second,
+                            overlaps,
+                        });
+                    }
+                }
             }
         }
         pairs.retain(|pair| pair.overlaps || pair.second != Action::Cancel);
         pairs.retain(|pair| self.overlap.is_none_or(|overlaps| overlaps == pair.overlaps));
-        let batch_size = MAX_PAIRS_PER_BATCH.min(pairs.len().div_ceil(8)).max(1);
+
+        let batch_size = pairs.len().div_ceil(TARGET_BATCHES).clamp(1, MAX_PAIRS_PER_BATCH);
         pairs
             .chunks(batch_size)
-            .skip(self.shard.0 - 1)
-            .step_by(self.shard.1)
+            .skip(self.shard.index - 1)
+            .step_by(self.shard.count)
             .map(<[Pair]>::to_vec)
             .collect()
+    }
+}
+
+/// The properties of a VM that the search distinguishes. The counts are capped so that the search ends.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SearchState {
+    power: Power,
+    flags: [bool; 5],
+    is_volume_attached: Option<bool>,
+    is_volume_in_snapshot: Option<bool>,
+    snapshots: usize,
+    backups: usize,
+}
+
+impl SearchState {
+    fn of(model: &Model) -> Self {
+        let vm = &model.vm;
+        let volume = vm.volumes.last();
+        Self {
+            power: vm.power,
+            flags: [
+                vm.is_deleted,
+                vm.is_rescue,
+                vm.has_second_nic,
+                vm.is_replicated,
+                vm.deleted_volume.is_some(),
+            ],
+            is_volume_attached: volume.map(|volume| volume.is_attached),
+            is_volume_in_snapshot: volume.map(|volume| vm.is_in_snapshot(volume)),
+            snapshots: vm.snapshots.len().min(6),
+            backups: vm.backups.len().min(2),
+        }
     }
 }
 
@@ -113,36 +160,20 @@ fn plan_preparation(model: &Model, pair: Pair) -> Option<Vec<Action>> {
     let mut best = None;
     while let Some((model, path, serial)) = queue.pop_front() {
         let vm = &model.vm;
-        let volume = vm
-            .volumes
-            .last()
-            .map(|volume| (volume.is_attached, vm.is_in_snapshot(volume)));
-        let flags = [
-            vm.is_deleted,
-            vm.is_rescue,
-            vm.has_second_nic,
-            vm.is_replicated,
-            vm.deleted_volume.is_some(),
-        ];
-        if !visited.insert((
-            vm.power,
-            flags,
-            volume,
-            vm.snapshots.len().min(6),
-            vm.backups.len().min(2),
-        )) {
+        let volume = vm.volumes.last();
+        if !visited.insert(SearchState::of(&model)) {
             continue;
         }
-        if let Some(next) = model
-            .after(pair.first, 0, SIMULATED_SERIAL)
-            .filter(|_| vm.power == pair.power)
+        if vm.power == pair.power
+            && let Some(next) = model.after(pair.first, 0, SIMULATED_SERIAL)
         {
             let allows_second = next.after(pair.second, 0, SIMULATED_SERIAL + 1).is_some();
+            // Scores compare lexicographically, so the first criterion matters most.
             let score = [
                 allows_second,
                 !vm.is_deleted,
                 !vm.is_rescue,
-                volume.is_some_and(|(is_attached, _)| is_attached),
+                volume.is_some_and(|volume| volume.is_attached),
             ];
             if score == [true; 4] {
                 return Some(path);
@@ -151,15 +182,15 @@ fn plan_preparation(model: &Model, pair: Pair) -> Option<Vec<Action>> {
                 best = Some((score, path.clone()));
             }
         }
-        for &action in candidate_actions
-            .iter()
-            .filter(|action| **action != CreateVolume || volume.is_none())
-        {
-            queue.extend(
-                model
-                    .after(action, 0, serial)
-                    .map(|next| (next, [&path[..], &[action]].concat(), serial + 1)),
-            );
+        for &action in &candidate_actions {
+            if action == CreateVolume && volume.is_some() {
+                continue;
+            }
+            if let Some(next) = model.after(action, 0, serial) {
+                let mut next_path = path.clone();
+                next_path.push(action);
+                queue.push_back((next, next_path, serial + 1));
+            }
         }
     }
     best.map(|(_, path)| path)

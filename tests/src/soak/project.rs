@@ -12,7 +12,7 @@ use super::api::{Api, text};
 use super::check::Listing;
 use super::cluster::{Cluster, IMAGE, PLASMAVMC_PORT};
 use super::disk::{Fill, MIB};
-use super::guest::{CONTROL_PORT, SERVICE_PORT};
+use super::guest::{CONTROL_PORT, ROOT_SERIAL, SERVICE_PORT};
 use super::model::{Model, Power, Storage};
 use super::polling::{TIMEOUT_S, poll};
 use super::script::{Item, Line, Step};
@@ -31,7 +31,9 @@ pub(super) struct Project<'a> {
     /// Set when a detach failed while the guest was paused. The guest may still release the volume later, and
     /// the node agent then attaches it again.
     pub(super) may_drop_volume: bool,
+    /// The name under which the script lists this project's steps.
     lane: String,
+    /// A counter for the names of new resources and the seeds of writes.
     serial: u32,
 }
 
@@ -134,7 +136,7 @@ impl<'a> Project<'a> {
                 &mut volume.disk,
             )
         });
-        for (serial, disk) in [("", &mut vm.root)].into_iter().chain(volumes) {
+        for (serial, disk) in [(ROOT_SERIAL, &mut vm.root)].into_iter().chain(volumes) {
             for write in disk.random_writes(&mut rng) {
                 guest.write(serial, &write)?;
                 // A trim is advisory, and QEMU ignores it while mirroring a disk. The model adopts whichever
@@ -158,6 +160,7 @@ impl<'a> Project<'a> {
     /// Waits for the operation that `response` refers to, and fails unless it succeeds.
     pub(super) fn wait_for_success(&self, response: &Value) -> Result<()> {
         let id = text(&response["operation"]);
+        // `poll` retries only while the operation is unfinished. An API error ends the wait at once.
         let operation = poll(TIMEOUT_S, || {
             self.finished_operation(id)
                 .transpose()
@@ -184,9 +187,10 @@ impl<'a> Project<'a> {
             }
             volumes.extend(copy.volumes);
         }
-        volumes
-            .iter()
-            .try_for_each(|volume| self.purge("volumes", &volume.name))
+        for volume in &volumes {
+            self.purge("volumes", &volume.name)?;
+        }
+        Ok(())
     }
 
     pub(super) fn empty_trash(&self) -> Result<()> {

@@ -1,5 +1,5 @@
 //! Generates random scripts: several lanes of requests, interleaved with cluster events such as joins,
-//! reboots and faults.
+//! reboots and faults. A lane is a sequence of steps on one VM, which runs in parallel with the other lanes.
 
 use clap::ValueEnum;
 use rand::seq::SliceRandom;
@@ -30,25 +30,28 @@ pub(super) fn script(seed: u64, has_events: bool) -> Vec<Line> {
     let mut models = [const { None }; LANES.len()];
     for event in generator.events() {
         for ((lane, storage), model) in LANES.iter().zip(&mut models) {
-            let mut steps = Vec::from_iter(model.is_none().then_some(Step::Create(*storage)));
+            let mut steps = vec![];
+            if model.is_none() {
+                steps.push(Step::Create(*storage));
+            }
             let model = model.get_or_insert_with(|| Model::for_planning(*storage));
             for _ in 0..STEPS_BETWEEN_EVENTS {
                 steps.push(generator.step(model));
-                steps.extend(
-                    (model.vm.power == Power::Running)
-                        .then(|| Step::Write(generator.rng.random_range(0..100_000))),
-                );
+                if model.vm.power == Power::Running {
+                    steps.push(Step::Write(generator.rng.random_range(0..100_000)));
+                }
             }
             script.extend(steps.into_iter().map(|step| Line::Lane((*lane).to_owned(), step)));
         }
         let lane = generator.rng.random_range(0..LANES.len());
-        match (event, &mut models[lane]) {
-            _ if !has_events => {}
-            (Some((event, machine)), _) => {
-                script.push(Line::Event(event, machine));
-            }
-            (None, Some(model)) => script.push(Line::Lane(LANES[lane].0.to_owned(), generator.crash(model))),
-            (None, None) => {}
+        if !has_events {
+            continue;
+        }
+        if let Some((event, machine)) = event {
+            script.push(Line::Event(event, machine));
+        } else if let Some(model) = &mut models[lane] {
+            let (name, _) = LANES[lane];
+            script.push(Line::Lane(name.to_owned(), generator.crash(model)));
         }
     }
     script
@@ -96,7 +99,9 @@ impl Generator {
             model.volume_copies.clear();
             return Step::Prune;
         }
-        if let Some(copy) = model.copies.last_mut().filter(|_| self.rng.random_ratio(1, 12)) {
+        if let Some(copy) = model.copies.last_mut()
+            && self.rng.random_ratio(1, 12)
+        {
             std::mem::swap(copy, &mut model.vm);
             return Step::Switch;
         }
@@ -142,10 +147,11 @@ impl Generator {
         loop {
             let action = actions[self.rng.random_range(0..actions.len())];
             let choice = self.rng.random_range(0..4);
-            let next = model.after(action, choice, self.serial);
-            if let Some(next) = next.filter(|next| {
-                next.vm.volumes.len() <= model.vm.volumes.len().max(3) && !except.contains(&action)
-            }) {
+            let max_volumes = model.vm.volumes.len().max(3);
+            if let Some(next) = model.after(action, choice, self.serial)
+                && next.vm.volumes.len() <= max_volumes
+                && !except.contains(&action)
+            {
                 *model = next;
                 return Item::Request(action, choice);
             }

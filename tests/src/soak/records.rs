@@ -11,6 +11,11 @@ use super::api::Api;
 use super::polling::{TIMEOUT_S, poll};
 use crate::machines::Machine;
 
+const DNS_PORT: u16 = 5300;
+const NOERROR: u8 = 0;
+const NXDOMAIN: u8 = 3;
+
+const BASE_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 0);
 const ZONE: &str = "soak.test";
 /// Each database and mode has regions of its own, which FlareDB spreads over its stores.
 const DATABASES: [&str; 2] = ["soak-a", "soak-b"];
@@ -35,9 +40,10 @@ impl Records {
     /// Waits until the databases accept requests. The gateway of an earlier release learns of a new database
     /// only after the create request has returned.
     pub(super) fn wait_until_served(api: &Api) -> Result<()> {
-        DATABASES.iter().try_for_each(|name| {
-            poll(TIMEOUT_S, || api.delete(&format!("databases/{name}/keys/k0"))).map(drop)
-        })
+        for name in DATABASES {
+            poll(TIMEOUT_S, || api.delete(&format!("databases/{name}/keys/k0")))?;
+        }
+        Ok(())
     }
 
     /// Runs one round of changes that add, overwrite and delete keys and records.
@@ -56,7 +62,7 @@ impl Records {
                 self.keys.insert(path, None);
             }
         }
-        let address = Ipv4Addr::from(0xc612_0000 + round);
+        let address = Ipv4Addr::from(BASE_ADDRESS.to_bits() + round);
         api.post(
             &format!("zones/{ZONE}/records"),
             &json!({ "name": format!("r{round}.{ZONE}"), "type": "A", "data": address }),
@@ -87,7 +93,7 @@ impl Records {
                 "wrong database key: {path} is {actual:?} instead of {expected:?}"
             );
         }
-        self.addresses.iter().try_for_each(|(name, expected)| {
+        for (name, expected) in &self.addresses {
             poll(TIMEOUT_S, || {
                 let actual = resolve(name_server, name)?;
                 ensure!(
@@ -95,23 +101,26 @@ impl Records {
                     "wrong DNS record: {name} is {actual:?} instead of {expected:?}"
                 );
                 Ok(())
-            })
-        })
+            })?;
+        }
+        Ok(())
     }
 }
 
 /// Resolves the first A record of `name` at the machine's own name server. The query is built by hand,
 /// because running `dig` would cost more than the step that is being checked.
 pub(super) fn resolve(machine: &Machine, name: &str) -> Result<Option<Ipv4Addr>> {
+    // The header: id 1, no flags, one question.
     let mut query = vec![0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
         query.push(label.len().try_into()?);
         query.extend(label.bytes());
     }
+    // The root label, type A, class IN.
     query.extend([0, 0, 1, 0, 1]);
     let socket = machine.udp_socket()?;
     socket.set_read_timeout(Some(Duration::from_secs(2)))?;
-    socket.send_to(&query, (Ipv4Addr::LOCALHOST, 5300))?;
+    socket.send_to(&query, (Ipv4Addr::LOCALHOST, DNS_PORT))?;
     let mut response = [0; 512];
     socket
         .recv(&mut response)
@@ -119,7 +128,7 @@ pub(super) fn resolve(machine: &Machine, name: &str) -> Result<Option<Ipv4Addr>>
     let code = response[3] & 15;
     let answers = response[7];
     ensure!(
-        code == 0 || code == 3,
+        code == NOERROR || code == NXDOMAIN,
         "the name server fails: code {code} for {name}"
     );
     // RFC 1035, 4.1.3: a compressed name, the type, class, TTL and length come before the address.

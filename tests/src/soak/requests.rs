@@ -40,7 +40,7 @@ impl Project<'_> {
     /// Sends the request and returns once it is accepted or refused. A `cancel` request applies to
     /// `previous`.
     pub(super) fn submit(&mut self, request: &Request, previous: Option<&Pending>) -> Result<Pending> {
-        let method = request.action.route().0;
+        let method = request.action.method();
         let path = self.path(request, previous)?;
         let body = self.body(request);
         let response = match request.action {
@@ -68,30 +68,11 @@ impl Project<'_> {
                 }
                 exchange.finish()?
             }
-            Action::Image => {
-                // The response arrives only when the image is complete, so a new operation is the only sign
-                // that the request was accepted.
-                let count = || {
-                    anyhow::Ok(
-                        self.api
-                            .list("operations")?
-                            .iter()
-                            .filter(|operation| text(&operation["kind"]).contains("image"))
-                            .count(),
-                    )
-                };
-                let before = count()?;
-                let exchange = self.api.begin(method, &path, &body)?;
-                let transfer = thread::spawn(|| exchange.finish());
-                while !transfer.is_finished() && count()? == before {
-                    thread::sleep(UPLOAD_DELAY / 4);
-                }
-                return Ok(Pending::Transfer(transfer));
-            }
+            Action::Image => return self.submit_image(method, &path, &body),
             _ => self.api.call(method, &path, &body)?,
         };
         let status = response.status;
-        if status / 100 == 4 {
+        if response.is_client_error() {
             return Ok(Pending::Ended(Outcome::Refused(response.error())));
         }
         let accepted = response.json()?;
@@ -103,6 +84,24 @@ impl Project<'_> {
             Some(id) if status == 202 => Pending::Operation(id.to_owned()),
             _ => Pending::Ended(Outcome::Done(vec![])),
         })
+    }
+
+    /// Starts to create an image. The response arrives only when the image is complete, so a new operation is
+    /// the only sign that the request was accepted.
+    fn submit_image(&self, method: &str, path: &str, body: &Value) -> Result<Pending> {
+        let before = self.count_image_operations()?;
+        let exchange = self.api.begin(method, path, body)?;
+        let transfer = thread::spawn(|| exchange.finish());
+        while !transfer.is_finished() && self.count_image_operations()? == before {
+            thread::sleep(UPLOAD_DELAY / 4);
+        }
+        Ok(Pending::Transfer(transfer))
+    }
+
+    fn count_image_operations(&self) -> Result<usize> {
+        let mut operations = self.api.list("operations")?;
+        operations.retain(|operation| text(&operation["kind"]).contains("image"));
+        Ok(operations.len())
     }
 
     pub(super) fn is_unfinished(&self, pending: &Pending) -> Result<bool> {
@@ -120,22 +119,24 @@ impl Project<'_> {
             Pending::Operation(id) => id,
             Pending::Transfer(thread) => {
                 return Ok(match thread.join().map_err(|_| anyhow!("a transfer panicked"))? {
-                    Ok(response) if response.status / 100 == 2 => Outcome::Done(response.body),
-                    Ok(response) if response.status / 100 == 4 => Outcome::Refused(response.error()),
+                    Ok(response) if response.is_success() => Outcome::Done(response.body),
+                    Ok(response) if response.is_client_error() => Outcome::Refused(response.error()),
                     Ok(response) => Outcome::Failed(response.error()),
                     Err(error) => Outcome::Failed(format!("{error:#}")),
                 });
             }
         };
-        let mut rounds = 0..if writes { WRITE_ROUNDS } else { 0 };
+        let mut writes_left = if writes { WRITE_ROUNDS } else { 0 };
         thread::sleep(MIN_POLL_INTERVAL);
         let mut step = || {
-            if rounds.next().is_some() {
+            if writes_left > 0 {
+                writes_left -= 1;
                 let seed = self.next_serial();
                 self.write(seed)?;
             }
             self.finished_operation(&id)
         };
+        // `poll` retries only while the operation is unfinished. An error of `step` ends the wait at once.
         let Ok(operation) = poll(TIMEOUT_S, || step().transpose().context("unfinished")) else {
             bail!(
                 "an operation does not end: {}",
@@ -150,7 +151,7 @@ impl Project<'_> {
     }
 
     fn path(&self, request: &Request, previous: Option<&Pending>) -> Result<String> {
-        let segments = request.action.route().1.split('/').map(|segment| {
+        let segments = request.action.path_template().split('/').map(|segment| {
             let value = match (segment, previous) {
                 ("{vm}", _) => &request.vm,
                 ("{volume}", _) => &request.volume,
@@ -201,7 +202,14 @@ impl Project<'_> {
     fn move_body(&self, request: &Request, volume: &str) -> Value {
         // A restored VM would not get back a volume that moved to another node while the VM was in the trash.
         let moves_to_local = self.listing.volume(volume)["class"] == "shared" && !request.is_vm_deleted;
-        json!({ "class": if moves_to_local { "local" } else { "shared" }, "node": moves_to_local.then(|| &self.listing.vm(&self.model.vm.name)["node"]).filter(|_| self.listing.volume(volume)["vm"].is_null()) })
+        let class = if moves_to_local { "local" } else { "shared" };
+        let is_detached = self.listing.volume(volume)["vm"].is_null();
+        let node = if moves_to_local && is_detached {
+            &self.listing.vm(&self.model.vm.name)["node"]
+        } else {
+            &Value::Null
+        };
+        json!({ "class": class, "node": node })
     }
 
     fn body(&self, request: &Request) -> Value {

@@ -1,5 +1,5 @@
-//! Runs scripts. Lanes run in parallel, each in its own project. An event or a crash starts only after all
-//! lanes have finished their earlier steps.
+//! Runs soak scripts. A lane is a sequence of steps on one VM. Lanes run in parallel, each in its own project.
+//! An event or a crash starts only after all lanes have finished their earlier steps.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -21,8 +21,15 @@ pub(super) struct Runner<'a> {
     pub(super) projects: BTreeMap<String, Project<'a>>,
     pub(super) records: Records,
     /// The guests for host network faults. Set only between two consecutive such events on one machine.
-    pub(super) scene: Option<HostFaultFixture<'a>>,
+    pub(super) host_fault_fixture: Option<HostFaultFixture<'a>>,
     workers: usize,
+}
+
+/// What happens to a lane's project after its steps.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum AfterSteps {
+    KeepProject,
+    EmptyProject,
 }
 
 /// A lane and the steps that it runs before the next event.
@@ -30,7 +37,7 @@ struct Lane<'a> {
     name: String,
     project: Option<Project<'a>>,
     steps: Vec<Step>,
-    is_last: bool,
+    after: AfterSteps,
 }
 
 impl<'a> Runner<'a> {
@@ -40,7 +47,7 @@ impl<'a> Runner<'a> {
             cluster,
             projects: BTreeMap::new(),
             records,
-            scene: None,
+            host_fault_fixture: None,
             workers,
         })
     }
@@ -48,26 +55,28 @@ impl<'a> Runner<'a> {
     /// Runs a whole script. If a lane fails, the failure is recorded and the lane continues in a new project.
     /// Any other failure ends the run.
     pub(super) fn run(&mut self, script: &[Line]) -> Result<()> {
-        self.run_part(script, true)
+        self.run_part(script, AfterSteps::EmptyProject)
     }
 
-    /// Runs one part of a script. If `is_last` is set, the lanes' projects are emptied afterwards.
-    pub(super) fn run_part(&mut self, script: &[Line], is_last: bool) -> Result<()> {
+    /// Runs one part of a script.
+    pub(super) fn run_part(&mut self, script: &[Line], after: AfterSteps) -> Result<()> {
         let mut steps = BTreeMap::<String, Vec<Step>>::new();
-        for (index, line) in script
-            .iter()
-            .enumerate()
-            .take_while(|_| !interrupt::is_requested())
-        {
+        for (index, line) in script.iter().enumerate() {
+            if interrupt::is_requested() {
+                break;
+            }
             match line {
                 Line::Lane(lane, step) if step.crashes() => {
-                    self.run_lanes(std::mem::take(&mut steps), false);
-                    self.run_lanes([(lane.clone(), vec![step.clone()])].into(), false);
+                    self.run_lanes(std::mem::take(&mut steps), AfterSteps::KeepProject);
+                    self.run_lanes(
+                        [(lane.clone(), vec![step.clone()])].into(),
+                        AfterSteps::KeepProject,
+                    );
                     self.check_recovered()?;
                 }
                 Line::Lane(lane, step) => steps.entry(lane.clone()).or_default().push(step.clone()),
                 Line::Event(event, machine) => {
-                    self.run_lanes(std::mem::take(&mut steps), false);
+                    self.run_lanes(std::mem::take(&mut steps), AfterSteps::KeepProject);
                     self.cluster.journal.record(None, line.clone());
                     self.run_event(*event, *machine, script.get(index + 1))?;
                 }
@@ -76,7 +85,7 @@ impl<'a> Runner<'a> {
         for lane in self.projects.keys() {
             steps.entry(lane.clone()).or_default();
         }
-        self.run_lanes(steps, is_last);
+        self.run_lanes(steps, after);
         Ok(())
     }
 
@@ -90,26 +99,30 @@ impl<'a> Runner<'a> {
         self.cluster.check_leaks()
     }
 
-    fn run_lanes(&mut self, steps: BTreeMap<String, Vec<Step>>, is_last: bool) {
+    fn run_lanes(&mut self, steps: BTreeMap<String, Vec<Step>>, after: AfterSteps) {
         let lane = |(name, steps)| Lane {
             project: self.projects.remove(&name),
             name,
             steps,
-            is_last,
+            after,
         };
         let mut lanes = Vec::from_iter(steps.into_iter().map(lane));
         let queue = Mutex::new(lanes.iter_mut());
         let next = || lock(&queue).next();
         std::thread::scope(|scope| {
             for _ in 0..self.workers {
-                scope.spawn(|| std::iter::from_fn(next).for_each(|lane| lane.run(self.cluster)));
+                scope.spawn(|| {
+                    while let Some(lane) = next() {
+                        lane.run(self.cluster);
+                    }
+                });
             }
         });
-        self.projects.extend(
-            lanes
-                .into_iter()
-                .filter_map(|lane| Some((lane.name, lane.project?))),
-        );
+        for lane in lanes {
+            if let Some(project) = lane.project {
+                self.projects.insert(lane.name, project);
+            }
+        }
     }
 }
 
@@ -131,7 +144,7 @@ impl<'a> Lane<'a> {
                 cluster.journal.count("pairs");
             }
         }
-        if self.is_last {
+        if self.after == AfterSteps::EmptyProject {
             self.finish(cluster);
         }
     }

@@ -1,5 +1,5 @@
 //! Parses and prints soak scripts. Every sequence of lines is a valid script, so any line can be removed to
-//! shorten a failing one.
+//! shorten a failing one. A lane is a named sequence of steps on one VM; lanes run in parallel.
 
 use std::fmt::{self, Display};
 use std::str::FromStr;

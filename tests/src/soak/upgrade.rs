@@ -9,7 +9,7 @@ use clap::Parser;
 
 use super::model::Power;
 use super::project::Project;
-use super::runner::Runner;
+use super::runner::{AfterSteps, Runner};
 use super::{Args, output_directory, script};
 use crate::machines::Machines;
 use crate::program;
@@ -51,7 +51,8 @@ impl<'b> Scenario<'_, 'b> {
     /// # Errors
     /// Fails if an event fails. Failures of lanes are reported at the end of the run.
     pub fn run(&mut self, script: &str) -> Result<()> {
-        self.0.run_part(&script::parse(script)?, false)?;
+        self.0
+            .run_part(&script::parse(script)?, AfterSteps::KeepProject)?;
         ensure!(!super::interrupt::is_requested(), "interrupted");
         Ok(())
     }

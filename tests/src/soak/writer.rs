@@ -54,7 +54,7 @@ impl Writer {
             UdpSocket::bind("0.0.0.0:0")?,
             text(&platform.vm(vm)?["address"]).parse()?,
         )?;
-        let mut disks = BTreeMap::from([(String::new(), guest.read("")?)]);
+        let mut disks = BTreeMap::from([(guest::ROOT_SERIAL.to_owned(), guest.read(guest::ROOT_SERIAL)?)]);
         for volume in volumes {
             let serial = text(&platform.json(&format!("volume show {volume}"))?["serial"]).to_owned();
             disks.insert(serial.clone(), guest.read(&serial)?);
@@ -84,6 +84,7 @@ impl Writer {
 
     /// Fills the given 16 KiB blocks of each volume with `word`.
     pub fn fill(&mut self, blocks: std::ops::Range<usize>, word: u32) -> Result<()> {
+        // Skip the root disk, whose empty serial number sorts first.
         for (serial, disk) in self.expected.0.iter_mut().skip(1) {
             for first in blocks.clone().step_by(BUFFER_BLOCKS) {
                 let write = Write {
@@ -99,9 +100,10 @@ impl Writer {
 
     /// Makes the guest read all its disks, and compares them with the expected contents.
     pub fn check(&mut self) -> Result<()> {
-        self.expected.0.iter().try_for_each(|(serial, disk)| {
-            disk.check(&self.guest.read(serial)?, &format!("the disk `{serial}`"))
-        })
+        for (serial, disk) in &self.expected.0 {
+            disk.check(&self.guest.read(serial)?, &format!("the disk `{serial}`"))?;
+        }
+        Ok(())
     }
 
     /// Runs `work` while the guest keeps writing, then checks that the guest has not restarted and has lost

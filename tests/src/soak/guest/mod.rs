@@ -16,10 +16,20 @@ pub(super) const CONTROL_PORT: u16 = 7000;
 /// Only the security group `open` allows this port.
 pub(super) const SERVICE_PORT: u16 = 7001;
 
-/// Command codes of the protocol in `guest.c`.
+/// The root disk has no serial number. Requests that concern no disk also use this value.
+pub(super) const ROOT_SERIAL: &str = "";
+
+// Command and status codes of the protocol in `guest.c`.
 const INFO: u32 = 0;
 const MARK: u32 = 1;
 const READ: u32 = 2;
+const WRITE: u32 = 3;
+const ZERO: u32 = 4;
+const TRIM: u32 = 5;
+const STATUS_OK: u32 = 0;
+const STATUS_NO_DISK: u32 = 1;
+
+/// A datagram starts with a sequence number, a [`Request`], a 20-byte serial number and a status.
 const HEADER_WORDS: usize = 11;
 const REPLY_BLOCKS: usize = 256;
 const DATAGRAM_BYTES: usize = 4 * (HEADER_WORDS + 1 + REPLY_BLOCKS);
@@ -43,6 +53,14 @@ pub(super) fn build_image(scratch: &Path) -> Result<Vec<u8>> {
     let mut image = Disk((0x1111_0000..0x1111_0040).collect()).to_bytes();
     image[..program.len()].copy_from_slice(&program);
     Ok(image)
+}
+
+#[derive(Clone, Copy, Default)]
+struct Request {
+    command: u32,
+    first_block: u32,
+    block_count: u32,
+    value: u32,
 }
 
 /// The guest's view of its own state and devices.
@@ -83,14 +101,21 @@ impl Guest {
     pub(super) fn info(&mut self) -> Result<Info> {
         self.sequence += 1;
         self.service_replied = false;
+        let request = Request {
+            command: INFO,
+            ..Request::default()
+        };
         // The send fails if the node's own firewall drops the packet, which also means that the port is
         // closed.
-        let _ = self.send(SERVICE_PORT, [INFO, 0, 0, 0], "");
-        let reply = self.exchange([INFO, 0, 0, 0], "")??;
+        let _ = self.send(SERVICE_PORT, request, ROOT_SERIAL);
+        let reply = self.exchange(request, ROOT_SERIAL)??;
+        // The guest's disk count includes the root disk and, in rescue mode, the rescue disk.
+        let rescue_disks = reply[1];
+        let all_disks = reply[2];
         Ok(Info {
             is_marked: reply[0] != 0,
-            is_rescue: reply[1] != 0,
-            volumes: reply[2].saturating_sub(1 + reply[1]) as usize,
+            is_rescue: rescue_disks != 0,
+            volumes: all_disks.saturating_sub(1 + rescue_disks) as usize,
             nics: reply[3] as usize,
             is_port_open: self.service_replied,
         })
@@ -98,16 +123,27 @@ impl Guest {
 
     /// Sets a mark in the guest's memory, which a restart clears.
     pub(super) fn mark(&mut self) -> Result<()> {
-        self.call([MARK, 0, 0, 1], "").map(drop)
+        let request = Request {
+            command: MARK,
+            value: 1,
+            ..Request::default()
+        };
+        self.call(request, ROOT_SERIAL).map(drop)
     }
 
     pub(super) fn read(&mut self, serial: &str) -> Result<Disk> {
         let mut blocks = vec![];
         loop {
-            let reply = self.call([READ, blocks.len().try_into()?, 0, 0], serial)?;
+            let request = Request {
+                command: READ,
+                first_block: blocks.len().try_into()?,
+                ..Request::default()
+            };
+            let reply = self.call(request, serial)?;
+            let total_blocks = reply[0] as usize;
             blocks.extend(&reply[1..]);
-            if blocks.len() >= reply[0] as usize {
-                blocks.truncate(reply[0] as usize);
+            if blocks.len() >= total_blocks {
+                blocks.truncate(total_blocks);
                 return Ok(Disk(blocks));
             }
         }
@@ -116,23 +152,27 @@ impl Guest {
     /// Returns once the guest has flushed the write.
     pub(super) fn write(&mut self, serial: &str, write: &Write) -> Result<()> {
         let (command, value) = match write.fill {
-            Fill::Data(value) => (3, value),
-            Fill::Zero => (4, 0),
-            Fill::Trim => (5, 0),
+            Fill::Data(value) => (WRITE, value),
+            Fill::Zero => (ZERO, 0),
+            Fill::Trim => (TRIM, 0),
         };
-        let first = write.blocks.start.try_into()?;
-        let count = write.blocks.len().try_into()?;
-        self.call([command, first, count, value], serial).map(drop)
+        let request = Request {
+            command,
+            first_block: write.blocks.start.try_into()?,
+            block_count: write.blocks.len().try_into()?,
+            value,
+        };
+        self.call(request, serial).map(drop)
     }
 
     /// Sends a request until the guest replies, because a migration drops packets. Requests are idempotent.
-    fn call(&mut self, request: [u32; 4], serial: &str) -> Result<Vec<u32>> {
+    fn call(&mut self, request: Request, serial: &str) -> Result<Vec<u32>> {
         self.sequence += 1;
         poll(TIMEOUT_S, || self.exchange(request, serial))?
     }
 
     /// Sends a request once and waits for its reply. The outer error can be retried; the inner error cannot.
-    fn exchange(&mut self, request: [u32; 4], serial: &str) -> Result<Result<Vec<u32>>> {
+    fn exchange(&mut self, request: Request, serial: &str) -> Result<Result<Vec<u32>>> {
         self.send(CONTROL_PORT, request, serial)?;
         let mut datagram = [0; DATAGRAM_BYTES];
         loop {
@@ -142,11 +182,18 @@ impl Guest {
                 .context("the guest does not reply")?;
             self.service_ever_replied |= from.port() == SERVICE_PORT;
             let mut reply: Vec<u32> = words(&datagram).collect();
-            match reply[HEADER_WORDS - 1] {
-                _ if reply[0] != self.sequence => {}
-                _ if from.port() == SERVICE_PORT => self.service_replied = true,
-                0 => return Ok(Ok(reply.split_off(HEADER_WORDS))),
-                1 => bail!("the guest has no disk `{serial}`"),
+            let sequence = reply[0];
+            let status = reply[HEADER_WORDS - 1];
+            if sequence != self.sequence {
+                continue;
+            }
+            if from.port() == SERVICE_PORT {
+                self.service_replied = true;
+                continue;
+            }
+            match status {
+                STATUS_OK => return Ok(Ok(reply.split_off(HEADER_WORDS))),
+                STATUS_NO_DISK => bail!("the guest has no disk `{serial}`"),
                 _ => {
                     return Ok(Err(anyhow::anyhow!(
                         "the guest got an I/O error on disk `{serial}`"
@@ -156,9 +203,16 @@ impl Guest {
         }
     }
 
-    fn send(&self, port: u16, request: [u32; 4], serial: &str) -> Result<()> {
+    fn send(&self, port: u16, request: Request, serial: &str) -> Result<()> {
         let mut datagram = self.sequence.to_le_bytes().to_vec();
-        datagram.extend(request.iter().flat_map(|word| word.to_le_bytes()));
+        for word in [
+            request.command,
+            request.first_block,
+            request.block_count,
+            request.value,
+        ] {
+            datagram.extend(word.to_le_bytes());
+        }
         datagram.extend(serial.bytes());
         datagram.resize(DATAGRAM_BYTES, 0);
         self.socket
